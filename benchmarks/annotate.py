@@ -80,7 +80,9 @@ def write_cvat(folder: Path, clips: Sequence[Clip], count: int) -> None:
             size = {"height": str(clip.size[0]), "width": str(clip.size[1])}
             image = SubElement(root, "image", id=str(len(root) - 1), name=f"{clip.name}/{frame:06d}.png", **size)
             if clip.truth[frame].any():
-                SubElement(image, "mask", mask_attributes(Mask.of(clip.truth[frame])), label="lesion", source="manual")
+                SubElement(
+                    image, "mask", mask_attributes(Mask.from_pixels(clip.truth[frame])), label="lesion", source="manual"
+                )
             else:
                 SubElement(image, "tag", label=NO_OBJECT, source="manual")
     ElementTree(root).write(folder / "annotations.xml", "utf-8", xml_declaration=True)

@@ -12,7 +12,7 @@ from measuring import machine, seconds, table
 from medvid.media.augmenting.clips import RandomChanges
 from medvid.media.augmenting.settings import AUGMENT_PRESETS, AugmentConfig
 from medvid_core.box import Box
-from medvid_core.data.loader import Clip, Decoded
+from medvid_core.data.loader import Clip, DecodedClip
 
 CPU, FRAMES, SIDE = torch.device("cpu"), 16, 224
 CHANGES = {
@@ -31,7 +31,7 @@ def measure(config: AugmentConfig, calls: int) -> float:
     video = torch.randint(256, (FRAMES, 3, SIDE, SIDE), dtype=torch.uint8)
     masks = torch.randint(2, (FRAMES, SIDE, SIDE), dtype=torch.uint8)
     real = np.ones(FRAMES, bool)
-    decoded = Decoded(video, masks, real, Box(0, 0, SIDE, SIDE), (SIDE, SIDE))
+    decoded = DecodedClip(video, masks, real, Box(0, 0, SIDE, SIDE), (SIDE, SIDE))
     clips = (Clip(video, masks, {}, {}, {}, real, decoded) for _ in range(calls))
     change = RandomChanges(config).change
     return statistics.median(seconds(partial(change, clip, seed), CPU) for seed, clip in enumerate(clips))

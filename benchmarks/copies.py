@@ -19,7 +19,7 @@ from measuring import table
 from PIL import Image
 
 from medvid import open_dataset
-from medvid.cohort.identity import identify, restore_listed_groups
+from medvid.cohort.identity import identify_patients, restore_listed_groups
 from medvid.cohort.splits import split_cases
 from medvid.settings.split import SplitConfig
 from medvid_core.arrays import Array
@@ -56,7 +56,7 @@ def measure_joins(root: Path) -> None:
         nameless = [
             replace(case, group_id=case.case_id, aliases=(), listed_group="", split=None) for case in index.cases
         ]
-        joined = identify(replace(index, cases=tuple(nameless))).cases
+        joined = identify_patients(replace(index, cases=tuple(nameless))).cases
         groups = {case.group_id for case in joined}
         false = len({(case.group_id, patients[case.case_id]) for case in joined}) - len(groups)
         named = [replace(case, group_id=f"patient {case.case_id}") for case in nameless]
@@ -71,7 +71,7 @@ def measure_joins(root: Path) -> None:
 
 def count_patients(cases: Sequence[Case]) -> int:
     """Return how many patients are left when copies are joined."""
-    return len({case.group_id for case in identify(Index(cases=tuple(cases), outputs=())).cases})
+    return len({case.group_id for case in identify_patients(Index(cases=tuple(cases), outputs=())).cases})
 
 
 def save_clip(folder: Path, frames: Array, crf: int = 0) -> Case:

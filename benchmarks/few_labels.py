@@ -27,7 +27,7 @@ from real_patients import HOLD_SEED
 from whole_videos import HEART, YORK_HELD, pool_dice, remember_embeddings, run_taught_rival
 
 import medvid
-from medvid.measuring.ventricle import discs, summed_discs
+from medvid.measuring.ventricle import compute_volume_ml, measure_discs
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import read_case_masks, read_images
@@ -119,8 +119,8 @@ def measure_cavity(masks: Array, is_long_axis: bool) -> Array:
     """Return the size of the cavity in each frame: its volume in a view along its long axis, and else its area."""
     if not is_long_axis:
         return (masks == 1).sum((1, 2))
-    diameters = [discs(mask == 1, (1, 1)) for mask in masks]
-    return np.nan_to_num([summed_discs(each, each) for each in diameters])
+    diameters = [measure_discs(mask == 1, (1, 1)) for mask in masks]
+    return np.nan_to_num([compute_volume_ml(each, each) for each in diameters])
 
 
 def compute_ejection_error(found: Array, true: Array, is_long_axis: bool) -> float:

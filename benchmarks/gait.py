@@ -28,14 +28,14 @@ from medvid_core.io.json import read_json
 from medvid_core.io.tables import read_rows
 from medvid_standard.phantoms import walker
 from medvid_standard.prepare.cache import Cache
-from medvid_standard.prepare.stages import all_ready, prepare_case, wanted
+from medvid_standard.prepare.stages import prepare_case, resolve_stage_settings, select_needed_stages
 from medvid_two_stream.config import JOINTS
-from medvid_two_stream.preprocess.config import POSES, GaitConfig
-from medvid_two_stream.preprocess.stages import stages
+from medvid_two_stream.preprocess.config import POSE_MODELS, GaitConfig
+from medvid_two_stream.preprocess.stages import list_steps
 from medvid_two_stream.walk.measures import measure_walk
 from medvid_two_stream.walk.steps import find_steps
 
-PLANNED = GaitConfig(person=POSES[0], flow="dis", size=64, rate=15, needs_walk=True)
+PLANNED = GaitConfig(person=POSE_MODELS[0], flow="dis", size=64, rate=15, needs_walk=True)
 
 HIPS = {
     "beam_other_in_front": (0.0, 105, 183),
@@ -72,7 +72,10 @@ class Bench:
 
     def assess(self, video: Path, streams: Sequence[str] = ("video",), cache: Path | None = None) -> Assessment:
         say(video.name)
-        chosen, (case,) = all_ready(wanted(stages(PLANNED), streams)), find_loose_videos(video).cases
+        chosen, (case,) = (
+            resolve_stage_settings(select_needed_stages(list_steps(PLANNED), streams)),
+            find_loose_videos(video).cases,
+        )
         assessment = prepare_case(case, chosen, Cache(cache or self.out / "cache"), torch.device("cpu")).case.assessment
         assert assessment is not None
         return assessment
@@ -197,7 +200,7 @@ def check_phantom(bench: Bench) -> Iterator[Row]:
         rng = np.random.default_rng(seed)
         times_s, cycle_s, limp = np.arange(0, 6, 1 / rng.choice([25, 30])), rng.uniform(0.9, 1.5), rng.uniform(0, 0.04)
         phase = times_s / cycle_s + rng.uniform()
-        style = walker.Style(reach=rng.uniform(0.6, 1.05), lean_deg=rng.uniform(-5, 25))
+        style = walker.GaitStyle(reach=rng.uniform(0.6, 1.05), lean_deg=rng.uniform(-5, 25))
         places = walker.joints(phase + limp * np.cos(2 * np.pi * phase), style)
         true = np.stack([places.get(name.replace(" ", "_"), places["chin"]) for name in JOINTS], 1) * [300, -300]
         joints = true + rng.normal(0, 3, true.shape)

@@ -10,8 +10,8 @@ import nibabel
 import numpy as np
 from scipy import ndimage
 
-from medvid.measuring.shapes import largest_piece
-from medvid.measuring.surroundings import Sector, survey_frame
+from medvid.measuring.shapes import keep_largest_component
+from medvid.measuring.surroundings import Sector, find_frame_surroundings
 from medvid.measuring.ventricle import find_landmarks
 from medvid_core import OutputSpec
 from medvid_core.arrays import Array
@@ -49,9 +49,9 @@ def list_variants(mask: Array, rng: np.random.Generator) -> dict[str, Array]:
 
 def is_missed(drawn: Array, mask: Array, sector: Sector | None) -> bool:
     """Whether the base in a mask is a quarter of the length away from where the drawn cavity meets the atrium."""
-    cavity = largest_piece(drawn == CAVITY)
+    cavity = keep_largest_component(drawn == CAVITY)
     base = np.argwhere(cavity & ndimage.binary_dilation(drawn == ATRIUM, iterations=2)).mean(0)
-    corners, _ = find_landmarks(cavity, (1, 1), survey_frame(mask, OUTPUT, sector))
+    corners, _ = find_landmarks(cavity, (1, 1), find_frame_surroundings(mask, OUTPUT, sector))
     return bool(np.linalg.norm(corners.mean(0) - base) > np.linalg.norm(np.argwhere(cavity) - base, axis=1).max() / 4)
 
 

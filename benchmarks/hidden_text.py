@@ -13,7 +13,7 @@ import numpy as np
 from measuring import table
 from PIL import Image, ImageDraw, ImageFont
 
-from medvid.media.text import Text
+from medvid.media.text import BurnedInText
 from medvid_core.arrays import Array, Bools
 from medvid_core.data.readers import read_images
 from medvid_standard.datasets.media import locate
@@ -39,7 +39,7 @@ STYLES = (
 
 def find_hidden(video: Array) -> Bools:
     """Return the pixels that are blacked out in all frames [T,H,W,3]."""
-    text = Text.find(list(video))
+    text = BurnedInText.find(list(video))
     return np.all([text.black_out(np.maximum(frame, 1)) == 0 for frame in video], axis=(0, 3))
 
 

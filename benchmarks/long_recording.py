@@ -17,7 +17,7 @@ import torch
 from measuring import measured, table
 
 from medvid_core import load_model
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 
 TIMED_CLIPS = 4
 
@@ -33,7 +33,7 @@ def time_decoding(video: Path) -> tuple[float, float]:
 @torch.inference_mode()
 def time_encoder(model: torch.nn.Module) -> float:
     """Return the seconds that the encoder needs for one frame."""
-    info, encoder = describe(model), model.get_submodule("frames.encoder")
+    info, encoder = get_model_info(model), model.get_submodule("frames.encoder")
     clip = torch.randn(1, info.frames, 3, *info.size)
     encoder(clip)
     began = time.process_time()
@@ -56,7 +56,7 @@ def main() -> None:
     frame_s = time_encoder(model)
     for video, cost in zip(arguments.videos, costs, strict=True):
         length_s, decoding_s = time_decoding(video)
-        encoder_s = frame_s * math.ceil(length_s * describe(model).rate)
+        encoder_s = frame_s * math.ceil(length_s * get_model_info(model).rate)
         times = [f"{each:.0f}" for each in (length_s / 60, decoding_s, encoder_s, cost["cpu_s"])]
         rows.append([*times, f"{cost['cpu_s'] / (decoding_s + encoder_s):.2f}", f"{cost['peak_gib']:.2f}"])
     print(table(["minutes", "decoding, s", "encoder, s", "`predict`, s", "relative to both", "peak GiB"], rows))

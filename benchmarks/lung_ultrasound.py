@@ -18,7 +18,7 @@ from rivals.frozen_features import compute_features, predict_folds
 
 from medvid.cli.main import main as medvid_run
 from medvid.cohort.folds import Folds
-from medvid.statistics.intervals import Interval, bootstrap_places
+from medvid.statistics.intervals import Interval, bootstrap_indices
 from medvid_core.io.tables import read_rows
 
 Array = npt.NDArray[Any]
@@ -53,7 +53,7 @@ def compared(p: Array, rival: Array, y: Array, patients: Array) -> dict[str, Int
         ours, theirs = scores(p[:, drawn], y[drawn]), scores(rival[:, drawn], y[drawn])
         return ours | {f"{name} minus the rival's": ours[name] - theirs[name] for name in ours}
 
-    return bootstrap_places(patients, statistic, 2000)
+    return bootstrap_indices(patients, statistic, 2000)
 
 
 def main(words: Sequence[str] | None = None) -> None:

@@ -14,7 +14,7 @@ from measuring import machine, table
 from torch import Tensor, nn
 
 from medvid_standard.phantoms.heart import volume_curve
-from medvid_standard.phantoms.segments import SEGMENTS, SPREAD, draw_ventricle
+from medvid_standard.phantoms.segments import LOG_WIDTH_SD, SEGMENTS, sample_segmented_ventricle
 
 LEVELS = 3
 PATIENTS, TESTED = 60_000, 10_000
@@ -33,7 +33,7 @@ def contours(patients: int, seed: int, spread: float) -> tuple[Tensor, Tensor, T
     features, stills, areas = [], [], []
     for _ in range(patients):
         still, rate = int(rng.integers(-1, len(SEGMENTS))), float(rng.uniform(55, 95))
-        drawn = draw_ventricle(rng, still, spread)
+        drawn = sample_segmented_ventricle(rng, still, spread)
         time = np.array([rng.uniform(0, 60 / rate)])
         activation = (1 - volume_curve(time, rate)).astype(np.float32)
         radius, length = drawn.radius(level, right, activation), drawn.length(activation)
@@ -67,7 +67,7 @@ def main(words: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--patients", type=int, default=PATIENTS)
     parser.add_argument("--epochs", type=int, default=30)
-    parser.add_argument("--spread", type=float, default=SPREAD)
+    parser.add_argument("--spread", type=float, default=LOG_WIDTH_SD)
     arguments = parser.parse_args(words)
     torch.manual_seed(0)
     x, y, _ = contours(arguments.patients, 1, arguments.spread)

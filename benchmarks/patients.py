@@ -20,11 +20,11 @@ import scipy
 import torch
 from measuring import machine, table
 
-from medvid.evaluation.decisions import f1_of
+from medvid.evaluation.decisions import compute_f1
 from medvid.statistics import intervals as statistics
 from medvid.statistics import permutation
 from medvid.statistics.curves import auroc
-from medvid_core.metrics import confusion
+from medvid_core.metrics import compute_confusion_matrix
 
 Floats = np.ndarray[Any, np.dtype[np.float64]]
 
@@ -98,7 +98,10 @@ def over_clips(parts: Sequence[Floats]) -> dict[str, float]:
     """Return the metrics that are defined only over many clips, for parts [n,2]: illness and a model's probability."""
     clips = np.concatenate(parts)
     ill, p = clips[:, 0] > 0, clips[:, 1]
-    return {"AUROC": auroc(p, ill), "macro F1": float(np.nanmean(f1_of(confusion(ill, p > 0.5, 2))))}
+    return {
+        "AUROC": auroc(p, ill),
+        "macro F1": float(np.nanmean(compute_f1(compute_confusion_matrix(ill, p > 0.5, 2)))),
+    }
 
 
 class Weighted:
@@ -115,7 +118,9 @@ class Weighted:
         wins = (p.reshape(-1, 1) > p.reshape(1, -1)) + 0.5 * (p.reshape(-1, 1) == p.reshape(1, -1))
         wins *= ill.reshape(-1, 1) * (1 - ill.reshape(1, -1))
         self.wins = wins.reshape(2 * groups, size, 2 * groups, size).sum((1, 3))
-        self.counts = np.stack([confusion(y, q > 0.5, 2).ravel() for y, q in zip(ill, p, strict=True)]).astype(float)
+        self.counts = np.stack(
+            [compute_confusion_matrix(y, q > 0.5, 2).ravel() for y, q in zip(ill, p, strict=True)]
+        ).astype(float)
 
     def __call__(self, weights: Floats) -> dict[str, Floats]:
         """Return AUROC and macro F1, [R] each."""
@@ -154,7 +159,7 @@ def pairs(clips: Floats) -> dict[str, list[tuple[Floats, Floats]]]:
 
 def by_swapping(clips: Floats, setting: Setting, seed: int) -> dict[str, float]:
     """Return the p-values of `permutation.swap_test`."""
-    signs, exact = permutation.sign_patterns(len(clips), setting.resamples, seed)
+    signs, exact = permutation.make_sign_patterns(len(clips), setting.resamples, seed)
     first = (signs > 0).astype(float)
     weighted = Weighted(clips)
     actual, permuted = (
@@ -162,7 +167,7 @@ def by_swapping(clips: Floats, setting: Setting, seed: int) -> dict[str, float]:
         weighted.lead(first, 1 - first),
     )
     return {
-        name: permutation.permutation_result(value.item(), permuted[name], len(clips), len(clips), exact).p_value
+        name: permutation.summarise_permutations(value.item(), permuted[name], len(clips), len(clips), exact).p_value
         for name, value in actual.items()
     }
 
@@ -170,14 +175,16 @@ def by_swapping(clips: Floats, setting: Setting, seed: int) -> dict[str, float]:
 def by_bootstrap(clips: Floats, setting: Setting, seed: int) -> dict[str, statistics.Interval]:
     """Return the intervals of `statistics.bootstrap` for the first model and for its lead over the second."""
     count, weighted = len(clips), Weighted(clips)
-    drawn = statistics.draw_groups(count, setting.resamples, seed)
+    drawn = statistics.sample_groups(count, setting.resamples, seed)
     flat = (drawn + count * np.arange(len(drawn))[:, None]).ravel()
     weights = np.bincount(flat, minlength=drawn.size).reshape(drawn.shape).astype(float)
     sets = (np.ones((1, count)), weights, 1 - np.eye(count))
     alone = [weighted.alone(each) for each in sets]
     leads = [weighted.lead(each, np.zeros_like(each)) for each in sets]
     return {
-        prefix + name: statistics.Resampled(found[0][name].item(), found[1][name], found[2][name]).estimate_interval()
+        prefix + name: statistics.BootstrapDistribution(
+            found[0][name].item(), found[1][name], found[2][name]
+        ).estimate_interval()
         for prefix, found in (("", alone), ("difference of ", leads))
         for name in WHOLE
     }

@@ -22,16 +22,16 @@ from pathlib import Path
 
 from measuring import measured, table
 
+from medvid.planning.benchmarking import run_benchmarks
 from medvid.planning.budget import Schedule
+from medvid.planning.dataset_statistics import DatasetStatistics, compute_dataset_statistics
 from medvid.planning.machine import GPU_CORES, Machine
-from medvid.planning.measuring import climb
 from medvid.planning.options import list_options, rank_options
-from medvid.planning.planner import plan_rehearsal
+from medvid.planning.planner import plan_benchmark
 from medvid.planning.request import PlanRequest
 from medvid.planning.suitable import list_suitable
-from medvid.planning.survey import Survey, survey
 from medvid.planning.workload import FIXED_GB
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.settings.plan import Plan
 from medvid_core import plugins
 
@@ -85,47 +85,57 @@ def run_together(patients: Path, out: Path) -> None:
         list(pool.map(run, ("first", "second")))
 
 
-def simulate_gpu(request: PlanRequest, data: Survey, card: Machine, speed: float) -> tuple[Schedule, float, float]:
+def simulate_gpu(
+    request: PlanRequest, data: DatasetStatistics, card: Machine, speed: float
+) -> tuple[Schedule, float, float]:
     """Plan for a GPU that is ``speed`` times as fast as a core; return the schedule, and its true minutes and GB."""
     candidates, drafts, spent = list_suitable(request, data, card.is_experimental), [], []
 
     def choose(machine: Machine) -> tuple[Schedule, Plan]:
-        drafts.append(plan_rehearsal(request, candidates, data, machine))
+        drafts.append(plan_benchmark(request, candidates, data, machine))
         return drafts[-1]
 
     def find_true_costs(schedule: Schedule) -> dict[str, float]:
         costs = {name: cost for name, cost in schedule.declared_costs.items() if name not in ("scoring_s", "testing_s")}
         for name in ("training_s", "forward_s", "encoding_s"):
             costs[name] *= GPU_CORES["cuda"] / speed
-        costs["training_s"] += LAUNCH_S / schedule.clips_at_once
+        costs["training_s"] += LAUNCH_S / schedule.micro_batch_size
         return costs | {"overhead_s": LAUNCH_S, "clip_gb": MEMORY_FACTOR * costs["clip_gb"]}
 
     def count_gb(schedule: Schedule) -> float:
-        return FIXED_GB + schedule.clips_at_once * find_true_costs(schedule)["clip_gb"]
+        return FIXED_GB + schedule.micro_batch_size * find_true_costs(schedule)["clip_gb"]
 
     def rehearse(plan: Plan, cases: object, seconds: float) -> dict[str, float]:
         schedule = next(schedule for schedule, drafted in drafts if drafted is plan)
-        spent.append(2 * seconds + schedule.rehearsal_s)
+        spent.append(2 * seconds + schedule.benchmark_s)
         return find_true_costs(schedule) if count_gb(schedule) < card.memory_gb else {"clip_gb": math.inf}
 
-    timed = climb(rehearse, card, choose, lambda: sum(spent))
+    timed = run_benchmarks(rehearse, card, choose, lambda: sum(spent))
     chosen = rank_options(list_options(request, candidates, data, timed)[0])[0].schedule
-    truth = replace(timed.timings[-1], network=chosen.candidate.summary, clips=chosen.clips_at_once)
+    truth = replace(timed.timings[-1], network=chosen.candidate.summary, clips=chosen.micro_batch_size)
     truth = replace(truth, declared=chosen.declared_costs, measured=find_true_costs(chosen))
     really = replace(chosen, machine=replace(timed, timings=(truth,)))
-    return chosen, (really.other_s + chosen.steps * really.step_s) / 60, count_gb(chosen)
+    return chosen, (really.non_training_s + chosen.steps * really.step_s) / 60, count_gb(chosen)
 
 
 def list_simulated(patients: Path) -> Iterator[list[str]]:
     """Yield Vivim's plans for CAMUS as if its videos were whole recordings, with a mask for every frame."""
-    draft = compose(plugins.registry(), "vivim", str(patients / SYSTEMS["vivim"][0]), plan=Plan())
-    request = PlanRequest(draft=draft, given={})
-    data = replace(survey(draft), length=20, mean_length=20, labelled=20, lengths=(), size=(512, 624), compressed=True)
+    draft = resolve_config(plugins.registry(), "vivim", str(patients / SYSTEMS["vivim"][0]), plan=Plan())
+    request = PlanRequest(draft=draft, user_settings={})
+    data = replace(
+        compute_dataset_statistics(draft),
+        length=20,
+        mean_length=20,
+        labelled=20,
+        lengths=(),
+        size=(512, 624),
+        compressed=True,
+    )
     for speed, memory, cores in itertools.product((5, 50, 500), (4, 8, 24), (2, 32)):
         card = Machine(device="cuda", processes=1, cores=cores, minutes=120, memory_gb=memory, is_experimental=True)
         chosen, minutes, gigabytes = simulate_gpu(request, data, card, speed)
         network = chosen.candidate.weights + (", shortened" if "model.coarsest" in chosen.fixed else "")
-        batch, size = f"{chosen.accumulate} × {chosen.clips_at_once}", " × ".join(map(str, chosen.size))
+        batch, size = f"{chosen.accumulate} × {chosen.micro_batch_size}", " × ".join(map(str, chosen.size))
         costs = f"{chosen.steps:,}", f"{minutes:.0f}", f"{gigabytes:.1f}"
         yield [str(speed), str(memory), str(cores), network, size, batch, *costs]
 

@@ -20,12 +20,12 @@ from measuring import machine, say, table
 from PIL import Image
 
 import medvid
-from medvid.planning.survey import survey
-from medvid.settings.composition import compose
-from medvid.settings.parsing import as_word
+from medvid.planning.dataset_statistics import compute_dataset_statistics
+from medvid.settings.composition import resolve_config
+from medvid.settings.parsing import format_override
 from medvid.settings.plan import Plan
 from medvid.system.bfloat16 import has_bfloat16
-from medvid.training.rehearsal import rehearse
+from medvid.training.benchmark import benchmark_run
 from medvid_core.plugins import registry
 from medvid_core.specs import ModelSpec
 from medvid_standard.tools.stream.stream import predict_stream
@@ -50,10 +50,10 @@ def time_networks(seconds: float) -> Iterator[list[str]]:
             each for each in spec.candidates if words in each.summary and not getattr(each, "needs_gpu", False)
         )
         weights = next((each for each in spec.card.weights if each.name == candidate.weights), None)
-        settings = [*itertools.starmap(as_word, candidate.settings.items()), *sizes.split()]
-        composed = compose(registry(), model, None, settings, None, weights, Plan())
+        settings = [*itertools.starmap(format_override, candidate.settings.items()), *sizes.split()]
+        composed = resolve_config(registry(), model, None, settings, None, weights, Plan())
         say(f"{model}: {candidate.summary}")
-        costs = rehearse(composed, survey(composed).typical, seconds)
+        costs = benchmark_run(composed, compute_dataset_statistics(composed).typical, seconds)
         for work, name in (("training", "a clip in training"), ("encoding", "the features of a frame")):
             if f"{work}_bf16_s" in costs:
                 yield format_row(f"{model}, {candidate.summary}: {name}", costs[f"{work}_s"], costs[f"{work}_bf16_s"])

@@ -13,11 +13,16 @@ from PIL import Image
 
 import medvid
 from medvid.measuring import gate
-from medvid.measuring.ventricle import discs, ejected, left_ventricle, summed_discs
-from medvid.system.file_names import safe_names
+from medvid.measuring.ventricle import (
+    compute_ejection_fraction,
+    compute_volume_ml,
+    find_left_ventricle_class,
+    measure_discs,
+)
+from medvid.system.file_names import make_safe_names
 from medvid_core.data.cases import UNLABELLED, Array, Case, Index
 from medvid_core.data.readers import read_case_masks, read_images
-from medvid_core.tasks import masks_of, task_of
+from medvid_core.tasks import find_mask_output, task_of
 
 HOLD_SEED, RESAMPLES = 31, 2000
 
@@ -43,7 +48,7 @@ def set_aside(source: Path, count: int, out: Path) -> None:
 
 def name_of(case: Case) -> str:
     """Return the name of a case's files."""
-    return safe_names([case.case_id])[0]
+    return make_safe_names([case.case_id])[0]
 
 
 def labelled(case: Case) -> Iterator[tuple[int, Array]]:
@@ -60,7 +65,7 @@ def scored(index: Index, mask_file: Callable[[Case, int], Path]) -> Result:
     The gate judges the view and the annotation only. A failed prediction keeps its error: all models are scored on the
     same patients, and none gains by failing.
     """
-    output = masks_of(index.outputs)
+    output = find_mask_output(index.outputs)
     assert output is not None
     dice: dict[str, dict[str, list[float]]] = {name: {} for name in task_of(output).classes(output)}
     fractions, alone = {}, len({case.group_id for case in index.cases}) == len(index.cases)
@@ -72,11 +77,14 @@ def scored(index: Index, mask_file: Callable[[Case, int], Path]) -> Result:
                 if one.any() or other.any():
                     by_patient.setdefault(case.group_id, []).append(2 * (one & other).sum() / (one.sum() + other.sum()))
         if alone and case.spacing and not gate.view_obstacle(case):
-            cavities = [[discs(mask == left_ventricle(output), case.spacing) for mask in pair] for pair in pairs]
-            volumes = np.nan_to_num([[summed_discs(each, each) for each in pair] for pair in cavities])
+            cavities = [
+                [measure_discs(mask == find_left_ventricle_class(output), case.spacing) for mask in pair]
+                for pair in pairs
+            ]
+            volumes = np.nan_to_num([[compute_volume_ml(each, each) for each in pair] for pair in cavities])
             ends = volumes[[volumes[:, 0].argmax(), volumes[:, 0].argmin()]]
-            if not gate.function_of(*ends[:, 0], in_ml=True).ef.reason:
-                fractions[case.group_id] = np.nan_to_num(ejected(*ends), neginf=0).tolist()
+            if not gate.validate_volumes(*ends[:, 0], in_ml=True).ef.reason:
+                fractions[case.group_id] = np.nan_to_num(compute_ejection_fraction(*ends), neginf=0).tolist()
     means = {name: {patient: float(np.mean(each)) for patient, each in found.items()} for name, found in dice.items()}
     return {"dice": means, "ef": fractions}
 

@@ -22,9 +22,9 @@ from pathlib import Path
 
 from measuring import RIVALS, measured, table
 
-from medvid.evaluation.analysis.contrast import Scores, cases_of, common_metrics
+from medvid.evaluation.analysis.contrast import Scores, build_common_metrics, collect_case_results
 from medvid.evaluation.analysis.finished import read_finished
-from medvid.formatting import in_brackets
+from medvid.formatting import format_with_interval
 
 ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "benchmarks" / "results" / "real-videos.md"
@@ -159,11 +159,11 @@ def list_rows(out: Path, key: str, budget: str) -> Iterator[list[str]]:
         if not (files := sorted((out / key).glob(f"{entrant}-{budget}-*/cost.json"))):
             continue
         runs = [read_finished(file.with_name("run")) for file in files]
-        metrics = [each for each in common_metrics(runs) if each.name == question.metric.split("/")[0]]
-        scores = Scores(cases_of(runs, metrics), metrics, runs[0].record["metrics"], RESAMPLES)
+        metrics = [each for each in build_common_metrics(runs) if each.name == question.metric.split("/")[0]]
+        scores = Scores(collect_case_results(runs, metrics), metrics, runs[0].record["metrics"], RESAMPLES)
         value = scores.estimate_values()[question.metric]
         cpu_s = statistics.fmean(json.loads(file.read_text())["cpu_s"] for file in files)
-        yield [entrant, str(len(runs)), in_brackets(value.value, value.low, value.high), f"{cpu_s / 60:.1f}"]
+        yield [entrant, str(len(runs)), format_with_interval(value.value, value.low, value.high), f"{cpu_s / 60:.1f}"]
     if budget == "short" and (result := out / key / "rival.txt").is_file():
         yield [f"`{question.rival}`", "1", re.findall(r"\d\.\d+", result.read_text())[0], f"{RIVAL_S / 60:.1f}"]
 

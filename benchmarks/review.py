@@ -19,9 +19,9 @@ from measuring import table
 
 from medvid_annotate.drawings import Drawing
 from medvid_annotate.fusion import Fusion
-from medvid_annotate.model import IMAGE_SIZE, WEIGHTS, Tracker
-from medvid_annotate.plan import Keyframe, Plan
-from medvid_annotate.tracking import Found, follow, pass_length, read_step, write_pass
+from medvid_annotate.model import DEFAULT_IMAGE_SIZE, DEFAULT_WEIGHTS, Tracker
+from medvid_annotate.plan import Keyframe, PropagationPlan
+from medvid_annotate.tracking import TrackingResult, count_pass_frames, read_step, track_objects, write_pass
 from medvid_core.data.readers import read_images
 
 WORST = 0.2
@@ -54,14 +54,16 @@ class Followed:
         images = read_images(clip.source, clip.frames)
         for count in COUNTS:
             for (start, direction), frames in self.plan(count).passes.items():
-                if pass_length(path := folder / f"{start}{direction:+}.zip") < len(frames):
+                if count_pass_frames(path := folder / f"{start}{direction:+}.zip") < len(frames):
                     image = lambda frame: torch.tensor(self.view(images[frame]))  # noqa: E731
-                    write_pass(path, follow(tracker.load(), image, frames, self.drawings[start]))
+                    write_pass(path, track_objects(tracker.load(), image, frames, self.drawings[start]))
 
-    def plan(self, count: int) -> Plan:
-        return Plan([Keyframe.of(at, self.drawings[at], [1]) for at in self.clip.drawn(count)], len(self.clip.frames))
+    def plan(self, count: int) -> PropagationPlan:
+        return PropagationPlan(
+            [Keyframe.from_drawing(at, self.drawings[at], [1]) for at in self.clip.drawn(count)], len(self.clip.frames)
+        )
 
-    def found(self, start: int, direction: int, step: int) -> Found:
+    def found(self, start: int, direction: int, step: int) -> TrackingResult:
         with zipfile.ZipFile(self.folder / f"{start}{direction:+}.zip") as archive:
             return read_step(archive, step)
 
@@ -71,7 +73,7 @@ class Followed:
         fusion = Fusion(plan, self.clip.size, self.found)
         frames = range(len(self.clip.frames))
         results = [fusion.predict(at, [1]) for at in frames]
-        masks = [self.drawings[at].mask if at in plan.keyframes else results[at][0].picture for at in frames]
+        masks = [self.drawings[at].mask if at in plan.keyframes else results[at][0].label_map for at in frames]
         return [self.view(mask > 0) for mask in masks], [doubt for _, doubt, _ in results]
 
 
@@ -109,7 +111,7 @@ def keep(path: Path, measure: Callable[[], Signals]) -> Signals:
 
 
 def rank_frames(data: Path, work: Path) -> str:
-    tracker, runs = Tracker(WEIGHTS, IMAGE_SIZE, agreed=True), {}
+    tracker, runs = Tracker(DEFAULT_WEIGHTS, DEFAULT_IMAGE_SIZE, agreed=True), {}
     for name in CLIPS:
         clip, folder = Clip(data, name, slice(0, None, 3 if name == "polyp" else 2)), work / name
         views = [Followed(clip, tracker, folder / view, view == "mirrored") for view in ("plain", "mirrored")]

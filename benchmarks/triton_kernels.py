@@ -66,7 +66,7 @@ class Launching(TorchDispatchMode):
     def __torch_dispatch__(self, op: Any, types: Any, given: Any = (), named: Any = None) -> Any:
         found = op(*given, **(named or {}))
         if op is torch.ops.medvid.selective_scan_backward.default:
-            scan_triton.backward(*given[:3], scan_op.Scan(*given[3:-1]), scan_op.Gradients(*found))
+            scan_triton.backward(*given[:3], scan_op.ScanInputs(*given[3:-1]), scan_op.ScanGradients(*found))
         return found
 
 

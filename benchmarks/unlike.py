@@ -13,8 +13,15 @@ import numpy as np
 from measuring import table
 
 from medvid.cohort.index import find_loose_videos, index_data
-from medvid.prediction.resemblance import MOST_VIDEOS, Statistics, differing, statistics, statistics_of, summary_of
-from medvid.settings.composition import compose
+from medvid.prediction.out_of_distribution import (
+    MAX_SUMMARY_VIDEOS,
+    Statistics,
+    compute_image_statistics,
+    compute_video_statistics,
+    find_differing_aspects,
+    fit_summary,
+)
+from medvid.settings.composition import resolve_config
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import read_images
 from medvid_core.plugins import registry
@@ -27,15 +34,15 @@ Described = list[tuple[str, Statistics]]
 
 def data_set(model: str, data: str, *settings: str) -> list[Case]:
     """Return the cases of a data set, in the order of their names."""
-    return sorted(index_data(compose(registry(), model, data, settings)).cases, key=lambda case: case.case_id)
+    return sorted(index_data(resolve_config(registry(), model, data, settings)).cases, key=lambda case: case.case_id)
 
 
 def described(cases: Sequence[Case]) -> Described:
     """Describe videos; a single one is cut into `PARTS`."""
     if len(cases) > 1:
-        return [(case.group_id, statistics_of(case)) for case in cases]
+        return [(case.group_id, compute_video_statistics(case)) for case in cases]
     frames = [[cases[0].frames * (6 * part + k) // (6 * PARTS) for k in (1, 3, 5)] for part in range(PARTS)]
-    return [("", statistics(read_images(cases[0].streams["video"], three))) for three in frames]
+    return [("", compute_image_statistics(read_images(cases[0].streams["video"], three))) for three in frames]
 
 
 def flagged(sets: dict[str, Described], trained: str, most: int) -> list[str]:
@@ -46,9 +53,11 @@ def flagged(sets: dict[str, Described], trained: str, most: int) -> list[str]:
         unseen = patients[fold::FOLDS]
         learnt = [patient for patient in np.roll(patients, fold * most) if patient not in unseen][:most]
         whose, videos = zip(*((patient, video) for patient, video in sets[trained] if patient in learnt), strict=True)
-        summary = summary_of(videos, whose)
+        summary = fit_summary(videos, whose)
         for name, each in sets.items():
-            found[name] += [bool(differing(summary, v)) for patient, v in each if name != trained or patient in unseen]
+            found[name] += [
+                bool(find_differing_aspects(summary, v)) for patient, v in each if name != trained or patient in unseen
+            ]
     shares = {name: f"{100 * np.mean(flags):.0f} %" for name, flags in found.items()}
     shares[trained] = f"**{sum(found[trained])} of {len(found[trained])}**"
     return [f"{trained}, {len(learnt)} patients", *shares.values()]
@@ -68,7 +77,7 @@ def main() -> None:
     }
     for name, _, path in (other.partition("=") for other in arguments.others):
         sets[name] = described(find_loose_videos(Path(path)).cases)
-    trained = [("CAMUS", MOST_VIDEOS), ("CAMUS", 20), ("CAMUS", 10), ("CAMUS", 4), ("lung", 20), ("phantom", 32)]
+    trained = [("CAMUS", MAX_SUMMARY_VIDEOS), ("CAMUS", 20), ("CAMUS", 10), ("CAMUS", 4), ("lung", 20), ("phantom", 32)]
     heads = ["trained on", *(f"{name} ({len(videos)})" for name, videos in sets.items())]
     print(table(heads, [flagged(sets, *each) for each in trained]))
 

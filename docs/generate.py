@@ -205,7 +205,7 @@ def code(value: object) -> str:
 
 def commands() -> dict[str, argparse.ArgumentParser]:
     """Return the parser of each sub-command."""
-    return {name: main.build_command_parser(name) for name in main.commands()}
+    return {name: main.build_command_parser(name) for name in main.find_commands()}
 
 
 def options(*command: str) -> str:
@@ -378,7 +378,7 @@ def _list_internal(path: str) -> list[str]:
     return [*INTERNAL_MEMBERS.get(path.rpartition(".")[2], "").split(), "card"]
 
 
-def _list_ours(kind: str) -> list[plugins.Provided]:
+def _list_ours(kind: str) -> list[plugins.RegistryEntry]:
     """Return what the packages of this repository offer; others that happen to be installed document themselves."""
     ours = {path.parent.name for path in ROOT.glob("plugins/*/medvid_*/plugin.py")} | {"medvid_core"}
     return [each for each in plugins.registry().provided[kind] if each.distribution.replace("-", "_") in ours]

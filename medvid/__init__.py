@@ -33,9 +33,9 @@ Used by them:
 
 To add to the program, edit these places:
 
-- For a rule of the plan, add it to ``planning/rules.py``, and call it from ``write_down`` in ``planning/choices.py``.
+- For a rule of the plan, add it to ``planning/rules.py``, and call it from ``build_plan`` in ``planning/choices.py``.
 - For a component that is fitted after training, add a step to ``STEPS`` in ``fitting/steps.py``.
-- For a measurement in masks, call its function from ``measure_all`` in ``prediction/measures.py``.
+- For a measurement in masks, call its function from ``measure_builtin`` in ``prediction/measures.py``.
 - For a section of the report, extend its template, and give that values in ``_write_page`` in ``reports/html.py``.
 - For another name of a structure or a view, add it to ``_TABLE`` in ``measuring/vocabulary.py``.
 """

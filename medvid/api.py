@@ -15,23 +15,23 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from medvid import run as runs
-from medvid.evaluation.staleness import Inputs, check_result
+from medvid.evaluation.staleness import ResultInputs, check_result
 from medvid.own.callbacks import CallbackError
-from medvid.own.components import Function, GivenLoss, bring_components, take_loss
-from medvid.own.models import bring_for, bring_model, bring_trained
+from medvid.own.components import Function, GivenLoss, extract_custom_loss, register_components
+from medvid.own.models import register_model_for_weights, register_model_temporarily, register_trained_model
 from medvid.own.network import Network
-from medvid.own.training_parts import RATES, GivenOptimizer, Transform, bring_optimizer_and_transform
-from medvid.settings.launcher import refuse_sharding
-from medvid.settings.parsing import GivenSettings, parse_overrides, to_words
-from medvid.settings.wording import in_python
+from medvid.own.training_components import RATES, GivenOptimizer, Transform, register_optimizer_and_transform
+from medvid.settings.launcher import reject_launcher_sharding
+from medvid.settings.parsing import GivenSettings, parse_overrides, to_overrides
+from medvid.settings.wording import reword_for_python
 from medvid.system.console import open_console
 from medvid.system.device_scope import on_device
 from medvid.system.environment import record_command_as
-from medvid.system.isolation import isolated, muted
+from medvid.system.error_reporting import report_error_once
+from medvid.system.isolation import capture_output, isolate_global_state
 from medvid.system.open_files import release_files
-from medvid.system.speaker import said_once
 from medvid.training.request import TrainingRequest
-from medvid.training.scaling.launch import surround_command
+from medvid.training.scaling.launch import command_context
 from medvid_core.errors import ConfigError, MedvidError, StoppedError
 from medvid_core.runs.stored import StoredRun
 
@@ -106,16 +106,16 @@ def train(
         "source": source,
         "yes": accept_terms,
     }
-    settings, loss = take_loss(settings, loss)
+    settings, loss = extract_custom_loss(settings, loss)
     source_run = options["resume"] or options["weights"]
-    register_from_run = bring_trained if resume else bring_for
+    register_from_run = register_trained_model if resume else register_model_for_weights
     with (
-        register_from_run(source_run, model) if source_run else bring_model(model) as model_name,
-        bring_components(loss, metrics, callbacks) as component_overrides,
-        bring_optimizer_and_transform(optimizer, transform, settings, options["resume"]) as training_settings,
+        register_from_run(source_run, model) if source_run else register_model_temporarily(model) as model_name,
+        register_components(loss, metrics, callbacks) as component_overrides,
+        register_optimizer_and_transform(optimizer, transform, settings, options["resume"]) as training_settings,
     ):
-        component_overrides = [*component_overrides, *to_words(training_settings)]
-        overrides = [*to_words(settings)]
+        component_overrides = [*component_overrides, *to_overrides(training_settings)]
+        overrides = [*to_overrides(settings)]
         if not resume:
             overrides += component_overrides
         elif component_overrides:
@@ -133,7 +133,8 @@ def _check_components(run: Path, component_overrides: Sequence[str]) -> None:
     settings = {key: value for key, value in component_settings.items() if key not in ("metrics", *RATES)}
     advice = "A resumed run keeps its components. Give those that it began with, or start a new run."
     check_result(
-        run, Inputs(settings=settings, metrics=component_settings.get("metrics", ()), is_resumed=True, advice=advice)
+        run,
+        ResultInputs(settings=settings, metrics=component_settings.get("metrics", ()), is_resumed=True, advice=advice),
     )
 
 
@@ -185,7 +186,7 @@ def evaluate(
         raise ConfigError("run is None. Give a path, or what train() has returned.")
     data_name = expand_to_text("data", data)
     folder = expand_to_path("out", out)
-    overrides = to_words(settings)
+    overrides = to_overrides(settings)
     if by is None:
         columns = []
     elif isinstance(by, Iterable) and not isinstance(by, str):
@@ -202,7 +203,7 @@ def evaluate(
         )
         return evaluate_stored(request)
 
-    with bring_trained(run_path, model), bring_components(None, metrics) as metric_overrides:
+    with register_trained_model(run_path, model), register_components(None, metrics) as metric_overrides:
         overrides += metric_overrides
         return run_as_command("evaluate", run_evaluation, options, overrides, device, verbose)
 
@@ -244,9 +245,9 @@ def clips(
     if augment is None:
         augment = split == "train"
     data_name = expand_to_text("data", data)
-    overrides = to_words(settings)
-    with _isolate_call(verbose), bring_optimizer_and_transform(None, transform, settings) as training_settings:
-        overrides += to_words(training_settings)
+    overrides = to_overrides(settings)
+    with _isolate_call(verbose), register_optimizer_and_transform(None, transform, settings) as training_settings:
+        overrides += to_overrides(training_settings)
         model_or_path = os.path.expanduser(model) if isinstance(model, str) else model
         dataset = open_clips(data_name, model_or_path, split, overrides, augment)
     if dataset._notes:
@@ -271,15 +272,15 @@ def run_as_command(
     arguments = Namespace(**{"command": command, "settings": settings, "from_python": True, **options})
     callback_error: BaseException | None = None
     with (
-        said_once(is_command=False),
+        report_error_once(is_command=False),
         _isolate_call(verbose) as captured_lines,
         on_device(None if device is None else str(device)),
     ):
-        refuse_sharding()
+        reject_launcher_sharding()
         with (
             record_command_as(["medvid-run", command, *flags, *settings]),
             open_console(command) as printer,
-            surround_command(arguments, printer),
+            command_context(arguments, printer),
         ):
             try:
                 stored = StoredRun(action())
@@ -295,13 +296,13 @@ def run_as_command(
 def _isolate_call(verbose: bool) -> Iterator[list[str]]:
     """Isolate a call from the caller's global state, and reword its errors for Python. Yield its captured output."""
     try:
-        with isolated(), ExitStack() as stack:
+        with isolate_global_state(), ExitStack() as stack:
             stack.callback(release_files)
-            yield [] if verbose else stack.enter_context(muted())
+            yield [] if verbose else stack.enter_context(capture_output())
     except StoppedError as error:  # not an Exception any more, so that a sweep that catches errors stops too
-        raise KeyboardInterrupt(in_python(str(error))) from None
+        raise KeyboardInterrupt(reword_for_python(str(error))) from None
     except MedvidError as error:
-        error.args = (in_python(str(error)),)
+        error.args = (reword_for_python(str(error)),)
         raise
 
 

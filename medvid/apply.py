@@ -11,28 +11,28 @@ from typing import cast
 
 import torch
 
-from medvid.cohort.concealing import name_frames
-from medvid.cohort.notes import case_notes
-from medvid.faults import report_failed
+from medvid.cohort.notes import collect_case_notes
+from medvid.cohort.pseudonymisation import name_frames
+from medvid.faults import raise_if_cases_failed
 from medvid.formatting import counted
 from medvid.media.fan import find_crop
-from medvid.media.held import hold_frames
+from medvid.media.held import cache_frames
 from medvid.own.network import Network
 from medvid.prediction.batching.groups import call_in_network_thread
 from medvid.prediction.blocks import TrackedBlocks
-from medvid.prediction.case_folders import MADE, CaseFolders
-from medvid.prediction.cautions import unlike_training
+from medvid.prediction.case_folders import PROVENANCE_FILE, CaseFolders
+from medvid.prediction.cautions import detect_distribution_shift
 from medvid.prediction.frame_table import write_frame_table
 from medvid.prediction.lesion_list import Lesion
 from medvid.prediction.pipeline import measure_loads
-from medvid.prediction.positions import depends_on_position
-from medvid.prediction.predictor import CLIP_WORDS, Predictor, TakenMasks, Videos
+from medvid.prediction.position_dependence import depends_on_position
+from medvid.prediction.predictor import CLIP_OVERRIDE_PREFIXES, CollectedMasks, Predictor, Videos
 from medvid.prediction.prompts import Prompts
-from medvid.prediction.results import Predicted, Request, Writer
-from medvid.prediction.studies import unread_clips
-from medvid.prediction.videos import Opened
+from medvid.prediction.results import Predicted, PredictRequest, Writer
+from medvid.prediction.studies import note_unreadable_clips
+from medvid.prediction.videos import OpenedVideos
 from medvid.prediction.windows import Windows
-from medvid.prediction.writing import TABLE, read_mask, write_list, write_masks
+from medvid.prediction.writing import CASE_TABLE, read_mask, write_masks, write_summary_table
 from medvid.remarks import merge_remarks
 from medvid.reports.about_model import describe_outputs, describe_training
 from medvid.reports.assessment import write_assessment
@@ -40,12 +40,12 @@ from medvid.reports.biplane import write_biplane
 from medvid.reports.card import Card, make_assessment_card
 from medvid.reports.gallery import write_gallery
 from medvid.reports.show import show_predicted
-from medvid.runs.cautions import POSITION_CAUTION, answers_for
-from medvid.settings.datasets import check_words
-from medvid.settings.parsing import GivenSettings, to_words
+from medvid.runs.model_warnings import POSITION_WARNING, describe_prediction_unit
+from medvid.settings.datasets import require_dataset_overrides
+from medvid.settings.parsing import GivenSettings, to_overrides
 from medvid.system.background import Worker, has_safe_readers
-from medvid.system.header import say_scan
-from medvid.system.nvidia import card_lines
+from medvid.system.header import show_scan_backend
+from medvid.system.nvidia import format_gpu_warning
 from medvid.system.open_files import releasing_files
 from medvid.system.progress import Progress
 from medvid_core.data.cases import Assessment, Case
@@ -54,14 +54,14 @@ from medvid_core.errors import ReportError
 from medvid_core.io.files import sha256
 from medvid_core.io.json import write_json
 from medvid_core.io.tables import read_rows, write_rows
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import Observers, guard_report, registry
 from medvid_core.remarks import Remark, make_remarks
 from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_core.specs import WriterSpec, resolve
-from medvid_core.tasks import masks_of
+from medvid_core.tasks import find_mask_output
 
 
 @releasing_files()
@@ -129,9 +129,11 @@ def predict(
         ConfigError: the overlap does not fit the model's clips, or the model takes no prompts; or several data sets
             match the layout of ``path``, or a setting does not fit.
     """
-    settings = to_words(settings)
+    settings = to_overrides(settings)
     data_overrides = [override for override in settings if not override.startswith("study.")]
-    check_words([override for override in data_overrides if not override.startswith(CLIP_WORDS)])
+    require_dataset_overrides(
+        [override for override in data_overrides if not override.startswith(CLIP_OVERRIDE_PREFIXES)]
+    )
     writer_spec = registry().get(WriterSpec, format) if format else None
     predictor = Predictor.load(model_or_run, progress, model=model, precision=precision)
     videos = predictor.open(path, settings=data_overrides, overlap=overlap, cache=cache).by_study(settings)
@@ -149,7 +151,7 @@ def predict(
     if writer_spec:
         provenance["format"] = writer_spec.name
     folders = videos.folders(out, "prediction", provenance)
-    pending = folders.left(predictor.accelerator)
+    pending = folders.find_remaining(predictor.accelerator)
     writer = _build_writer(writer_spec, folders, predictor) if writer_spec else None
     _log_start(predictor, len(videos.found), len(pending.cases))
     prepared = videos.prepare(pending.keep_refused())
@@ -159,7 +161,7 @@ def predict(
     windows = replace(videos.windows, watch=predictor.progress.frames)
     job = _PredictionJob(predictor, windows, prompts_by_case, writer, video, _load_earlier_warnings(folders, pending))
     _, read_errors = folders.write(prepared, predictor.accelerator, predictor.progress, job.write, job.measure_loads)
-    predictor.leave_lineage(folders.out)
+    predictor.write_lineage(folders.out)
     job.finish(Path(out), read_errors, single_file, {name for _, name in folders.opened.cases})
     return [folders.out / name for _, name in folders.opened.cases]
 
@@ -190,7 +192,7 @@ class _PredictionJob:
 
     def write(self, case: Case, folder: Path) -> None:
         """Fill the folder of a case, and let plugins add to it. DataError: the case cannot be read."""
-        with hold_frames() if masks_of(self.predictor.info.outputs) else nullcontext():
+        with cache_frames() if find_mask_output(self.predictor.info.outputs) else nullcontext():
             self._fill_folder(case, folder)
 
     def _fill_folder(self, case: Case, folder: Path) -> None:
@@ -208,7 +210,7 @@ class _PredictionJob:
     def _publish(self, case: Case, predicted: Predicted) -> None:
         """Render a prediction's report, and pass the prediction to the format writer and the observer plugins."""
         self.remarks[case.case_id] = [remark for remark in predicted.prediction.remarks if not remark.of_model]
-        self.predictor.say("note", unread_clips(case, predicted.scored))
+        self.predictor.say("note", note_unreadable_clips(case, predicted.scored))
         if self.writer:
             self.writer.write(predicted)
         with self._defer_report_errors():
@@ -229,9 +231,9 @@ class _PredictionJob:
         model_remarks = self.predictor.list_remarks_on_model()
         self.remarks[case_id] = make_remarks("caution", assessment.cautions)
         make_assessment_card(assessment, model_remarks).write(folder)
-        write_json(folder / MADE, {"refusal": assessment.refusal})
+        write_json(folder / PROVENANCE_FILE, {"refusal": assessment.refusal})
         cautions = " ".join([*map(str, model_remarks), *assessment.cautions])
-        write_rows(folder / TABLE, [assessment.row | {"cautions": cautions, "refused": "yes"}])
+        write_rows(folder / CASE_TABLE, [assessment.row | {"cautions": cautions, "refused": "yes"}])
 
     def finish(self, out: Path, read_errors: Mapping[str, str], single_file: bool, case_folders: Set[str]) -> None:
         """Write the table and the page of all cases, log the warnings, and then raise any deferred error.
@@ -240,9 +242,9 @@ class _PredictionJob:
         """
         accelerator = self.predictor.accelerator
         waiting_group = create_waiting_group(accelerator.num_processes)
-        if accelerator.is_main_process and (table := write_list(out)):
+        if accelerator.is_main_process and (table := write_summary_table(out)):
             self.predictor.progress.say(f"list     {table}")
-            members = [describe(member) for member in self.predictor.members]
+            members = [get_model_info(member) for member in self.predictor.members]
             model_description = [describe_outputs(self.predictor.info), *describe_training(members)]
             rows = list(read_rows(table))
             shown_rows = [row for row in rows if row["folder"] in case_folders] if single_file else rows
@@ -261,7 +263,7 @@ class _PredictionJob:
         if page.is_file():
             size = f" ({page.stat().st_size / 10**6:.1f} MB, with its pictures and videos)" if single_file else ""
             self.predictor.progress.say(f"page     {page}{size}")
-        report_failed(read_errors)
+        raise_if_cases_failed(read_errors)
         if self.report_errors:
             raise self.report_errors[0]
 
@@ -270,17 +272,17 @@ def predict_into(
     folder: Path, predictor: Predictor, case: Case, windows: Windows, prompts: Prompts | None
 ) -> Predicted:
     """Predict on a prepared case. Its masks are streamed to ``folder`` as they are computed."""
-    mask_output = masks_of(predictor.info.outputs)
+    mask_output = find_mask_output(predictor.info.outputs)
     if mask_output is not None:
         blocks = TrackedBlocks(predictor.masks(case, windows, prompts))
         files, pixels = write_masks(blocks, folder / "masks", mask_output.classes, name_frames(case))
-        written_masks = TakenMasks(blocks, pixels, lambda frame: read_mask(files[frame]))
+        written_masks = CollectedMasks(blocks, pixels, lambda frame: read_mask(files[frame]))
         return Predicted(folder=folder, prediction=predictor.conclude(case, windows, written_masks), masks=files)
     # The out-of-distribution check runs in the background: the few frames it reads may lie far from a keyframe.
     with Worker("medvid-unlike") as worker:
         get_ood_result = None
         if has_safe_readers(case):
-            get_ood_result = worker.submit(lambda: unlike_training(predictor.info, case)).result
+            get_ood_result = worker.submit(lambda: detect_distribution_shift(predictor.info, case)).result
         return Predicted(folder=folder, prediction=predictor.conclude(case, windows, None, get_ood_result), masks=())
 
 
@@ -288,14 +290,14 @@ def _write_tables(predicted: Predicted, info: ModelInfo) -> None:
     """Write the CSV tables of a case, and the records of its crop and its test-time normalisation."""
     folder = predicted.folder
     prediction = predicted.prediction
-    mask_output = masks_of(info.outputs)
+    mask_output = find_mask_output(info.outputs)
     crop = find_crop(prediction.case, info.clip_config())
     if crop is not None:
         height, width = image_size(prediction.case.streams["video"])
         crop_record = {"fan_crop": info.fan_crop, **crop._asdict(), "source_height": height, "source_width": width}
         write_json(folder / "crop.json", crop_record)
     if prediction.adaptation and prediction.adaptation.steps:
-        write_json(folder / MADE, {"adaptation": prediction.adaptation.to_dict()})
+        write_json(folder / PROVENANCE_FILE, {"adaptation": prediction.adaptation.to_dict()})
     segments = [row for timeline in prediction.timelines for row in timeline.list_rows()]
     if segments:
         write_rows(folder / "segments.csv", segments)
@@ -308,7 +310,7 @@ def _write_tables(predicted: Predicted, info: ModelInfo) -> None:
         write_frame_table(folder / StoredRun.FRAMES, [prediction.scored], info.outputs)
     elif frames := prediction.frame_rows:
         write_rows(folder / StoredRun.FRAMES, frames)
-    write_rows(folder / TABLE, [prediction.row])
+    write_rows(folder / CASE_TABLE, [prediction.row])
 
 
 def _read_prompts(videos: Videos, file: Path | str) -> Mapping[str, Prompts]:
@@ -316,7 +318,7 @@ def _read_prompts(videos: Videos, file: Path | str) -> Mapping[str, Prompts]:
     prompts_by_case = videos.read_prompts(file)
     notes = {case_id: case_prompts.notes for case_id, case_prompts in prompts_by_case.items()}
     cases_with_notes = (replace(case, clips=(), notes=notes.get(case.case_id, ())) for case in videos.found)
-    videos.predictor.say("note", case_notes(cases_with_notes))
+    videos.predictor.say("note", collect_case_notes(cases_with_notes))
     return prompts_by_case
 
 
@@ -324,7 +326,7 @@ def check_positions(predictor: Predictor, cases: Sequence[Case], windows: Window
     """Warn if predictions depend on a frame's position in its window, unless training has already tested that."""
     if predictor.info.depends_on_position is None and depends_on_position(predictor.abilities, cases, windows):
         predictor.model.medvid = replace(predictor.info, depends_on_position=True)  # type: ignore[assignment]
-        predictor.say("caution", [POSITION_CAUTION])
+        predictor.say("caution", [POSITION_WARNING])
 
 
 def _log_start(predictor: Predictor, num_cases: int, num_pending: int) -> None:
@@ -332,12 +334,12 @@ def _log_start(predictor: Predictor, num_cases: int, num_pending: int) -> None:
         predictor.say(
             "kept", [f"{num_cases - num_pending} of {counted(num_cases, 'case')}, predicted earlier with this model"]
         )
-    for line in card_lines(predictor.device):
+    for line in format_gpu_warning(predictor.device):
         predictor.progress.say(line, "once")
-    say_scan(predictor.progress, predictor.scan)
+    show_scan_backend(predictor.progress, predictor.scan)
 
 
-def _load_earlier_warnings(folders: CaseFolders, pending: Opened) -> dict[str, list[Remark]]:
+def _load_earlier_warnings(folders: CaseFolders, pending: OpenedVideos) -> dict[str, list[Remark]]:
     """Return by case id the warnings stored with predictions that are reused from an earlier call."""
     pending_folders = {name for _, name in pending.cases}
     earlier_cards = {
@@ -350,13 +352,13 @@ def _load_earlier_warnings(folders: CaseFolders, pending: Opened) -> dict[str, l
 
 def _build_writer(spec: WriterSpec, folders: CaseFolders, predictor: Predictor) -> Writer:
     """Build a plugin's writer for an extra output format. The writer rejects requests that it cannot write."""
-    request = Request(
+    request = PredictRequest(
         out=folders.out,
         cases=[(case, folders.out / name) for case, name in folders.opened.cases],
         model=predictor.info,
-        made=folders.made,
+        made=folders.provenance,
         prepared=folders.opened.preparation is not None,
         progress=predictor.progress,
-        notes=predictor.notes(answers_for(predictor.info.pooling), decides=False),
+        notes=predictor.notes(describe_prediction_unit(predictor.info.pooling), decides=False),
     )
     return cast(Writer, resolve(spec.build)(request))

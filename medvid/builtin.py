@@ -1,6 +1,6 @@
 """The built-in video readers and the lookup of user-defined components, registered like any plugin."""
 
-from medvid.system.packages import how_to_get
+from medvid.system.packages import suggest_missing_package
 from medvid_core.errors import PluginError
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ReaderSpec, Spec
@@ -52,6 +52,6 @@ def medvid_unlisted(kind: str, name: str) -> Spec | None:
     from medvid.own.specs import find_spec
 
     spec = find_spec(kind, name)
-    if spec is None and (advice := how_to_get(kind, name)):
+    if spec is None and (advice := suggest_missing_package(kind, name)):
         raise PluginError(advice)
     return spec

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 from medvid.cohort.index import index_dataset
 from medvid.plain_loss import PlainLoss
 from medvid.settings.compatibility import require_tasks
-from medvid.settings.datasets import detect_dataset, find_root, located
+from medvid.settings.datasets import detect_dataset, find_root, parse_location
 from medvid.settings.loss_terms import LossSumConfig, configure_terms, find_terms, is_sum
 from medvid.system.open_files import releasing_files
 from medvid_core import plugins
 from medvid_core.config.sections import build_section
-from medvid_core.contract import call, output_specs, require
+from medvid_core.contract import call_reference, require_output_specs, require_type
 from medvid_core.data.cases import Index
 from medvid_core.losses.base import build_loss
 from medvid_core.metrics.base import CaseMetric, Metric
@@ -51,7 +51,7 @@ def open_dataset(name_or_path: str | Path, dataset: str = "", **config: Any) -> 
         DataError: the path holds no usable case; see also `medvid.cohort.index.index_dataset`.
     """
     registry = plugins.registry()
-    path = located(name_or_path)
+    path = parse_location(name_or_path)
     requested_spec = registry.get(DatasetSpec, dataset) if dataset else None
     root: Path | str | None = path
     if isinstance(path, Path):
@@ -62,7 +62,7 @@ def open_dataset(name_or_path: str | Path, dataset: str = "", **config: Any) -> 
         spec = detect_dataset(registry, root)
     else:
         spec = registry.get(DatasetSpec, str(name_or_path))
-    return index_dataset(spec, root, build_section(spec.config, "dataset", config), given=Path(name_or_path))
+    return index_dataset(spec, root, build_section(spec.config, "dataset", config), user_path=Path(name_or_path))
 
 
 def create_loss(name: GivenLoss, outputs: Sequence[OutputSpec], **config: Any) -> PlainLoss:
@@ -75,11 +75,11 @@ def create_loss(name: GivenLoss, outputs: Sequence[OutputSpec], **config: Any) -
         PluginError: no plugin provides the loss.
         ConfigError: a setting is invalid, or the loss does not support the task.
     """
-    from medvid.own.components import bring_loss
+    from medvid.own.components import register_loss
     from medvid.own.loss_sum import build_loss_sum
 
-    outputs = output_specs(outputs)
-    with bring_loss(name) as loss_name:
+    outputs = require_output_specs(outputs)
+    with register_loss(name) as loss_name:
         terms = configure_terms(find_terms(plugins.registry(), loss_name), config)
         if is_sum(terms) or not isinstance(name, str):
             return PlainLoss.of(build_loss_sum(LossSumConfig(terms), outputs), loss_name, outputs)
@@ -96,7 +96,7 @@ def create_metric(name: str, outputs: Sequence[OutputSpec]) -> Metric | CaseMetr
         ConfigError: the metric does not support the task.
     """
     spec = plugins.registry().get(MetricSpec, name)
-    outputs = output_specs(outputs)
+    outputs = require_output_specs(outputs)
     require_tasks(spec, outputs)
     return build_metric(spec, outputs)
 
@@ -111,8 +111,8 @@ def build_metric(spec: MetricSpec, outputs: tuple[OutputSpec, ...]) -> Metric | 
         f"the metric {spec.name!r}: a subclass of medvid_core.Metric for masks, of medvid_core.CaseMetric for anything "
         "else"
     )
-    metric: Metric | CaseMetric = require(
-        call(spec.build, "outputs", outputs), Metric | CaseMetric, spec.build, expected
+    metric: Metric | CaseMetric = require_type(
+        call_reference(spec.build, "outputs", outputs), Metric | CaseMetric, spec.build, expected
     )
     metric.name = spec.name
     return metric

@@ -8,9 +8,9 @@ from typing import Any
 from torch import nn
 
 from medvid.api import PathArgument, expand_to_path
-from medvid.own.changes import refuse_idle_change
-from medvid.own.models import bring_model
-from medvid.settings.wording import in_python
+from medvid.own.changes import require_modified_network
+from medvid.own.models import register_model_temporarily
+from medvid.settings.wording import reword_for_python
 from medvid.training.pretrained import build_from_weights
 from medvid.training.request import TrainingRequest
 from medvid_core.errors import MedvidError
@@ -48,9 +48,9 @@ def create_model(
         ConfigError: there is no such preset or setting, or the model does not support the task.
         CheckpointError: the weights are unknown, were not downloaded, or do not fit.
     """
-    with bring_model(name) as registered_name:
+    with register_model_temporarily(name) as registered_name:
         model_name = str(registered_name)
-        config_fields = {field.name for field in fields(resolve(build.model_spec(model_name).config))}
+        config_fields = {field.name for field in fields(resolve(build.get_model_spec(model_name).config))}
         if weights is not None and "weights" in config_fields:
             config["weights"] = weights
             weights = None
@@ -60,7 +60,7 @@ def create_model(
         path = expand_to_path("weights", weights)
         if path in (None, Path(RANDOM)) and not source:
             network = build.create_model(model_name, outputs=outputs, preset=preset or "full", **config)
-            refuse_idle_change(network, build.model_spec(model_name))
+            require_modified_network(network, build.get_model_spec(model_name))
             return network
         overrides = [f"preset={preset}"] if preset else []
         request = TrainingRequest(model=model_name, settings=overrides, weights=path, source=source, yes=accept_terms)
@@ -68,11 +68,11 @@ def create_model(
             located_weights = request.find_weights()
             published_weights = request.describe_weights(located_weights).listed
             # Validate the settings first, so that a mistake does not cost a download.
-            info = build.planned(model_name, outputs, preset, config, published_weights)
-            initial_weights = request.fetch_found(located_weights)
+            info = build.make_model_info(model_name, outputs, preset, config, published_weights)
+            initial_weights = request.fetch_located_weights(located_weights)
             network, _ = build_from_weights(info, initial_weights.weights, initial_weights.source)
-            refuse_idle_change(network, info.spec)
+            require_modified_network(network, info.spec)
             return network
         except MedvidError as error:
-            error.args = (in_python(str(error)),)
+            error.args = (reword_for_python(str(error)),)
             raise

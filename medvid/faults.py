@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 
 from medvid.remarks import merge_remarks
-from medvid_core.errors import DataError, few
+from medvid_core.errors import DataError, join_truncated
 
 MAX_LISTED_ERRORS = 20
 """Maximum number of errors that are listed; the rest are only counted."""
@@ -29,7 +29,7 @@ def _find_needed_setting(error: BaseException | None) -> str:
 
 
 @contextmanager
-def together() -> Iterator[Callable[[], AbstractContextManager[None]]]:
+def collect_data_errors() -> Iterator[Callable[[], AbstractContextManager[None]]]:
     """Collect the `DataError` of several checks and raise them as one, so that a user can fix all in one go.
 
     Yields:
@@ -62,7 +62,7 @@ def together() -> Iterator[Callable[[], AbstractContextManager[None]]]:
         raise DataError("\n".join(lines))
 
 
-def describe_failures(reasons: Mapping[str, str], most: int | None = None) -> list[str]:
+def describe_failures(reasons: Mapping[str, str], max_cases: int | None = None) -> list[str]:
     """Return a line for each reason why cases cannot be used, given the reason of each case by its id.
 
     Reasons that differ only in names of files and in numbers share a line, which gives the first as an example. It
@@ -73,20 +73,20 @@ def describe_failures(reasons: Mapping[str, str], most: int | None = None) -> li
     for remark in groups:
         first, *others = remark.cases
         example = f"{first}: {reasons[first]}"
-        names = few(remark.cases, most or len(remark.cases))
+        names = join_truncated(remark.cases, max_cases or len(remark.cases))
         lines.append(f"{len(remark.cases)} cases ({names}), all like {example}" if others else example)
     return lines
 
 
 def summarise_failures(reasons: Mapping[str, str]) -> str:
     """Return the first few lines of `describe_failures` as one sentence for an error; only one if they are long."""
-    lines = [line.rstrip(".") for line in describe_failures(reasons, most=5)]
+    lines = [line.rstrip(".") for line in describe_failures(reasons, max_cases=5)]
     shown_lines = lines[:3] if len("".join(lines[:3])) < 300 else lines[:1]
     more = f"; and {len(lines) - len(shown_lines)} more" if len(lines) > len(shown_lines) else ""
     return "; ".join(shown_lines) + more
 
 
-def report_failed(reasons_by_case: Mapping[str, str]) -> None:
+def raise_if_cases_failed(reasons_by_case: Mapping[str, str]) -> None:
     """Raise an error if any videos could not be read, so that they are not skipped silently.
 
     Raises:

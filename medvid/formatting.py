@@ -95,12 +95,12 @@ def number(value: float, digits: int = 3) -> str:
     return f"{value:.{decimals}f}"
 
 
-def with_deviation(value: float, deviation: float) -> str:
+def format_with_deviation(value: float, deviation: float) -> str:
     """Return ``mean ± sd``, without the second if it is undefined."""
     return number(value) if math.isnan(deviation) else f"{number(value)} ± {number(deviation)}"
 
 
-def in_brackets(value: float, low: float, high: float) -> str:
+def format_with_interval(value: float, low: float, high: float) -> str:
     """Return ``0.912 (0.880 to 0.944)``; only the value if there is no interval."""
     return number(value) if math.isnan(low) else f"{number(value)} ({number(low)} to {number(high)})"
 
@@ -158,7 +158,7 @@ def _prettify_name(metric: str) -> str:
     return " ".join([first[:1].upper() + first[1:], *rest])
 
 
-def shortened(text: object, max_length: int = 20) -> str:
+def truncate_text(text: object, max_length: int = 20) -> str:
     """Return a text on one line, with a limited number of characters."""
     line = " ".join(str(text).split())
     return line if len(line) <= max_length else f"{line[: max_length - 1]}…"
@@ -198,7 +198,7 @@ def counted(count: int, noun: str) -> str:
     return f"{count} {noun if count == 1 else plural}"
 
 
-def printable(text: object) -> str:
+def escape_control_characters(text: object) -> str:
     """Return a text with its control characters escaped, as in ``\\x1b``.
 
     Names of files, classes and cases are untrusted: unescaped, they could clear the terminal or fake a line of output.

@@ -10,7 +10,7 @@ import functools
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
-from medvid_core.contract import check_arguments, check_loss_parts, handmade
+from medvid_core.contract import check_arguments, check_loss_terms, wrap_user_batch
 from medvid_core.errors import ConfigError
 from medvid_core.losses.base import Loss
 from medvid_core.specs import OutputSpec
@@ -55,13 +55,13 @@ class PlainLoss:
         """
         sums = self(outputs, batch)
         counts = self.counts(batch)
-        term_sums = check_loss_parts(self._built_as[0], sums, counts)
+        term_sums = check_loss_terms(self._built_as[0], sums, counts)
         term_means = (total / counts[term].where(counts[term] > 0, 1) for term, total in term_sums.items())
         return cast("Tensor", sum(term_means))
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
         """Return the number of elements that each term is averaged over, see `Loss`."""
-        return cast(Loss, super()).counts(handmade(batch))
+        return cast(Loss, super()).counts(wrap_user_batch(batch))
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Return the sum of each term, see `Loss`. Raises ConfigError for invalid or swapped arguments."""

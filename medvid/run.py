@@ -7,31 +7,31 @@ import os
 from dataclasses import replace
 from pathlib import Path
 
-from medvid.formatting import printable
+from medvid.formatting import escape_control_characters
 from medvid.settings.explanation import explain_settings
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.progress import Progress
-from medvid.system.reuse import indexed_once
-from medvid.training.planner import settle_run
+from medvid.system.reuse import cache_indexing
+from medvid.training.planner import resolve_run
 from medvid.training.request import TrainingRequest
 from medvid.training.weights import PlanAndWeights
 
 
-@indexed_once()
+@cache_indexing()
 def train(request: TrainingRequest) -> Path:
     """Plan and train a model, or resume a stopped run; return the folder of the run.
 
     Raises:
         MedvidError: the data, the settings, the weights or a checkpoint cannot be used.
     """
-    resolved, plan_and_weights = settle_run(request)  # check the data, time this machine, plan, and fetch the weights
+    resolved, plan_and_weights = resolve_run(request)  # check the data, time this machine, plan, and fetch the weights
     config = resolved.config
     if os.environ.get("RANK", "0") == "0":
         Progress().say(f"training {resolved.model.name} on {config.dataset.name}, preset {config.preset}")
-    return train_settled(resolved, plan_and_weights, request.out, request.resume, request.expect_processes)
+    return train_resolved(resolved, plan_and_weights, request.out, request.resume, request.expect_processes)
 
 
-def train_settled(
+def train_resolved(
     resolved: ResolvedConfig,
     plan_and_weights: PlanAndWeights,
     out: Path | None = None,
@@ -48,6 +48,7 @@ def train_settled(
         expect_processes: raise an error if the number of processes is a different one.
     """
     from medvid.training.batch_size import choose_batches
+    from medvid.training.begin import begin_run
     from medvid.training.callback_watch import CallbackWatch
     from medvid.training.checkpoint import shrink_checkpoints_when_done
     from medvid.training.cohort import load_cohort, prepare_cohort
@@ -55,14 +56,13 @@ def train_settled(
     from medvid.training.feeding.cuda import build_feeder, prepare_feeder
     from medvid.training.feeding.folder import open_output_cache
     from medvid.training.finish import cache_last_validation, evaluate, fit_after_training, write_report
-    from medvid.training.first_record import begin_run
     from medvid.training.outcome import end_if_interrupted, reserve_run, save_if_interrupted, supervise
     from medvid.training.precision import check_precision
     from medvid.training.replay import replay_steps
     from medvid.training.rescoring import score_again, was_scored_again
     from medvid.training.scaling.strategies import enable_checkpointing
     from medvid.training.setup import assemble_session, build_learner
-    from medvid.training.trainer import build_trackers, build_trainer, choose_method, choose_strategy, keep_frames
+    from medvid.training.trainer import build_trackers, build_trainer, cache_frames, choose_method, choose_strategy
     from medvid_core.training.loop import train_loop
 
     if resume and was_scored_again(resume):  # post-training fits must not be repeated with the changed scoring settings
@@ -100,7 +100,7 @@ def train_settled(
             supervise(setup, session, trainer),
             open_output_cache(session.config, session.network, session.accelerator) as cache,
         ):
-            with save_if_interrupted(setup, trainer), keep_frames(session, trainer) as caching_trainer:
+            with save_if_interrupted(setup, trainer), cache_frames(session, trainer) as caching_trainer:
                 rescore_earlier_best(trainer)  # only for a run that an earlier release has started
                 with replay_steps(session, caching_trainer) as replaying_trainer:
                     train_loop(cache_last_validation(replaying_trainer, cache), build_feeder)
@@ -114,7 +114,7 @@ def train_settled(
 def train_or_print(request: TrainingRequest) -> None:
     """Do what ``medvid-run train`` does: train, or only print the settings."""
     if request.print_config:
-        resolved, _ = settle_run(request)
-        print(printable(explain_settings(resolved)))
+        resolved, _ = resolve_run(request)
+        print(escape_control_characters(explain_settings(resolved)))
     else:
         train(request)

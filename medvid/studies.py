@@ -15,12 +15,17 @@ from medvid.api import PathArgument, expand_to_path, expand_to_text, run_as_comm
 from medvid.experiments.compare.experiment import CompareOptions, train_and_compare
 from medvid.experiments.cv import cv
 from medvid.experiments.cv.options import CvOptions
-from medvid.experiments.train_many import runs_of
-from medvid.own.components import Function, GivenLoss, bring_components, bring_loss, take_loss
-from medvid.own.models import bring_for, bring_model, bring_trained
+from medvid.experiments.train_many import get_row_folder
+from medvid.own.components import Function, GivenLoss, extract_custom_loss, register_components, register_loss
+from medvid.own.models import register_model_for_weights, register_model_temporarily, register_trained_model
 from medvid.own.network import Network
-from medvid.own.training_parts import GivenOptimizer, Transform, bring_for_row, bring_optimizer_and_transform
-from medvid.settings.parsing import GivenSettings, parse_overrides, to_words
+from medvid.own.training_components import (
+    GivenOptimizer,
+    Transform,
+    register_optimizer_and_transform,
+    register_row_components,
+)
+from medvid.settings.parsing import GivenSettings, parse_overrides, to_overrides
 from medvid.training.request import TrainingRequest
 from medvid_core import plugins
 from medvid_core.errors import ConfigError
@@ -56,18 +61,18 @@ def cross_validate(
     Returns:
         The cross-validation with its pooled ``summary``. Used as a model, it is the ensemble mean of its folds.
     """
-    settings, loss = take_loss(settings, loss)
+    settings, loss = extract_custom_loss(settings, loss)
     with (
-        bring_for(weights, model, _require_folder(out))
+        register_model_for_weights(weights, model, _require_folder(out))
         if weights
-        else bring_model(model, out=_require_folder(out)) as model_name,
-        bring_components(loss, metrics, callbacks, _require_folder(out)) as component_overrides,
-        bring_optimizer_and_transform(optimizer, transform, settings, _require_folder(out)) as training_settings,
+        else register_model_temporarily(model, out=_require_folder(out)) as model_name,
+        register_components(loss, metrics, callbacks, _require_folder(out)) as component_overrides,
+        register_optimizer_and_transform(optimizer, transform, settings, _require_folder(out)) as training_settings,
     ):
         request = TrainingRequest(
             model=model_name,
             data=expand_to_text("data", data),
-            settings=[*to_words(settings), *component_overrides, *to_words(training_settings)],
+            settings=[*to_overrides(settings), *component_overrides, *to_overrides(training_settings)],
             weights=expand_to_path("weights", weights),
             yes=accept_terms,
             out=_require_folder(out),
@@ -144,11 +149,11 @@ def compare(
     ``out`` gets the tables, and figures as PDF and PNG: ``comparison-differences``, and ``comparison-cases`` for masks
     or ``comparison-predictions-OUTPUT`` for other outputs.
     """
-    settings, loss = take_loss(settings, loss)
+    settings, loss = extract_custom_loss(settings, loss)
     with ExitStack() as stack:
-        component_overrides = stack.enter_context(bring_components(loss, metrics, callbacks, _require_folder(out)))
+        component_overrides = stack.enter_context(register_components(loss, metrics, callbacks, _require_folder(out)))
         training_settings = stack.enter_context(
-            bring_optimizer_and_transform(optimizer, transform, settings, _require_folder(out))
+            register_optimizer_and_transform(optimizer, transform, settings, _require_folder(out))
         )
         runs, rows = _partition_rows(models, bool(data), _require_folder(out), stack, settings)
         if (training_settings or callbacks) and not rows:
@@ -157,7 +162,7 @@ def compare(
             _reject_inherited_learning_rate(rows)
         if loss is not None and not rows:
             raise ConfigError("Finished runs were trained with their own loss. Omit loss, or give models to train.")
-        overrides = [*to_words(settings), *component_overrides, *to_words(training_settings)]
+        overrides = [*to_overrides(settings), *component_overrides, *to_overrides(training_settings)]
         request = TrainingRequest(
             data=expand_to_text("data", data),
             settings=overrides,
@@ -212,14 +217,20 @@ def _partition_rows(
         return isinstance(value, os.PathLike) or (isinstance(value, str) and not has_data and Path(value).is_dir())
 
     def register_row_model(name: str, model: Network | str) -> str:
-        return str(stack.enter_context(bring_model(model, out=out, row=runs_of(out, name) if name else None)))
+        return str(
+            stack.enter_context(
+                register_model_temporarily(model, out=out, row=get_row_folder(out, name) if name else None)
+            )
+        )
 
     def read_row_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]:
-        row = runs_of(out, name) if name else None
-        remaining, loss = take_loss(stack.enter_context(bring_for_row(settings, shared_settings, out, row)))
-        overrides = parse_overrides(to_words(remaining))
+        row = get_row_folder(out, name) if name else None
+        remaining, loss = extract_custom_loss(
+            stack.enter_context(register_row_components(settings, shared_settings, out, row))
+        )
+        overrides = parse_overrides(to_overrides(remaining))
         if loss is not None:
-            overrides["loss.name"] = stack.enter_context(bring_loss(loss, out, row))
+            overrides["loss.name"] = stack.enter_context(register_loss(loss, out, row))
         return overrides
 
     runs: dict[str, list[Path]] = {}
@@ -249,7 +260,7 @@ def export(
     command = plugins.registry().get(CommandSpec, "export")  # its error names the package to install
     folder = _require_folder(out)
     work = partial(load_module(command.module).export_model, Path(source), folder)
-    with bring_trained(source, model), patch_environment(WORLD_SIZE=1):  # a script may call it in one process
+    with register_trained_model(source, model), patch_environment(WORLD_SIZE=1):  # a script may call it in one process
         return run_as_command("export", work, {"out": folder}, [source], None, verbose).path
 
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 UNLABELLED = 255
 """Mask value of pixels without annotation; losses and metrics leave them out."""
 
-LATEST = 8
+HISTORY_LENGTH = 8
 """The number of measurements from earlier visits that a batch holds under ``history``."""
 
 Sample = dict[str, Any]
@@ -114,7 +114,8 @@ class Source:
         ignore: for masks, the pixel value that means unlabelled; -1 if there is none.
         configured: for masks, whether these values come from the settings ``dataset.mask_…``. Error messages then name
             those settings.
-        options: anything else that your reader needs, as plain and hashable data; see `medvid.system.hashes.plain`.
+        options: anything else that your reader needs, as plain and hashable data; see
+            `medvid.system.hashes.to_plain_data`.
         kind: what a stream other than ``video`` and ``mask`` holds, which decides how it is cropped, resized and
             augmented. An ``image`` is treated like the video. A ``mask`` holds the covered fraction of each pixel, and
             gets no changes of brightness. A ``vector`` is optical flow in pixels, float32 [T,2,H,W]: mirroring negates
@@ -158,7 +159,7 @@ def is_same_scale(spacing: Sequence[float], other_spacing: Sequence[float]) -> b
 Reader = Callable[[Source, Sequence[int]], Array]
 
 
-class Stamps(tuple[float, ...]):
+class TimeStamps(tuple[float, ...]):
     """The time stamps that a video file stores for its frames; empty if the frames are evenly spaced.
 
     Unlike other values of `Case.times_s`, they belong to the recording, so a data set's fingerprint leaves them out.
@@ -169,7 +170,7 @@ class Stamps(tuple[float, ...]):
 
     header_fps: float | None
 
-    def __new__(cls, times_s: Iterable[float] = (), header_fps: float | None = None) -> Stamps:
+    def __new__(cls, times_s: Iterable[float] = (), header_fps: float | None = None) -> TimeStamps:
         """Return these times with the header's rate."""
         stamps = super().__new__(cls, times_s)
         stamps.header_fps = header_fps
@@ -334,7 +335,7 @@ class Case:
         """
         if self.header_timing is not None:
             return self.header_timing
-        return (self.times_s.header_fps, ()) if isinstance(self.times_s, Stamps) else (self.fps, self.times_s)
+        return (self.times_s.header_fps, ()) if isinstance(self.times_s, TimeStamps) else (self.fps, self.times_s)
 
     def times_of(self, frames: Integers) -> Floats:
         """Return when these frames were taken, in seconds; NaN where unknown."""

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from medvid_core.cases import Batch
 
 
-def call(reference: str, argument_names: str, *arguments: Any, **keywords: Any) -> Any:
+def call_reference(reference: str, argument_names: str, *arguments: Any, **keywords: Any) -> Any:
     """Import a plugin's function, check its signature, and call it.
 
     Args:
@@ -39,7 +39,7 @@ def call(reference: str, argument_names: str, *arguments: Any, **keywords: Any) 
     return function(*arguments, **keywords)
 
 
-def require(returned: Any, expected_type: type | UnionType, subject: str, expectation: str) -> Any:
+def require_type(returned: Any, expected_type: type | UnionType, subject: str, expectation: str) -> Any:
     """Return the result of a plugin's function, which must be of a type.
 
     Args:
@@ -57,7 +57,7 @@ def require(returned: Any, expected_type: type | UnionType, subject: str, expect
     raise PluginError(f"{subject} returned {description}; it must return {expectation}.")
 
 
-def mapping_of(returned: Any, subject: str, expectation: str) -> Mapping[str, Any]:
+def require_mapping(returned: Any, subject: str, expectation: str) -> Mapping[str, Any]:
     """Return the result of a plugin's function, which must be a mapping.
 
     Args:
@@ -68,7 +68,7 @@ def mapping_of(returned: Any, subject: str, expectation: str) -> Mapping[str, An
     Raises:
         PluginError: it is not a mapping.
     """
-    mapping: Mapping[str, Any] = require(returned, Mapping, subject, f"a dict: {expectation}")
+    mapping: Mapping[str, Any] = require_type(returned, Mapping, subject, f"a dict: {expectation}")
     return mapping
 
 
@@ -106,7 +106,7 @@ def check_logits(outputs: Sequence[OutputSpec], predictions: Mapping[str, Tensor
             )
 
 
-class Outputs:
+class OutputHook:
     """The forward hook on every network. It checks the outputs, and scales regression outputs to their unit.
 
     Args:
@@ -128,7 +128,7 @@ class Outputs:
             PluginError: it did not return a dict with every output in the shape of its task.
         """
         batch = arguments[0]
-        predictions = self.read(returned, batch)
+        predictions = self.validate_and_scale(returned, batch)
         info = getattr(network, "medvid", None)
         shrinkage = {} if info is None or network.training else info.shrinkage
         for output, task in self.outputs:
@@ -136,11 +136,11 @@ class Outputs:
                 predictions.update(task.shrink(output, predictions[output.name], shrinkage[output.name], batch))
         return predictions
 
-    def read(self, returned: Any, batch: Batch) -> dict[str, Tensor]:
+    def validate_and_scale(self, returned: Any, batch: Batch) -> dict[str, Tensor]:
         """Check the names and shapes of a network's outputs, and undo the standardisation of regression outputs."""
         subject = f"The network of {self.name}"
         video_shape = tuple(batch["video"].shape)
-        predictions = dict(mapping_of(returned, subject, self.expectation))
+        predictions = dict(require_mapping(returned, subject, self.expectation))
         for output, task in self.outputs:
             if output.name not in predictions:
                 returned_names = ", ".join(map(repr, predictions)) or "none at all"
@@ -174,7 +174,7 @@ def _make_device_vector(numbers: Sequence[float], like: Tensor) -> Tensor:
     return torch.stack([like.new_full((), number) for number in numbers])
 
 
-def output_specs(outputs: Any) -> tuple[OutputSpec, ...]:
+def require_output_specs(outputs: Any) -> tuple[OutputSpec, ...]:
     """Return the ``outputs`` that a model, loss or metric is to be built for. Raises ConfigError for anything else."""
     specs = tuple(outputs) if isinstance(outputs, Iterable) else (None,)
     if not all(isinstance(output, OutputSpec) for output in specs):
@@ -207,7 +207,7 @@ class _UserBatch(dict[str, Any]):
         raise _MissingEntryError(key, *self)
 
 
-def handmade(batch: Any) -> Any:
+def wrap_user_batch(batch: Any) -> Any:
     """Wrap a user's batch so that a missing key gets a default or a helpful error. medvid's own are unchanged."""
     return _UserBatch(batch) if type(batch) is dict and "case_id" not in batch else batch
 
@@ -240,10 +240,10 @@ def check_arguments(subject: str, specs: Sequence[OutputSpec], outputs: Any, bat
                 raise ConfigError(
                     f"{usage}, with logits [B,T,K,H,W] and a mask [B,T,H,W], not {logits_shape} and {mask_shape}."
                 )
-    return handmade(batch)
+    return wrap_user_batch(batch)
 
 
-def check_loss_parts(name: str, returned: Any, counts: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def check_loss_terms(name: str, returned: Any, counts: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Check and return the terms of a loss.
 
     Args:
@@ -255,7 +255,7 @@ def check_loss_parts(name: str, returned: Any, counts: Mapping[str, Tensor]) -> 
         PluginError: they are not a dict of scalars, or one has no count.
     """
     subject = f"The loss {name!r}"
-    terms = dict(mapping_of(returned, subject, "the sum of each part, {'part': tensor []}, beside counts(batch)"))
+    terms = dict(require_mapping(returned, subject, "the sum of each part, {'part': tensor []}, beside counts(batch)"))
     for term, value in terms.items():
         if term not in counts:
             raise PluginError(

@@ -91,7 +91,7 @@ _ERRNO_NAMES_BY_REMEDY = {
 }
 _TRANSIENT_WINDOWS_ERRORS = (21, 32, 33, 51, 53, 54, 55, 59, 64, 121, 1231)
 """Codes for a drive that is not ready, a file that is in use, and the faults of a network."""
-_PAUSES_S = (0.02, 0.2, 1.0)
+_RETRY_DELAYS_S = (0.02, 0.2, 1.0)
 
 
 def find_remedy(error: BaseException) -> str:
@@ -109,7 +109,7 @@ def find_remedy(error: BaseException) -> str:
     return remedies.get(getattr(error, "errno", None), "")
 
 
-def trouble(error: BaseException) -> str:
+def describe_system_error(error: BaseException) -> str:
     """Describe a file system error or a lack of memory, with advice; return an empty string for any other error."""
     remedy = find_remedy(error)
     if remedy and isinstance(error, OSError):
@@ -146,10 +146,10 @@ def raise_if_unavailable(error: BaseException, subject: str, error_type: type[Me
 
 def wait_for_retry(error: UnavailableError, failures: int) -> None:
     """Pause before a read is repeated, or raise its error. A missing or forbidden file gets only one more try."""
-    max_retries = len(_PAUSES_S) if isinstance(error, TransientError) else 1
+    max_retries = len(_RETRY_DELAYS_S) if isinstance(error, TransientError) else 1
     if failures > max_retries:
         raise error
-    time.sleep(_PAUSES_S[failures - 1])
+    time.sleep(_RETRY_DELAYS_S[failures - 1])
 
 
 def retry_reads[**P, T](read: Callable[P, T]) -> Callable[P, T]:
@@ -173,7 +173,7 @@ def did_you_mean(name: str, known_names: Iterable[str]) -> str:
     return f" Did you mean {matches[0]!r}?" if matches else ""
 
 
-def quoted(argument: object) -> str:
+def shell_quote(argument: object) -> str:
     """Quote a command-line argument for this system's shells. A path that begins with ``-`` gets ``./`` in front.
 
     Most arguments get a form that works on every system: no quotes, or double quotes. `shlex.quote` uses single
@@ -211,6 +211,6 @@ A backslash would escape a closing quote, and PowerShell ends a word that begins
 """
 
 
-def few(names: Sequence[str], max_count: int = 5) -> str:
+def join_truncated(names: Sequence[str], max_count: int = 5) -> str:
     """Join the first ``max_count`` names with commas, and add an ellipsis if there are more."""
     return ", ".join(names[:max_count]) + (", …" if len(names) > max_count else "")

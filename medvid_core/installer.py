@@ -6,7 +6,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from medvid_core.errors import quoted
+from medvid_core.errors import shell_quote
 
 CORE = "medvid-core"
 
@@ -16,7 +16,7 @@ TORCH_FOR_MONAI = "torch<2.16"
 
 def pip_command() -> str:
     """Return ``pip install`` for this environment, by the installer that installed medvid."""
-    return uv_command() if read_own_metadata("INSTALLER") == "uv" else f"{_quote_path(sys.executable)} -m pip install"
+    return uv_command() if read_core_metadata("INSTALLER") == "uv" else f"{_quote_path(sys.executable)} -m pip install"
 
 
 def uv_command() -> str:
@@ -26,7 +26,7 @@ def uv_command() -> str:
     return f"{uv} pip install --python {_quote_path(sys.prefix)}"
 
 
-def read_own_metadata(file: str) -> str:
+def read_core_metadata(file: str) -> str:
     """Return a file that the installer has left in the core's metadata; empty if there is none."""
     try:
         return (importlib.metadata.distribution(CORE).read_text(file) or "").strip()
@@ -40,4 +40,4 @@ def shorten_path(path: Path) -> Path:
 
 
 def _quote_path(path: str) -> str:
-    return quoted(shorten_path(Path(path)))
+    return shell_quote(shorten_path(Path(path)))

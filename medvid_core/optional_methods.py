@@ -25,8 +25,8 @@ class OptionalMethods:
         cached_clips: returns a `ClipPlan` with cached features.
         training_clips: returns a `ClipPlan` for training alone, or None.
         place: chooses the kernels for a device.
-        before_step: may change which parameters learn; call it through `announce_step`.
-        after_step: may do the same; call it through `report_step`.
+        before_step: may change which parameters learn; call it through `call_before_step`.
+        after_step: may do the same; call it through `call_after_step`.
         after_training: fits a layer after the last step.
     """
 
@@ -39,15 +39,15 @@ class OptionalMethods:
     after_training: Callable[[Any], object] | None
 
     @property
-    def has_stages(self) -> bool:
+    def has_step_hooks(self) -> bool:
         """Whether the object is called around each step, and so may freeze or unfreeze parameters."""
         return self.before_step is not None or self.after_step is not None
 
-    def announce_step(self, finished_steps: int, total_steps: int) -> None:
+    def call_before_step(self, finished_steps: int, total_steps: int) -> None:
         """Call the object's ``before_step``, if it has one."""
         self._call("before_step", self.before_step, finished_steps, total_steps)
 
-    def report_step(self, finished_steps: int) -> None:
+    def call_after_step(self, finished_steps: int) -> None:
         """Call the object's ``after_step``, if it has one."""
         self._call("after_step", self.after_step, finished_steps)
 
@@ -62,7 +62,7 @@ class OptionalMethods:
             method(*arguments)
 
 
-def find_methods(owner: object) -> OptionalMethods:
+def find_optional_methods(owner: object) -> OptionalMethods:
     """Collect the optional methods of a network, a layer or a loss, without those of its submodules."""
     return OptionalMethods(
         owner=type(owner).__name__,

@@ -1,8 +1,8 @@
 """The plugin registry: discovers plugins, loads each in isolation, and looks components up by name.
 
 A plugin that fails to load affects only itself: every step (import, API check, registration, each provider call) is
-guarded against everything but Ctrl-C, and a failure becomes a `Problem` that names the distribution, the stage and the
-cause.
+guarded against everything but Ctrl-C, and a failure becomes a `PluginProblem` that names the distribution, the stage
+and the cause.
 """
 
 import contextlib
@@ -26,7 +26,7 @@ from medvid_core.errors import ConfigError, MedvidError, PluginError, ReportErro
 from medvid_core.remedies import MAX_LISTED_NAMES
 from medvid_core.specs import PLUGIN_API, Card, ModelSpec, Spec, resolve
 
-GROUP = "medvid.plugins"
+ENTRY_POINT_GROUP = "medvid.plugins"
 
 KINDS: Mapping[str, tuple[str, type[Spec]]] = {
     "model": ("medvid_models", specs.ModelSpec),
@@ -52,14 +52,14 @@ _HOOK_NAMES = [name for name in vars(hookspecs) if name.startswith("medvid_")]
 _HOOKIMPL_ATTRIBUTE = f"{hookspecs.PROJECT}_impl"
 """Where ``@hookimpl`` leaves its options on a function."""
 
-UPGRADE = "Upgrade the plugin; its author finds what changed in medvid's changelog."
+UPGRADE_ADVICE = "Upgrade the plugin; its author finds what changed in medvid's changelog."
 
 is_loading = ContextVar("is_loading", default=False)
 """Whether plugins are being loaded, in which case the registry cannot be queried yet."""
 
 
 @dataclass(frozen=True)
-class Problem:
+class PluginProblem:
     """What went wrong with one plugin.
 
     Attributes:
@@ -78,7 +78,7 @@ class Problem:
 
 
 @dataclass(frozen=True)
-class Provided:
+class RegistryEntry:
     """A spec and the distribution it comes from.
 
     Attributes:
@@ -102,10 +102,12 @@ class Provided:
     def names(self) -> set[str]:
         """Every name that refers to it, normalised."""
         distributions = (self.distribution, *self.formerly)
-        return {normalise(name) for name in (self.spec.name, *(f"{home}/{self.spec.name}" for home in distributions))}
+        return {
+            normalise_name(name) for name in (self.spec.name, *(f"{home}/{self.spec.name}" for home in distributions))
+        }
 
 
-def normalise(name: str) -> str:
+def normalise_name(name: str) -> str:
     """Return the form in which names are compared: lower case, with ``-`` for ``_``."""
     return name.lower().replace("_", "-")
 
@@ -119,16 +121,16 @@ class Registry:
         provided: the components of each kind in `KINDS`.
         problems: the failures of plugins so far.
         distributions: the version of each distribution whose plugin was loaded.
-        tasks: a cache of the tasks that were requested so far; see `medvid_core.tasks.task_named`.
+        tasks: a cache of the tasks that were requested so far; see `medvid_core.tasks.get_task`.
     """
 
     manager: pluggy.PluginManager
-    provided: dict[str, list[Provided]] = field(default_factory=lambda: {kind: [] for kind in KINDS})
-    problems: list[Problem] = field(default_factory=list)
+    provided: dict[str, list[RegistryEntry]] = field(default_factory=lambda: {kind: [] for kind in KINDS})
+    problems: list[PluginProblem] = field(default_factory=list)
     distributions: dict[str, str] = field(default_factory=dict)
     tasks: dict[str, Any] = field(default_factory=dict)
 
-    def find(self, kind: str, name: str) -> Provided:
+    def find(self, kind: str, name: str) -> RegistryEntry:
         """Return the component of this kind that ``name`` (short or ``distribution/name``) refers to.
 
         Raises:
@@ -136,7 +138,7 @@ class Registry:
         """
         if not isinstance(name, str):
             raise PluginError(f"A {type(name).__name__} is not a name. Give the {kind} by its name.")
-        normalised_name = normalise(name)
+        normalised_name = normalise_name(name)
         candidates = [entry for entry in self.provided[kind] if normalised_name in entry.names]
         if len(candidates) == 1:
             return candidates[0]
@@ -144,7 +146,7 @@ class Registry:
             names = " or ".join(sorted(entry.full_name for entry in candidates))
             raise PluginError(f"The {kind} {name!r} is offered by several plugins. Say which: {names}.")
         if (unlisted := self.manager.hook.medvid_unlisted(kind=kind, name=normalised_name)) is not None:
-            return Provided("python", "", unlisted)
+            return RegistryEntry("python", "", unlisted)
         known = sorted({entry.spec.name for entry in self.provided[kind]})
         lines = [
             f"No {kind} is called '{name}'.{did_you_mean(normalised_name, known)} Known: {', '.join(known) or 'none'}."
@@ -166,18 +168,20 @@ class Registry:
 
     def name_of(self, kind: str, spec: Spec) -> str:
         """Return the name that refers to this spec and no other: short if unique, else ``distribution/name``."""
-        namesakes = [entry for entry in self.provided[kind] if normalise(entry.spec.name) == normalise(spec.name)]
+        namesakes = [
+            entry for entry in self.provided[kind] if normalise_name(entry.spec.name) == normalise_name(spec.name)
+        ]
         return spec.name if len(namesakes) <= 1 else next(entry.full_name for entry in namesakes if entry.spec is spec)
 
-    def record_problem(self, distribution: str, stage: str, error: BaseException) -> Problem:
+    def record_problem(self, distribution: str, stage: str, error: BaseException) -> PluginProblem:
         """Record what went wrong with a plugin, once, and return it."""
-        problem = Problem(distribution, stage, _summarise_error(error))
+        problem = PluginProblem(distribution, stage, _summarise_error(error))
         if problem not in self.problems:
             self.problems.append(problem)
         return problem
 
-    def asked[S: Spec](
-        self, spec_type: type[S], field_name: str, path: Path, failures: list[Problem]
+    def probe_path[S: Spec](
+        self, spec_type: type[S], field_name: str, path: Path, failures: list[PluginProblem]
     ) -> Iterator[tuple[S, object]]:
         """Call the function that each spec names in ``field_name`` on a path, and yield the spec with the result.
 
@@ -218,7 +222,7 @@ def _check_api(module: ModuleType) -> None:
     if api[0] > PLUGIN_API[0] or (api[0] == PLUGIN_API[0] and api[1] > PLUGIN_API[1]):
         raise PluginError(f"it needs plugin API {api}, this core speaks {PLUGIN_API}. Upgrade medvid-core.")
     if api[0] < PLUGIN_API[0]:
-        raise PluginError(f"it was written for plugin API {api}, this core speaks {PLUGIN_API}. {UPGRADE}")
+        raise PluginError(f"it was written for plugin API {api}, this core speaks {PLUGIN_API}. {UPGRADE_ADVICE}")
 
 
 def _list_hooks(plugin: object) -> Iterator[tuple[str, Callable[..., Any], str]]:
@@ -278,22 +282,24 @@ def _collect_specs(registry: Registry, module: ModuleType, distribution: str, ve
                 raise PluginError("wraps what others offer; only observers can be wrapped")
             offered = [spec for impl in implementations for spec in _require_list(impl.function(), spec_type)]
             seen = {
-                normalise(entry.spec.name) for entry in registry.provided[kind] if entry.distribution == distribution
+                normalise_name(entry.spec.name)
+                for entry in registry.provided[kind]
+                if entry.distribution == distribution
             }
             for spec in offered:
                 if not isinstance(spec, spec_type):
                     raise TypeError(f"returned a {type(spec).__name__}, expected {spec_type.__name__}")
                 _check_fields(spec)
-                if normalise(spec.name) in seen:
+                if normalise_name(spec.name) in seen:
                     raise PluginError(f"offers the {kind} {spec.name!r} twice")
-                seen.add(normalise(spec.name))
+                seen.add(normalise_name(spec.name))
         except KeyboardInterrupt:
             raise
         except BaseException as error:
             registry.record_problem(distribution, hook, error)
         else:
             formerly = tuple(getattr(module, "MEDVID_FORMERLY", ()))
-            registry.provided[kind] += [Provided(distribution, version, spec, formerly) for spec in offered]
+            registry.provided[kind] += [RegistryEntry(distribution, version, spec, formerly) for spec in offered]
 
 
 def _load_plugin(registry: Registry, entry_point: importlib.metadata.EntryPoint) -> None:
@@ -331,7 +337,7 @@ def _create_manager() -> pluggy.PluginManager:
 def load_registry(entry_points: Sequence[importlib.metadata.EntryPoint] | None = None) -> Registry:
     """Load the given entry points, or all installed ones of the group ``medvid.plugins``."""
     if entry_points is None:
-        entry_points = list(importlib.metadata.entry_points(group=GROUP))
+        entry_points = list(importlib.metadata.entry_points(group=ENTRY_POINT_GROUP))
     registry = Registry(_create_manager())
     with is_loading.set(True):
         for entry_point in sorted(entry_points, key=lambda ep: (ep.dist.name if ep.dist else "", ep.name)):
@@ -341,17 +347,17 @@ def load_registry(entry_points: Sequence[importlib.metadata.EntryPoint] | None =
     return registry
 
 
-def refuse_derived_base(base: ModelSpec) -> None:
+def require_underived_base(base: ModelSpec) -> None:
     """Raise a `ConfigError` if the model to derive from is derived itself."""
     if base.base:
         raise ConfigError(f"{base.name} is derived itself. Derive from {base.base}, and make both changes in one.")
 
 
-def inherit(registry: Registry, draft: ModelSpec) -> ModelSpec:
+def inherit_from_base(registry: Registry, draft: ModelSpec) -> ModelSpec:
     """Complete a derived model's spec from its base, without the card's claims and the tables of the base's papers."""
     provided = registry.find("model", draft.base)
     base = cast(ModelSpec, provided.spec)
-    refuse_derived_base(base)
+    require_underived_base(base)
     difference = "a changed network" if draft.change else "another recipe"
     summary = f"{base.name} with {difference}. What was published about {base.name} does not hold for it."
     card = Card(summary=summary, weights=base.card.weights, weights_license=base.card.weights_license)
@@ -366,7 +372,9 @@ def _complete_derived_models(registry: Registry) -> None:
     for entry in registry.provided["model"]:
         spec = cast(ModelSpec, entry.spec)
         try:
-            models.append(replace(entry, spec=inherit(registry, spec)) if spec.base and not spec.build else entry)
+            models.append(
+                replace(entry, spec=inherit_from_base(registry, spec)) if spec.base and not spec.build else entry
+            )
         except MedvidError as error:
             registry.record_problem(entry.distribution, KINDS["model"][0], error)
     registry.provided["model"] = models

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal
 
-from medvid_core.errors import few
+from medvid_core.errors import join_truncated
 
 Kind = Literal["note", "finding", "caveat", "doubt", "guess", "caution"]
 
@@ -41,7 +41,7 @@ class Remark:
         """Return the text, with the number of its cases and the first of them."""
         if not self.cases:
             return self.text
-        cases = f"({len(self.cases)} {'case' if len(self.cases) == 1 else 'cases'}: {few(self.cases)})"
+        cases = f"({len(self.cases)} {'case' if len(self.cases) == 1 else 'cases'}: {join_truncated(self.cases)})"
         return f"{self.text[:-1]} {cases}." if self.text.endswith(".") else f"{self.text} {cases}"
 
 

@@ -9,7 +9,7 @@ import typing
 from collections.abc import Collection
 from pathlib import Path
 
-from medvid_core.errors import quoted
+from medvid_core.errors import shell_quote
 
 _COMMAND_OPTIONS = ("config", "data", "device", "out", "resume", "weights")
 """Command-line options that are easily mistaken for settings."""
@@ -22,7 +22,7 @@ _MAX_SCANNED_ENTRIES = 2000
 """Entries of a folder among which a similar name is looked for."""
 
 
-def for_path(path: Path | str, default_advice: str) -> str:
+def advise_on_path(path: Path | str, default_advice: str) -> str:
     """Suggest the intended path, or explain why this one is wrong. Return ``default_advice`` if neither is possible."""
     text = str(path)
     if "*" in text:  # Windows' shells leave it to the program
@@ -39,7 +39,7 @@ def for_path(path: Path | str, default_advice: str) -> str:
     else:
         suggestion = _find_similar_path(Path(repaired))
     if suggestion and Path(suggestion) != Path(text):
-        return f"Did you mean {quoted(suggestion)}?"
+        return f"Did you mean {shell_quote(suggestion)}?"
     if drive and not drive[2]:
         return "Write the path with / in place of \\, which the shell removes."
     return "Give a path of this machine, not of Windows." if drive else default_advice
@@ -61,10 +61,10 @@ def _find_similar_path(path: Path) -> str:
         return ""
 
 
-def for_key(key: str, value: object, known_keys: Collection[str]) -> str:
+def advise_on_key(key: str, value: object, known_keys: Collection[str]) -> str:
     """Return advice on what to write in place of an unknown dotted key."""
     if key in _COMMAND_OPTIONS:
-        return f"Give it as an option, --{key} {quoted(value)}."
+        return f"Give it as an option, --{key} {shell_quote(value)}."
     if suggestion := _find_similar_key(key, known_keys):
         return f"Did you mean {suggestion!r}?"
     section = key.partition(".")[0]

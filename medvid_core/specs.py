@@ -26,7 +26,7 @@ from typing import Any
 
 from medvid_core.errors import ConfigError, PluginError, did_you_mean
 from medvid_core.installer import TORCH_FOR_MONAI, pip_command
-from medvid_core.io.json import restored
+from medvid_core.io.json import restore_dataclass
 
 PLUGIN_API = (2, 11)
 """The version (major, minor) of this core's plugin API; CHANGELOG.md says what each adds."""
@@ -85,7 +85,7 @@ class OutputSpec:
     @staticmethod
     def from_dict(data: Mapping[str, Any]) -> OutputSpec:
         """Read an output back from plain data, as records and model files hold it. Raises TypeError for other data."""
-        return restored(OutputSpec, data)
+        return restore_dataclass(OutputSpec, data)
 
 
 @dataclass(frozen=True, kw_only=True)

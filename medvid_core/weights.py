@@ -49,7 +49,7 @@ _NUMPY_CONSTRUCTORS = [
 """The functions with which NumPy 1 and 2 store numbers, such as a loss, and arrays."""
 
 
-def downloads() -> Path:
+def get_download_folder() -> Path:
     """Return the folder of downloaded weights: PyTorch's own, which the environment variable TORCH_HOME moves."""
     return Path(torch.hub.get_dir()) / "checkpoints"
 
@@ -249,7 +249,7 @@ class ImportReport:
         Raises:
             MisfitError: keys are missing, unexpected, or of another shape.
         """
-        if problems := self.problems(EXAMPLES):
+        if problems := self.problems(MAX_EXAMPLE_KEYS):
             remedy = hint or "Give weights of the same network, or the model.… settings that they were trained with."
             error = MisfitError("\n".join([f"The weights ({self.source}) do not fit the model. {remedy}", *problems]))
             error.report = self
@@ -266,7 +266,7 @@ class MisfitError(CheckpointError):
     report: ImportReport
 
 
-EXAMPLES = 3
+MAX_EXAMPLE_KEYS = 3
 """An error names this many keys for each kind of misfit."""
 
 MAX_LISTED_KEYS = 12

@@ -30,7 +30,7 @@ from benchmarks.gpu.processes import MeasurementError
 from benchmarks.gpu.report import format_report
 from benchmarks.gpu.rows import ROWS, SYSTEMS
 from benchmarks.measuring import say
-from medvid.system.cards import is_experimental_enabled
+from medvid.system.current_gpu import is_experimental_enabled
 
 PACKAGES = ("medvid-core", "torch", "triton", "nnunetv2", "mamba-ssm", "causal-conv1d")
 WHOLE_ROW = "all"

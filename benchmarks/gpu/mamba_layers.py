@@ -21,7 +21,7 @@ from torch import Tensor
 
 from medvid_scan import MambaMixer, ScanMixer, SpatioTemporalMixer
 from medvid_scan.backends import is_fusing_enabled
-from medvid_scan.orders import Order
+from medvid_scan.orders import ScanOrder
 
 
 class Layer(NamedTuple):
@@ -66,11 +66,11 @@ def describe_rival() -> str | None:
     return f"mamba-ssm {mamba_ssm.__version__}, causal-conv1d {causal_conv1d.__version__}"
 
 
-def reorder(x: Tensor, axis: int, order: Order, shape: tuple[int, int]) -> Tensor:
+def reorder(x: Tensor, axis: int, order: ScanOrder, shape: tuple[int, int]) -> Tensor:
     """Reverse an axis, or transpose it as a matrix of this shape."""
-    if order is Order.REVERSED:
+    if order is ScanOrder.REVERSED:
         return x.flip(axis)
-    if order is Order.INTERLEAVED:
+    if order is ScanOrder.INTERLEAVED:
         return torch.unflatten(x, axis, shape).transpose(axis, axis + 1).flatten(axis, axis + 1)
     return x
 

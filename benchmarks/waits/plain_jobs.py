@@ -200,10 +200,10 @@ def compare(run: Path, data: Path, out: Path) -> None:
 
 
 def export(run: Path, data: Path, out: Path) -> None:
-    from medvid.prediction.abilities import find_abilities
+    from medvid.prediction.capabilities import detect_capabilities
 
     network = Network(run)
-    scans = find_abilities(network.model).collect_onnx_translations()
+    scans = detect_capabilities(network.model).collect_onnx_translations()
     inputs = (network.make_blank_batch(), {})  # a last dict is taken for keywords
     with torch.no_grad():
         torch.onnx.export(network.model, inputs, out / "model.onnx", custom_translation_table=scans)

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from medvid.cli.options import add_weights
-from medvid.formatting import printable
+from medvid.formatting import escape_control_characters
 from medvid.settings.parsing import parse_overrides
 from medvid_core import plugins
 from medvid_core.errors import ConfigError, MedvidError
@@ -44,14 +44,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Run the ``import`` command: find the model for the weights, load them strictly, and write a model file."""
-    from medvid.hub.published import find
+    from medvid.hub.published import find_weights
     from medvid.own.fingerprints import fingerprint_trained_model
-    from medvid.runs.weights import weights_named
+    from medvid.runs.weights import describe_weights_by_name
     from medvid.system.abandoned import remove_abandoned
-    from medvid.system.folder import alone
-    from medvid.system.header import weights_lines
-    from medvid_core.models.build import build_model, import_weights, model_spec, planned, save_model
-    from medvid_core.tasks import task_named
+    from medvid.system.folder import hold_write_lock
+    from medvid.system.header import format_weights_lines
+    from medvid_core.models.build import build_model, get_model_spec, import_weights, make_model_info, save_model
+    from medvid_core.tasks import get_task
     from medvid_core.weights import MisfitError
 
     settings = parse_overrides(arguments.settings)
@@ -61,11 +61,11 @@ def run(arguments: argparse.Namespace) -> None:
     out: Path = arguments.out
     _require_new_file(out)
     registry = plugins.registry()
-    models = [model_spec(arguments.model)] if arguments.model else list(registry.specs(ModelSpec))
+    models = [get_model_spec(arguments.model)] if arguments.model else list(registry.specs(ModelSpec))
     # If several models list the same encoder's weights, prefer the encoder's own model.
     models.sort(key=lambda spec: (bool(spec.base), "encoder" not in spec.importers))
-    weights = find(models, arguments.weights, arguments.source)
-    file = weights.listed.file if weights.listed else ""
+    weights = find_weights(models, arguments.weights, arguments.source)
+    file = weights.description.file if weights.description else ""
     listing_models = (
         spec
         for spec in models
@@ -75,11 +75,13 @@ def run(arguments: argparse.Namespace) -> None:
     if spec is None:
         raise ConfigError(f"No installed model lists weights with the keys of {weights.path}. Name one with --model.")
     task = arguments.task or spec.tasks[0]
-    output_name = arguments.output or ("mask" if task_named(task).belongs_to == "pixel" else "label")
+    output_name = arguments.output or ("mask" if get_task(task).belongs_to == "pixel" else "label")
     output = OutputSpec(name=output_name, task=task, classes=tuple(arguments.classes.split(",")))
     model_settings = {key.removeprefix("model."): value for key, value in settings.items()}
-    info = planned(registry.name_of("model", spec), (output,), arguments.preset, model_settings, weights.listed)
-    info = replace(info, weights=info.weights or weights_named(weights.path.name))
+    info = make_model_info(
+        registry.name_of("model", spec), (output,), arguments.preset, model_settings, weights.description
+    )
+    info = replace(info, weights=info.weights or describe_weights_by_name(weights.path.name))
     model = build_model(info)
     path = weights.fetch(arguments.yes)
     source = weights.source or _detect_source(path, spec, info)
@@ -87,15 +89,19 @@ def run(arguments: argparse.Namespace) -> None:
         report = import_weights(model, path, source)
     except MisfitError as error:
         if arguments.all_keys:
-            print(printable(error.report.text()))
+            print(escape_control_characters(error.report.text()))
         raise
     fingerprints = fingerprint_trained_model(model)
     out.parent.mkdir(parents=True, exist_ok=True)
     remove_abandoned(out.parent)
-    with alone(out.with_name(f".{out.name}.lock")):
+    with hold_write_lock(out.with_name(f".{out.name}.lock")):
         _require_new_file(out)  # another import may have written it meanwhile
         save_model(model, out, {"imported": {"file": path.name, "source": source}, **fingerprints})
-    print(printable("\n".join([f"model    {info.name}", *weights_lines(info.weights), report.text()])))
+    print(
+        escape_control_characters(
+            "\n".join([f"model    {info.name}", *format_weights_lines(info.weights), report.text()])
+        )
+    )
     print(f"wrote {out}")
 
 

@@ -13,16 +13,16 @@ from keyword import iskeyword
 from typing import Any
 
 import medvid_core
-from medvid.formatting import printable
-from medvid.settings.launcher import find_program, refuse_sharding
+from medvid.formatting import escape_control_characters
+from medvid.settings.launcher import find_program, reject_launcher_sharding
 from medvid.system.device_scope import on_device
-from medvid.system.lifetime import collect_seldom, is_own_process, skip_teardown
+from medvid.system.error_reporting import is_distributed_launch, is_first_on_host, report_error_once
+from medvid.system.lifetime import is_cli_process, reduce_gc_frequency, skip_teardown
 from medvid.system.open_files import release_files
-from medvid.system.packages import how_to_get
+from medvid.system.packages import suggest_missing_package
 from medvid.system.signals import Watchdog, is_killed_soon
-from medvid.system.speaker import is_first_on_host, is_one_of_several, said_once
 from medvid_core import plugins
-from medvid_core.errors import MedvidError, PluginError, StoppedError, did_you_mean, trouble
+from medvid_core.errors import MedvidError, PluginError, StoppedError, describe_system_error, did_you_mean
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import CommandSpec, load_module
 
@@ -59,7 +59,7 @@ EPILOG = """examples:
 """
 
 
-def commands() -> dict[str, tuple[str, str]]:
+def find_commands() -> dict[str, tuple[str, str]]:
     """Return the module and the summary of every command, by its unique name."""
     command_table = {}
     for name, summary in _BUILTIN_COMMANDS.items():
@@ -111,7 +111,7 @@ class StoreOnce(argparse.Action):
 
 def build_parser() -> argparse.ArgumentParser:
     """Return the parser of ``--help`` and ``--version``."""
-    summaries = _format_command_list({name: summary for name, (_, summary) in commands().items()})
+    summaries = _format_command_list({name: summary for name, (_, summary) in find_commands().items()})
     parser = argparse.ArgumentParser(
         prog="medvid-run",
         usage="%(prog)s [-h] [--version] COMMAND ...",
@@ -129,7 +129,7 @@ def build_command_parser(name: str) -> argparse.ArgumentParser:
     Raises:
         PluginError: its module cannot be imported.
     """
-    available_commands = commands()
+    available_commands = find_commands()
     command = load_module(available_commands[name][0])
     parser = argparse.ArgumentParser(
         prog=f"medvid-run {name}",
@@ -155,14 +155,14 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     Raises:
         MedvidError: there is no such command, or its package is not installed.
     """
-    available_commands = commands()
+    available_commands = find_commands()
     if not argv or (argv[0] == "help" and "help" not in available_commands):
         argv = [*argv[1:], "--help"]
     for num_words in (2, 1):  # such as "data pack", and "data"
         name = " ".join(argv[:num_words])
         if name in available_commands:
             return _parse_command(name, argv[num_words:])
-        if advice := how_to_get("command", name):
+        if advice := suggest_missing_package("command", name):
             raise MedvidError(advice)
     if argv[0] in ("-h", "--help", "--version"):
         return build_parser().parse_args(argv)
@@ -194,7 +194,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     previous_program = StoredRun.program
     StoredRun.program = find_program(command_line)
     try:
-        with said_once(is_command=True):
+        with report_error_once(is_command=True):
             with redirect_stderr(sys.stderr if is_first_on_host() else io.StringIO()):
                 arguments = parse(command_line)
             out = getattr(arguments, "out", None)
@@ -202,16 +202,21 @@ def main(argv: Sequence[str] | None = None) -> None:
         sys.stdout.flush()
     except MedvidError as error:
         prefix = "" if isinstance(error, StoppedError) else "error: "
-        print(printable(f"medvid-run: {prefix}{error}"), file=sys.stderr)
+        print(escape_control_characters(f"medvid-run: {prefix}{error}"), file=sys.stderr)
         sys.exit(_EXIT_USER_ERROR)
     except Exception as error:
         if isinstance(error, OSError) and _is_closed_pipe(error):  # the reader of our output, such as head, has exited
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # else Python reports it again at exit
             sys.exit(_EXIT_SIGPIPE)
-        if not trouble(error):
+        if not describe_system_error(error):
             raise
         unfinished = f" {out} is unfinished." if out and not getattr(error, "filename", None) else ""
-        print(printable(f"medvid-run: error: {trouble(error)}, and repeat the command.{unfinished}"), file=sys.stderr)
+        print(
+            escape_control_characters(
+                f"medvid-run: error: {describe_system_error(error)}, and repeat the command.{unfinished}"
+            ),
+            file=sys.stderr,
+        )
         sys.exit(_EXIT_USER_ERROR)
     except KeyboardInterrupt:
         sys.exit(_EXIT_SIGINT)
@@ -221,9 +226,9 @@ def main(argv: Sequence[str] | None = None) -> None:
 
 def _run_as_process() -> None:
     """Run the command in ``sys.argv``. If the process runs nothing else, tune garbage collection and exit quickly."""
-    owns_process = is_own_process()
+    owns_process = is_cli_process()
     if owns_process:
-        collect_seldom()
+        reduce_gc_frequency()
     with watch_command():
         main(sys.argv[1:])
     if owns_process:
@@ -253,24 +258,24 @@ def watch_command() -> Iterator[None]:
     finally:
         if watchdog.signals:  # at its exit, Python waits for threads
             Watchdog().__enter__().take_over(watchdog.signals[0][0], watchdog.patience_s)
-    if is_one_of_several():  # only a command is certain to be finished here; a script could still fail later
-        from medvid.system.groups import leave_groups
+    if is_distributed_launch():  # only a command is certain to be finished here; a script could still fail later
+        from medvid.system.groups import destroy_process_groups
 
-        atexit.register(leave_groups, have_all_finished=True)
+        atexit.register(destroy_process_groups, have_all_finished=True)
 
 
 def _run_command(arguments: argparse.Namespace) -> None:
     from medvid.system.console import open_console  # imported late, to keep --help fast
-    from medvid.training.scaling.launch import surround_command
+    from medvid.training.scaling.launch import command_context
 
     if arguments.strict_plugins:
-        require_healthy(plugins.registry())
-    refuse_sharding()
+        require_healthy_plugins(plugins.registry())
+    reject_launcher_sharding()
     with open_console(arguments.command, getattr(arguments, "verbose", False)) as printer, ExitStack() as stack:
         stack.callback(release_files)
         if hasattr(arguments, "medvid_device"):
             stack.enter_context(on_device(arguments.medvid_device))
-        with surround_command(arguments, printer):
+        with command_context(arguments, printer):
             arguments.run(arguments)
 
 
@@ -284,7 +289,7 @@ def _is_closed_pipe(error: OSError) -> bool:
     return isinstance(error, BrokenPipeError)
 
 
-def require_healthy(registry: plugins.Registry) -> None:
+def require_healthy_plugins(registry: plugins.Registry) -> None:
     """Raise the problems of all plugins as one error (``--strict-plugins``)."""
     if registry.problems:
         raise PluginError("\n".join(str(problem) for problem in registry.problems))

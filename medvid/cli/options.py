@@ -15,8 +15,8 @@ def add_options(
         parser: the command's parser.
         names: ``run``: a trained model, as ``arguments.run_or_file``. ``path``: videos to read, as ``arguments.path``
             and ``arguments.settings``. ``device``: ``--device``, which takes effect by itself. ``weights``:
-            ``--weights``, ``--source`` and ``--yes``. ``training``: all options of ``train``. `TrainingRequest.of`
-            reads these two. ``precision``: ``--precision``, for `Predictor.load`.
+            ``--weights``, ``--source`` and ``--yes``. ``training``: all options of ``train``.
+            `TrainingRequest.from_arguments` reads these two. ``precision``: ``--precision``, for `Predictor.load`.
     """
     for name in names:
         _OPTIONS[name](parser)

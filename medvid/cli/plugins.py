@@ -15,13 +15,13 @@ from typing import Any
 from rich.console import Console
 from rich.table import Column, Table
 
-from medvid.formatting import printable
+from medvid.formatting import escape_control_characters
 from medvid.hub.listing import print_weights
 from medvid.own.derivation import derive
 from medvid.system.console import open_console
 from medvid.system.packages import install_command
 from medvid_core import plugins
-from medvid_core.errors import ConfigError, quoted
+from medvid_core.errors import ConfigError, shell_quote
 from medvid_core.plugins import Registry
 from medvid_core.specs import ModelSpec
 
@@ -81,13 +81,15 @@ def run(arguments: argparse.Namespace) -> None:
         return
     if arguments.base:
         raise ConfigError(
-            f"--from is for a new plugin. Type: medvid-run plugins new NAME --from {quoted(arguments.base)}"
+            f"--from is for a new plugin. Type: medvid-run plugins new NAME --from {shell_quote(arguments.base)}"
         )
     if arguments.action == "weights":
         print_weights(list(plugins.registry().specs(ModelSpec)), arguments.name, arguments.json)
         return
     if arguments.name:
-        raise ConfigError(f"list takes no name. To write a plugin: medvid-run plugins new {quoted(arguments.name)}")
+        raise ConfigError(
+            f"list takes no name. To write a plugin: medvid-run plugins new {shell_quote(arguments.name)}"
+        )
     registry = plugins.registry()
     listing = describe_registry(registry)
     if arguments.json:
@@ -107,7 +109,7 @@ def _print_names(registry: Registry) -> None:
     table = Table.grid(Column(style="bold"), Column(overflow="fold"), padding=(0, 2))
     for kind, entries in registry.provided.items():
         names = sorted(registry.name_of(kind, entry.spec) for entry in entries)
-        table.add_row(_pluralise(kind), printable(", ".join(names)) or "none")
+        table.add_row(_pluralise(kind), escape_control_characters(", ".join(names)) or "none")
     Console(markup=False, emoji=False, highlight=False).print(table)
     print("\nAdd --verbose to see what each one does, and which package it comes from.")
 
@@ -139,11 +141,11 @@ def _create_plugin(name: str | None, base: str) -> None:
     )
     print(f"{package_folder}/ holds {content}. Go on with:")
     print(" ", install_command("-e", f"./{package_folder}[test]"))
-    print(f"  medvid-run --model {quoted(model)}")
-    print(f"  pytest --medvid-plugin {quoted(package_folder.name)}")
+    print(f"  medvid-run --model {shell_quote(model)}")
+    print(f"  pytest --medvid-plugin {shell_quote(package_folder.name)}")
     module_name = "change" if base else "network"
     module_path = package_folder / package_folder.name.replace("-", "_") / f"{module_name}.py"
-    print(f"The {module_name} is in {quoted(module_path)}.")
+    print(f"The {module_name} is in {shell_quote(module_path)}.")
 
 
 def write_plugin(name: str, folder: Path, base: str = "") -> Path:

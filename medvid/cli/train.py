@@ -19,4 +19,4 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Run the ``train`` command."""
-    train_or_print(TrainingRequest.of(arguments))
+    train_or_print(TrainingRequest.from_arguments(arguments))

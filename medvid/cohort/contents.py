@@ -1,7 +1,7 @@
 """Per-case class statistics, which stratified splits are balanced by.
 
 The classes of labels are taken from the index. For masks, `MaskScanner` reads the files and measures how much of each
-class they contain. The result is a `Content`, which is cached for as long as the files do not change.
+class they contain. The result is a `CaseContent`, which is cached for as long as the files do not change.
 """
 
 import functools
@@ -14,16 +14,16 @@ from typing import Any
 
 import numpy as np
 
-from medvid.cohort.parts import list_classes
+from medvid.cohort.split_data import list_classes
 from medvid.media.files import FileVersion
 from medvid.media.sizes import frame_size
-from medvid.system.hashes import hash_of, reader_name
+from medvid.system.hashes import get_stable_reader_name, hash_value
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Case, Source
 from medvid_core.data.readers import read_case_masks
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import Task, masks_of, task_of
+from medvid_core.tasks import Task, find_mask_output, task_of
 
 MAX_SCANNED_MASKS = 500
 """The maximum number of masks read per case, evenly spaced. A long video can have tens of thousands."""
@@ -34,7 +34,7 @@ _NUM_THREADS = 8
 
 
 @dataclass(frozen=True)
-class Content:
+class CaseContent:
     """The classes that occur in one case, with statistics of its masks.
 
     Attributes:
@@ -43,7 +43,8 @@ class Content:
         presence: for masks, the fraction of annotated frames that contain each foreground class.
         annotated: number of frames with masks; 1 if no masks are predicted.
         digest: hash of the mask pixels; empty if there are no masks, or one cannot be read.
-        key: the cache key, see `Content.compute_cache_key`; empty if the content comes from the index of the data set.
+        key: the cache key, see `CaseContent.compute_cache_key`; empty if the content comes from the index of the data
+            set.
         problem: the error of a mask that cannot be used; empty if all can.
         filled: for masks, the fraction of annotated frames with any foreground; None if it was not counted.
     """
@@ -62,7 +63,7 @@ class Content:
         return {**vars(self), "classes": sorted(self.classes)}
 
     @classmethod
-    def from_dict(cls, data: Mapping[str, Any]) -> Content:
+    def from_dict(cls, data: Mapping[str, Any]) -> CaseContent:
         """Restore the content from the output of `to_dict`.
 
         Raises:
@@ -72,12 +73,12 @@ class Content:
         return cls(**{**data, **sequences, "classes": frozenset(data["classes"])})
 
     @staticmethod
-    def of(case: Case, outputs: Sequence[OutputSpec]) -> Content:
+    def from_case(case: Case, outputs: Sequence[OutputSpec]) -> CaseContent:
         """Return the content of a case, from its targets and from up to `MAX_SCANNED_MASKS` of its masks."""
-        return next(Content.of_each([case], outputs))
+        return next(CaseContent.scan_cases([case], outputs))
 
     @staticmethod
-    def of_each(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> Iterator[Content]:
+    def scan_cases(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> Iterator[CaseContent]:
         """Yield the content of each case, in order."""
         return MaskScanner(cases, outputs).scan()
 
@@ -96,18 +97,26 @@ class Content:
         """Return a hash of everything that a case's masks depend on. Files count by size and modification time."""
         masks, video = case.streams.get("mask"), case.streams["video"]
         if masks and masks.url:  # packed masks: there may be millions, and their options identify their content
-            return hash_of(f"{output.classes} {case.labelled} {masks.options}")
+            return hash_value(f"{output.classes} {case.labelled} {masks.options}")
         files = [*(masks.paths if masks else ()), *video.paths[:1]]  # the first frame gives the size
         versions = [FileVersion.of(path).stamp for path in files]
         output_without_lesions = replace(output, lesions=())
-        return hash_of(
-            [output_without_lesions, case.frames, case.labelled, masks, reader_name(video.reader), files, versions]
+        return hash_value(
+            [
+                output_without_lesions,
+                case.frames,
+                case.labelled,
+                masks,
+                get_stable_reader_name(video.reader),
+                files,
+                versions,
+            ]
         )
 
     @staticmethod
-    def remember(contents: Iterable[Content]) -> None:
+    def add_to_cache(contents: Iterable[CaseContent]) -> None:
         """Cache earlier results, so that masks whose files have not changed are not read again."""
-        _SCANNED.update((content.key, content) for content in contents if content.key)
+        _SCAN_CACHE.update((content.key, content) for content in contents if content.key)
 
     @staticmethod
     def build_importer(output: OutputSpec) -> Callable[[Case, Mapping[str, Any]], None]:
@@ -123,18 +132,18 @@ class Content:
             shares = tuple(data["shares"])
             presence = tuple(data["presence"])
             classes = add_classes(no_classes, *map(bool, presence))
-            content = Content(classes, shares, presence, data["annotated"], data["digest"])
-            _SCANNED[_compute_key(case, output)] = content
+            content = CaseContent(classes, shares, presence, data["annotated"], data["digest"])
+            _SCAN_CACHE[_compute_key(case, output)] = content
 
         return import_content
 
 
-_SCANNED: dict[Hashable, Content] = {}
+_SCAN_CACHE: dict[Hashable, CaseContent] = {}
 """The content of scanned masks by `_compute_key`, so that a command reads each mask only once."""
 
 
 def _compute_key(case: Case, output: OutputSpec) -> Hashable:
-    """Return the cache key of a case's masks: `Content.compute_cache_key`, or a plain tuple for packed masks.
+    """Return the cache key of a case's masks: `CaseContent.compute_cache_key`, or a plain tuple for packed masks.
 
     The tuple avoids hashing, which takes seconds for a million cases.
     """
@@ -144,9 +153,9 @@ def _compute_key(case: Case, output: OutputSpec) -> Hashable:
         try:
             hash(key)
         except TypeError:  # a plugin has put a list there
-            return Content.compute_cache_key(case, output)
+            return CaseContent.compute_cache_key(case, output)
         return key
-    return Content.compute_cache_key(case, output)
+    return CaseContent.compute_cache_key(case, output)
 
 
 def _build_class_adder(masks: OutputSpec) -> Callable[..., frozenset[str]]:
@@ -164,32 +173,34 @@ class MaskScanner:
     """Finds the content of cases, and reads only the masks that have not been scanned before.
 
     Attributes:
-        unread: the cases whose masks have to be read, by `Content.compute_cache_key`.
+        unread: the cases whose masks have to be read, by `CaseContent.compute_cache_key`.
     """
 
     def __init__(self, cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> None:
         self.cases = cases
         self.outputs = outputs
-        self.masks = masks_of(outputs)
+        self.masks = find_mask_output(outputs)
         self.unread: dict[str, Case] = {}
-        self._contents_or_keys: list[Content | str] = []  # for each case, its content if that is known, else its key
+        self._contents_or_keys: list[
+            CaseContent | str
+        ] = []  # for each case, its content if that is known, else its key
         if self.masks is not None:
             for case in cases:
                 key = _compute_key(case, self.masks)
-                content = _SCANNED.get(key)
+                content = _SCAN_CACHE.get(key)
                 if content is None or content.problem:  # retry: the file may have been unavailable only briefly
-                    key = key if isinstance(key, str) else Content.compute_cache_key(case, self.masks)
-                    if key not in _SCANNED or _SCANNED[key].problem:
+                    key = key if isinstance(key, str) else CaseContent.compute_cache_key(case, self.masks)
+                    if key not in _SCAN_CACHE or _SCAN_CACHE[key].problem:
                         self.unread.setdefault(key, case)
                     self._contents_or_keys.append(key)
                 else:
                     self._contents_or_keys.append(content)
 
-    def scan(self) -> Iterator[Content]:
+    def scan(self) -> Iterator[CaseContent]:
         """Yield the content of each case, in order."""
         classes_by_case = _iterate_target_classes(self.cases, self.outputs)
         if self.masks is None:
-            yield from map(functools.cache(Content), classes_by_case)
+            yield from map(functools.cache(CaseContent), classes_by_case)
             return
         class_names = task_of(self.masks).classes(self.masks)
         add_classes = _build_class_adder(self.masks)
@@ -199,11 +210,11 @@ class MaskScanner:
         for entry, target_classes in zip(self._contents_or_keys, classes_by_case, strict=True):
             if isinstance(entry, str) and entry in unread_keys:
                 unread_keys.remove(entry)
-                _SCANNED[entry] = replace(next(scans), key=entry)
-            content = _SCANNED[entry] if isinstance(entry, str) else entry
+                _SCAN_CACHE[entry] = replace(next(scans), key=entry)
+            content = _SCAN_CACHE[entry] if isinstance(entry, str) else entry
             classes = add_classes(target_classes, *map(bool, content.presence))
             if classes != content.classes:
-                content = Content(  # faster than dataclasses.replace
+                content = CaseContent(  # faster than dataclasses.replace
                     classes,
                     content.shares,
                     content.presence,
@@ -225,7 +236,7 @@ def read_in_parallel[T](read: Callable[[Case], T], cases: Sequence[Case]) -> Ite
 
 def has_third_party_reader(source: Source) -> bool:
     """Whether the code that reads a source comes from a user or a third party."""
-    return ":" in reader_name(source.reader)
+    return ":" in get_stable_reader_name(source.reader)
 
 
 def _allows_threads(source: Source) -> bool:
@@ -237,7 +248,7 @@ def _allows_threads(source: Source) -> bool:
     return is_builtin or source.reader in ("frames", "video", "dicom")
 
 
-def _scan_masks(case: Case, class_names: Sequence[str]) -> Content:
+def _scan_masks(case: Case, class_names: Sequence[str]) -> CaseContent:
     """Read up to `MAX_SCANNED_MASKS` masks of a case, and count the pixels and frames of each foreground class."""
     annotated = range(case.frames) if case.labelled is None else case.labelled
     if "mask" not in case.streams:
@@ -262,8 +273,8 @@ def _scan_masks(case: Case, class_names: Sequence[str]) -> Content:
             num_labelled_pixels += masks.size - int(np.count_nonzero(masks == UNLABELLED))
             digest.update(masks.tobytes())
     except DataError as error:  # a corrupt file makes only its own case unusable
-        return Content(frozenset(), (0.0,) * len(class_names), (0.0,) * len(class_names), 0, problem=str(error))
-    return Content(
+        return CaseContent(frozenset(), (0.0,) * len(class_names), (0.0,) * len(class_names), 0, problem=str(error))
+    return CaseContent(
         classes=frozenset(),
         shares=tuple((class_pixels / max(1, num_labelled_pixels)).tolist()),
         presence=tuple((class_frames / max(1, len(frames))).tolist()),
@@ -273,12 +284,12 @@ def _scan_masks(case: Case, class_names: Sequence[str]) -> Content:
     )
 
 
-def _estimate_empty_fraction(content: Content) -> float:
+def _estimate_empty_fraction(content: CaseContent) -> float:
     """Return the fraction of empty masks. Shards store only each class's presence, which gives a lower bound."""
     return 1 - (min(1.0, sum(content.presence)) if content.filled is None else content.filled)
 
 
-def warn_of_empty_masks(cases: Sequence[Case], contents: Mapping[str, Content], settings: object) -> list[str]:
+def warn_of_empty_masks(cases: Sequence[Case], contents: Mapping[str, CaseContent], settings: object) -> list[str]:
     """Return a warning if most masks are empty, unless the data set's ``settings`` declare that this is intended."""
     scanned = [contents[case.case_id] for case in cases if case.case_id in contents]
     num_masks = sum(content.annotated for content in scanned if content.presence)

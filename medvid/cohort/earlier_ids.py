@@ -6,7 +6,7 @@ runs of its cross-validation or comparison.
 
 from collections.abc import Sequence
 
-from medvid.cohort.memory import Memory
+from medvid.cohort.memory import CaseMemory
 from medvid.cohort.pseudonyms import is_pseudonym, pseudonyms
 from medvid.runs.records import read_identities
 from medvid_core.data.cases import Index
@@ -19,7 +19,7 @@ def find_shown_ids(index: Index, runs: Sequence[StoredRun]) -> frozenset[str]:
     pseudonymised_cases = [case for case in index.cases if is_pseudonym(case.group_id)] if run else []
     if run is None or not (index.paths or pseudonymised_cases):
         return frozenset()
-    memory = Memory.from_dict(read_identities(run))
+    memory = CaseMemory.from_dict(read_identities(run))
     dataset = run.training_record.get("dataset") or {}
     case_ids = {*memory.cases, *dataset.get("skipped", ()), *dataset.get("shared", ())}
     shown_ids = index.paths.keys() & pseudonyms("patient", (name for name in case_ids if not is_pseudonym(name)))

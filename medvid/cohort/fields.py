@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from medvid_core.cases import Case, Index, Source, Stamps, replace_fields
-from medvid_core.errors import PluginError, few
+from medvid_core.cases import Case, Index, Source, TimeStamps, replace_fields
+from medvid_core.errors import PluginError, join_truncated
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
@@ -197,7 +197,7 @@ def _optional(rule: _TypeRule) -> _TypeRule:
 
 def _tuple_of(rule: _TypeRule, length: int | None = None) -> _TypeRule:
     def accepts(values: Collection[Any]) -> bool:
-        if not _build_type_check(tuple, Stamps)(values) or (length and set(map(len, values)) - {length}):
+        if not _build_type_check(tuple, TimeStamps)(values) or (length and set(map(len, values)) - {length}):
             return False
         return rule.accepts(list(chain.from_iterable(values)))
 
@@ -207,7 +207,7 @@ def _tuple_of(rule: _TypeRule, length: int | None = None) -> _TypeRule:
         items = tuple(map(rule.convert, sorted(value) if isinstance(value, set) else value))
         if length and len(items) != length:
             raise ValueError(f"its length is {len(items)}")
-        return Stamps(items, value.header_fps) if isinstance(value, Stamps) else items
+        return TimeStamps(items, value.header_fps) if isinstance(value, TimeStamps) else items
 
     length_text = f"{length} " if length else ""
     return _TypeRule(f"a tuple of {length_text}items, each {rule.description}", accepts, convert)
@@ -294,7 +294,7 @@ def _build_label_rule(output: OutputSpec) -> _TypeRule:
                 return int(value) if names else float(value)
         raise _build_error(value)
 
-    description = f"the index or the name of a class ({few(names)})" if names else "a number"
+    description = f"the index or the name of a class ({join_truncated(names)})" if names else "a number"
     return _TypeRule(description, _NUMBER.accepts, convert)
 
 
@@ -315,7 +315,7 @@ def _build_target_rule(output: OutputSpec) -> _TypeRule:
     def accepts(values: Collection[Any]) -> bool:
         return label.accepts(values) or (label_tuple.accepts(values) and all(values))
 
-    description = f"a 0 or 1 for each class, or the names of those that apply ({few(output.classes)})"
+    description = f"a 0 or 1 for each class, or the names of those that apply ({join_truncated(output.classes)})"
     return _TypeRule(description if takes_names else label.description, accepts, convert)
 
 

@@ -1,7 +1,7 @@
 """Fingerprints (hashes) of a data set, which show whether a run's data have changed.
 
 The fingerprints of single videos are in `medvid.cohort.recordings`. The JSON to be hashed is assembled by hand, one
-field of many cases at a time, because `hash_of` takes ten times as long for a million cases.
+field of many cases at a time, because `hash_value` takes ten times as long for a million cases.
 """
 
 import functools
@@ -16,14 +16,14 @@ from typing import Any
 
 import numpy as np
 
-from medvid.cohort.contents import MAX_SCANNED_MASKS, Content
+from medvid.cohort.contents import MAX_SCANNED_MASKS, CaseContent
 from medvid.cohort.identity import restore_listed_groups
-from medvid.cohort.parts import Data
 from medvid.cohort.pseudonyms import is_pseudonym
 from medvid.cohort.recordings import CaseFiles, hash_files
-from medvid.media.fan import fan_mask
+from medvid.cohort.split_data import SplitData
+from medvid.media.fan import find_fan_mask
 from medvid.media.files import FileVersion
-from medvid.system.hashes import hash_of_texts, text_of, texts_of
+from medvid.system.hashes import hash_json_items, to_canonical_json, to_canonical_json_items
 from medvid_core.data.cases import Case, Index, Source, drop_masks
 from medvid_core.specs import OutputSpec
 
@@ -35,34 +35,36 @@ FILE_KINDS = ("frames", "fan masks")
 
 _CASES_PER_BLOCK = 100
 _pack_float64 = struct.Struct("d").pack
-_EMPTY_ARRAY_JSON = text_of(np.empty(0))
+_EMPTY_ARRAY_JSON = to_canonical_json(np.empty(0))
 
 
 def fingerprint(index: Index) -> str:
     """Return a hash of the cases: their ids, groups, frame counts and annotations.
 
-    Paths and video content (see `recordings`) are excluded, so a video that is damaged between two runs does not change
-    the hash. Other files, such as masks, count by their sizes.
+    Paths and video content (see `fingerprint_recordings`) are excluded, so a video that is damaged between two runs
+    does not change the hash. Other files, such as masks, count by their sizes.
     """
     cases = restore_listed_groups(index.cases)
     pseudonymised_cases = (case for case in reversed(cases) if case.study_uid and is_pseudonym(case.group_id))
     # A pseudonym depends on the key, so such a patient is identified by their first case instead.
     first_case_ids = {case.group_id: case.case_id for case in pseudonymised_cases}
     blocks = (cases[start : start + _CASES_PER_BLOCK] for start in range(0, len(cases), _CASES_PER_BLOCK))
-    return hash_of_texts(text for block in blocks for text in _serialise_cases(block, first_case_ids))
+    return hash_json_items(text for block in blocks for text in _serialise_cases(block, first_case_ids))
 
 
-def fingerprint_test(data: Data, outputs: Sequence[OutputSpec]) -> str:
+def fingerprint_test(data: SplitData, outputs: Sequence[OutputSpec]) -> str:
     """Return a hash of the test cases, with their recordings and the masks that are scored; empty if there are none.
 
     It depends neither on the other cases, nor on the files in which the masks are stored.
     """
     test_ids = {case.case_id for case in data.splits["test"]}
     cases = sorted((case for case in data.index.cases if case.case_id in test_ids), key=lambda case: case.case_id)
-    cases = [case.drop_model_labels() for case in cases] if data.drawn_only else cases
-    mask_digests = [content.digest for content in Content.of_each(cases, outputs)]
+    cases = [case.drop_model_labels() for case in cases] if data.scores_manual_only else cases
+    mask_digests = [content.digest for content in CaseContent.scan_cases(cases, outputs)]
     test_index = Index(cases=tuple(map(drop_masks, cases)), outputs=())
-    return hash_of_texts([fingerprint(test_index), recordings(test_index), *mask_digests]) if cases else ""
+    return (
+        hash_json_items([fingerprint(test_index), fingerprint_recordings(test_index), *mask_digests]) if cases else ""
+    )
 
 
 def fingerprint_for_training(index: Index, training_ids: Set[str]) -> str:
@@ -78,10 +80,10 @@ def _drop_annotations(case: Case) -> Case:
 def fingerprint_test_annotations(index: Index, outputs: Sequence[OutputSpec], test_ids: Set[str]) -> str:
     """Return one hash of the `fingerprint_annotations` of some cases."""
     cases = sorted((case for case in index.cases if case.case_id in test_ids), key=lambda case: case.case_id)
-    return hash_of_texts(fingerprint_annotations(Index(cases=tuple(cases), outputs=index.outputs), outputs).values())
+    return hash_json_items(fingerprint_annotations(Index(cases=tuple(cases), outputs=index.outputs), outputs).values())
 
 
-def conceal_annotations(hashes: Mapping[str, str], cases: Iterable[Case], salt: str) -> dict[str, str]:
+def salt_annotation_hashes(hashes: Mapping[str, str], cases: Iterable[Case], salt: str) -> dict[str, str]:
     """Return the `fingerprint_annotations` of some cases in the salted form that a run stores.
 
     A label has few possible values, so its plain hash could be reversed by trying them all. The salt of each case
@@ -103,19 +105,19 @@ def fingerprint_files(cases: Sequence[Case], fan_crop: str, root: Path | str | N
     """
     paths = {}
     for case in cases:
-        fan = fan_mask(case) if fan_crop in ("mask", "auto") else ""
+        fan = find_fan_mask(case) if fan_crop in ("mask", "auto") else ""
         if frames := [path for path in CaseFiles(drop_masks(case)).paths if path != fan]:
             paths[case.case_id] = frames, [fan] if fan else []
     digests = hash_files((path for kinds in paths.values() for files in kinds for path in files), root)
 
     def combine_digests(files: Sequence[str]) -> str:
         file_digests = [digests[path] for path in files]
-        return hash_of_texts(file_digests) if all(file_digests) else ""
+        return hash_json_items(file_digests) if all(file_digests) else ""
 
     return {case_id: tuple(map(combine_digests, kinds)) for case_id, kinds in paths.items()}
 
 
-def conceal_files(hashes: Mapping[str, Sequence[str]], salt: str) -> dict[str, str]:
+def salt_file_hashes(hashes: Mapping[str, Sequence[str]], salt: str) -> dict[str, str]:
     """Return `fingerprint_files` in the salted form that a run stores, so that two runs' hashes cannot be matched."""
     return {
         case_id: ",".join(kind and _compute_short_hash(f"{salt} {kind}") for kind in kinds)
@@ -133,7 +135,9 @@ def fingerprint_annotations(index: Index, outputs: Sequence[OutputSpec]) -> dict
     labels = (text for block in blocks for text in _serialise_labels(block, unused))
     hashes = {}
     studies: dict[str, str] = {}
-    for case, label_text, content in zip(index.cases, labels, Content.of_each(index.cases, outputs), strict=True):
+    for case, label_text, content in zip(
+        index.cases, labels, CaseContent.scan_cases(index.cases, outputs), strict=True
+    ):
         spacing = [float(size) for size in case.spacing or ()]
         study = studies.setdefault(case.study_id, case.case_id) if case.study_id else ""  # its id may depend on the key
         details = f"{spacing} {float(case.stated_timing[0] or 0)} {case.view} {study}"
@@ -153,15 +157,15 @@ def _serialise_labels(cases: Sequence[Case], unused: Set[str]) -> Iterator[str]:
         _serialise_mappings([select(case.targets) for case in cases], _serialise_arrays),
         _serialise_mappings([select(case.frame_targets) for case in cases], _serialise_arrays),
         _serialise_mappings([select(case.history) for case in cases], _serialise_arrays),
-        _serialise_mappings([select(case.points) for case in cases], texts_of),
+        _serialise_mappings([select(case.points) for case in cases], to_canonical_json_items),
     )
     return map(";".join, zip(*columns, strict=True))
 
 
-def _hash_masks(case: Case, content: Content) -> str:
+def _hash_masks(case: Case, content: CaseContent) -> str:
     if content.problem or not content.digest:
         return ""
-    text = f"{content.digest} {text_of(case.labelled)}"
+    text = f"{content.digest} {to_canonical_json(case.labelled)}"
     if content.annotated > MAX_SCANNED_MASKS:  # the digest covers only some of them
         text += CaseFiles(replace(case, streams={"mask": case.streams["mask"]})).describe()["contents"]
     return _compute_short_hash(text)
@@ -172,22 +176,26 @@ def _compute_short_hash(text: str) -> str:
 
 
 def _serialise_cases(cases: Sequence[Case], patients: Mapping[str, str]) -> Iterator[str]:
-    """Yield each case's JSON, as `text_of` writes it. Numbers are hashed as arrays, since text would take seconds."""
+    """Yield each case's JSON, as `to_canonical_json` writes it. Numbers are hashed as arrays, since text would take
+    seconds.
+    """
     streams = [
         {name: source for name, source in case.streams.items() if name != "video" or not source.paths} for case in cases
     ]
     columns = (
-        texts_of([(c.case_id, patients.get(c.group_id, c.group_id), c.frames, c.labelled) for c in cases]),
+        to_canonical_json_items(
+            [(c.case_id, patients.get(c.group_id, c.group_id), c.frames, c.labelled) for c in cases]
+        ),
         _serialise_mappings([case.frame_targets for case in cases], _serialise_arrays),
         _serialise_mappings([case.history for case in cases], _serialise_arrays),
         _serialise_mappings(streams, _serialise_file_sizes),
-        _serialise_mappings(streams, texts_of),
+        _serialise_mappings(streams, to_canonical_json_items),
         _serialise_mappings([case.targets for case in cases], _serialise_arrays),
     )
     for case, names, frame_targets, history, sizes, sources, targets in zip(cases, *columns, strict=True):
-        points = f'"points": {text_of(case.points)}, ' if case.points else ""
+        points = f'"points": {to_canonical_json(case.points)}, ' if case.points else ""
         times_s = case.stated_timing[1]
-        by_model = f'"model_labelled": {text_of(case.model_labelled)}, ' if case.model_labelled else ""
+        by_model = f'"model_labelled": {to_canonical_json(case.model_labelled)}, ' if case.model_labelled else ""
         yield (
             f'{{"case": {names}, "frame_targets": {{{frame_targets}}}, "history": {{{history}}}, {by_model}{points}'
             f'"sizes": {{{sizes}}}, "streams": {{{sources}}}, "targets": {{{targets}}}, '
@@ -219,12 +227,12 @@ def _serialise_arrays(values: Iterable[Any]) -> Iterable[str]:
 
 
 def _serialise_array(value: Any) -> str:
-    """Return the `text_of` a value as an array of float64."""
+    """Return the `to_canonical_json` a value as an array of float64."""
     if type(value) is float:
         return f'["float64", [], "{hashlib.sha256(_pack_float64(value)).hexdigest()}"]'
     if type(value) is int:
         return _serialise_integer(value)
-    return text_of(np.asarray(value, np.float64))
+    return to_canonical_json(np.asarray(value, np.float64))
 
 
 @functools.lru_cache(maxsize=4096)  # classes recur
@@ -232,6 +240,6 @@ def _serialise_integer(value: int) -> str:
     return _serialise_array(float(value))
 
 
-def recordings(index: Index) -> str:
+def fingerprint_recordings(index: Index) -> str:
     """Return a hash of the content of all cases' videos."""
     return hashlib.sha256("".join(sorted(case.recording for case in index.cases)).encode()).hexdigest()

@@ -8,15 +8,15 @@ from typing import Any
 
 import numpy as np
 
-from medvid.cohort.concealing import conceal_id
-from medvid.cohort.contents import Content
-from medvid.cohort.drawn import scores_drawn_only
+from medvid.cohort.contents import CaseContent
+from medvid.cohort.model_labels import scores_manual_masks_only
+from medvid.cohort.pseudonymisation import pseudonymise_id
 from medvid.cohort.pseudonyms import is_pseudonym
 from medvid.cohort.strata import PatientPool, list_contents, order_cases, separate_patients
 from medvid.settings.split import SplitConfig
 from medvid_core.arrays import Bools
 from medvid_core.data.cases import Case
-from medvid_core.errors import ConfigError, DataError, did_you_mean, few, raise_if_unavailable
+from medvid_core.errors import ConfigError, DataError, did_you_mean, join_truncated, raise_if_unavailable
 from medvid_core.io.json import parse_json
 from medvid_core.specs import OutputSpec
 
@@ -34,7 +34,7 @@ class Folds:
         imbalance: see `compute_imbalance`; NaN if unknown.
         training_only: ids of the cases that every fold trains on and none tests, because they have no manual mask or
             the initial weights were trained on their patients.
-        lacks_validation: whether the file lists no validation cases, so that `draw_validation` must choose them.
+        lacks_validation: whether the file lists no validation cases, so that `sample_validation` must choose them.
     """
 
     test: tuple[tuple[str, ...], ...]
@@ -64,7 +64,7 @@ class Folds:
         data["folds"] = folds
         return data
 
-    def ids(self, fold: int | None) -> dict[str, set[str]]:
+    def get_split_ids(self, fold: int | None) -> dict[str, set[str]]:
         """Return the case ids of each split of a fold.
 
         For ``fold=None``, the training split has the cases of all folds, and the test split has the held-out cases.
@@ -74,9 +74,9 @@ class Folds:
         excluded = {*val, *test, *self.held_out}
         return {"train": set(self.training_only).union(*self.test) - excluded, "val": val, "test": set(test)}
 
-    def parts(self, cases: Sequence[Case], fold: int | None) -> dict[str, list[Case]]:
-        """Return the cases of each split of a fold (see `ids`), in the order of ``cases``."""
-        ids = self.ids(fold)
+    def get_splits(self, cases: Sequence[Case], fold: int | None) -> dict[str, list[Case]]:
+        """Return the cases of each split of a fold (see `get_split_ids`), in the order of ``cases``."""
+        ids = self.get_split_ids(fold)
         return {split: [case for case in cases if case.case_id in split_ids] for split, split_ids in ids.items()}
 
     @staticmethod
@@ -125,7 +125,7 @@ class Folds:
 
         def resolve_ids(names: Sequence[str]) -> tuple[str, ...]:
             pseudonym_by_id = {
-                name: conceal_id(name) for name in names if pseudonymised_ids and name not in pseudonymised_ids
+                name: pseudonymise_id(name) for name in names if pseudonymised_ids and name not in pseudonymised_ids
             }
             return tuple(
                 pseudonym_by_id[name] if pseudonym_by_id.get(name) in pseudonymised_ids else name for name in names
@@ -146,11 +146,11 @@ class Folds:
         unnamed = tuple(case.case_id for case in cases if case.case_id not in named)
         return replace(parsed, held_out=unnamed, lacks_validation=True)
 
-    def draw_validation(
+    def sample_validation(
         self,
         cases: Sequence[Case],
         outputs: Sequence[OutputSpec],
-        contents: Mapping[str, Content],
+        contents: Mapping[str, CaseContent],
         config: SplitConfig,
         model_labelled: bool,
     ) -> Folds:
@@ -165,13 +165,13 @@ class Folds:
         """
         if not self.lacks_validation:
             return self
-        if scores_drawn_only(cases, model_labelled):
-            cases = list(compress(cases, ~PatientPool.training_only(cases, config)))
+        if scores_manual_masks_only(cases, model_labelled):
+            cases = list(compress(cases, ~PatientPool.find_training_only(cases, config)))
         ordered = [cases[index] for index in order_cases(cases)]
-        pool = PatientPool.of(ordered, outputs, list_contents(ordered, outputs, contents), config)
+        pool = PatientPool.from_cases(ordered, outputs, list_contents(ordered, outputs, contents), config)
         ids = np.array([case.case_id for case in ordered])
         scored = [np.isin(ids, [*test, *self.held_out]) for test in self.test]
-        return replace(self, val=draw_validation_ids(pool, ordered, scored), lacks_validation=False)
+        return replace(self, val=sample_validation_ids(pool, ordered, scored), lacks_validation=False)
 
     def check(self, cases: Sequence[Case], file_name: str) -> None:
         """Check that the folds partition these cases. Those in `unused` are ignored.
@@ -210,7 +210,7 @@ class Folds:
             _check_validation(fold_index, set(test), set(val), set(self.held_out), known_ids, file_name)
 
 
-def draw_validation_ids(
+def sample_validation_ids(
     pool: PatientPool, cases: Sequence[Case], scored: Sequence[Bools]
 ) -> tuple[tuple[str, ...], ...]:
     """Return the ids of each fold's validation cases, sampled from the patients who have no scored case in that fold.
@@ -224,7 +224,7 @@ def draw_validation_ids(
     validation = []
     for fold_index, is_scored in enumerate(scored):
         is_eligible = ~np.isin(pool.groups, pool.groups[is_scored])
-        is_sampled = pool.draw_part(is_eligible, pool.config.val, fold_index)
+        is_sampled = pool.sample_split(is_eligible, pool.config.val, fold_index)
         validation.append(tuple(ids[is_sampled].tolist()))
     return tuple(validation)
 
@@ -242,8 +242,8 @@ def _convert_nnunet_folds(folds: list[Any], path: Path) -> dict[str, Any]:
     for fold_index, fold in enumerate(folds):
         if misplaced := sorted(named - (set(fold["train"]) ^ set(fold["val"]))):
             raise DataError(
-                f"{path}: fold {fold_index} has {few(misplaced)} in both or in neither of 'train' and 'val'. "
-                "Put each case into one of the two."
+                f"{path}: fold {fold_index} has {join_truncated(misplaced)} in both or in neither of 'train' and "
+                "'val'. Put each case into one of the two."
             )
     never_scored = named.difference(*(fold["val"] for fold in folds))
     return {"folds": [{"test": fold["val"], "val": []} for fold in folds], "training_only": sorted(never_scored)}
@@ -278,7 +278,7 @@ def split_by_file(
     cases: Sequence[Case],
     config: SplitConfig,
     outputs: Sequence[OutputSpec],
-    contents: Mapping[str, Content],
+    contents: Mapping[str, CaseContent],
     model_labelled: bool,
 ) -> dict[str, list[Case]]:
     """Return the splits that ``split.file`` and ``split.fold`` select, with each patient in only one of them.
@@ -291,8 +291,8 @@ def split_by_file(
     folds.check(cases, config.file)
     if config.fold is not None and config.fold >= len(folds.test):
         raise ConfigError(f"split.fold={config.fold}: {config.file} holds the folds 0 to {len(folds.test) - 1}.")
-    folds = folds.draw_validation(cases, outputs, contents, config, model_labelled)
-    return separate_patients(folds.parts(cases, config.fold), config, folds.parts(cases, None)["test"])
+    folds = folds.sample_validation(cases, outputs, contents, config, model_labelled)
+    return separate_patients(folds.get_splits(cases, config.fold), config, folds.get_splits(cases, None)["test"])
 
 
 def require_groups(groups: Iterable[object], num_folds: int, config: SplitConfig, annotation_advice: str = "") -> None:

@@ -13,10 +13,10 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from medvid.cohort.known_files import recall
+from medvid.cohort.file_cache import compute_cached
 from medvid.media.files import FileVersion
 from medvid_core.data.cases import Case
-from medvid_core.data.readers.formats import format_named
+from medvid_core.data.readers.formats import load_format
 from medvid_core.errors import DataError
 
 _IDENTIFYING_COLUMN = re.compile(
@@ -67,12 +67,14 @@ def find_header_spellings(case: Case, texts: Sequence[str]) -> set[str]:
 
     @functools.cache
     def search_header() -> set[str]:
-        identifiers = format_named("dicom").read_identifiers(path)  # type: ignore[attr-defined]
+        identifiers = load_format("dicom").read_identifiers(path)  # type: ignore[attr-defined]
         return _find_spellings(identifiers, texts)
 
     try:
         # Identifiers must not be cached. Only the yes or no is, which saves reading headers of harmlessly named files.
-        is_repeated = recall(f"repeats {texts}", FileVersion.require(path, "file"), bool, lambda: bool(search_header()))
+        is_repeated = compute_cached(
+            f"repeats {texts}", FileVersion.require(path, "file"), bool, lambda: bool(search_header())
+        )
         return search_header() if is_repeated else set()
     except DataError:  # a file that has become unreadable is reported when its frames are read
         return set()

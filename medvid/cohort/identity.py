@@ -12,18 +12,18 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from medvid.cohort.copies import sketch_cases
+from medvid.cohort.duplicate_verification import find_copied_cases
 from medvid.cohort.header_aliases import TRAIT, list_ids, pair_across_issuers
 from medvid.cohort.identifiers import has_dicom_header, list_identifying_cells
+from medvid.cohort.near_duplicates import sketch_cases
 from medvid.cohort.pseudonyms import is_pseudonym
 from medvid.cohort.recordings import is_blank, video_fingerprint
-from medvid.cohort.subjects import find_copied_cases
 from medvid.runs.flaws import Flaw
 from medvid_core.data.cases import Case, Index, replace_fields
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.remarks import Remark, as_remark, has_code
 
-MOST_SPELLINGS = 3
+MAX_PATIENT_IDS_PER_STUDY = 3
 """Up to this many patient ids in a study may be spellings of one id. More mean that an anonymiser reused the study."""
 
 _NUM_CHUNKS = 256
@@ -49,12 +49,12 @@ _PLACEHOLDER_ID = re.compile(
 
 def names_patients(column: str) -> bool:
     """Whether a column name suggests patient ids: ``MRN``, ``Patient ID``, ``anon_subject_no``."""
-    return bool(_PATIENT_COLUMN.fullmatch(keep_letters(column)))
+    return bool(_PATIENT_COLUMN.fullmatch(keep_alphanumeric(column)))
 
 
 def is_placeholder_id(cell: str) -> bool:
     """Whether a cell of a patient column is a placeholder such as ``unknown``, which must not link cases."""
-    return bool(_PLACEHOLDER_ID.fullmatch(keep_letters(cell)))
+    return bool(_PLACEHOLDER_ID.fullmatch(keep_alphanumeric(cell)))
 
 
 def has_patient_id(case: Case) -> bool:
@@ -62,12 +62,12 @@ def has_patient_id(case: Case) -> bool:
     return case.group_id != case.case_id and not has_code(case.notes, CineInfo.PLACEHOLDER)
 
 
-def keep_letters(text: str) -> str:
+def keep_alphanumeric(text: str) -> str:
     """Return the letters and digits of a text, in lower case."""
     return "".join(filter(str.isalnum, text.casefold()))
 
 
-def identify(index: Index) -> Index:
+def identify_patients(index: Index) -> Index:
     """Return the index with the fingerprint of every recording, and with one ``group_id`` per patient."""
     with ThreadPoolExecutor() as pool:
         # Threads help with remote files. Packed data already have their fingerprints, and may have millions of cases.
@@ -87,7 +87,7 @@ def identify(index: Index) -> Index:
             f"{commonest_count} of {len(fingerprints)} cases hold the same recording: "
             "the result says nothing about others"
         )
-        notes = (*notes, Flaw.UNKNOWN_PATIENTS.mark(note))
+        notes = (*notes, Flaw.UNKNOWN_PATIENTS.make_warning(note))
     repeated = {key: count for key, count in counts.items() if count != 1}
     cases = []
     for case, key in zip(index.cases, fingerprints, strict=True):
@@ -160,7 +160,9 @@ def _drop_placeholder_studies(index: Index) -> Index:
     for case in index.cases:
         if case.study_uid and case.group_id != case.case_id:
             patients.setdefault(case.study_uid, set()).add(case.group_id)
-    placeholder_studies = {study: len(groups) for study, groups in patients.items() if len(groups) > MOST_SPELLINGS}
+    placeholder_studies = {
+        study: len(groups) for study, groups in patients.items() if len(groups) > MAX_PATIENT_IDS_PER_STUDY
+    }
     if not placeholder_studies:
         return index
     cases = tuple(
@@ -211,8 +213,8 @@ def _add_aliases(index: Index) -> Index:
             if has_patient_ids or alias in case.aliases:
                 groups_by_alias.setdefault(alias, set()).add(case.group_id)
     num_patients = len({case.group_id for case in index.cases})
-    max_groups = max(1, min(num_patients - 1, max(MOST_SPELLINGS, num_patients // 2)))
-    max_groups_per_trait = min(max_groups, MOST_SPELLINGS)
+    max_groups = max(1, min(num_patients - 1, max(MAX_PATIENT_IDS_PER_STUDY, num_patients // 2)))
+    max_groups_per_trait = min(max_groups, MAX_PATIENT_IDS_PER_STUDY)
     placeholders = {
         alias
         for alias, groups in groups_by_alias.items()
@@ -238,7 +240,7 @@ def _list_aliases(case: Case, columns: Sequence[str], has_patient_ids: bool) -> 
         cell = case.metadata.get(column, "")
         if not is_placeholder_id(cell):
             words = re.findall(r"\d+|[^\W\d_]+", re.sub(r"\.0+$", "", cell.casefold()))
-            aliases.add(f"{keep_letters(column)}:{' '.join(word.lstrip('0') for word in words)}")
+            aliases.add(f"{keep_alphanumeric(column)}:{' '.join(word.lstrip('0') for word in words)}")
             if not has_patient_ids and column == columns[0]:
                 aliases.add(f"patient={cell}")
     return aliases
@@ -262,7 +264,7 @@ def _merge_near_copies(index: Index) -> Index:
     patients_after = len({case.group_id for case in joined.cases})
     if patients_after < min(_MIN_PATIENTS, patients_before) and 2 * patients_after < patients_before:  # toy data
         note = "nearly all cases look the same, so copies cannot be told: the result says nothing about other videos"
-        return dataclasses.replace(index, notes=(*index.notes, Flaw.UNKNOWN_PATIENTS.mark(note)))
+        return dataclasses.replace(index, notes=(*index.notes, Flaw.UNKNOWN_PATIENTS.make_warning(note)))
     return joined
 
 

@@ -12,53 +12,63 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from medvid.cohort.accounting import describe_unread_files
-from medvid.cohort.concealing import conceal_ids, has_identifiers, reveal_paths
-from medvid.cohort.contents import MAX_SCANNED_MASKS, Content, MaskScanner, has_third_party_reader, warn_of_empty_masks
-from medvid.cohort.drawn import SCORE_THEM, mask_notes, scores_drawn_only
+from medvid.cohort.contents import (
+    MAX_SCANNED_MASKS,
+    CaseContent,
+    MaskScanner,
+    has_third_party_reader,
+    warn_of_empty_masks,
+)
 from medvid.cohort.earlier_ids import find_shown_ids
 from medvid.cohort.fields import convert_fields
+from medvid.cohort.file_cache import load_file_cache, open_file_cache, store_file_cache
 from medvid.cohort.identifiers import contains_dicom
-from medvid.cohort.identity import identify, may_depend_on_key
-from medvid.cohort.known_files import load_file_cache, open_file_cache, store_file_cache
+from medvid.cohort.identity import identify_patients, may_depend_on_key
+from medvid.cohort.model_labels import (
+    SCORE_MODEL_LABELS_ADVICE,
+    describe_model_labelled_masks,
+    scores_manual_masks_only,
+)
 from medvid.cohort.new_data import NewData
-from medvid.cohort.notes import case_notes, refuse_guesses
-from medvid.cohort.partial import warn_of_missing_background, warn_of_partial_classes, warn_of_scribbles
-from medvid.cohort.parts import Data, Splits, require_two_classes
+from medvid.cohort.notes import collect_case_notes, reject_guesses
+from medvid.cohort.partial_labels import warn_of_missing_background, warn_of_partial_classes, warn_of_scribbles
+from medvid.cohort.pseudonymisation import has_identifiers, pseudonymise_index, reveal_paths
 from medvid.cohort.pseudonyms import KEY_FILE, key_fingerprint
+from medvid.cohort.split_data import SplitData, Splits, require_two_classes
 from medvid.cohort.splits import (
     describe_missing_classes,
     describe_overlap_ids,
     drop_seen_test_patients,
     find_overlap_ids,
-    fixes_parts,
+    has_predefined_splits,
     split_cases,
     split_usable_cases,
 )
 from medvid.cohort.targets import check_index
 from medvid.cohort.unlabelled import exclude_held_out
+from medvid.cohort.unread_files import describe_unread_files
 from medvid.faults import summarise_failures
 from medvid.formatting import counted
 from medvid.media.sizes import frame_size
 from medvid.media.whole_folders import keep_folders
 from medvid.runs.experiment import get_experiment_folder
-from medvid.settings.datasets import located, parse_loose_settings, refuse_part
+from medvid.settings.datasets import parse_location, parse_loose_settings, reject_dataset_subfolder
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.split import SplitConfig
-from medvid.system.hashes import hash_of_texts
+from medvid.system.hashes import hash_json_items
 from medvid.system.packages import install_command
 from medvid.system.private import mark_identifying
 from medvid.system.progress import Progress
-from medvid.system.reuse import reused
-from medvid.system.sharing import collector_paused
-from medvid_core.contract import call, require
+from medvid.system.reuse import get_or_compute
+from medvid.system.sharing import pause_gc
+from medvid_core.contract import call_reference, require_type
 from medvid_core.data.cases import Case, Index, drop_masks
-from medvid_core.errors import ConfigError, DataError, few
+from medvid_core.errors import ConfigError, DataError, join_truncated
 from medvid_core.plugins import registry
 from medvid_core.remarks import Note
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import DatasetSpec, OutputSpec, resolve
-from medvid_core.tasks import has_target, masks_of
+from medvid_core.tasks import find_mask_output, has_target
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
@@ -70,11 +80,11 @@ def index_data(resolved: ResolvedConfig, resumed: Path | None = None) -> Index:
     A ``resumed`` run keeps its case ids, and a new run of an experiment uses the ids of the experiment's other runs.
     """
     config = resolved.config
-    root = located(config.data_root) if config.data_root else None
+    root = parse_location(config.data_root) if config.data_root else None
     arguments = resolved.dataset, root, config.dataset.config, resolved.loss.unlabelled, config.split.keep_ids
-    read = keep_folders(config.split.keep_folders)(partial(index_dataset, *arguments, given=resolved.given_data))
+    read = keep_folders(config.split.keep_folders)(partial(index_dataset, *arguments, user_path=resolved.given_data))
     key = (*arguments, config.split.keep_folders)
-    index = reused(key, read)
+    index = get_or_compute(key, read)
     experiment = get_experiment_folder()
     runs: Sequence[StoredRun] = []
     if resumed:
@@ -84,17 +94,17 @@ def index_data(resolved: ResolvedConfig, resumed: Path | None = None) -> Index:
     shown = find_shown_ids(index, runs)
     if not shown:
         return index
-    return reused((key, shown), lambda: read(shown=shown))
+    return get_or_compute((key, shown), lambda: read(shown=shown))
 
 
-@collector_paused()
+@pause_gc()
 def index_dataset(
     spec: DatasetSpec,
     root: Path | str | None,
     settings: Any,
     unlabelled: bool = False,
     keep_ids: bool = False,
-    given: Path | None = None,
+    user_path: Path | None = None,
     shown: Set[str] = frozenset(),
 ) -> Index:
     """List and check the cases of a data set, and give the clips of one recording the same patient.
@@ -106,7 +116,7 @@ def index_dataset(
         unlabelled: whether to also list the videos without annotation, if the data set can.
         keep_ids: whether to skip the pseudonymisation of ids that identify a patient.
         user_path: the path that the user gave. If ``root`` was found below it, files outside ``root`` are reported.
-        shown: the pseudonyms of ids that must stay unchanged; see `conceal_ids`.
+        shown: the pseudonyms of ids that must stay unchanged; see `pseudonymise_index`.
 
     Raises:
         DataError: there is no usable case, a case id occurs twice, a target is invalid, or the files are ambiguous.
@@ -114,36 +124,38 @@ def index_dataset(
     with open_file_cache(root):
         index = _list_cases(spec, root, settings, unlabelled)
         if isinstance(root, Path):
-            unread = describe_unread_files(index, root, spec.name, given)
+            unread = describe_unread_files(index, root, spec.name, user_path)
             index = replace(index, notes=(*index.notes, *unread))
-        return reveal_paths(index) if keep_ids else conceal_ids(index, root, shown)
+        return reveal_paths(index) if keep_ids else pseudonymise_index(index, root, shown)
 
 
 def _list_cases(spec: DatasetSpec, root: Path | str | None, settings: Any, unlabelled: bool) -> Index:
     new_data = NewData.get_current()
     needs_labels = new_data is None or bool(new_data.outputs)  # videos that are only predicted on need none
     if needs_labels and isinstance(root, Path):
-        refuse_part(registry(), root, [spec])
+        reject_dataset_subfolder(registry(), root, [spec])
     function = f"The data set {spec.name!r} ({spec.index})"
     expected = "medvid_core.Index(cases=…, outputs=…)"
     index = Index(cases=(), outputs=())
     try:
-        listed: Index = require(call(spec.index, "root, config", root, settings), Index, function, expected)
+        listed: Index = require_type(
+            call_reference(spec.index, "root, config", root, settings), Index, function, expected
+        )
         index = convert_fields(listed)
         if not index.cases:
             reasons = summarise_failures(index.skipped)
             raise DataError(f"Data set {spec.name!r} at {root or '(generated)'} holds no usable case. {reasons}")
         check_index(index)
-        index = replace(index, notes=(*index.notes, *case_notes(index.cases)))
+        index = replace(index, notes=(*index.notes, *collect_case_notes(index.cases)))
         if needs_labels:
-            refuse_guesses(index.notes, settings)
+            reject_guesses(index.notes, settings)
     except DataError as error:  # nothing has been pseudonymised yet, so the message may contain identifiers
         if has_identifiers(index) or (isinstance(root, Path) and contains_dicom(root)):
             mark_identifying(error)
         raise
     if unlabelled and spec.unlabelled:
         return _identify_with_unlabelled(index, all_videos=convert_fields(resolve(spec.unlabelled)(root, settings)))
-    return identify(index)
+    return identify_patients(index)
 
 
 def _identify_with_unlabelled(index: Index, all_videos: Index) -> Index:
@@ -165,7 +177,7 @@ def add_unannotated(index: Index, all_videos: Index) -> Index:
         }
     skipped = {case_id: reason for case_id, reason in index.skipped.items() if case_id not in unannotated_cases}
     unannotated = index.unannotated.difference(unannotated_cases)
-    return identify(
+    return identify_patients(
         replace(index, cases=(*index.cases, *unannotated_cases.values()), skipped=skipped, unannotated=unannotated)
     )
 
@@ -199,7 +211,7 @@ def check_processes_have_same_data(accelerator: Accelerator, cases: Sequence[Cas
     if num_processes == 1:
         return
     key = key_fingerprint() if may_depend_on_key(cases) else ""
-    data_hash = hash_of_texts(
+    data_hash = hash_json_items(
         f"{case.case_id!a} {case.frames} {case.recording} {sorted(case.targets.items())!a}" for case in cases
     )
     variants = gather_results({data_hash + key: key}, num_processes, create_waiting_group(num_processes))
@@ -209,13 +221,13 @@ def check_processes_have_same_data(accelerator: Accelerator, cases: Sequence[Cas
         raise ConfigError("The processes find different data under the same path. Give every host the same copy.")
 
 
-@collector_paused()
+@pause_gc()
 def open_data(
     resolved: ResolvedConfig,
     index: Index | None = None,
     prepared: Mapping[str, Case] | None = None,
-    recorded: Mapping[str, Sequence[str]] | None = None,
-) -> Data:
+    recorded_splits: Mapping[str, Sequence[str]] | None = None,
+) -> SplitData:
     """Split a data set into training, validation and test. Cases keep their masks only if the model predicts masks.
 
     Cases whose masks cannot be used, or that could not be preprocessed, are excluded before splitting. A file of folds
@@ -231,28 +243,28 @@ def open_data(
         DataError: see `index_dataset`, `find_damaged_masks`, `split_usable_cases` and `check_splits`.
     """
     config = resolved.config
-    recorded = recorded or {}
+    recorded_splits = recorded_splits or {}
     index = index_data(resolved) if index is None else index
     outputs = resolved.outputs(index.outputs)
-    predicts_masks = masks_of(outputs) is not None
-    random_split = not config.split.file and not fixes_parts(index.cases)
+    predicts_masks = find_mask_output(outputs) is not None
+    random_split = not config.split.file and not has_predefined_splits(index.cases)
 
     # 1. Find the classes in each case, so that the split can balance them. A resumed run has its split already.
     scanned = _choose_outputs_to_scan(index, outputs, random_split)
-    contents = {} if recorded else scan_unknown_contents(index.cases, scanned, config.data_root)
+    contents = {} if recorded_splits else scan_contents_cached(index.cases, scanned, config.data_root)
     if predicts_masks:
         index = replace(index, skipped={**index.skipped, **find_damaged_masks(contents)})
 
     # 2. Split the cases. Validation and test are scored against manual masks, if there are any.
-    splits, unusable = split_usable_cases(resolved, index, prepared, recorded, outputs, contents)
+    splits, unusable = split_usable_cases(resolved, index, prepared, recorded_splits, outputs, contents)
     shared: tuple[str, ...] = ()
-    if not recorded:
+    if not recorded_splits:
         splits = drop_seen_test_patients(splits, resolved, index.cases)
         shared = find_overlap_ids(
             [case for case in index.cases if case.case_id not in index.skipped], splits, config.split
         )
     usable = [case for cases in splits.values() for case in cases]
-    drawn_only = scores_drawn_only(usable, config.evaluate.model_labelled)
+    drawn_only = scores_manual_masks_only(usable, config.evaluate.model_labelled)
     if drawn_only:
         splits = _drop_held_out_model_labels(splits)
 
@@ -262,15 +274,15 @@ def open_data(
     notes += describe_overlap_ids(shared)
     if predicts_masks:
         notes += _describe_unlabelled_frames(index.cases)
-        notes += mask_notes(usable, drawn_only)
+        notes += describe_model_labelled_masks(usable, drawn_only)
         notes += warn_of_empty_masks(index.cases, contents, config.dataset.config)
         notes += warn_of_partial_classes(index.cases, contents, outputs, config.train.partial_classes)
     else:
         splits = {split: list(map(drop_masks, cases)) for split, cases in splits.items()}
 
     # 4. Add the videos without annotation, which are indexed only if the loss learns from them.
-    splits["train"] += _select_unlabelled(index, splits, prepared, recorded)
-    return Data(index, splits, unusable, tuple(notes), drawn_only=drawn_only, shared=shared)
+    splits["train"] += _select_unlabelled(index, splits, prepared, recorded_splits)
+    return SplitData(index, splits, unusable, tuple(notes), scores_manual_only=drawn_only, shared=shared)
 
 
 def _choose_outputs_to_scan(index: Index, predicted: Sequence[OutputSpec], random_split: bool) -> Sequence[OutputSpec]:
@@ -295,7 +307,7 @@ def _drop_held_out_model_labels(splits: Splits) -> Splits:
         if splits[split] and all(case.only_model_labelled for case in splits[split]):
             raise DataError(
                 f"None of the {len(splits[split])} {split} case(s) has a drawn mask. Draw or correct a frame in some, "
-                f"divide the cases differently, or {SCORE_THEM}."
+                f"divide the cases differently, or {SCORE_MODEL_LABELS_ADVICE}."
             )
     return {
         split: cases if split == "train" else [case.drop_model_labels() for case in cases]
@@ -304,7 +316,7 @@ def _drop_held_out_model_labels(splits: Splits) -> Splits:
 
 
 def check_splits(
-    splits: Splits, outputs: Sequence[OutputSpec], contents: Mapping[str, Content], learns: bool = True
+    splits: Splits, outputs: Sequence[OutputSpec], contents: Mapping[str, CaseContent], learns: bool = True
 ) -> None:
     """Check that every split is annotated and, if the model ``learns``, that it has two classes or a non-empty mask.
 
@@ -316,7 +328,7 @@ def check_splits(
             output_names = ", ".join(output.name for output in outputs)
             others = sorted({name for case in cases for name in (*case.targets, *case.frame_targets, *case.points)})
             others = [name for name in others if name not in {output.name for output in outputs}]
-            hint = f" (only for {few(others)})" if others else ""
+            hint = f" (only for {join_truncated(others)})" if others else ""
             raise DataError(
                 f"None of the {len(cases)} {split} case(s) is annotated for {output_names}"
                 f"{hint}. Annotate some, or divide the cases differently: "
@@ -325,7 +337,7 @@ def check_splits(
     if not (learns and contents and splits["train"]):
         return
     require_two_classes(splits, outputs)
-    if masks_of(outputs) is None:
+    if find_mask_output(outputs) is None:
         return
     masks = (contents[case.case_id] for case in splits["train"])
     if not any(any(content.presence) or content.annotated > MAX_SCANNED_MASKS for content in masks):
@@ -348,7 +360,7 @@ def require_readable(training: Sequence[Case]) -> None:
 
 
 def try_splitting(
-    cases: Sequence[Case], outputs: Sequence[OutputSpec], contents: Mapping[str, Content], sampled: bool = False
+    cases: Sequence[Case], outputs: Sequence[OutputSpec], contents: Mapping[str, CaseContent], sampled: bool = False
 ) -> list[Note]:
     """Split cases as training does by default, and return notes on what the splits and the masks lack.
 
@@ -358,14 +370,14 @@ def try_splitting(
         DataError: they cannot be split, or see `check_splits`.
     """
     splits = split_cases(cases, SplitConfig(), outputs=outputs, contents=contents)
-    drawn_only = scores_drawn_only(cases, model_labelled=False)
+    drawn_only = scores_manual_masks_only(cases, model_labelled=False)
     check_splits(_drop_held_out_model_labels(splits) if drawn_only else splits, outputs, contents, learns=not sampled)
     notes: list[Note] = [
         *describe_overlap_ids(find_overlap_ids(cases, splits, SplitConfig())),
-        *mask_notes(cases, drawn_only),
+        *describe_model_labelled_masks(cases, drawn_only),
     ]
     if not sampled:
-        notes += describe_missing_classes(splits, outputs, contents, not fixes_parts(cases))
+        notes += describe_missing_classes(splits, outputs, contents, not has_predefined_splits(cases))
         notes += warn_of_partial_classes(cases, contents, outputs)
         notes += [*warn_of_scribbles(splits["test"]), *warn_of_missing_background(splits["train"])]
     return notes
@@ -383,15 +395,15 @@ def _select_unlabelled(
     ]
 
 
-@collector_paused()
-def scan_contents(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> dict[str, Content]:
+@pause_gc()
+def scan_contents(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> dict[str, CaseContent]:
     """Return the content of each case, by case id. In a distributed run, each process scans one shard of the masks."""
     from torch import distributed
 
     from medvid_core.runtime.processes import create_waiting_group, gather_results
 
-    if masks_of(outputs) is None:
-        return dict(zip([case.case_id for case in cases], Content.of_each(cases, outputs), strict=True))
+    if find_mask_output(outputs) is None:
+        return dict(zip([case.case_id for case in cases], CaseContent.scan_cases(cases, outputs), strict=True))
     is_distributed = distributed.is_available() and distributed.is_initialized()
     num_processes = distributed.get_world_size() if is_distributed else 1
     rank = distributed.get_rank() if num_processes > 1 else 0
@@ -406,18 +418,20 @@ def scan_contents(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> dict[
         contents = dict(zip(ids, scanner.scan(), strict=True))
     if num_processes > 1:
         contents = gather_results(contents, num_processes, group)
-        Content.remember(contents.values())
+        CaseContent.add_to_cache(contents.values())
     return contents
 
 
-def scan_unknown_contents(cases: Sequence[Case], outputs: Sequence[OutputSpec], root: str | None) -> dict[str, Content]:
+def scan_contents_cached(
+    cases: Sequence[Case], outputs: Sequence[OutputSpec], root: str | None
+) -> dict[str, CaseContent]:
     """Call `scan_contents` with a cache on disk, so that unchanged masks are not read again by later commands."""
     readers = {case.streams["mask"].reader: case.streams["mask"] for case in cases if "mask" in case.streams}
     may_change = any(map(has_third_party_reader, readers.values()))  # its author may correct it between two commands
-    if not root or masks_of(outputs) is None or may_change:
+    if not root or find_mask_output(outputs) is None or may_change:
         return scan_contents(cases, outputs)
-    cached = load_file_cache(root, "masks", Content)
-    Content.remember(cached.values())
+    cached = load_file_cache(root, "masks", CaseContent)
+    CaseContent.add_to_cache(cached.values())
     contents = scan_contents(cases, outputs)
     # the classes of a case's labels may change without its masks, and are added again by the scan
     intact = {
@@ -430,7 +444,7 @@ def scan_unknown_contents(cases: Sequence[Case], outputs: Sequence[OutputSpec], 
     return contents
 
 
-def find_damaged_masks(contents: Mapping[str, Content]) -> dict[str, str]:
+def find_damaged_masks(contents: Mapping[str, CaseContent]) -> dict[str, str]:
     """Return why the masks of some cases cannot be used, by id.
 
     Raises:

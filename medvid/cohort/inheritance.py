@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import Any
 
 from medvid.cohort.index import index_data
-from medvid.cohort.memory import Memory
+from medvid.cohort.memory import CaseMemory
 from medvid.cohort.new_data import NewData
 from medvid.runs.records import read_identities, read_unlabelled
-from medvid.settings.datasets import datasets_for, located
-from medvid.settings.defaults import default_settings, read_defaults
-from medvid.settings.layers import EXCEPTIONS
-from medvid.settings.parsing import as_word, format_value, parse_overrides, quoted_setting, read_config_file
+from medvid.settings.datasets import find_matching_datasets, parse_location
+from medvid.settings.defaults import list_default_settings, read_defaults
+from medvid.settings.layers import SAFETY_OPT_OUTS
+from medvid.settings.parsing import format_override, format_value, parse_overrides, quote_setting, read_config_file
 from medvid.settings.resolved import ResolvedConfig
 from medvid_core.data.cases import Index
 from medvid_core.errors import ConfigError, DataError
@@ -29,7 +29,7 @@ ResolveConfig = Callable[[Sequence[str]], ResolvedConfig]
 ReadIndex = Callable[[ResolvedConfig], Index]
 
 
-class Inheritance:
+class InheritedDatasetSettings:
     """Combines a run's data set settings with the data and the overrides that the user gives now.
 
     Attributes:
@@ -42,14 +42,14 @@ class Inheritance:
         self._info = info
         self._overrides = settings
         self._user_settings = parse_overrides(settings)
-        self._exceptions = [as_word(key, stored[key]) for key in EXCEPTIONS if stored.get(key) is not None]
+        self._exceptions = [format_override(key, stored[key]) for key in SAFETY_OPT_OUTS if stored.get(key) is not None]
         self.layout = str(stored.get("dataset.name", ""))
-        defaults = default_settings({"dataset.name": self.layout})
+        defaults = list_default_settings({"dataset.name": self.layout})
         self._run_settings = {
             key.removeprefix("dataset."): tuple(value) if isinstance(value, list) else value
             for key, value in stored.items()
             if key.startswith("dataset.")
-            and key not in (*self._user_settings, *EXCEPTIONS)
+            and key not in (*self._user_settings, *SAFETY_OPT_OUTS)
             and value != defaults.get(key, value)
         }
         self._data_path = str(data or self._user_settings.get("dataset.root") or "")
@@ -64,7 +64,9 @@ class Inheritance:
         """Return the user's overrides, plus the run's layout if it can read the data and the user chose no other."""
         if "dataset.name" in self._user_settings:
             return self._overrides
-        matching_specs = datasets_for(registry(), located(self._data_path)) if self.is_elsewhere else []
+        matching_specs = (
+            find_matching_datasets(registry(), parse_location(self._data_path)) if self.is_elsewhere else []
+        )
         fits = self._is_training_path or self.layout in (registry().name_of("dataset", spec) for spec in matching_specs)
         return (f"dataset={self.layout}", *self._overrides) if fits else self._overrides
 
@@ -74,14 +76,14 @@ class Inheritance:
         Data at another path count as a copy if most of their recordings are among those of the runs.
         """
         memories = [
-            Memory.from_dict(read_identities(run)) for run in runs if self.is_elsewhere and read_identities(run)
+            CaseMemory.from_dict(read_identities(run)) for run in runs if self.is_elsewhere and read_identities(run)
         ]
         overrides = [*self._exceptions, *self.list_overrides()]
         with suppress(ConfigError, DataError):  # data that cannot be read with the run's settings are not a copy
             if memories and (resolved := compose(overrides)).config.dataset.name == self.layout:
                 index = index_data(resolved)
                 unlabelled = {name for run in runs for name in {*read_unlabelled(run)} - {*run.splits.get("train", ())}}
-                pairs = (pair for memory in memories for pair in memory.same_recordings(index.cases).items())
+                pairs = (pair for memory in memories for pair in memory.match_recordings(index.cases).items())
                 known = {case_id for case_id, name in pairs if name not in unlabelled}
                 if 2 * len(known) > len(index.cases):
                     note = (
@@ -125,4 +127,4 @@ def _replace_settings(resolved: ResolvedConfig, values: Mapping[str, Any]) -> Re
 
 
 def _format_settings(values: Mapping[str, Any]) -> str:
-    return " ".join(quoted_setting(f"dataset.{name}", value) for name, value in values.items())
+    return " ".join(quote_setting(f"dataset.{name}", value) for name, value in values.items())

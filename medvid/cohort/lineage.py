@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from medvid.cohort.memory import Memory
+from medvid.cohort.memory import CaseMemory
 from medvid.cohort.recognition import Recognition, recognise_patients
 from medvid.runs.flaws import Flaw
 from medvid.runs.records import read_identities, read_unlabelled
@@ -36,17 +36,17 @@ class Lineage:
     """The training and validation cases of some runs. A run that builds on them stores a copy in its folder.
 
     Attributes:
-        ancestors: for each run, the `Memory` of these cases without their ids, and a hash of the path of its data.
+        ancestors: for each run, the `CaseMemory` of these cases without their ids, and a hash of the path of its data.
         is_complete: False if only the model file of one of the runs was found, so that its patients are unknown.
         unlabelled: like ``ancestors``, for the videos that the runs were trained on without masks.
     """
 
-    ancestors: tuple[tuple[Memory, str], ...] = ()
+    ancestors: tuple[tuple[CaseMemory, str], ...] = ()
     is_complete: bool = True
-    unlabelled: tuple[tuple[Memory, str], ...] = ()
+    unlabelled: tuple[tuple[CaseMemory, str], ...] = ()
 
     @property
-    def without_labels(self) -> Lineage:
+    def unlabelled_lineage(self) -> Lineage:
         """The lineage of the videos that were trained on without masks."""
         return Lineage(self.unlabelled)
 
@@ -61,37 +61,37 @@ class Lineage:
         return cls(tuple(labelled.values()), is_complete, tuple(unlabelled.values()))
 
     @classmethod
-    def of_start(cls, weights: Path | None, root: str | None) -> Lineage:
+    def from_run_inputs(cls, weights: Path | None, root: str | None) -> Lineage:
         """Return the lineage that a new run inherits from its initial weights, and from models that made its masks."""
-        return cls.join([cls.of_weights(weights), cls.of_masks(root)])
+        return cls.join([cls.from_weights(weights), cls.from_masks(root)])
 
     @classmethod
-    def of_masks(cls, root: str | None) -> Lineage:
+    def from_masks(cls, root: str | None) -> Lineage:
         """Return the lineage of the models whose masks ``predict`` or ``annotate`` wrote to a folder."""
         has_record = root and os.path.isfile(os.path.join(root, StoredRun.INHERITED))
         return cls._read(StoredRun(root)) if root and has_record else cls()
 
     @classmethod
-    def of_weights(cls, file: Path | None) -> Lineage:
+    def from_weights(cls, file: Path | None) -> Lineage:
         """Return the lineage of a weights file; empty for random and published weights."""
-        header = checkpoint.peek(file) if file and file.is_file() else {}
+        header = checkpoint.read_header(file) if file and file.is_file() else {}
         if file is None or "model" not in header or "imported" in header:
             return cls()
         run = StoredRun.of_model(file)
         run = run if run.is_run else StoredRun.of_model(file.resolve())
-        return cls.join([cls.inherited_by([run]), cls.of_run(run)])
+        return cls.join([cls.read_inherited([run]), cls.from_run(run)])
 
     @classmethod
-    def of_run(cls, run: StoredRun) -> Lineage:
+    def from_run(cls, run: StoredRun) -> Lineage:
         """Return a run's own training and validation cases, without those that it has inherited."""
         if not (stored := read_identities(run)):
             return cls(is_complete=False)
-        memory = Memory.from_dict(stored)
+        memory = CaseMemory.from_dict(stored)
         splits = run.splits
         unlabelled = dict.fromkeys(read_unlabelled(run))
         location = _hash_location(memory, run.training_record.get("dataset", {}).get("root"))
 
-        def select_ancestor(names: Iterable[str]) -> tuple[tuple[Memory, str], ...]:
+        def select_ancestor(names: Iterable[str]) -> tuple[tuple[CaseMemory, str], ...]:
             cases = {str(number): memory.cases[name] for number, name in enumerate(names) if name in memory.cases}
             return ((replace(memory, cases=cases), location),) if cases else ()
 
@@ -99,7 +99,7 @@ class Lineage:
         return cls(select_ancestor(labelled), unlabelled=select_ancestor(unlabelled))
 
     @classmethod
-    def inherited_by(cls, runs: Iterable[StoredRun]) -> Lineage:
+    def read_inherited(cls, runs: Iterable[StoredRun]) -> Lineage:
         """Return the lineage that some runs have inherited. Raises `DataError` if a record is damaged."""
         return cls.join([cls._read(run) for run in runs])
 
@@ -108,8 +108,8 @@ class Lineage:
         if not (stored := read_json(run / run.INHERITED)):
             return cls._trace(run)
         try:
-            ancestors = tuple((Memory.from_dict(entry), entry["place"]) for entry in stored["ancestors"])
-            unlabelled = tuple((Memory.from_dict(entry), entry["place"]) for entry in stored.get("unlabelled", ()))
+            ancestors = tuple((CaseMemory.from_dict(entry), entry["place"]) for entry in stored["ancestors"])
+            unlabelled = tuple((CaseMemory.from_dict(entry), entry["place"]) for entry in stored.get("unlabelled", ()))
             return cls(ancestors, stored["is_complete"], unlabelled)
         except (DataError, KeyError, TypeError) as error:
             raise DataError(f"{run / run.INHERITED} is damaged. Restore it from a copy, or remove it.") from error
@@ -127,7 +127,7 @@ class Lineage:
             path = folder / weights_path
             for file in filter(os.path.isfile, (path, path / initial_weights["file"], path / run.BEST)):
                 if StoredRun.of_model(file.resolve()).path != run_folder and sha256(file) == initial_weights["sha256"]:
-                    return cls.of_weights(file)
+                    return cls.from_weights(file)
         return cls(
             is_complete=initial_weights["file"] not in _MODEL_FILES
             or initial_weights.get("source") not in (None, "encoder")
@@ -159,33 +159,33 @@ class Lineage:
         """Return the ids of all cases whose patients were, or may have been, trained on."""
         return self.recognise(cases, config).suspected
 
-    def refuse_namesakes(self, cases: Sequence[Case], tested: Sequence[Case], config: RunConfig) -> None:
+    def reject_namesakes(self, cases: Sequence[Case], tested: Sequence[Case], config: RunConfig) -> None:
         """Raise a `NamesakesError` if some ``tested`` cases match a patient of this lineage by their id alone."""
-        if tested and config.split.same_ids is None and not config.split.allows_shared:
-            has_model_labels = bool(Lineage.of_masks(config.data_root).ancestors)
+        if tested and config.split.same_ids is None and not config.split.allows_shared_patients:
+            has_model_labels = bool(Lineage.from_masks(config.data_root).ancestors)
             learner = "--weights or the model that made the masks" if has_model_labels else "--weights"
             recognition = Lineage((*self.ancestors, *self.unlabelled)).recognise(cases, config)
-            recognition.refuse_namesakes(tested, f"{learner} has learnt from")
+            recognition.reject_namesakes(tested, f"{learner} has learnt from")
 
-    def find_untestable(self, cases: Sequence[Case], config: RunConfig, least: int = 1) -> set[str]:
+    def find_untestable(self, cases: Sequence[Case], config: RunConfig, min_patients: int = 1) -> set[str]:
         """Return the ids of the cases that must not be tested.
 
         Patients who were trained on only without masks are included if at least ``min_patients`` others remain.
         """
         labelled = self.find_patients(cases, config)
-        if not (unlabelled := self.without_labels.find_patients(cases, config)):
+        if not (unlabelled := self.unlabelled_lineage.find_patients(cases, config)):
             return labelled
         seen = labelled | unlabelled
         scorable = [case for case in cases if not case.only_model_labelled] or cases
         remaining_patients = {case.group_id for case in scorable if case.case_id not in seen}
-        return seen if len(remaining_patients) >= least else labelled
+        return seen if len(remaining_patients) >= min_patients else labelled
 
     def describe_gaps(self, cases: Sequence[Case]) -> list[Note]:
         """Return notes on why some of these cases may have been trained on without being recognised."""
-        notes = [note for memory, _ in self.ancestors for note in memory.key_notes(cases)]
+        notes = [note for memory, _ in self.ancestors for note in memory.describe_key_mismatch(cases)]
         if not self.is_complete:
             notes.append("the folder of a run that made them was not found, so its patients cannot be recognised")
-        return [Flaw.UNKNOWN_PATIENTS.mark(f"the initial weights: {note}") for note in dict.fromkeys(notes)]
+        return [Flaw.UNKNOWN_PATIENTS.make_warning(f"the initial weights: {note}") for note in dict.fromkeys(notes)]
 
 
 def find_earlier_test(resolved: ResolvedConfig, cases: Sequence[Case]) -> frozenset[str]:
@@ -206,12 +206,14 @@ def find_earlier_test(resolved: ResolvedConfig, cases: Sequence[Case]) -> frozen
     test_ids = frozenset(earlier.splits.get("test", ()) if is_same_rule else ())
     if not test_ids:
         return test_ids
-    earlier_ids = Memory.from_dict(read_identities(earlier)).same_recordings(cases) if read_identities(earlier) else {}
+    earlier_ids = (
+        CaseMemory.from_dict(read_identities(earlier)).match_recordings(cases) if read_identities(earlier) else {}
+    )
     if is_same_location:  # some ids may have become pseudonyms
         return test_ids | {case_id for case_id, name in earlier_ids.items() if name in test_ids}
     has_all = test_ids.issubset(earlier_ids.values())
     return frozenset(case_id for case_id, name in earlier_ids.items() if has_all and name in test_ids)
 
 
-def _hash_location(memory: Memory, root: str | None) -> str:
+def _hash_location(memory: CaseMemory, root: str | None) -> str:
     return memory.hash_texts([ascii(os.path.realpath(root))])[0] if root else ""

@@ -9,16 +9,16 @@ from dataclasses import dataclass
 from json.encoder import encode_basestring_ascii as quote
 from typing import Any
 
-from medvid.cohort.copies import keep_probes
+from medvid.cohort.near_duplicates import keep_probes
 from medvid.cohort.pseudonyms import KEY_FILE, key_fingerprint, pseudonyms
-from medvid.cohort.recordings import is_blank, some_frames
+from medvid.cohort.recordings import is_blank, read_sample_frames
 from medvid_core.data.cases import Case, replace_fields
 from medvid_core.errors import DataError
-from medvid_core.io.json import parse_json, restored
+from medvid_core.io.json import parse_json, restore_dataclass
 from medvid_core.runs.stored import StoredRun
 
 SYNTHETIC = "synthetic"
-"""The placeholder for the key fingerprint in the `Memory` of generated cases, which need no key."""
+"""The placeholder for the key fingerprint in the `CaseMemory` of generated cases, which need no key."""
 
 _CASES_PER_BATCH = 2000
 
@@ -50,7 +50,7 @@ _FIELD_TYPES = tuple((name, type(value)) for name, value in vars(HashedCase("", 
 
 
 @dataclass(frozen=True)
-class Memory:
+class CaseMemory:
     """The hashed identities of a run's cases, used to detect them in other data, whatever they are called there.
 
     It is stored only in the run's folder (``identities.json``). Model files and tables contain none of it.
@@ -68,17 +68,17 @@ class Memory:
     key: str | None = None
 
     @classmethod
-    def of(cls, cases: Sequence[Case]) -> Memory:
+    def from_cases(cls, cases: Sequence[Case]) -> CaseMemory:
         """Return a memory that is only compared with other cases, and never stored."""
-        return cls.from_dict(parse_json("".join(cls.json_of(cases, {}))))
+        return cls.from_dict(parse_json("".join(cls.stream_json(cases, {}))))
 
     @classmethod
-    def json_of(
+    def stream_json(
         cls,
         cases: Sequence[Case],
         clips: Mapping[str, int],
         synthetic: bool = False,
-        describe_contents: Callable[[Memory], Mapping[str, Any]] | None = None,
+        describe_contents: Callable[[CaseMemory], Mapping[str, Any]] | None = None,
     ) -> Iterator[str]:
         """Yield the JSON of a new memory in chunks, as there may be millions of cases. ``clips`` is by case id.
 
@@ -146,7 +146,7 @@ class Memory:
         """Whether ids cannot be compared, since the run had another key, or none."""
         return self.key == "" or (self.key not in (None, SYNTHETIC) and self.key != key_fingerprint())
 
-    def key_notes(self, cases: Sequence[Case]) -> list[str]:
+    def describe_key_mismatch(self, cases: Sequence[Case]) -> list[str]:
         """Return a note if the run's patients cannot be recognised among these cases."""
         if not self.is_locked and not (self.key is None and any(case.study_uid for case in cases)):
             return []
@@ -164,7 +164,7 @@ class Memory:
         return {**vars(self), "cases": {name: vars(case) | dropped for name, case in self.cases.items()}}
 
     @classmethod
-    def from_dict(cls, data: Mapping[str, Any]) -> Memory:
+    def from_dict(cls, data: Mapping[str, Any]) -> CaseMemory:
         """Restore a memory from the output of `to_dict`.
 
         Raises:
@@ -177,7 +177,7 @@ class Memory:
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise DataError(f"The run's {StoredRun.IDENTITIES} is damaged ({error!r}): restore it.") from error
 
-    def changed(self, cases: Iterable[Case]) -> list[str]:
+    def find_changed_ids(self, cases: Iterable[Case]) -> list[str]:
         """Return the ids of the run's own cases whose recording has changed since it began, except damaged ones."""
         return [
             case.case_id
@@ -185,7 +185,7 @@ class Memory:
             if recording
             and case.case_id in self.cases
             and self.cases[case.case_id].recording not in ("", recording)
-            and some_frames(case) is not None
+            and read_sample_frames(case) is not None
         ]
 
     def select_unchanged(self, cases: Iterable[Case]) -> list[Case]:
@@ -196,7 +196,7 @@ class Memory:
             if case.case_id in self.cases and self.cases[case.case_id].recording == recording
         ]
 
-    def same_recordings(self, cases: Iterable[Case]) -> dict[str, str]:
+    def match_recordings(self, cases: Iterable[Case]) -> dict[str, str]:
         """Map the id of each case whose recording the run has to the run's case id for that recording."""
         id_by_recording = {stored.recording: name for name, stored in self.cases.items() if stored.recording}
         matches = {}
@@ -207,7 +207,7 @@ class Memory:
                     matches[case.case_id] = case.case_id if is_same_case else id_by_recording[recording]
         return matches
 
-    def former_ids(self, cases: Sequence[Case]) -> dict[str, str]:
+    def find_former_ids(self, cases: Sequence[Case]) -> dict[str, str]:
         """Map the id of each unknown case to that of a missing case of the run with the same recording, one to one."""
         present = {case.case_id for case in cases}
         missing: dict[str, list[str]] = {}
@@ -234,6 +234,6 @@ class Memory:
 
 
 def _parse_hashed_case(data: Any) -> HashedCase:
-    """Parse one stored case. With exactly the current fields, it skips `restored`, which is slow for millions."""
+    """Parse one stored case. With exactly the current fields, it skips `restore_dataclass`, which is slow for millions."""
     has_current_fields = type(data) is dict and tuple(zip(data, map(type, data.values()), strict=True)) == _FIELD_TYPES
-    return HashedCase(*data.values()) if has_current_fields else restored(HashedCase, data)
+    return HashedCase(*data.values()) if has_current_fields else restore_dataclass(HashedCase, data)

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from medvid.cohort.fields import convert_fields
-from medvid.cohort.known_files import open_file_cache
+from medvid.cohort.file_cache import open_file_cache
 from medvid_core.data.cases import Index
 from medvid_core.specs import DatasetSpec, OutputSpec, resolve
 

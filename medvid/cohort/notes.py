@@ -33,7 +33,7 @@ def reword(note: Note, text: str) -> Note:
     return replace(note, text=text) if isinstance(note, Remark) else text
 
 
-def case_notes(cases: Iterable[Case]) -> list[Remark]:
+def collect_case_notes(cases: Iterable[Case]) -> list[Remark]:
     """Return each remark in `Case.notes` once, with its cases."""
     variants: dict[Remark, list[Remark]] = {}
     for remark in merge_remarks((case.case_id, video.notes) for case in cases for video in (case, *case.clips)):
@@ -51,7 +51,7 @@ def _join_variants(similar: list[Remark]) -> Remark:
     return replace(first, text=f"{first.text.removesuffix('.')}; the numbers are the first case's", cases=tuple(cases))
 
 
-def refuse_guesses(notes: Iterable[Note], settings: object) -> None:
+def reject_guesses(notes: Iterable[Note], settings: object) -> None:
     """Raise a DataError if any note is a guess, unless the data set's ``settings`` accept these."""
     causes = "; ".join(str(note) for note in notes if as_remark(note).kind == "guess")
     if causes and not getattr(settings, "accept_guesses", True):

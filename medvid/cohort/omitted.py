@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from medvid.cohort.parts import find_classes, list_classes
+from medvid.cohort.split_data import find_classes, list_classes
 from medvid.settings.run import RunConfig
 from medvid_core.data.cases import Case
 from medvid_core.specs import OutputSpec
@@ -25,7 +25,7 @@ def choose_omitted(
         limit = 0 if split == "test" else getattr(config.train, f"max_{split}_cases")
         if not limit:
             continue
-        used = [case for case in cases if config.study.takes(case.view) and has_target(case, *outputs)]
+        used = [case for case in cases if config.study.includes_view(case.view) and has_target(case, *outputs)]
         ids_by_study: dict[tuple[str, str], list[str]] = {}
         for case in _rank_cases(used, outputs, limit):
             study = "" if split == "train" else case.study_id

@@ -7,10 +7,10 @@ from typing import Any, Protocol, cast
 from accelerate import Accelerator
 
 from medvid.cohort.splits import check_classes_left
-from medvid.cohort.steps import Step, plan_steps
+from medvid.cohort.steps import PreprocessingStep, plan_steps
 from medvid.settings.resolved import ResolvedConfig
-from medvid.settings.run import NO_PREPROCESSOR, Chosen
-from medvid.system.header import prepare_lines
+from medvid.settings.run import NO_PREPROCESSOR, ComponentConfig
+from medvid.system.header import format_preparation_lines
 from medvid.system.progress import Progress
 from medvid_core.data.cases import Case, Index
 from medvid_core.plugins import Registry
@@ -25,20 +25,20 @@ class PreparedCases:
     Attributes:
         cases: the preprocessed cases, by id.
         skipped: for each case that failed, its id → the reason.
-        record: plain data for the run's record, see `prepare_lines`.
+        record: plain data for the run's record, see `format_preparation_lines`.
     """
 
     cases: Mapping[str, Case]
     skipped: Mapping[str, str]
     record: Mapping[str, Any]
 
-    def of(self, cases: Sequence[Case]) -> list[Case]:
+    def select(self, cases: Sequence[Case]) -> list[Case]:
         """Return those of the given cases that were prepared, in order."""
         return [self.cases[case.case_id] for case in cases if case.case_id in self.cases]
 
-    def lines(self) -> list[str]:
+    def format_lines(self) -> list[str]:
         """Return the log lines that describe the preprocessing, with all its warnings."""
-        return prepare_lines(self.record, most=None)
+        return format_preparation_lines(self.record, max_remarks=None)
 
     def check_classes(self, cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> None:
         """Raise a `DataError` if all cases of some class have failed preprocessing."""
@@ -67,7 +67,7 @@ class Preparation(Protocol):
         """
 
 
-def plan_preparation(registry: Registry, preprocessor: Chosen, streams: Sequence[str]) -> Preparation | None:
+def plan_preparation(registry: Registry, preprocessor: ComponentConfig, streams: Sequence[str]) -> Preparation | None:
     """Build the `Preparation` that a configuration selects; None if it selects no preprocessor.
 
     Args:
@@ -88,7 +88,7 @@ def plan_preparation(registry: Registry, preprocessor: Chosen, streams: Sequence
 
 def plan_clip_steps(
     registry: Registry, needed: Sequence[str], preparation: Preparation | None, cases: Iterable[Case]
-) -> list[Step]:
+) -> list[PreprocessingStep]:
     """Return the per-clip preprocessing steps for the needed streams that some cases lack after preparation."""
     if preparation is None:
         stream_names = {tuple(case.streams) for case in cases}

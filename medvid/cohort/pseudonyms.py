@@ -46,7 +46,7 @@ def pseudonym(domain: str, text: str) -> str:
 def pseudonyms(domain: str, texts: Iterable[str]) -> list[str]:
     """Return the `pseudonym` of each text; the key is looked up once."""
     ids = [text.strip() for text in texts]
-    key = _load_key(key_file()) if any(ids) else b""
+    key = _load_key(get_key_path()) if any(ids) else b""
     return [_compute_hmac(key, f"{domain}\0{text}")[:16] if text else "" for text in ids]
 
 
@@ -70,12 +70,12 @@ def key_fingerprint() -> str:
         ConfigError: the key is damaged or cannot be read.
     """
     try:
-        return _compute_hmac(_load_key(key_file()), "fingerprint")[:8]
+        return _compute_hmac(_load_key(get_key_path()), "fingerprint")[:8]
     except NoKeyError:
         return ""
 
 
-def key_file() -> Path:
+def get_key_path() -> Path:
     """Return where the key is kept.
 
     Raises:

@@ -12,13 +12,13 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass
 
+from medvid.cohort.duplicate_verification import find_copied_sketches
 from medvid.cohort.header_aliases import UNISSUED, list_ids, list_traits, list_unissued_ids
 from medvid.cohort.identity import has_patient_id
-from medvid.cohort.memory import SYNTHETIC, HashedCase, Memory
+from medvid.cohort.memory import SYNTHETIC, CaseMemory, HashedCase
 from medvid.cohort.pseudonyms import is_pseudonym, pseudonyms
-from medvid.cohort.subjects import find_copied_sketches
 from medvid_core.data.cases import Case
-from medvid_core.errors import DataError, few
+from medvid_core.errors import DataError, join_truncated
 
 SAME_IDS = "split.same_ids"
 
@@ -55,7 +55,7 @@ class Recognition:
         namesakes = {case_id for recognition in recognitions for case_id in recognition.namesakes}
         return cls(known, namesakes - known, any(recognition.is_replaced for recognition in recognitions))
 
-    def refuse_namesakes(self, tested: Iterable[Case], learner_clause: str) -> None:
+    def reject_namesakes(self, tested: Iterable[Case], learner_clause: str) -> None:
         """Raise a `NamesakesError` if namesakes may be tested. ``learner_clause`` is like "RUN has learnt from"."""
         if namesakes := [case for case in tested if case.case_id in self.namesakes]:
             situation = f"of these data have the same ids as patients whom {learner_clause}"
@@ -70,14 +70,18 @@ def explain_namesakes(namesakes: Sequence[Case], situation: str, if_others: str,
     """
     patients = list(dict.fromkeys(case.group_id for case in namesakes))
     return NamesakesError(
-        f"{len(patients)} patient(s) {situation}: {few(patients)}. The files do not show whether they are the same "
-        f"people. If they are others, set {SAME_IDS}=false to {if_others}. If they are the same, set {SAME_IDS}=true "
-        f"to {if_same}."
+        f"{len(patients)} patient(s) {situation}: {join_truncated(patients)}. "
+        "The files do not show whether they are the same people. If they are others, "
+        f"set {SAME_IDS}=false to {if_others}. If they are the same, set {SAME_IDS}=true to {if_same}."
     )
 
 
 def recognise_patients(
-    memory: Memory, cases: Sequence[Case], training_ids: Iterable[str], is_same_place: bool, same_ids: bool | None
+    memory: CaseMemory,
+    cases: Sequence[Case],
+    training_ids: Iterable[str],
+    is_same_location: bool,
+    same_ids: bool | None,
 ) -> Recognition:
     """Find a run's training patients among some cases. With another pseudonym key, only recordings and copies count.
 
@@ -89,11 +93,11 @@ def recognise_patients(
         same_ids: the setting ``split.same_ids``, which decides about namesakes.
     """
     by_files = _group_links(_link_by_files(memory, cases))
-    by_ids = _group_links(_link_by_ids(memory, cases, uses_case_names=is_same_place or bool(same_ids)))
+    by_ids = _group_links(_link_by_ids(memory, cases, uses_case_names=is_same_location or bool(same_ids)))
     can_find_copies = any(case.sketch for case in cases) and any(case.sketch for case in memory.cases.values())
-    is_replaced = is_same_place and can_find_copies and not by_files
+    is_replaced = is_same_location and can_find_copies and not by_files
     num_confirmed = sum(not patients.isdisjoint(by_files.get(group, ())) for group, patients in by_ids.items())
-    has_same_ids = same_ids or (is_same_place and not is_replaced) or 2 * num_confirmed > len(by_ids)
+    has_same_ids = same_ids or (is_same_location and not is_replaced) or 2 * num_confirmed > len(by_ids)
 
     training_patients = {memory.cases[name].patient for name in training_ids if name in memory.cases}
     known = {group for group, patients in by_files.items() if patients & training_patients}
@@ -117,9 +121,9 @@ def _group_links(links: Iterable[_Link]) -> dict[str, set[str]]:
     return dict(patients)
 
 
-def _link_by_files(memory: Memory, cases: Sequence[Case]) -> Iterator[_Link]:
+def _link_by_files(memory: CaseMemory, cases: Sequence[Case]) -> Iterator[_Link]:
     """Yield each case with the stored cases that its files confirm to be of the same patient."""
-    recordings = memory.same_recordings(cases)
+    recordings = memory.match_recordings(cases)
     published = {stored.public_name: stored for stored in memory.cases.values() if stored.public_name}
     for case in cases:
         if case.case_id in recordings:
@@ -133,7 +137,7 @@ def _link_by_files(memory: Memory, cases: Sequence[Case]) -> Iterator[_Link]:
     yield from _link_by_headers(memory, cases)
 
 
-def _link_by_studies(memory: Memory, cases: Sequence[Case]) -> Iterator[_Link]:
+def _link_by_studies(memory: CaseMemory, cases: Sequence[Case]) -> Iterator[_Link]:
     """Yield one link between each two patients who share a DICOM study, however many cases it has."""
     patients_by_study: dict[str, dict[str, HashedCase]] = defaultdict(dict)
     for stored in memory.cases.values():
@@ -144,7 +148,7 @@ def _link_by_studies(memory: Memory, cases: Sequence[Case]) -> Iterator[_Link]:
         yield from ((case, stored) for stored in patients_by_study.get(study, {}).values())
 
 
-def _link_near_copies(memory: Memory, cases: Sequence[Case]) -> Iterator[_Link]:
+def _link_near_copies(memory: CaseMemory, cases: Sequence[Case]) -> Iterator[_Link]:
     stored_cases = [stored for stored in memory.cases.values() if stored.sketch]
     new_cases = [case for case in cases if case.sketch]
     if stored_cases and new_cases:
@@ -155,7 +159,7 @@ def _link_near_copies(memory: Memory, cases: Sequence[Case]) -> Iterator[_Link]:
             yield new_cases[new_index], stored_cases[stored_index]
 
 
-def _link_by_headers(memory: Memory, cases: Sequence[Case]) -> Iterator[_Link]:
+def _link_by_headers(memory: CaseMemory, cases: Sequence[Case]) -> Iterator[_Link]:
     """Yield the links of cases whose DICOM id is stored with the same issuer, name or birth date."""
     described = [case for case in cases if list_traits(case) or list_unissued_ids(case)]
     for case, stored, alias in _match_aliases(memory, described):
@@ -165,7 +169,7 @@ def _link_by_headers(memory: Memory, cases: Sequence[Case]) -> Iterator[_Link]:
             yield case, stored
 
 
-def _link_by_ids(memory: Memory, cases: Sequence[Case], uses_case_names: bool) -> Iterator[_Link]:
+def _link_by_ids(memory: CaseMemory, cases: Sequence[Case], uses_case_names: bool) -> Iterator[_Link]:
     """Yield each case with the stored cases whose patient has the same id, in a column, a folder or a header."""
     if memory.is_locked:
         return
@@ -173,7 +177,7 @@ def _link_by_ids(memory: Memory, cases: Sequence[Case], uses_case_names: bool) -
     patients = {stored.patient: stored for stored in memory.cases.values()}
     case_ids = {case.case_id for case in cases}
     groups = [case.group_id for case in cases]
-    # Either data set may have replaced the id by its pseudonym: see `conceal_id`.
+    # Either data set may have replaced the id by its pseudonym: see `pseudonymise_id`.
     group_pseudonyms = pseudonyms("patient", groups) if memory.key not in (None, SYNTHETIC) else groups
     hashes = memory.hash_ids("patient", groups), memory.hash_texts(groups), memory.hash_ids("patient", group_pseudonyms)
     for case, unchanged_hash, hash_if_pseudonymised_here, hash_if_pseudonymised_in_run in zip(
@@ -187,7 +191,7 @@ def _link_by_ids(memory: Memory, cases: Sequence[Case], uses_case_names: bool) -
         yield from ((case, patients[hashed]) for hashed in spellings if hashed in patients)
 
 
-def _match_aliases(memory: Memory, cases: Sequence[Case]) -> Iterator[tuple[Case, HashedCase, str]]:
+def _match_aliases(memory: CaseMemory, cases: Sequence[Case]) -> Iterator[tuple[Case, HashedCase, str]]:
     """Yield (case, stored case, alias) for each shared alias. One side may lack the issuer."""
     if not cases:
         return

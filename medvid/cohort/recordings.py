@@ -6,8 +6,8 @@
 | Is it a near copy? | its sketch (thumbnails), kept in ``Case.sketch`` | it is recompressed, resized or trimmed |
 | Is every byte unchanged? | `CaseFiles`, kept beside results | its files are copied |
 
-Sketches come from `medvid.cohort.copies`. The values are cached for each `FileVersion` by `medvid.cohort.known_files`.
-Runs, shards and folders of results store them, so they must never change.
+Sketches come from `medvid.cohort.near_duplicates`. The values are cached for each `FileVersion` by
+`medvid.cohort.file_cache`. Runs, shards and folders of results store them, so they must never change.
 """
 
 import functools
@@ -17,19 +17,19 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from medvid.cohort.known_files import load_file_cache, recall, store_file_cache
-from medvid.media.files import FileVersion, spread
-from medvid.media.formats import formats
-from medvid.system.hashes import hash_of, reader_name
+from medvid.cohort.file_cache import compute_cached, load_file_cache, store_file_cache
+from medvid.media.files import FileVersion, hash_sampled_blocks
+from medvid.media.formats import get_reader_specs
+from medvid.system.hashes import get_stable_reader_name, hash_value
 from medvid_core.data.cases import Array, Case
 from medvid_core.data.readers import read_images
-from medvid_core.data.readers.formats import format_named
+from medvid_core.data.readers.formats import load_format
 from medvid_core.errors import DataError
 from medvid_core.io.files import sha256
 
 _NUM_THREADS = 8
 
-_COSTLY_BYTES = 2**28
+_MIN_COSTLY_BYTES = 2**28
 """The hashes of files of this total size are kept in the cache, however few they are."""
 
 
@@ -39,16 +39,18 @@ def video_fingerprint(case: Case) -> str:
     For files, a sample of the bytes is hashed; for synthetic videos, their parameters. Empty if a file cannot be read.
     """
     if case.clips:
-        return hash_of([video_fingerprint(clip) for clip in case.clips])
+        return hash_value([video_fingerprint(clip) for clip in case.clips])
     source = case.streams["video"]
     if source.url and case.recording:  # packed data keep the fingerprint of the original
         return case.recording
-    digest = hashlib.sha256(hash_of([reader_name(source.reader), source.options, case.frames]).encode())
+    digest = hashlib.sha256(hash_value([get_stable_reader_name(source.reader), source.options, case.frames]).encode())
     reader = getattr(source.options, "file_format", source.reader)  # readers of file excerpts name the format here
     sampled_paths = [source.paths[index] for index in (0, len(source.paths) // 2, -1)] if source.paths else []
     try:
         for file in map(FileVersion.of, filter(None, dict.fromkeys(sampled_paths))):
-            digest.update(recall(f"{reader} recording", file, bytes, functools.partial(_hash_image_data, reader, file)))
+            digest.update(
+                compute_cached(f"{reader} recording", file, bytes, functools.partial(_hash_image_data, reader, file))
+            )
     except OSError, DataError:
         return ""
     return digest.hexdigest()
@@ -61,20 +63,20 @@ def _hash_image_data(reader: str, file: FileVersion) -> bytes:
     Raises:
         OSError, DataError: it cannot be read.
     """
-    if reader in formats() and hasattr(module := format_named(reader), "recording"):
+    if reader in get_reader_specs() and hasattr(module := load_format(reader), "recording"):
         digest: bytes = module.recording(file.path)
         return digest
     with open(file.path, "rb") as content:
-        return spread(content)
+        return hash_sampled_blocks(content)
 
 
 def is_blank(case: Case) -> bool:
     """Whether a video cannot be told from others: each sampled frame has a single colour, or it cannot be read."""
-    images = some_frames(case)
+    images = read_sample_frames(case)
     return images is None or bool((images.max((1, 2)) == images.min((1, 2))).all())
 
 
-def some_frames(case: Case) -> Array | None:
+def read_sample_frames(case: Case) -> Array | None:
     """Return the frames of a video from which its fingerprint is taken, uint8 [T,H,W,3]; None if it is damaged."""
     try:
         return read_images(case.streams["video"], sorted({0, case.frames // 2, case.frames - 1}))
@@ -91,11 +93,11 @@ class CaseFiles:
 
     def hash_times(self) -> str:
         """Return a hash of their sizes and modification times."""
-        return hash_of([FileVersion.of(path).stamp for path in self.paths])
+        return hash_value([FileVersion.of(path).stamp for path in self.paths])
 
     def describe(self) -> dict[str, str]:
         """Return the hashes of the files' times and contents, to store beside results that are made from them."""
-        contents = hash_of([_hash_content(FileVersion.of(path)) for path in self.paths])
+        contents = hash_value([_hash_content(FileVersion.of(path)) for path in self.paths])
         return {"times": self.hash_times(), "contents": contents}
 
     def differ_from(self, record: Mapping[str, Any]) -> bool:
@@ -117,7 +119,7 @@ def hash_files(paths: Iterable[str], root: Path | str | None) -> dict[str, str]:
         with ThreadPoolExecutor(_NUM_THREADS) as pool:
             digests = pool.map(_hash_content, unread, buffersize=4 * _NUM_THREADS)
             cached.update(zip(map(keys.__getitem__, unread), digests, strict=True))
-        store_file_cache(root, "contents", cached, is_costly=sum(file.size for file in unread) >= _COSTLY_BYTES)
+        store_file_cache(root, "contents", cached, is_costly=sum(file.size for file in unread) >= _MIN_COSTLY_BYTES)
     return {path: cached[keys[file]] for path, file in versions.items()}
 
 

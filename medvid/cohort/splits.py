@@ -11,24 +11,24 @@ from pathlib import Path
 
 import numpy as np
 
-from medvid.cohort.contents import MAX_SCANNED_MASKS, Content
-from medvid.cohort.drawn import scores_drawn_only
+from medvid.cohort.contents import MAX_SCANNED_MASKS, CaseContent
 from medvid.cohort.folds import Folds, split_by_file
 from medvid.cohort.lineage import Lineage, find_earlier_test
-from medvid.cohort.parts import Splits, list_classes
-from medvid.cohort.strata import PatientPool, groups_of, list_contents, order_cases, separate_patients
+from medvid.cohort.model_labels import scores_manual_masks_only
+from medvid.cohort.split_data import Splits, list_classes
+from medvid.cohort.strata import PatientPool, list_contents, list_group_ids, order_cases, separate_patients
 from medvid.faults import summarise_failures
 from medvid.runs.flaws import Flaw
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import NO_PREPROCESSOR
 from medvid.settings.split import SplitConfig
 from medvid_core.data.cases import Case, Index
-from medvid_core.errors import DataError, few
+from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
-PARTS = ("train", "val", "test")
+SPLIT_NAMES = ("train", "val", "test")
 
 
 def split_cases(
@@ -36,10 +36,10 @@ def split_cases(
     config: SplitConfig,
     training: bool = True,
     outputs: Sequence[OutputSpec] = (),
-    contents: Mapping[str, Content] | None = None,
+    contents: Mapping[str, CaseContent] | None = None,
     model_labelled: bool = False,
-    learnt: Collection[str] = (),
-    tested: Collection[str] = (),
+    seen_ids: Collection[str] = (),
+    earlier_test_ids: Collection[str] = (),
 ) -> Splits:
     """Return the cases of each split. The result depends only on the arguments, and not on the order of the cases.
 
@@ -68,9 +68,9 @@ def split_cases(
     """
     if config.file:
         return split_by_file(cases, config, outputs, contents or {}, model_labelled)
-    is_predefined = fixes_parts(cases)
+    is_predefined = has_predefined_splits(cases)
     if is_predefined:
-        predefined = {split: [case for case in cases if case.split == split] for split in PARTS}
+        predefined = {split: [case for case in cases if case.split == split] for split in SPLIT_NAMES}
         separated = separate_patients(predefined, config)
         remaining_ids = {case.case_id for members in separated.values() for case in members}
         cases = [case for case in cases if case.case_id in remaining_ids]
@@ -78,36 +78,44 @@ def split_cases(
     ordered = [cases[index] for index in order]
     case_contents = list_contents(ordered, outputs, contents or {})
 
-    # `assignment` is each case's split, as an index into `PARTS`. `fractions` has the splits that remain to be sampled.
-    assignment = np.array([PARTS.index(case.split or "train") for case in ordered], np.int8)
+    # `assignment` is each case's split, as an index into `SPLIT_NAMES`. `fractions` has the splits that remain to be
+    # sampled.
+    assignment = np.array([SPLIT_NAMES.index(case.split or "train") for case in ordered], np.int8)
     fractions = {"test": config.test, "val": config.val / (1 - config.test)}
     if is_predefined:
-        fractions = {} if PARTS.index("val") in assignment else {"val": config.val}
-    pool = PatientPool.of(ordered, outputs, case_contents, config) if any(fractions.values()) else None
-    must_train = PatientPool.training_only(ordered, config) & scores_drawn_only(cases, model_labelled)
+        fractions = {} if SPLIT_NAMES.index("val") in assignment else {"val": config.val}
+    pool = PatientPool.from_cases(ordered, outputs, case_contents, config) if any(fractions.values()) else None
+    must_train = PatientPool.find_training_only(ordered, config) & scores_manual_masks_only(cases, model_labelled)
     is_untestable = must_train
-    if learnt:
-        is_untestable = must_train | np.array([case.case_id in learnt for case in ordered], bool)
-    stays_in_test = np.array([case.case_id in tested for case in ordered], bool) & ~is_untestable
+    if seen_ids:
+        is_untestable = must_train | np.array([case.case_id in seen_ids for case in ordered], bool)
+    stays_in_test = np.array([case.case_id in earlier_test_ids for case in ordered], bool) & ~is_untestable
     for seed_offset, (split, fraction) in enumerate(fractions.items()):
         if pool is not None and split == "test" and stays_in_test.any():
-            assignment[np.isin(pool.groups, pool.groups[stays_in_test])] = PARTS.index(split)
+            assignment[np.isin(pool.groups, pool.groups[stays_in_test])] = SPLIT_NAMES.index(split)
         elif pool is not None:
-            is_training = assignment == PARTS.index("train")
-            is_sampled = pool.draw_part(is_training, fraction, seed_offset, must_train)
+            is_training = assignment == SPLIT_NAMES.index("train")
+            is_sampled = pool.sample_split(is_training, fraction, seed_offset, must_train)
             if split == "test" and is_untestable[is_sampled].any() and not is_untestable.all():
                 # sample the same number of groups again, from the testable ones only
                 testable_fraction = len(set(pool.groups[is_sampled])) / len(set(pool.groups[~is_untestable]))
-                is_resampled = pool.draw_part(is_training, testable_fraction, seed_offset, is_untestable)
+                is_resampled = pool.sample_split(is_training, testable_fraction, seed_offset, is_untestable)
                 if is_resampled.any():
                     is_sampled = is_resampled
-            assignment[is_sampled] = PARTS.index(split)
-    if training and config.test and not is_predefined and len(cases) > 1 and PARTS.index("test") not in assignment:
+            assignment[is_sampled] = SPLIT_NAMES.index(split)
+    if (
+        training
+        and config.test
+        and not is_predefined
+        and len(cases) > 1
+        and SPLIT_NAMES.index("test") not in assignment
+    ):
         raise _explain_missing_test(ordered, case_contents, config)
 
     assignment[order] = assignment.copy()  # back to the order of `cases`
     splits = {
-        split: list(itertools.compress(cases, (assignment == index).tolist())) for index, split in enumerate(PARTS)
+        split: list(itertools.compress(cases, (assignment == index).tolist()))
+        for index, split in enumerate(SPLIT_NAMES)
     }
     if training and not splits["train"]:
         raise DataError("There is no training case: every case is in val or test.")
@@ -120,7 +128,7 @@ def split_usable_cases(
     prepared: Mapping[str, Case] | None,
     recorded_splits: Mapping[str, Sequence[str]],
     outputs: Sequence[OutputSpec],
-    contents: Mapping[str, Content],
+    contents: Mapping[str, CaseContent],
 ) -> tuple[Splits, tuple[str, ...]]:
     """Return the splits of a run, and the ids of cases that a file of folds lists but that cannot be used.
 
@@ -141,9 +149,9 @@ def split_usable_cases(
     if recorded_splits:
         remaining_cases = cases if prepared is None else [prepared[c.case_id] for c in cases if c.case_id in prepared]
         return restore_splits(remaining_cases, recorded_splits), ()
-    lineage = Lineage.of_start(resolved.weights_file, resolved.config.data_root)
-    if config.test and not config.file and not fixes_parts(cases):  # any patient may be sampled for the test
-        lineage.refuse_namesakes(cases, cases, resolved.config)
+    lineage = Lineage.from_run_inputs(resolved.weights_file, resolved.config.data_root)
+    if config.test and not config.file and not has_predefined_splits(cases):  # any patient may be sampled for the test
+        lineage.reject_namesakes(cases, cases, resolved.config)
     seen_ids = lineage.find_untestable(cases, resolved.config)
     earlier_test_ids = find_earlier_test(resolved, cases)
     if prepared is None and not config.file and not (index.skipped and any(c.case_id in index.skipped for c in cases)):
@@ -173,7 +181,7 @@ def split_usable_cases(
     splits = {
         split: [usable[c.case_id] for c in members if c.case_id in usable] for split, members in chosen_splits.items()
     }
-    for split in PARTS:
+    for split in SPLIT_NAMES:
         predefined_splits = {case.split for case in planned[split]}  # other cases cannot replace a predefined split
         if planned[split] and not any(case.split in predefined_splits for case in splits[split]):
             raise DataError(
@@ -192,9 +200,9 @@ def split_usable_cases(
     return splits, tuple(sorted(unusable))
 
 
-def _explain_missing_test(cases: Sequence[Case], contents: Sequence[Content], config: SplitConfig) -> DataError:
+def _explain_missing_test(cases: Sequence[Case], contents: Sequence[CaseContent], config: SplitConfig) -> DataError:
     """Return the error that explains why no group can be held out."""
-    if len(groups := set(groups_of(cases, config))) == 1:
+    if len(groups := set(list_group_ids(cases, config))) == 1:
         first = cases[0]
         last = cases[-1]
         shared = "of the same study" if first.study_uid and first.study_uid == last.study_uid else "of one patient"
@@ -208,11 +216,11 @@ def _explain_missing_test(cases: Sequence[Case], contents: Sequence[Content], co
     names = sorted(set[str]().union(*(content.classes for content in contents)))
     return DataError(
         f"No patient can be held out for the test: each of the {len(groups)} has a class that no other patient has, "
-        f"and training would lack it ({few(names)}). Add patients, or hold none out (split.test=0)."
+        f"and training would lack it ({join_truncated(names)}). Add patients, or hold none out (split.test=0)."
     )
 
 
-def fixes_parts(cases: Sequence[Case]) -> bool:
+def has_predefined_splits(cases: Sequence[Case]) -> bool:
     """Whether the data set assigns every case to a split.
 
     Raises:
@@ -222,7 +230,7 @@ def fixes_parts(cases: Sequence[Case]) -> bool:
     if None in split_names and len(split_names) > 1:
         example = next(case.case_id for case in cases if case.split is None)
         raise DataError(f"Some cases name a split and some do not (e.g. {example!r}). Give every case one, or none.")
-    if unknown := split_names - {None, *PARTS}:
+    if unknown := split_names - {None, *SPLIT_NAMES}:
         case = next(case for case in cases if case.split in unknown)
         raise DataError(f"Case {case.case_id!r} has split {case.split!r}; it must be one of train, val, test.")
     return bool(split_names - {None})
@@ -234,10 +242,10 @@ def restore_splits(cases: Sequence[Case], recorded: Mapping[str, Sequence[str]])
     Cases added after the run are in no split: splitting again could turn a training case of the run into a test case.
     """
     by_id = {case.case_id: case for case in cases}
-    return {split: [by_id[name] for name in recorded.get(split, ()) if name in by_id] for split in PARTS}
+    return {split: [by_id[name] for name in recorded.get(split, ()) if name in by_id] for split in SPLIT_NAMES}
 
 
-def straddles(splits: Splits) -> bool:
+def has_patient_overlap(splits: Splits) -> bool:
     """Whether a patient is in two splits, as ``split.group=none`` and ``split.keep_shared`` allow."""
     groups = [{case.group_id for case in cases} for cases in splits.values()]
     return len(set().union(*groups)) < sum(map(len, groups))
@@ -249,10 +257,10 @@ def drop_seen_test_patients(splits: Splits, resolved: ResolvedConfig, cases: Seq
     Raises:
         DataError: no test case is left, or some match a training patient by their id alone.
     """
-    if not splits["test"] or resolved.config.split.allows_shared:
+    if not splits["test"] or resolved.config.split.allows_shared_patients:
         return splits
-    lineage = Lineage.of_start(resolved.weights_file, resolved.config.data_root)
-    Lineage(lineage.ancestors).refuse_namesakes(cases, splits["test"], resolved.config)
+    lineage = Lineage.from_run_inputs(resolved.weights_file, resolved.config.data_root)
+    Lineage(lineage.ancestors).reject_namesakes(cases, splits["test"], resolved.config)
     seen_ids = lineage.find_patients(cases, resolved.config)
     if unseen_cases := [case for case in splits["test"] if case.case_id not in seen_ids]:
         return {**splits, "test": unseen_cases}
@@ -268,7 +276,7 @@ def find_overlap_ids(cases: Sequence[Case], splits: Splits, config: SplitConfig)
     assigned_ids = {case.case_id for members in splits.values() for case in members}
     ids = [case.case_id for case in cases if case.case_id not in assigned_ids]
     if ids and config.file:
-        fold_ids = set[str]().union(*Folds.read(Path(config.file), cases).ids(config.fold).values())
+        fold_ids = set[str]().union(*Folds.read(Path(config.file), cases).get_split_ids(config.fold).values())
         ids = [name for name in ids if name in fold_ids]
     return tuple(ids)
 
@@ -276,8 +284,8 @@ def find_overlap_ids(cases: Sequence[Case], splits: Splits, config: SplitConfig)
 def describe_overlap_ids(ids: Sequence[str]) -> list[str]:
     """Return a note that counts the cases of `find_overlap_ids`, if there are any."""
     note = (
-        f"{len(ids)} case(s) are left out, so that no patient is both learnt from and scored: {few(ids)}. To repeat a "
-        "published split as it is, set split.keep_shared=true"
+        f"{len(ids)} case(s) are left out, so that no patient is both learnt from and scored: "
+        f"{join_truncated(ids)}. To repeat a published split as it is, set split.keep_shared=true"
     )
     return [note] if ids else []
 
@@ -291,7 +299,7 @@ _MISSING_CLASS_CONSEQUENCES = {
 
 
 def describe_missing_classes(
-    splits: Splits, outputs: Sequence[OutputSpec], contents: Mapping[str, Content], random_split: bool
+    splits: Splits, outputs: Sequence[OutputSpec], contents: Mapping[str, CaseContent], random_split: bool
 ) -> list[Note]:
     """Return one note per split that lacks classes: which ones, the consequence, and the remedy.
 
@@ -308,7 +316,7 @@ def describe_missing_classes(
     is_subsampled = any(content.annotated > MAX_SCANNED_MASKS for content in contents.values())
     qualifier = f" in the {MAX_SCANNED_MASKS} masks of each video that were looked at" if is_subsampled else ""
     names = list_classes(outputs)
-    exempt = Content.list_optional_classes(outputs)
+    exempt = CaseContent.list_optional_classes(outputs)
     notes = []
     for min_patients, (split, (title, consequence)) in enumerate(_MISSING_CLASS_CONSEQUENCES.items(), 1):
         missing = [
@@ -329,12 +337,12 @@ def describe_missing_classes(
             remedy = "Add patients who have it, or hold nobody out (split.test=0 split.val=0)"
         else:
             remedy = f"Hold out more patients (split.{split})"
-        note = f"no {title} case holds {few(missing)}{qualifier}: {consequence}. {remedy}"
-        notes.append(Flaw.UNTESTED_CLASSES.mark(note) if split == "test" else note)
+        note = f"no {title} case holds {join_truncated(missing)}{qualifier}: {consequence}. {remedy}"
+        notes.append(Flaw.UNTESTED_CLASSES.make_warning(note) if split == "test" else note)
     return notes
 
 
-def _contains_all_classes(cases: Sequence[Case], contents: Mapping[str, Content], classes: set[str]) -> bool:
+def _contains_all_classes(cases: Sequence[Case], contents: Mapping[str, CaseContent], classes: set[str]) -> bool:
     """Whether each of the classes occurs in some case. It returns early, usually after a few cases."""
     for case in cases:
         classes = classes - contents[case.case_id].classes
@@ -343,7 +351,7 @@ def _contains_all_classes(cases: Sequence[Case], contents: Mapping[str, Content]
     return False
 
 
-def _find_patients_by_class(cases: Sequence[Case], contents: Mapping[str, Content]) -> dict[str, set[str]]:
+def _find_patients_by_class(cases: Sequence[Case], contents: Mapping[str, CaseContent]) -> dict[str, set[str]]:
     """Return, by class, the patients whose cases contain it."""
     patients_by_class: dict[str, set[str]] = {}
     for case in cases:

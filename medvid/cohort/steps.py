@@ -13,7 +13,7 @@ LOADED_STREAMS = ("video", "mask")
 """Streams the loader itself makes."""
 
 
-def plan_steps(registry: Registry, needed: Sequence[str], available: Iterable[str] = ()) -> list[Step]:
+def plan_steps(registry: Registry, needed: Sequence[str], available: Iterable[str] = ()) -> list[PreprocessingStep]:
     """Return the preprocessors that together provide the needed streams of each clip, in order.
 
     Args:
@@ -24,7 +24,7 @@ def plan_steps(registry: Registry, needed: Sequence[str], available: Iterable[st
     Raises:
         ConfigError: no installed preprocessor provides a stream, several do, or they depend on one another in a circle.
     """
-    steps: list[Step] = []
+    steps: list[PreprocessingStep] = []
     provided = {*LOADED_STREAMS, *available}
 
     def provide(stream: str, dependents: tuple[str, ...]) -> None:
@@ -51,7 +51,7 @@ def plan_steps(registry: Registry, needed: Sequence[str], available: Iterable[st
         spec = clip_providers[0]
         for required in spec.requires:
             provide(required, (*dependents, stream))
-        steps.append(Step(resolve(spec.run), resolve(spec.config)()))
+        steps.append(PreprocessingStep(resolve(spec.run), resolve(spec.config)()))
         provided.update(spec.provides)
 
     for stream in needed:
@@ -60,7 +60,7 @@ def plan_steps(registry: Registry, needed: Sequence[str], available: Iterable[st
 
 
 @dataclass(frozen=True)
-class Step:
+class PreprocessingStep:
     """One preprocessor, ready to run."""
 
     run: Callable[[Sample, Any], Sample]

@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 
-from medvid.cohort.contents import Content
+from medvid.cohort.contents import CaseContent
 from medvid.cohort.identity import name_cases_stably, name_groups_stably
-from medvid.cohort.parts import Splits, find_classes
+from medvid.cohort.split_data import Splits, find_classes
 from medvid.settings.split import SplitConfig
 from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.data.cases import Case
@@ -26,7 +26,7 @@ class PatientPool:
     Attributes:
         groups: the index of each case's group (usually its patient), which stays in one split, [N].
         labels: the stratum of each case, [N].
-        holds: which of K classes occur in each case, [N,K].
+        has_class: which of K classes occur in each case, [N,K].
         balance_features: J features from 0 to 1 whose means should be equal in all splits, [N,J].
         weights: the weight of each case in those means, [N].
         config: the seed and the number of attempts.
@@ -34,21 +34,21 @@ class PatientPool:
 
     groups: Integers
     labels: Sequence[str]
-    holds: Bools
+    has_class: Bools
     balance_features: Floats
     weights: Floats
     config: SplitConfig
 
     @classmethod
-    def of(
-        cls, cases: Sequence[Case], outputs: Sequence[OutputSpec], contents: Sequence[Content], config: SplitConfig
+    def from_cases(
+        cls, cases: Sequence[Case], outputs: Sequence[OutputSpec], contents: Sequence[CaseContent], config: SplitConfig
     ) -> PatientPool:
         """Build the pool of some cases.
 
         Args:
             cases: the cases to split.
             outputs: what is predicted.
-            contents: the content of each case, see `medvid.cohort.contents.Content.of`.
+            contents: the content of each case, see `medvid.cohort.contents.CaseContent.from_case`.
             config: the grouping, the stratification and the sampling settings.
         """
         case_strata = compute_strata(cases, outputs, contents, config.stratify)
@@ -61,7 +61,7 @@ class PatientPool:
         return cls(
             groups=_encode_labels(groups)[1],
             labels=list(map("_".join, case_strata)),
-            holds=np.array([[name in classes for name in class_names] for classes in class_sets], bool)[
+            has_class=np.array([[name in classes for name in class_names] for classes in class_sets], bool)[
                 class_set_indices
             ],
             balance_features=_build_balance_features(case_strata, contents),
@@ -70,11 +70,11 @@ class PatientPool:
         )
 
     @staticmethod
-    def training_only(cases: Sequence[Case], config: SplitConfig) -> Bools:
+    def find_training_only(cases: Sequence[Case], config: SplitConfig) -> Bools:
         """Return which cases, [N], belong to a group whose only annotations are model-labelled masks."""
         if not any(case.model_labelled for case in cases):
             return np.zeros(len(cases), bool)
-        groups = groups_of(cases, config)
+        groups = list_group_ids(cases, config)
         manual_cases = (case.drop_model_labels() for case in cases)
         has_annotation = [
             bool(case.mask_count or case.targets or case.frame_targets or case.points) for case in manual_cases
@@ -83,7 +83,9 @@ class PatientPool:
         model_labelled_groups.difference_update(itertools.compress(groups, has_annotation))
         return np.array([group in model_labelled_groups for group in groups], bool)
 
-    def draw_part(self, is_training: Bools, fraction: float, seed_offset: int, must_stay: Bools | None = None) -> Bools:
+    def sample_split(
+        self, is_training: Bools, fraction: float, seed_offset: int, must_stay: Bools | None = None
+    ) -> Bools:
         """Sample a split of whole groups from the training cases, and return which cases are in it, [N].
 
         The best of several attempts is kept: the one with the fewest classes missing from training, then the fewest
@@ -98,7 +100,7 @@ class PatientPool:
         """
         must_stay = np.zeros(len(is_training), bool) if must_stay is None else must_stay & is_training
         is_eligible = is_training & ~must_stay
-        case_has_class = self.holds[is_eligible]
+        case_has_class = self.has_class[is_eligible]
         features = self.balance_features[is_eligible]
         weights = self.weights[is_eligible]
         distinct_groups, group_indices = np.unique(self.groups[is_eligible], return_inverse=True)
@@ -126,7 +128,7 @@ class PatientPool:
                 best_sample = is_sampled
                 best_cost = cost
 
-        is_class_trained = group_has_class[~best_sample].any(0) | self.holds[must_stay].any(0)
+        is_class_trained = group_has_class[~best_sample].any(0) | self.has_class[must_stay].any(0)
         best_sample &= (group_has_class & is_class_trained).any(1) | ~group_has_class.any(1)
         is_in_split = np.zeros(len(is_eligible), bool)
         is_in_split[is_eligible] = best_sample[group_indices]
@@ -143,10 +145,10 @@ def order_cases(cases: Sequence[Case]) -> list[int]:
 
 
 def list_contents(
-    cases: Sequence[Case], outputs: Sequence[OutputSpec], contents: Mapping[str, Content]
-) -> list[Content]:
+    cases: Sequence[Case], outputs: Sequence[OutputSpec], contents: Mapping[str, CaseContent]
+) -> list[CaseContent]:
     """Return the content of each case: its entry in ``contents`` (by case id), or else the classes of its targets."""
-    return [contents.get(case.case_id) or Content(find_classes(case, outputs)) for case in cases]
+    return [contents.get(case.case_id) or CaseContent(find_classes(case, outputs)) for case in cases]
 
 
 def _encode_labels[T](values: Sequence[T], key: Callable[[T], Any] | None = None) -> tuple[list[T], Integers]:
@@ -202,7 +204,7 @@ def compute_imbalance(fold: Integers, features: Floats, weights: Floats) -> floa
 
 
 def compute_strata(
-    cases: Sequence[Case], outputs: Sequence[OutputSpec], contents: Sequence[Content], stratify: str
+    cases: Sequence[Case], outputs: Sequence[OutputSpec], contents: Sequence[CaseContent], stratify: str
 ) -> list[tuple[str, ...]]:
     """Return the stratum of each case, as a tuple with one label per criterion. ``stratify`` selects the criteria.
 
@@ -256,7 +258,7 @@ def _label_quartiles(values: Sequence[float]) -> list[str]:
     return list(map(labels.__getitem__, quartile_indices.tolist()))
 
 
-def _build_balance_features(case_strata: Sequence[tuple[str, ...]], contents: Sequence[Content]) -> Floats:
+def _build_balance_features(case_strata: Sequence[tuple[str, ...]], contents: Sequence[CaseContent]) -> Floats:
     """Return the features to balance, [N,J]: one-hot strata, and the fraction of frames that contain each class."""
     columns = []
     for criterion in range(len(case_strata[0])):
@@ -278,9 +280,9 @@ def separate_patients(splits: Splits, config: SplitConfig, held_out: Sequence[Ca
     if config.keep_shared:
         return splits
     separated = dict(splits)
-    assigned_groups = set(groups_of([*splits["test"], *held_out], config))
+    assigned_groups = set(list_group_ids([*splits["test"], *held_out], config))
     for split in ("val", "train"):
-        groups = groups_of(splits[split], config)
+        groups = list_group_ids(splits[split], config)
         separated[split] = [
             case for case, group in zip(splits[split], groups, strict=True) if group not in assigned_groups
         ]
@@ -306,6 +308,6 @@ def _reject_shared_recording(training: Sequence[Case], other_splits: Mapping[str
                 )
 
 
-def groups_of(cases: Sequence[Case], config: SplitConfig) -> list[str]:
+def list_group_ids(cases: Sequence[Case], config: SplitConfig) -> list[str]:
     """Return the unit that stays in one split, for each case: its patient, or its recording with ``group=none``."""
     return [(case.recording or case.case_id) if config.group == "none" else case.group_id for case in cases]

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from medvid.faults import together
+from medvid.faults import collect_data_errors
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import DataError
@@ -45,7 +45,7 @@ def _are_targets_valid(cases: Sequence[Case], output: OutputSpec) -> bool:
 
 def _check_cases(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> None:
     seen: set[str] = set()
-    with together() as collect_errors:
+    with collect_data_errors() as collect_errors:
         for case in cases:
             with collect_errors():
                 if case.case_id in seen:
@@ -111,7 +111,7 @@ def classify_anomaly_labels(cases: Sequence[Case], outputs: Sequence[OutputSpec]
     """Return the level at which anomalies are labelled: ``frames``, ``videos`` or ``none``; empty for other tasks."""
     if [output.task for output in outputs] != ["anomaly"]:
         return ""
-    if of_frames(cases, outputs[0]).any():
+    if collect_frame_labels(cases, outputs[0]).any():
         return "frames"
     return "videos" if any(task_of(outputs[0]).stratum(case, outputs[0]) == "abnormal" for case in cases) else "none"
 
@@ -121,7 +121,7 @@ def select_normal_cases(cases: Sequence[Case], output: OutputSpec) -> list[Case]
     return [case for case in cases if task_of(output).stratum(case, output) == "normal"]
 
 
-def of_frames(cases: Sequence[Case], output: OutputSpec) -> Floats:
+def collect_frame_labels(cases: Sequence[Case], output: OutputSpec) -> Floats:
     """Return the known labels of the cases' frames, [n]."""
     labels: Floats = np.concatenate(
         [np.empty(0), *(np.asarray(case.frame_targets.get(output.name, ()), np.float64) for case in cases)]

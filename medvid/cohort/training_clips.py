@@ -10,13 +10,13 @@ from torch import nn
 from medvid.media.augmenting.clips import SeededTransform, build_augmentation, has_augmentation
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid.system.sharing import SharedList
-from medvid.system.workers import Share
+from medvid.system.workers import HostResources
 from medvid_core.data.cases import Case
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.sampling import ClipItem
 from medvid_core.data.training_clips import TrainingClips
 from medvid_core.errors import ConfigError
-from medvid_core.optional_methods import find_methods
+from medvid_core.optional_methods import find_optional_methods
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
@@ -47,7 +47,7 @@ def build_training_clips(
 
 def plan_training_clips(clips: ClipPlan, network: nn.Module, augment: AugmentConfig) -> ClipPlan:
     """Return the plan for loading training clips: the network's own, or else cached features if the clips repeat."""
-    training_clips = find_methods(network).training_clips
+    training_clips = find_optional_methods(network).training_clips
     custom_plan = None if training_clips is None else training_clips(clips)
     if custom_plan or not has_augmentation(augment, clips.config.patch):
         return custom_plan or clips.adapt_to(network)
@@ -70,4 +70,8 @@ def choose_worker_count(device: torch.device, batch_pixels: int = 0, batches: fl
         batch_pixels: the number of pixels in a micro-batch, which tells how much memory a worker needs.
         batches: the number of micro-batches that are still to be loaded.
     """
-    return 0 if device.type == "cpu" else Share.here().workers(Share.BYTES_PER_PIXEL * batch_pixels, batches)
+    return (
+        0
+        if device.type == "cpu"
+        else HostResources.detect().choose_num_workers(HostResources.BYTES_PER_PIXEL * batch_pixels, batches)
+    )

@@ -8,28 +8,28 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from medvid.cohort.concealing import conceal_alike
-from medvid.cohort.identity import identify, names_patients
-from medvid.cohort.known_files import open_file_cache
-from medvid.cohort.memory import Memory
+from medvid.cohort.file_cache import open_file_cache
+from medvid.cohort.identity import identify_patients, names_patients
+from medvid.cohort.memory import CaseMemory
 from medvid.cohort.new_data import NewData
 from medvid.cohort.notes import UNANNOTATED
-from medvid.cohort.parts import Data
+from medvid.cohort.pseudonymisation import pseudonymise_consistently
 from medvid.cohort.pseudonyms import is_pseudonym
 from medvid.cohort.recognition import SAME_IDS, explain_namesakes, recognise_patients
+from medvid.cohort.split_data import SplitData
 from medvid.formatting import counted
-from medvid.media.formats import stem
+from medvid.media.formats import strip_media_suffix
 from medvid.media.whole_folders import keep_folders
-from medvid.settings.composition import compose_data
-from medvid.settings.datasets import datasets_for, located
+from medvid.settings.composition import resolve_dataset_config
+from medvid.settings.datasets import find_matching_datasets, parse_location
 from medvid.settings.resolved import ResolvedConfig
-from medvid.system.reuse import reused
+from medvid.system.reuse import get_or_compute
 from medvid_core.data.cases import Case, Index, drop_masks
-from medvid_core.errors import ConfigError, DataError, MedvidError, few
+from medvid_core.errors import ConfigError, DataError, MedvidError, join_truncated
 from medvid_core.plugins import registry
 from medvid_core.remarks import as_remark
 from medvid_core.specs import DatasetSpec
-from medvid_core.tasks import has_target, masks_of
+from medvid_core.tasks import find_mask_output, has_target
 
 _EXTRA_PREFIX = "unlabelled/"
 """The ids of the cases in ``train.unlabelled_data`` begin with this, since the data set may have the same ids."""
@@ -65,20 +65,22 @@ def _get_cached_listing(resolved: ResolvedConfig, index: Index) -> _Listing:
     extra_settings = config.train.unlabelled_data, config.split.same_ids, config.split.keep_folders
     key = resolved.dataset, config.data_root, config.dataset.config, "unlabelled", extra_settings
     with keep_folders(config.split.keep_folders):
-        return reused(key, lambda: _join_listings(resolved, index))
+        return get_or_compute(key, lambda: _join_listings(resolved, index))
 
 
 def _join_listings(resolved: ResolvedConfig, index: Index) -> _Listing:
     config = resolved.config
     known = {case.case_id for case in index.cases}
-    root = located(config.data_root) if config.data_root else None
+    root = parse_location(config.data_root) if config.data_root else None
     videos: list[Case] = []
     skipped: dict[str, str] = {}
     notes: list[str] = []
     if resolved.dataset.unlabelled or index.unannotated:
         try:
             dataset_videos = NewData.list_videos(resolved.dataset, root, config.dataset.config)
-            dataset_videos = dataset_videos if config.split.keep_ids else conceal_alike(dataset_videos, index, root)
+            dataset_videos = (
+                dataset_videos if config.split.keep_ids else pseudonymise_consistently(dataset_videos, index, root)
+            )
             videos += [case for case in dataset_videos.cases if case.case_id not in known]
             skipped |= {name: reason for name, reason in dataset_videos.skipped.items() if name not in known}
         except DataError as error:  # the labelled videos can still be trained on
@@ -88,7 +90,7 @@ def _join_listings(resolved: ResolvedConfig, index: Index) -> _Listing:
     if config.train.unlabelled_data:
         extra_videos = _list_extra_videos(config.train.unlabelled_data)
         if not config.split.keep_ids:
-            extra_videos = conceal_alike(extra_videos, index, located(config.train.unlabelled_data))
+            extra_videos = pseudonymise_consistently(extra_videos, index, parse_location(config.train.unlabelled_data))
         if not config.split.same_ids:
             with open_file_cache(config.train.unlabelled_data):
                 namesakes, same_names = _find_namesakes((*index.cases, *videos), extra_videos.cases)
@@ -100,7 +102,7 @@ def _join_listings(resolved: ResolvedConfig, index: Index) -> _Listing:
     labelled = index.cases
     if videos:
         with open_file_cache(root):
-            combined = identify(Index(cases=(*labelled, *videos), outputs=())).cases
+            combined = identify_patients(Index(cases=(*labelled, *videos), outputs=())).cases
         labelled = combined[: len(labelled)]
         recordings = {case.recording for case in labelled} - {""}
         videos = [case for case in combined[len(labelled) :] if case.recording not in recordings]
@@ -110,10 +112,10 @@ def _join_listings(resolved: ResolvedConfig, index: Index) -> _Listing:
 
 def _find_namesakes(dataset_cases: Sequence[Case], extra_cases: Sequence[Case]) -> tuple[set[str], set[str]]:
     """Return the ids of the extra videos that match the data set only by patient id, and only by their own name."""
-    dataset_cases = identify(Index(cases=tuple(dataset_cases), outputs=())).cases
-    extra_cases = identify(Index(cases=tuple(extra_cases), outputs=())).cases
-    memory = Memory.of(dataset_cases)
-    recognition = recognise_patients(memory, extra_cases, memory.cases, is_same_place=False, same_ids=None)
+    dataset_cases = identify_patients(Index(cases=tuple(dataset_cases), outputs=())).cases
+    extra_cases = identify_patients(Index(cases=tuple(extra_cases), outputs=())).cases
+    memory = CaseMemory.from_cases(dataset_cases)
+    recognition = recognise_patients(memory, extra_cases, memory.cases, is_same_location=False, same_ids=None)
     groups = {case.group_id for case in dataset_cases}
     same_names = {case.case_id for case in extra_cases if case.group_id in groups} - recognition.suspected
     return {_EXTRA_PREFIX + name for name in recognition.namesakes}, {_EXTRA_PREFIX + name for name in same_names}
@@ -129,8 +131,8 @@ def _list_extra_videos(path: str) -> Index:
     """Return the videos at a path, with their patients if a data set knows its layout."""
     loose = [f"dataset={spec.name}" for spec in registry().specs(DatasetSpec) if spec.loose and spec.unlabelled]
     try:
-        overrides = [] if datasets_for(registry(), located(path)) else loose[:1]
-        return NewData.list_videos(*compose_data(registry(), path, overrides))
+        overrides = [] if find_matching_datasets(registry(), parse_location(path)) else loose[:1]
+        return NewData.list_videos(*resolve_dataset_config(registry(), path, overrides))
     except MemoryError:
         raise
     except MedvidError as error:
@@ -143,14 +145,14 @@ def uses_unlabelled(resolved: ResolvedConfig) -> bool:
     return bool(train.unlabelled or (train.unlabelled is None and train.unlabelled_data))
 
 
-def add_unlabelled(resolved: ResolvedConfig, data: Data) -> Data:
+def add_unlabelled(resolved: ResolvedConfig, data: SplitData) -> SplitData:
     """Return the data with the videos without masks that training may see.
 
     Raises:
         ConfigError: the model predicts no masks. DataError: see `index_unlabelled`.
     """
     outputs = resolved.outputs(data.index.outputs)
-    if masks_of(outputs) is None:
+    if find_mask_output(outputs) is None:
         raise ConfigError("Only models of masks learn from unlabelled videos. Set train.unlabelled=false.")
     listing = _get_cached_listing(resolved, data.index)
     training_ids = {case.case_id for case in data.splits["train"]}
@@ -162,16 +164,16 @@ def add_unlabelled(resolved: ResolvedConfig, data: Data) -> Data:
     if dropped := sorted(listing.same_names & {case.case_id for case in _list_excluded(all_videos, held_out)}):
         notes.append(
             f"{counted(len(dropped), 'unlabelled video')} left out for having the name of a validation or test case: "
-            f"{few(dropped)}. If these show other patients, set {SAME_IDS}=false to learn from them too"
+            f"{join_truncated(dropped)}. If these show other patients, set {SAME_IDS}=false to learn from them too"
         )
     if not videos:
         notes.append("no unlabelled video is learnt from: none was found, apart from any of held-out patients")
     return replace(data, index=_revise_skipped(data.index, all_videos), notes=tuple(notes), unlabelled=videos)
 
 
-def refuse_unlabelled_namesakes(resolved: ResolvedConfig, data: Data) -> None:
+def reject_unlabelled_namesakes(resolved: ResolvedConfig, data: SplitData) -> None:
     """Raise a `NamesakesError` if only their ids would keep videos of ``train.unlabelled_data`` out of training."""
-    if not resolved.config.train.unlabelled_data or masks_of(resolved.outputs(data.index.outputs)) is None:
+    if not resolved.config.train.unlabelled_data or find_mask_output(resolved.outputs(data.index.outputs)) is None:
         return
     listing = _get_cached_listing(resolved, data.index)
     excluded = _list_excluded(listing.videos, _list_held_out(listing.videos, data))
@@ -180,7 +182,7 @@ def refuse_unlabelled_namesakes(resolved: ResolvedConfig, data: Data) -> None:
         raise explain_namesakes(namesakes, situation, "learn from them", "keep them out of training")
 
 
-def _list_held_out(all_videos: Index, data: Data) -> list[Case]:
+def _list_held_out(all_videos: Index, data: SplitData) -> list[Case]:
     """Return the cases that are not trained on. In a cross-validation, that includes patients who are in no fold."""
     training_ids = {case.case_id for case in data.splits["train"]}
     held_out = [
@@ -230,7 +232,7 @@ def _warn_of_hidden_patients(videos: Sequence[Case], held_out: Sequence[Case]) -
     ]
 
 
-def count_patients(data: Data) -> dict[str, int]:
+def count_patients(data: SplitData) -> dict[str, int]:
     """Return, for a run's record, how many training patients have masks, and how many others it learns from."""
     labelled = {case.group_id for case in data.splits["train"] if case.mask_count}
     others = {case.group_id for case in data.unlabelled} - labelled
@@ -252,4 +254,4 @@ def _get_path_without_extension(case: Case) -> Path | None:
     if len(source.paths) != 1:
         return None
     path = Path(source.paths[0])
-    return path.with_name(stem(path))
+    return path.with_name(strip_media_suffix(path))

@@ -35,7 +35,7 @@ def list_alarm_metrics(metrics: Sequence[Metric | CaseMetric]) -> list[str]:
     return [metric.name for metric in metrics if isinstance(metric, CaseMetric) and metric.of_alarms]
 
 
-def own_alarms(
+def describe_in_sample_thresholds(
     metrics: Sequence[Metric | CaseMetric],
     outputs: Sequence[OutputSpec],
     alarms: Mapping[str, Mapping[str, float]],
@@ -55,7 +55,7 @@ def own_alarms(
     )
 
 
-def set_alarms(rows: Sequence[CaseRow], alarms: Mapping[str, Mapping[str, float]]) -> None:
+def set_alarm_thresholds(rows: Sequence[CaseRow], alarms: Mapping[str, Mapping[str, float]]) -> None:
     """Set, in place, the alarm thresholds that were chosen on other cases (`ScoredCase.alarms`)."""
     for row in rows:
         if row.scored is not None:

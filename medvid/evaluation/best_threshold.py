@@ -13,7 +13,7 @@ from medvid_core.metrics import CaseMetric, Metric, ScoredFrames, mean
 from medvid_core.specs import OutputSpec
 
 
-def with_classes(
+def name_class_values(
     name: str, values: Tensor, outputs: tuple[OutputSpec, ...], case: Case | None = None
 ) -> dict[str, Tensor]:
     """Split per-class values [T,classes] into named columns: ``name`` (the mean, ignoring NaN) and ``name/class``.
@@ -41,7 +41,7 @@ class BestOfCurve(Metric):
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the curves of each frame, [T,N]."""
-        return with_classes(self.name, self.curve(frames), self.outputs, frames.case)
+        return name_class_values(self.name, self.curve(frames), self.outputs, frames.case)
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
         """Return the maximum of a case's own curves; ``…/curve`` [N] is for `across` and `at_best_thresholds`."""

@@ -14,9 +14,9 @@ import numpy as np
 from accelerate import Accelerator
 
 from medvid.cohort.recordings import CaseFiles
-from medvid.media.fan import fan_mask
-from medvid.system.folder import from_main
-from medvid.system.hashes import hash_of
+from medvid.media.fan import find_fan_mask
+from medvid.system.folder import broadcast_from_main
+from medvid.system.hashes import hash_value
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.evaluation.scoring import CaseRow
@@ -33,7 +33,7 @@ class RowCache(UserDict[str, CaseRow]):
     """Result rows by case id. Each new row is also written to a file, unless its case could not be read.
 
     Args:
-        folder: the output folder of the evaluation. Call `forget` once its tables are written.
+        folder: the output folder of the evaluation. Call `remove_row_cache` once its tables are written.
         request: everything that determines the rows. Rows cached for a different request are discarded.
         cases: the cases to score. A cached row is also discarded if the recording, masks or scale have changed.
         accelerator: the processes. All of them must construct the cache together.
@@ -49,7 +49,7 @@ class RowCache(UserDict[str, CaseRow]):
         self.folder = folder / FOLDER
         self._files = {case.case_id: f"{_hash_case(case)}.npz" for case in cases}
         # Only the main process reads the cache, so that all processes agree on which cases remain.
-        self.data = from_main(accelerator, lambda: self._load_rows({"asked": hash_of(request)}))
+        self.data = broadcast_from_main(accelerator, lambda: self._load_rows({"asked": hash_value(request)}))
         self.folder.mkdir(parents=True, exist_ok=True)  # other machines may not see it yet
 
     def _load_rows(self, record: Mapping[str, Any]) -> dict[str, CaseRow]:
@@ -57,7 +57,7 @@ class RowCache(UserDict[str, CaseRow]):
         if read_json(self.folder / "asked.json") != record:
             if (self.folder.parent / StoredRun.SUMMARY).exists():
                 raise DataError(f"{self.folder.parent} already holds another evaluation. Choose another --out.")
-            forget(self.folder.parent)
+            remove_row_cache(self.folder.parent)
             self.folder.mkdir()
             write_json(self.folder / "asked.json", record)
         rows = {}
@@ -75,10 +75,10 @@ class RowCache(UserDict[str, CaseRow]):
 def _hash_case(case: Case) -> str:
     """Return a hash of a case, and of the size and time of each of its files."""
     scales = [case.spacing, case.stated_timing[0], case.view]
-    return hash_of([case.case_id, case.recording, scales, CaseFiles(case, fan_mask(case)).hash_times()])[:16]
+    return hash_value([case.case_id, case.recording, scales, CaseFiles(case, find_fan_mask(case)).hash_times()])[:16]
 
 
-def forget(folder: Path) -> None:
+def remove_row_cache(folder: Path) -> None:
     """Delete the cached rows of the evaluation in a folder."""
     shutil.rmtree(folder / FOLDER, ignore_errors=True)
 

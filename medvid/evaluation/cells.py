@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from medvid.measuring.names import is_gap, name_key, plain
+from medvid.measuring.names import is_missing_value, name_key, normalise_characters
 from medvid_core.arrays import Floats
 
 _NUMBER = re.compile(r"([-+]?(?:\d+[.,]?\d*|[.,]\d+)(?:e[-+]?\d+)?) ?([^\d.,]*)")
@@ -23,7 +23,7 @@ def unify_cells(cells: Sequence[str]) -> list[str]:
     for text in sorted(counts, key=lambda text: (text.endswith((".0", ",0")), -counts[text], len(text), text)):
         # "-" is a real value if the column also has "+", and two letters such as ND may be an abbreviation.
         is_value = (text == "-" and has_plus) or (len(text) == 2 and text.isalpha())
-        if is_gap(text) and not is_value:
+        if is_missing_value(text) and not is_value:
             canonical[text] = ""
         else:
             canonical[text] = spelling_by_key.setdefault(_normalise_cell(text), text)
@@ -44,7 +44,7 @@ def read_numbers(cells: Sequence[str]) -> Floats | None:
     digits = {}
     units = set()
     for text in set(cells) - {""}:
-        if not (number := _NUMBER.fullmatch(plain(text).lower())):
+        if not (number := _NUMBER.fullmatch(normalise_characters(text).lower())):
             return None
         digits[text] = number[1]
         units.add(number[2])

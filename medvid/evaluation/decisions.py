@@ -8,11 +8,11 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from medvid.evaluation.gather import together
+from medvid.evaluation.gather import stack_predictions
 from medvid.measuring.vocabulary import find_normal
 from medvid.statistics.curves import auroc
 from medvid_core.arrays import Bools, Floats, Integers
-from medvid_core.metrics import ScoredCase, confusion
+from medvid_core.metrics import ScoredCase, compute_confusion_matrix
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
@@ -20,7 +20,7 @@ BinaryProblem = tuple[str, Floats, Bools]
 """A binary classification problem: its name ("" if it is the only one), probabilities [N] and ground truth [N]."""
 
 
-def precision_of(counts: npt.NDArray[Any]) -> Floats:
+def compute_precision(counts: npt.NDArray[Any]) -> Floats:
     """Return the precision of each class [K].
 
     0 for a class that was never predicted, as in scikit-learn: otherwise never predicting a rare class would go
@@ -31,12 +31,12 @@ def precision_of(counts: npt.NDArray[Any]) -> Floats:
     return np.where(total > 0, np.diagonal(counts) / np.maximum(predicted_counts, 1), math.nan)
 
 
-def recall_of(counts: npt.NDArray[Any]) -> Floats:
+def compute_recall(counts: npt.NDArray[Any]) -> Floats:
     """Return the recall of each class [K]; NaN for a class that is never true."""
     return _divide(np.diagonal(counts), counts.sum(1))
 
 
-def f1_of(counts: npt.NDArray[Any]) -> Floats:
+def compute_f1(counts: npt.NDArray[Any]) -> Floats:
     """Return F1 = 2 TP / (2 TP + FP + FN) of each class [K]; NaN for a class that never occurs."""
     return _divide(2 * np.diagonal(counts), counts.sum(0) + counts.sum(1))
 
@@ -70,7 +70,7 @@ class ClassResult:
     frames: int | None = None
 
 
-def class_results(
+def compute_class_results(
     counts: npt.NDArray[Any], classes: Sequence[str], frames: npt.NDArray[np.int64] | None = None
 ) -> list[ClassResult]:
     """Return the one-vs-rest results of every class of a confusion matrix.
@@ -84,7 +84,7 @@ def class_results(
     negatives = counts.sum() - true_counts
     false_positives = counts.sum(0) - np.diagonal(counts)
     specificities = _divide(negatives - false_positives, negatives)
-    rates = np.stack([precision_of(counts), recall_of(counts), specificities, f1_of(counts)], 1).tolist()
+    rates = np.stack([compute_precision(counts), compute_recall(counts), specificities, compute_f1(counts)], 1).tolist()
     frame_counts = [None] * len(classes) if frames is None else frames.tolist()
     return [
         ClassResult(name, int(count), precision, recall, specificity, f1, frames=frame_count)
@@ -94,28 +94,33 @@ def class_results(
     ]
 
 
-def ranked_results(output: OutputSpec, cases: Sequence[ScoredCase]) -> list[ClassResult]:
+def compute_class_results_with_auroc(output: OutputSpec, cases: Sequence[ScoredCase]) -> list[ClassResult]:
     """Return the results of every class, or every label, including the AUROC of its probability."""
-    predicted, true = together(cases, output)
-    weighted, _ = together(cases, output, weighted=True)
+    predicted, true = stack_predictions(cases, output)
+    weighted, _ = stack_predictions(cases, output, weighted=True)
     if output.task == "multilabel":
-        problems = list(ask_about_labels(output, predicted, true))
-        weighted_problems = ask_about_labels(output, weighted, true)
-        results = [class_results(confusion(y, p > 0.5, 2), ("", name))[1] for name, p, y in weighted_problems]
+        problems = list(iterate_label_problems(output, predicted, true))
+        weighted_problems = iterate_label_problems(output, weighted, true)
+        results = [
+            compute_class_results(compute_confusion_matrix(y, p > 0.5, 2), ("", name))[1]
+            for name, p, y in weighted_problems
+        ]
     else:
         problems = [(name, predicted[:, k], true == k) for k, name in enumerate(output.classes)]
-        results = class_results(confusion(true, task_of(output).decide(weighted), len(output.classes)), output.classes)
+        results = compute_class_results(
+            compute_confusion_matrix(true, task_of(output).decide(weighted), len(output.classes)), output.classes
+        )
     return [replace(result, auroc=auroc(p, y)) for result, (_, p, y) in zip(results, problems, strict=True)]
 
 
-def ask_about_labels(output: OutputSpec, predicted: Floats, true: Floats) -> Iterator[BinaryProblem]:
+def iterate_label_problems(output: OutputSpec, predicted: Floats, true: Floats) -> Iterator[BinaryProblem]:
     """Yield a binary problem for each label of a multilabel output, using the cases in which that label is known."""
     for index, label in enumerate(output.classes):
         is_known = ~np.isnan(true[:, index])
         yield label, predicted[is_known, index], true[is_known, index] > 0.5
 
 
-def known_frames(case: ScoredCase, output: OutputSpec) -> tuple[Integers, Integers]:
+def select_annotated_frames(case: ScoredCase, output: OutputSpec) -> tuple[Integers, Integers]:
     """Return true and predicted class of the annotated frames [T] each; empty if there is none."""
     if output.name not in case.true_frames:
         empty = np.zeros(0, dtype=np.int64)
@@ -125,20 +130,23 @@ def known_frames(case: ScoredCase, output: OutputSpec) -> tuple[Integers, Intege
     return true[is_known].astype(np.int64), case.get_weighted(output.name)[is_known].argmax(-1)
 
 
-def confusion_of(output: OutputSpec, cases: Sequence[ScoredCase]) -> Integers:
+def count_class_confusions(output: OutputSpec, cases: Sequence[ScoredCase]) -> Integers:
     """Return the confusion matrix of classes, grades, or classes of frames, [K,K], rows true."""
     num_classes = len(output.classes)
     if task_of(output).belongs_to == "frame":
-        pairs = [known_frames(case, output) for case in cases]
-        return sum((confusion(*pair, num_classes) for pair in pairs), np.zeros((num_classes, num_classes), np.int64))
-    predicted, true = together(cases, output, weighted=True)
-    return confusion(true, task_of(output).decide(predicted), num_classes)
+        pairs = [select_annotated_frames(case, output) for case in cases]
+        return sum(
+            (compute_confusion_matrix(*pair, num_classes) for pair in pairs),
+            np.zeros((num_classes, num_classes), np.int64),
+        )
+    predicted, true = stack_predictions(cases, output, weighted=True)
+    return compute_confusion_matrix(true, task_of(output).decide(predicted), num_classes)
 
 
-def questions(output: OutputSpec, predicted: Floats, true: Floats) -> list[BinaryProblem]:
+def list_binary_problems(output: OutputSpec, predicted: Floats, true: Floats) -> list[BinaryProblem]:
     """Return the one-vs-rest problem of each class (of two classes only the positive one), or of each label."""
     if output.task == "multilabel":
-        problems = list(ask_about_labels(output, predicted, true))
+        problems = list(iterate_label_problems(output, predicted, true))
     elif len(output.classes) == 2:
         positive = 1 - find_normal(output.classes)
         problems = [("", predicted[:, positive], true == positive)]

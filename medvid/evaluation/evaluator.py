@@ -14,28 +14,28 @@ from torch import nn
 
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.index import check_processes_have_same_data
-from medvid.cohort.partial import mark_unknown_classes
+from medvid.cohort.partial_labels import mark_unknown_classes
 from medvid.cohort.preparation import PreparedCases
 from medvid.cohort.pseudonyms import key_fingerprint, write_paths
-from medvid.evaluation.alarms import own_alarms, set_alarms
+from medvid.evaluation.alarms import describe_in_sample_thresholds, set_alarm_thresholds
 from medvid.evaluation.baselines import score_baselines
 from medvid.evaluation.cache import FOLDER as UNFINISHED
-from medvid.evaluation.cache import RowCache, forget
+from medvid.evaluation.cache import RowCache, remove_row_cache
 from medvid.evaluation.exchanged import warn_of_exchanged_classes
+from medvid.evaluation.internal_test import compare_with_internal_test
 from medvid.evaluation.metric_choice import build_metrics, describe_absent_metrics, find_directions
-from medvid.evaluation.own_test import compare_with_internal_test
 from medvid.evaluation.plan import EvaluationPlan, check_settings, plan_evaluation
-from medvid.evaluation.pointing import pointing_of
+from medvid.evaluation.prompting import load_prompt_module
+from medvid.evaluation.reference_values import FOLDER as STATED
+from medvid.evaluation.reference_values import MeasuredAnswers, measure_for_comparison, read_reference_values
 from medvid.evaluation.scored import Scored
 from medvid.evaluation.scorer import (
     Scorer,
+    drop_extra_metrics,
     list_unseen_classes,
     score_live,
     score_single_frames,
-    without_further_metrics,
 )
-from medvid.evaluation.stated import FOLDER as STATED
-from medvid.evaluation.stated import MeasuredAnswers, measure_for_comparison, read_reference_values
 from medvid.evaluation.subgroups import find_test_sets
 from medvid.evaluation.tables import write_tables
 from medvid.faults import describe_failures
@@ -43,36 +43,36 @@ from medvid.formatting import counted
 from medvid.own.fingerprints import fingerprint_metrics
 from medvid.prediction.alarm_rule import describe_alarms
 from medvid.prediction.cautions import (
-    Unlikeness,
+    DistributionShift,
+    describe_adaptation,
+    detect_distribution_shift,
     group_remarks,
-    note_adapted,
-    unlike_training,
     warn_of_unused,
 )
-from medvid.prediction.loading import Loaded, describe_for_record
+from medvid.prediction.loading import LoadedModel, describe_for_record
 from medvid.prediction.predictor import Predictor
-from medvid.prediction.studies import count_studies, unread_clips
+from medvid.prediction.studies import count_studies, note_unreadable_clips
 from medvid.prediction.videos import plan_clips
 from medvid.runs.flaws import MODEL_LABELLED_NOTE, Flaw, collect_flaws, read_flaws
-from medvid.runs.weights import weights_hash
+from medvid.runs.weights import hash_weights
 from medvid.system.abandoned import is_empty
 from medvid.system.bfloat16 import uses_bfloat16
 from medvid.system.console import keep_log, open_console
-from medvid.system.environment import describe_environment, now
-from medvid.system.folder import from_main, reserved
-from medvid.system.header import prepare_lines, say_notes, say_scan, weights_lines
-from medvid.system.nvidia import card_lines
+from medvid.system.environment import describe_environment, format_now
+from medvid.system.folder import broadcast_from_main, reserve_folder
+from medvid.system.header import format_preparation_lines, format_weights_lines, show_notes, show_scan_backend
+from medvid.system.nvidia import format_gpu_warning
 from medvid.system.progress import Progress
 from medvid_core.data.cases import Case
-from medvid_core.errors import ConfigError, DataError, StoppedError, few
-from medvid_core.evaluation.scoring import CaseRow, problems, score_cases, summarise
+from medvid_core.errors import ConfigError, DataError, StoppedError, join_truncated
+from medvid_core.evaluation.scoring import CaseRow, list_unreadable_cases, score_cases, summarise
 from medvid_core.models.build import MODEL_FILE
 from medvid_core.plugins import Observers, registry
 from medvid_core.remarks import Note
 from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import drop_unneeded_masks, masks_of
+from medvid_core.tasks import drop_unneeded_masks, find_mask_output
 from medvid_core.tasks.scored_case import ScoredCase
 
 _RESULT_TOLERANCE = 1e-4
@@ -107,7 +107,7 @@ def score_model(
         numbered: whether to take ``NAME-1``, ``NAME-2``, … if the folder beside the model holds an evaluation.
         precision: see `Predictor.load`.
         is_step: whether this is one of several evaluations that the caller combines. The caller must then call
-            `forget` after writing the combined result.
+            `remove_row_cache` after writing the combined result.
 
     Raises:
         ConfigError: a model file without its run needs ``data``; or model and data have no common class; or a
@@ -137,8 +137,8 @@ def score_model(
     check_processes_have_same_data(accelerator, plan.index.cases)
     name = _name_folder(plan, loaded, precision)
     if numbered and out is None:
-        out = from_main(accelerator, lambda: find_free_folder(loaded.home / name))
-    with reserved(accelerator, out or loaded.home / name, check=require_free) as folder:
+        out = broadcast_from_main(accelerator, lambda: find_free_folder(loaded.home / name))
+    with reserve_folder(accelerator, out or loaded.home / name, check=require_free) as folder:
         try:
             scored = _run_evaluation(plan, predictor, folder, measured)
             with _open_log(folder, accelerator):
@@ -166,7 +166,7 @@ def _open_log(folder: Path, accelerator: Accelerator) -> AbstractContextManager[
         return nullcontext()
 
 
-def score_validation(loaded: Loaded, data: str | None, settings: Sequence[str]) -> tuple[list[ScoredCase], str]:
+def score_validation(loaded: LoadedModel, data: str | None, settings: Sequence[str]) -> tuple[list[ScoredCase], str]:
     """Return the predictions for a run's own validation cases, and the name of their data; nothing is written.
 
     The arguments and errors are those of `score_model`. DataError: also if the cases are not those of the run.
@@ -199,7 +199,10 @@ def score_validation(loaded: Loaded, data: str | None, settings: Sequence[str]) 
             lambda c: progress.track(c, "validation"),
         )
     unprepared_notes = _describe_unprepared(prepared)
-    predictor.say("note", [*collect_flaws(plan.notes).get(Flaw.MODEL_LABELLED, ()), *problems(rows), *unprepared_notes])
+    predictor.say(
+        "note",
+        [*collect_flaws(plan.notes).get(Flaw.MODEL_LABELLED, ()), *list_unreadable_cases(rows), *unprepared_notes],
+    )
     source = f"{plan.composed.config.dataset.name} (fingerprint {fingerprint(plan.index)[:8]})"
     return [row.scored for row in rows if row.scored], source
 
@@ -207,7 +210,9 @@ def score_validation(loaded: Loaded, data: str | None, settings: Sequence[str]) 
 def _can_measure(plan: EvaluationPlan) -> bool:
     """Return whether measurements can be compared: the model yields some, without prompts, and the data are real."""
     is_prompted = plan.composed.config.evaluate.prompt != "none"
-    return bool(plan.info.preprocess or masks_of(plan.info.outputs)) and not (is_prompted or plan.index.synthetic)
+    return bool(plan.info.preprocess or find_mask_output(plan.info.outputs)) and not (
+        is_prompted or plan.index.synthetic
+    )
 
 
 def _measure_if_stated(plan: EvaluationPlan, predictor: Predictor) -> tuple[EvaluationPlan, MeasuredAnswers] | None:
@@ -257,7 +262,7 @@ def _run_evaluation(
     cases = plan.group_into_studies(videos)
     alarms = plan.info.alarms or StoredRun(loaded.home).training_record.get("alarm_thresholds") or {}
     notes = [*plan.notes, *_describe_unprepared(prepared), *describe_alarms(plan.info)]
-    if threshold_warning := own_alarms(scorer.metrics, scorer.others, alarms, plan.split):
+    if threshold_warning := describe_in_sample_thresholds(scorer.metrics, scorer.others, alarms, plan.split):
         notes.append(threshold_warning)
     requested = _describe_request(plan, loaded, scorer)
     metric_code = fingerprint_metrics(plan.outputs, plan.metrics)
@@ -266,28 +271,28 @@ def _run_evaluation(
         cache_key["code"] = metric_code
     cache = RowCache(folder, cache_key, plan.group_into_studies(plan.cases), accelerator)
     resume_note = f"; {len(cache)} of them were scored before this command was stopped" if cache else ""
-    total = len(plan.group_into_studies(plan.index.cases)) + (0 if plan.own else len(plan.index.skipped))
+    total = len(plan.group_into_studies(plan.index.cases)) + (0 if plan.is_training_data else len(plan.index.skipped))
     progress.say(f"scoring  {len(cases)} of {counted(total, 'case')}, split {plan.split}{resume_note}")
-    progress.say(weights_lines(loaded.initial_weights)[0], "detail")
-    say_scan(progress, scan)
-    for line in (*card_lines(accelerator.device), *prepare_lines(prepared.record)):
+    progress.say(format_weights_lines(loaded.initial_weights)[0], "detail")
+    show_scan_backend(progress, scan)
+    for line in (*format_gpu_warning(accelerator.device), *format_preparation_lines(prepared.record)):
         progress.say(line, "once")
-    say_notes(progress, notes)
+    show_notes(progress, notes)
     planned_mapping = requested["mapping"].get("said", [])
     _print_mapping(planned_mapping, progress)
     with progress:
-        track = functools.partial(progress.track, what="evaluating")
+        track = functools.partial(progress.track, title="evaluating")
         rows = score_cases(measured or loaded.model, cases, scorer, accelerator, track, cache)
     if measured:
         for row in rows:
             row |= measured.describe_case(row["case_id"])
-    set_alarms(rows, alarms)
+    set_alarm_thresholds(rows, alarms)
 
     input_warnings = _check_inputs(plan, cases, predictor, scorer)
     distribution_shifts = {case_id: shift for case_id, (shift, _) in input_warnings.items() if shift}
     unused_notes = group_remarks({case_id: messages for case_id, (_, messages) in input_warnings.items()})
     is_estimated = not scorer.others and any("estimated_dice" in row for row in rows)
-    swap_notes = warn_of_exchanged_classes(rows, plan.outputs) if not plan.own else ()
+    swap_notes = warn_of_exchanged_classes(rows, plan.outputs) if not plan.is_training_data else ()
     shift_notes = group_remarks(
         {case_id: [shift.note if is_estimated else shift.caution] for case_id, shift in distribution_shifts.items()}
     )
@@ -307,7 +312,7 @@ def _run_evaluation(
 
     # The run's stored baselines are reused if this evaluation reproduces the run's test results.
     run_record = StoredRun(loaded.home).training_record
-    is_own_test = plan.own and plan.split == run_record.get("split")
+    is_own_test = plan.is_training_data and plan.split == run_record.get("split")
     earlier_results = (run_record.get("results") or {}) if is_own_test else {}
     if earlier_results and _matches_run_results(results, earlier_results) and run_record.get("baselines"):
         baselines = {"baselines": run_record["baselines"]}
@@ -339,7 +344,7 @@ def _run_evaluation(
         "notes": list(map(str, notes)),
         "flaws": collect_flaws(notes),
         "unlike_training": sorted(distribution_shifts),
-        "finished": now(),
+        "finished": format_now(),
         **describe_environment(registry(), accelerator.device, accelerator.num_processes),
     }
     _print_mapping([line for line in record["mapping"].get("said", []) if line not in planned_mapping], progress)
@@ -403,10 +408,10 @@ def _score_baselines(
     progress: Progress,
 ) -> dict[str, dict[str, float]]:
     """Score the trivial baselines. Without ``training_cases``, they are fitted to the scored cases."""
-    scorer = dataclasses.replace(without_further_metrics(scorer, plan.composed.config.metrics), matching=None)
+    scorer = dataclasses.replace(drop_extra_metrics(scorer, plan.composed.config.metrics), matching=None)
 
     def score(baseline: nn.Module, name: str) -> dict[str, float]:
-        track = functools.partial(progress.track, what=f"{name} baseline")
+        track = functools.partial(progress.track, title=f"{name} baseline")
         return scorer.summarise(score_cases(baseline, cases, scorer, accelerator, track))
 
     fitted_to = training_cases or [video for case in cases for video in case.videos]
@@ -417,7 +422,7 @@ def _score_baselines(
 
 def _check_inputs(
     plan: EvaluationPlan, cases: Sequence[Case], predictor: Predictor, scorer: Scorer
-) -> dict[str, tuple[Unlikeness, list[str]]]:
+) -> dict[str, tuple[DistributionShift, list[str]]]:
     """Compare each case with the training data. The cases are sharded across the processes.
 
     Returns:
@@ -436,7 +441,7 @@ def _check_inputs(
             with suppress(DataError):  # scoring has reported it
                 adaptations = predictor.choose_adaptations(case, scorer.windows)
                 unused = warn_of_unused(plan.info, case, scorer.windows.clip, adaptations)
-                warnings_by_case[case.case_id] = unlike_training(plan.info, case, adaptations), unused
+                warnings_by_case[case.case_id] = detect_distribution_shift(plan.info, case, adaptations), unused
     return gather_results(warnings_by_case, accelerator.num_processes, group)
 
 
@@ -445,17 +450,17 @@ def _describe_scoring_problems(
 ) -> Iterator[str]:
     """Yield notes on normalised videos, on cases that were not scored, and on classes that occur in no case."""
     pairs = list(zip(cases, rows, strict=True))
-    yield from group_remarks({case.case_id: [note_adapted(case, row.get("adapted", ""))] for case, row in pairs})
+    yield from group_remarks({case.case_id: [describe_adaptation(case, row.get("adapted", ""))] for case, row in pairs})
     for case, row in pairs:
-        yield from unread_clips(case, row.scored)
-    yield from problems(rows)
+        yield from note_unreadable_clips(case, row.scored)
+    yield from list_unreadable_cases(rows)
     explained_ids = {row["case_id"] for row in rows if any(key.startswith(("problem", "withheld/")) for key in row)}
     unscored_ids = [row["case_id"] for row in rows if not row["scored_frames"]]
     if unlabelled_ids := [case_id for case_id in unscored_ids if case_id not in explained_ids]:
         count = counted(len(unlabelled_ids), "case")
-        yield f"{count} without a label or mask to score left out: {few(unlabelled_ids, 20)}"
+        yield f"{count} without a label or mask to score left out: {join_truncated(unlabelled_ids, 20)}"
     if unseen := list_unseen_classes(rows, outputs):
-        yield f"no scored case holds {few(unseen)}: the result says nothing about it"
+        yield f"no scored case holds {join_truncated(unseen)}: the result says nothing about it"
 
 
 def prepare_scoring(plan: EvaluationPlan, predictor: Predictor) -> tuple[Scorer, Sequence[Case], PreparedCases]:
@@ -463,7 +468,7 @@ def prepare_scoring(plan: EvaluationPlan, predictor: Predictor) -> tuple[Scorer,
     config = plan.composed.config
     info = plan.info
     progress = predictor.progress
-    pointing = pointing_of(plan.composed.model, config.evaluate)
+    pointing = load_prompt_module(plan.composed.model, config.evaluate)
     # The clip settings may differ from those of training.
     clip_config = info.clip_config(config.clip, frames=config.clip.frames, blend=config.clip.blend)
     clips, preparation = plan_clips(info, clip_config, plan.cases, config.cache)
@@ -474,20 +479,20 @@ def prepare_scoring(plan: EvaluationPlan, predictor: Predictor) -> tuple[Scorer,
     if preparation is None:
         return scorer, plan.cases, PreparedCases({}, {}, {})
     prepared = preparation.prepare(plan.cases, config.cache, predictor.accelerator, progress)
-    return scorer, prepared.of(plan.cases), prepared
+    return scorer, prepared.select(plan.cases), prepared
 
 
 def _describe_unprepared(prepared: PreparedCases) -> list[Note]:
-    return [Flaw.SKIPPED_CASES.mark(f"left out {line}") for line in describe_failures(prepared.skipped)]
+    return [Flaw.SKIPPED_CASES.make_warning(f"left out {line}") for line in describe_failures(prepared.skipped)]
 
 
-def _describe_request(plan: EvaluationPlan, loaded: Loaded, scorer: Scorer) -> dict[str, Any]:
+def _describe_request(plan: EvaluationPlan, loaded: LoadedModel, scorer: Scorer) -> dict[str, Any]:
     """Return what was requested, as recorded in ``summary.json``."""
     config = plan.composed.config
     clip = scorer.clips.config
     return {
         "model": describe_for_record(plan.info, loaded),
-        "weights_hash": weights_hash(loaded.model),
+        "weights_hash": hash_weights(loaded.model),
         **({"precision": "bf16"} if uses_bfloat16(loaded.model) else {}),
         **({"lesions": plan.info.lesions} if plan.info.lesions else {}),
         **({"stated": plan.stated} if plan.stated else {}),
@@ -500,7 +505,7 @@ def _describe_request(plan: EvaluationPlan, loaded: Loaded, scorer: Scorer) -> d
             "outputs": [output.to_dict() for output in plan.outputs],
             "split": plan.split,
             "cases": len(plan.group_into_studies(plan.cases)),
-            "of_the_run": plan.own,
+            "of_the_run": plan.is_training_data,
             "learnt_by_the_run": plan.seen_ids,
             "left_out_as_learnt": len(plan.excluded_ids),
         },
@@ -539,11 +544,11 @@ def _write_results(
     show(scored)
     Observers(registry()).notify("medvid_scored", scored=scored)
     if not is_step:
-        forget(scored.folder)  # done last, so that an interrupted command can resume up to this point
+        remove_row_cache(scored.folder)  # done last, so that an interrupted command can resume up to this point
     scored.progress.say(f"wrote    {scored.folder}", "script")
 
 
-def _name_folder(plan: EvaluationPlan, loaded: Loaded, precision: str) -> str:
+def _name_folder(plan: EvaluationPlan, loaded: LoadedModel, precision: str) -> str:
     """Return a folder name that distinguishes data sets, their locations, splits, calibrated models and precisions."""
     config = plan.composed.config
     dataset = config.dataset.name.replace("/", "-")

@@ -11,13 +11,13 @@ from typing import NamedTuple
 import numpy as np
 from scipy.optimize import linear_sum_assignment
 
-from medvid.settings.parsing import quoted_setting
-from medvid.statistics.jackknife import find_p_of_gain
-from medvid.statistics.permutation import SIGNIFICANT
+from medvid.settings.parsing import quote_setting
+from medvid.statistics.jackknife import compute_gain_p_value
+from medvid.statistics.permutation import SIGNIFICANCE_LEVEL
 from medvid_core.arrays import Floats, Integers
 from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import masks_of, task_of
+from medvid_core.tasks import find_mask_output, task_of
 
 _MIN_SCORE = 0.6
 _MIN_GAIN = 0.3
@@ -47,7 +47,7 @@ def warn_of_exchanged_classes(rows: Sequence[CaseRow], outputs: Sequence[OutputS
         if len(output.classes) < 2 or (counts := _count_by_patient(rows, output)) is None:
             continue
         confusion, true, predicted = (values.sum(0) for values in counts)
-        is_mask = output is masks_of([output])
+        is_mask = output is find_mask_output([output])
         first_class = 1 if is_mask else 0  # the background is never reassigned
         scores = 2 * confusion / np.maximum(true[:, None] + predicted, 1)
         # A tiny bonus on the diagonal breaks ties in favour of the present order.
@@ -62,7 +62,9 @@ def warn_of_exchanged_classes(rows: Sequence[CaseRow], outputs: Sequence[OutputS
         score_after = scores[present_classes, [reassignment[old] for old in present_classes]].mean()
         if score_after < max(_MIN_SCORE, score_before + _MIN_GAIN):
             continue
-        alpha = SIGNIFICANT / math.comb(len(true) - first_class, 2)  # Bonferroni correction over all pairs of classes
+        alpha = SIGNIFICANCE_LEVEL / math.comb(
+            len(true) - first_class, 2
+        )  # Bonferroni correction over all pairs of classes
         is_per_frame = task_of(output).belongs_to == "frame"
         if _passes_permutation_test(counts, reassignment, alpha) and (
             not is_per_frame or _has_significant_kappa(counts, reassignment, alpha)
@@ -72,7 +74,7 @@ def warn_of_exchanged_classes(rows: Sequence[CaseRow], outputs: Sequence[OutputS
                 f"{output.name}: {' and '.join(output.classes[old] for old in reassignment)} look exchanged: "
                 "in another order "
                 f"their {'Dice' if is_mask else 'F1 score'} would be {score_after:.2f}, not {score_before:.2f}. "
-                f"Look at the annotations; if they are exchanged, set {quoted_setting('evaluate.map', rules)}"
+                f"Look at the annotations; if they are exchanged, set {quote_setting('evaluate.map', rules)}"
             )
 
 
@@ -110,7 +112,7 @@ def _has_significant_kappa(counts: _PatientCounts, reassignment: Mapping[int, in
         pooled = confusion[indices].mean(0)
         return float(np.trace(pooled) - pooled.sum(1) @ pooled.sum(0))
 
-    return find_p_of_gain(np.arange(len(confusion)), measure_excess) < alpha
+    return compute_gain_p_value(np.arange(len(confusion)), measure_excess) < alpha
 
 
 def _count_by_patient(rows: Sequence[CaseRow], output: OutputSpec) -> _PatientCounts | None:
@@ -126,7 +128,7 @@ def _count_by_patient(rows: Sequence[CaseRow], output: OutputSpec) -> _PatientCo
 def _count_in_case(row: CaseRow, output: OutputSpec) -> tuple[Floats, Floats, Floats] | None:
     """Return the fields of `_PatientCounts` for one case."""
     task = task_of(output)
-    if output is masks_of([output]):
+    if output is find_mask_output([output]):
         if row.pixels is None:
             return None
         pixels = row.pixels.astype(np.float64)

@@ -6,17 +6,17 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from medvid.evaluation.gather import stacked, together
+from medvid.evaluation.gather import stack_case_values, stack_predictions
 from medvid.measuring.vocabulary import find_normal
-from medvid.prediction.pooling.bags import are_shares
+from medvid.prediction.pooling.bags import is_distribution
 from medvid_core.arrays import Bools, Floats
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
-FEWEST_PATIENTS = 10
+MIN_PATIENTS = 10
 MIN_PATIENTS_PER_CLASS = 5
-TOO_FEW_PATIENTS = f"fewer than {FEWEST_PATIENTS} patients"
+TOO_FEW_PATIENTS = f"fewer than {MIN_PATIENTS} patients"
 TOO_FEW = f"{TOO_FEW_PATIENTS}, or fewer than {MIN_PATIENTS_PER_CLASS} with or without the finding"
 
 
@@ -39,34 +39,38 @@ class Finding:
     patients: npt.NDArray[np.str_]
 
     @property
-    def enough(self) -> bool:
+    def has_enough_patients(self) -> bool:
         """Whether there are enough patients to report a statistic; see `TOO_FEW`."""
         minority_count = min(len(set(self.patients[self.y])), len(set(self.patients[~self.y])))
-        return len(set(self.patients)) >= FEWEST_PATIENTS and minority_count >= MIN_PATIENTS_PER_CLASS
+        return len(set(self.patients)) >= MIN_PATIENTS and minority_count >= MIN_PATIENTS_PER_CLASS
 
 
-def events(output: OutputSpec, true: Floats) -> Floats:
+def encode_binary_targets(output: OutputSpec, true: Floats) -> Floats:
     """Encode targets [N,...] like the probabilities, [N,K]: 1, 0, or NaN where unknown."""
     if task_of(output).several:
         return true
     class_indices = np.arange(len(task_of(output).labels(output)))
-    if are_shares(output):  # mutually exclusive classes: one-hot
+    if is_distribution(output):  # mutually exclusive classes: one-hot
         return np.asarray(class_indices == true[:, None], np.float64)
     return np.asarray(class_indices < true[:, None], np.float64)  # grades: cumulative
 
 
-def findings(output: OutputSpec, cases: Sequence[ScoredCase], keep_normal_class: bool = False) -> list[Finding]:
+def list_findings(output: OutputSpec, cases: Sequence[ScoredCase], keep_normal_class: bool = False) -> list[Finding]:
     """Return the findings of an output; of two classes only the positive one, unless ``keep_normal_class``."""
-    predicted, true = together(cases, output)
-    is_annotated = stacked(cases, ("annotated", output.name), lambda case: output.name in case.true).astype(bool)
-    patients = stacked(cases, "patient", lambda case: case.group_id)[is_annotated]
+    predicted, true = stack_predictions(cases, output)
+    is_annotated = stack_case_values(cases, ("annotated", output.name), lambda case: output.name in case.true).astype(
+        bool
+    )
+    patients = stack_case_values(cases, "patient", lambda case: case.group_id)[is_annotated]
     binary_findings = []
-    for column, (name, y) in enumerate(zip(task_of(output).labels(output), events(output, true).T, strict=True)):
+    for column, (name, y) in enumerate(
+        zip(task_of(output).labels(output), encode_binary_targets(output, true).T, strict=True)
+    ):
         is_known = ~np.isnan(y)
         binary_findings.append(
             Finding(name, column, predicted[is_known, column], y[is_known] > 0.5, patients[is_known])
         )
-    if are_shares(output) and len(binary_findings) == 2 and not keep_normal_class:
+    if is_distribution(output) and len(binary_findings) == 2 and not keep_normal_class:
         del binary_findings[find_normal(output.classes)]
     return binary_findings
 

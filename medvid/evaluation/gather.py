@@ -13,11 +13,11 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
 
-class Drawn(Sequence[ScoredCase]):
+class ResampledCases(Sequence[ScoredCase]):
     """A resample of cases, such as a bootstrap sample, stored as indices into a pool.
 
-    It behaves like a normal sequence. A bootstrap evaluates thousands of resamples of one pool, so `together` and
-    `stacked` compute their arrays once for the pool and then only index them.
+    It behaves like a normal sequence. A bootstrap evaluates thousands of resamples of one pool, so `stack_predictions`
+    and `stack_case_values` compute their arrays once for the pool and then only index them.
 
     Args:
         pool: all cases.
@@ -32,14 +32,14 @@ class Drawn(Sequence[ScoredCase]):
         cache: dict[Hashable, Any] | None = None,
     ) -> None:
         self.pool = pool
-        self.places = np.arange(len(pool)) if indices is None else indices
+        self.indices = np.arange(len(pool)) if indices is None else indices
         self._cache: dict[Hashable, Any] = {} if cache is None else cache
 
-    def draw(self, indices: Sequence[int]) -> Drawn:
+    def resample(self, indices: Sequence[int]) -> ResampledCases:
         """Return the cases at some indices of this resample, sharing its pool and cache."""
-        return Drawn(self.pool, self.places[np.asarray(indices, np.int64)], self._cache)
+        return ResampledCases(self.pool, self.indices[np.asarray(indices, np.int64)], self._cache)
 
-    def of_pool[T](self, key: Hashable, compute: Callable[[Sequence[ScoredCase]], T]) -> T:
+    def compute_for_pool[T](self, key: Hashable, compute: Callable[[Sequence[ScoredCase]], T]) -> T:
         """Return the result of ``compute`` for the pool, computed at the first request for ``key``."""
         if key not in self._cache:
             self._cache[key] = compute(self.pool)
@@ -48,30 +48,30 @@ class Drawn(Sequence[ScoredCase]):
 
     def __len__(self) -> int:
         """Return the number of sampled cases."""
-        return len(self.places)
+        return len(self.indices)
 
     @overload
     def __getitem__(self, index: int) -> ScoredCase: ...
 
     @overload
-    def __getitem__(self, index: slice) -> Drawn: ...
+    def __getitem__(self, index: slice) -> ResampledCases: ...
 
-    def __getitem__(self, index: int | slice) -> ScoredCase | Drawn:
+    def __getitem__(self, index: int | slice) -> ScoredCase | ResampledCases:
         """Return one case, or those of a slice."""
         if isinstance(index, slice):
-            return Drawn(self.pool, self.places[index], self._cache)
-        return self.pool[int(self.places[index])]
+            return ResampledCases(self.pool, self.indices[index], self._cache)
+        return self.pool[int(self.indices[index])]
 
 
-def together(cases: Sequence[ScoredCase], output: OutputSpec, weighted: bool = False) -> tuple[Floats, Floats]:
+def stack_predictions(cases: Sequence[ScoredCase], output: OutputSpec, weighted: bool = False) -> tuple[Floats, Floats]:
     """Return prediction [N,...] and ground truth [N,...] for the N cases in which this output is known.
 
     To choose a class from the prediction, set ``weighted``; see `ScoredCase.get_weighted`.
     """
-    if isinstance(cases, Drawn):
+    if isinstance(cases, ResampledCases):
         compute = partial(_stack_with_rows, output=output, weighted=weighted)
-        predicted, true, rows = cases.of_pool(("together", output.name, weighted), compute)
-        sampled_rows = rows[cases.places]
+        predicted, true, rows = cases.compute_for_pool(("together", output.name, weighted), compute)
+        sampled_rows = rows[cases.indices]
         sampled_rows = sampled_rows[sampled_rows >= 0]
         return predicted[sampled_rows], true[sampled_rows]
     name = output.name
@@ -88,22 +88,22 @@ def together(cases: Sequence[ScoredCase], output: OutputSpec, weighted: bool = F
 def _stack_with_rows(
     cases: Sequence[ScoredCase], output: OutputSpec, weighted: bool
 ) -> tuple[Floats, Floats, Integers]:
-    """Return the result of `together`, and the row of each case in it; -1 for cases without this output."""
+    """Return the result of `stack_predictions`, and the row of each case in it; -1 for cases without this output."""
     is_labelled = np.array([output.name in case.true for case in cases], dtype=bool)
-    return *together(cases, output, weighted), np.where(is_labelled, is_labelled.cumsum() - 1, -1)
+    return *stack_predictions(cases, output, weighted), np.where(is_labelled, is_labelled.cumsum() - 1, -1)
 
 
-def stacked(
+def stack_case_values(
     cases: Sequence[ScoredCase], key: Hashable, get_value: Callable[[ScoredCase], npt.ArrayLike]
 ) -> npt.NDArray[Any]:
     """Stack ``get_value(case)`` of all cases, [N,...]. It is computed once per case and cached under ``key``."""
-    if isinstance(cases, Drawn):
-        values = cases.of_pool(("stacked", key), lambda pool: stacked(pool, key, get_value))
-        return values[cases.places]
-    return np.array([remembered(case, key, partial(get_value, case)) for case in cases])
+    if isinstance(cases, ResampledCases):
+        values = cases.compute_for_pool(("stacked", key), lambda pool: stack_case_values(pool, key, get_value))
+        return values[cases.indices]
+    return np.array([compute_cached(case, key, partial(get_value, case)) for case in cases])
 
 
-def remembered[T](scored: ScoredCase | ScoredFrames | Drawn, key: Hashable, compute: Callable[[], T]) -> T:
+def compute_cached[T](scored: ScoredCase | ScoredFrames | ResampledCases, key: Hashable, compute: Callable[[], T]) -> T:
     """Return the result of ``compute`` for this case, these frames or this resample, cached under ``key``.
 
     A bootstrap summarises the same cases thousands of times, and several metrics measure the same frames; results that

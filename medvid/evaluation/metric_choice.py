@@ -3,10 +3,10 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from medvid.cohort.contents import Content
+from medvid.cohort.contents import CaseContent
 from medvid.components import build_metric
 from medvid.settings.compatibility import require_tasks
-from medvid.settings.origins import COMMAND_LINE, Giver, read_origins
+from medvid.settings.origins import COMMAND_LINE, OriginKind, read_origins
 from medvid.settings.parsing import read_config_file
 from medvid.settings.resolved import ResolvedConfig
 from medvid_core.data.cases import Case
@@ -14,7 +14,7 @@ from medvid_core.metrics.base import CaseMetric, Metric
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import MetricSpec, OutputSpec
-from medvid_core.tasks import masks_of, task_of, without_masks
+from medvid_core.tasks import find_mask_output, list_non_mask_outputs, task_of
 
 AMBIGUOUS_METRICS = ("precision", "recall", "mae")
 """Metrics that mean one thing for pixels and another for cases. They are no defaults if a model predicts both."""
@@ -22,10 +22,12 @@ AMBIGUOUS_METRICS = ("precision", "recall", "mae")
 _PRESENT_ONLY_VARIANTS = {"dice": "dice-present", "jaccard": "jaccard-present"}
 """Maps each metric that gives a perfect score to a correctly empty frame to its variant that skips such frames."""
 
-_DEFAULT_ORIGINS = (Giver.DEFAULT, Giver.RECIPE, Giver.PRESET, Giver.DATASET, Giver.PLAN)
+_DEFAULT_ORIGINS = (OriginKind.DEFAULT, OriginKind.RECIPE, OriginKind.PRESET, OriginKind.DATASET, OriginKind.PLAN)
 
 
-def metric_names(names: Sequence[str], outputs: Sequence[OutputSpec], cases: Sequence[Case] = ()) -> tuple[str, ...]:
+def resolve_metric_names(
+    names: Sequence[str], outputs: Sequence[OutputSpec], cases: Sequence[Case] = ()
+) -> tuple[str, ...]:
     """Return the metrics to compute. ``auto`` expands to the tasks' defaults, plus any that these cases support."""
     if "auto" not in names:
         return tuple(names)
@@ -35,7 +37,7 @@ def metric_names(names: Sequence[str], outputs: Sequence[OutputSpec], cases: Seq
         expanded += default_names if name == "auto" else [name]
     for output in outputs:
         expanded += task_of(output).further_metrics(output, cases)
-    if masks_of(outputs) is not None and without_masks(outputs):
+    if find_mask_output(outputs) is not None and list_non_mask_outputs(outputs):
         expanded = [name for name in expanded if name in names or name not in AMBIGUOUS_METRICS]
     return tuple(dict.fromkeys(expanded))
 
@@ -47,7 +49,7 @@ def build_metrics(names: Sequence[str], outputs: tuple[OutputSpec, ...]) -> tupl
         PluginError: a name that no plugin offers. ConfigError: a metric that fits none of the outputs.
     """
     metrics = []
-    for name in metric_names(names, outputs):
+    for name in resolve_metric_names(names, outputs):
         spec = registry().get(MetricSpec, name)
         matching_outputs = tuple(output for output in outputs if output.task in spec.tasks)
         if not matching_outputs:
@@ -77,7 +79,7 @@ def list_run_metrics(
     composed: ResolvedConfig, outputs: Sequence[OutputSpec], cases: Sequence[Case], run: StoredRun | None = None
 ) -> Sequence[str]:
     """Return a run's metrics in order. A started run keeps its first metric, unless the settings name another."""
-    names = metric_names(composed.config.metrics, outputs, cases)
+    names = resolve_metric_names(composed.config.metrics, outputs, cases)
     if run and run.is_run and read_config_file(run / run.CONFIG)["metrics"][0] == composed.config.metrics[0]:
         return choose_first_metric(names, composed, outputs, (), run.training_record)
     return choose_first_metric(names, composed, outputs, cases, {})
@@ -111,8 +113,8 @@ def choose_first_metric(
     reordered = (present_variant, *(name for name in names if name != present_variant))
     if next(iter(record.get("metrics", ())), "") == present_variant:
         return reordered
-    if not is_automatic and read_origins(record).get("metrics", origin).giver not in _DEFAULT_ORIGINS:
+    if not is_automatic and read_origins(record).get("metrics", origin).kind not in _DEFAULT_ORIGINS:
         return names
-    contents = Content.of_each(cases, outputs)
+    contents = CaseContent.scan_cases(cases, outputs)
     can_be_absent = any(min(content.presence, default=1) < 1 for content in contents if content.annotated)
     return reordered if can_be_absent else names

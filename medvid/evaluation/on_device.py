@@ -10,7 +10,7 @@ from torch import Tensor
 
 from medvid.prediction.batching.masks import compute_within_memory, decide_classes
 from medvid_core.arrays import Array, Integers
-from medvid_core.evaluation.masks import FrameScorer, Tally
+from medvid_core.evaluation.masks import FrameScorer, MaskScores
 from medvid_core.inference.mask_block import MaskBlock
 from medvid_core.metrics.base import ScoredFrames
 from medvid_core.runtime.transfers import PendingCopy, send
@@ -38,9 +38,9 @@ class FramesOnDevice(ScoredFrames):
         return decide_classes(self._maps)
 
     @functools.cached_property
-    def _likeliest(self) -> Tensor:
+    def _argmax_classes(self) -> Tensor:
         if self._is_on_host("probabilities"):
-            return super()._likeliest
+            return super()._argmax_classes
         return PendingCopy(self._classes_on_device).read()
 
     def _is_on_host(self, *names: str) -> bool:
@@ -84,8 +84,8 @@ class DeviceFrameScorer(FrameScorer):
 
     frames_class = FramesOnDevice
 
-    def _score_part(self, block: MaskBlock, annotation: Array) -> Tally:
-        score = super()._score_part
+    def _score_chunk(self, block: MaskBlock, annotation: Array) -> MaskScores:
+        score = super()._score_chunk
         return compute_within_memory(
             lambda maps: score(replace(block, probabilities=maps), annotation), block.probabilities
         )

@@ -2,7 +2,7 @@
 
 At the end of a run, the same videos pass through the network many times: for validation, for post-hoc fitting, for
 scoring and for figures. Only the network's outputs are common to these passes, so they are what is cached. The key is
-a hash of the whole batch, but not of the weights: code that changes the network must call `OutputCache.forget`.
+a hash of the whole batch, but not of the weights: code that changes the network must call `OutputCache.invalidate`.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -16,7 +16,7 @@ from safetensors import SafetensorError
 from torch import Tensor, nn
 
 from medvid.runs.weights import hash_tensors
-from medvid.system.hashes import hash_of
+from medvid.system.hashes import hash_value
 from medvid_core.cases import Batch
 
 _STRIDES_PREFIX = "strides/"
@@ -24,10 +24,10 @@ _STRIDES_PREFIX = "strides/"
 
 
 class OutputCache:
-    """One file per batch, in a folder shared by the processes of a host. All of them must call `forget` together.
+    """One file per batch, in a folder shared by the processes of a host. All of them must call `invalidate` together.
 
     Args:
-        network: see `follow`.
+        network: see `attach`.
         folder: where to store the outputs; None disables the cache.
         reserve_space: reserves disk space for a file of the given number of bytes, and returns whether it succeeded.
     """
@@ -40,9 +40,9 @@ class OutputCache:
         self._is_full = False
         self._frame_version = 0
         self._clip_version = 0
-        self.follow(network)
+        self.attach(network)
 
-    def follow(self, network: nn.Module) -> None:
+    def attach(self, network: nn.Module) -> None:
         """Cache the outputs of this network and of its shallow copies. Any other model is called without caching."""
         self.network = network
         self._initial_hook_count = _count_hooks(network)
@@ -58,7 +58,7 @@ class OutputCache:
             self._write(path, _encode(outputs))
         return outputs
 
-    def forget(self, keeps_single_frames: bool = False) -> None:
+    def invalidate(self, keeps_single_frames: bool = False) -> None:
         """Invalidate the cached outputs after the network has changed.
 
         With ``keeps_single_frames``, the outputs for single frames stay valid, because only temporal layers changed.
@@ -85,7 +85,7 @@ class OutputCache:
         if not all(isinstance(value, str | int | float | Tensor | None) for value in entries.values()):
             return None
         version = self._frame_version if batch["video"].shape[1] == 1 else self._clip_version
-        return self.folder / hash_of([version, repr(description), hash_tensors(tensors.items())])
+        return self.folder / hash_value([version, repr(description), hash_tensors(tensors.items())])
 
     def _write(self, path: Path, content: bytes) -> None:
         try:

@@ -6,35 +6,40 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from medvid.cohort.index import add_unannotated, index_data
-from medvid.cohort.inheritance import Inheritance
-from medvid.cohort.partial import mark_unknown_classes, warn_of_scribbles
+from medvid.cohort.inheritance import InheritedDatasetSettings
+from medvid.cohort.partial_labels import mark_unknown_classes, warn_of_scribbles
 from medvid.evaluation.mapping.match import DatasetMapping, match
-from medvid.evaluation.metric_choice import choose_first_metric, metric_names
+from medvid.evaluation.metric_choice import choose_first_metric, resolve_metric_names
 from medvid.evaluation.selection import Selection, check_patient_id_collisions, select_cases
-from medvid.evaluation.subgroups import values_by
+from medvid.evaluation.subgroups import get_subgroup_values
 from medvid.faults import describe_failures
 from medvid.formatting import counted
 from medvid.hub.published import warn_if_unfinished
-from medvid.media.formats import format_notes
-from medvid.prediction.abilities import find_abilities
-from medvid.prediction.cautions import calibration_notes, on_rates, on_stage, on_weights
-from medvid.prediction.loading import Loaded
+from medvid.media.formats import collect_format_notes
+from medvid.prediction.capabilities import detect_capabilities
+from medvid.prediction.cautions import (
+    describe_calibration,
+    note_frame_rate_mismatch,
+    note_inactive_temporal_stage,
+    note_pretraining_overlap,
+)
+from medvid.prediction.loading import LoadedModel
 from medvid.prediction.studies import describe_pooling, merge_into_studies, use_pooling, warn_of_other_views
-from medvid.prediction.videos import compose_for, list_videos
-from medvid.runs.cautions import SYNTHETIC
-from medvid.settings.adapt import STAGE, expand_stage_setting
+from medvid.prediction.videos import list_videos, resolve_config_for_model
+from medvid.runs.model_warnings import SYNTHETIC_WARNING
+from medvid.settings.inference_overrides import TEMPORAL_STAGE_KEY, expand_stage_setting
 from medvid.settings.parsing import parse_overrides
 from medvid.settings.resolved import ResolvedConfig
 from medvid_core.data.cases import Case, Index
-from medvid_core.errors import ConfigError, DataError, few
-from medvid_core.models.build import describe
+from medvid_core.errors import ConfigError, DataError, join_truncated
+from medvid_core.models.build import get_model_info
 from medvid_core.models.info import ModelInfo
 from medvid_core.remarks import Note
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import drop_unneeded_masks, masks_of
+from medvid_core.tasks import drop_unneeded_masks, find_mask_output
 
-_CLIP_SETTINGS = ("clip.overlap", "clip.blend", "clip.adapt", STAGE)
+_CLIP_SETTINGS = ("clip.overlap", "clip.blend", "clip.adapt", TEMPORAL_STAGE_KEY)
 SETTABLE = (*_CLIP_SETTINGS, "evaluate.", "metrics", "dataset.", "split.", "study.", "cache")
 """Settings, or their prefixes, that an evaluation accepts; all others belong to the trained model."""
 
@@ -54,7 +59,7 @@ class EvaluationPlan:
         cases: the cases to score, each with the annotations that these outputs need.
         columns: the subgroup columns, as column name → case id → value.
         split_by_case: case id → the split of the run that contains its recording.
-        own: whether this is the data set that the model was trained with.
+        is_training_data: whether this is the data set that the model was trained with.
         seen_ids: the ids of scored cases whose patients the model was trained or validated on.
         excluded_ids: the ids of cases that are excluded for that reason.
         notes: notes and warnings for the reader of the result.
@@ -71,7 +76,7 @@ class EvaluationPlan:
     cases: Sequence[Case]
     columns: Mapping[str, Mapping[str, str]]
     split_by_case: Mapping[str, str]
-    own: bool
+    is_training_data: bool
     seen_ids: Sequence[str]
     excluded_ids: Sequence[str]
     notes: Sequence[Note]
@@ -98,8 +103,8 @@ def check_other_data(
     If the config of the ``training`` is given, the patient ids of both data sets are also checked for overlap.
     """
     check_settings(settings)
-    compose = functools.partial(compose_for, info, data, config_file=None)
-    composed, index = Inheritance(info, data, settings, None).read(compose, index_data, info.outputs)
+    compose = functools.partial(resolve_config_for_model, info, data, config_file=None)
+    composed, index = InheritedDatasetSettings(info, data, settings, None).read(compose, index_data, info.outputs)
     _match_outputs(info.outputs, index, composed, is_training_data=False)
     if training is not None:
         check_patient_id_collisions(training, composed, index)
@@ -107,7 +112,7 @@ def check_other_data(
 
 
 def plan_evaluation(
-    loaded: Loaded,
+    loaded: LoadedModel,
     data: str | None,
     split: str | None,
     settings: Sequence[str],
@@ -118,8 +123,8 @@ def plan_evaluation(
 
     With ``only_measures``, only measurements are compared, so the data need no annotations for the model's outputs.
     """
-    info = describe(loaded.model)
-    abilities = find_abilities(loaded.model)
+    info = get_model_info(loaded.model)
+    abilities = detect_capabilities(loaded.model)
     has_stage = abilities.temporal_stage is not None
     composed, index = _read_config_and_index(loaded, data, expand_stage_setting(settings, has_stage), only_measures)
     selection = select_cases(composed, loaded, index, split, settings)
@@ -143,10 +148,10 @@ def plan_evaluation(
     studies = merge_into_studies(selection.cases, pooling, index.cases)
     if not studies:
         raise DataError(f"No {selection.split} video has one of study.views={list(pooling['views'])}. Name more views.")
-    metrics = matching.metrics if matching else metric_names(composed.config.metrics, outputs, index.cases)
+    metrics = matching.metrics if matching else resolve_metric_names(composed.config.metrics, outputs, index.cases)
     record = (StoredRun(loaded.runs[0]) if loaded.runs else StoredRun.of_model(loaded.file)).training_record
     return EvaluationPlan(
-        info=describe(loaded.model),
+        info=get_model_info(loaded.model),
         composed=composed,
         index=index,
         split=selection.split,
@@ -156,39 +161,43 @@ def plan_evaluation(
         cases=[drop_unneeded_masks(case, outputs) for case in selection.cases],
         columns={
             column: dict(
-                zip((s.case_id for s in studies), values_by(column, studies, selection.split_by_case), strict=True)
+                zip(
+                    (s.case_id for s in studies),
+                    get_subgroup_values(column, studies, selection.split_by_case),
+                    strict=True,
+                )
             )
             for column in by
         },
         split_by_case=selection.split_by_case,
-        own=selection.is_training_data,
+        is_training_data=selection.is_training_data,
         seen_ids=list(selection.seen_ids),
         excluded_ids=list(selection.excluded_ids),
         notes=[
-            *([SYNTHETIC] if info.synthetic and not index.synthetic else []),
+            *([SYNTHETIC_WARNING] if info.synthetic and not index.synthetic else []),
             *warn_if_unfinished(loaded.home),
             *index.notes,
             *([] if selection.is_training_data else _describe_unscored(index, selection, outputs)),
             *selection.notes,
-            *(warn_of_scribbles(selection.cases) if masks_of(outputs) else []),
-            *format_notes(selection.cases, info.black_out),
+            *(warn_of_scribbles(selection.cases) if find_mask_output(outputs) else []),
+            *collect_format_notes(selection.cases, info.black_out),
             *describe_pooling(selection.cases, pooling),
             *warn_of_other_views(info.pooling, studies),
-            *calibration_notes(describe(loaded.model)),
-            *on_stage(abilities),
-            *on_rates(info, selection.cases, composed.config.clip.adapt),
-            *on_weights(info, composed.original),
+            *describe_calibration(get_model_info(loaded.model)),
+            *note_inactive_temporal_stage(abilities),
+            *note_frame_rate_mismatch(info, selection.cases, composed.config.clip.adapt),
+            *note_pretraining_overlap(info, composed.original),
         ],
     )
 
 
 def _read_config_and_index(
-    loaded: Loaded, data: str | None, settings: Sequence[str], only_measures: bool
+    loaded: LoadedModel, data: str | None, settings: Sequence[str], only_measures: bool
 ) -> tuple[ResolvedConfig, Index]:
     """Return the settings and the cases. The run's own data are read as in training, even if they have been moved."""
-    info = describe(loaded.model)
+    info = get_model_info(loaded.model)
     compose = functools.partial(_resolve_config, loaded, data)
-    inheritance = Inheritance(info, data, settings, StoredRun.of_model(loaded.file).config_file)
+    inheritance = InheritedDatasetSettings(info, data, settings, StoredRun.of_model(loaded.file).config_file)
     runs = [StoredRun(folder) for folder in loaded.runs] or [StoredRun.of_model(loaded.file)]
     if only_measures:
         return inheritance.read(compose, _index_all_videos)
@@ -210,8 +219,8 @@ def _describe_unscored(index: Index, selection: Selection, outputs: Sequence[Out
     covered_ids = {*selection.excluded_ids, *(case.case_id for case in selection.cases)}
     if unscored_ids := [case.case_id for case in index.cases if case.case_id not in covered_ids]:
         remedy = "" if selection.split == "all" else f"; only the {selection.split} cases count without --split all"
-        yield f"{counted(len(unscored_ids), 'video')} left out: {few(unscored_ids, 20)}{remedy}"
-    if not masks_of(outputs):
+        yield f"{counted(len(unscored_ids), 'video')} left out: {join_truncated(unscored_ids, 20)}{remedy}"
+    if not find_mask_output(outputs):
         return
     annotated_cases = [case for case in selection.cases if case.mask_count]
     num_masks = sum(case.mask_count for case in annotated_cases)
@@ -220,9 +229,9 @@ def _describe_unscored(index: Index, selection: Selection, outputs: Sequence[Out
         yield f"{num_masks:,} of {num_frames:,} frames have masks; the others are unlabelled, and are not scored"
 
 
-def _resolve_config(loaded: Loaded, data: str | None, settings: Sequence[str]) -> ResolvedConfig:
+def _resolve_config(loaded: LoadedModel, data: str | None, settings: Sequence[str]) -> ResolvedConfig:
     """Return the settings of the run, overridden by those given now."""
-    info = describe(loaded.model)
+    info = get_model_info(loaded.model)
     config_file = StoredRun.of_model(loaded.file).config_file
     if config_file is None and data is None:
         raise ConfigError(f"{loaded.file} has no run beside it, so its data are unknown. Name them with --data.")
@@ -231,7 +240,7 @@ def _resolve_config(loaded: Loaded, data: str | None, settings: Sequence[str]) -
     clip_overrides = (f"clip.frames={info.frames}", f"clip.blend={info.blend}", *overlap)
     # these two settings of the run describe its training data, so they are reset for other data
     data_overrides = ("evaluate.consecutive=false", "evaluate.model_labelled=false") if data else ()
-    return compose_for(info, data, (*clip_overrides, *data_overrides, *settings), config_file)
+    return resolve_config_for_model(info, data, (*clip_overrides, *data_overrides, *settings), config_file)
 
 
 def _match_outputs(

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from medvid.formatting import as_float
-from medvid.statistics.intervals import Estimate, deviation, has_width
+from medvid.statistics.intervals import Estimate, has_width, sample_std
 from medvid_core.specs import OutputSpec
 
 BASELINES = {
@@ -27,10 +27,10 @@ BASELINES = {
 }
 """The labels of the baselines, by the names under which they are stored."""
 
-OF_THE_MODEL = ("untrained", "single-frames")
+MODEL_DEPENDENT_BASELINES = ("untrained", "single-frames")
 """The baselines that differ between models, and that look at the video."""
 
-SMALL = 10
+SMALL_SAMPLE_PATIENTS = 10
 """A result on fewer patients than this gets a small-sample warning."""
 
 
@@ -141,7 +141,7 @@ class Results[RowT_co: Row]:
     @functools.cached_property
     def names(self) -> list[str]:
         """The names of the first row's values, each metric followed by its sub-values."""
-        return [name for metric in self.metrics for name in self.rows[0].values if metric_of(name) == metric]
+        return [name for metric in self.metrics for name in self.rows[0].values if get_metric_name(name) == metric]
 
     @functools.cached_property
     def main(self) -> list[str]:
@@ -161,7 +161,7 @@ class Results[RowT_co: Row]:
         multiclass_outputs = [output for output in self.outputs if len(output.classes) > 1]
         return list(dict.fromkeys(label for output in multiclass_outputs for label in output.classes))
 
-    def list_class_parts(self, name: str) -> dict[str, str]:
+    def list_class_values(self, name: str) -> dict[str, str]:
         """Return class → name for the classes in which a value is also given: ``dice`` has ``lv`` → ``dice/lv``."""
         return {label: f"{name}/{label}" for label in self.classes if f"{name}/{label}" in self.names}
 
@@ -182,7 +182,7 @@ class Results[RowT_co: Row]:
 
     def is_higher_better(self, name: str) -> bool:
         """Return whether larger is better for a metric or one of its sub-values."""
-        return self.metrics.get(metric_of(name), True)
+        return self.metrics.get(get_metric_name(name), True)
 
     def beats(self, row: Row, other: Row) -> bool:
         """Whether one row has a better headline value than another; false if either is undefined."""
@@ -197,10 +197,10 @@ class Results[RowT_co: Row]:
             return False
         value = row[self.headline]
         if not has_width(value.low, value.high):
-            return self.patients >= SMALL
+            return self.patients >= SMALL_SAMPLE_PATIENTS
         return not value.low <= baseline[self.headline].value <= value.high
 
-    def doubt_lead(self, row: Row, baseline: Row) -> str:
+    def describe_weak_lead(self, row: Row, baseline: Row) -> str:
         """Return the phrase of a warning that a row does not clearly beat a baseline; "" if it does or is undefined."""
         if not (row[self.headline].is_defined and baseline[self.headline].is_defined):
             return ""
@@ -223,7 +223,7 @@ def is_better(value: float, other: float, is_higher_better: bool) -> bool:
     return value > other if is_higher_better else value < other
 
 
-def metric_of(name: str) -> str:
+def get_metric_name(name: str) -> str:
     """Return the metric of a value's name: ``dice`` for ``dice/lv``."""
     return name.partition("/")[0]
 
@@ -235,7 +235,7 @@ def average_rows(label: str, rows: Sequence[Row]) -> Row:
 
 
 def _average(numbers: Sequence[float]) -> Value:
-    return Value(float(np.mean(numbers)), deviation=deviation(numbers)) if numbers else Value()
+    return Value(float(np.mean(numbers)), deviation=sample_std(numbers)) if numbers else Value()
 
 
 def read_row(label: str, scores: Mapping[str, Any], intervals: Mapping[str, Sequence[Any]] | None = None) -> Row:

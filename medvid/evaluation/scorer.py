@@ -9,40 +9,46 @@ from functools import partial
 
 from torch import Tensor, nn
 
-from medvid.cohort.parts import find_classes, list_classes
+from medvid.cohort.split_data import find_classes, list_classes
 from medvid.evaluation.mapping.match import DatasetMapping
-from medvid.evaluation.metric_choice import metric_names
+from medvid.evaluation.metric_choice import resolve_metric_names
 from medvid.evaluation.on_device import DeviceFrameScorer
-from medvid.prediction.abilities import LIVE, SINGLE_FRAMES, Abilities, find_abilities
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.batching.groups import run_in_groups
-from medvid.prediction.batching.masks import VALUES_AT_ONCE
+from medvid.prediction.batching.masks import MAX_UPSAMPLED_VALUES
 from medvid.prediction.blocks import FrameBlock, TrackedBlocks
+from medvid.prediction.capabilities import LIVE, SINGLE_FRAMES, Capabilities, detect_capabilities
 from medvid.prediction.pipeline import measure_loads, predict_case, segment_case
 from medvid.prediction.prompts import Pointing, Prompts
 from medvid.prediction.stages.adapting import choose_adaptation
-from medvid.prediction.studies import unread_clips
+from medvid.prediction.studies import note_unreadable_clips
 from medvid.prediction.windows import Windows
 from medvid.settings.evaluation import EvaluateConfig
-from medvid.system.background import has_safe_readers, in_this_order, map_behind, thread_safe, while_wanted
+from medvid.system.background import (
+    has_safe_readers,
+    iterate_until_cancelled,
+    map_in_background,
+    prefetch_in_order,
+    thread_safe,
+)
 from medvid_core import limits
 from medvid_core.data.cases import Case
-from medvid_core.evaluation.masks import FrameScorer, Tally
-from medvid_core.evaluation.scoring import CaseRow, PlainScorer, problems, summarise
-from medvid_core.inference.answers import with_truth
-from medvid_core.inference.cutting import RunNetwork
+from medvid_core.evaluation.masks import FrameScorer, MaskScores
+from medvid_core.evaluation.scoring import BaseScorer, CaseRow, list_unreadable_cases, summarise
 from medvid_core.inference.running import Answers
+from medvid_core.inference.scored_cases import make_scored_case
+from medvid_core.inference.sliding_windows import RunNetwork
 from medvid_core.metrics.base import CaseMetric
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import masks_of, without_masks
+from medvid_core.tasks import find_mask_output, list_non_mask_outputs
 from medvid_core.tasks.scored_case import ScoredCase
 
-PIXELS = 2**20
+PIXELS_PER_CHUNK = 2**20
 """Pixels per chunk of frames for thread-safe metrics. Others get longer chunks: they may compare adjacent frames."""
 
 
 @dataclass(frozen=True)
-class Scorer(PlainScorer):
+class Scorer(BaseScorer):
     """Everything needed to score a model on cases, except the model and the cases.
 
     Attributes:
@@ -60,7 +66,7 @@ class Scorer(PlainScorer):
     watch: Callable[[int, int], None] = lambda frame, frames: None
     matching: DatasetMapping | None = None
     on_masks: Callable[[Case, FrameBlock], None] = lambda case, block: None
-    abilities: Abilities | None = None
+    abilities: Capabilities | None = None
     run_network: RunNetwork = operator.call
 
     @property
@@ -70,15 +76,15 @@ class Scorer(PlainScorer):
 
     def prepare_for(self, model: nn.Module) -> Scorer:
         """Return a copy of the scorer with the model's capabilities cached."""
-        return replace(self, abilities=find_abilities(model))
+        return replace(self, abilities=detect_capabilities(model))
 
     def score(self, model: nn.Module, case: Case) -> CaseRow:
         """Return the row of one case: its masks, if any are predicted, and everything else."""
-        row = CaseRow.begin(case)
+        row = CaseRow.create_empty(case)
         adaptation = None
         if self.masks is not None and not isinstance(model, Answers):
             blocks = TrackedBlocks(self.segment(model, case))
-            self._add_masks(row, self._tally(case, blocks, len(self.masks.mask_classes)))
+            self._add_mask_scores(row, self._tally(case, blocks, len(self.masks.mask_classes)))
             adaptation = blocks.adaptation
             if blocks.quality:
                 row |= blocks.quality.columns
@@ -88,7 +94,7 @@ class Scorer(PlainScorer):
             row["adapted"] = adaptation.summary
         row.classes = find_classes(case, self.outputs) | _find_mask_classes(row, self.masks)
         if self.others:
-            self._add_answers(row, case, self.predict(model, case, adaptation))
+            self._add_predictions(row, case, self.predict(model, case, adaptation))
         return row
 
     @contextmanager
@@ -98,13 +104,15 @@ class Scorer(PlainScorer):
         if not (isinstance(model, Answers) or self.pointing) and all(map(thread_safe, self.metrics)):
             loads = measure_loads(self._get_abilities(model), self._predicted, cases, self.windows)
         tasks = [partial(self.score, model, case) for case in cases]
-        with in_this_order(cases):
+        with prefetch_in_order(cases):
             yield run_in_groups(tasks, loads)
 
     def list_problems(self, cases: Sequence[Case], rows: Sequence[CaseRow]) -> list[str]:
         """Return a line for each case, and for each video of a study, that could not be read."""
-        unread = [line for case, row in zip(cases, rows, strict=True) for line in unread_clips(case, row.scored)]
-        return problems(rows) + unread
+        unread = [
+            line for case, row in zip(cases, rows, strict=True) for line in note_unreadable_clips(case, row.scored)
+        ]
+        return list_unreadable_cases(rows) + unread
 
     def prompts(self, case: Case) -> Prompts | None:
         """Return the prompts that `EvaluateConfig.prompt` derives from the annotation, or None without prompting.
@@ -120,7 +128,7 @@ class Scorer(PlainScorer):
 
     def segment(self, model: nn.Module, case: Case) -> Iterator[FrameBlock]:
         """Yield the class probabilities of a case, block by block."""
-        mask_output = masks_of(self._predicted)
+        mask_output = find_mask_output(self._predicted)
         assert mask_output is not None
         for block in segment_case(self._get_abilities(model), mask_output, case, self.windows, self.prompts(case)):
             self.on_masks(case, block)
@@ -135,30 +143,32 @@ class Scorer(PlainScorer):
         """Return the predictions for a case other than masks, with the ground truth."""
         predictor = model if isinstance(model, Answers) else self._get_abilities(model)
         windows = self.windows.with_adaptation(adaptation)
-        predicted = predict_case(predictor, without_masks(self._predicted), case, windows)
-        return with_truth(case, self.others, self._convert(predicted))
+        predicted = predict_case(predictor, list_non_mask_outputs(self._predicted), case, windows)
+        return make_scored_case(case, self.others, self._convert(predicted))
 
-    def _get_abilities(self, model: nn.Module) -> Abilities:
-        return self.abilities if self.abilities and self.abilities.model is model else find_abilities(model)
+    def _get_abilities(self, model: nn.Module) -> Capabilities:
+        return self.abilities if self.abilities and self.abilities.model is model else detect_capabilities(model)
 
-    def _tally(self, case: Case, blocks: Iterable[FrameBlock], classes: int) -> Tally:
+    def _tally(self, case: Case, blocks: Iterable[FrameBlock], classes: int) -> MaskScores:
         """Accumulate the mask metrics of all blocks. If it is thread-safe, scoring overlaps with prediction."""
         prompts = self.prompts(case)
         is_thread_safe = all(map(thread_safe, self._mask_metrics))
-        chunk_pixels = PIXELS if is_thread_safe else limits.FRAME_PIXELS
+        chunk_pixels = PIXELS_PER_CHUNK if is_thread_safe else limits.FRAME_PIXELS
         prompted_frames = prompts.frames if prompts else ()
         scorer_class = FrameScorer
         if self.device.type == "cuda":
             scorer_class = DeviceFrameScorer
             concurrent_chunks = 4 if is_thread_safe else 1  # several threads may score at once
-            chunk_pixels = VALUES_AT_ONCE // classes // concurrent_chunks
+            chunk_pixels = MAX_UPSAMPLED_VALUES // classes // concurrent_chunks
         frame_scorer = scorer_class(case, self._mask_metrics, classes, self.settings.at, prompted_frames, chunk_pixels)
 
-        def score(block: FrameBlock) -> Tally:
-            return Tally.of(classes, list(while_wanted(frame_scorer.score(block))))
+        def score(block: FrameBlock) -> MaskScores:
+            return MaskScores.concatenate(classes, list(iterate_until_cancelled(frame_scorer.score(block))))
 
-        tallies = map_behind(score, blocks) if is_thread_safe and has_safe_readers(case) else list(map(score, blocks))
-        return Tally.of(classes, tallies)
+        tallies = (
+            map_in_background(score, blocks) if is_thread_safe and has_safe_readers(case) else list(map(score, blocks))
+        )
+        return MaskScores.concatenate(classes, tallies)
 
     @property
     def _predicted(self) -> tuple[OutputSpec, ...]:
@@ -181,9 +191,9 @@ def list_unseen_classes(rows: Sequence[CaseRow], outputs: Sequence[OutputSpec]) 
     return [name for name in list_classes(outputs) if name not in present_classes]
 
 
-def without_further_metrics(scorer: Scorer, names: Sequence[str]) -> Scorer:
+def drop_extra_metrics(scorer: Scorer, names: Sequence[str]) -> Scorer:
     """Return the scorer without the slow metrics that ``auto`` added for the data: for validation and baselines."""
-    default_names = metric_names(names, scorer.outputs)
+    default_names = resolve_metric_names(names, scorer.outputs)
     num_metrics = len(default_names)
     if scorer.metrics[0].name not in default_names:  # `choose_first_metric` has put another metric first
         num_metrics += 1

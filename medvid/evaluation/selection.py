@@ -9,27 +9,31 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from medvid.cohort.drawn import SCORE_THEM, mask_notes, scores_drawn_only
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.index import index_data, scan_contents
 from medvid.cohort.lineage import Lineage
-from medvid.cohort.memory import Memory
+from medvid.cohort.memory import CaseMemory
+from medvid.cohort.model_labels import (
+    SCORE_MODEL_LABELS_ADVICE,
+    describe_model_labelled_masks,
+    scores_manual_masks_only,
+)
 from medvid.cohort.recognition import SAME_IDS, NamesakesError, Recognition, recognise_patients
-from medvid.cohort.splits import PARTS, fixes_parts, split_cases
-from medvid.prediction.loading import Loaded, parts_of
+from medvid.cohort.splits import SPLIT_NAMES, has_predefined_splits, split_cases
+from medvid.prediction.loading import LoadedModel, merge_fold_splits
 from medvid.runs.flaws import MODEL_LABELLED_NOTE, Flaw
 from medvid.runs.records import read_identities, read_unlabelled
 from medvid.settings.parsing import parse_overrides, read_config_file
 from medvid.settings.resolved import ResolvedConfig
 from medvid_core.data.cases import Case, Index
-from medvid_core.errors import ConfigError, DataError, few
-from medvid_core.models.build import describe
+from medvid_core.errors import ConfigError, DataError, join_truncated
+from medvid_core.models.build import get_model_info
 from medvid_core.remarks import Note
 from medvid_core.runs.stored import StoredRun
-from medvid_core.tasks import masks_of
+from medvid_core.tasks import find_mask_output
 
 
-class OwnCasesError(DataError):
+class NoUnseenCasesError(DataError):
     """The data are the model's training data, and it was trained or validated on every case."""
 
 
@@ -57,7 +61,7 @@ class Selection:
 
 
 @dataclass(frozen=True)
-class _Known:
+class _TrainingOverlap:
     """The overlap between some cases and the data of a model's runs.
 
     Attributes:
@@ -86,7 +90,7 @@ class _Known:
             if run_id in split_by_run_id
         }
 
-    def find_learnt(self, cases: Sequence[Case]) -> set[str]:
+    def find_seen_cases(self, cases: Sequence[Case]) -> set[str]:
         """Return the ids of all cases of a data set whose patients the model has seen, or may have seen."""
         seen_ids = self.patients.suspected.union(
             case_id for case_id, split in self.split_by_case.items() if split != "test"
@@ -96,7 +100,7 @@ class _Known:
 
 
 def select_cases(
-    composed: ResolvedConfig, loaded: Loaded, index: Index, split: str | None, settings: Sequence[str]
+    composed: ResolvedConfig, loaded: LoadedModel, index: Index, split: str | None, settings: Sequence[str]
 ) -> Selection:
     """Choose the cases to score: by default the test split, or all cases of external data that define none.
 
@@ -128,7 +132,7 @@ def select_cases(
         split_by_case = overlap.split_by_case
         selected = [case for case in cases if scored_split in ("all", split_by_case.get(case.case_id))]
         notes += _describe_changed_split(overlap, cases, scored_split)
-        keeps_seen = composed.config.split.allows_shared or scored_split != "test"
+        keeps_seen = composed.config.split.allows_shared_patients or scored_split != "test"
         if not selected and split == "test" and loaded.runs:
             raise _create_no_cases_error(loaded, is_training_data=True)
         if not selected and split is None:  # nothing of the run's test is there, but new patients may be
@@ -142,12 +146,12 @@ def select_cases(
         else:
             selected = _split_external_data(composed, index, settings)[scored_split]
 
-    ids_of_seen_patients = overlap.find_learnt(cases)
+    ids_of_seen_patients = overlap.find_seen_cases(cases)
     seen_ids = [case.case_id for case in selected if case.case_id in ids_of_seen_patients]
     if seen_ids and overlap.is_training_data and scored_split == "test" and _has_unchanged_data(loaded, index):
         keeps_seen = True  # the run keeps its test, even if its release did not notice that a patient is shared
     if not keeps_seen:
-        overlap.patients.refuse_namesakes(selected, f"{loaded.home} has learnt from")
+        overlap.patients.reject_namesakes(selected, f"{loaded.home} has learnt from")
     excluded_ids = [] if keeps_seen else seen_ids
     if excluded_ids:
         if len(excluded_ids) == len(selected):
@@ -155,31 +159,32 @@ def select_cases(
         selected = [case for case in selected if case.case_id not in ids_of_seen_patients]
         notes.append(
             f"{len(excluded_ids)} case(s) are left out, as the model has learnt from them or from their patients: "
-            f"{few(excluded_ids)}. To score them too, set split.keep_shared=true"
+            f"{join_truncated(excluded_ids)}. To score them too, set split.keep_shared=true"
         )
     if not selected:
         raise DataError(
             "\n".join([f"The data set has no {scored_split} cases. Choose another --split.", *map(str, notes)])
         )
 
-    if masks_of(describe(loaded.model).outputs) is not None:
-        is_manual_only = scores_drawn_only(cases, composed.config.evaluate.model_labelled)
+    if find_mask_output(get_model_info(loaded.model).outputs) is not None:
+        is_manual_only = scores_manual_masks_only(cases, composed.config.evaluate.model_labelled)
         selected = _keep_scored_masks(selected, is_manual_only, notes)
     if seen_ids := [case.case_id for case in selected if case.case_id in ids_of_seen_patients]:
         note = (
             f"the model was trained or validated on {len(seen_ids)} of these cases, on copies of them, or on patients "
-            f"with their ids: {few(seen_ids)}. The result is too optimistic"
+            f"with their ids: {join_truncated(seen_ids)}. The result is too optimistic"
         )
-        notes.append(Flaw.LEARNT_BEFORE.mark(note))
+        notes.append(Flaw.LEARNT_BEFORE.make_warning(note))
     ids_seen_unlabelled = overlap.unlabelled.suspected - ids_of_seen_patients
     if unlabelled_ids := [case.case_id for case in selected if case.case_id in ids_seen_unlabelled]:
         note = (
             f"the model has seen the patients of {len(unlabelled_ids)} case(s) in training, but without labels: "
-            f"{few(unlabelled_ids)}. The result holds for these videos, and may be too optimistic for new patients"
+            f"{join_truncated(unlabelled_ids)}. The result holds for these videos, "
+            "and may be too optimistic for new patients"
         )
         if not overlap.unlabelled.namesakes.isdisjoint(unlabelled_ids):
             note += f". If other people merely have the same ids, set {SAME_IDS}=false"
-        notes.append(Flaw.SEEN_UNLABELLED.mark(note))
+        notes.append(Flaw.SEEN_UNLABELLED.make_warning(note))
     return Selection(
         scored_split, selected, overlap.split_by_case, seen_ids, notes, overlap.is_training_data, excluded_ids
     )
@@ -190,25 +195,25 @@ def check_patient_id_collisions(training: ResolvedConfig, composed: ResolvedConf
     config = composed.config
     if config.split.same_ids is not None or config.split.keep_shared:
         return
-    memory = Memory.of(index_data(training).cases)
-    from_training = recognise_patients(memory, index.cases, memory.cases, is_same_place=False, same_ids=None)
-    from_initial_weights = Lineage.of_start(training.weights_file, training.config.data_root).recognise(
+    memory = CaseMemory.from_cases(index_data(training).cases)
+    from_training = recognise_patients(memory, index.cases, memory.cases, is_same_location=False, same_ids=None)
+    from_initial_weights = Lineage.from_run_inputs(training.weights_file, training.config.data_root).recognise(
         index.cases, config
     )
     test_cases = [case for case in index.cases if case.split == "test"] or index.cases
-    Recognition.join([from_training, from_initial_weights]).refuse_namesakes(test_cases, "the models learn from")
+    Recognition.join([from_training, from_initial_weights]).reject_namesakes(test_cases, "the models learn from")
 
 
-def _create_no_cases_error(loaded: Loaded, is_training_data: bool) -> DataError:
+def _create_no_cases_error(loaded: LoadedModel, is_training_data: bool) -> DataError:
     elsewhere = f" Results on unseen cases are in {loaded.home / 'cv.md'}." if loaded.runs else ""
-    return (OwnCasesError if is_training_data else DataError)(
+    return (NoUnseenCasesError if is_training_data else DataError)(
         f"{loaded.home} was trained or validated on every one of these recordings, on copies of them, or on their "
         f"patients: the result would be too optimistic.{elsewhere} Score other data (--data), or these anyway "
         f"({'--split all' if is_training_data else 'split.keep_shared=true'})."
     )
 
 
-def _has_unchanged_data(loaded: Loaded, index: Index) -> bool:
+def _has_unchanged_data(loaded: LoadedModel, index: Index) -> bool:
     """Whether the cases, their given patients and their labels are those with which a single run was trained."""
     dataset = {} if loaded.runs else StoredRun.of_model(loaded.file).training_record.get("dataset", {})
     return bool(dataset.get("fingerprint") == fingerprint(index))
@@ -216,30 +221,32 @@ def _has_unchanged_data(loaded: Loaded, index: Index) -> bool:
 
 def _keep_scored_masks(cases: list[Case], is_manual_only: bool, notes: list[Note]) -> list[Case]:
     """Return the cases with the masks to score, and append notes on model-labelled masks to ``notes``."""
-    notes += mask_notes(cases, is_manual_only, how="")
+    notes += describe_model_labelled_masks(cases, is_manual_only, training_clause="")
     if not is_manual_only:
         if any(case.model_labelled for case in cases):
             notes.append(MODEL_LABELLED_NOTE)
         return cases
     if pseudo_labelled_ids := [case.case_id for case in cases if case.only_model_labelled]:
         notes.append(
-            f"{len(pseudo_labelled_ids)} case(s) without a drawn mask are left out: {few(pseudo_labelled_ids)}"
+            f"{len(pseudo_labelled_ids)} case(s) without a drawn mask are left out: "
+            f"{join_truncated(pseudo_labelled_ids)}"
         )
     if len(pseudo_labelled_ids) == len(cases):
         raise DataError(
-            f"None of these {len(cases)} case(s) has a drawn mask. Choose another --split, or {SCORE_THEM}."
+            f"None of these {len(cases)} case(s) has a drawn mask. Choose another --split, "
+            f"or {SCORE_MODEL_LABELS_ADVICE}."
         )
     return [case.drop_model_labels() for case in cases if not case.only_model_labelled]
 
 
 def _recognise_cases(
-    composed: ResolvedConfig, loaded: Loaded, cases: Sequence[Case], settings: Sequence[str]
-) -> _Known:
+    composed: ResolvedConfig, loaded: LoadedModel, cases: Sequence[Case], settings: Sequence[str]
+) -> _TrainingOverlap:
     """Match cases against the recordings and patients that a model's runs have recorded."""
     run = StoredRun.of_model(loaded.file)
     runs = [StoredRun(folder) for folder in loaded.runs] or [run]
-    memories = [Memory.from_dict(identities) for identities in map(read_identities, runs) if identities]
-    run_splits = parts_of(loaded) if loaded.runs else run.splits
+    memories = [CaseMemory.from_dict(identities) for identities in map(read_identities, runs) if identities]
+    run_splits = merge_fold_splits(loaded) if loaded.runs else run.splits
     ids_in_splits = {name for run_case_ids in run_splits.values() for name in run_case_ids}
     unlabelled = {name for source_run in runs for name in read_unlabelled(source_run)}
     if unlabelled:  # cases with other labels than masks are listed among the training cases
@@ -247,7 +254,7 @@ def _recognise_cases(
 
     names: dict[str, str] = {}
     for memory in memories:
-        names |= memory.same_recordings([case for case in cases if case.case_id not in names])
+        names |= memory.match_recordings([case for case in cases if case.case_id not in names])
     for name in run.training_record.get("dataset", {}).get("shared", ()):  # may be exact copies of test cases
         if names.get(name) != name and names.get(name) in names:
             del names[name]
@@ -268,20 +275,20 @@ def _recognise_cases(
     maybe_foreign = unlabelled - ids_in_splits  # unlabelled videos may be of another data set
     num_recognised = sum(name not in maybe_foreign for name in names.values())
 
-    lineage = Lineage.inherited_by(runs)
-    unlabelled_lineages = [Lineage.of_run(source_run) for source_run in runs if read_unlabelled(source_run)]
+    lineage = Lineage.read_inherited(runs)
+    unlabelled_lineages = [Lineage.from_run(source_run) for source_run in runs if read_unlabelled(source_run)]
     with_unlabelled = Lineage.join([lineage, *unlabelled_lineages])
-    return _Known(
+    return _TrainingOverlap(
         run_splits=run_splits,
         run_case_ids=names,
         is_training_data=bool(names) if is_same_location else num_recognised > len(cases) / 2,
         notes=[*_describe_uncertain_matches(memories, cases, is_same_location), *lineage.describe_gaps(cases)],
         patients=Recognition.join([patients, lineage.recognise(cases, config)]),
-        unlabelled=with_unlabelled.without_labels.recognise(cases, config),
+        unlabelled=with_unlabelled.unlabelled_lineage.recognise(cases, config),
     )
 
 
-def _create_replaced_data_error(loaded: Loaded) -> NamesakesError:
+def _create_replaced_data_error(loaded: LoadedModel) -> NamesakesError:
     return NamesakesError(
         f"These cases have the same ids and the same folder as those of {loaded.home}, but none shows one of its "
         f"recordings. If they are of other patients, set {SAME_IDS}=false to score them all. If you have edited the "
@@ -290,16 +297,18 @@ def _create_replaced_data_error(loaded: Loaded) -> NamesakesError:
 
 
 def _describe_uncertain_matches(
-    memories: Sequence[Memory], cases: Sequence[Case], is_same_location: bool
+    memories: Sequence[CaseMemory], cases: Sequence[Case], is_same_location: bool
 ) -> Iterator[Note]:
     """Yield notes on why cases may be matched wrongly with those of training."""
-    if is_same_location and (changed := sorted({name for memory in memories for name in memory.changed(cases)})):
-        yield f"{len(changed)} recording(s) have changed since, and are known by name: {few(changed)}"
+    if is_same_location and (
+        changed := sorted({name for memory in memories for name in memory.find_changed_ids(cases)})
+    ):
+        yield f"{len(changed)} recording(s) have changed since, and are known by name: {join_truncated(changed)}"
     if not is_same_location and not memories:
         note = "there is no record of the recordings the model was trained on: these may be among them"
-        yield Flaw.UNKNOWN_PATIENTS.mark(note)
+        yield Flaw.UNKNOWN_PATIENTS.make_warning(note)
     yield from dict.fromkeys(
-        Flaw.UNKNOWN_PATIENTS.mark(note) for memory in memories for note in memory.key_notes(cases)
+        Flaw.UNKNOWN_PATIENTS.make_warning(note) for memory in memories for note in memory.describe_key_mismatch(cases)
     )
 
 
@@ -317,16 +326,19 @@ def _is_same_location(composed: ResolvedConfig, run: StoredRun) -> bool:
     return run_dataset == (config.dataset.name, seed, current_path)
 
 
-def _describe_changed_split(overlap: _Known, cases: Sequence[Case], split: str) -> Iterator[str]:
+def _describe_changed_split(overlap: _TrainingOverlap, cases: Sequence[Case], split: str) -> Iterator[str]:
     """Yield notes on the cases that are missing from a run's split, and on cases that are new since the run."""
     present = set(overlap.run_case_ids.values())
-    expected = [name for key in PARTS if split in ("all", key) for name in overlap.run_splits[key]]
+    expected = [name for key in SPLIT_NAMES if split in ("all", key) for name in overlap.run_splits[key]]
     if missing_ids := [name for name in expected if name not in present]:
         split_prefix = "" if split == "all" else f"{split} "
-        yield f"{len(missing_ids)} {split_prefix}case(s) of the run are no longer there: {few(missing_ids)}"
+        yield f"{len(missing_ids)} {split_prefix}case(s) of the run are no longer there: {join_truncated(missing_ids)}"
     split_by_case = overlap.split_by_case
     if split != "all" and (new_ids := [case.case_id for case in cases if case.case_id not in split_by_case]):
-        yield f"{len(new_ids)} case(s) are in no part of the run and left out (not by --split all): {few(new_ids)}"
+        yield (
+            f"{len(new_ids)} case(s) are in no part of the run and left out (not by --split all): "
+            f"{join_truncated(new_ids)}"
+        )
 
 
 def _split_external_data(composed: ResolvedConfig, index: Index, settings: Sequence[str]) -> Mapping[str, list[Case]]:
@@ -334,7 +346,7 @@ def _split_external_data(composed: ResolvedConfig, index: Index, settings: Seque
     split_config = composed.config.split
     if not parse_overrides(settings).keys() & {"split.file", "split.fold"}:  # the run's are for its own data
         split_config = dataclasses.replace(split_config, file=None, fold=None)
-    contents = {} if fixes_parts(index.cases) else scan_contents(index.cases, index.outputs)
+    contents = {} if has_predefined_splits(index.cases) else scan_contents(index.cases, index.outputs)
     return split_cases(
         index.cases, split_config, False, index.outputs, contents, composed.config.evaluate.model_labelled
     )

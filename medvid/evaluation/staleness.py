@@ -19,38 +19,38 @@ from typing import Any
 from medvid.cohort.fingerprints import (
     ANNOTATION_KINDS,
     FILE_KINDS,
-    conceal_annotations,
-    conceal_files,
     fingerprint,
     fingerprint_annotations,
     fingerprint_files,
     fingerprint_for_training,
     fingerprint_test_annotations,
+    salt_annotation_hashes,
+    salt_file_hashes,
 )
-from medvid.cohort.memory import Memory
-from medvid.cohort.parts import Data
+from medvid.cohort.memory import CaseMemory
 from medvid.cohort.pseudonyms import KEY_FILE, key_fingerprint
-from medvid.cohort.recordings import CaseFiles, some_frames
+from medvid.cohort.recordings import CaseFiles, read_sample_frames
+from medvid.cohort.split_data import SplitData
 from medvid.cohort.unlabelled import add_unlabelled, uses_unlabelled
 from medvid.evaluation.analysis.finished import read_settings
 from medvid.evaluation.metric_choice import list_run_metrics
-from medvid.media.fan import fan_mask
+from medvid.media.fan import find_fan_mask
 from medvid.own.callback_fingerprints import describe_changed_callbacks
 from medvid.own.fingerprints import find_changed_code, find_changed_metrics, fingerprint_metrics
 from medvid.own.recipes import describe_changed_recipe
-from medvid.own.specs import is_own, shorten_name
+from medvid.own.specs import is_custom_name, shorten_name
 from medvid.own.stored_fingerprints import LAYOUT
 from medvid.runs.records import IS_SCORING, read_identities, read_unlabelled, read_validation_metric
 from medvid.settings.evaluation import SCORING_KEYS
 from medvid.settings.loss_terms import parse_loss
-from medvid.settings.parsing import quoted_setting
+from medvid.settings.parsing import quote_setting
 from medvid.settings.resolved import ResolvedConfig
-from medvid.system.hashes import hash_of
+from medvid.system.hashes import hash_value
 from medvid_core.data.cases import Case, Index, drop_masks
-from medvid_core.errors import ConfigError, DataError, few
+from medvid_core.errors import ConfigError, DataError, join_truncated
 from medvid_core.io.json import read_json, write_json
-from medvid_core.models.info import outputs_from
-from medvid_core.plugins import normalise
+from medvid_core.models.info import restore_outputs
+from medvid_core.plugins import normalise_name
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
 
@@ -84,16 +84,16 @@ class CurrentData:
     @cached_property
     def files(self) -> dict[str, CaseFiles]:
         """The files of each case, with its masks."""
-        return {case.case_id: CaseFiles(case, fan_mask(case)) for case in self.index.cases}
+        return {case.case_id: CaseFiles(case, find_fan_mask(case)) for case in self.index.cases}
 
 
 @dataclass(frozen=True, kw_only=True)
-class Inputs:
+class ResultInputs:
     """The current inputs of a result, to compare with those that it recorded. Unset fields are not compared.
 
     Attributes:
         settings: values by dotted key.
-        initial_weights: see `PlanAndWeights.begun_from`; empty for random initialisation.
+        initial_weights: see `PlanAndWeights.describe_initial_weights`; empty for random initialisation.
         composed: the resolved config of a run. If it is given, the run's code, scoring settings, video files (byte
             by byte) and unlabelled videos are compared too.
         data: the cases.
@@ -118,7 +118,7 @@ class Inputs:
     advice: str = ""
 
 
-def check_result(directory: Path, inputs: Inputs) -> bool:
+def check_result(directory: Path, inputs: ResultInputs) -> bool:
     """Return whether the scores in a folder are still valid. If not, the stored weights can be scored again.
 
     Raises:
@@ -153,7 +153,7 @@ def list_changed_scoring(run: StoredRun, composed: ResolvedConfig) -> dict[str, 
     return {key: settings[key] for key in SCORING_KEYS if stored[key] != settings[key]}
 
 
-def _find_selection_metric(run: StoredRun, inputs: Inputs) -> str:
+def _find_selection_metric(run: StoredRun, inputs: ResultInputs) -> str:
     """Return the metric that selected a run's checkpoint, or "" if any metric would have selected the same one."""
     validations = {line["step"] for line in run.log if line.get("kind") == "evaluation"}
     if inputs.is_resumed or inputs.is_ranked:
@@ -167,7 +167,7 @@ def _find_selection_metric(run: StoredRun, inputs: Inputs) -> str:
     return read_validation_metric(run.record) if has_selected else ""
 
 
-def _describe_changed_first_metric(run: StoredRun, inputs: Inputs) -> str:
+def _describe_changed_first_metric(run: StoredRun, inputs: ResultInputs) -> str:
     """Return a message if the first metric is no longer the one that selected the checkpoint; otherwise ""."""
     assert inputs.composed is not None
     assert inputs.data is not None
@@ -183,17 +183,17 @@ def _describe_changed_first_metric(run: StoredRun, inputs: Inputs) -> str:
             if _strip_distribution(name) != _strip_distribution(selection_metric)
         ),
     ]
-    if any(map(is_own, metrics)):
+    if any(map(is_custom_name, metrics)):
         remedy = f"give the metrics {', '.join(map(shorten_name, metrics))}"
     else:
-        remedy = f"set {quoted_setting('metrics', metrics)}"
+        remedy = f"set {quote_setting('metrics', metrics)}"
     return (
         f"was trained with the first metric {shorten_name(selection_metric)}, not {shorten_name(first_metric)}, "
         f"and that metric has chosen its weights. To score these without training, {remedy}."
     )
 
 
-def _has_same_test_annotations(run: StoredRun, inputs: Inputs) -> bool:
+def _has_same_test_annotations(run: StoredRun, inputs: ResultInputs) -> bool:
     """Return whether the test annotations are unchanged since the run was scored."""
     dataset = run.training_record.get("dataset") or {}
     if (data := inputs.data) is None or not can_score_new_annotations(run):
@@ -207,12 +207,12 @@ def can_score_new_annotations(run: StoredRun) -> bool:
     return "test_annotations" in (run.training_record.get("dataset") or {})
 
 
-def list_learnt_cases(run: StoredRun) -> set[str]:
+def list_train_and_val_ids(run: StoredRun) -> set[str]:
     """Return the ids of a run's training and validation cases."""
     return {*run.splits.get("train", ()), *run.splits.get("val", ())}
 
 
-def record_evaluation(directory: Path, inputs: Inputs) -> None:
+def record_evaluation(directory: Path, inputs: ResultInputs) -> None:
     """Record the inputs of an evaluation before it starts, for `check_result`."""
     assert inputs.data is not None
     files = {case_id: case_files.describe() for case_id, case_files in inputs.data.files.items()}
@@ -221,7 +221,7 @@ def record_evaluation(directory: Path, inputs: Inputs) -> None:
     write_json(_locate_record(directory), {"labels": _hash_labels(inputs.data), "files": files, "metrics": metrics})
 
 
-def _check_evaluation(evaluation: StoredRun, inputs: Inputs) -> bool:
+def _check_evaluation(evaluation: StoredRun, inputs: ResultInputs) -> bool:
     """Return whether a folder holds no scores, or those of these inputs."""
     recorded = read_json(_locate_record(evaluation.path))
     if not recorded or inputs.data is None:
@@ -238,7 +238,7 @@ def _locate_record(evaluation: Path) -> Path:
 
 def _hash_labels(data: CurrentData) -> str:
     splits = [case.split for case in data.index.cases]
-    return hash_of([[output.to_dict() for output in data.index.outputs], splits, data.fingerprint, data.annotations])
+    return hash_value([[output.to_dict() for output in data.index.outputs], splits, data.fingerprint, data.annotations])
 
 
 def _advise_new_series(directory: Path) -> str:
@@ -248,7 +248,7 @@ def _advise_new_series(directory: Path) -> str:
     return f"Choose another --out. Or keep the other rows: give this row a new name, or remove {seed.parent}."
 
 
-def _describe_changed_arguments(run: StoredRun, inputs: Inputs) -> Iterator[str]:
+def _describe_changed_arguments(run: StoredRun, inputs: ResultInputs) -> Iterator[str]:
     """Yield how the settings, the metrics, the callbacks and the initial weights differ from those of a run."""
     stored = read_settings(run.path) if inputs.settings else {}
     for key, value in inputs.settings.items():
@@ -256,7 +256,7 @@ def _describe_changed_arguments(run: StoredRun, inputs: Inputs) -> Iterator[str]
             key == "loss.name" and _parse_loss_terms(stored.get(key)) == _parse_loss_terms(value)
         ):
             continue
-        if key == "model.name" and is_own(value) and shorten_name(str(stored[key])) == shorten_name(value):
+        if key == "model.name" and is_custom_name(value) and shorten_name(str(stored[key])) == shorten_name(value):
             yield _describe_edit(value)
         elif value == "":
             yield f"was trained with {key}={stored.get(key)}, not without it."
@@ -287,7 +287,7 @@ def _describe_changed_arguments(run: StoredRun, inputs: Inputs) -> Iterator[str]
 
 def _strip_distribution(name: str) -> str:
     """Return the name of a component without its distribution, as the registry spells it."""
-    return normalise(name.rpartition("/")[2])
+    return normalise_name(name.rpartition("/")[2])
 
 
 def _parse_loss_terms(loss: object) -> list[tuple[str, float]]:
@@ -310,13 +310,13 @@ def _describe_weights(weights: Mapping[str, Any] | None) -> str:
     return f"{weights.get('file')}{kind} of SHA-256 {str(weights.get('sha256'))[:12]}…"
 
 
-def _describe_changed_data(run: StoredRun, inputs: Inputs) -> Iterator[str]:
+def _describe_changed_data(run: StoredRun, inputs: ResultInputs) -> Iterator[str]:
     """Yield how the data differ from those of a run, beginning with the most specific differences."""
     if (data := inputs.data) is None:
         return
     record = run.training_record
     dataset = record.get("dataset") or {}
-    for stored, current in zip(outputs_from(dataset.get("outputs", ())), data.outputs, strict=False):
+    for stored, current in zip(restore_outputs(dataset.get("outputs", ())), data.outputs, strict=False):
         if (stored.name, stored.task, stored.classes) != (current.name, current.task, current.classes):
             yield (
                 f"predicts {stored.name} ({', '.join(stored.classes)}), but the data now hold {current.name} "
@@ -333,31 +333,34 @@ def _describe_changed_data(run: StoredRun, inputs: Inputs) -> Iterator[str]:
         if set(run.splits.get(split, ())) != case_ids - excluded_ids:
             yield f"was trained on another division of the data: its {split} part was different."
     if identities.get("annotations") and inputs.composed and not inputs.is_resumed:
-        memory = Memory.from_dict(identities)
+        memory = CaseMemory.from_dict(identities)
         if changed := _list_changed_unlabelled(run, memory, inputs.composed, data.index):
-            yield f"was trained on other unlabelled videos: {len(changed)} are new, gone or changed ({few(changed)})."
+            yield (
+                f"was trained on other unlabelled videos: {len(changed)} are new, "
+                f"gone or changed ({join_truncated(changed)})."
+            )
 
 
 def _describe_changed_cases(
-    identities: Mapping[str, Any], cases: Sequence[Case], data: CurrentData, inputs: Inputs
+    identities: Mapping[str, Any], cases: Sequence[Case], data: CurrentData, inputs: ResultInputs
 ) -> Iterator[str]:
     """Yield how the recordings and annotations of some cases differ from the fingerprints that a run stored."""
-    memory = Memory.from_dict(identities)
-    if replaced := memory.changed(cases):
-        yield f"was trained on other recordings of {few(replaced)}."
+    memory = CaseMemory.from_dict(identities)
+    if replaced := memory.find_changed_ids(cases):
+        yield f"was trained on other recordings of {join_truncated(replaced)}."
     cases = memory.select_unchanged(cases)  # the others are damaged, and left out when they are read
     if inputs.composed and (stored_files := identities.get("files")):
         config = inputs.composed.config
         with_files = {case.case_id: case for case in cases if case.case_id in stored_files}
         hashes = fingerprint_files(list(with_files.values()), config.clip.fan_crop, config.data_root)
-        for kind, changed in _find_changes(stored_files, conceal_files(hashes, memory.salt), FILE_KINDS).items():
-            if readable := [case_id for case_id in changed if some_frames(with_files[case_id]) is not None]:
-                yield f"was trained on other {kind} of {few(readable)}."
+        for kind, changed in _find_changes(stored_files, salt_file_hashes(hashes, memory.salt), FILE_KINDS).items():
+            if readable := [case_id for case_id in changed if read_sample_frames(with_files[case_id]) is not None]:
+                yield f"was trained on other {kind} of {join_truncated(readable)}."
     if stored_annotations := identities.get("annotations"):
-        annotations = conceal_annotations(data.annotations, cases, memory.salt)
+        annotations = salt_annotation_hashes(data.annotations, cases, memory.salt)
         for kind, changed in _find_changes(stored_annotations, annotations, ANNOTATION_KINDS).items():
             if kind in ("labels", "masks") or not inputs.is_resumed:
-                change = f"the {kind} of {len(changed)} case(s) have changed ({few(changed)})"
+                change = f"the {kind} of {len(changed)} case(s) have changed ({join_truncated(changed)})"
                 yield f"was trained on different data: {change}."
 
 
@@ -366,19 +369,19 @@ def _has_same_cohort(run: StoredRun, data: CurrentData) -> bool:
     dataset = run.training_record.get("dataset") or {}
     if dataset.get("fingerprint") == data.fingerprint:
         return True
-    return dataset.get("training_fingerprint") == fingerprint_for_training(data.index, list_learnt_cases(run))
+    return dataset.get("training_fingerprint") == fingerprint_for_training(data.index, list_train_and_val_ids(run))
 
 
-def _list_changed_unlabelled(run: StoredRun, memory: Memory, composed: ResolvedConfig, index: Index) -> list[str]:
+def _list_changed_unlabelled(run: StoredRun, memory: CaseMemory, composed: ResolvedConfig, index: Index) -> list[str]:
     """Return the ids of the videos without masks in which a new run on the same split would differ from this one."""
     if not uses_unlabelled(composed):
         return []
     trained = set(run.splits["train"])
     splits = {"train": [case for case in index.cases if case.case_id in trained]}
     index = replace(index, skipped={**run.record["dataset"].get("skipped", {}), **index.skipped})
-    videos = add_unlabelled(composed, Data(index, splits)).unlabelled
+    videos = add_unlabelled(composed, SplitData(index, splits)).unlabelled
     new_or_gone = {video.case_id for video in videos}.symmetric_difference(read_unlabelled(run))
-    return sorted(new_or_gone.union(memory.changed(videos)).difference(run.record.get("damaged", ())))
+    return sorted(new_or_gone.union(memory.find_changed_ids(videos)).difference(run.record.get("damaged", ())))
 
 
 def _find_changes(stored: Mapping[str, str], current: Mapping[str, str], kinds: Sequence[str]) -> dict[str, list[str]]:
@@ -434,7 +437,8 @@ def check_video_files(out: Path, cases: Sequence[Case]) -> None:
     files = {case.case_id: CaseFiles(drop_masks(case)) for case in cases}
     if changed := _list_changed_files(recorded_files, files):
         raise DataError(
-            f"The runs in {out} were trained on other frames of {few(changed)}. Restore them, or choose another --out."
+            f"The runs in {out} were trained on other frames of {join_truncated(changed)}. Restore them, "
+            "or choose another --out."
         )
 
 

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Mapping, Sequence
 
-from medvid.cohort.identity import keep_letters
+from medvid.cohort.identity import keep_alphanumeric
 from medvid.evaluation.cells import unify_cells
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import ConfigError, did_you_mean
@@ -17,7 +17,7 @@ UNKNOWN = "(unknown)"
 _SOURCE_COLUMNS = ("part", "split", "dataset", "testset", "site", "centre", "center", "hospital", "institution")
 
 
-def values_by(column: str, cases: Sequence[Case], splits: Mapping[str, str]) -> list[str]:
+def get_subgroup_values(column: str, cases: Sequence[Case], splits: Mapping[str, str]) -> list[str]:
     """Return every case's value in a column: metadata, view, split, group or stratum; `UNKNOWN` if it has none.
 
     Args:
@@ -30,7 +30,7 @@ def values_by(column: str, cases: Sequence[Case], splits: Mapping[str, str]) -> 
     """
     case_attributes = [_collect_attributes(case, splits) for case in cases]
     names = sorted({name for attributes in case_attributes for name in attributes})
-    similar_names = [name for name in names if keep_letters(name) == keep_letters(column)]
+    similar_names = [name for name in names if keep_alphanumeric(name) == keep_alphanumeric(column)]
     column = similar_names[0] if len(similar_names) == 1 else column
     if column not in names:
         raise ConfigError(
@@ -40,7 +40,7 @@ def values_by(column: str, cases: Sequence[Case], splits: Mapping[str, str]) -> 
     cells = [attributes.get(column, "") for attributes in case_attributes]
     if column != "group":
         cells = unify_cells(cells)
-    if keep_letters(column) == "age" and len(set(cells)) > 10:  # fewer may be bands already
+    if keep_alphanumeric(column) == "age" and len(set(cells)) > 10:  # fewer may be bands already
         cells = list(map(_bin_age, cells))
     values = [cell or UNKNOWN for cell in cells]
     if (count := len(set(values))) > MAX_SUBGROUPS:
@@ -53,15 +53,17 @@ def values_by(column: str, cases: Sequence[Case], splits: Mapping[str, str]) -> 
 
 def find_test_sets(column: str, scored: Sequence[Case], index: Index, splits: Mapping[str, str]) -> list[str]:
     """Return the values of a column that name a source of data, such as a hospital, which is held out as a whole."""
-    if keep_letters(column) not in _SOURCE_COLUMNS:
+    if keep_alphanumeric(column) not in _SOURCE_COLUMNS:
         return []
     scored_splits = {_collect_attributes(case, splits).get("split") for case in scored} - {"train"}
     elsewhere = []  # the column's values in the other splits
     for case in index.cases:
         attributes = _collect_attributes(case, splits)
         if attributes.get("split") not in scored_splits:
-            elsewhere += [value for name, value in attributes.items() if keep_letters(name) == keep_letters(column)]
-    values = sorted(set(values_by(column, scored, splits)) - {UNKNOWN})
+            elsewhere += [
+                value for name, value in attributes.items() if keep_alphanumeric(name) == keep_alphanumeric(column)
+            ]
+    values = sorted(set(get_subgroup_values(column, scored, splits)) - {UNKNOWN})
     unified = unify_cells([*values, *elsewhere])
     shared = set(unified[len(values) :])
     return [value for value, canonical in zip(values, unified, strict=False) if canonical not in shared]

@@ -8,7 +8,7 @@ from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.io.tables import write_rows
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import masks_of, without_masks
+from medvid_core.tasks import find_mask_output, list_non_mask_outputs
 
 
 def write_tables(directory: Path, rows: Sequence[CaseRow], outputs: Sequence[OutputSpec]) -> None:
@@ -19,8 +19,8 @@ def write_tables(directory: Path, rows: Sequence[CaseRow], outputs: Sequence[Out
     threshold need.
     """
     write_curves(directory, rows)
-    masks = masks_of(outputs)
-    outputs = without_masks(outputs)
+    masks = find_mask_output(outputs)
+    outputs = list_non_mask_outputs(outputs)
     write_rows(directory / StoredRun.CASES, rows)
     if masks is not None:
         names = masks.mask_classes

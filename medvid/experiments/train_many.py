@@ -7,16 +7,16 @@ from functools import partial
 from pathlib import Path
 
 from medvid.cohort.index import index_data, open_data
-from medvid.cohort.splits import fixes_parts
-from medvid.evaluation.metric_choice import list_run_metrics, metric_names
+from medvid.cohort.splits import has_predefined_splits
+from medvid.evaluation.metric_choice import list_run_metrics, resolve_metric_names
 from medvid.evaluation.staleness import CurrentData, check_result, check_video_files, list_changed_scoring
-from medvid.experiments.continuing import add_metrics, compose_for_resuming, list_inputs, restore_original_defaults
+from medvid.experiments.resuming import add_metrics, compose_for_resuming, list_inputs, restore_original_defaults
 from medvid.formatting import counted
-from medvid.run import train_settled
+from medvid.run import train_resolved
 from medvid.runs.records import require_resumable
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.settings.origins import DEFAULT
-from medvid.settings.parsing import as_word, parse_overrides, quoted_setting
+from medvid.settings.parsing import format_override, parse_overrides, quote_setting
 from medvid.settings.resolved import ResolvedConfig
 from medvid.training.default_loss import compose_for_outputs
 from medvid.training.rescoring import score_again
@@ -34,7 +34,7 @@ CheckModel = Callable[[ModelInfo, ResolvedConfig], object]
 
 
 @dataclass(frozen=True)
-class Contender:
+class TrainingRow:
     """A row of a comparison, ready to be trained.
 
     Attributes:
@@ -73,11 +73,11 @@ def train_or_resume(
     try:
         if not StoredRun(directory).is_run:
             log(f"training run {name}")
-            train_settled(resolved, PlanAndWeights(plan_and_weights.weights, plan_and_weights.source), out=directory)
+            train_resolved(resolved, PlanAndWeights(plan_and_weights.weights, plan_and_weights.source), out=directory)
             return
         if not StoredRun(directory).finished:
             log(f"resuming run {name}")
-            train_settled(compose_for_resuming(directory, resolved), PlanAndWeights(), resume=directory)
+            train_resolved(compose_for_resuming(directory, resolved), PlanAndWeights(), resume=directory)
             has_valid_scores = not list_changed_scoring(StoredRun(directory), resolved)
         elif has_valid_scores:
             log(f"kept     run {name}: {directory}")
@@ -103,7 +103,7 @@ def log_reused_runs(has_valid_scores: Mapping[Path, bool], log: LogFunction) -> 
 
 
 def train_rows(
-    rows: Sequence[Contender],
+    rows: Sequence[TrainingRow],
     data: str | None,
     seeds: int,
     out: Path,
@@ -125,10 +125,13 @@ def train_rows(
     Raises:
         ConfigError: a setting cannot be used, rows predict different things, or an existing run has other settings.
     """
-    first_config = compose_first(rows, data)
+    first_config = resolve_first_config(rows, data)
     seed_values = list_seeds(rows, seeds)
     requested_configs = [
-        {runs_of(out, row.name) / f"seed{seed}": compose_row(row, first_config, f"seed={seed}") for seed in seed_values}
+        {
+            get_row_folder(out, row.name) / f"seed{seed}": resolve_row_config(row, first_config, f"seed={seed}")
+            for seed in seed_values
+        }
         for row in rows
     ]
     configs = [restore_original_defaults(row_configs, log) for row_configs in requested_configs]
@@ -155,7 +158,7 @@ def train_rows(
     return {row.name: list(row_configs) for row, row_configs in zip(rows, configs, strict=True)}
 
 
-def list_seeds(rows: Sequence[Contender], count: int) -> range:
+def list_seeds(rows: Sequence[TrainingRow], count: int) -> range:
     """Return the seeds of each row, which start at the setting ``seed``."""
     if count < 1:
         raise ConfigError(f"--seeds {count} cannot be used: it must be at least 1.")
@@ -164,7 +167,7 @@ def list_seeds(rows: Sequence[Contender], count: int) -> range:
 
 
 def check_rows(
-    rows: Sequence[Contender],
+    rows: Sequence[TrainingRow],
     configs: Sequence[Mapping[Path, ResolvedConfig]],
     check_model: CheckModel,
 ) -> Sequence[OutputSpec]:
@@ -200,23 +203,27 @@ def list_missing_metrics(
     all_metrics = set().union(*metrics_by_row)
     # Metrics that "auto" selects are added as "auto", so that the slow ones are not computed in every validation.
     has_auto = any("auto" in resolved.config.metrics for _, resolved in runs)
-    automatic = set(metric_names(["auto"], outputs, cases)) if has_auto else set()
+    automatic = set(resolve_metric_names(["auto"], outputs, cases)) if has_auto else set()
     return [sorted({"auto" if name in automatic else name for name in all_metrics - names}) for names in metrics_by_row]
 
 
-def compose_first(rows: Sequence[Contender], data: str | None) -> ResolvedConfig:
+def resolve_first_config(rows: Sequence[TrainingRow], data: str | None) -> ResolvedConfig:
     """Return the config of the first row, which determines the data of all rows."""
-    return compose(registry(), rows[0].model, data, rows[0].settings, plan=rows[0].plan_and_weights.plan)
+    return resolve_config(registry(), rows[0].model, data, rows[0].settings, plan=rows[0].plan_and_weights.plan)
 
 
-def compose_row(row: Contender, first: ResolvedConfig, *extra_overrides: str) -> ResolvedConfig:
+def resolve_row_config(row: TrainingRow, first: ResolvedConfig, *extra_overrides: str) -> ResolvedConfig:
     """Return the config of a row, with the data set, split, preset and evaluation size of the first row."""
     settings = first.settings
     keys = [key for section in ("dataset", "split", "preset") for key in settings if key.partition(".")[0] == section]
-    overrides = [*row.settings, *(as_word(key, settings[key]) for key in (*keys, "evaluate.at")), *extra_overrides]
+    overrides = [
+        *row.settings,
+        *(format_override(key, settings[key]) for key in (*keys, "evaluate.at")),
+        *extra_overrides,
+    ]
     resolved = compose_for_outputs(
         partial(
-            compose,
+            resolve_config,
             registry(),
             row.model,
             overrides=overrides,
@@ -230,7 +237,9 @@ def compose_row(row: Contender, first: ResolvedConfig, *extra_overrides: str) ->
     return replace(resolved, origins=resolved.origins | defaults)
 
 
-def _check_stored_runs(row: Contender, configs: Mapping[Path, ResolvedConfig], has_new_runs: bool) -> dict[Path, bool]:
+def _check_stored_runs(
+    row: TrainingRow, configs: Mapping[Path, ResolvedConfig], has_new_runs: bool
+) -> dict[Path, bool]:
     """Return the result of `check_result` for each run of a row. All its seeds have the same data and split.
 
     A random split is stratified, so a corrected test label may change it. That matters only if ``has_new_runs``.
@@ -244,7 +253,7 @@ def _check_stored_runs(row: Contender, configs: Mapping[Path, ResolvedConfig], h
     data = open_data(first_config, replace(index, skipped={**unusable, **index.skipped}))
     current = CurrentData(data.index, first_config.outputs(data.index.outputs))
     splits = {split: {case.case_id for case in cases} for split, cases in data.splits.items()}
-    is_random = not first_config.config.split.file and not fixes_parts(index.cases)
+    is_random = not first_config.config.split.file and not has_predefined_splits(index.cases)
     was_random = started_run.record.get("dataset", {}).get("has_random_split")
     if is_random and was_random and not has_new_runs:
         splits = {split: set(case_ids) for split, case_ids in started_run.splits.items()}
@@ -261,7 +270,7 @@ def _check_same_outputs(outputs: Mapping[str, Sequence[OutputSpec]]) -> None:
     for other in others:
         if describe_output_specs(outputs[other]) != describe_output_specs(outputs[first]):
             common = [output.name for output in outputs[other] if describe_output_specs([output]) in first_descriptions]
-            advice = f"For both, set {quoted_setting('outputs', common)}." if common else "Compare models of one task."
+            advice = f"For both, set {quote_setting('outputs', common)}." if common else "Compare models of one task."
             raise ConfigError(
                 f"{first} and {other} cannot be compared: {first} predicts {describe_output_specs(outputs[first])}; "
                 f"{other} {describe_output_specs(outputs[other])}. {advice}"
@@ -279,7 +288,7 @@ def check_resamples(resamples: int) -> None:
         raise ConfigError(f"--resamples {resamples} cannot be used: it must be at least 100.")
 
 
-def runs_of(out: Path, row: str) -> Path:
+def get_row_folder(out: Path, row: str) -> Path:
     """Return the folder of the runs of the row with this name."""
     return out / re.sub(r"[^\w.+-]+", "-", row).strip("-.")
 
@@ -288,7 +297,7 @@ def check_folders(out: Path, names: Sequence[str]) -> None:
     """Reject stored runs that are too old to resume (`DataError`), and rows with the same folder (`ConfigError`)."""
     for run in StoredRun.find(out):
         require_resumable(run)
-    folders = [runs_of(out, name.casefold()) for name in names]
+    folders = [get_row_folder(out, name.casefold()) for name in names]
     for name, folder in zip(names, folders, strict=True):
         if folders.count(folder) > 1:
             raise ConfigError(f"--models names {name} twice, or a --row has much the same name. Give each its own.")

@@ -15,28 +15,28 @@ from scipy import optimize, special
 
 from medvid.evaluation.analysis.calibration import describe_calibration
 from medvid.evaluation.evaluator import score_validation
-from medvid.evaluation.findings import TOO_FEW, events, findings, has_findings
-from medvid.evaluation.gather import together
+from medvid.evaluation.findings import TOO_FEW, encode_binary_targets, has_findings, list_findings
+from medvid.evaluation.gather import stack_predictions
 from medvid.fitting.patients import HeldOutPredictions, predict_validation
 from medvid.fitting.scales import FitTargets, fit_scales
 from medvid.fitting.session import Session
 from medvid.fitting.thresholds import AlarmCurve
-from medvid.formatting import counted, printable
+from medvid.formatting import counted, escape_control_characters
 from medvid.measuring.names import respell
-from medvid.prediction.calibration import uncalibrated
-from medvid.prediction.pooling.bags import are_shares
+from medvid.prediction.calibration import without_calibration
+from medvid.prediction.pooling.bags import is_distribution
 from medvid.prediction.predictor import Predictor
-from medvid.runs.cautions import answers_for
-from medvid.statistics.calibration import logistic
+from medvid.runs.model_warnings import describe_prediction_unit
+from medvid.statistics.calibration import fit_logistic_regression
 from medvid.statistics.decisions import SENSITIVITY, choose_thresholds
 from medvid.system.abandoned import remove_abandoned
-from medvid.system.folder import from_main
+from medvid.system.folder import broadcast_from_main
 from medvid.system.progress import Progress
 from medvid_core.arrays import Floats
-from medvid_core.errors import ConfigError, DataError, did_you_mean, quoted
+from medvid_core.errors import ConfigError, DataError, did_you_mean, shell_quote
 from medvid_core.io import checkpoint
 from medvid_core.metrics import ScoredCase
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_core.models.info import Calibration, ModelInfo
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
@@ -50,7 +50,7 @@ MAX_TEMPERATURE = 1000.0
 
 
 @dataclass(frozen=True)
-class Aims:
+class CalibrationGoals:
     """The conditions under which a calibrated model will be used.
 
     Attributes:
@@ -91,7 +91,7 @@ class Aims:
                 )
             if not 0 < prevalence < 1:
                 raise ConfigError(f"--prevalence {name}={prevalence:g} must lie between 0 and 1: 0.05 for 5 %.")
-        for prevalences in map(self.get_prevalences, filter(are_shares, outputs)):
+        for prevalences in map(self.get_prevalences, filter(is_distribution, outputs)):
             if np.isnan(prevalences).any():
                 is_possible = bool(np.nansum(prevalences) < 1)
             else:
@@ -101,7 +101,11 @@ class Aims:
 
 
 def calibrate(
-    run: Path, data: str | None = None, settings: Sequence[str] = (), aims: Aims | None = None, name: str = DEFAULT_NAME
+    run: Path,
+    data: str | None = None,
+    settings: Sequence[str] = (),
+    aims: CalibrationGoals | None = None,
+    name: str = DEFAULT_NAME,
 ) -> Path:
     """Write a calibrated copy of a run's model beside it, and return the file. The run itself stays as it is.
 
@@ -119,16 +123,17 @@ def calibrate(
     predictor = Predictor.load(run)
     accelerator = predictor.accelerator
     loaded = predictor.stored
-    aims = aims or Aims()
+    aims = aims or CalibrationGoals()
     if loaded.runs:
         raise ConfigError(
-            f"The mean of several models has no validation cases of its own. Name one run: {quoted(loaded.runs[0])}"
+            "The mean of several models has no validation cases of its own. Name one run: "
+            f"{shell_quote(loaded.runs[0])}"
         )
     if Path(name).name != name:
         raise ConfigError(f"--name {name} must be a plain name, such as screening: the file is written into the run.")
     out = loaded.file.with_name(f"{name.removesuffix('.safetensors')}.safetensors")
     remove_abandoned(out.parent)
-    if from_main(accelerator, out.exists):
+    if broadcast_from_main(accelerator, out.exists):
         raise DataError(f"{out} exists already. Remove it, or choose another --name.")
     if aims.threshold is None and aims.false_alarms is None:
         info = _calibrate_classes(predictor, data, settings, aims)
@@ -146,14 +151,16 @@ def calibrate(
     def write() -> None:
         tensors, header = checkpoint.read(loaded.file)
         checkpoint.write(out, tensors, {**header, **info.to_header()})
-        print(*map(printable, lines), sep="\n")
-        Progress().say(f"wrote    {out}. Use it in place of the run: medvid-run evaluate {quoted(out)}")
+        print(*map(escape_control_characters, lines), sep="\n")
+        Progress().say(f"wrote    {out}. Use it in place of the run: medvid-run evaluate {shell_quote(out)}")
 
-    from_main(accelerator, write)
+    broadcast_from_main(accelerator, write)
     return out
 
 
-def _calibrate_classes(predictor: Predictor, data: str | None, settings: Sequence[str], aims: Aims) -> ModelInfo:
+def _calibrate_classes(
+    predictor: Predictor, data: str | None, settings: Sequence[str], aims: CalibrationGoals
+) -> ModelInfo:
     outputs = [output for output in predictor.info.outputs if has_findings(output)]
     if not outputs:
         remedy = "for its lesions, give --threshold" if predictor.info.lesions else "there is nothing to calibrate"
@@ -164,10 +171,10 @@ def _calibrate_classes(predictor: Predictor, data: str | None, settings: Sequenc
         aims, prevalence={_respell_class(name, outputs): prevalence for name, prevalence in aims.prevalence.items()}
     )
     aims.check(outputs)
-    return with_calibration(predictor.info, *score_validation(predictor.uncalibrated().stored, data, settings), aims)
+    return add_calibration(predictor.info, *score_validation(predictor.uncalibrated().stored, data, settings), aims)
 
 
-def _adjust_alarms(info: ModelInfo, aims: Aims) -> tuple[ModelInfo, list[str]]:
+def _adjust_alarms(info: ModelInfo, aims: CalibrationGoals) -> tuple[ModelInfo, list[str]]:
     """Return the model's metadata with a new operating point on each alarm curve, and a line about each new rule."""
     curves = {name: curve for name in info.alarms if (curve := AlarmCurve.find(info, name))}
     if not curves:
@@ -201,7 +208,7 @@ def _respell_class(name: str, outputs: Sequence[OutputSpec]) -> str:
     return f"{output_name}/{respell(label, classes[output_name])}" if label and output_name in classes else name
 
 
-def with_calibration(info: ModelInfo, cases: Sequence[ScoredCase], source: str, aims: Aims) -> ModelInfo:
+def add_calibration(info: ModelInfo, cases: Sequence[ScoredCase], source: str, aims: CalibrationGoals) -> ModelInfo:
     """Return a model's metadata with a calibration fitted to its validation cases. ``source`` names their data set.
 
     Raises:
@@ -210,7 +217,7 @@ def with_calibration(info: ModelInfo, cases: Sequence[ScoredCase], source: str, 
     fits = []
     for output in filter(has_findings, info.outputs):
         labelled_cases = [case for case in cases if output.name in case.true]
-        if any(finding.enough for finding in findings(output, labelled_cases)):
+        if any(finding.has_enough_patients for finding in list_findings(output, labelled_cases)):
             coefficients = _fit_maximum_likelihood(output, labelled_cases, _find_offset(info, output))
             fits.append(_build_calibration(info, output, labelled_cases, source, aims, coefficients))
     if not fits:
@@ -224,13 +231,15 @@ def fit_calibration(session: Session, held_out: HeldOutPredictions) -> dict[str,
     """Fit `ModelInfo.calibration` if ``train.calibrate`` is set. This works with any number of validation patients."""
     if not session.config.train.calibrate:
         return {}
-    cases = predict_validation(session, uncalibrated(session.network), "calibration")
-    info = describe(session.network)
+    cases = predict_validation(session, without_calibration(session.network), "calibration")
+    info = get_model_info(session.network)
     fits = []
     for output in filter(has_findings, info.outputs):
         if labelled_cases := [case for case in cases if output.name in case.true]:
             coefficients = _fit_with_label_smoothing(output, labelled_cases, _find_offset(info, output))
-            fit = _build_calibration(info, output, labelled_cases, session.config.dataset.name, Aims(), coefficients)
+            fit = _build_calibration(
+                info, output, labelled_cases, session.config.dataset.name, CalibrationGoals(), coefficients
+            )
             method_name = "Platt scaling" if task_of(output).several else describe_calibration(fit, output, 0)
             session.note(f"{output.name} is calibrated on {fit.cases}: {method_name}", "detail")
             fits.append(fit)
@@ -248,11 +257,13 @@ def _find_offset(info: ModelInfo, output: OutputSpec) -> Floats:
 
 def _fit_maximum_likelihood(output: OutputSpec, cases: Sequence[ScoredCase], offset: Floats) -> Coefficients:
     """Return the coefficients that minimise the log loss."""
-    predicted, true = together(cases, output)
+    predicted, true = stack_predictions(cases, output)
     if task_of(output).several:
         coefficients = [
-            logistic(_compute_logits(output, finding.p), finding.y) if finding.enough else (0, math.nan)
-            for finding in findings(output, cases)
+            fit_logistic_regression(_compute_logits(output, finding.p), finding.y)
+            if finding.has_enough_patients
+            else (0, math.nan)
+            for finding in list_findings(output, cases)
         ]
         return [
             (intercept - shift, slope) for (intercept, slope), shift in zip(coefficients, offset.tolist(), strict=True)
@@ -262,13 +273,13 @@ def _fit_maximum_likelihood(output: OutputSpec, cases: Sequence[ScoredCase], off
 
 def _fit_with_label_smoothing(output: OutputSpec, cases: Sequence[ScoredCase], offset: Floats) -> Coefficients:
     """Return the coefficients that minimise the log loss with label smoothing, which is stronger for few patients."""
-    predicted, true = together(cases, output)
+    predicted, true = stack_predictions(cases, output)
     logits = _compute_logits(output, predicted)[..., None]
     truth = FitTargets.from_output(output, true, np.array([case.group_id for case in cases]))
     if not task_of(output).several:
         return [(0, float(fit_scales(logits, truth, offset=offset).factors[0]))] * logits.shape[1]
     coefficients: list[tuple[float, float]] = []
-    for column, finding in zip(range(len(offset)), findings(output, cases), strict=True):
+    for column, finding in zip(range(len(offset)), list_findings(output, cases), strict=True):
         scales = fit_scales(logits[:, [column]], truth.column(column), intercept=True, offset=offset[column])
         has_both_outcomes = finding.y.any() and not finding.y.all()
         if has_both_outcomes:
@@ -283,11 +294,11 @@ def _build_calibration(
     output: OutputSpec,
     cases: Sequence[ScoredCase],
     source: str,
-    aims: Aims,
+    aims: CalibrationGoals,
     coefficients: Coefficients,
 ) -> Calibration:
     """Return the calibration with these coefficients, shifted to the prevalences in ``aims``, and its thresholds."""
-    predicted = together(cases, output)[0]
+    predicted = stack_predictions(cases, output)[0]
     labels = task_of(output).labels(output)
     patients = counted(len({case.group_id for case in cases}), "patient")
     reuse_warning = ", which also fitted the pooling: it may remain too sure" if "fitted" in info.pooling else ""
@@ -299,7 +310,7 @@ def _build_calibration(
         unfitted=tuple(label for label, (_, slope) in zip(labels, coefficients, strict=True) if not slope > 0),
         prior=(),
         cases=f"{len(cases)} validation cases ({patients}) of {source}{reuse_warning}",
-        answers=answers_for(info.pooling),
+        answers=describe_prediction_unit(info.pooling),
     )
 
     def apply_fit(fit: Calibration) -> Floats:
@@ -312,7 +323,9 @@ def _build_calibration(
         replace(case, predicted={output.name: p}) for case, p in zip(cases, apply_fit(fit), strict=True)
     ]
     usable_findings = [
-        finding for finding in findings(output, calibrated_cases, keep_normal_class=True) if finding.enough
+        finding
+        for finding in list_findings(output, calibrated_cases, keep_normal_class=True)
+        if finding.has_enough_patients
     ]
     return replace(
         fit,
@@ -332,11 +345,11 @@ def fit_temperature(output: OutputSpec, predicted: Floats, true: Floats, offset:
     NaN if there is no such T: every case is right (T → 0), or the model is no better than chance (T → ∞).
     """
     logits = _compute_logits(output, predicted)
-    y = events(output, true)
+    y = encode_binary_targets(output, true)
 
     def gradient(inverse: float) -> float:
         scaled = inverse * logits + offset
-        p = special.softmax(scaled, 1) if are_shares(output) else special.expit(scaled)
+        p = special.softmax(scaled, 1) if is_distribution(output) else special.expit(scaled)
         return float(((p - y) * logits).mean())
 
     if not (gradient(1 / MAX_TEMPERATURE) < 0 and gradient(1 / MIN_TEMPERATURE) > 1e-12):
@@ -354,7 +367,7 @@ def _shift_prevalence(fit: Calibration, output: OutputSpec, prevalences: Floats)
     if is_unspecified.all():
         return fit
     new_prior = np.where(is_unspecified, prior, prevalences)
-    if are_shares(output) and is_unspecified.any():
+    if is_distribution(output) and is_unspecified.any():
         new_prior[is_unspecified] *= (1 - np.nansum(prevalences)) / prior[is_unspecified].sum()
     intercept = np.array(fit.intercept) + _compute_logits(output, new_prior) - _compute_logits(output, prior)
     description = ", ".join(

@@ -8,7 +8,7 @@ import numpy as np
 from medvid.fitting.layers.linear_probe import Line, LinearProbe
 from medvid.fitting.patients import HeldOutPredictions
 from medvid.fitting.session import Session
-from medvid.media.thinning import thin_videos
+from medvid.media.subsampling import subsample_videos
 from medvid.settings.loss_terms import LossTerm, select_active_terms
 from medvid_core.arrays import Floats
 from medvid_core.data.sampling import draw_rare_start
@@ -24,7 +24,7 @@ _NUM_SAMPLED_CLIPS = 2000
 def find_class_weights(session: Session, held_out: HeldOutPredictions) -> dict[str, Any]:
     """Return `ModelInfo.class_weights`. A decoder of whole recordings has its own prior, and needs none."""
     is_trained = session.state.step or "motion_shares" in session.run.record  # a probe records these when it is fitted
-    if not is_trained or session.abilities.revises_answers:
+    if not is_trained or session.abilities.revises_predictions:
         return {}
     weights_by_output = {
         output.name: _find_weights(session, output) for output in session.info.outputs if output.task in _TASKS
@@ -85,7 +85,7 @@ def _sample_rare_clips(session: Session, output: OutputSpec) -> Floats:
     """Return the classes of the frames in clips that are placed on rare events."""
     clip = session.config.clip
     rng = np.random.default_rng(0)
-    videos = thin_videos(session.info, [case for case in session.data.list_used("train") if case.frame_targets])
+    videos = subsample_videos(session.info, [case for case in session.data.list_used("train") if case.frame_targets])
     classes: list[float] = []
     for index in rng.integers(len(videos), size=_NUM_SAMPLED_CLIPS):
         video = videos[index]

@@ -25,7 +25,7 @@ from medvid.fitting.layers.decoding.chain import list_segments
 from medvid.fitting.layers.decoding.decoder import Blend, Decoder, Scores
 from medvid.fitting.layers.decoding.layer import Decoders
 from medvid.fitting.layers.decoding.probe import subtract_running_mean, weigh_frames
-from medvid.fitting.patients import Gain, divide_patients
+from medvid.fitting.patients import Gain, split_patients_into_folds
 from medvid.fitting.probe import MIN_PATIENTS_TO_OVERRULE
 from medvid.fitting.session import Session
 from medvid.formatting import counted
@@ -199,7 +199,7 @@ def _cross_validate(
     decoder: Decoder, training: Sequence[Recording], recordings: Sequence[Recording]
 ) -> Iterator[_HeldOutRecording]:
     """Yield each recording with a copy of the decoder that was fitted without its patient."""
-    for patients in divide_patients((recording.patient for recording in recordings), _NUM_FOLDS):
+    for patients in split_patients_into_folds((recording.patient for recording in recordings), _NUM_FOLDS):
         if fold_training := [recording for recording in training if recording.patient not in patients]:
             fold_decoder = copy_module(decoder)
             _fit_probes_and_chain(fold_decoder, fold_training)
@@ -262,7 +262,7 @@ def _keep_best(best: Blend, candidates: Sequence[Blend], trials: Sequence[_HeldO
     best_scores = _compute_patient_jaccard(best, trials)
     for candidate in candidates:
         scores = _compute_patient_jaccard(candidate, trials)
-        if Gain.measure(scores - best_scores).suffices(standard_errors=1):
+        if Gain.measure(scores - best_scores).is_sufficient(standard_errors=1):
             best = candidate
             best_scores = scores
     return best
@@ -278,7 +278,7 @@ def _add_memory(
         student.memory.fit(evidence, [example.recording.labels for example in examples], steps, seed)
 
     evaluation_trials = []
-    for patients in divide_patients((trial.recording.patient for trial in trials), 2):
+    for patients in split_patients_into_folds((trial.recording.patient for trial in trials), 2):
         student = copy_module(decoder)
         train(student, [trial for trial in trials if trial.recording.patient not in patients])
         held_out = [trial for trial in trials if trial.recording.patient in patients]
@@ -295,7 +295,7 @@ def _add_memory(
         f"on {counted(len(baseline), 'patient')} left out, the Jaccard index is {scores[best_weight].mean():.3f} with "
         f"it and {baseline.mean():.3f} without"
     )
-    if not Gain.measure(scores[best_weight] - baseline).suffices():
+    if not Gain.measure(scores[best_weight] - baseline).is_sufficient():
         return blend, f"Mamba over the whole recording is not used: {comparison}"
     train(decoder, trials)
     return blend._replace(memory=best_weight), f"Mamba over the whole recording counts {best_weight:.0%}: {comparison}"

@@ -12,7 +12,7 @@ from torch import Tensor
 from medvid.fitting.layers.decoding.decoder import Decoder
 from medvid.fitting.patients import choose_windows, collect_from_cases
 from medvid.fitting.session import Session
-from medvid.media.thinning import thin_videos
+from medvid.media.subsampling import subsample_videos
 from medvid.prediction.pipeline import predict_case
 from medvid_core.cases import Case
 from medvid_core.specs import OutputSpec
@@ -57,7 +57,7 @@ def collect_recordings(
         return {name: [*map(torch.cat, zip(*inputs[decoder], strict=True))] for name, decoder in decoders.items()}
 
     def create_empty_inputs(case: Case) -> dict[str, list[Tensor]]:
-        return dict.fromkeys(decoders, [torch.empty(thin_videos(session.info, [case])[0].frames, 0)] * 2)
+        return dict.fromkeys(decoders, [torch.empty(subsample_videos(session.info, [case])[0].frames, 0)] * 2)
 
     recordings = defaultdict(list)
     device = session.accelerator.device
@@ -67,7 +67,7 @@ def collect_recordings(
         reader = partial(read, split) if has_probe or split == "val" else create_empty_inputs
         cases = session.data.splits[split]
         for case, case_inputs in collect_from_cases(session, cases, outputs, reader, "whole recordings"):
-            (subsampled,) = thin_videos(session.info, [case])
+            (subsampled,) = subsample_videos(session.info, [case])
             for name in case_inputs.keys() & subsampled.frame_targets.keys():
                 labels = torch.tensor(subsampled.frame_targets[name]).nan_to_num(-1).long()
                 passes = [labels[offset::stride].to(device) for offset in range(stride)]  # in the order of prediction

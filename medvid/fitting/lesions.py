@@ -17,21 +17,21 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from medvid.cohort.contents import Content
+from medvid.cohort.contents import CaseContent
 from medvid.evaluation.metric_choice import build_metrics
 from medvid.fitting.patients import HeldOutPredictions
 from medvid.fitting.session import Session
 from medvid.formatting import counted
 from medvid.prediction.lesions.classes import has_empty_frames, list_lesion_values
-from medvid.prediction.lesions.following import THRESHOLDS, Pieces
-from medvid.runs.cautions import NO_HEALTHY_FRAMES
+from medvid.prediction.lesions.following import THRESHOLDS, Components
+from medvid.runs.model_warnings import NO_HEALTHY_FRAMES
 from medvid_core.arrays import Floats
 from medvid_core.cases import Case
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.errors import DataError
 from medvid_core.evaluation.scoring import score_cases
 from medvid_core.metrics import CaseMetric, Metric, ScoredFrames
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 
 _MIN_KEPT_FRACTION = 0.95
 """At least this fraction of the validation lesions that the network detects must pass the threshold."""
@@ -50,7 +50,7 @@ def fit_lesion_threshold(session: Session, held_out: HeldOutPredictions) -> dict
     inherited = session.run.record.get("earlier_lesions", {})
     had_empty_frames = session.info.lesions.get("had_empty_frames")
     if had_empty_frames is None:
-        contents = Content.of_each(session.data.list_used("train"), [output])
+        contents = CaseContent.scan_cases(session.data.list_used("train"), [output])
         had_empty_frames = inherited.get("had_empty_frames") or float(has_empty_frames(output, contents))
     if not had_empty_frames:
         session.note(NO_HEALTHY_FRAMES)
@@ -111,7 +111,7 @@ def _fit_level(session: Session, threshold: float) -> dict[str, float]:
     if not (threshold and videos):
         return {}
     network = copy.copy(session.network)
-    network.medvid = replace(describe(network), lesions={"threshold": threshold})  # type: ignore[assignment]
+    network.medvid = replace(get_model_info(network), lesions={"threshold": threshold})  # type: ignore[assignment]
     outputs = (session.scorer.masks,) if session.scorer.masks else ()
     dice, false_components, with_lesions = _sum_curves(session, [LevelCurves(outputs)], videos, network, count=3)
     if not with_lesions[0]:  # nothing shows what a level would cost
@@ -134,7 +134,7 @@ def _sum_curves(
     """Return the curves of some metrics at all `THRESHOLDS`, summed over the cases, [count,N]."""
     scorer = replace(session.scorer, metrics=tuple(metrics))
     counts = np.zeros((count, len(THRESHOLDS)))
-    track = partial(session.progress.track, what="threshold of lesions")
+    track = partial(session.progress.track, title="threshold of lesions")
     with suppress(DataError), session.stop.waiting():  # validation has said why no case can be scored
         for row in score_cases(network, cases, scorer, session.accelerator, track):
             if row.curves:
@@ -152,11 +152,11 @@ class LevelCurves(Metric):
         values = list_lesion_values(self.outputs[0])
         curves = []
         for maps, mask in zip(frames.probabilities.numpy(), frames.mask_array, strict=True):
-            components = Pieces(maps, values)
+            components = Components(maps, values)
             is_annotated = np.isin(mask, values)
             is_kept = components.peaks >= THRESHOLDS[:, None]
-            areas = np.bincount(components.numbers[mask != UNLABELLED], minlength=len(components.peaks) + 1)[1:]
-            overlaps = np.bincount(components.numbers[is_annotated], minlength=len(components.peaks) + 1)[1:]
+            areas = np.bincount(components.ids[mask != UNLABELLED], minlength=len(components.peaks) + 1)[1:]
+            overlaps = np.bincount(components.ids[is_annotated], minlength=len(components.peaks) + 1)[1:]
             dice = 2 * is_kept @ overlaps / (is_kept @ areas + max(1, int(is_annotated.sum())))
             is_false = (areas > 0) & (overlaps == 0)
             has_lesion = np.full(len(dice), is_annotated.any())

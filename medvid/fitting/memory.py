@@ -12,14 +12,14 @@ from torch import Tensor, nn
 from medvid.fitting.layers.normal_memory.cues import CUES, MemoryBank
 from medvid.fitting.layers.normal_memory.network import NormalMemory
 from medvid.fitting.memory_weights import fit_weighting
-from medvid.fitting.patients import HeldOutPredictions, collect_from_cases, divide_patients, list_patient_ids
+from medvid.fitting.patients import HeldOutPredictions, collect_from_cases, list_patient_ids, split_patients_into_folds
 from medvid.fitting.session import Session
 from medvid.formatting import counted
 from medvid.prediction.pipeline import predict_case
 from medvid_core.arrays import Array, Floats
 from medvid_core.cases import Case
 from medvid_core.errors import DataError
-from medvid_core.inference.answers import with_truth
+from medvid_core.inference.scored_cases import make_scored_case
 from medvid_core.tasks import task_of
 
 _NUM_FOLDS = 5
@@ -105,12 +105,14 @@ def fit_memory(network: NormalMemory, session: Session) -> HeldOutPredictions:
 
     # Cross-validate the weighting too, so that the returned scores are those of unseen patients.
     scored = []
-    for fold in divide_patients(patients, _NUM_FOLDS):
+    for fold in split_patients_into_folds(patients, _NUM_FOLDS):
         training_cues = [cues for case, cues in held_out_cues if patient_of[case.case_id] not in fold]
         fold_weighting = fit_weighting(training_cues, abnormal_cues) if training_cues and abnormal_cues else weighting
         for case, cues in held_out_cues:
             if patient_of[case.case_id] in fold:
-                scored.append(with_truth(case, outputs, {network.output: torch.from_numpy(fold_weighting.score(cues))}))
+                scored.append(
+                    make_scored_case(case, outputs, {network.output: torch.from_numpy(fold_weighting.score(cues))})
+                )
     return {network.output: scored}
 
 

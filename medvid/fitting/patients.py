@@ -7,7 +7,7 @@ from typing import NamedTuple
 import numpy as np
 from torch import nn
 
-from medvid.fitting.session import Session, score
+from medvid.fitting.session import Session, score_and_summarise
 from medvid.prediction.windows import Windows
 from medvid_core.arrays import Array
 from medvid_core.cases import Case
@@ -32,7 +32,7 @@ class Gain(NamedTuple):
         """Summarise the gain of each patient."""
         return cls(gains.mean(), gains.std(ddof=1) / np.sqrt(len(gains)) if len(gains) > 1 else np.inf)
 
-    def suffices(self, standard_errors: float = 0.0, allowed_loss: float = 0.0) -> bool:
+    def is_sufficient(self, standard_errors: float = 0.0, allowed_loss: float = 0.0) -> bool:
         """Return whether to keep the component. It wins a tie, unless ``standard_errors`` requires a margin."""
         margin = standard_errors * self.standard_error + 1e-9 if standard_errors else 0.0
         return bool(self.mean + allowed_loss >= margin)
@@ -44,7 +44,9 @@ def list_patient_ids(videos: Sequence[Case]) -> list[str]:
     return patients if len(set(patients)) > 1 else [video.case_id for video in videos]
 
 
-def divide_patients(patients: Iterable[str], folds: int, random: np.random.Generator | None = None) -> list[set[str]]:
+def split_patients_into_folds(
+    patients: Iterable[str], folds: int, random: np.random.Generator | None = None
+) -> list[set[str]]:
     """Return the held-out patients of each fold. There are fewer than ``folds`` folds if patients are too few."""
     order = sorted(set(patients))
     if random is not None:
@@ -57,7 +59,7 @@ def predict_validation(session: Session, model: nn.Module, title: str) -> list[S
     damaged = session.run.record.get("damaged", {})
     cases = [case for case in session.list_cases_to_score("val") if case.case_id not in damaged]
     try:
-        rows = score(session, model, cases, title)[0] if cases else []
+        rows = score_and_summarise(session, model, cases, title)[0] if cases else []
     except DataError as error:
         session.note(f"no validation case can be used for the {title}: {error}")
         return []
@@ -83,11 +85,11 @@ def collect_from_cases[Result](
     """
     accelerator = session.accelerator
     study = session.config.study
-    unusable_ids = session.data.omitted.union(session.data.absent, session.state.damaged)
+    unusable_ids = session.data.omitted.union(session.data.missing_clip_counts, session.state.damaged)
     cases = [
         case
         for case in videos
-        if case.case_id not in unusable_ids and study.takes(case.view) and has_target(case, *outputs)
+        if case.case_id not in unusable_ids and study.includes_view(case.view) and has_target(case, *outputs)
     ]
     results: dict[str, Result | str] = {}
     group = create_waiting_group(accelerator.num_processes)

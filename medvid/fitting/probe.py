@@ -18,14 +18,14 @@ from medvid.fitting.ridge import RidgeFit, fit_smallest_feature_set
 from medvid.fitting.scales import MIN_FACTOR, FitTargets, fit_scales
 from medvid.fitting.session import Session
 from medvid.formatting import counted
-from medvid.prediction.gate import Withheld
 from medvid.prediction.pipeline import predict_case
+from medvid.prediction.withholding import Withheld
 from medvid_core.arrays import Floats
 from medvid_core.cases import Case
 from medvid_core.errors import DataError
-from medvid_core.inference.answers import with_truth
+from medvid_core.inference.scored_cases import make_scored_case
 from medvid_core.metrics import ScoredCase
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
@@ -95,10 +95,10 @@ def fit_probe(probe: LinearProbe, session: Session) -> HeldOutPredictions:
         line.bias.copy_(torch.tensor(probe_weight * fit.bias))
         line.share.fill_(network_weight)
         if not network_weight:
-            constants += compress(Withheld.name_answers(output), fit.are_constant)
+            constants += compress(Withheld.list_value_names(output), fit.are_constant)
         session.note(f"{output.name}: {description}; {verdict}", "detail")
     network: Any = session.network
-    network.medvid = replace(describe(network), constants=tuple(constants))
+    network.medvid = replace(get_model_info(network), constants=tuple(constants))
     session.run.update(
         caveat="" if probe.uses_network else PROBE_ALONE, fitted_on_validation=refits, motion_shares=motion_weights
     )
@@ -121,7 +121,7 @@ def _predict_held_out(
         standardised.extend(_stack_scores(output, fit, validation) @ np.array(factors))
     predictions = (torch.from_numpy(np.array(output.center) + np.array(output.scale) * row) for row in standardised)
     pairs = zip([*training, *validation], predictions, strict=True)
-    return [with_truth(video.case, [output], {output.name: prediction}) for video, prediction in pairs]
+    return [make_scored_case(video.case, [output], {output.name: prediction}) for video, prediction in pairs]
 
 
 def _extract_features(probe: LinearProbe, session: Session, split: str) -> list[VideoFeatures]:

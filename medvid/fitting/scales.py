@@ -6,9 +6,9 @@ import numpy as np
 import numpy.typing as npt
 from scipy import optimize, special
 
-from medvid.evaluation.findings import events
+from medvid.evaluation.findings import encode_binary_targets
 from medvid.fitting.patients import Gain
-from medvid.prediction.pooling.bags import are_shares
+from medvid.prediction.pooling.bags import is_distribution
 from medvid_core.arrays import Floats
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
@@ -43,10 +43,10 @@ class FitTargets:
         if task_of(output).numeric:
             values = (true.reshape(len(true), -1) - np.array(output.center or 0.0)) / np.array(output.scale or 1.0)
             return cls(values, patients, weights, "none")
-        values = events(output, true).reshape(len(true), -1)
-        if balanced and are_shares(output):
+        values = encode_binary_targets(output, true).reshape(len(true), -1)
+        if balanced and is_distribution(output):
             weights = 1 / (values @ values.sum(0))
-        return cls(values, patients, weights / weights.mean(), "softmax" if are_shares(output) else "sigmoid")
+        return cls(values, patients, weights / weights.mean(), "softmax" if is_distribution(output) else "sigmoid")
 
     def column(self, column: int) -> FitTargets:
         """Return the targets of one label or number."""
@@ -86,7 +86,7 @@ class FitTargets:
     def is_clearly_better(self, better: Floats, worse: Floats) -> bool:
         """Whether the losses [N] of one model are below another's by more than a standard error over patients."""
         gains = np.bincount(np.unique(self.patients, return_inverse=True)[1], worse - better)
-        return Gain.measure(gains).suffices(standard_errors=1)
+        return Gain.measure(gains).is_sufficient(standard_errors=1)
 
 
 @dataclass(frozen=True)

@@ -8,24 +8,24 @@ from typing import Any
 import torch
 from torch import nn
 
-from medvid.cohort.parts import Data
+from medvid.cohort.split_data import SplitData
 from medvid.cohort.training_clips import build_training_clips, plan_training_clips, restrict_mirroring
-from medvid.evaluation.alarms import set_alarms
-from medvid.evaluation.metric_choice import find_directions, metric_names
-from medvid.evaluation.scorer import Scorer, without_further_metrics
+from medvid.evaluation.alarms import set_alarm_thresholds
+from medvid.evaluation.metric_choice import find_directions, resolve_metric_names
+from medvid.evaluation.scorer import Scorer, drop_extra_metrics
 from medvid.own.transforms import build_transform
-from medvid.prediction.abilities import Abilities, find_abilities
+from medvid.prediction.capabilities import Capabilities, detect_capabilities
 from medvid.prediction.studies import merge_into_studies
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import RunConfig
 from medvid.system.progress import Progress
 from medvid_core.cases import Case
 from medvid_core.data.loader import ClipPlan
-from medvid_core.data.sampling import ClipItem, RankBatches
+from medvid_core.data.sampling import ClipItem, RankBatchSampler
 from medvid_core.data.training_clips import TrainingClips
 from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.losses.base import Loss
-from medvid_core.models.build import Base
+from medvid_core.models.build import BaseWeights
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import Registry
 from medvid_core.specs import MetricSpec
@@ -64,10 +64,10 @@ class Session(RunContext):
     progress: Progress
     composed: ResolvedConfig
     registry: Registry
-    data: Data
+    data: SplitData
     training_cases: Sequence[Case]
     items: Sequence[ClipItem]
-    batches: RankBatches
+    batches: RankBatchSampler
     prepared: Mapping[str, Any]
     network: nn.Module
     info: ModelInfo
@@ -78,7 +78,7 @@ class Session(RunContext):
     loss_module: nn.Module | None
     scorer: Scorer
     backend: dict[str, Any] | None
-    base: Base | None
+    base: BaseWeights | None
     import_report: ImportReport | None
 
     @property
@@ -87,9 +87,9 @@ class Session(RunContext):
         return self.composed.config
 
     @cached_property
-    def abilities(self) -> Abilities:
+    def abilities(self) -> Capabilities:
         """The optional capabilities of the network, detected on first access."""
-        return find_abilities(self.network)
+        return detect_capabilities(self.network)
 
     @property
     def scored_network(self) -> nn.Module:
@@ -116,18 +116,18 @@ class Session(RunContext):
     def list_cases_to_score(self, split: str, with_omitted: bool = False) -> list[Case]:
         """Return the cases of a split. Videos that are pooled into one prediction per study are merged into a case."""
         split_cases = self.data.splits[split] if with_omitted else self.data.list_used(split)
-        cases = [case for case in split_cases if case.case_id not in self.data.absent]
-        if self.data.drawn_only:
+        cases = [case for case in split_cases if case.case_id not in self.data.missing_clip_counts]
+        if self.data.scores_manual_only:
             cases = [case.drop_model_labels() for case in cases]
         return merge_into_studies(cases, self.info.pooling, self.data.index.cases)
 
     def higher_is_better(self, metric: str) -> bool:
         """Return whether larger values of a metric are better. ``metric`` is its name in the settings or the tables."""
-        directions = find_directions(metric_names(self.config.metrics, self.scorer.outputs))
+        directions = find_directions(resolve_metric_names(self.config.metrics, self.scorer.outputs))
         return directions[metric] if metric in directions else self.registry.get(MetricSpec, metric).higher_is_better
 
 
-def score(
+def score_and_summarise(
     session: Session,
     model: nn.Module,
     cases: Sequence[Case],
@@ -145,8 +145,8 @@ def score(
         alarms: alarm thresholds that were chosen on other cases.
         final: compute every metric, including those that validation skips.
     """
-    scorer = session.scorer if final else without_further_metrics(session.scorer, session.config.metrics)
+    scorer = session.scorer if final else drop_extra_metrics(session.scorer, session.config.metrics)
     rows = score_and_record(session, scorer, model, cases, description)
     if alarms:
-        set_alarms(rows, alarms)
+        set_alarm_thresholds(rows, alarms)
     return rows, scorer.summarise(rows)

@@ -47,7 +47,7 @@ def fit_shrinkage(session: Session, held_out: HeldOutPredictions) -> dict[str, A
     return {"shrinkage": fits}
 
 
-def estimate_share(corrections: Floats, residuals: Floats, patients: Array) -> float:
+def estimate_network_weight(corrections: Floats, residuals: Floats, patients: Array) -> float:
     """Return the weight, from 0 to 1, of a network's corrections [N], given the residuals [N] of the baseline.
 
     It is their least-squares slope, reduced by its uncertainty (the non-negative garrote). The standard error comes
@@ -63,7 +63,7 @@ def estimate_share(corrections: Floats, residuals: Floats, patients: Array) -> f
     jackknife_slopes = (products.sum() - products) / (squares.sum() - squares)
     gain = Gain(slope, math.sqrt(degrees_of_freedom * jackknife_slopes.var()))
     critical_t = special.stdtrit(degrees_of_freedom, _CONFIDENCE)
-    if not gain.suffices(critical_t):
+    if not gain.is_sufficient(critical_t):
         return 0.0
     return round(min(1.0, float(slope - (critical_t * gain.standard_error) ** 2 / slope)), 2)
 
@@ -147,7 +147,7 @@ def _choose_weight(corrections: Floats, residuals: Floats, patients: Array, defa
     if num_patients < 2:
         evidence = "The network is unproven: judging it takes at least two validation patients (split.val)."
         return default_weight, evidence
-    weight = estimate_share(corrections, residuals, patients)
+    weight = estimate_network_weight(corrections, residuals, patients)
     baseline_mae, network_mae, blend_mae = (
         np.abs(residuals - factor * corrections).mean() for factor in (0, 1, weight)
     )

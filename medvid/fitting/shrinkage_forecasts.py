@@ -9,8 +9,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from medvid.fitting.patients import divide_patients
-from medvid.statistics.forecasting import COVERAGE, DAY_S, Forecaster, fit_mixed, list_courses, unpack_course
+from medvid.fitting.patients import split_patients_into_folds
+from medvid.statistics.forecasting import COVERAGE, DAY_S, Forecaster, fit_mixed_parameters, list_courses, unpack_course
 from medvid.statistics.mixed_model import Course
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import Case
@@ -25,11 +25,13 @@ _TIE_FACTOR = 1.1
 def choose_forecaster(training: Sequence[Case], validation: Sequence[Case], name: str) -> tuple[Forecaster, Floats]:
     """Return the best model of the earlier values, and its held-out forecasts [N,1] for both lists of cases."""
     cases = [*training, *validation]
-    folds = divide_patients((case.group_id for case in training), _NUM_FOLDS)
+    folds = split_patients_into_folds((case.group_id for case in training), _NUM_FOLDS)
     mixed_models = []
     for held_out in (*folds, set()):
         courses = list_courses([case for case in training if case.group_id not in held_out], name)
-        mixed_models.append(fit_mixed([[(time_s / DAY_S, value) for time_s, value in course] for course in courses]))
+        mixed_models.append(
+            fit_mixed_parameters([[(time_s / DAY_S, value) for time_s, value in course] for course in courses])
+        )
     model_by_patient = {patient: mixed_models[index] for index, fold in enumerate(folds) for patient in fold}
     inputs = [(model_by_patient.get(case.group_id, mixed_models[-1]), _read_course(case, name)) for case in cases]
     methods = ["carry-forward"]

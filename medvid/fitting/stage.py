@@ -17,26 +17,26 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid.fitting.layers.temporal_stage import CLIP_FRAMES, JUDGING_SHARE, LEAST_FRAMES, cues
+from medvid.fitting.layers.temporal_stage import CLIP_FRAMES, MIN_VIDEO_FRAMES, VALIDATION_CLIP_RATIO, cues
 from medvid.fitting.layers.temporal_stage.stage import MIN_OVERLAP, TemporalStage
 from medvid.fitting.muon import Muon
-from medvid.fitting.patients import choose_windows, divide_patients
+from medvid.fitting.patients import choose_windows, split_patients_into_folds
 from medvid.fitting.replay import StepReplay
 from medvid.fitting.session import Session
-from medvid.fitting.stage_examples import Random, SegmentedClip, draw_example
-from medvid.fitting.stage_proof import AnnotatedClip, judge_stage
+from medvid.fitting.stage_examples import Random, SegmentedClip, sample_example
+from medvid.fitting.stage_validation import AnnotatedClip, validate_stage
 from medvid.own.copying import copy_module
 from medvid.prediction.adapting.reading import harmonise_all
-from medvid.prediction.batching.sizes import count_filling_windows
+from medvid.prediction.batching.sizes import choose_gpu_batch_size
 from medvid.system.background import has_safe_readers
-from medvid.system.cards import is_experimental_enabled
-from medvid.system.helpers import map_on_cores
+from medvid.system.current_gpu import is_experimental_enabled
+from medvid.system.helper_threads import map_on_cores
 from medvid.system.progress import Progress
 from medvid_core.cases import UNLABELLED, Case, Sample
 from medvid_core.data.loader import ClipPlan, load_sample
 from medvid_core.data.sampling import list_labelled_frames
 from medvid_core.errors import DataError
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_core.runtime.transfers import send
 
 _DEFAULT_STEPS = 600
@@ -60,19 +60,19 @@ def fit_temporal_stage(stage: TemporalStage, session: Session) -> None:
     device = session.accelerator.device
     fitted = copy_module(stage).to(device if device.type == "cuda" else "cpu").float()  # other GPUs have no graphs
     if session.run.main:
-        session.note(f"the temporal stage {_fit_and_judge(fitted, session, steps)}")
+        session.note(f"the temporal stage {_fit_and_validate(fitted, session, steps)}")
     before = nn.utils.parameters_to_vector(stage.parameters())
     with session.stop.waiting():
         stage.load_state_dict(session.accelerator.gather_objects(fitted.cpu().state_dict())[0])
     if session.info.lesions and not before.equal(nn.utils.parameters_to_vector(stage.parameters())):
-        session.network.medvid = replace(describe(session.network), lesions={})  # type: ignore[assignment]
+        session.network.medvid = replace(get_model_info(session.network), lesions={})  # type: ignore[assignment]
         session.note(
             "the threshold of lesions in --weights was for the earlier stage: train.lesion_threshold applies, where "
             "null fits a new one, and 0 keeps every lesion"
         )
 
 
-def _fit_and_judge(stage: TemporalStage, session: Session, steps: int) -> str:
+def _fit_and_validate(stage: TemporalStage, session: Session, steps: int) -> str:
     """Train the stage, and turn it off again if it does harm. Return a description of the outcome."""
     spec = session.info.clip
     random = np.random.default_rng(session.config.seed)
@@ -84,19 +84,19 @@ def _fit_and_judge(stage: TemporalStage, session: Session, steps: int) -> str:
     clips = [_reduce_clip(stage, clip) for clip in _segment_clips(session, train_ranges, "train", device)]
     if not clips:
         outcome = "stays as the initial weights have it" if stage.strength else "stays off"
-        return f"{outcome}: its training needs videos of at least {LEAST_FRAMES} frames"
+        return f"{outcome}: its training needs videos of at least {MIN_VIDEO_FRAMES} frames"
     if (overlap := measure_overlap(clips)) < MIN_OVERLAP:
         nn.init.zeros_(stage.strength)
         return (
             "stays off, because the structures jump: the masks of neighbouring frames have a Dice of only "
             f"{overlap:.2f}. Each frame is segmented alone"
         )
-    val_ranges = _choose_clips(val_videos, math.ceil(JUDGING_SHARE * num_clips), random)
+    val_ranges = _choose_clips(val_videos, math.ceil(VALIDATION_CLIP_RATIO * num_clips), random)
     model = session.composed.model
     fit_stage(stage, clips, steps, random, session.progress, model.capturable and model.change is None)
     if (output := session.scorer.masks) and output.lesions and session.config.train.lesion_threshold != 0:
         stage.is_lesion = torch.tensor([float(name in output.lesions) for name in output.mask_classes]).to(device)
-    is_kept, evidence = judge_stage(stage, _segment_clips(session, val_ranges, "val", device), patient_noun)
+    is_kept, evidence = validate_stage(stage, _segment_clips(session, val_ranges, "val", device), patient_noun)
     nn.init.constant_(stage.strength, is_kept)
     return f"is kept: {evidence}" if is_kept else f"is dropped, so each frame is segmented alone: {evidence}"
 
@@ -112,14 +112,14 @@ def _split_videos(session: Session, random: Random) -> tuple[list[Case], list[Ca
     if validation := _select_usable(video.drop_model_labels() for video in session.data.list_used("val")):
         return training, list(harmonise_all(session.info, validation)), "validation patient"
     annotated = _select_usable(video.drop_model_labels() for video in training)
-    held_out = divide_patients((video.group_id for video in annotated), 4, random)[0] if annotated else set()
+    held_out = split_patients_into_folds((video.group_id for video in annotated), 4, random)[0] if annotated else set()
     if remaining := [video for video in training if video.group_id not in held_out]:
         return remaining, [video for video in annotated if video.group_id in held_out], "left-out training patient"
     return training, annotated, "training patient"
 
 
 def _select_usable(videos: Iterable[Case]) -> list[Case]:
-    return [video for video in videos if video.frames >= LEAST_FRAMES and video.mask_count]
+    return [video for video in videos if video.frames >= MIN_VIDEO_FRAMES and video.mask_count]
 
 
 def _choose_clips(videos: Sequence[Case], count: int, random: Random) -> list[tuple[Case, range]]:
@@ -144,7 +144,7 @@ def _segment_clips(
     assert output is not None
     single_frames = replace(windows.clips, config=replace(windows.clip, frames=1, overlap=0)).adapt_to(network)
     windows = replace(windows, clips=single_frames)
-    batch_size = max(windows.batch_size, count_filling_windows(windows.clip, windows.device))
+    batch_size = max(windows.batch_size, choose_gpu_batch_size(windows.clip, windows.device))
     may_use_threads = windows.has_safe_code and all(has_safe_readers(video) for video, _ in clips)
     map_clips = map_on_cores if may_use_threads and windows.device.type == "cuda" else map
     all_samples = map_clips(partial(_read_frames, single_frames), clips)
@@ -211,7 +211,7 @@ def fit_stage(
         take_step = StepReplay(take_step, optimizer)
     for step in progress.track(range(steps), "temporal stage"):
         rate = _LEARNING_RATE * min((step + 1) / _WARM_UP_STEPS, 1 - step / steps)
-        clean, disturbed = draw_example(clips, random)
+        clean, disturbed = sample_example(clips, random)
         example = [send(tensor, device) for tensor in (*clean, *disturbed)]
         take_step(torch.full((), rate, device=device) if device.type == "cuda" else rate, *example)
     nn.init.ones_(stage.strength)

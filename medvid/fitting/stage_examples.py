@@ -42,7 +42,7 @@ class SegmentedClip(NamedTuple):
     logits: Tensor
 
 
-def draw_example(clips: Sequence[SegmentedClip], random: Random) -> tuple[SegmentedClip, SegmentedClip]:
+def sample_example(clips: Sequence[SegmentedClip], random: Random) -> tuple[SegmentedClip, SegmentedClip]:
     """Return a random training pair: the target clip, and the same clip as the stage's input, usually disturbed."""
     clean = _augment(clips[int(random.integers(len(clips)))], random)
     length = len(clean.images)

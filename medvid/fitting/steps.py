@@ -9,7 +9,6 @@ from medvid.evaluation.output_cache import OutputCache
 from medvid.fitting.calibration import fit_calibration
 from medvid.fitting.class_weights import find_class_weights
 from medvid.fitting.decoder import fit_decoders
-from medvid.fitting.form import describe_training
 from medvid.fitting.layers.base import FittedLayer
 from medvid.fitting.layers.decoding.layer import Decoders
 from medvid.fitting.layers.linear_probe import LinearProbe
@@ -23,8 +22,9 @@ from medvid.fitting.session import Session
 from medvid.fitting.shrinkage import fit_shrinkage
 from medvid.fitting.stage import fit_temporal_stage
 from medvid.fitting.thresholds import fit_thresholds
+from medvid.fitting.training_statistics import describe_training
 from medvid.settings.origins import COMMAND_LINE
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_core.specs import PoolingSpec, resolve
 
 
@@ -72,7 +72,7 @@ STEPS = (
 )
 
 
-def fit_parts(session: Session, cache: OutputCache) -> None:
+def run_fitting_steps(session: Session, cache: OutputCache) -> None:
     """Call the ``after_training`` of plugins' layers, and then run each of the `STEPS`.
 
     The session's scorer uses the ``cache``. Fitting a layer changes the network, so those steps run without it. The
@@ -82,22 +82,24 @@ def fit_parts(session: Session, cache: OutputCache) -> None:
     uncached = replace(session, scorer=replace(session.scorer, run_network=operator.call))
     # A plugin may still add layers, so it gets a copy of the session, whose cached abilities are then discarded.
     plugin_session = replace(uncached)
-    for name in plugin_session.abilities.late_layers:
+    for name in plugin_session.abilities.post_training_layers:
         layer = network.get_submodule(name)
         layer.after_training(plugin_session)
         # The base class's method only requests a fit, so the network is unchanged.
         if getattr(layer.after_training, "__func__", None) is not FittedLayer.after_training:
-            cache.forget()
-    held_out = session.abilities.collect_left_out_scores()
+            cache.invalidate()
+    held_out = session.abilities.collect_held_out_scores()
     for step in STEPS:
         if step.layer:
             for layer in network.modules():
                 if isinstance(layer, step.layer) and layer.asks_for_fit and not _keep_inherited(session, step, layer):
                     is_stage = step.layer is TemporalStage
                     held_out |= step.fit(layer, session if is_stage else uncached) or {}
-                    cache.forget(keeps_single_frames=is_stage)
-        elif held_out or not _keep_inherited(session, step, describe(network)):  # held-out predictions imply a new fit
-            network.medvid = replace(describe(network), **step.fit(session, held_out))
+                    cache.invalidate(keeps_single_frames=is_stage)
+        elif held_out or not _keep_inherited(
+            session, step, get_model_info(network)
+        ):  # held-out predictions imply a new fit
+            network.medvid = replace(get_model_info(network), **step.fit(session, held_out))
 
 
 def _keep_inherited(session: Session, step: FittingStep, holder: object) -> bool:
@@ -118,7 +120,7 @@ def _is_set_by_user(session: Session, name: str) -> bool:
     return origin == COMMAND_LINE or (is_changed and not origin.is_derived)
 
 
-def judges_network(session: Session) -> bool:
+def uses_validation_for_blending(session: Session) -> bool:
     """Return whether the validation patients will weigh the trained network against a linear probe or a baseline.
 
     If so, they must not also select the checkpoint, which would then seem better than it is. A temporal stage, or a

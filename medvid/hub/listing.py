@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from medvid.formatting import printable
+from medvid.formatting import escape_control_characters
 from medvid.runs.weights import find_backbone_importer
 from medvid_core.errors import ConfigError, did_you_mean
 from medvid_core.specs import ModelSpec, Weights
@@ -60,10 +60,10 @@ def _describe(weights: Weights, models: list[str]) -> dict[str, Any]:
 
 
 def _print_details(weights: Weights, models: list[str]) -> None:
-    print(printable(weights.name))
+    print(escape_control_characters(weights.name))
     for key, value in _describe(weights, models).items():
         if value:
-            print(printable(f"  {key:<11}  {value if isinstance(value, str) else ', '.join(value)}"))
+            print(escape_control_characters(f"  {key:<11}  {value if isinstance(value, str) else ', '.join(value)}"))
 
 
 def _print_table(entries: list[tuple[Weights, list[str]]], backbone_models: list[str]) -> None:
@@ -75,7 +75,7 @@ def _print_table(entries: list[tuple[Weights, list[str]]], backbone_models: list
         )
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
-        print(printable("  ".join(map(str.ljust, row, widths, strict=True)).rstrip()))
+        print(escape_control_characters("  ".join(map(str.ljust, row, widths, strict=True)).rstrip()))
     if backbone_models:
         print(f"\nThe models with a backbone also take any timm/NAME: {', '.join(backbone_models)}.")
     print("For the data, terms, address and checksum of one, type: medvid-run plugins weights NAME")

@@ -13,18 +13,24 @@ from typing import Any
 from torch import Tensor
 
 from medvid.hub.download import download, explain_manual_download, find_in_hub_cache, has_wrong_checksum
-from medvid.runs.weights import as_weights, find_backbone_importer, index_by_name, list_backbone_settings, list_prefixes
+from medvid.runs.weights import (
+    describe_as_weights,
+    find_backbone_importer,
+    index_by_name,
+    list_backbone_settings,
+    list_prefixes,
+)
 from medvid.system.progress import Progress
 from medvid_core import plugins
-from medvid_core.errors import CheckpointError, ConfigError, did_you_mean, few, quoted
+from medvid_core.errors import CheckpointError, ConfigError, did_you_mean, join_truncated, shell_quote
 from medvid_core.io import checkpoint
-from medvid_core.io.files import NoLocksError, locked, sha256
-from medvid_core.models.build import MODEL_FILE, model_file
+from medvid_core.io.files import NoLocksError, hold_lock, sha256
+from medvid_core.models.build import MODEL_FILE, find_model_file
 from medvid_core.models.info import ModelInfo
-from medvid_core.remedies import for_path
+from medvid_core.remedies import advise_on_path
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import ModelSpec, Settings, Weights, resolve
-from medvid_core.weights import downloads, read_state, unwrap_state
+from medvid_core.weights import get_download_folder, read_state, unwrap_state
 
 MAX_SILENT_DOWNLOAD_MB = 120
 """Larger downloads need the user's consent, as do those of unknown size or with restricted terms."""
@@ -34,27 +40,27 @@ MIN_BACKBONE_KEYS = 50
 
 
 @dataclass(frozen=True)
-class Found:
+class WeightsFile:
     """A file of initial weights, which may still have to be downloaded.
 
     Attributes:
         path: where the file is, or will be after `fetch`.
         source: the importer that reads it; None for a model file of medvid, or if that is unknown.
-        listed: its origin, terms and settings, as far as they are known; None if nothing is.
-        named: whether the user gave a name from a model card instead of a file.
-        trained: the model description in the file, if it is a complete medvid model of this architecture.
+        description: its origin, terms and settings, as far as they are known; None if nothing is.
+        is_named: whether the user gave a name from a model card instead of a file.
+        trained_model: the model description in the file, if it is a complete medvid model of this architecture.
     """
 
     path: Path
     source: str | None
-    listed: Weights | None = None
-    named: bool = False
-    trained: ModelInfo | None = None
+    description: Weights | None = None
+    is_named: bool = False
+    trained_model: ModelInfo | None = None
 
     @property
-    def present(self) -> bool:
+    def is_available(self) -> bool:
         """Whether the file is on this machine, so that `fetch` needs neither network nor consent."""
-        return self.path.is_file() or bool(self.listed and self.named and find_in_hub_cache(self.listed))
+        return self.path.is_file() or bool(self.description and self.is_named and find_in_hub_cache(self.description))
 
     def fetch(self, agreed: bool = False) -> Path:
         """Return the file. Named weights are downloaded if they are missing, and checked.
@@ -65,21 +71,22 @@ class Found:
         Raises:
             CheckpointError: the download was declined or failed, or the checksum is wrong.
         """
-        if self.listed is None or not self.named:
+        if self.description is None or not self.is_named:
             return self.path
-        if not self.present:
-            _confirm_download(self.listed, self.path, agreed)
+        if not self.is_available:
+            _confirm_download(self.description, self.path, agreed)
         path = self.path
         if not path.is_file():
-            path = _download_once(self.listed, path)
-        if has_wrong_checksum(path, self.listed):
+            path = _download_once(self.description, path)
+        if has_wrong_checksum(path, self.description):
             raise CheckpointError(
-                f"{path} is not the published file of {self.listed.name}: its checksum is wrong. Delete it and "
+                f"{path} is not the published file of {self.description.name}: its checksum is wrong. Delete it and "
                 "try again."
             )
-        checksum_status = "checksum verified" if self.listed.sha256 else "no checksum is known to verify it"
+        checksum_status = "checksum verified" if self.description.sha256 else "no checksum is known to verify it"
         Progress().say(
-            f"{self.listed.name} is in {path} ({checksum_status})", "detail" if self.listed.sha256 else "message"
+            f"{self.description.name} is in {path} ({checksum_status})",
+            "detail" if self.description.sha256 else "message",
         )
         return path
 
@@ -93,7 +100,7 @@ def _download_once(weights: Weights, path: Path) -> Path:
         path.parent.mkdir(parents=True, exist_ok=True)
         with ExitStack() as stack:
             with suppress(NoLocksError):  # at worst, two processes download it
-                stack.enter_context(locked(path.with_name(f".{path.name}.lock"), wait=True))
+                stack.enter_context(hold_lock(path.with_name(f".{path.name}.lock"), wait=True))
             if not path.is_file():
                 download(weights, path)
     except OSError as error:
@@ -106,7 +113,7 @@ def _download_once(weights: Weights, path: Path) -> Path:
     return path
 
 
-def find(models: Sequence[ModelSpec], path_or_name: Path, source: str | None = None) -> Found:
+def find_weights(models: Sequence[ModelSpec], path_or_name: Path, source: str | None = None) -> WeightsFile:
     """Resolve ``--weights`` and ``--source`` to a file and its description. Nothing is downloaded.
 
     Args:
@@ -121,7 +128,7 @@ def find(models: Sequence[ModelSpec], path_or_name: Path, source: str | None = N
     """
     source_name, _, submodule = (source or "").partition(":")
     if submodule:
-        whole_file = find(models, path_or_name, source_name)
+        whole_file = find_weights(models, path_or_name, source_name)
         return replace(whole_file, source=f"{whole_file.source or source_name}:{submodule}")
     listed_weights = index_by_name(weights for model in models for weights in model.card.weights)
     is_run = (path_or_name / MODEL_FILE).is_file() or StoredRun(path_or_name).is_run
@@ -129,22 +136,22 @@ def find(models: Sequence[ModelSpec], path_or_name: Path, source: str | None = N
         path_or_name = choose_model_file(path_or_name)
     if not path_or_name.is_file():
         weights = _require_named_weights(models, listed_weights, path_or_name)
-        return Found(downloads() / weights.file, weights.source, weights, named=True)
+        return WeightsFile(get_download_folder() / weights.file, weights.source, weights, is_named=True)
     if source in listed_weights:
-        return Found(path_or_name, listed_weights[source].source, listed_weights[source])
-    header = checkpoint.peek(path_or_name)
+        return WeightsFile(path_or_name, listed_weights[source].source, listed_weights[source])
+    header = checkpoint.read_header(path_or_name)
     if header:  # medvid wrote this file
         if models and "model" in header:
             return _describe_medvid_file(models, path_or_name, source, header)
-        return Found(path_or_name, source)
+        return WeightsFile(path_or_name, source)
     if not listed_weights and not any(model.recognises for model in models):
-        return Found(path_or_name, source)
+        return WeightsFile(path_or_name, source)
     return _identify_checkpoint(models, listed_weights, path_or_name, source)
 
 
 def _identify_checkpoint(
     models: Sequence[ModelSpec], listed_weights: Mapping[str, Weights], file: Path, source: str | None
-) -> Found:
+) -> WeightsFile:
     """Match a third-party checkpoint to published weights, by its keys, then its checksum, then its file name."""
     state = read_state(file)
     state |= unwrap_state(state)
@@ -157,7 +164,7 @@ def _identify_checkpoint(
     if not checksum_matches:
         recognised = _recognise_weights(models, file)
         if recognised and source in (None, recognised.source):
-            return Found(file, recognised.source, recognised)
+            return WeightsFile(file, recognised.source, recognised)
     name = re.sub(r"-[0-9a-f]{8}$", "", file.stem) + file.suffix  # some published names end in a hash
     candidates = checksum_matches or key_matches
     name_matches = [weights for weights in candidates if weights.file == name]
@@ -168,31 +175,32 @@ def _identify_checkpoint(
             f"but their settings or training data differ. Say which, for example: --source {candidates[0].name}"
         )
     if not candidates:
-        return Found(file, source, Weights(name=file.name, source=source or "", file=""))
+        return WeightsFile(file, source, Weights(name=file.name, source=source or "", file=""))
     match = candidates[0]
     is_verified = bool(checksum_matches) if match.sha256 else match.file == name
     is_published = len(candidates) == 1 and is_verified
-    return Found(file, match.source, match if is_published else _describe_key_match(file, candidates))
+    return WeightsFile(file, match.source, match if is_published else _describe_key_match(file, candidates))
 
 
-def find_backbone(model: ModelSpec, weights_file: Found, user_settings: Settings) -> Found:
-    """Complete the description of a checkpoint that `find` has not recognised, for a model that takes any backbone.
+def find_backbone(model: ModelSpec, weights_file: WeightsFile, user_settings: Settings) -> WeightsFile:
+    """Complete the description of a checkpoint that `find_weights` has not recognised, for a model that takes any
+    backbone.
 
     The backbone is the one that the user's settings name, or else a listed one whose keys lie anywhere in the file.
     """
     importer = find_backbone_importer(model)
     source_name, _, submodule = (weights_file.source or importer).partition(":")
-    is_unknown = weights_file.listed and not (
-        weights_file.named or weights_file.listed.settings or checkpoint.peek(weights_file.path)
+    is_unknown = weights_file.description and not (
+        weights_file.is_named or weights_file.description.settings or checkpoint.read_header(weights_file.path)
     )
-    if not (importer and source_name == importer and weights_file.listed and is_unknown):
+    if not (importer and source_name == importer and weights_file.description and is_unknown):
         return weights_file
     if backbone := next((user_settings[key] for key in list_backbone_settings(model) if user_settings.get(key)), None):
         settings = _list_backbone_requirements(model, str(backbone))
-        return Found(
+        return WeightsFile(
             weights_file.path,
             weights_file.source or importer,
-            replace(weights_file.listed, source=importer, settings=settings),
+            replace(weights_file.description, source=importer, settings=settings),
         )
     state = read_state(weights_file.path, submodule)
     modules = [
@@ -202,7 +210,7 @@ def find_backbone(model: ModelSpec, weights_file: Found, user_settings: Settings
     key_matches = [weights for weights in model.card.weights if any(_has_keys(module, weights) for module in modules)]
     if not (key_matches and _are_interchangeable(key_matches)):
         return weights_file
-    return Found(
+    return WeightsFile(
         weights_file.path,
         weights_file.source or key_matches[0].source,
         _describe_key_match(weights_file.path, key_matches),
@@ -264,12 +272,14 @@ def _require_named_weights(models: Sequence[ModelSpec], listed_weights: Mapping[
     if weights := find_by_name(models, name):
         return weights
     if folds := StoredRun(name).runs:
-        raise CheckpointError(f"{name} holds several models. Give one of its runs, such as {quoted(folds[0].path)}.")
+        raise CheckpointError(
+            f"{name} holds several models. Give one of its runs, such as {shell_quote(folds[0].path)}."
+        )
     _reject_weights_of_other_models(models, name.as_posix())
     name_hint = ", or see the names in: medvid-run plugins weights" if listed_weights else ""
     if any(map(find_backbone_importer, models)) and len(name.parts) == 2 and not name.parent.exists():
         name_hint += ". Of the Hugging Face Hub, medvid takes the ids listed there, and any timm/NAME"
-    remedy = for_path(name, did_you_mean(str(name), listed_weights).strip() or f"Check the path{name_hint}.")
+    remedy = advise_on_path(name, did_you_mean(str(name), listed_weights).strip() or f"Check the path{name_hint}.")
     raise CheckpointError(f"The weights file {name} does not exist. {remedy}")
 
 
@@ -283,7 +293,7 @@ def _reject_weights_of_other_models(models: Sequence[ModelSpec], name: str) -> N
     if not accepting_models or len(models) != 1:
         return
     listed_names = [weights.name for weights in models[0].card.weights]
-    accepted_text = f"It takes {few(listed_names)}" if listed_names else "It lists no published weights"
+    accepted_text = f"It takes {join_truncated(listed_names)}" if listed_names else "It lists no published weights"
     accepted_text += ", and any timm/NAME" if find_backbone_importer(models[0]) else ""
     raise CheckpointError(
         f"The model {models[0].name} cannot start from {name}. {accepted_text}; see: medvid-run plugins weights. For "
@@ -300,18 +310,18 @@ def _recognise_weights(models: Sequence[ModelSpec], path_or_name: Path) -> Weigh
 
 def _describe_medvid_file(
     models: Sequence[ModelSpec], file: Path, source: str | None, header: Mapping[str, Any]
-) -> Found:
+) -> WeightsFile:
     """Describe a file that medvid wrote, with its settings and the terms of the weights that it started from."""
     info = ModelInfo.from_header(header)
     file_spec = info.spec
-    weights = as_weights(info, file_spec, file.name)
+    weights = describe_as_weights(info, file_spec, file.name)
     # A derived model loads the weights as its base model, and applies its change afterwards.
     target_spec = file_spec if file_spec in models or models[0].base == info.name else models[0]
     is_same_model = target_spec is file_spec
     if "encoder" in target_spec.importers and "encoder" in file_spec.importers:
         source = source or (None if is_same_model and header.get("kind") == "model" else "encoder")
     elif not is_same_model:
-        return Found(file, source, replace(weights, settings={}))
+        return WeightsFile(file, source, replace(weights, settings={}))
     config_fields = fields(resolve(target_spec.config))
     model_keys = {f"model.{field.name}" for field in config_fields}
     model_keys.discard("model.scan_backend")  # it suited the machine that the file was trained on
@@ -325,7 +335,9 @@ def _describe_medvid_file(
         defaults = {f"model.{field.name}": field.default for field in config_fields}
         settings |= {key: defaults[key] for key in sorted(model_keys - settings.keys()) if defaults[key] is not MISSING}
     is_complete_model = is_same_model and source is None and "imported" not in header
-    return Found(file, source, replace(weights, settings=settings), trained=info if is_complete_model else None)
+    return WeightsFile(
+        file, source, replace(weights, settings=settings), trained_model=info if is_complete_model else None
+    )
 
 
 def _has_keys(state: Mapping[str, Tensor], weights: Weights) -> bool:
@@ -368,7 +380,7 @@ def _confirm_download(weights: Weights, path: Path, agreed: bool) -> None:
 def choose_model_file(run_or_file: os.PathLike[str] | str) -> Path:
     """Return a run's model file, or its best checkpoint if it has not finished. CheckpointError: it has neither."""
     run = StoredRun(run_or_file)
-    return run / run.BEST if _has_only_checkpoint(run) else model_file(run_or_file)
+    return run / run.BEST if _has_only_checkpoint(run) else find_model_file(run_or_file)
 
 
 def warn_if_unfinished(folder: Path | None) -> list[str]:

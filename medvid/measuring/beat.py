@@ -16,8 +16,16 @@ import numpy as np
 from scipy import ndimage
 
 from medvid.measuring.reasons import Reason
-from medvid.measuring.shapes import fill_holes, find_box, largest_piece, list_rim
-from medvid.measuring.ventricle import DISCS, NO_SURROUNDINGS, Surroundings, average_discs, discs, ejected, summed_discs
+from medvid.measuring.shapes import fill_holes, find_box, keep_largest_component, list_rim
+from medvid.measuring.ventricle import (
+    NO_SURROUNDINGS,
+    NUM_DISCS,
+    Surroundings,
+    average_discs,
+    compute_ejection_fraction,
+    compute_volume_ml,
+    measure_discs,
+)
 from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.data.cases import Case
 
@@ -92,7 +100,7 @@ class Beat:
 
     Attributes:
         frames: end diastole and end systole of the beat nearest to the mean, counted from 0; empty if there is none.
-        discs: the mean discs [2,DISCS+1] of all beats, see `medvid.measuring.ventricle.discs`; empty likewise.
+        discs: the mean discs [2,DISCS+1] of all beats, see `medvid.measuring.ventricle.measure_discs`; empty likewise.
         failure_reason: why none was measured.
         fractions: the ejection fraction of each beat, in percent.
         per_beat: the frames and the discs of each beat.
@@ -117,15 +125,15 @@ class _SegmentBeats(NamedTuple):
     excluded: Sequence[int] = ()
 
 
-def outline(
+def measure_outline(
     mask: Bools, pixel: tuple[float, float], surroundings: Surroundings = NO_SURROUNDINGS
 ) -> tuple[Floats, str]:
     """Return the discs of a cavity [H,W], and why they are not those of a whole ventricle (empty if they are)."""
-    cavity = largest_piece(mask)
+    cavity = keep_largest_component(mask)
     area = np.count_nonzero(cavity)
     if not area:
-        return discs(cavity, pixel), Reason.MISSING
-    cavity_discs = discs(
+        return measure_discs(cavity, pixel), Reason.MISSING
+    cavity_discs = measure_discs(
         fill_holes(find_box(cavity).cut(cavity)), pixel, surroundings
     )  # papillary muscles count as cavity
     if area < _MIN_COMPONENT_FRACTION * np.count_nonzero(mask):
@@ -162,15 +170,15 @@ def find_beat(
         get_surroundings: returns what lies around the cavity in a frame.
         map_frames: is used in place of ``map``, such as a pool of threads.
     """
-    unmeasured = np.full(DISCS + 1, np.nan)
+    unmeasured = np.full(NUM_DISCS + 1, np.nan)
 
     def measure(numbered: tuple[int, tuple[Bools, str]]) -> tuple[Floats, str]:
         frame, (mask, warning) = numbered
-        return (unmeasured, warning) if warning else outline(mask, pixel, get_surroundings(frame))
+        return (unmeasured, warning) if warning else measure_outline(mask, pixel, get_surroundings(frame))
 
     outlines = list(map_frames(measure, enumerate(itertools.zip_longest(masks, frame_warnings))))
     measured = np.array([frame_discs for frame_discs, _ in outlines])
-    volumes = np.array([summed_discs(frame_discs, frame_discs) for frame_discs in measured])
+    volumes = np.array([compute_volume_ml(frame_discs, frame_discs) for frame_discs in measured])
     problems = [problem for _, problem in outlines]
     interval_s = (seconds or 0) / max(1, len(volumes) - 1)
     segments = {
@@ -182,14 +190,14 @@ def find_beat(
     if best_segment.failure_reason:
         return Beat((), measured[:0], best_segment.failure_reason)
     ends = np.add(best_segment.beats, best_frames.start)
-    reasons = [problems[ed] or problems[es] or judge_areas(measured[[ed, es]]) for ed, es in ends]
+    reasons = [problems[ed] or problems[es] or explain_area_mismatch(measured[[ed, es]]) for ed, es in ends]
     if all(reasons):
         return Beat((), measured[:0], statistics.mode(reasons))
     is_measured = np.array([not reason for reason in reasons])
     interruptions = [best_frames.start + frame for frame in best_segment.excluded]
     interruptions += [*ends[~is_measured, 1].tolist(), *_list_gaps(problems, interval_s)]
     ends = ends[is_measured]
-    fractions = ejected(*volumes[ends].T)
+    fractions = compute_ejection_fraction(*volumes[ends].T)
     return Beat(
         frames=tuple(ends[abs(fractions - fractions.mean()).argmin()].tolist()),
         discs=average_discs(measured[ends]),
@@ -207,14 +215,16 @@ def _list_gaps(problems: Sequence[str], interval_s: float) -> list[int]:
     return [(gap.start + gap.stop) // 2 for gap in gaps]
 
 
-def judge_areas(ends: Floats) -> str:
+def explain_area_mismatch(ends: Floats) -> str:
     """Return why the discs [2,DISCS+1] at end diastole and end systole contradict their areas; empty if they do not.
 
     The volume falls like the area if a ventricle only shortens, and like its square if it only narrows.
     """
-    ed_area, es_area = ends[:, :DISCS].sum(1) * ends[:, DISCS]
-    fraction = ejected(*(summed_discs(frame_discs, frame_discs) for frame_discs in ends))
-    min_ef, max_ef = sorted([ejected(ed_area, es_area), ejected(ed_area**2, es_area**2)])
+    ed_area, es_area = ends[:, :NUM_DISCS].sum(1) * ends[:, NUM_DISCS]
+    fraction = compute_ejection_fraction(*(compute_volume_ml(frame_discs, frame_discs) for frame_discs in ends))
+    min_ef, max_ef = sorted(
+        [compute_ejection_fraction(ed_area, es_area), compute_ejection_fraction(ed_area**2, es_area**2)]
+    )
     return Reason.AREAS if fraction < min_ef - _EF_AREA_TOLERANCE or fraction > max_ef + _EF_AREA_TOLERANCE else ""
 
 
@@ -342,7 +352,9 @@ def _find_contractions(volumes: Floats, interval_s: float) -> list[_BeatFrames]:
     candidates = _find_falls(
         volumes, smooth, MASK_NOISE_PERCENT / 200 * volumes.max()
     )  # smoothing may halve a short beat
-    falls = [(ed, es) for ed, es in candidates if ejected(volumes[ed], volumes[es]) > MASK_NOISE_PERCENT]
+    falls = [
+        (ed, es) for ed, es in candidates if compute_ejection_fraction(volumes[ed], volumes[es]) > MASK_NOISE_PERCENT
+    ]
     is_recurring = len(falls) - len(strong) >= max(2, len(strong) - 1)
     return falls if is_recurring and all(_is_heartbeat(volumes, *ends, interval_s) for ends in falls) else strong
 
@@ -437,14 +449,14 @@ def _starts_on_plateau(curve: Floats, max_slope_fraction: float, errors: float) 
     return bool(is_at_top and slopes[0] - errors * covariance[2, 2] ** 0.5 < max_slope_fraction * slopes.max())
 
 
-def duration(case: Case) -> float | None:
+def get_duration_s(case: Case) -> float | None:
     """Return the seconds from the first frame of a video to the last; None if unknown."""
     if case.times_s:
         return case.times_s[-1] - case.times_s[0]
     return (case.frames - 1) / case.fps if case.fps else None
 
 
-def named_frames(case: Case) -> tuple[int, ...]:
+def get_annotated_ed_es_frames(case: Case) -> tuple[int, ...]:
     """Return the indices of the frames that the metadata ``ed_frame`` and ``es_frame`` name; empty unless both do."""
     source_frames = case.source_frames or range(case.frames)
     texts = (re.sub(r"\.0+$", "", case.metadata.get(key, "")) for key in ("ed_frame", "es_frame"))

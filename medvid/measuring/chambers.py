@@ -7,9 +7,9 @@ import numpy as np
 
 from medvid.measuring.beat import is_cut_off
 from medvid.measuring.reasons import Reason
-from medvid.measuring.shapes import fill_holes, largest_piece, list_pixels
+from medvid.measuring.shapes import fill_holes, keep_largest_component, list_pixels
 from medvid.measuring.surroundings import find_class
-from medvid.measuring.ventricle import Surroundings, cut_into_discs, find_landmarks, summed_discs
+from medvid.measuring.ventricle import Surroundings, compute_volume_ml, cut_into_discs, find_landmarks
 from medvid_core.arrays import Array, Bools
 from medvid_core.specs import OutputSpec
 
@@ -19,7 +19,7 @@ _NUM_SEGMENTS = 16
 
 def measure_wall(cavity: Bools, pixel: tuple[float, float], surroundings: Surroundings) -> float:
     """Return the length of a cavity's outline from one end of the mitral plane over the apex to the other."""
-    component = largest_piece(cavity)
+    component = keep_largest_component(cavity)
     if np.count_nonzero(component) < _NUM_SEGMENTS:
         return math.nan
     corners, apex = find_landmarks(component, pixel, surroundings)
@@ -41,8 +41,8 @@ def measure_atrium(
 
     Its axis runs from the middle of the mitral plane through its centre, since an atrium may be round.
     """
-    atrium = fill_holes(largest_piece(classes == find_class(output, "la")))
-    cavity = largest_piece(classes == find_class(output, "lv"))
+    atrium = fill_holes(keep_largest_component(classes == find_class(output, "la")))
+    cavity = keep_largest_component(classes == find_class(output, "lv"))
     if not (atrium.any() and cavity.any()):
         return math.nan, Reason.NO_ATRIUM
     points = list_pixels(atrium) * np.array(pixel)
@@ -50,4 +50,4 @@ def measure_atrium(
     axis = points.mean(0) - base
     depths = (points - base) @ axis / max(axis @ axis, 1e-9)
     discs = cut_into_discs(atrium, base + depths.min() * axis, base + depths.max() * axis, pixel)
-    return summed_discs(discs, discs), Reason.ATRIUM_CUT if is_cut_off(atrium, surroundings) else ""
+    return compute_volume_ml(discs, discs), Reason.ATRIUM_CUT if is_cut_off(atrium, surroundings) else ""

@@ -22,19 +22,25 @@ from medvid.measuring.beat import (
     MIN_SYSTOLE_FRAMES,
     Beat,
     MapFrames,
-    duration,
+    explain_area_mismatch,
     find_beat,
-    judge_areas,
-    named_frames,
-    outline,
+    get_annotated_ed_es_frames,
+    get_duration_s,
+    measure_outline,
 )
 from medvid.measuring.mask_quality import Estimate, Quality
-from medvid.measuring.quantities import QUANTITIES, quantity, split_unit
+from medvid.measuring.quantities import QUANTITIES, find_quantity, split_unit
 from medvid.measuring.reasons import Reason
-from medvid.measuring.shapes import largest_piece
+from medvid.measuring.shapes import keep_largest_component
 from medvid.measuring.surroundings import find_sector, make_surroundings_finder
-from medvid.measuring.ventricle import NO_SURROUNDINGS, Surroundings, ejected, elongation, summed_discs
-from medvid.measuring.vocabulary import term
+from medvid.measuring.ventricle import (
+    NO_SURROUNDINGS,
+    Surroundings,
+    compute_ejection_fraction,
+    compute_volume_ml,
+    measure_elongation,
+)
+from medvid.measuring.vocabulary import find_term
 from medvid_core.arrays import Array, Bools, Floats
 from medvid_core.data.cases import Case
 from medvid_core.specs import OutputSpec
@@ -67,7 +73,7 @@ class Reading:
     reason: str = ""
 
 
-class Function(NamedTuple):
+class VentricularFunction(NamedTuple):
     """The ejection fraction of a left ventricle, and its volumes at end diastole and end systole."""
 
     ef: Reading
@@ -82,7 +88,7 @@ class Function(NamedTuple):
         )
 
 
-def judged(name: str, value: float, unit: str = "") -> Reading:
+def validate_value(name: str, value: float, unit: str = "") -> Reading:
     """Return a reading of one of `QUANTITIES`, withheld unless it is plausible. ``unit`` defaults to the quantity's."""
     definition = QUANTITIES[name]
     if definition.is_plausible(value, unit):
@@ -90,32 +96,32 @@ def judged(name: str, value: float, unit: str = "") -> Reading:
     return Reading(reason=Reason.IMPLAUSIBLE if definition.is_possible(value, unit) else Reason.IMPOSSIBLE)
 
 
-def withheld(reason: str) -> Function:
+def withhold_function(reason: str) -> VentricularFunction:
     """Return a result in which all three values are withheld for one reason."""
-    return Function(*[Reading(reason=reason)] * 3)
+    return VentricularFunction(*[Reading(reason=reason)] * 3)
 
 
-def function_of(edv: float, esv: float, in_ml: bool) -> Function:
+def validate_volumes(edv: float, esv: float, in_ml: bool) -> VentricularFunction:
     """Check two volumes. Without a possible ejection fraction all is withheld; without a scale, only the volumes.
 
     The scale is rejected if it gives an end-diastolic volume that no human heart has.
     """
-    ef = Reading(ejected(edv, esv) if edv > 0 else math.nan, "%")
+    ef = Reading(compute_ejection_fraction(edv, esv) if edv > 0 else math.nan, "%")
     if not QUANTITIES["ejection_fraction"].is_possible(ef.value):
-        return withheld(Reason.IMPOSSIBLE)
-    reason = judged("edv", edv).reason if in_ml else Reason.NO_SCALE
+        return withhold_function(Reason.IMPOSSIBLE)
+    reason = validate_value("edv", edv).reason if in_ml else Reason.NO_SCALE
     if reason:
-        return withheld(reason)._replace(ef=ef)
-    return Function(ef, Reading(edv, "ml"), Reading(esv, "ml"))
+        return withhold_function(reason)._replace(ef=ef)
+    return VentricularFunction(ef, Reading(edv, "ml"), Reading(esv, "ml"))
 
 
-def view_of(case: Case) -> str:
+def get_view(case: Case) -> str:
     """Return the vocabulary's name for the view that the data set states, or else the file.
 
     It is ``other`` for a non-apical view that the vocabulary lacks, and empty if the view is unknown.
     """
     for stated in (case.view, case.shows):
-        if entry := term(stated, "view") or term(f"a{stated}", "view"):  # 4C is A4C
+        if entry := find_term(stated, "view") or find_term(f"a{stated}", "view"):  # 4C is A4C
             return entry.name
         if _NOT_APICAL.search(stated):
             return "other"
@@ -128,7 +134,7 @@ def view_obstacle(case: Case) -> str:
         return Reason.MODALITY
     if case.shows in Case.MODES:
         return Reason.MODE
-    if view_of(case) not in ("", *APICAL_VIEWS):
+    if get_view(case) not in ("", *APICAL_VIEWS):
         return Reason.VIEW
     if case.has_changing_scale:
         return Reason.RESCALED
@@ -136,11 +142,11 @@ def view_obstacle(case: Case) -> str:
 
 
 def shape_obstacle(elongations: Iterable[float]) -> str:
-    """Return why a ventricle of an unknown view is too round, given its `elongation` at both ends of the beat."""
+    """Return why a ventricle of an unknown view is too round, given its `measure_elongation` at both ends of the beat."""
     return Reason.ROUND if np.mean(list(elongations)) < MIN_ELONGATION else ""
 
 
-def scale_of(case: Case, masks: Iterable[Bools]) -> tuple[tuple[float, float] | None, str]:
+def find_pixel_spacing(case: Case, masks: Iterable[Bools]) -> tuple[tuple[float, float] | None, str]:
     """Return the mm per pixel (row, column) at the location of some masks [H,W]; or None, and the reason."""
     if case.has_changing_scale:
         return None, Reason.RESCALED
@@ -172,7 +178,7 @@ class VentricleMeasurement:
         get_surroundings: returns what lies around the cavity in a frame.
     """
 
-    function: Function
+    function: VentricularFunction
     beat: Beat
     in_mm: bool = False
     pixel: tuple[float, float] = (1.0, 1.0)
@@ -194,7 +200,7 @@ class VentricleMeasurement:
         sentences.append(
             "Single-plane method of discs. Valid only in an apical view, and if both outlines are right: check them."
         )
-        if not view_of(case):
+        if not get_view(case):
             sentences.append("The file does not name its view.")
         if self.function.edv.reason:
             sentences.append(f"No volumes: {self.function.edv.reason}.")
@@ -223,29 +229,31 @@ def measure_lv_function(
     """
     frame_warnings = estimate.doubts if estimate else ()
     cuts = estimate.cuts if estimate else ()
-    view = view_of(case)
-    key_frames = named_frames(case)
+    view = get_view(case)
+    key_frames = get_annotated_ed_es_frames(case)
     reason = view_obstacle(case) or unreliable_reason
     regions = [_find_usual_region(mask, key_frames or range(case.frames))] if case.regions and not reason else []
-    spacing, spacing_problem = scale_of(case, regions)
+    spacing, spacing_problem = find_pixel_spacing(case, regions)
     if reason or spacing_problem == Reason.REGIONS:
         return _withhold_measurement(reason or spacing_problem)
 
     pixel = spacing or (1.0, case.shown_aspect)
     if key_frames:
-        outlines = [outline(mask(frame), pixel, get_surroundings(frame)) for frame in key_frames]
+        outlines = [measure_outline(mask(frame), pixel, get_surroundings(frame)) for frame in key_frames]
         beat = _check_named_beat(case, key_frames, outlines, frame_warnings, cuts)
     else:
         masks = map(mask, range(case.frames))
-        beat = find_beat(masks, pixel, duration(case), frame_warnings, cuts, get_surroundings, map_frames)
+        beat = find_beat(masks, pixel, get_duration_s(case), frame_warnings, cuts, get_surroundings, map_frames)
     reason = beat.failure_reason
     if not reason and not view:
-        reason = shape_obstacle(elongation(mask(frame), pixel) for frame in beat.frames)
+        reason = shape_obstacle(measure_elongation(mask(frame), pixel) for frame in beat.frames)
     if reason:
         return _withhold_measurement(reason)
 
     # The file's pixel spacing holds only up to the first change of scale.
-    in_mm = spacing is not None and not (estimate and any(cut <= beat.frames[0] for cut in list_changes(estimate)))
+    in_mm = spacing is not None and not (
+        estimate and any(cut <= beat.frames[0] for cut in list_scale_changes(estimate))
+    )
     function = validate_discs(beat.discs, beat.discs, in_mm)
     if function.ef.reason:
         return _withhold_measurement(function.ef.reason)
@@ -254,7 +262,7 @@ def measure_lv_function(
     if beat.fractions:
         function = function._replace(ef=Reading(float(np.mean(beat.fractions)), "%"))
     if spacing and not in_mm:
-        function = withheld(Reason.CHANGED)._replace(ef=function.ef)
+        function = withhold_function(Reason.CHANGED)._replace(ef=function.ef)
     return VentricleMeasurement(function, beat, in_mm, pixel, get_surroundings)
 
 
@@ -267,7 +275,7 @@ def _check_named_beat(
 ) -> Beat:
     """Return the beat between the end-diastolic and end-systolic frames that the metadata name, or why it is unusable.
 
-    ``outlines`` holds the result of `outline` for both frames.
+    ``outlines`` holds the result of `measure_outline` for both frames.
     """
     (ed_discs, ed_problem), (es_discs, es_problem) = outlines
     both_discs = np.stack([ed_discs, es_discs])
@@ -280,14 +288,14 @@ def _check_named_beat(
         reason = Reason.BRIEF
     elif ed_problem or es_problem:
         reason = ed_problem or es_problem
-    elif summed_discs(es_discs, es_discs) > summed_discs(ed_discs, ed_discs):
+    elif compute_volume_ml(es_discs, es_discs) > compute_volume_ml(ed_discs, ed_discs):
         reason = Reason.REVERSED
     else:
-        reason = judge_areas(both_discs)
+        reason = explain_area_mismatch(both_discs)
     return Beat(key_frames, both_discs, reason, per_beat=[(key_frames, both_discs)])
 
 
-def list_changes(estimate: Estimate) -> list[int]:
+def list_scale_changes(estimate: Estimate) -> list[int]:
     """Return the cuts at which the scale may change: all but those before which no mask of this class is trusted."""
     is_trusted = np.isfinite(estimate.dice) & (np.array(estimate.doubts) == "")
     return [cut for cut in estimate.cuts if is_trusted[:cut].any()]
@@ -297,7 +305,7 @@ def _make_finder_by_segment(
     case: Case, read_mask: Callable[[int], Array], output: OutputSpec | None, cuts: Sequence[int]
 ) -> Callable[[int], Surroundings]:
     """Return a function from a frame's index to its `Surroundings`, using the evidence of the frame's whole segment."""
-    may_show_beat = case.frames >= MIN_CINE_FRAMES or named_frames(case)
+    may_show_beat = case.frames >= MIN_CINE_FRAMES or get_annotated_ed_es_frames(case)
     if output is None or not may_show_beat or view_obstacle(case):
         return _get_no_surroundings
     sector = find_sector(case, read_mask(0).shape)
@@ -333,17 +341,19 @@ def _find_usual_region(mask: Callable[[int], Bools], frames: Sequence[int]) -> B
     """Return where the ventricle lies [H,W], without stray islands and without what only a few frames show."""
     count = np.zeros((1, 1), np.int32)
     for frame in frames:
-        count = count + largest_piece(mask(frame))
+        count = count + keep_largest_component(mask(frame))
     return np.asarray(count > 0.1 * count.max())
 
 
-def validate_discs(first_view: Floats, second_view: Floats, in_mm: bool) -> Function:
+def validate_discs(first_view: Floats, second_view: Floats, in_mm: bool) -> VentricularFunction:
     """Check the volumes from two views' discs [2,DISCS+1] at end diastole and systole. For one plane, pass it twice."""
-    return function_of(summed_discs(first_view[0], second_view[0]), summed_discs(first_view[1], second_view[1]), in_mm)
+    return validate_volumes(
+        compute_volume_ml(first_view[0], second_view[0]), compute_volume_ml(first_view[1], second_view[1]), in_mm
+    )
 
 
 def _withhold_measurement(reason: str) -> VentricleMeasurement:
-    return VentricleMeasurement(withheld(reason), Beat((), np.empty(0), reason))
+    return VentricleMeasurement(withhold_function(reason), Beat((), np.empty(0), reason))
 
 
 def code_obstacle(case: Case) -> str:
@@ -352,17 +362,17 @@ def code_obstacle(case: Case) -> str:
         return Reason.MODALITY
     if obstacle := view_obstacle(case):
         return obstacle
-    return {"": Reason.NO_VIEW, "a3c": Reason.NO_CODE}.get(view_of(case), "")
+    return {"": Reason.NO_VIEW, "a3c": Reason.NO_CODE}.get(get_view(case), "")
 
 
-def learnt(output: OutputSpec, index: int, value: float) -> Reading:
+def validate_predicted_number(output: OutputSpec, index: int, value: float) -> Reading:
     """Check a number that a model predicts directly. One that is not among `QUANTITIES` passes unchanged.
 
     A model records no units. The unit is the one in the number's name, or else one in which its mean over the training
     cases is plausible; it is returned only if there is no other.
     """
     name = output.classes[index]
-    definition = quantity(name) or (quantity(output.name) if len(output.classes) == 1 else None)
+    definition = find_quantity(name) or (find_quantity(output.name) if len(output.classes) == 1 else None)
     if not math.isfinite(value):
         return Reading(reason=Reason.NO_ANSWER)
     if definition is None:
@@ -372,7 +382,7 @@ def learnt(output: OutputSpec, index: int, value: float) -> Reading:
         unit for unit in definition.sizes if not output.center or definition.is_plausible(output.center[index], unit)
     ]
     units = [stated_unit] if stated_unit in definition.sizes else plausible_units
-    readings = [judged(definition.name, value, unit) for unit in units]
+    readings = [validate_value(definition.name, value, unit) for unit in units]
     if len(readings) == 1:
         return readings[0]
     return readings[0] if readings and all(reading.reason for reading in readings) else Reading(value)

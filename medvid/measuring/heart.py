@@ -14,7 +14,7 @@ from medvid.measuring import gate
 from medvid.measuring.beat import Beat, MapFrames
 from medvid.measuring.chambers import measure_atrium, measure_wall
 from medvid.measuring.surroundings import find_class
-from medvid.measuring.ventricle import DISCS, average_discs, ejected, summed_discs
+from medvid.measuring.ventricle import NUM_DISCS, average_discs, compute_ejection_fraction, compute_volume_ml
 from medvid_core import Event, Measurements, PredictedMasks, Value
 from medvid_core.arrays import Floats
 
@@ -52,7 +52,8 @@ class Heartbeat(Event):
     """A contraction, from the frame of end diastole to that of end systole. What is unknown is None.
 
     Attributes:
-        discs: the disc diameters and long axis in both frames, [2,DISCS+1]; see `medvid.measuring.ventricle.discs`.
+        discs: the disc diameters and long axis in both frames, [2,DISCS+1]; see
+            `medvid.measuring.ventricle.measure_discs`.
         in_mm: whether they are in mm.
         view: such as ``a4c``; empty if unknown.
         end_s: the time of end systole.
@@ -72,12 +73,12 @@ class Heartbeat(Event):
     @property
     def row(self) -> dict[str, Any]:
         """Its row of the table."""
-        edv, esv = (summed_discs(discs, discs) for discs in self.discs)
+        edv, esv = (compute_volume_ml(discs, discs) for discs in self.discs)
         row = {
             "end_diastole_frame": self.start_frame,
             "end_systole_frame": self.end_frame,
             "end_systole_s": self.end_s,
-            "ejection_fraction_percent": round(ejected(edv, esv), 1),
+            "ejection_fraction_percent": round(compute_ejection_fraction(edv, esv), 1),
             "edv_ml": round(edv, 1) if self.in_mm else None,
             "esv_ml": round(esv, 1) if self.in_mm else None,
             "longitudinal_strain_percent": round(self.strain, 1),
@@ -94,7 +95,7 @@ class Heartbeat(Event):
         """Return the biplane values of a study, given the beats of each video; nothing unless it has both views."""
         usable = [beats for beats in videos if beats[0].in_mm]
         discs = [summarise_beats(beats) for beats in usable]
-        pair = pair_views([beats[0].view for beats in usable], [view_discs[0, DISCS] for view_discs in discs])
+        pair = pair_views([beats[0].view for beats in usable], [view_discs[0, NUM_DISCS] for view_discs in discs])
         return join_views(*(discs[index] for index in pair)) if pair else Measurements()
 
 
@@ -133,7 +134,7 @@ def measure_ventricle(masks: PredictedMasks, map_frames: MapFrames = map) -> Mea
     return Measurements(values, beats, [f"{SUMMARY} {ef.describe()}{volumes}.", *caveats])
 
 
-def _make_function_values(function: gate.Function) -> list[Value]:
+def _make_function_values(function: gate.VentricularFunction) -> list[Value]:
     """Return the ejection fraction and both volumes as values for reports."""
     templates = (
         Value("ejection_fraction", unit="%", title="Ejection fraction", decimals=0),
@@ -160,7 +161,7 @@ def _list_beats(masks: PredictedMasks, cavity: int, measured: gate.VentricleMeas
             end_frame=int(frames[1]),
             discs=discs,
             in_mm=not measured.function.edv.reason,
-            view=gate.view_of(masks.case),
+            view=gate.get_view(masks.case),
             end_s=end_s if masks.case.is_timed else None,
             strain=100 * (contracted / relaxed - 1),
         )
@@ -202,7 +203,7 @@ def _measure_atrium(masks: PredictedMasks, measured: gate.VentricleMeasurement) 
         measure_atrium(masks.read(frame), masks.output, measured.pixel, measured.get_surroundings(frame))
         for frame in frames
     ]
-    reading = gate.judged("la_volume", float(np.mean([volume for volume, _ in measurements])))
+    reading = gate.validate_value("la_volume", float(np.mean([volume for volume, _ in measurements])))
     reasons = [measured.function.edv.reason, *(unreliable_reasons[frame] for frame in frames if unreliable_reasons)]
     reasons += [*(fault for _, fault in measurements), reading.reason]
     if reason := next(filter(None, reasons), ""):
@@ -226,7 +227,7 @@ def pair_views(views: Sequence[str], lengths: Sequence[float]) -> list[int]:
 
 def join_views(first_view: Floats, second_view: Floats) -> Measurements:
     """Return the biplane values from the discs [2,DISCS+1], in mm, of a two- and a four-chamber view."""
-    short, long = sorted((first_view[0, DISCS], second_view[0, DISCS]))
+    short, long = sorted((first_view[0, NUM_DISCS], second_view[0, NUM_DISCS]))
     function = gate.validate_discs(first_view, second_view, in_mm=True)
     caution = function.caution
     if short < (1 - _MAX_LONG_AXIS_DIFFERENCE) * long:

@@ -11,22 +11,22 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 
 from medvid.measuring.quantities import split_unit
-from medvid.measuring.vocabulary import folded, term
+from medvid.measuring.vocabulary import find_term, fold_name
 
-INVISIBLE = "\u00ad\u200b\u200c\u200d\u200e\u200f\u202a\u202b\u202c\u202d\u202e\u2060\ufeff"
+INVISIBLE_CHARACTERS = "\u00ad\u200b\u200c\u200d\u200e\u200f\u202a\u202b\u202c\u202d\u202e\u2060\ufeff"
 
 _ASCII_EQUIVALENTS = str.maketrans(
     dict.fromkeys("\u2212\u2010\u2011\u2012\u2013", "-")
     | {"\u2019": "'", "\u066b": ".", "\u066a": "%"}
-    | dict.fromkeys(INVISIBLE, "")
+    | dict.fromkeys(INVISIBLE_CHARACTERS, "")
 )
 _MISSING_VALUE = re.compile(r"[-—?._/*]+|n[./]? ?[ad]\.?|#n/a|nan|null|k\. ?a\.?|\\n|\(blank\)")
 
 
 def term_key(name: str) -> str:
     """Return what all spellings and aliases of a name have in common."""
-    entry = term(name_key(name))
-    return folded(entry.name) if entry else name_key(name)
+    entry = find_term(name_key(name))
+    return fold_name(entry.name) if entry else name_key(name)
 
 
 def number_key(name: str) -> str:
@@ -68,14 +68,14 @@ def respell(name: str, known: Collection[str], numbers: bool = False) -> str:
     return match_names([name], known, numbers).get(name, name)
 
 
-def plain(text: str) -> str:
+def normalise_characters(text: str) -> str:
     """Return a text with ordinary digits, spaces and minus signs."""
     return text if text.isascii() else unicodedata.normalize("NFKC", text).translate(_ASCII_EQUIVALENTS)
 
 
-def is_gap(text: str) -> bool:
+def is_missing_value(text: str) -> bool:
     """Return whether a table cell holds a marker for a missing value, such as ``?``, ``-`` or ``n.a.``."""
-    return bool(_MISSING_VALUE.fullmatch(plain(text).lower()))
+    return bool(_MISSING_VALUE.fullmatch(normalise_characters(text).lower()))
 
 
 def name_key(text: str) -> str:
@@ -83,7 +83,7 @@ def name_key(text: str) -> str:
     key = id_key(text)
     if re.fullmatch(r"-?\d+,\d+", key):  # a decimal comma
         key = key.replace(",", ".")
-    return folded(key).rstrip(".") or text
+    return fold_name(key).rstrip(".") or text
 
 
 def id_key(text: str) -> str:
@@ -91,6 +91,6 @@ def id_key(text: str) -> str:
     if not text.isascii():
         with contextlib.suppress(UnicodeError):  # UTF-8 that a program has read as Windows-1252
             text = text.encode("cp1252").decode()
-    text = " ".join(plain(text).casefold().split())
+    text = " ".join(normalise_characters(text).casefold().split())
     number = re.fullmatch(r"\+?(-?)([0-9]+)(?:[.,]0{1,2}|\.0+)?", text)
     return number[1] + (number[2].lstrip("0") or "0") if number else text

@@ -5,11 +5,11 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from medvid.measuring.vocabulary import folded, term
+from medvid.measuring.vocabulary import find_term, fold_name
 
-LENGTH = {"mm": 0.1, "cm": 1.0, "m": 100.0}
-VOLUME = {"ml": 1.0, "l": 1000.0}
-SHARE = {"%": 1.0, "fraction": 100.0}
+LENGTH_UNITS = {"mm": 0.1, "cm": 1.0, "m": 100.0}
+VOLUME_UNITS = {"ml": 1.0, "l": 1000.0}
+RATIO_UNITS = {"%": 1.0, "fraction": 100.0}
 """Units that convert into one another, each with its conversion factor to the usual unit."""
 
 _UNIT_SPELLINGS = {"percent": "%", "pct": "%", "cc": "ml", "cm3": "ml", "cm²": "cm2", "mm²": "mm2", "mm[hg]": "mmhg"}
@@ -49,20 +49,20 @@ class Quantity:
 QUANTITIES = {
     definition.name: definition
     for definition in (
-        Quantity("ejection_fraction", SHARE, (0, 100), (5, 95)),
-        Quantity("edv", VOLUME, (0, 1500), (2, 1000)),
-        Quantity("esv", VOLUME, (0, 1400), (1, 900)),
-        Quantity("la_volume", VOLUME, (0, 4000), (1, 800)),
-        Quantity("lvidd", LENGTH, (0, 15), (1, 10)),
-        Quantity("lvids", LENGTH, (0, 14), (0.8, 9)),
-        Quantity("ivsd", LENGTH, (0, 7), (0.2, 4)),
-        Quantity("lvpwd", LENGTH, (0, 7), (0.2, 3)),
+        Quantity("ejection_fraction", RATIO_UNITS, (0, 100), (5, 95)),
+        Quantity("edv", VOLUME_UNITS, (0, 1500), (2, 1000)),
+        Quantity("esv", VOLUME_UNITS, (0, 1400), (1, 900)),
+        Quantity("la_volume", VOLUME_UNITS, (0, 4000), (1, 800)),
+        Quantity("lvidd", LENGTH_UNITS, (0, 15), (1, 10)),
+        Quantity("lvids", LENGTH_UNITS, (0, 14), (0.8, 9)),
+        Quantity("ivsd", LENGTH_UNITS, (0, 7), (0.2, 4)),
+        Quantity("lvpwd", LENGTH_UNITS, (0, 7), (0.2, 3)),
     )
 }
-_BY_NAME = {folded(name): definition for name, definition in QUANTITIES.items()}
+_BY_NAME = {fold_name(name): definition for name, definition in QUANTITIES.items()}
 
 
-def spelt(unit: str) -> str:
+def normalise_unit(unit: str) -> str:
     """Return the usual spelling of a unit."""
     return _UNIT_SPELLINGS.get(unit.strip().lower(), unit.strip().lower())
 
@@ -70,16 +70,16 @@ def spelt(unit: str) -> str:
 def split_unit(name: str) -> tuple[str, str]:
     """Return ``lvidd`` and ``mm`` for ``lvidd_mm`` or ``lvidd (mm)``; the unit is empty if the name holds none."""
     match = _UNIT_SUFFIX.fullmatch(name)
-    return (match[1], spelt(match[2])) if match else (name, "")
+    return (match[1], normalise_unit(match[2])) if match else (name, "")
 
 
 @functools.cache
-def quantity(name: str) -> Quantity | None:
+def find_quantity(name: str) -> Quantity | None:
     """Return the quantity that a column or an output is named after, as in ``LVEF`` or ``EDV (mL)``; else None.
 
     A name with a unit of another kind, such as ``ef_ms``, means something else.
     """
     base_name, unit = split_unit(name.strip())
-    entry = term(base_name, "number")
-    definition = _BY_NAME.get(folded(entry.name if entry else base_name))
+    entry = find_term(base_name, "number")
+    definition = _BY_NAME.get(fold_name(entry.name if entry else base_name))
     return definition if definition and (not unit or unit in definition.sizes) else None

@@ -40,7 +40,7 @@ _SECTOR_ANGLE_RANGE_DEG = (25, 115)
 
 
 @dataclass(frozen=True)
-class Picture:
+class ImagingArea:
     """The part of a screen that shows the patient.
 
     Attributes:
@@ -58,7 +58,7 @@ class Picture:
     has_sharp_flanks: bool = False
 
 
-def find_picture(frames: Array) -> Picture:
+def find_imaging_area(frames: Array) -> ImagingArea:
     """Return the imaging area in small grey frames, uint8 [T,H,W]. Without dark surroundings, it is the whole frame."""
     area = _find_on_screen(frames)
     is_rectangle = area.inside.sum() > 0.97 * np.prod(np.ptp(area.outline, axis=0) + 1)
@@ -81,7 +81,7 @@ def find_picture(frames: Array) -> Picture:
     return replace(inner, inside=inside, outline=np.add(inner.outline, (columns.start, rows.start)))
 
 
-def _find_on_screen(frames: Array) -> Picture:
+def _find_on_screen(frames: Array) -> ImagingArea:
     """Return the imaging area in frames whose border is the scanner's empty screen."""
     brightest = frames.max(0)
     border = np.concatenate([frames[:, 0], frames[:, -1], frames[:, :, 0], frames[:, :, -1]], axis=1)
@@ -98,7 +98,7 @@ def _find_on_screen(frames: Array) -> Picture:
     inside = cv2.fillConvexPoly(np.zeros_like(echoes), hull, (1,))
     outside = cv2.dilate(inside, _make_disc(_OPENING_SIZE, inside)) == 0
     lettering = float(np.mean(outside & (brightest > screen_level + _MIN_TEXT_CONTRAST)))
-    return Picture(hull[:, 0].astype(float), inside > 0, lettering, *_find_axis(hull, echoes))
+    return ImagingArea(hull[:, 0].astype(float), inside > 0, lettering, *_find_axis(hull, echoes))
 
 
 def _find_echoes(frames: Array, screen_level: int, noise_level: int) -> Array:

@@ -20,7 +20,7 @@ def find_box(mask: Bools, margin: int = 0) -> Box:
     return Box(top, left, bottom - top, right - left)
 
 
-def largest_piece(mask: Bools) -> Bools:
+def keep_largest_component(mask: Bools) -> Bools:
     """Return the largest 8-connected component of a mask."""
     box = find_box(mask, margin=1)
     inside = box.cut(mask)

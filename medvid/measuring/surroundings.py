@@ -13,13 +13,13 @@ from dataclasses import dataclass
 import cv2
 import numpy as np
 
-from medvid.measuring.sector import find_picture
-from medvid.measuring.shapes import dilate_mask, fill_holes, find_box, largest_piece, list_rim, measure_moments
+from medvid.measuring.sector import find_imaging_area
+from medvid.measuring.shapes import dilate_mask, fill_holes, find_box, keep_largest_component, list_rim, measure_moments
 from medvid.measuring.ventricle import MAX_AXIS_DEVIATION, NO_SURROUNDINGS, Surroundings
-from medvid.measuring.vocabulary import term
+from medvid.measuring.vocabulary import find_term
 from medvid_core.arrays import Array, Bools, Floats
 from medvid_core.data.cases import Case
-from medvid_core.data.readers import each_image
+from medvid_core.data.readers import iterate_images
 from medvid_core.specs import OutputSpec
 
 _SECTOR_SEARCH_SIDE = 192
@@ -90,7 +90,11 @@ class Sector:
 
 def find_class(output: OutputSpec, name: str) -> int | None:
     """Return the mask value of a structure of the vocabulary; None unless exactly one class has a name for it."""
-    values = [value for value, class_name in enumerate(output.mask_classes) if value and term(class_name) == term(name)]
+    values = [
+        value
+        for value, class_name in enumerate(output.mask_classes)
+        if value and find_term(class_name) == find_term(name)
+    ]
     return values[0] if len(values) == 1 else None
 
 
@@ -101,8 +105,12 @@ def find_sector(case: Case, shape: tuple[int, ...]) -> Sector | None:
     zoom = min(1.0, _SECTOR_SEARCH_SIDE / max(shape))
     size = max(1, round(shape[1] * zoom)), max(1, round(shape[0] * zoom))
     indices = np.unique(np.linspace(0, case.frames - 1, 8).round().astype(int)).tolist()
-    brightest = (functools.reduce(cv2.max, cv2.split(image)) for _, image in each_image(case.streams["video"], indices))
-    imaging_area = find_picture(np.stack([cv2.resize(grey, size, interpolation=cv2.INTER_AREA) for grey in brightest]))
+    brightest = (
+        functools.reduce(cv2.max, cv2.split(image)) for _, image in iterate_images(case.streams["video"], indices)
+    )
+    imaging_area = find_imaging_area(
+        np.stack([cv2.resize(grey, size, interpolation=cv2.INTER_AREA) for grey in brightest])
+    )
     if imaging_area.direction_deg is None:
         return None
     outside = cv2.resize((~imaging_area.inside).view(np.uint8), shape[::-1], interpolation=cv2.INTER_NEAREST) > 0
@@ -111,7 +119,9 @@ def find_sector(case: Case, shape: tuple[int, ...]) -> Sector | None:
     return Sector(int(np.count_nonzero(~outside)), edge, np.array([math.cos(angle), math.sin(angle)]))
 
 
-def survey_frame(classes: Array, output: OutputSpec, sector: Sector | None, aspect: float = 1.0) -> Surroundings:
+def find_frame_surroundings(
+    classes: Array, output: OutputSpec, sector: Sector | None, aspect: float = 1.0
+) -> Surroundings:
     """Return the surroundings in the class map [H,W] of a single frame; see `make_surroundings_finder`."""
     return make_surroundings_finder(lambda frame: classes, range(1), output, sector, aspect)(0)
 
@@ -163,7 +173,7 @@ def _collect_evidence(
 ) -> _BaseEvidence | None:
     """Return a frame's evidence on the base, given the labels of cavity, wall and atrium; None without a cavity."""
     cavity_label, wall_label, atrium_label = labels
-    cavity = largest_piece(classes == cavity_label)
+    cavity = keep_largest_component(classes == cavity_label)
     if not cavity.any():
         return None
     box = find_box(cavity, _CONTACT_DISTANCE)

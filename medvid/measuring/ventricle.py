@@ -22,13 +22,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from medvid.measuring.shapes import find_box, largest_piece, list_pixels, list_rim, measure_moments
-from medvid.measuring.vocabulary import term
+from medvid.measuring.shapes import find_box, keep_largest_component, list_pixels, list_rim, measure_moments
+from medvid.measuring.vocabulary import find_term
 from medvid_core.arrays import Bools, Floats
 from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 
-DISCS = 20
+NUM_DISCS = 20
 _LATERAL_WEIGHT = 0.5
 MAX_AXIS_DEVIATION = math.radians(25)
 """The largest angle between the long axis in one frame and the known direction of the base."""
@@ -51,16 +51,16 @@ class Surroundings(NamedTuple):
 NO_SURROUNDINGS = Surroundings()
 
 
-def left_ventricle(output: OutputSpec) -> int:
+def find_left_ventricle_class(output: OutputSpec) -> int:
     """Return the mask value of the cavity of the left ventricle.
 
     Raises:
         ConfigError: no foreground class, or more than one, has such a name; the text names the classes.
     """
-    lv = term("lv")
+    lv = find_term("lv")
     assert lv is not None
     first = 0 if len(output.classes) == 1 else 1
-    labels = [label for label, name in enumerate(output.classes[first:], 1) if term(name) is lv]
+    labels = [label for label, name in enumerate(output.classes[first:], 1) if find_term(name) is lv]
     if len(labels) != 1:
         problem = "more than one class has" if labels else "no class has"
         raise ConfigError(
@@ -71,8 +71,8 @@ def left_ventricle(output: OutputSpec) -> int:
     return labels[0]
 
 
-def discs(mask: Bools, spacing: tuple[float, float], surroundings: Surroundings = NO_SURROUNDINGS) -> Floats:
-    """Return the diameters of `DISCS` discs from base to apex, then the length of the long axis, [DISCS+1].
+def measure_discs(mask: Bools, spacing: tuple[float, float], surroundings: Surroundings = NO_SURROUNDINGS) -> Floats:
+    """Return the diameters of `NUM_DISCS` discs from base to apex, then the length of the long axis, [DISCS+1].
 
     Args:
         mask: the cavity, [H,W].
@@ -82,15 +82,17 @@ def discs(mask: Bools, spacing: tuple[float, float], surroundings: Surroundings 
     Returns:
         All NaN if the mask is empty.
     """
-    cavity = largest_piece(mask)
+    cavity = keep_largest_component(mask)
     if not cavity.any():
-        return np.full(DISCS + 1, math.nan)
+        return np.full(NUM_DISCS + 1, math.nan)
     corners, apex = find_landmarks(cavity, spacing, surroundings)
     return cut_into_discs(cavity, corners.mean(0), apex, spacing)
 
 
 def cut_into_discs(chamber: Bools, base: Floats, apex: Floats, spacing: tuple[float, float]) -> Floats:
-    """Return the `discs` of a chamber [H,W] along the axis from one point to another, in the unit of the spacing."""
+    """Return the `measure_discs` of a chamber [H,W] along the axis from one point to another, in the unit of the
+    spacing.
+    """
     axis = apex - base
     length = float(np.hypot(*axis))
     direction = axis / length if length else np.array([1.0, 0.0])
@@ -103,38 +105,38 @@ def cut_into_discs(chamber: Bools, base: Floats, apex: Floats, spacing: tuple[fl
         np.add.outer(row_depths, column_depths)[box.cut(chamber)]
     )  # of each pixel's centre, along the axis
     width = float(np.abs(direction) @ spacing)  # extent of a pixel along the axis
-    borders = np.linspace(0, length, DISCS + 1)[1:-1]
+    borders = np.linspace(0, length, NUM_DISCS + 1)[1:-1]
     firsts, stops = np.searchsorted(depths, (borders - width / 2, borders + width / 2)).tolist()
     cumulative_pixels = [0.0]
     for border, first, stop in zip(borders.tolist(), firsts, stops, strict=True):
         cumulative_pixels.append(first + ((border - depths[first:stop]) / width + 0.5).sum())
     cumulative_pixels.append(len(depths))
-    return np.append(np.diff(cumulative_pixels) * spacing[0] * spacing[1] * DISCS / length, length)
+    return np.append(np.diff(cumulative_pixels) * spacing[0] * spacing[1] * NUM_DISCS / length, length)
 
 
-def summed_discs(first_view: Floats, second_view: Floats) -> float:
+def compute_volume_ml(first_view: Floats, second_view: Floats) -> float:
     """Return the biplane volume in ml from the discs [DISCS+1] of two views in mm. For one plane, pass a view twice."""
-    length = max(first_view[DISCS], second_view[DISCS])
-    return float(math.pi / 4 * length / DISCS * (first_view[:DISCS] @ second_view[:DISCS])) / 1000
+    length = max(first_view[NUM_DISCS], second_view[NUM_DISCS])
+    return float(math.pi / 4 * length / NUM_DISCS * (first_view[:NUM_DISCS] @ second_view[:NUM_DISCS])) / 1000
 
 
 def average_discs(beats: Floats) -> Floats:
     """Return discs [2,DISCS+1] with the mean volumes and long axes of those of some beats [N,2,DISCS+1]."""
-    lengths = beats[..., DISCS:]
-    diameters = np.sqrt((beats[..., :DISCS] ** 2 * lengths).sum(0) / lengths.sum(0))
+    lengths = beats[..., NUM_DISCS:]
+    diameters = np.sqrt((beats[..., :NUM_DISCS] ** 2 * lengths).sum(0) / lengths.sum(0))
     return np.concatenate([diameters, lengths.mean(0)], axis=1)
 
 
-def ejected[Volume: (float, Floats)](edv: Volume, esv: Volume) -> Volume:
+def compute_ejection_fraction[Volume: (float, Floats)](edv: Volume, esv: Volume) -> Volume:
     """Return the ejection fraction in percent from the volumes at end diastole and end systole."""
     return 100 * (edv - esv) / edv
 
 
-def elongation(mask: Bools, spacing: tuple[float, float]) -> float:
+def measure_elongation(mask: Bools, spacing: tuple[float, float]) -> float:
     """Return the ratio of the principal axes of a cavity [H,W]: 1 for a disc, NaN if the mask is empty."""
     if not mask.any():
         return math.nan
-    _, covariance = measure_moments(largest_piece(mask), spacing)
+    _, covariance = measure_moments(keep_largest_component(mask), spacing)
     short, long = np.linalg.eigvalsh(covariance + np.diag(np.square(spacing)) / 12)
     return math.sqrt(long / short)
 

@@ -121,54 +121,54 @@ TERMS = tuple(
 )
 
 
-def folded(name: str) -> str:
+def fold_name(name: str) -> str:
     """Return a name without case, and without spaces, ``_``, ``.`` and ``-`` between words; ``-1`` and ``1-2`` stay."""
     return re.sub(r"(?<=[^\W\d_])[\s_.-]+(?=\w)|(?<=\d)[\s_-]+(?=[^\W\d_])", "", name.strip().casefold())
 
 
-_BY_NAME = {folded(name): entry for entry in TERMS for name in (entry.name, entry.meaning, *entry.aliases)}
+_BY_NAME = {fold_name(name): entry for entry in TERMS for name in (entry.name, entry.meaning, *entry.aliases)}
 
 
-def term(name: str, kind: Kind | None = None) -> Term | None:
+def find_term(name: str, kind: Kind | None = None) -> Term | None:
     """Return the term that a name stands for, however it is spelt; None if there is none, or none of this kind.
 
     CardiacUDC's ``4`` is the apical four-chamber view only if a view is asked for.
     """
     if kind == "view" and name == "4":
         name = "a4c"
-    entry = _BY_NAME.get(folded(name))
+    entry = _BY_NAME.get(fold_name(name))
     return entry if entry is not None and kind in (None, entry.kind) else None
 
 
-def names_sides(outputs: Iterable[OutputSpec]) -> bool:
+def has_laterality(outputs: Iterable[OutputSpec]) -> bool:
     """Return whether an output or class is named left or right. Heart chambers do not count: they are not symmetric."""
-    names = [name for output in outputs for name in (output.name, *output.classes) if not term(name)]
+    names = [name for output in outputs for name in (output.name, *output.classes) if not find_term(name)]
     return any(
         _LATERALITY.fullmatch(word) for name in names for word in re.findall("[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)
     )
 
 
-def names_lesion(name: str) -> bool:
+def is_lesion_name(name: str) -> bool:
     """Whether a class is named as a lesion, as ``non_neoplastic_polyp`` is, but not ``non-tumour``."""
     words = re.findall("[a-z]+", name.lower())
     affirmed = [word for previous_word, word in itertools.pairwise(["", *words]) if previous_word != "non"]
     return _NOT_A_LESION.isdisjoint(words) and any(map(_LESION.fullmatch, affirmed))
 
 
-def names_no_lesion(name: str) -> bool:
+def is_non_lesion_name(name: str) -> bool:
     """Whether a class is known anatomy, or is named as healthy or by a negation."""
     words = re.findall("[a-z]+", name.lower())
     is_negated_or_healthy = not {"non", *_NOT_A_LESION}.isdisjoint(words)
-    return names_organ(name) or (is_negated_or_healthy and not names_lesion(name))
+    return is_organ_name(name) or (is_negated_or_healthy and not is_lesion_name(name))
 
 
-def names_organ(name: str) -> bool:
+def is_organ_name(name: str) -> bool:
     """Whether a class is known anatomy, as ``thyroid_gland`` is, but not ``thyroid_nodule``."""
-    is_anatomy = term(name, "structure") or not _ORGANS.isdisjoint(re.findall("[a-z]+", name.lower()))
-    return bool(is_anatomy) and not names_lesion(name)
+    is_anatomy = find_term(name, "structure") or not _ORGANS.isdisjoint(re.findall("[a-z]+", name.lower()))
+    return bool(is_anatomy) and not is_lesion_name(name)
 
 
-def names_ejection_fraction(name: str) -> bool:
+def is_ejection_fraction_name(name: str) -> bool:
     """Whether a number is an ejection fraction, as ``LVEF``, ``next_ef`` and ``ef_biplane`` are."""
     pattern = r"(?i:(?<![a-z])([lr]v)?ef(?![a-z])|ejection.?fraction)|(?<![A-Z])([LR]V)?EF(?![A-Z])"
     return bool(re.search(pattern, name)) and not re.search("delta|change|diff", name.lower())
@@ -193,6 +193,6 @@ def find_normal(classes: Iterable[str]) -> int:
 def find_background(classes: Iterable[str]) -> int:
     """Return the index of the frame class that means "no event"; -1 if there is none."""
     names = list(classes)
-    names = names if "background" in names else list(map(folded, names))
+    names = names if "background" in names else list(map(fold_name, names))
     background = "absent" if sorted(names) == ["absent", "present"] else "background"
     return names.index(background) if background in names else -1

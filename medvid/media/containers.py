@@ -28,9 +28,9 @@ from medvid.audience import for_commands, name_file
 from medvid.media import mp4
 from medvid.media.damage import Integrity, check_integrity
 from medvid.media.files import FileVersion, check_limits
-from medvid.media.timing import UNKNOWN
+from medvid.media.timing import NO_TIMESTAMP
 from medvid_core import limits
-from medvid_core.errors import DataError, TransientError, find_remedy, quoted, raise_if_unavailable
+from medvid_core.errors import DataError, TransientError, find_remedy, raise_if_unavailable, shell_quote
 
 ELEMENTARY_FORMATS = ("h264", "hevc", "m4v", "mpegvideo")
 """FFmpeg's names for elementary streams, which have no container."""
@@ -64,7 +64,7 @@ _MAX_PLACEHOLDER_BYTES = 8
 
 def suggest_repair(path: str) -> str:
     """Return what to do about a damaged file."""
-    repair = f", or re-encode what is left of it: ffmpeg -i {quoted(path)} fixed.mp4"
+    repair = f", or re-encode what is left of it: ffmpeg -i {shell_quote(path)} fixed.mp4"
     return f"Copy it again from its source{for_commands(repair, '.')}"
 
 
@@ -72,7 +72,7 @@ def suggest_repair(path: str) -> str:
 def open_video(path: str) -> Iterator[tuple[InputContainer, VideoStream]]:
     """Open a file, and yield its container and video stream. FFmpeg's errors become a `DataError`."""
     with translate_ffmpeg_errors(path), open_file(path) as container:
-        yield container, stream_of(container, path)
+        yield container, prepare_stream(container, path)
 
 
 def open_file(path: str, trial: bool = True) -> InputContainer:
@@ -80,16 +80,16 @@ def open_file(path: str, trial: bool = True) -> InputContainer:
 
     With ``trial``, FFmpeg decodes the first frames to find the stream parameters that the header omits.
     """
-    options = decoder_limits() if trial else {"codec_whitelist": "none"}
+    options = get_decoder_options() if trial else {"codec_whitelist": "none"}
     return av.open(f"file:{path}", options=options)
 
 
-def decoder_limits() -> dict[str, Any]:
+def get_decoder_options() -> dict[str, Any]:
     """Return the options that keep FFmpeg from allocating frames above the limit; it counts their padding too."""
     return {"max_pixels": str(limits.FRAME_PIXELS * 9 // 8)}
 
 
-def stream_of(container: InputContainer, path: str) -> VideoStream:
+def prepare_stream(container: InputContainer, path: str) -> VideoStream:
     """Return the video of a file, ready to decode.
 
     Raises:
@@ -102,7 +102,7 @@ def stream_of(container: InputContainer, path: str) -> VideoStream:
     require_known_white_level(stream, f"The {name_file('video', path)}")
     height, width = _frame_size(stream) if stream.codec_context.width else _read_header_size(path, stream.index)
     check_limits(f"The {name_file('video', path)}", height, width, len(stream.index_entries))
-    stream.codec_context.options = decoder_limits()
+    stream.codec_context.options = get_decoder_options()
     stream.codec_context.thread_type = "SLICE" if height * width > _LARGE_FRAME_PIXELS else "AUTO"
     stream.codec_context.thread_count = count_decoding_threads()
     return stream
@@ -122,14 +122,14 @@ def count_decoding_threads() -> int:
     return min(os.process_cpu_count() or 1, _MAX_THREADS)
 
 
-def live_stream(container: InputContainer, subject: str) -> VideoStream:
-    """Return the video of a camera or a URL, as `stream_of` does for a file. Errors begin with ``subject``."""
+def prepare_live_stream(container: InputContainer, subject: str) -> VideoStream:
+    """Return the video of a camera or a URL, as `prepare_stream` does for a file. Errors begin with ``subject``."""
     stream = find_main_stream(container)
     if stream is None:
         raise DataError(f"{subject} has no video stream that FFmpeg can decode.")
     require_known_white_level(stream, subject)
     check_limits(subject, *_frame_size(stream))
-    stream.codec_context.options = decoder_limits()
+    stream.codec_context.options = get_decoder_options()
     return stream
 
 
@@ -259,7 +259,7 @@ def _raise_if_damaged(condition: Integrity, path: str) -> None:
 
 
 @dataclass(frozen=True)
-class Listing:
+class FrameIndex:
     """An index of a video's frames, in presentation order.
 
     Frames are located by their timestamps or, if the index was built by decoding, by the indices of their packets.
@@ -268,7 +268,7 @@ class Listing:
         frames: the number of frames.
         stamps: the timestamp of each frame; empty if frames cannot be located by them.
         keyframes: indices of the frames at which decoding can start.
-        clock: the timestamps as they are stored, even if some are `UNKNOWN` or do not increase.
+        clock: the timestamps as they are stored, even if some are `NO_TIMESTAMP` or do not increase.
         size: height and width as stored, according to the header or the first frame.
         packets: the index of each frame's packet; empty unless the video was decoded.
         entries: with ``packets``, three numbers for each keyframe: the byte offset of the block in which its packet
@@ -287,7 +287,7 @@ class Listing:
 
 
 class _PacketInfo(NamedTuple):
-    """A packet's timestamp, flags and size in bytes. A timestamp of `UNKNOWN` sorts before all others."""
+    """A packet's timestamp, flags and size in bytes. A timestamp of `NO_TIMESTAMP` sorts before all others."""
 
     stamp: int
     is_keyframe: bool
@@ -296,7 +296,7 @@ class _PacketInfo(NamedTuple):
 
     @classmethod
     def from_packet(cls, packet: Packet[VideoStream]) -> _PacketInfo:
-        stamp = UNKNOWN if packet.pts is None else packet.pts
+        stamp = NO_TIMESTAMP if packet.pts is None else packet.pts
         return cls(stamp, packet.is_keyframe, packet.is_discard, packet.size)
 
 
@@ -377,7 +377,7 @@ def read_frame_rate(stream: VideoStream, file: FileVersion) -> float | None:
 
 
 @functools.lru_cache(maxsize=256)
-def list_frames(file: FileVersion) -> Listing:
+def list_frames(file: FileVersion) -> FrameIndex:
     """List the frames of a file.
 
     Normally each packet is one frame. If the container has no index, or some packets may yield no frame, the video is
@@ -412,7 +412,7 @@ def list_frames(file: FileVersion) -> Listing:
         return list_frames_by_decoding(file)
     clock = array("q", (frame.stamp for frame in frames))
     keyframes = array("q", (index for index, frame in enumerate(frames) if frame.is_keyframe and is_seekable))
-    return Listing(
+    return FrameIndex(
         len(frames),
         () if is_order_unknown else _keep_if_increasing(clock),
         keyframes,
@@ -449,7 +449,7 @@ def _list_packets(container: InputContainer, stream: VideoStream, path: str) -> 
 
 
 @functools.lru_cache(maxsize=4096)
-def list_frames_by_decoding(file: FileVersion) -> Listing:
+def list_frames_by_decoding(file: FileVersion) -> FrameIndex:
     """Build the index of a file by decoding all of it, and record the packet that each frame comes from.
 
     Raises:
@@ -465,7 +465,7 @@ def list_frames_by_decoding(file: FileVersion) -> Listing:
         position = -1
         checksums_in_block = set[int]()
         for packet in packets:
-            stamp = UNKNOWN if packet.pts is None else packet.pts
+            stamp = NO_TIMESTAMP if packet.pts is None else packet.pts
             if packet.pos is not None and packet.pos > position:
                 position = packet.pos
                 checksums_in_block = set()
@@ -487,8 +487,10 @@ def list_frames_by_decoding(file: FileVersion) -> Listing:
                 keyframes.append(len(frame_packets))
                 entries.extend(seek_entries.pop(packet_index))
             frame_packets.append(packet_index)
-    clock = array("q", (stamps[index] if 0 <= index < len(stamps) else UNKNOWN for index in frame_packets))
-    return Listing(len(frame_packets), _keep_if_increasing(clock), keyframes, clock, frame_size, frame_packets, entries)
+    clock = array("q", (stamps[index] if 0 <= index < len(stamps) else NO_TIMESTAMP for index in frame_packets))
+    return FrameIndex(
+        len(frame_packets), _keep_if_increasing(clock), keyframes, clock, frame_size, frame_packets, entries
+    )
 
 
 def _demux_with_limit(container: InputContainer, stream: VideoStream, path: str) -> Iterator[Packet[VideoStream]]:
@@ -501,7 +503,7 @@ def _demux_with_limit(container: InputContainer, stream: VideoStream, path: str)
 
 def _keep_if_increasing(stamps: Sequence[int]) -> Sequence[int]:
     """Return the timestamps if all are known and strictly increasing; else an empty sequence."""
-    return stamps if UNKNOWN not in stamps and all(a < b for a, b in itertools.pairwise(stamps)) else ()
+    return stamps if NO_TIMESTAMP not in stamps and all(a < b for a, b in itertools.pairwise(stamps)) else ()
 
 
 def _holds_fields(stream: VideoStream, file: FileVersion) -> bool:

@@ -28,11 +28,11 @@ from medvid.media.containers import (
     list_frames_by_decoding,
     make_truncation_error,
     open_file,
-    stream_of,
+    prepare_stream,
 )
 from medvid.media.files import FileVersion
 from medvid.media.held import count_frame_bytes
-from medvid.media.timing import UNKNOWN
+from medvid.media.timing import NO_TIMESTAMP
 from medvid_core.errors import DataError
 
 _MAX_FRAMES_WITHOUT_SEEK = 8
@@ -77,7 +77,7 @@ class Cursor:
         self._may_seek = True
         self._has_seeked = False
         self._uses_fast_path = True  # open without trial decoding, skip unneeded frames, and decode with threads
-        self._first_needed_stamp = UNKNOWN
+        self._first_needed_stamp = NO_TIMESTAMP
         self._skippable_stamps = set[int]()
         if not self.listing.stamps and not self.listing.packets:
             self._reindex_by_decoding()
@@ -151,7 +151,7 @@ class Cursor:
             self._seek(container, keyframe_position)
         frame_ids = listing.packets or listing.stamps  # the ``pts`` that each decoded frame must have
         self._first_needed_stamp = (
-            frame_ids[index - _NUM_VERIFIED_FRAMES] if index - _NUM_VERIFIED_FRAMES > self.next_index else UNKNOWN
+            frame_ids[index - _NUM_VERIFIED_FRAMES] if index - _NUM_VERIFIED_FRAMES > self.next_index else NO_TIMESTAMP
         )
         self._skippable_stamps.clear()
         for frame in self._decoder:
@@ -181,7 +181,7 @@ class Cursor:
         path = self.file.path
         reordered = self.listing.reordered if self._uses_fast_path else None
         container = self._container = open_file(path, trial=reordered is None)
-        self._stream = stream_of(container, path)
+        self._stream = prepare_stream(container, path)
         if reordered is not None:
             self._stream.codec_context.reorder_depth = reordered
         if not self._uses_fast_path and not self.listing.packets:
@@ -239,7 +239,7 @@ class Cursor:
         Only H.264 marks these reliably: in HEVC, a higher temporal layer may refer to a frame with that mark.
         """
         context = self._stream.codec_context
-        max_stamp = UNKNOWN
+        max_stamp = NO_TIMESTAMP
         for packet in packets:
             stamp = max_stamp if packet.pts is None else packet.pts
             if skippable := stamp < min(max_stamp, self._first_needed_stamp):

@@ -2,7 +2,7 @@
 
 `fan_box` returns one rectangle per case, for all of its frames: the bounding box of a fan mask, if there is one beside
 the clip, or an estimate from the clip. All code that reads the case crops to it, and results are mapped back to the
-frame (`medvid_core.data.geometry.to_source`).
+frame (`medvid_core.data.geometry.resample_to_source`).
 
 **Fan masks** are images of the size of a frame, bright inside the sector and dark elsewhere: ``fan.png`` in a folder of
 frames, ``<folder>_fan.png`` beside it, ``<video>_fan.png`` beside a video, or the stream ``fan`` of a case.
@@ -26,15 +26,15 @@ import scipy
 
 from medvid.media import frames as frame_files
 from medvid.media.files import FileVersion
-from medvid.media.formats import stem
+from medvid.media.formats import strip_media_suffix
 from medvid_core.arrays import Bools
 from medvid_core.box import Box
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Array, Case, Source
-from medvid_core.data.readers import image_size, portions, read_images, unwrap_thinned
+from medvid_core.data.readers import image_size, read_images, split_into_chunks, unwrap_subsampled
 from medvid_core.errors import DataError
 
-STREAM = "fan"
+FAN_STREAM = "fan"
 """The stream of a case that holds a fan mask: one image, or the numbers of the `Box` around it."""
 
 NUM_SAMPLED_FRAMES = 16
@@ -81,13 +81,13 @@ def fan_box(case: Case, mode: str) -> Box | None:
     if mode == "none":
         return None
     video = case.streams["video"]
-    if mode != "estimate" and STREAM in case.streams and case.streams[STREAM].kind == "numbers":
-        return Box(*map(int, case.streams[STREAM].options))
+    if mode != "estimate" and FAN_STREAM in case.streams and case.streams[FAN_STREAM].kind == "numbers":
+        return Box(*map(int, case.streams[FAN_STREAM].options))
     with _hide_dicom_name(case):
         if mode != "estimate" and (path := _find_required_mask(case, mode)):
             return _compute_mask_box(FileVersion.of(path), video)
     return _estimate_video_box(
-        video, case.frames, FileVersion.of_frames(video.paths, case.frames, looked_at(case.frames))
+        video, case.frames, FileVersion.of_frames(video.paths, case.frames, choose_sample_frames(case.frames))
     )
 
 
@@ -117,7 +117,7 @@ def _hide_dicom_name(case: Case) -> Iterator[None]:
     try:
         yield
     except DataError as error:
-        video, _ = unwrap_thinned(case.streams["video"], ())
+        video, _ = unwrap_subsampled(case.streams["video"], ())
         if video.reader != "dicom":
             raise
         mask_stem = str(_list_mask_stems(video)[0])
@@ -128,8 +128,8 @@ def _hide_dicom_name(case: Case) -> Iterator[None]:
 
 def _find_required_mask(case: Case, mode: str) -> str:
     """Return the file of the fan mask; empty if there is none and none is required."""
-    path = fan_mask(case)
-    if mode == "mask" and not path and STREAM not in case.streams:
+    path = find_fan_mask(case)
+    if mode == "mask" and not path and FAN_STREAM not in case.streams:
         raise DataError(
             f"Case {case.case_id!r} has no fan mask, which clip.fan_crop=mask asks for: "
             f"{_describe_expected_paths(case.streams['video'])}. Add it, or set clip.fan_crop=auto, which estimates "
@@ -152,10 +152,10 @@ def _check_mask_size(path: str, video: Source) -> None:
         )
 
 
-def fan_mask(case: Case) -> str:
+def find_fan_mask(case: Case) -> str:
     """Return the file of the fan mask of a case; empty if there is none."""
-    if STREAM in case.streams:
-        return next(iter(case.streams[STREAM].paths), "")  # a box has no file
+    if FAN_STREAM in case.streams:
+        return next(iter(case.streams[FAN_STREAM].paths), "")  # a box has no file
     mask_stems = _list_mask_stems(case.streams["video"])
     return next((str(path) for mask_stem in mask_stems for path in _list_image_paths(mask_stem) if path.is_file()), "")
 
@@ -166,7 +166,7 @@ def _list_mask_stems(video: Source) -> list[Path]:
     if not first_path.name:
         return []
     if getattr(video.options, "original", video).reader != "frames":  # see `medvid.media.text.hide_text`
-        return [first_path.with_name(f"{stem(first_path)}_fan")]
+        return [first_path.with_name(f"{strip_media_suffix(first_path)}_fan")]
     folder = first_path.parent
     return [folder / "fan", folder.with_name(f"{folder.name}_fan")] if folder.name else [folder / "fan"]
 
@@ -196,10 +196,12 @@ def _compute_mask_box(mask: FileVersion, video: Source) -> Box:
 def _estimate_video_box(video: Source, num_frames: int, files: tuple[FileVersion, ...]) -> Box:
     """Return the bounding box of a clip's estimated sector. ``files`` only invalidates the cache when they change."""
     video = replace(video, as_recorded=True)  # the same for every model
-    return estimate_sector_box(read_images(video, chunk) for chunk in portions(video, looked_at(num_frames)))
+    return estimate_sector_box(
+        read_images(video, chunk) for chunk in split_into_chunks(video, choose_sample_frames(num_frames))
+    )
 
 
-def looked_at(num_frames: int) -> list[int]:
+def choose_sample_frames(num_frames: int) -> list[int]:
     """Return the indices of the equally spaced frames from which the sector of a clip is estimated."""
     return [
         int(index) for index in np.unique(np.linspace(0, num_frames - 1, min(num_frames, NUM_SAMPLED_FRAMES)).round())
@@ -224,7 +226,7 @@ def estimate_sector_box(chunks: Iterable[Array]) -> Box:
         height, width = images.shape[1:3]
         cell_size = max(1, -(-max(height, width) // _MAX_GRID_SIDE))
         cells.append(_downsample_to_grey(images, cell_size))
-    sector = sector_of(np.concatenate(cells))
+    sector = segment_sector(np.concatenate(cells))
     if sector is None:
         return Box(0, 0, height, width)
     box = compute_bounding_box(sector)
@@ -246,14 +248,14 @@ def _downsample_to_grey(images: Array, cell_size: int) -> npt.NDArray[np.float32
     return cells
 
 
-def sector_of(grey: npt.NDArray[np.float32]) -> Bools | None:
+def segment_sector(grey: npt.NDArray[np.float32]) -> Bools | None:
     """Return the sector's mask, bool [h,w], in downsampled grey frames [T,h,w]; None if it cannot be found."""
     size = grey.shape[1:]
     area = size[0] * size[1]
     change = np.ptp(grey, axis=0)
     background = _estimate_background(grey)
-    bright = solid_part(grey.max(0) > background + _MIN_BRIGHTNESS, size)
-    changing = solid_part(change > _MIN_CHANGE, size)
+    bright = keep_solid_regions(grey.max(0) > background + _MIN_BRIGHTNESS, size)
+    changing = keep_solid_regions(change > _MIN_CHANGE, size)
     sector = _find_largest_component(changing)
     if sector is None or sector.sum() < _MIN_SECTOR_FRACTION * area:  # a still image: only brightness is left as a cue
         sector = _find_largest_component(bright)
@@ -261,14 +263,14 @@ def sector_of(grey: npt.NDArray[np.float32]) -> Bools | None:
             return None
         return _add_fragments(sector, bright, _MIN_FRAGMENT_FRACTION * area)
     sector = _add_fragments(sector, changing, _MIN_FRAGMENT_FRACTION * area)
-    sector = _add_overlapping_components(sector, solid_part(change > _MIN_FAINT_CHANGE, size))  # dark regions
+    sector = _add_overlapping_components(sector, keep_solid_regions(change > _MIN_FAINT_CHANGE, size))  # dark regions
     return _add_overlapping_components(sector, bright)  # static regions, such as the skin line
 
 
 def _add_fragments(sector: Bools, candidates: Bools, min_cells: float) -> Bools:
     """Add the components of at least ``min_cells`` that lie above or below the sector, 90 % within its columns."""
     extended = sector.copy()
-    for component in parts_of(candidates):
+    for component in iterate_components(candidates):
         columns = component.any(0)
         if component.sum() >= min_cells and (columns & sector.any(0)).sum() >= 0.9 * columns.sum():
             extended |= component
@@ -278,13 +280,13 @@ def _add_fragments(sector: Bools, candidates: Bools, min_cells: float) -> Bools:
 def _add_overlapping_components(sector: Bools, candidates: Bools) -> Bools:
     """Add the components that lie more than half inside the sector, or that contain more than half of it."""
     extended = sector.copy()
-    for component in parts_of(candidates):
+    for component in iterate_components(candidates):
         if 2 * (component & sector).sum() > min(component.sum(), sector.sum()):
             extended |= component
     return extended
 
 
-def parts_of(mask: Bools) -> Iterator[Bools]:
+def iterate_components(mask: Bools) -> Iterator[Bools]:
     """Yield the mask of each connected component of a binary mask."""
     labels, count = scipy.ndimage.label(mask)
     for label in range(1, count + 1):
@@ -297,7 +299,7 @@ def _estimate_background(grey: npt.NDArray[np.float32]) -> float:
     return float(np.bincount(border.astype(np.int64).ravel(), minlength=256).argmax())
 
 
-def solid_part(mask: Bools, size: tuple[int, ...]) -> Bools:
+def keep_solid_regions(mask: Bools, size: tuple[int, ...]) -> Bools:
     """Close the gaps in speckle, fill holes, then remove thin structures (letters, lines, curves) by an opening."""
     gap = max(1, round(0.01 * max(size)))
     opening_kernel = _draw_disc(max(1, round(0.02 * max(size))))

@@ -79,11 +79,11 @@ HASHED_BLOCK_BYTES = 2**13
 """A file is identified by a hash of this many blocks of this size, spaced evenly over its content."""
 
 
-MOST_DEFLATED = 1032
+MAX_DEFLATE_RATIO = 1032
 """The highest compression ratio of Deflate (gzip, zip). A header that implies a higher one is wrong."""
 
 
-def spread(file: BinaryIO) -> bytes:
+def hash_sampled_blocks(file: BinaryIO) -> bytes:
     """Return the SHA-256 of blocks that are spaced evenly from the current position to the end of a file."""
     start = file.tell()
     size = os.fstat(file.fileno()).st_size

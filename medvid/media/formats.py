@@ -11,25 +11,27 @@ from medvid_core.specs import ReaderSpec, resolve
 
 
 @functools.cache
-def formats() -> Mapping[str, ReaderSpec]:
+def get_reader_specs() -> Mapping[str, ReaderSpec]:
     """Return every format by its name in `Source.reader`."""
     registry = plugins.registry()
     return {registry.name_of("reader", spec): spec for spec in registry.specs(ReaderSpec)}
 
 
-def format_notes(cases: Sequence[Case], black_out: bool = True) -> list[str]:
+def collect_format_notes(cases: Sequence[Case], black_out: bool = True) -> list[str]:
     """Return the notes of all formats on the files of some cases; see ``ReaderSpec.notes``."""
-    return [note for spec in formats().values() if spec.notes for note in resolve(spec.notes)(cases, black_out)]
+    return [
+        note for spec in get_reader_specs().values() if spec.notes for note in resolve(spec.notes)(cases, black_out)
+    ]
 
 
-def clip_suffixes() -> tuple[str, ...]:
+def list_clip_suffixes() -> tuple[str, ...]:
     """Return the suffixes of files that hold a whole clip. They are matched regardless of case."""
-    return tuple(suffix for spec in formats().values() for suffix in spec.suffixes)
+    return tuple(suffix for spec in get_reader_specs().values() for suffix in spec.suffixes)
 
 
-def stem(path: Path) -> str:
+def strip_media_suffix(path: Path) -> str:
     """Return a file's name without its suffix, if that is a known one. DICOM names may be full of dots."""
-    known_suffixes = (*clip_suffixes(), *IMAGES)
+    known_suffixes = (*list_clip_suffixes(), *IMAGES)
     name = path.name.lower()
     suffix = next((suffix for suffix in known_suffixes if name.endswith(suffix)), "")
     return path.name[: -len(suffix)] if suffix and len(path.name) > len(suffix) else path.name

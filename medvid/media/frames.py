@@ -18,11 +18,11 @@ import numpy as np
 from PIL import ExifTags, Image, TiffImagePlugin
 
 from medvid.media.files import check_limits
-from medvid.media.held import get_held_frames
+from medvid.media.held import get_frame_cache
 from medvid_core import limits
 from medvid_core.arrays import Array
 from medvid_core.data.readers.info import CineInfo
-from medvid_core.data.readers.masks import LEAST_WHITE, grey_if_equal
+from medvid_core.data.readers.masks import MIN_WHITE, reduce_to_grey
 from medvid_core.errors import DataError, raise_if_unavailable
 
 SUFFIXES = (".jpg", ".jpeg", ".png", ".bmp", ".tif", ".tiff", ".webp")
@@ -88,7 +88,7 @@ def _get_orientation(image: Image.Image) -> int:
     return tag if tag in _EXIF_TRANSPOSES else 1
 
 
-def orientation(path: str) -> int:
+def read_exif_orientation(path: str) -> int:
     """Return the EXIF orientation of an image, 1 for upright. DataError: see `size`."""
     with _open_image(path) as image:
         return _get_orientation(image)
@@ -138,7 +138,7 @@ def probe(path: str) -> CineInfo:
 
 def read(path: str, frames: Sequence[int]) -> Array:
     """Read an image as a clip of one frame, uint8 [T,H,W,3]; see `read_image`."""
-    return _as_clip(get_held_frames().read_image(path, read_image), len(frames))
+    return _as_clip(get_frame_cache().read_image(path, read_image), len(frames))
 
 
 def read_raw(path: str, frames: Sequence[int]) -> Array:
@@ -170,17 +170,17 @@ def read_raw_mask(path: str) -> Array:
             colours = _get_palette_colours(image)
             if _has_class_indices(image, colours):
                 return np.asarray(image)
-            pixels = grey_if_equal(_composite_mask_on_black(image, path))
+            pixels = reduce_to_grey(_composite_mask_on_black(image, path))
             is_black_and_white = np.isin(colours, (0, 255)).all() and pixels.ndim == 2
             return pixels > 0 if is_black_and_white else pixels
         if _has_transparency(image):
-            return grey_if_equal(_composite_mask_on_black(image, path))
+            return reduce_to_grey(_composite_mask_on_black(image, path))
         if image.mode not in ("1", "L", "I", "I;16", "I;16B"):
             image = _as_rgb(image)
         if not is_lossy(path):
-            return grey_if_equal(np.asarray(image))
-        pixels = grey_if_equal(np.asarray(image), MAX_CHROMA_NOISE)
-        return np.where((pixels < LEAST_WHITE) & (pixels.max() >= LEAST_WHITE), np.uint8(0), pixels)
+            return reduce_to_grey(np.asarray(image))
+        pixels = reduce_to_grey(np.asarray(image), MAX_CHROMA_NOISE)
+        return np.where((pixels < MIN_WHITE) & (pixels.max() >= MIN_WHITE), np.uint8(0), pixels)
 
 
 def is_lossy(path: str) -> bool:
@@ -191,14 +191,14 @@ def is_lossy(path: str) -> bool:
     return False
 
 
-def palette_of(path: str) -> bytes:
+def read_palette(path: str) -> bytes:
     """Return the colours of an image's palette; empty if it has none or cannot be read. Only the header is read."""
     with contextlib.suppress(DataError), _open_image(path) as image:
         return bytes(image.getpalette("RGB") or ()) if image.mode == "P" else b""
     return b""
 
 
-def class_colours(path: str) -> dict[int, bytes]:
+def read_class_colours(path: str) -> dict[int, bytes]:
     """Return the colour of each class number in a mask with a palette; empty for other or damaged masks."""
     with contextlib.suppress(DataError), _open_image(path) as image:
         colours = _get_palette_colours(image) if image.mode == "P" else np.empty((0, 3), np.uint8)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from medvid.media.files import FileVersion
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Source
-from medvid_core.data.readers import each_image, portions
+from medvid_core.data.readers import iterate_images, split_into_chunks
 
 if TYPE_CHECKING:
     from av.video.frame import VideoFrame
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 FRAME_CACHE_BYTES = 2**28
 """The memory for frames. It holds 20 seconds of 640 x 480 pixels, or 3 seconds of full HD."""
 
-FRAMES_AT_ONCE = 8
+FRAMES_PER_READ = 8
 """The number of frames that are requested from a reader in one call."""
 
 
@@ -77,7 +77,7 @@ _current: ContextVar[FrameCache | None] = ContextVar("held_frames", default=None
 
 
 @contextmanager
-def hold_frames() -> Iterator[None]:
+def cache_frames() -> Iterator[None]:
     """Cache the frames that the enclosed code and its background jobs read, and the masks that they write."""
     cache = FrameCache(FRAME_CACHE_BYTES)
     token = _current.set(cache)
@@ -88,17 +88,17 @@ def hold_frames() -> Iterator[None]:
         cache.release()
 
 
-def get_held_frames() -> FrameCache:
-    """Return the cache of the enclosing `hold_frames`; outside of one, a cache of capacity 0."""
+def get_frame_cache() -> FrameCache:
+    """Return the cache of the enclosing `cache_frames`; outside of one, a cache of capacity 0."""
     return _current.get() or FrameCache(0)
 
 
 def read_in_order(source: Source, frames: Sequence[int]) -> Iterator[Array]:
     """Yield the frames one by one, in the given order. This avoids allocating one large array for all of them."""
-    for chunk in portions(source, frames, FRAMES_AT_ONCE):
+    for chunk in split_into_chunks(source, frames, FRAMES_PER_READ):
         pending: dict[int, Array] = {}
         next_position = 0
-        for positions, image in each_image(source, chunk):
+        for positions, image in iterate_images(source, chunk):
             pending |= dict.fromkeys(positions, image)
             while next_position in pending:
                 yield pending.pop(next_position)

@@ -9,7 +9,7 @@ import functools
 from collections.abc import Collection, Sequence
 from typing import NamedTuple, Protocol, cast
 
-from medvid.media.formats import formats
+from medvid.media.formats import get_reader_specs
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import Case, Source
 from medvid_core.specs import load_module
@@ -85,5 +85,5 @@ def read_stress_stage(video: Case) -> str:
 
 @functools.cache
 def _find_module(reader: str) -> Recorded | None:
-    modules = (cast(Recorded, load_module(spec.recorded)) for spec in formats().values() if spec.recorded)
+    modules = (cast(Recorded, load_module(spec.recorded)) for spec in get_reader_specs().values() if spec.recorded)
     return next((module for module in modules if reader in module.READERS), None)

@@ -21,8 +21,8 @@ from medvid.media.held import read_in_order
 from medvid_core.arrays import Array, Bools
 from medvid_core.box import Box
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.readers import each_image, read_images
-from medvid_core.data.readers.info import stacked
+from medvid_core.data.readers import iterate_images, read_images
+from medvid_core.data.readers.info import stack_images
 from medvid_core.errors import DataError
 
 _NUM_SAMPLED_FRAMES = 5
@@ -74,13 +74,13 @@ class _TextLine:
 
 
 @dataclass(frozen=True)
-class Text:
+class BurnedInText:
     """The lines of text in a video."""
 
     lines: tuple[_TextLine, ...] = ()
 
     @staticmethod
-    def find(images: Sequence[Array]) -> Text:
+    def find(images: Sequence[Array]) -> BurnedInText:
         """Find the text in sample frames [H,W,3]: static text, even on a busy background, and transient text."""
         same_size = [image for image in images if image.shape == images[0].shape]
         darkest = functools.reduce(np.minimum, same_size)
@@ -89,10 +89,10 @@ class Text:
         lines = [_TextLine(line.box) if all(map(line.is_visible_in, same_size)) else line for line in static_lines]
         if len(images) > 1:
             for image in images[::2]:
-                remainder = Text(tuple(lines)).black_out(image)
+                remainder = BurnedInText(tuple(lines)).black_out(image)
                 # Each further search may add false positives, so these use a stricter limit.
                 lines += _find_lines(remainder, remainder, _MAX_CLUTTER / 2)
-        return Text(tuple(lines))
+        return BurnedInText(tuple(lines))
 
     def black_out(self, image: Array) -> Array:
         """Return a copy of a frame [H,W,3] without the lines that it shows."""
@@ -105,17 +105,17 @@ class Text:
 
 class _RedactionOptions(NamedTuple):
     original: Source
-    text: Text
+    text: BurnedInText
 
 
-def iterate_shown(case: Case, frames: Sequence[int]) -> Iterator[Array]:
+def iterate_redacted_frames(case: Case, frames: Sequence[int]) -> Iterator[Array]:
     """Yield frames [H,W,3] of a case's video for display, with text blacked out. An unreadable one is a DataError."""
     return map(_find_text(case).black_out, read_in_order(case.streams["video"], frames))
 
 
-def read_shown(case: Case, frame: int) -> Array:
-    """Return one frame [H,W,3] as `iterate_shown` does."""
-    (image,) = iterate_shown(case, [frame])
+def read_redacted_frame(case: Case, frame: int) -> Array:
+    """Return one frame [H,W,3] as `iterate_redacted_frames` does."""
+    (image,) = iterate_redacted_frames(case, [frame])
     return image
 
 
@@ -132,24 +132,24 @@ def hide_text(case: Case) -> Case:
 def read_hidden(source: Source, frames: Sequence[int]) -> Array:
     """Read the frames of a video that `hide_text` has returned."""
     original, text = source.options
-    return stacked(
-        ((positions, text.black_out(image)) for positions, image in each_image(original, frames)), len(frames)
+    return stack_images(
+        ((positions, text.black_out(image)) for positions, image in iterate_images(original, frames)), len(frames)
     )
 
 
-def _find_text(case: Case) -> Text:
+def _find_text(case: Case) -> BurnedInText:
     source = case.streams["video"]
     frames = tuple(sorted({round(position) for position in np.linspace(0, case.frames - 1, _NUM_SAMPLED_FRAMES)}))
     return _find_in_video(source, frames, FileVersion.of_frames(source.paths, case.frames, frames))
 
 
 @functools.lru_cache(maxsize=256)
-def _find_in_video(source: Source, frames: tuple[int, ...], files: tuple[FileVersion, ...]) -> Text:
+def _find_in_video(source: Source, frames: tuple[int, ...], files: tuple[FileVersion, ...]) -> BurnedInText:
     samples = []
     for frame in frames:
         with suppress(DataError):  # a damaged frame need not be among those that are shown
             samples.append(read_images(source, [frame])[0])
-    return Text.find(samples or list(read_images(source, [0])))
+    return BurnedInText.find(samples or list(read_images(source, [0])))
 
 
 def _find_lines(darkest: Array, brightest: Array, max_clutter: float) -> Iterator[_TextLine]:

@@ -10,7 +10,7 @@ import numpy.typing as npt
 if TYPE_CHECKING:
     from av.video.frame import VideoFrame
 
-UNKNOWN = -(1 << 63)
+NO_TIMESTAMP = -(1 << 63)
 """FFmpeg's own value for a missing time stamp."""
 
 _COARSEST_TICK_S = 0.01  # GIF counts in hundredths of a second
@@ -44,11 +44,11 @@ class Timing(NamedTuple):
     notes: tuple[str, ...] = ()
 
 
-def timing(stamps: Sequence[int], tick_s: float, rates: Sequence[float], container: str) -> Timing:
+def infer_timing(stamps: Sequence[int], tick_s: float, rates: Sequence[float], container: str) -> Timing:
     """Return the frame rate, and the frame times if it is variable. Rounded timestamps do not make a rate variable.
 
     Args:
-        stamps: the timestamps in presentation order; some or all may be `UNKNOWN`.
+        stamps: the timestamps in presentation order; some or all may be `NO_TIMESTAMP`.
         tick_s: their unit, in seconds.
         rates: the frame rates in the header, the most trusted first. A rate is used only if the stamps agree with it.
         container: FFmpeg's name of the container format.
@@ -114,7 +114,7 @@ def _repair_timestamps(
     each jump is replaced by the median interval.
     """
     all_stamps = np.asarray(stamps, np.int64)
-    indices = np.flatnonzero(all_stamps != UNKNOWN)
+    indices = np.flatnonzero(all_stamps != NO_TIMESTAMP)
     valid_stamps = all_stamps[indices].astype(np.float64)
     # Many decreasing steps mean that the stamps are in decoding order.
     if not restarts or (np.diff(valid_stamps) < 0).sum() > max(2, len(valid_stamps) / 10):

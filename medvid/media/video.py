@@ -42,11 +42,11 @@ from medvid.media.cursors import borrow_cursor, close_idle_cursors
 from medvid.media.damage import Integrity
 from medvid.media.files import HASHED_BLOCK_BYTES, NUM_HASHED_BLOCKS, FileVersion, check_range
 from medvid.media.frames import MAX_CHROMA_NOISE
-from medvid.media.held import get_held_frames
-from medvid.media.timing import attach_times, find_slow_motion_factor, timing
-from medvid_core.data.cases import Array, Stamps
-from medvid_core.data.readers.info import CineInfo, places_of, stacked
-from medvid_core.data.readers.masks import LEAST_WHITE, grey_if_equal
+from medvid.media.held import get_frame_cache
+from medvid.media.timing import attach_times, find_slow_motion_factor, infer_timing
+from medvid_core.data.cases import Array, TimeStamps
+from medvid_core.data.readers.info import CineInfo, group_positions_by_frame, stack_images
+from medvid_core.data.readers.masks import MIN_WHITE, reduce_to_grey
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note, Remark
 
@@ -112,7 +112,7 @@ def _probe(file: FileVersion) -> VideoInfo:
             raise _make_empty_error(file.path)
         format_name = container.format.name
         tick_s = float(stream.time_base or 0)
-        fps, times_s, timing_notes = timing(
+        fps, times_s, timing_notes = infer_timing(
             read_timestamps(container, stream, file, num_frames), tick_s, rates, format_name
         )
         notes: list[Note] = list(timing_notes)
@@ -137,7 +137,7 @@ def _probe(file: FileVersion) -> VideoInfo:
     return VideoInfo(
         num_frames,
         fps and fps * slowing,
-        times_s=Stamps((time_s / slowing for time_s in times_s), header_fps),
+        times_s=TimeStamps((time_s / slowing for time_s in times_s), header_fps),
         slowing=slowing,
         lossy=lossy,
         exact=exact,
@@ -193,7 +193,7 @@ def size(path: str) -> tuple[int, int]:
 
 def read(path: str, frames: Sequence[int]) -> Array:
     """Read the wanted frames, in any order and with repeats, as uint8 [T,H,W,3]."""
-    return stacked(read_each(path, frames), len(frames))
+    return stack_images(read_each(path, frames), len(frames))
 
 
 def read_each(path: str, frames: Sequence[int]) -> Iterator[tuple[list[int], Array]]:
@@ -202,14 +202,14 @@ def read_each(path: str, frames: Sequence[int]) -> Iterator[tuple[list[int], Arr
     Raises:
         DataError: also if a frame has neither the size that the header states nor that of the first frame.
     """
-    positions = places_of(frames)
+    positions = group_positions_by_frame(frames)
     if not positions:
         return
     indices = sorted(positions)
     file = FileVersion.require(path, "video")
     reformatter = VideoReformatter()
     shape: tuple[int, ...] | None = None
-    frame_cache = get_held_frames()
+    frame_cache = get_frame_cache()
     first_decoded = next((index for index in indices if frame_cache.get(file, index) is None), sys.maxsize)
     with translate_ffmpeg_errors(path), borrow_cursor(file, max(0, first_decoded)) as cursor:
         if not cursor.listing.frames:
@@ -221,7 +221,7 @@ def read_each(path: str, frames: Sequence[int]) -> Iterator[tuple[list[int], Arr
                 frame = cursor.frame(index)
                 frame_cache.offer(file, index, frame)
             with frame_cache.conversion_lock:
-                image = upright(frame, reformatter, f"The {name_file('video', path)}")
+                image = convert_to_upright_rgb(frame, reformatter, f"The {name_file('video', path)}")
             stored_size = (frame.height, frame.width)
             shape = shape or image.shape
             if image.shape != shape or (stored_size != header_size and stored_size != _inspect_first_frame(file)[0]):
@@ -246,11 +246,11 @@ def read_raw(path: str, frames: Sequence[int]) -> Array:
     With a lossy codec, nearly black values become black, since the codec leaves faint ghosts of other frames.
     """
     # Each frame is judged by itself, so that the result does not depend on which others are read with it.
-    masks = [grey_if_equal(image, MAX_CHROMA_NOISE) for image in read(path, frames)]
+    masks = [reduce_to_grey(image, MAX_CHROMA_NOISE) for image in read(path, frames)]
     if any(mask.ndim == 3 for mask in masks):
         masks = [mask if mask.ndim == 3 else np.stack([mask] * 3, axis=-1) for mask in masks]
     images = np.stack(masks) if masks else np.empty((0, 0, 0), np.uint8)
-    return np.where(images < LEAST_WHITE, np.uint8(0), images) if probe(path).lossy else images
+    return np.where(images < MIN_WHITE, np.uint8(0), images) if probe(path).lossy else images
 
 
 def release() -> None:
@@ -289,7 +289,7 @@ def iterate(path: str) -> Iterator[tuple[Array, float | None]]:
             expected_frames = info.frames
             timed_frames = zip(frames, times, strict=False)
         for frame, time_s in timed_frames:
-            image = upright(frame, reformatter, f"The {name_file('video', path)}")
+            image = convert_to_upright_rgb(frame, reformatter, f"The {name_file('video', path)}")
             shape = shape or image.shape
             if image.shape != shape:
                 raise _make_size_change_error(path, num_frames)
@@ -301,7 +301,7 @@ def iterate(path: str) -> Iterator[tuple[Array, float | None]]:
         raise make_truncation_error(path, expected_frames, num_frames)
 
 
-def upright(frame: VideoFrame, reformatter: VideoReformatter, subject: str) -> Array:
+def convert_to_upright_rgb(frame: VideoFrame, reformatter: VideoReformatter, subject: str) -> Array:
     """Return a decoded frame as uint8 [H,W,3], rotated and mirrored according to its display matrix.
 
     Args:
@@ -328,7 +328,7 @@ def _convert_to_rgb(frame: VideoFrame, reformatter: VideoReformatter, subject: s
     threads = count_decoding_threads() if frame.height * frame.width > _MAX_SINGLE_THREAD_PIXELS else 1
     image = reformatter.reformat(frame, format="rgb24", src_colorspace=matrix, threads=threads).to_ndarray()
     is_yuv = not (frame.format.is_rgb or frame.format.has_palette)
-    if frame.colorspace in _UNSUPPORTED_MATRICES and is_yuv and grey_if_equal(image, MAX_CHROMA_NOISE).ndim == 3:
+    if frame.colorspace in _UNSUPPORTED_MATRICES and is_yuv and reduce_to_grey(image, MAX_CHROMA_NOISE).ndim == 3:
         raise DataError(
             f"{subject} stores its colours with the matrix number {frame.colorspace} of ITU-T H.273, which FFmpeg "
             "cannot convert. Export it again with the colours of BT.709 or BT.601."

@@ -4,7 +4,7 @@
 treats it like any plugin's component. Stored files hold only that name, so the user must pass the object again to load
 them.
 
-An optimiser or a transform needs no spec: ``training_parts.py`` writes its name into the settings.
+An optimiser or a transform needs no spec: ``training_components.py`` writes its name into the settings.
 
 ``derivation.py`` derives a model from an installed one by modifying its network or recipe, and ``changes.py`` applies
 the modification.

@@ -20,7 +20,7 @@ import msgspec
 import psutil
 
 from medvid.own.stored_fingerprints import parse_fingerprints
-from medvid.system.hashes import hash_of
+from medvid.system.hashes import hash_value
 from medvid_core.errors import ConfigError
 
 _OPERATORS = ("BINARY_OP", "COMPARE_OP", "CONTAINS_OP", "IS_OP", "UNARY_NEGATIVE", "UNARY_NOT", "LOAD_SMALL_INT")
@@ -139,9 +139,9 @@ def _take_fingerprint(callback: object) -> CallbackFingerprint:
             and not _is_clock_reading(value)
         ):
             with suppress(ConfigError, RecursionError):  # only plain values can be hashed
-                options[option] = hash_of(value)[:16]
+                options[option] = hash_value(value)[:16]
     statements = [list(_list_operands(function.__code__)) for function in contents.functions]
-    code = hash_of([statements, _list_partial_arguments(callback)])[:16]
+    code = hash_value([statements, _list_partial_arguments(callback)])[:16]
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
     return CallbackFingerprint(contents.name, python, code, options, hasattr(callback, "medvid_method"))
 

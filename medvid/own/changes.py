@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from medvid.own.conventions import unwrap_partial
-from medvid_core.errors import ConfigError, did_you_mean, few
+from medvid_core.errors import ConfigError, did_you_mean, join_truncated
 from medvid_core.specs import ModelSpec
 
 _CHANGED_ATTRIBUTE = "medvid_is_changed"
@@ -22,7 +22,7 @@ type Snapshot = list[tuple[object, ...]]
 
 
 @dataclass(frozen=True)
-class Changes:
+class ParameterChanges:
     """The effect of a change on a network's parameters. The default values describe a network that is not derived.
 
     Attributes:
@@ -38,9 +38,9 @@ class Changes:
     learning: Mapping[str, bool] = dataclasses.field(default_factory=dict)
 
 
-def get_changes(network: nn.Module) -> Changes:
+def get_changes(network: nn.Module) -> ParameterChanges:
     """Return what `apply_change` has recorded in a network."""
-    return getattr(network, "medvid_changes", Changes())
+    return getattr(network, "medvid_changes", ParameterChanges())
 
 
 def is_changed(module: nn.Module) -> bool:
@@ -65,7 +65,7 @@ def apply_change(network: nn.Module, change: Callable[[nn.Module], object], mode
     lazy_names = [name for name, weight in changed_network.named_parameters() if nn.parameter.is_lazy(weight)]
     if lazy_names:
         raise ConfigError(
-            f"{error_subject} adds the lazy {few(lazy_names)}. State their sizes, as in nn.Linear(64, 2)."
+            f"{error_subject} adds the lazy {join_truncated(lazy_names)}. State their sizes, as in nn.Linear(64, 2)."
         )
     if changed_network is network:
         _reject_misspelt_layer(snapshots, error_subject)
@@ -83,7 +83,7 @@ def apply_change(network: nn.Module, change: Callable[[nn.Module], object], mode
             temporal_stage  # prediction looks for it here, and not inside a wrapper
         )
     weights = dict(changed_network.named_parameters())
-    changed_network.medvid_changes = Changes(  # type: ignore[assignment]  # plain data on a module
+    changed_network.medvid_changes = ParameterChanges(  # type: ignore[assignment]  # plain data on a module
         new=frozenset(name for name, weight in weights.items() if weight not in original_names),
         former_names={name: original_names[weight] for name, weight in weights.items() if weight in original_names},
         original=tuple(original_names.values()),
@@ -96,7 +96,7 @@ def apply_change(network: nn.Module, change: Callable[[nn.Module], object], mode
     return changed_network
 
 
-def refuse_idle_change(network: nn.Module, spec: ModelSpec) -> None:
+def require_modified_network(network: nn.Module, spec: ModelSpec) -> None:
     """Raise a `ConfigError` if a derived model's change left the base network unmodified."""
     if spec.change and not is_changed(network):
         raise ConfigError(

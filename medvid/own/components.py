@@ -9,9 +9,9 @@ from medvid.own.callbacks import register_callbacks
 from medvid.own.derivation import has_functions
 from medvid.own.fingerprints import keep_initial_loss
 from medvid.own.naming import choose_free_name
-from medvid.own.specs import bring, choose_name, name_with_options
+from medvid.own.specs import choose_name, name_with_options, register_temporarily
 from medvid.settings.loss_terms import format_loss, pair_with_weights, parse_loss
-from medvid.settings.parsing import GivenSettings, as_word
+from medvid.settings.parsing import GivenSettings, format_override
 from medvid_core.config.values import flatten
 from medvid_core.errors import ConfigError
 
@@ -23,7 +23,7 @@ type GivenLoss = Function | Sequence[Function | float | tuple[Function, float]]
 
 
 @contextmanager
-def bring_components(
+def register_components(
     loss: GivenLoss | None, metrics: Sequence[Function], callbacks: Sequence[object] = (), out: Path | None = None
 ) -> Iterator[list[str]]:
     """Context manager that registers the custom components, and yields the ``key=value`` overrides that select them.
@@ -43,10 +43,10 @@ def bring_components(
         if len(distinct_metrics) < len(metrics):
             raise ConfigError(f"One of the metrics {', '.join(names)} is given twice. Give each once.")
         names = _register_metrics(stack, metrics, _make_names_unique(metrics, names))
-        overrides = [as_word("metrics", names)] if names else []
+        overrides = [format_override("metrics", names)] if names else []
         if loss is not None:
-            loss_setting = stack.enter_context(bring_loss(loss, out))
-            overrides.append(as_word("loss", loss_setting))
+            loss_setting = stack.enter_context(register_loss(loss, out))
+            overrides.append(format_override("loss", loss_setting))
         yield overrides
 
 
@@ -57,13 +57,13 @@ def _choose_metric_name(metric: Function) -> str:
 def _register_metrics(stack: ExitStack, metrics: Sequence[Function], names: Sequence[str]) -> list[str]:
     """Register the metrics that are functions until ``stack`` closes, and return the names of all metrics."""
     return [
-        name if isinstance(metric, str) else stack.enter_context(bring("metric", name, metric))
+        name if isinstance(metric, str) else stack.enter_context(register_temporarily("metric", name, metric))
         for metric, name in zip(metrics, names, strict=True)
     ]
 
 
 @contextmanager
-def bring_loss(loss: GivenLoss, out: Path | None = None, row: Path | None = None) -> Iterator[str]:
+def register_loss(loss: GivenLoss, out: Path | None = None, row: Path | None = None) -> Iterator[str]:
     """Context manager that registers the functions in a loss, and yields the value for the setting ``loss``.
 
     See `choose_free_name` for ``out`` and ``row``.
@@ -77,13 +77,15 @@ def bring_loss(loss: GivenLoss, out: Path | None = None, row: Path | None = None
             _require_function("loss", term)
             name = term
             if not isinstance(term, str):
-                name = stack.enter_context(bring("loss", choose_free_name("loss", term, out, row), term))
+                name = stack.enter_context(register_temporarily("loss", choose_free_name("loss", term, out, row), term))
                 stack.enter_context(keep_initial_loss(name, term))
             terms.append((name, weight))
         yield format_loss(parse_loss(terms))
 
 
-def take_loss(settings: GivenSettings, loss: GivenLoss | None = None) -> tuple[GivenSettings, GivenLoss | None]:
+def extract_custom_loss(
+    settings: GivenSettings, loss: GivenLoss | None = None
+) -> tuple[GivenSettings, GivenLoss | None]:
     """Separate a loss that contains Python functions from the settings of a call.
 
     Returns:

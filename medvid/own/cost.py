@@ -15,12 +15,12 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from medvid.own.layers import FrameByFrame
 from medvid.own.network import build_network, make_trial_batch, set_to_evaluation
-from medvid.own.probing import leave_no_trace
+from medvid.own.probing import preserve_random_state
 from medvid.settings.origins import DEFAULT
 from medvid.settings.resolved import ResolvedConfig
-from medvid.system.memory import peak_bytes
+from medvid.system.memory import measure_peak_bytes
 from medvid.system.progress import Progress, announce_compiling
-from medvid_core.contract import Outputs
+from medvid_core.contract import OutputHook
 from medvid_core.models import build
 from medvid_core.specs import Candidate, ClipSpec, ModelSpec, OutputSpec, resolve
 from medvid_core.tasks import task_of
@@ -53,7 +53,7 @@ def count_cost(candidate: Candidate, network: nn.Module, clip: ClipSpec) -> Cand
     """Return the candidate with the seconds and gigabytes per megapixel that a network needs on a blank clip."""
     batch = make_trial_batch(network, clip, clip.frames)
     with set_to_evaluation(network), FlopCounterMode(display=False) as counter:
-        gigabytes = peak_bytes(lambda: network(batch), torch.device("cpu")) / 1e9
+        gigabytes = measure_peak_bytes(lambda: network(batch), torch.device("cpu")) / 1e9
     megapixels = clip.frames * math.prod(clip.size) / 1e6
     operations = 3 * counter.get_total_flops()  # the backward pass has twice those of the forward pass
     seconds = operations / OPERATIONS_PER_S + SECONDS_PER_GB * gigabytes
@@ -63,7 +63,7 @@ def count_cost(candidate: Candidate, network: nn.Module, clip: ClipSpec) -> Cand
 def describe_layers(model: ModelSpec, draft: ResolvedConfig, outputs: tuple[OutputSpec, ...]) -> str:
     """Return the layers of a model and the shapes of their weights; empty if it needs a plan's settings to be built."""
     clip = replace(draft.input_spec, frames=draft.config.clip.frames, size=draft.config.clip.size)
-    with suppress(Exception), leave_no_trace():
+    with suppress(Exception), preserve_random_state():
         config = draft.config.model.config if model.config == draft.model.config else resolve(model.config)()
         network = build.build_network(model, config, outputs, clip)
         network = _apply_change(model, network, config)
@@ -89,7 +89,7 @@ def derive_candidate(candidate: Candidate, draft: ResolvedConfig, outputs: tuple
         with suppress(Exception), torch.random.fork_rng(devices=()):  # libraries reject a shape with any kind of error
             network = build.build_network(draft.model, config.model.config, outputs, clip)
             network = _apply_change(draft.model, network, config.model.config)
-            network.register_forward_hook(Outputs(draft.model.name, outputs))
+            network.register_forward_hook(OutputHook(draft.model.name, outputs))
             with announce_compiling(Progress(enabled=os.environ.get("RANK", "0") == "0")):
                 return count_cost(candidate, network, clip)
         return None

@@ -8,7 +8,7 @@ from typing import Any
 
 from medvid.settings.added import make_config_reference, parse_added_settings
 from medvid.settings.loss_terms import format_loss, pair_with_weights, parse_loss
-from medvid.settings.parsing import parse_overrides, to_words
+from medvid.settings.parsing import parse_overrides, to_overrides
 from medvid_core import plugins
 from medvid_core.config.values import flatten
 from medvid_core.errors import ConfigError
@@ -54,7 +54,7 @@ def derive(
     elif not overrides:
         raise ConfigError(f"{name} does not differ from its base model. Give a change, a recipe, or both.")
     if isinstance(model, ModelSpec):
-        plugins.refuse_derived_base(model)
+        plugins.require_underived_base(model)
         model = model.name
     draft = ModelSpec(
         name=name,
@@ -68,7 +68,7 @@ def derive(
     )
     if plugins.is_loading.get():
         return draft
-    derived_spec = plugins.inherit(plugins.registry(), draft)
+    derived_spec = plugins.inherit_from_base(plugins.registry(), draft)
     resolve(derived_spec.config)  # raises if the base model already has one of the added settings
     return derived_spec
 
@@ -85,7 +85,7 @@ def _parse_recipe(recipe: Settings) -> dict[str, Any]:
             "the two-stream models, model.trunk."
         )
     loss = flat_recipe.pop("loss", flat_recipe.pop("loss.name", None))
-    overrides = parse_overrides(to_words(flat_recipe))
+    overrides = parse_overrides(to_overrides(flat_recipe))
     if forbidden_keys := [key for key in overrides if key.startswith(_FORBIDDEN_RECIPE_PREFIXES)]:
         raise ConfigError(f"{forbidden_keys[0]} cannot be in the recipe of a derived model. Set it when you train.")
     if loss is None:

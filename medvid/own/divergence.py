@@ -34,7 +34,7 @@ def _format_weights_hint(directory: Path) -> str:
     return f"; {weights_option} takes over what was learnt." if weights_option else "."
 
 
-class LossWatch:
+class LossMonitor:
     """Wraps a loss, and records the extreme values of its inputs, results and gradients in the last steps.
 
     The records stay on the device and are read only after a failure, so no step waits for a GPU.

@@ -24,8 +24,14 @@ from medvid.own import probes
 from medvid.own.optimizers import probe_optimizer
 from medvid.own.preprocessor_probes import list_preprocessors, probe_preprocessor
 from medvid.own.probing import copy_for_trial
-from medvid.own.sketches import Probe, Results, identify_build, isolate, run_probe, take_sketches
-from medvid.own.specs import bring, get_brought_names, get_object, is_own, shorten_name
+from medvid.own.sketches import Probe, Results, identify_build, isolate_computation, run_probe, take_sketches
+from medvid.own.specs import (
+    get_registered_object,
+    get_registered_objects,
+    is_custom_name,
+    register_temporarily,
+    shorten_name,
+)
 from medvid.own.stored_fingerprints import (
     DIRECTION,
     FAILURE,
@@ -45,12 +51,12 @@ from medvid.own.transforms import probe_transform
 from medvid.settings.loss_terms import LossTerm, is_sum
 from medvid.system.packages import PACKAGES
 from medvid_core.config.sections import build_section
-from medvid_core.errors import CheckpointError, MedvidError, quoted
+from medvid_core.errors import CheckpointError, MedvidError, shell_quote
 from medvid_core.io import checkpoint
 from medvid_core.losses.base import build_loss
-from medvid_core.models.build import build_model, describe, load_model
+from medvid_core.models.build import build_model, get_model_info, load_model
 from medvid_core.models.info import ModelInfo
-from medvid_core.plugins import normalise, registry
+from medvid_core.plugins import normalise_name, registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import LossSpec, MetricSpec, ModelSpec, OutputSpec
 
@@ -81,7 +87,7 @@ def keep_initial_loss(name: str, function: Any) -> Iterator[None]:
 
 def is_editable(kind: str, name: str) -> bool:
     """Return whether a component, such as a ``model`` or a ``loss``, is custom or from a third-party plugin."""
-    return normalise(registry().find(kind, name).distribution) not in (*PACKAGES, "medvid", "medvid-core")
+    return normalise_name(registry().find(kind, name).distribution) not in (*PACKAGES, "medvid", "medvid-core")
 
 
 def fingerprint_code(
@@ -103,7 +109,7 @@ def fingerprint_code(
     training_fingerprints = {
         kind: Fingerprint(name, (), take_sketches(_choose_probe(kind, name, info)), _identify_machine())
         for kind, name in (("optimizer", optimizer), ("transform", transform))
-        if is_own(name)
+        if is_custom_name(name)
     }
     if not (
         network_fingerprint
@@ -174,7 +180,7 @@ def find_changed_code(run: StoredRun, is_resumed: bool = False) -> list[CodeChan
     info = ModelInfo.from_dict(stored.model)
     changes = _compare_preprocessors(stored.preprocessors, info, is_resumed, must_run=True)
     if stored.network and is_present("model", info.name) and _is_comparable("model", stored.network, is_resumed):
-        has_given_weights = is_own(info.name) and bool(record.get("begun_from"))
+        has_given_weights = is_custom_name(info.name) and bool(record.get("begun_from"))
         probe = partial(_probe_network, info, with_initial=not (is_resumed or has_given_weights))
         changes += _compare("network", stored.network, probe, must_run=True)
         if not changes and run.model_file.is_file():
@@ -185,7 +191,7 @@ def find_changed_code(run: StoredRun, is_resumed: bool = False) -> list[CodeChan
             probe = partial(_probe_loss, info, loss.name, config, with_initial=not is_resumed)
             changes += _compare("loss", loss, probe, must_run=True)
     for kind, fingerprint in (("optimizer", stored.optimizer), ("transform", stored.transform)):
-        if fingerprint and fingerprint.probes == PROBE_VERSION and fingerprint.name in get_brought_names(kind):
+        if fingerprint and fingerprint.probes == PROBE_VERSION and fingerprint.name in get_registered_objects(kind):
             changes += _compare(kind, fingerprint, _choose_probe(kind, fingerprint.name, info), must_run=True)
     return changes + find_changed_metrics(record["fingerprints"].get("metrics", {}), info.outputs, is_resumed)
 
@@ -203,7 +209,7 @@ def find_changed_metrics(
 
 def fingerprint_model(network: nn.Module) -> dict[str, Any]:
     """Return the fingerprints for the header of a model file, which `require_same_network` checks on loading."""
-    info = describe(network)
+    info = get_model_info(network)
     entries: dict[str, Any] = {}
     if is_editable("model", info.name):
         entries[NETWORK_ENTRY] = _take_fingerprint("model", info.name, partial(probes.probe_trained_network, network))
@@ -214,10 +220,10 @@ def fingerprint_model(network: nn.Module) -> dict[str, Any]:
 
 def fingerprint_trained_model(network: nn.Module) -> dict[str, Any]:
     """Like `fingerprint_model`, on a network rebuilt from the weights, without training state such as autocast."""
-    info = describe(network)
+    info = get_model_info(network)
     if not is_editable("model", info.name):
         return fingerprint_model(network)
-    with isolate():
+    with isolate_computation():
         rebuilt_network = build_model(info)
         with suppress(RuntimeError):  # a mismatch is reported when the file is loaded
             _load_weights(rebuilt_network, network.state_dict())
@@ -238,13 +244,13 @@ def require_same_network(network: nn.Module, file: Path) -> None:
         CheckpointError: its predictions differ, or one of its preprocessors produces other inputs.
     """
     preprocessors = _read_preprocessor_fingerprints(file)
-    changes = _compare_preprocessors(preprocessors, describe(network), allows_upgrade=True)
+    changes = _compare_preprocessors(preprocessors, get_model_info(network), allows_upgrade=True)
     if not changes:
         changes = _compare_loaded_network(network, file)
     if changes:
         raise CheckpointError(
             f"The code has changed since {file} was trained: {changes[0]}. Restore the code. To train with the edited "
-            f"code from these weights, start a new run with --weights {quoted(file)}."
+            f"code from these weights, start a new run with --weights {shell_quote(file)}."
         )
 
 
@@ -252,7 +258,7 @@ def _read_preprocessor_fingerprints(file: Path) -> tuple[Fingerprint, ...]:
     run = StoredRun.of_model(file)
     if file == run / StoredRun.BEST:
         return parse_fingerprints(run.training_record.get("fingerprints", {}), RunFingerprints).preprocessors
-    return parse_fingerprints(checkpoint.peek(file).get(PREPROCESSORS_ENTRY, ()), tuple[Fingerprint, ...])
+    return parse_fingerprints(checkpoint.read_header(file).get(PREPROCESSORS_ENTRY, ()), tuple[Fingerprint, ...])
 
 
 def _compare_preprocessors(
@@ -266,7 +272,7 @@ def _compare_preprocessors(
 
 
 def _compare_loaded_network(network: nn.Module, file: Path) -> list[CodeChange]:
-    header = checkpoint.peek(file)
+    header = checkpoint.read_header(file)
     run = StoredRun.of_model(file)
     if NETWORK_ENTRY in header:
         stored: Fingerprint | None = parse_fingerprints(header[NETWORK_ENTRY], Fingerprint)
@@ -284,9 +290,9 @@ def _compare_loaded_network(network: nn.Module, file: Path) -> list[CodeChange]:
 
 def _compare_model_file(file: Path) -> list[CodeChange]:
     """Compare with the trained weights too: an edit such as clamping the activations may show only with these."""
-    if NETWORK_ENTRY not in checkpoint.peek(file):
+    if NETWORK_ENTRY not in checkpoint.read_header(file):
         return []
-    with isolate(), suppress(MedvidError):  # a damaged file is reported where it is used
+    with isolate_computation(), suppress(MedvidError):  # a damaged file is reported where it is used
         return _compare_loaded_network(load_model(file), file)
     return []
 
@@ -309,7 +315,9 @@ def _probe_loss(
     """Probe a loss on the model's declared outputs, and also on any extra outputs that the network has in training."""
     spec = registry().get(LossSpec, name)
     outputs = tuple(output for output in info.outputs if output.task in spec.tasks)
-    initial_state = bring("loss", name, _initial_losses[name]) if name in _initial_losses else nullcontext()
+    initial_state = (
+        register_temporarily("loss", name, _initial_losses[name]) if name in _initial_losses else nullcontext()
+    )
     with initial_state:
         loss = build_loss(spec, build_section(spec.config, "loss", config), outputs)
     module = getattr(loss, "__wrapped__", loss)
@@ -335,13 +343,17 @@ def _probe_metric(name: str, outputs: tuple[OutputSpec, ...], perturbation: floa
 def _choose_probe(kind: str, name: str, info: ModelInfo) -> Probe:
     """Return the probe of a custom ``optimizer`` or ``transform``."""
     if kind == "optimizer":
-        return partial(probe_optimizer, get_object(kind, name))
+        return partial(probe_optimizer, get_registered_object(kind, name))
     return partial(probe_transform, name, info)
 
 
 def _differs_among_processes(kind: str, name: str) -> bool:
     """Return whether this is a custom module in distributed training, where each process initialised it separately."""
-    return os.environ.get("WORLD_SIZE", "1") != "1" and is_own(name) and isinstance(get_object(kind, name), nn.Module)
+    return (
+        os.environ.get("WORLD_SIZE", "1") != "1"
+        and is_custom_name(name)
+        and isinstance(get_registered_object(kind, name), nn.Module)
+    )
 
 
 def _take_fingerprint(kind: str, name: str, probe: Probe) -> Fingerprint:
@@ -367,8 +379,8 @@ def _is_comparable(kind: str, stored: Fingerprint, allows_upgrade: bool) -> bool
 
 def is_present(kind: str, name: str) -> bool:
     """Return whether a component is installed, or registered by the current call. A spec can outlive its object."""
-    short_name = normalise(name.rpartition("/")[2])
-    return short_name in get_brought_names(kind) or short_name in registry().names(kind)
+    short_name = normalise_name(name.rpartition("/")[2])
+    return short_name in get_registered_objects(kind) or short_name in registry().names(kind)
 
 
 def _identify_machine() -> str:

@@ -20,13 +20,13 @@ from medvid.own.loss_forms import LossForm, LossProbe, takes_all_heads
 from medvid.own.metric_forms import MetricCall
 from medvid.own.network import AUXILIARY, reject_lazy_layers
 from medvid.own.probing import copy_for_trial
-from medvid.own.specs import get_object, set_direction
+from medvid.own.specs import get_registered_object, set_direction
 from medvid_core.data.cases import UNLABELLED, Batch
 from medvid_core.errors import ConfigError, PluginError
 from medvid_core.metrics.base import CaseMetric, Metric, ScoredFrames
-from medvid_core.optional_methods import find_methods
+from medvid_core.optional_methods import find_optional_methods
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import masks_of, task_of
+from medvid_core.tasks import find_mask_output, task_of
 from medvid_core.tasks.scored_case import ScoredCase
 
 _SATURATED_LOGIT = 20.0
@@ -49,7 +49,7 @@ class FunctionLoss:
 
     def __init__(self, name: str, config: object, outputs: tuple[OutputSpec, ...]) -> None:
         self.name = name
-        self.function = get_object("loss", name)
+        self.function = get_registered_object("loss", name)
         self.output = outputs[0]
         self.takes_batch = takes_batch(self.function)
         self.form: LossForm | None = None
@@ -123,7 +123,9 @@ class FunctionLoss:
             batch: a micro-batch, for its shapes.
             batch_size: the number of clips in a whole step.
         """
-        if self.takes_batch or find_methods(self.function).has_stages:  # it may change between training phases
+        if (
+            self.takes_batch or find_optional_methods(self.function).has_step_hooks
+        ):  # it may change between training phases
             return False
         probe = self._make_probe(task_of(self.output).shape(self.output, tuple(batch["video"].shape)))
         samples_per_clip = 1 if task_of(self.output).belongs_to == "clip" else batch["video"].shape[1]
@@ -185,7 +187,7 @@ class FunctionLoss:
 
 def build_metric(name: str, outputs: tuple[OutputSpec, ...]) -> Metric | CaseMetric:
     """Build the metric for a function ``(predicted, true) -> number``. It scores masks if the model predicts any."""
-    masks = masks_of(outputs)
+    masks = find_mask_output(outputs)
     metric = _MaskMetric((masks,)) if masks else _PredictionMetric(outputs)
     metric.name = name
     with suppress(PluginError):  # the tables of a stored run can be read without the function
@@ -202,7 +204,7 @@ class FunctionMetric:
     @functools.cached_property
     def calls(self) -> dict[str, MetricCall]:
         """An adapter that calls the function, for each output by name."""
-        return {output.name: MetricCall(get_object("metric", self.name), output) for output in self.outputs}
+        return {output.name: MetricCall(get_registered_object("metric", self.name), output) for output in self.outputs}
 
     def find_direction(self) -> bool | None:
         """Return whether higher is better, or None if that is unknown.
@@ -210,7 +212,7 @@ class FunctionMetric:
         The function's attribute ``higher_is_better`` decides. Without it, the scores of synthetic predictions do.
         """
         directions = {call.higher_is_better for call in self.calls.values()}
-        function = get_object("metric", self.name)
+        function = get_registered_object("metric", self.name)
         for source in (function, unwrap_partial(function)):
             declared_direction = getattr(source, "higher_is_better", None)
             if declared_direction is not None:

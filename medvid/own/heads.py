@@ -17,19 +17,19 @@ from torch.utils._pytree import tree_leaves
 from medvid.own.changes import get_changes
 from medvid.own.fingerprints import is_editable
 from medvid.own.loss_sum import copy_loss, split_loss
-from medvid.own.network import AUXILIARY, OwnNetwork
+from medvid.own.network import AUXILIARY, CustomNetwork
 from medvid.own.probes import run_training_steps
 from medvid.own.probing import find_leaves
-from medvid.own.sketches import isolate
+from medvid.own.sketches import isolate_computation
 from medvid.settings.heads import is_trained_as_declared
 from medvid.settings.loss_terms import select_active_terms
-from medvid.settings.parsing import quoted_setting
+from medvid.settings.parsing import quote_setting
 from medvid.settings.resolved import ResolvedConfig
 from medvid_core.cases import Batch
-from medvid_core.errors import ConfigError, few
+from medvid_core.errors import ConfigError, join_truncated
 from medvid_core.losses.base import Loss
-from medvid_core.models.build import describe
-from medvid_core.optional_methods import find_methods
+from medvid_core.models.build import get_model_info
+from medvid_core.optional_methods import find_optional_methods
 from medvid_core.plugins import registry
 from medvid_core.specs import OutputSpec, Settings
 
@@ -48,8 +48,8 @@ def require_trained_heads(
     Raises:
         ConfigError: a head is not trained. The message names it, and settings that work.
     """
-    outputs = describe(network).outputs
-    if not needs_trial(resolved, outputs):
+    outputs = get_model_info(network).outputs
+    if not needs_head_check(resolved, outputs):
         return
     former_names = get_changes(network).former_names
     for key, names in find_untrained_heads(network, loss, resolved.loss.streams).items():
@@ -60,7 +60,7 @@ def require_trained_heads(
             raise ConfigError(_describe_untrained_head(resolved, outputs, key, random_names))
 
 
-def needs_trial(resolved: ResolvedConfig, outputs: tuple[OutputSpec, ...]) -> bool:
+def needs_head_check(resolved: ResolvedConfig, outputs: tuple[OutputSpec, ...]) -> bool:
     """Return whether a head may go untrained. Built-in models declare their heads; built-in losses read all outputs."""
     if resolved.config.train.max_steps == 0 or resolved.joins_earlier_runs:
         return False
@@ -81,12 +81,12 @@ def find_untrained_heads(network: nn.Module, loss: Loss, streams: tuple[str, ...
     result is empty.
     """
     # Test runs never call after_step, in which a loss may start reading any head, or a network using its extra heads.
-    if any(find_methods(inspect.unwrap(term)).after_step for term in split_loss(loss)):
+    if any(find_optional_methods(inspect.unwrap(term)).after_step for term in split_loss(loss)):
         return {}
-    user_network = network.network if isinstance(network, OwnNetwork) else network
-    may_rewire = find_methods(user_network).after_step is not None
-    predicted_names = [output.name for output in describe(network).outputs]
-    with isolate(), torch.enable_grad(), suppress(Exception):  # a real fault shows in the first step
+    user_network = network.network if isinstance(network, CustomNetwork) else network
+    may_rewire = find_optional_methods(user_network).after_step is not None
+    predicted_names = [output.name for output in get_model_info(network).outputs]
+    with isolate_computation(), torch.enable_grad(), suppress(Exception):  # a real fault shows in the first step
         trial_loss = copy_loss(loss)
         parameters_by_output: dict[str, set[str]] = {}
         trained_names: set[str] = set()
@@ -98,7 +98,7 @@ def find_untrained_heads(network: nn.Module, loss: Loss, streams: tuple[str, ...
                     parameters_by_output.setdefault(key, set()).update(_find_parameter_names(value, names))
         if not trained_names:  # a loss without any gradient is rejected elsewhere
             return {}
-        if isinstance(network, OwnNetwork):  # library networks often have auxiliary heads, which may go unused
+        if isinstance(network, CustomNetwork):  # library networks often have auxiliary heads, which may go unused
             trained_names |= parameters_by_output.get(AUXILIARY, set())
         return {
             key: sorted(head_names - trained_names)
@@ -123,7 +123,7 @@ def _describe_untrained_head(
         choices = filter(None, (declared_head.without, *declared_head.trained_by[:1]))
         advice = f"Set {', or '.join(map(_format_settings, choices))}."
     elif 0 < len(other_outputs) < len(outputs):
-        advice = f"Set {quoted_setting('outputs', other_outputs)}, or add the term auto to the loss."
+        advice = f"Set {quote_setting('outputs', other_outputs)}, or add the term auto to the loss."
     else:
         advice = (
             f"Read outputs[{key!r}] in a loss of (outputs, batch), or build the network without that head. To keep it "
@@ -132,9 +132,9 @@ def _describe_untrained_head(
     subject = f"the {declared_head.name}" if declared_head else f"the head {key!r}"
     return (
         f"The loss {resolved.config.loss.name} does not train {subject} of {resolved.model.name}, so it would keep its "
-        f"initial weights ({few(names)}). {advice}"
+        f"initial weights ({join_truncated(names)}). {advice}"
     )
 
 
 def _format_settings(settings: Settings) -> str:
-    return " ".join(quoted_setting(key, value) for key, value in settings.items())
+    return " ".join(quote_setting(key, value) for key, value in settings.items())

@@ -13,7 +13,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from medvid.own.conventions import is_from_library, list_arguments, takes_truth_first
-from medvid.own.probing import copy_for_trial, leave_no_trace
+from medvid.own.probing import copy_for_trial, preserve_random_state
 from medvid_core.errors import ConfigError
 
 _ROUNDING_TOLERANCE = 1e-5
@@ -166,7 +166,7 @@ class LossProbe:
         noise = torch.randn((len(target), *self.sample_shape), generator=torch.Generator().manual_seed(0))
         scales = torch.linspace(0.5, 3, len(target)).reshape(-1, *[1] * len(self.sample_shape))
         logits = (scales * noise + self._encode(target)).requires_grad_()
-        with leave_no_trace(), torch.enable_grad(), suppress(Exception):  # it may need several samples
+        with preserve_random_state(), torch.enable_grad(), suppress(Exception):  # it may need several samples
             batch_loss = form.call(self.function, [logits.clone()], target.clone()).mean()
             samples = zip(torch.split(logits, 1), torch.split(target, 1), strict=True)
             sample_losses = [
@@ -291,6 +291,10 @@ class LossProbe:
     def _score(self, form: LossForm, logits: Tensor, target: Tensor | None = None) -> float:
         """Return the loss of a prediction, or NaN if the call fails."""
         target = self.target if target is None else target
-        with leave_no_trace(), torch.no_grad(), suppress(Exception):  # libraries reject a shape with any kind of error
+        with (
+            preserve_random_state(),
+            torch.no_grad(),
+            suppress(Exception),
+        ):  # libraries reject a shape with any kind of error
             return float(form.call(self.function, [logits.clone()], target.clone()).mean())
         return math.nan

@@ -9,10 +9,10 @@ from medvid.own.functions import FunctionLoss
 from medvid.own.probing import copy_for_trial
 from medvid.settings.loss_terms import LossSumConfig, LossTerm, require_matching_outputs, select_active_terms
 from medvid_core.cases import Batch, Case
-from medvid_core.contract import mapping_of
+from medvid_core.contract import require_mapping
 from medvid_core.losses.base import ChecksTraining, Loss, build_loss
-from medvid_core.optional_methods import find_methods
-from medvid_core.plugins import normalise
+from medvid_core.optional_methods import find_optional_methods
+from medvid_core.plugins import normalise_name
 from medvid_core.specs import OutputSpec
 
 
@@ -34,7 +34,7 @@ class LossSum(nn.Module):
         """Return the count of each component of each term."""
         counts: dict[str, Tensor] = {}
         for term, loss in self.terms:
-            term_counts = mapping_of(
+            term_counts = require_mapping(
                 loss.counts(batch), f"counts(batch) of the loss {term.name!r}", "a count of each part"
             )
             counts |= {_name_component(term, component): count for component, count in term_counts.items()}
@@ -44,7 +44,7 @@ class LossSum(nn.Module):
         """Return the sum of each component, multiplied by the weight of its term."""
         sums: dict[str, Tensor] = {}
         for term, loss in self.terms:
-            term_sums = mapping_of(loss(outputs, batch), f"The loss {term.name!r}", "the sum of each part")
+            term_sums = require_mapping(loss(outputs, batch), f"The loss {term.name!r}", "the sum of each part")
             sums |= {_name_component(term, component): term.weight * value for component, value in term_sums.items()}
         return sums
 
@@ -59,15 +59,15 @@ class _StagedLossSum(LossSum):
 
     def before_step(self, finished: int, steps: int) -> None:
         for _, loss in self.terms:
-            find_methods(inspect.unwrap(loss)).announce_step(finished, steps)
+            find_optional_methods(inspect.unwrap(loss)).call_before_step(finished, steps)
 
     def after_step(self, finished: int) -> None:
         for _, loss in self.terms:
-            find_methods(inspect.unwrap(loss)).report_step(finished)
+            find_optional_methods(inspect.unwrap(loss)).call_after_step(finished)
 
 
 def _name_component(term: LossTerm, component: str) -> str:
-    return term.label if normalise(component) == normalise(term.spec.name) else f"{term.label}/{component}"
+    return term.label if normalise_name(component) == normalise_name(term.spec.name) else f"{term.label}/{component}"
 
 
 def build_loss_sum(config: LossSumConfig, outputs: tuple[OutputSpec, ...]) -> LossSum:
@@ -79,7 +79,7 @@ def build_loss_sum(config: LossSumConfig, outputs: tuple[OutputSpec, ...]) -> Lo
     require_matching_outputs(config.terms, outputs)
     active_terms = select_active_terms(config.terms)
     terms = [(term, build_loss(term.spec, term.config, term.select_outputs(outputs))) for term in active_terms]
-    has_stages = any(find_methods(inspect.unwrap(loss)).has_stages for _, loss in terms)
+    has_stages = any(find_optional_methods(inspect.unwrap(loss)).has_step_hooks for _, loss in terms)
     return _StagedLossSum(terms) if has_stages else LossSum(terms)
 
 
@@ -88,14 +88,14 @@ def split_loss(loss: Loss) -> list[Loss]:
     return [term_loss for _, term_loss in loss.terms] if isinstance(loss, LossSum) else [loss]
 
 
-def list_functions(loss: Loss) -> list[FunctionLoss]:
+def list_function_losses(loss: Loss) -> list[FunctionLoss]:
     """Return the terms of a loss that wrap a user's function."""
     return [term for term in split_loss(loss) if isinstance(term, FunctionLoss)]
 
 
 def is_divisible(loss: Loss, batch: Batch, batch_size: int) -> bool:
     """Return whether micro-batches add up to the loss of the whole batch; see `FunctionLoss.is_divisible`."""
-    return all(function.is_divisible(batch, batch_size) for function in list_functions(loss))
+    return all(function.is_divisible(batch, batch_size) for function in list_function_losses(loss))
 
 
 def copy_loss(loss: Loss) -> Loss:

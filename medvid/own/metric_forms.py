@@ -22,7 +22,7 @@ from torch import Tensor
 
 from medvid.own.conventions import is_from_library, list_arguments, takes_truth_first, unwrap_partial
 from medvid.own.loss_forms import encode_one_hot
-from medvid.own.probing import leave_no_trace
+from medvid.own.probing import preserve_random_state
 from medvid_core.errors import ConfigError
 from medvid_core.metrics.base import to_classes
 from medvid_core.specs import OutputSpec
@@ -114,7 +114,7 @@ class MetricCall:
         self._swaps_classes = _needs_swapped_classes(function, output)
         forms = _list_mask_forms(function) if self.is_mask else _list_prediction_forms(function, output)
         true, perfect, poor = _make_synthetic_masks(output) if self.is_mask else _make_synthetic_predictions(output)
-        with leave_no_trace():
+        with preserve_random_state():
             conventions, self.failure = _find_conventions(function, forms, true, perfect, poor)
             is_known_library = any(is_from_library(name, function) for name in ("sklearn", "monai", "torchmetrics"))
             logit_convention = None

@@ -12,18 +12,18 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel
 
 from medvid.hub.published import choose_model_file, warn_if_unfinished
-from medvid.own.components import bring_loss
+from medvid.own.components import register_loss
 from medvid.own.derivation import has_functions
 from medvid.own.fingerprints import fingerprint_model, require_same_network
 from medvid.own.naming import choose_free_name
-from medvid.own.network import Network, OwnNetwork, describe_unclear_heads, make_trial_batch, set_to_evaluation
+from medvid.own.network import CustomNetwork, Network, describe_unclear_heads, make_trial_batch, set_to_evaluation
 from medvid.own.probing import describe_foreign_parameters, describe_probabilities
 from medvid.own.reloading import require_tensor_state
-from medvid.own.specs import DISTRIBUTION, bring, is_own
+from medvid.own.specs import DISTRIBUTION, is_custom_name, register_temporarily
 from medvid_core.errors import ConfigError
 from medvid_core.io import checkpoint
 from medvid_core.models import build
-from medvid_core.plugins import normalise, registry
+from medvid_core.plugins import normalise_name, registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import ModelSpec
 
@@ -33,7 +33,7 @@ CLIPS_INFO = "_medvid_info"
 _WRAPPERS = (nn.DataParallel, nn.parallel.DistributedDataParallel, AveragedModel)
 
 
-def bring_model(
+def register_model_temporarily(
     model: Network | str | None, name: str = "", out: Path | None = None, row: Path | None = None
 ) -> AbstractContextManager[str | None]:
     """Return a context manager that makes a model available in the registry, and yields its name.
@@ -47,7 +47,7 @@ def bring_model(
         return nullcontext(model)
     if any(model is spec for spec in registry().specs(ModelSpec)) and isinstance(model, ModelSpec):
         return nullcontext(registry().name_of("model", model))
-    if isinstance(model, OwnNetwork):
+    if isinstance(model, CustomNetwork):
         model = model.network
     if hasattr(model, "medvid"):
         raise ConfigError(
@@ -60,7 +60,7 @@ def bring_model(
         )
     if isinstance(model, ModelSpec) and model.base:
         return _register_derived_model(model, out, row)
-    return bring("model", name or choose_free_name("model", model, out, row), model)
+    return register_temporarily("model", name or choose_free_name("model", model, out, row), model)
 
 
 @contextmanager
@@ -68,47 +68,51 @@ def _register_derived_model(model: ModelSpec, out: Path | None, row: Path | None
     """Register a derived model under its own name, together with the loss functions in its recipe."""
     with ExitStack() as stack:
         if has_functions(model.overrides.get("loss.name")):
-            loss_name = stack.enter_context(bring_loss(model.overrides["loss.name"], out, row))
+            loss_name = stack.enter_context(register_loss(model.overrides["loss.name"], out, row))
             model = replace(model, overrides={**model.overrides, "loss.name": loss_name})
-        yield stack.enter_context(bring("model", model.name, model))
+        yield stack.enter_context(register_temporarily("model", model.name, model))
 
 
-def bring_for(
+def register_model_for_weights(
     stored: os.PathLike[str] | str, model: Network | str | None, out: Path | None = None
 ) -> AbstractContextManager[str | None]:
-    """Like `bring_model`, under the name that a run, cross-validation or model file has for its network."""
+    """Like `register_model_temporarily`, under the name that a run, cross-validation or model file has for its network."""
     if isinstance(model, str | None):
         return nullcontext(model)
     if isinstance(model, ModelSpec) and model.base:  # it keeps its own name, also with the weights of its base model
-        return bring_model(model, out=out)
+        return register_model_temporarily(model, out=out)
     name = read_model_name(Path(stored))
-    if name and not is_own(name) and not isinstance(model, ModelSpec):
+    if name and not is_custom_name(name) and not isinstance(model, ModelSpec):
         remedy = "needs what derive returns" if name.startswith(DISTRIBUTION) else "its plugin builds. Leave model out"
         raise ConfigError(f"{os.fspath(stored)} holds {name}, which {remedy}.")
-    return bring_model(model, name, out)
+    return register_model_temporarily(model, name, out)
 
 
-def bring_trained(stored: os.PathLike[str] | str, model: Network | str | None) -> AbstractContextManager[str | None]:
-    """Like `bring_for`, and also check that a derived model is the stored one, which is to be used as it is."""
+def register_trained_model(
+    stored: os.PathLike[str] | str, model: Network | str | None
+) -> AbstractContextManager[str | None]:
+    """Like `register_model_for_weights`, and also check that a derived model is the stored one, which is to be used as
+    it is.
+    """
     path = Path(stored)
     if isinstance(model, ModelSpec) and model.base:
         name = read_model_name(path).rpartition("/")[2]
         network_name = model.name if model.change else model.base.rpartition("/")[2]
-        if name and normalise(name) != normalise(network_name):
+        if name and normalise_name(name) != normalise_name(network_name):
             raise ConfigError(f"{path} holds {name}, not {model.name}. Give the model that it holds.")
-        return bring_model(model, out=path if path.is_dir() else None)
-    return bring_for(stored, model)
+        return register_model_temporarily(model, out=path if path.is_dir() else None)
+    return register_model_for_weights(stored, model)
 
 
 def read_model_name(path: Path) -> str:
     """Return the name of the model in a run, a cross-validation or a file; empty if there is none."""
     run = next(iter(StoredRun(path).runs), StoredRun(path))
     file = path if path.is_file() else run.model_file
-    record = checkpoint.peek(file) if file.is_file() else run.training_record
+    record = checkpoint.read_header(file) if file.is_file() else run.training_record
     return str(record["model"].get("name", "")) if isinstance(record.get("model"), dict) else ""
 
 
-def adapt(model: nn.Module) -> nn.Module:
+def wrap_plain_module(model: nn.Module) -> nn.Module:
     """Convert a plain module that was passed to `medvid.clips` to a medvid model with the same weights.
 
     Any other module is returned without PyTorch's wrappers.
@@ -119,7 +123,7 @@ def adapt(model: nn.Module) -> nn.Module:
     info = vars(model).get(CLIPS_INFO)
     if info is None:
         return model
-    with bring("model", info.name, lambda: model):
+    with register_temporarily("model", info.name, lambda: model):
         wrapped = build.build_model(info)
     with suppress(KeyError), set_to_evaluation(wrapped):  # a blank batch may lack an entry that the network reads
         wrapped.training = True  # the wrapper then returns all heads, while its layers stay in evaluation mode
@@ -148,14 +152,14 @@ def _unwrap(model: nn.Module) -> nn.Module:
 
 
 def save_model(
-    model: nn.Module, path: Path | str, extra: Mapping[str, Any] | None = None, base: build.Base | None = None
+    model: nn.Module, path: Path | str, extra: Mapping[str, Any] | None = None, base: build.BaseWeights | None = None
 ) -> None:
     """Write weights and description to one safetensors file that `load_model` reads, without what ``base`` holds.
 
     The model is one that medvid has built, or a module of your own for which `clips` has made the clips. It may
     be wrapped by ``torch.compile``, ``DataParallel``, ``DistributedDataParallel`` or ``AveragedModel``.
     """
-    network = adapt(model)
+    network = wrap_plain_module(model)
     if isinstance(network, nn.Module):
         require_tensor_state(network)
     build.save_model(network, path, {**fingerprint_model(network), **(extra or {})}, base)
@@ -172,10 +176,10 @@ def load_model(run_or_file: os.PathLike[str] | str, model: Network | None = None
             network now computes something else.
         PluginError: the plugin that offers the architecture is not installed, or your ``model`` is missing.
     """
-    with bring_trained(run_or_file, model):
+    with register_trained_model(run_or_file, model):
         for note in warn_if_unfinished(Path(run_or_file)):
             warnings.warn(f"{run_or_file}: {note}.", stacklevel=2)
             run_or_file = choose_model_file(run_or_file)
         network = build.load_model(run_or_file)
-        require_same_network(network, build.model_file(run_or_file))
+        require_same_network(network, build.find_model_file(run_or_file))
         return network

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from medvid.own.conventions import unwrap_partial
-from medvid.own.specs import add_name_suffix, choose_name, get_brought_names, is_own
+from medvid.own.specs import add_name_suffix, choose_name, get_registered_objects, is_custom_name
 from medvid.settings.loss_terms import list_term_names
 from medvid.settings.parsing import read_config_file
 from medvid_core.runs.stored import StoredRun
@@ -27,9 +27,9 @@ def choose_free_name(kind: str, component: Any, out: Path | None = None, row: Pa
         row: the folder of its row in a comparison, if other rows have other components.
     """
     base_name = choose_name(unwrap_partial(component) if kind in ("optimizer", "transform") else component)
-    if not is_own(base_name):
+    if not is_custom_name(base_name):
         return base_name
-    registered = get_brought_names(kind)
+    registered = get_registered_objects(kind)
     stored_names = _list_stored_names(kind, out)
     candidates = stored_names if row is None else _list_stored_names(kind, row)
     pattern = re.compile(rf"{re.escape(base_name)}(--\d+)?")
@@ -81,6 +81,6 @@ def _hash_weights(component: Any) -> list[object]:
     """Hash the weights of a module. Distributed training ignores them, since each process initialises its own."""
     if isinstance(component, type) or not hasattr(component, "state_dict") or os.environ.get("WORLD_SIZE", "1") != "1":
         return []
-    from medvid.runs.weights import weights_hash
+    from medvid.runs.weights import hash_weights
 
-    return [weights_hash(component), *(weight.requires_grad for weight in component.parameters())]
+    return [hash_weights(component), *(weight.requires_grad for weight in component.parameters())]

@@ -22,12 +22,12 @@ from medvid.own.copying import copy_module
 from medvid.own.layers import MAIN_KEYS, AsVolume, FrameByFrame, unpack_result
 from medvid.own.probing import find_leaves, quote_error
 from medvid.own.schedules import ScheduledAttributes, decode_attributes, encode_attributes
-from medvid.own.specs import get_object
-from medvid.settings.parsing import quoted_setting
-from medvid_core.contract import Outputs, handmade, require
+from medvid.own.specs import get_registered_object
+from medvid.settings.parsing import quote_setting
+from medvid_core.contract import OutputHook, require_type, wrap_user_batch
 from medvid_core.data.cases import Batch
-from medvid_core.errors import ConfigError, MedvidError, few
-from medvid_core.optional_methods import find_methods
+from medvid_core.errors import ConfigError, MedvidError, join_truncated
+from medvid_core.optional_methods import find_optional_methods
 from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, read_signature, resolve
 from medvid_core.tasks import task_of
 
@@ -53,7 +53,7 @@ _WRAPPER_ADVICE = (
 _EXPECTED_RESULT = "a tensor, a result that holds `out` or `logits`, or a dict with a tensor for each output"
 
 
-class OwnNetwork(nn.Module):
+class CustomNetwork(nn.Module):
     """Wraps the user's ``network``. The video's length and sides are padded to the ``multiples`` that it needs."""
 
     def __init__(self, network: nn.Module, outputs: tuple[OutputSpec, ...]) -> None:
@@ -84,7 +84,7 @@ class OwnNetwork(nn.Module):
         """Return the outputs by name, without the padding."""
         video = batch["video"] if self.takes_batch else _pad(batch["video"], *self.multiples)
         result = unpack_result(self.network(batch if self.takes_batch else video))
-        require(result, Tensor | Mapping | list | tuple, "Your network", _EXPECTED_RESULT)
+        require_type(result, Tensor | Mapping | list | tuple, "Your network", _EXPECTED_RESULT)
         named_outputs = dict(result) if isinstance(result, Mapping) else {}
         has_output_names = bool(named_outputs.keys() & self.tasks.keys())
         heads = [] if has_output_names else _list_heads(result)
@@ -98,7 +98,7 @@ class OwnNetwork(nn.Module):
         if len(self.tasks) > 1:
             raise ConfigError(
                 f"Your network returned one tensor, but the data offer {', '.join(self.tasks)}. Return a dict with "
-                f"these keys, or choose one with the setting {quoted_setting('outputs', [name])}."
+                f"these keys, or choose one with the setting {quote_setting('outputs', [name])}."
             )
         if self.reverses_heads and isinstance(result, list):
             heads = heads[::-1]
@@ -133,33 +133,33 @@ class OwnNetwork(nn.Module):
         return output[:, :frames] if output.shape[:2] == padded.shape[:2] else output
 
 
-class _StagedNetwork(OwnNetwork):
+class _StagedNetwork(CustomNetwork):
     """Forwards ``before_step`` and ``after_step`` to a user's network that trains in phases."""
 
     def before_step(self, step: int, steps: int) -> None:
         if step == 0:  # a run that starts from trained weights begins its schedule anew
             self.scheduled.write({})
         with self.scheduled.record():
-            find_methods(self.network).announce_step(step, steps)
+            find_optional_methods(self.network).call_before_step(step, steps)
 
     def after_step(self, step: int) -> None:
         with self.scheduled.record():
-            find_methods(self.network).report_step(step)
+            find_optional_methods(self.network).call_after_step(step)
 
 
-def _store_scheduled(network: OwnNetwork, state: dict[str, Tensor], prefix: str, *_: object) -> None:
+def _store_scheduled(network: CustomNetwork, state: dict[str, Tensor], prefix: str, *_: object) -> None:
     if attributes := network.scheduled.read():
         state[prefix + _SCHEDULED] = encode_attributes(attributes)
 
 
-def _restore_scheduled(network: OwnNetwork, state: dict[str, Tensor], prefix: str, *_: object) -> None:
+def _restore_scheduled(network: CustomNetwork, state: dict[str, Tensor], prefix: str, *_: object) -> None:
     entry = state.pop(prefix + _SCHEDULED, None)
     network.scheduled.write({} if entry is None else decode_attributes(entry))
 
 
 def copy_scheduled_attributes(network: nn.Module, duplicate: nn.Module | None) -> None:
     """Copy the attributes that ``before_step`` and ``after_step`` set to a network's copy, such as its EMA."""
-    if isinstance(network, OwnNetwork) and isinstance(duplicate, OwnNetwork):
+    if isinstance(network, CustomNetwork) and isinstance(duplicate, CustomNetwork):
         duplicate.scheduled.write(network.scheduled.read())
 
 
@@ -170,7 +170,7 @@ def _has_main_head_last(network: nn.Module) -> bool:
     return is_unet_plus_plus and bool(inner.deep_supervision)
 
 
-def _restore_head_order(network: OwnNetwork, state: dict[str, Tensor], prefix: str, *_: object) -> None:
+def _restore_head_order(network: CustomNetwork, state: dict[str, Tensor], prefix: str, *_: object) -> None:
     """Use as the main head the one for which the weights being loaded were trained."""
     network.reverses_heads = bool(state.setdefault(prefix + _LAST_HEAD_FIRST, torch.tensor(0)))
 
@@ -180,7 +180,7 @@ def describe_unclear_heads(network: nn.Module, outputs: Mapping[str, Any]) -> st
 
     Otherwise return "". The ``outputs`` are those of training mode, with their autograd graph.
     """
-    if not isinstance(network, OwnNetwork) or AUXILIARY not in outputs or outputs.keys() & MAIN_KEYS:
+    if not isinstance(network, CustomNetwork) or AUXILIARY not in outputs or outputs.keys() & MAIN_KEYS:
         return ""
     main_head = outputs[next(iter(network.tasks))]
     heads = [head for head in outputs[AUXILIARY] if head.shape == main_head.shape]
@@ -245,16 +245,16 @@ def _pad(video: Tensor, length_multiple: int, side_multiple: int) -> Tensor:
 
 def build_network(name: str, config: Any, outputs: tuple[OutputSpec, ...], clip: ClipSpec) -> nn.Module:
     """Build the registered custom network with this name; see `ModelSpec.build`. The user's module is copied."""
-    user_model = get_object("model", name)
+    user_model = get_registered_object("model", name)
     if isinstance(user_model, ModelSpec):
         return _call_builder(
             user_model.build if callable(user_model.build) else resolve(user_model.build), clip, config, outputs
         )
     network = copy_module(user_model) if isinstance(user_model, nn.Module) else _call_builder(user_model, clip, outputs)
-    wrapper_class = _StagedNetwork if find_methods(network).has_stages else OwnNetwork
+    wrapper_class = _StagedNetwork if find_optional_methods(network).has_step_hooks else CustomNetwork
     wrapped = wrapper_class(network, outputs)
     with set_to_evaluation(wrapped), torch.no_grad():
-        _choose_padding(wrapped, Outputs(name, outputs), clip)
+        _choose_padding(wrapped, OutputHook(name, outputs), clip)
         if wrapped.takes_batch and _list_lazy_weights(network):
             with suppress(KeyError):  # a blank batch may lack an entry that the network reads
                 wrapped(make_trial_batch(wrapped, clip, clip.frames))
@@ -271,7 +271,7 @@ def _call_builder(build: Callable[..., Any], clip: ClipSpec, *arguments: Any) ->
     except TypeError as error:
         expected_arguments = "outputs" if len(arguments) == 1 else "config, outputs"
         raise ConfigError(f"The function that builds your network must take ({expected_arguments}): {error}.") from None
-    network: nn.Module = require(
+    network: nn.Module = require_type(
         build(*arguments, **keyword_arguments), nn.Module, "Your function", "a torch.nn.Module"
     )
     return copy_module(network)  # it may contain a module of the user's, which would leak one fold into the next
@@ -285,8 +285,8 @@ def reject_lazy_layers(module: nn.Module, kind: str) -> None:
     """Raise a `ConfigError` if a network or loss has lazy layers that are still uninitialised."""
     if lazy_names := _list_lazy_weights(module):
         raise ConfigError(
-            f"medvid cannot find the size of the lazy {few(lazy_names)} in your {kind}. Call the {kind} once before "
-            "you pass it, or state the size, as in nn.Linear(64, 2)."
+            f"medvid cannot find the size of the lazy {join_truncated(lazy_names)} in your {kind}. "
+            f"Call the {kind} once before you pass it, or state the size, as in nn.Linear(64, 2)."
         )
 
 
@@ -329,10 +329,10 @@ def set_to_prediction(network: nn.Module) -> None:
 def make_trial_batch(network: nn.Module, clip: ClipSpec, frames: int) -> Any:
     """Return a batch of one blank clip on a network's device."""
     device = next((parameter.device for parameter in network.parameters()), None)
-    return handmade({"video": torch.zeros(1, frames, clip.channels, *clip.size, device=device)})
+    return wrap_user_batch({"video": torch.zeros(1, frames, clip.channels, *clip.size, device=device)})
 
 
-def _choose_padding(network: OwnNetwork, outputs: Outputs, clip: ClipSpec) -> None:
+def _choose_padding(network: CustomNetwork, outputs: OutputHook, clip: ClipSpec) -> None:
     """Set the smallest padding with which the network returns the right shapes, for a clip and for a single frame.
 
     Raises:
@@ -358,7 +358,7 @@ def _choose_padding(network: OwnNetwork, outputs: Outputs, clip: ClipSpec) -> No
     ) from failures[0]
 
 
-def _try_paddings(network: OwnNetwork, outputs: Outputs, clip: ClipSpec) -> list[Exception]:
+def _try_paddings(network: CustomNetwork, outputs: OutputHook, clip: ClipSpec) -> list[Exception]:
     """Set the smallest padding that works, and return []. If none works, return the error of each."""
     lengths = (1,) if isinstance(network.network, FrameByFrame) else sorted({*MULTIPLES[:-1], clip.frames})
     # Of the multiples that lead to the same padding, only the smallest is tried.
@@ -369,7 +369,7 @@ def _try_paddings(network: OwnNetwork, outputs: Outputs, clip: ClipSpec) -> list
         try:
             for frames in dict.fromkeys((clip.frames, 1)):
                 batch = make_trial_batch(network, clip, frames)
-                outputs.read(network(batch), batch)
+                outputs.validate_and_scale(network(batch), batch)
         except Exception as error:  # libraries reject a shape with any kind of error
             failures.append(error.with_traceback(None) if failures else error)  # a traceback holds the activations
         else:
@@ -389,7 +389,7 @@ def _describe_wrong_dtype(network: nn.Module) -> str:
     )
 
 
-def _describe_wrong_channels(network: OwnNetwork, outputs: Outputs, clip: ClipSpec) -> str:
+def _describe_wrong_channels(network: CustomNetwork, outputs: OutputHook, clip: ClipSpec) -> str:
     """Return advice if a network runs with one channel, or with those of its first convolution, and otherwise ""."""
     convolutions = (layer for layer in network.modules() if isinstance(layer, nn.Conv2d | nn.Conv3d))
     first_in_channels = next((layer.in_channels for layer in convolutions), 1)

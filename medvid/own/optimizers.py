@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from medvid.own.probing import leave_no_trace, quote_error
+from medvid.own.probing import preserve_random_state, quote_error
 from medvid.own.sketches import Results, draw_noise, perturb, seed_generators
 from medvid.own.stored_fingerprints import VALUES
 from medvid_core.errors import ConfigError
@@ -50,7 +50,7 @@ def read_rates(factory: OptimizerFactory) -> Rates:
         )
     if not callable(factory):
         raise ConfigError(f"{factory!r} is not an optimiser. Give a class, a function of parameters, or {_EXAMPLE}.")
-    with leave_no_trace():
+    with preserve_random_state():
         return _find_rates(_call_factory(factory, _make_trial_weights()))
 
 
@@ -86,7 +86,7 @@ def _find_rates(optimizer: Optimizer) -> Rates:
     return Rates(max(float(group["lr"]) for group in groups), max(decays, default=None))
 
 
-def build_own_optimizer(factory: OptimizerFactory, groups: Sequence[Mapping[str, Any]]) -> Optimizer:
+def build_custom_optimizer(factory: OptimizerFactory, groups: Sequence[Mapping[str, Any]]) -> Optimizer:
     """Build a user's optimiser, and subdivide each of its parameter groups by medvid's ``groups``.
 
     These have ``params``, ``lr_scale`` and ``weight_decay``. If the user's groups differ in their learning rate or
@@ -126,7 +126,7 @@ def check_optimizer(factory: OptimizerFactory, device: torch.device) -> None:
     """Reject an optimiser that cannot take a step, or that behaves differently after its state is restored."""
     steps = range(_TRIAL_STEPS)
     middle = _TRIAL_STEPS // 2
-    with leave_no_trace():
+    with preserve_random_state():
         weights = _make_trial_weights(device)
         optimizer = _build_for_trial(factory, weights)
         try:
@@ -178,7 +178,9 @@ def _make_trial_weights(device: torch.device | str = "cpu") -> list[nn.Parameter
 def _build_for_trial(factory: OptimizerFactory, weights: Sequence[nn.Parameter]) -> Optimizer:
     decay = read_rates(factory).weight_decay or 0.0
     halves = weights[:2], weights[2:]
-    return build_own_optimizer(factory, [{"params": half, "lr_scale": 1.0, "weight_decay": decay} for half in halves])
+    return build_custom_optimizer(
+        factory, [{"params": half, "lr_scale": 1.0, "weight_decay": decay} for half in halves]
+    )
 
 
 def _take_steps(

@@ -17,7 +17,7 @@ from medvid.cohort.steps import LOADED_STREAMS, plan_steps
 from medvid.own.probe_inputs import draw_blobs, make_batch
 from medvid.own.sketches import Result, Results, draw_noise, perturb, sum_buckets
 from medvid.own.stored_fingerprints import VALUES
-from medvid.settings.run import Chosen
+from medvid.settings.run import ComponentConfig
 from medvid.system.progress import Progress
 from medvid_core.config.sections import build_section
 from medvid_core.data.cases import Array, Case, Source
@@ -75,7 +75,7 @@ def probe_preprocessor(name: str, info: ModelInfo, perturbation: float) -> Resul
         variants["trial settings"] = {**settings, **spec.trial}
     for variant, values in variants.items():
         with suppress(Exception):
-            chosen = Chosen(name, build_section(spec.config, "preprocess", values))
+            chosen = ComponentConfig(name, build_section(spec.config, "preprocess", values))
             yield f"{VALUES}: {variant}", _prepare_video(chosen, spec, info.clip.streams, perturbation)
 
 
@@ -109,7 +109,7 @@ class _SingleProcess:
 
 
 def _prepare_video(
-    chosen: Chosen, spec: PreprocessorSpec, streams: Sequence[str], perturbation: float
+    chosen: ComponentConfig, spec: PreprocessorSpec, streams: Sequence[str], perturbation: float
 ) -> tuple[Result, ...]:
     preparation = plan_preparation(registry(), chosen, streams)
     assert preparation is not None

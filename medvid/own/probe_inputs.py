@@ -12,7 +12,7 @@ from torch import Tensor
 from medvid.own.sketches import draw_noise
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.specs import ClipSpec, OutputSpec
-from medvid_core.tasks import masks_of, task_of
+from medvid_core.tasks import find_mask_output, task_of
 
 _FPS = 25.0
 
@@ -125,7 +125,7 @@ def make_examples(num_clips: int, clip: ClipSpec, outputs: Sequence[OutputSpec])
     for accuracy, is_empty in ((0.0, False), (3.0, False), (12.0, True)):
         batch = make_batch(num_clips, clip, outputs, is_empty)
         yield _predict_all(outputs, batch, accuracy), batch
-    if masks_of(outputs):
+    if find_mask_output(outputs):
         batch = _make_growing_batch(num_clips, clip, outputs)
         yield _predict_all(outputs, batch, 3.0), batch
 
@@ -136,7 +136,7 @@ def make_edge_cases(num_clips: int, clip: ClipSpec, outputs: Sequence[OutputSpec
     empty = make_batch(num_clips, clip, outputs, is_empty=True)
     yield _predict_all(outputs, empty, 12.0), full
     yield _predict_all(outputs, full, 12.0), empty
-    if masks_of(outputs):
+    if find_mask_output(outputs):
         batch = _make_growing_batch(num_clips, replace(clip, frames=12, size=(64, 64)), outputs)
         shifted = {**batch, "mask": batch["mask"].roll(1, dims=-1)}
         yield _predict_all(outputs, shifted, 12.0), batch
@@ -145,7 +145,7 @@ def make_edge_cases(num_clips: int, clip: ClipSpec, outputs: Sequence[OutputSpec
 def _make_growing_batch(num_clips: int, clip: ClipSpec, outputs: Sequence[OutputSpec]) -> dict[str, Any]:
     """Return a batch with one disc per frame. It starts as one pixel and grows, which reveals thresholds on area."""
     batch = make_batch(num_clips, clip, outputs)
-    masks = masks_of(outputs)
+    masks = find_mask_output(outputs)
     assert masks is not None
     rows, columns = (torch.arange(side) - side // 2 for side in clip.size)
     distances = rows.unsqueeze(1) ** 2 + columns**2

@@ -22,12 +22,12 @@ from medvid.own.probe_inputs import draw_blobs, make_batch, make_edge_cases, mak
 from medvid.own.sketches import LayerGradient, Results, draw_noise, perturb, sum_buckets
 from medvid.own.stored_fingerprints import EVALUATION, INITIAL, LAYOUT, TRAINING, VALUES
 from medvid.system.devices import choose_backends
-from medvid_core.contract import call
+from medvid_core.contract import call_reference
 from medvid_core.losses.base import Loss
-from medvid_core.models.build import describe
-from medvid_core.optional_methods import find_methods
+from medvid_core.models.build import get_model_info
+from medvid_core.optional_methods import find_optional_methods
 from medvid_core.specs import ClipSpec, MetricSpec, OutputSpec
-from medvid_core.tasks import masks_of
+from medvid_core.tasks import find_mask_output
 
 _PROBE_STEPS = (0, 30, 300, 3000, 9999)
 """Code with a ``before_step`` is probed at these steps of 10,000. Any usual warm-up includes one of them."""
@@ -108,16 +108,16 @@ def _announce_steps(listener: object) -> Iterator[int]:
 
     ``after_step`` is never called, since it may log or save files.
     """
-    methods = find_methods(listener)
+    methods = find_optional_methods(listener)
     steps = _PROBE_STEPS if methods.before_step else _PROBE_STEPS[:1]
     for step in steps:
-        methods.announce_step(step, _PROBE_STEPS[-1] + 1)
+        methods.call_before_step(step, _PROBE_STEPS[-1] + 1)
         yield step
 
 
 def _run_on_clips(network: nn.Module, num_clips: int, perturbation: float) -> Iterator[tuple[ClipSpec, dict[str, Any]]]:
     """Yield each reduced clip that a network accepts, with its outputs. If it accepts none, use its training clip."""
-    info = describe(network)
+    info = get_model_info(network)
     full_clip = info.trained_clip
     small_side = math.ceil(_SMALL_SIDE / full_clip.multiple) * full_clip.multiple
     small_size = (min(full_clip.size[0], small_side), min(full_clip.size[1], small_side))
@@ -154,13 +154,13 @@ def _name_float_tensors(outputs: Mapping[str, Any]) -> Iterator[tuple[str, Tenso
 
 @torch.no_grad()
 def _probe_evaluation(network: nn.Module, perturbation: float) -> Results:
-    info = describe(network)
+    info = get_model_info(network)
     for clip, outputs in _run_on_clips(network.eval(), 1, perturbation):
         yield f"{EVALUATION}: {_format_clip_shape(clip)}", tuple(outputs[output.name] for output in info.outputs)
     stage = getattr(network, "temporal_stage", None)
     if isinstance(stage, nn.Module) and is_changed(stage):  # temporal refinement acts only on steady masks
         clip = replace(_SCORED_CLIP, frames=8)
-        masks = masks_of(info.outputs)
+        masks = find_mask_output(info.outputs)
         logits = 4 * draw_blobs("stage", 1, replace(clip, frames=1), len(masks.classes) if masks else 1)
         logits = perturb(logits + 0.3 * draw_blobs("flicker", 1, clip, logits.shape[2]), perturbation)
         with suppress(Exception):  # a plugin's stage may take other arguments
@@ -196,14 +196,14 @@ def run_training_steps(
 ) -> Iterator[tuple[nn.Module, dict[str, Any], dict[str, Any]]]:
     """Yield a copy of a network, its training outputs and their batch, at each probe step; see `_announce_steps`."""
     network_copy = _copy_to_cpu(network).train()
-    listeners = [find_methods(network_copy), find_methods(inspect.unwrap(loss))]
+    listeners = [find_optional_methods(network_copy), find_optional_methods(inspect.unwrap(loss))]
     steps = _PROBE_STEPS if any(methods.before_step for methods in listeners) else _PROBE_STEPS[:1]
     for step in steps:
         for methods in listeners:
-            methods.announce_step(step, _PROBE_STEPS[-1] + 1)
+            methods.call_before_step(step, _PROBE_STEPS[-1] + 1)
         clip, outputs = next(_run_on_clips(network_copy, 2, 0.0))
         clip_with_streams = replace(clip, streams=(*clip.streams, *streams))
-        yield network_copy, outputs, make_batch(2, clip_with_streams, describe(network_copy).outputs)
+        yield network_copy, outputs, make_batch(2, clip_with_streams, get_model_info(network_copy).outputs)
 
 
 def find_training_outputs(network: nn.Module) -> tuple[ClipSpec, dict[str, Any]]:
@@ -238,7 +238,7 @@ def probe_loss(
     num_clips = 2 if reference_outputs else _count_clips(outputs)
     clip = reference_outputs[0] if reference_outputs else _SCORED_CLIP
     examples = list(make_examples(num_clips, replace(clip, streams=(*clip.streams, *streams)), outputs))
-    listener = module if find_methods(module).has_stages else loss_copy
+    listener = module if find_optional_methods(module).has_step_hooks else loss_copy
     for step in _announce_steps(listener):
         values = []
         gradients: list[tuple[str, Tensor]] = []
@@ -259,7 +259,7 @@ def probe_loss(
 
 def _count_clips(outputs: tuple[OutputSpec, ...]) -> int:
     """Return how many clips are needed to cover every class and reveal a threshold. For masks, a few are enough."""
-    return 3 if masks_of(outputs) else max(64, *(2 * len(output.classes) for output in outputs))
+    return 3 if find_mask_output(outputs) else max(64, *(2 * len(output.classes) for output in outputs))
 
 
 def _complete_outputs(predictions: Mapping[str, Tensor], reference_outputs: Mapping[str, Any]) -> dict[str, Any]:
@@ -289,7 +289,7 @@ def _compute_mean_loss(loss: Loss, outputs: Mapping[str, Any], batch: Any) -> Te
 def probe_metric(spec: MetricSpec, outputs: tuple[OutputSpec, ...], perturbation: float) -> Results:
     """Yield the columns of a metric, with their values."""
     scored_outputs = tuple(output for output in outputs if output.task in spec.tasks)
-    metric = call(spec.build, "outputs", scored_outputs)
+    metric = call_reference(spec.build, "outputs", scored_outputs)
     metric.name = spec.name
     num_clips = _count_clips(scored_outputs)
     examples = [

@@ -12,13 +12,13 @@ import torch
 from torch import Tensor, nn
 
 from medvid.own.copying import copy_module
-from medvid_core.errors import few
+from medvid_core.errors import join_truncated
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
 
 @contextmanager
-def leave_no_trace() -> Iterator[None]:
+def preserve_random_state() -> Iterator[None]:
     """Hide warnings, and restore the random generators of PyTorch, NumPy and Python when the block ends."""
     gpus = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []  # type: ignore[no-untyped-call]
     with ExitStack() as stack, torch.random.fork_rng(gpus), warnings.catch_warnings(action="ignore"):
@@ -75,7 +75,7 @@ def describe_foreign_parameters(network: nn.Module, outputs: Mapping[str, object
     foreign_parameters = [leaf for leaf in leaves - set(network.parameters()) if isinstance(leaf, nn.Parameter)]
     if not foreign_parameters:
         return ""
-    shapes = few(sorted({str(list(weight.shape)) for weight in foreign_parameters}))
+    shapes = join_truncated(sorted({str(list(weight.shape)) for weight in foreign_parameters}))
     return (
         f"Your network computes with parameters (of shape {shapes}) that medvid's copy of it does not hold, so they "
         "would be neither trained nor saved. Assign each layer to the network, use nn.ModuleList in place of a list, "

@@ -9,11 +9,11 @@ import torch
 from torch import Tensor, nn
 
 from medvid.own.network import set_to_evaluation
-from medvid.own.probing import leave_no_trace
+from medvid.own.probing import preserve_random_state
 from medvid.own.schedules import read_attributes
 from medvid_core.data.cases import Batch
-from medvid_core.errors import ConfigError, few
-from medvid_core.models.build import describe
+from medvid_core.errors import ConfigError, join_truncated
+from medvid_core.models.build import get_model_info
 
 _TOLERANCE = 1e-3
 """The allowed difference, as a fraction of the largest output. GPU kernels need not add in the same order twice."""
@@ -29,14 +29,14 @@ def compare_networks(network: nn.Module, rebuilt: nn.Module, batch: Batch) -> bo
 
 def _compute_outputs(network: nn.Module, batch: Batch) -> dict[str, Tensor]:
     """Return a model's outputs in evaluation mode, with random numbers that are the same in every call."""
-    with leave_no_trace(), set_to_evaluation(network), torch.no_grad():
+    with preserve_random_state(), set_to_evaluation(network), torch.no_grad():
         random.seed(0)
         np.random.seed(0)
         torch.default_generator.manual_seed(0)
         if batch["video"].is_cuda:
             torch.cuda.manual_seed(0)
         outputs = network(copy.deepcopy(batch))
-    return {output.name: outputs[output.name].float() for output in describe(network).outputs}
+    return {output.name: outputs[output.name].float() for output in get_model_info(network).outputs}
 
 
 def _are_close(expected: dict[str, Tensor], actual: dict[str, Tensor]) -> bool:
@@ -52,8 +52,9 @@ def require_tensor_state(network: nn.Module) -> None:
     """Raise a `ConfigError` if a ``state_dict`` holds anything but tensors, which a model file cannot store."""
     if non_tensor_names := [name for name, value in network.state_dict().items() if not isinstance(value, Tensor)]:
         raise ConfigError(
-            f"A model file holds only tensors, unlike {few(non_tensor_names)} in the state_dict of your network. Let "
-            "get_extra_state return a tensor, or keep the values with self.register_buffer(NAME, TENSOR)."
+            "A model file holds only tensors, "
+            f"unlike {join_truncated(non_tensor_names)} in the state_dict of your network. "
+            "Let get_extra_state return a tensor, or keep the values with self.register_buffer(NAME, TENSOR)."
         )
 
 
@@ -75,7 +76,7 @@ def summarise_unsaved_state(network: nn.Module) -> list[object]:
 def describe_unsaved_state(network: nn.Module, rebuilt: nn.Module) -> str:
     """Explain why two networks with the same weights compute different results, and what to change."""
     names = list(_list_differences(network, rebuilt))
-    differences = f"They differ in {few(names)}. " if names else ""
+    differences = f"They differ in {join_truncated(names)}. " if names else ""
     return (
         f"{differences}A model file holds only the state_dict. Keep each tensor or number that is drawn at random, "
         "or that changes in training, with self.register_buffer(NAME, TENSOR), and each layer in an attribute or an "

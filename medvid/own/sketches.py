@@ -20,7 +20,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from medvid.own.probing import leave_no_trace
+from medvid.own.probing import preserve_random_state
 from medvid.own.stored_fingerprints import Sketch
 
 _NUM_BUCKETS = 16
@@ -108,7 +108,7 @@ def take_sketches(probe: Probe) -> dict[str, Sketch]:
 def run_probe(probe: Probe, perturbation: float = 0.0) -> dict[str, Sketch]:
     """Return a sketch of each result, with the minimum tolerance. An exception in the probe ends the results."""
     sketches: dict[str, Sketch] = {}
-    with isolate():
+    with isolate_computation():
         seeded_state = seed_generators()
         try:
             for name, result in probe(perturbation):
@@ -149,9 +149,14 @@ def identify_build() -> str:
 
 
 @contextmanager
-def isolate() -> Iterator[None]:
+def isolate_computation() -> Iterator[None]:
     """Context manager for eager float32 computation, whatever the user has enabled. It restores the random state."""
-    with ExitStack() as stack, leave_no_trace(), torch.inference_mode(False), torch.autocast("cpu", enabled=False):
+    with (
+        ExitStack() as stack,
+        preserve_random_state(),
+        torch.inference_mode(False),
+        torch.autocast("cpu", enabled=False),
+    ):
         for operation in ("matmul", "conv", "rnn"):
             backend = getattr(torch.backends.mkldnn, operation, None)
             if backend is not None and backend.fp32_precision not in ("none", "ieee"):

@@ -12,8 +12,8 @@ from typing import Any
 
 from medvid.own.conventions import takes_batch, unwrap_partial
 from medvid.own.derivation import Change, get_change
-from medvid_core.errors import ConfigError, PluginError, quoted
-from medvid_core.plugins import normalise, registry
+from medvid_core.errors import ConfigError, PluginError, shell_quote
+from medvid_core.plugins import normalise_name, registry
 from medvid_core.specs import Candidate, Card, ClipSpec, LossSpec, MetricSpec, ModelSpec, Spec, TaskSpec, resolve
 
 PREFIX = "own-"
@@ -54,7 +54,7 @@ _specs: dict[tuple[str, str], Spec] = {}
 """Their specs. These outlive the call, because a loaded model keeps looking up its spec."""
 
 
-def is_own(name: str) -> bool:
+def is_custom_name(name: str) -> bool:
     """Return whether a short or full name belongs to a custom object, other than a derived model."""
     return name.startswith((PREFIX, DISTRIBUTION + PREFIX))
 
@@ -95,11 +95,11 @@ def _make_name(label: str) -> str:
 
 
 @contextmanager
-def bring(kind: str, name: str, component: Any) -> Iterator[str]:
+def register_temporarily(kind: str, name: str, component: Any) -> Iterator[str]:
     """Context manager that makes an object available in the registry, and yields its short name."""
     key = _make_key(kind, name)
     short_name = name.rpartition("/")[2]
-    if not is_own(name) and (key[1] in registry().names(kind) or _objects.get(key, component) != component):
+    if not is_custom_name(name) and (key[1] in registry().names(kind) or _objects.get(key, component) != component):
         raise ConfigError(
             f"Another {kind} is called {short_name!r}. Use that one by name, or give derive another name."
         )
@@ -117,19 +117,19 @@ def bring(kind: str, name: str, component: Any) -> Iterator[str]:
 
 
 def _make_key(kind: str, name: str) -> tuple[str, str]:
-    return kind, normalise(name.rpartition("/")[2])
+    return kind, normalise_name(name.rpartition("/")[2])
 
 
-def get_object(kind: str, name: str) -> Any:
+def get_registered_object(kind: str, name: str) -> Any:
     """Return a registered custom object. Raises a `PluginError` if the current call has not registered it."""
     key = _make_key(kind, name)
     if key not in _objects:
-        if not is_own(name):
+        if not is_custom_name(name):
             raise PluginError(
                 f"The model {name.rpartition('/')[2]!r} was made by medvid.derive, and medvid's files hold no code. "
                 "Pass what derive returns again in Python, as model=ours; for other weights, use create_model(ours, "
                 "weights=FILE). The commands need a plugin with the same name and change: medvid-run plugins new "
-                f"{quoted(key[1])} --from MODEL writes one."
+                f"{shell_quote(key[1])} --from MODEL writes one."
             )
         metric_hint = " An evaluation can do without it: set metrics=auto." if kind == "metric" else ""
         raise PluginError(
@@ -139,7 +139,7 @@ def get_object(kind: str, name: str) -> Any:
     return _objects[key]
 
 
-def get_brought_names(kind: str) -> dict[str, Any]:
+def get_registered_objects(kind: str) -> dict[str, Any]:
     """Return the objects of a kind that the current call has registered, by name."""
     return {name: component for (object_kind, name), component in _objects.items() if object_kind == kind}
 
@@ -158,16 +158,16 @@ def find_spec(kind: str, name: str) -> Spec | None:
     """
     key = _make_key(kind, name)
     is_derived = kind == "model" and (key in _objects or name.startswith(DISTRIBUTION))
-    if kind not in _ADAPTERS or not (is_own(name) or is_derived):
+    if kind not in _ADAPTERS or not (is_custom_name(name) or is_derived):
         return None
-    if is_derived and (successor := find_successor(name)):
+    if is_derived and (successor := find_plugin_successor(name)):
         return successor
     if key not in _specs:
-        _specs[key] = _make_spec(*key, get_object(kind, name) if kind == "model" else None)
+        _specs[key] = _make_spec(*key, get_registered_object(kind, name) if kind == "model" else None)
     return _specs[key]
 
 
-def find_successor(name: str) -> ModelSpec | None:
+def find_plugin_successor(name: str) -> ModelSpec | None:
     """Return the derived model that a plugin provides under the same name as one derived in a script, if any."""
     short_name = _make_key("model", name)[1]
     spec = registry().get(ModelSpec, short_name) if short_name in registry().names("model") else None
@@ -204,7 +204,7 @@ def __getattr__(reference: str) -> Any:
     """Resolve the ``build`` or ``change`` of a spec from `_make_spec`."""
     kind, _, name = reference.partition(" ")
     if kind == "change" and name:
-        return get_change(get_object("model", name))
+        return get_change(get_registered_object("model", name))
     if kind not in _ADAPTERS or not name:
         raise AttributeError(reference)
     return functools.partial(resolve(_ADAPTERS[kind]), name)

@@ -6,12 +6,12 @@ import torch
 
 from medvid.own.changes import get_changes, is_changed
 from medvid.own.copying import copy_module
-from medvid.own.probing import leave_no_trace
+from medvid.own.probing import preserve_random_state
 from medvid.system.devices import choose_backends
 from medvid.system.gpu_errors import explain_gpu_error
-from medvid_core.contract import Outputs
-from medvid_core.models.build import describe
-from medvid_core.optional_methods import find_methods
+from medvid_core.contract import OutputHook
+from medvid_core.models.build import get_model_info
+from medvid_core.optional_methods import find_optional_methods
 from medvid_core.tasks import task_of
 
 _TRIAL_FRAMES = 5
@@ -27,7 +27,12 @@ def has_exact_steps(network: Any) -> bool:
 def _try_steps(network: Any) -> bool:
     try:
         network.initial_state(1)
-        with leave_no_trace(), torch.inference_mode(False), torch.no_grad(), torch.autocast("cpu", enabled=False):
+        with (
+            preserve_random_state(),
+            torch.inference_mode(False),
+            torch.no_grad(),
+            torch.autocast("cpu", enabled=False),
+        ):
             torch.default_generator.manual_seed(0)
             network_copy = _copy_with_noise(network)
             stages = (
@@ -44,7 +49,9 @@ def _copy_with_noise(network: Any) -> Any:
     """Return a copy on the CPU in which every layer has an effect, even one that starts at zero."""
     network_copy = copy_module(network).cpu().eval()
     choose_backends(network_copy, torch.device("cpu"), trained=True)
-    if after_step := find_methods(network_copy).after_step:  # discards later fits, which may look ahead on purpose
+    if after_step := find_optional_methods(
+        network_copy
+    ).after_step:  # discards later fits, which may look ahead on purpose
         after_step(1)
     new_names = get_changes(network_copy).new
     for name, weight in network_copy.named_parameters():
@@ -55,7 +62,7 @@ def _copy_with_noise(network: Any) -> Any:
 
 
 def _compare_steps(network: Any) -> bool:
-    info = describe(network)
+    info = get_model_info(network)
     frames = info.frames if info.clip.fixed_frames else _TRIAL_FRAMES
     batch: Any = {
         "video": torch.randn(1, frames, info.clip.channels, *info.size),
@@ -68,7 +75,7 @@ def _compare_steps(network: Any) -> bool:
     for frame in range(frames):
         frame_batch: Any = {name: value[:, frame : frame + 1] for name, value in batch.items()}
         raw_outputs, state = network.step(frame_batch, state)
-        frame_outputs.append(Outputs(info.name, info.outputs)(network, (frame_batch,), raw_outputs))
+        frame_outputs.append(OutputHook(info.name, info.outputs)(network, (frame_batch,), raw_outputs))
     for output in info.outputs:
         predictions = [outputs[output.name] for outputs in frame_outputs]
         streamed = predictions[-1] if task_of(output).belongs_to == "clip" else torch.cat(predictions, 1)

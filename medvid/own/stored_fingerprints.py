@@ -30,7 +30,7 @@ PROBE_VERSION = 1
 NETWORK_ENTRY = "fingerprint"
 PREPROCESSORS_ENTRY = "preprocessor_fingerprints"
 
-OF_TRAINING = ("network", "loss", "optimizer", "transform")
+TRAINING_COMPONENTS = ("network", "loss", "optimizer", "transform")
 """The kinds of components that decide what a run learns."""
 
 _ASPECT_DESCRIPTIONS = {
@@ -113,7 +113,7 @@ class CodeChange:
 
 
 def have_same_code(
-    record: Mapping[str, Any], other_record: Mapping[str, Any], kinds: Sequence[str] = OF_TRAINING
+    record: Mapping[str, Any], other_record: Mapping[str, Any], kinds: Sequence[str] = TRAINING_COMPONENTS
 ) -> bool:
     """Return True unless the records of two runs show that their components of these kinds differ.
 
@@ -150,7 +150,7 @@ def fingerprints_differ(stored: Fingerprint | None, other: Fingerprint | None) -
     return find_differing_aspect(stored.sketches, other.sketches) is not None
 
 
-def differ_as_models(entries: Mapping[str, Any], other_entries: Mapping[str, Any]) -> bool:
+def model_fingerprints_differ(entries: Mapping[str, Any], other_entries: Mapping[str, Any]) -> bool:
     """Whether two results of `fingerprint_model` show different code, for the network or for a preprocessor."""
     headers = (entries, other_entries)
     networks = [parse_fingerprints(header[NETWORK_ENTRY], Fingerprint) for header in headers if NETWORK_ENTRY in header]

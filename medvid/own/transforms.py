@@ -18,15 +18,15 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from medvid.own.conventions import list_arguments
-from medvid.own.probing import leave_no_trace, quote_error
+from medvid.own.probing import preserve_random_state, quote_error
 from medvid.own.sketches import Results, draw_noise, sum_buckets
-from medvid.own.specs import get_object
+from medvid.own.specs import get_registered_object
 from medvid.own.stored_fingerprints import VALUES
 from medvid_core.cases import UNLABELLED
 from medvid_core.data.loader import Clip
 from medvid_core.errors import ConfigError
 from medvid_core.models.info import ModelInfo
-from medvid_core.tasks import masks_of
+from medvid_core.tasks import find_mask_output
 
 _SIGNATURE_HINT = "It gets (video, mask), uint8 [T,3,H,W] and [T,H,W], and returns both."
 
@@ -158,9 +158,9 @@ def build_transform(name: str, info: ModelInfo) -> ClipTransform | None:
     """Return the transform that ``augment.transform`` names, if any. Raises a `PluginError` if it is not registered."""
     if not name:
         return None
-    output = masks_of(info.outputs)
+    output = find_mask_output(info.outputs)
     highest_class = 0 if output is None else max(1, len(output.classes) - 1)
-    return ClipTransform(get_object("transform", name), highest_class)
+    return ClipTransform(get_registered_object("transform", name), highest_class)
 
 
 @contextmanager
@@ -239,7 +239,7 @@ def check_transform(name: str, info: ModelInfo) -> None:
     if transform is None:
         return
     video = _make_trial_video(info.frames, info.size)
-    with leave_no_trace():
+    with preserve_random_state():
         for seed in range(_count_trials(info)):
             try:
                 trace = transform.trace_visible_marker(video, seed)

@@ -6,14 +6,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from medvid.fitting.layers.temporal_stage import LEAST_FRAMES
+from medvid.fitting.layers.temporal_stage import MIN_VIDEO_FRAMES
 from medvid_core.plan import Choice
 from medvid_core.specs import Candidate, Settings, Weights
 
 if TYPE_CHECKING:
-    from medvid.planning.survey import Survey
+    from medvid.planning.dataset_statistics import DatasetStatistics
 
-HANDFUL = 8
+MIN_VALIDATION_PATIENTS = 8
 """Fewer patients than this select a checkpoint only by chance, and do not show how the anatomy may be oriented."""
 
 FEW_PATIENTS = 50
@@ -69,7 +69,7 @@ class Demand:
         chooses_weights: False if the user has chosen the weights, including random ones.
     """
 
-    data: Survey
+    data: DatasetStatistics
     segments: str
     given: Settings
     weights: Weights | None
@@ -89,7 +89,7 @@ class Outline:
         fixed: the keys that the user, the initial weights or the candidate have set, and that no choice can change.
     """
 
-    data: Survey
+    data: DatasetStatistics
     patients: int
     settings: Settings
     fixed: frozenset[str] = frozenset()
@@ -100,7 +100,7 @@ def choose_temporal_stage(outline: Outline, is_required: bool = False) -> Iterat
     data = outline.data
     settings = outline.settings
     is_free = not outline.fixed & {"clip.frames", "model.temporal_stage"} and settings["clip.blend"] == "mean"
-    has_videos = data.even and max(data.length, data.video_length) >= LEAST_FRAMES
+    has_videos = data.even and max(data.length, data.video_length) >= MIN_VIDEO_FRAMES
     if is_required or settings["model.temporal_stage"] or (is_free and has_videos):
         reason = "the network learns from single frames, and a temporal stage then follows each video frame by frame"
         yield Choice("motion", reason, {"model.temporal_stage": True, "clip.frames": 1})

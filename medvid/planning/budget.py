@@ -9,12 +9,12 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
-from medvid.fitting.form import CHANGED_CLIPS, TURNED_CLIPS
 from medvid.fitting.layers.decoding.memory import FRAMES_PER_STEP
-from medvid.fitting.layers.temporal_stage import CLIP_FRAMES, JUDGING_SHARE
+from medvid.fitting.layers.temporal_stage import CLIP_FRAMES, VALIDATION_CLIP_RATIO
+from medvid.fitting.training_statistics import MAX_PERTURBED_CLIPS, MAX_REORIENTED_CLIPS
+from medvid.planning.dataset_statistics import DatasetStatistics
 from medvid.planning.machine import CORE_SCALING_EXPONENT
 from medvid.planning.rules import is_for_detail
-from medvid.planning.survey import Survey
 from medvid.planning.workload import FRAME_S, Workload
 from medvid.prediction.adapting.matching import TURNS
 from medvid.settings.loss_terms import parse_loss
@@ -100,12 +100,12 @@ class Schedule(Workload):
         return any(name == "normal-only" and weight > 0 for name, weight in terms)
 
     @classmethod
-    def read_labels(cls, data: Survey, fixed: Settings) -> Survey:
+    def read_labels(cls, data: DatasetStatistics, fixed: Settings) -> DatasetStatistics:
         """Return the statistics with only those labels that the network is trained on."""
         return replace(data, anomaly_labels="none") if cls.minimises_error(fixed) else data
 
     @classmethod
-    def is_paced(cls, data: Survey, candidate: Candidate) -> bool:
+    def is_paced(cls, data: DatasetStatistics, candidate: Candidate) -> bool:
         """Whether videos are always subsampled to the frame rate that just shows motion, however short they are."""
         return False
 
@@ -113,7 +113,7 @@ class Schedule(Workload):
         """Return a schedule with few enough windows per training video to stay within their fraction of the budget."""
         schedule = self
         while schedule.training_windows > 1 and schedule.windows_s > _MAX_WINDOWS_FRACTION * self.budget_s:
-            schedule = replace(schedule, most_windows=schedule.training_windows * 3 // 4)
+            schedule = replace(schedule, max_windows=schedule.training_windows * 3 // 4)
         return schedule
 
     @property
@@ -185,12 +185,14 @@ class Schedule(Workload):
     def reads_too_much(self) -> bool:
         """Whether reading takes so much of the budget that training falls short."""
         wanted_s = self.fixed.get("train.max_steps", self.useful_steps) * self.step_s
-        return bool(self.reading_s > _MAX_READING_FRACTION * self.budget_s and self.other_s + wanted_s > self.budget_s)
+        return bool(
+            self.reading_s > _MAX_READING_FRACTION * self.budget_s and self.non_training_s + wanted_s > self.budget_s
+        )
 
     @property
     def _variant_s(self) -> float:
         """The seconds to encode one augmented variant of all training clips."""
-        return self.epoch_steps * self.batch_size * self._encoder_s / self.encoding_gain / self.machine.processes
+        return self.epoch_steps * self.batch_size * self._encoder_s / self.encoding_speedup / self.machine.processes
 
     @property
     def variants(self) -> int:
@@ -246,8 +248,10 @@ class Schedule(Workload):
         if self.data.level != "pixel":
             return 0.0
         clip_s = self._costs["forward_s"] + self._encoder_s
-        num_rotated_clips = min(TURNED_CLIPS, self.training_videos) * (1 if self.data.shows_sectors else len(TURNS))
-        return num_rotated_clips * clip_s + (min(CHANGED_CLIPS * clip_s, self.budget_s / 20) if self.val else 0.0)
+        num_rotated_clips = min(MAX_REORIENTED_CLIPS, self.training_videos) * (
+            1 if self.data.shows_sectors else len(TURNS)
+        )
+        return num_rotated_clips * clip_s + (min(MAX_PERTURBED_CLIPS * clip_s, self.budget_s / 20) if self.val else 0.0)
 
     @cached_property
     def stage(self) -> StageBudget:
@@ -257,9 +261,9 @@ class Schedule(Workload):
         cached_frames = min(
             self.data.labelled, self._get_fixed_count("train.max_clips_per_case", math.ceil(self.data.labelled))
         )
-        encoding_s = self._encoder_s / self.encoding_gain * max(0.0, 1 - cached_frames / self.data.mean_length)
+        encoding_s = self._encoder_s / self.encoding_speedup * max(0.0, 1 - cached_frames / self.data.mean_length)
         frame_s = (self._costs["forward_s"] + self._costs["reading_s"] + encoding_s) / self.frames
-        clip_s = (1 + JUDGING_SHARE) * CLIP_FRAMES * frame_s
+        clip_s = (1 + VALIDATION_CLIP_RATIO) * CLIP_FRAMES * frame_s
         step_s = _STAGE_STEP_S * self.machine.slowness
         if self.machine.device == "cuda":
             step_s /= _STAGE_SPEEDUPS["replayed" if self.machine.is_experimental else "eager"]
@@ -294,7 +298,7 @@ class Schedule(Workload):
         return _GPU_START_S + (_SPAWN_S if is_spawning else 0.0)
 
     @cached_property
-    def other_s(self) -> float:
+    def non_training_s(self) -> float:
         """The seconds of everything except the training steps."""
         machine = self.machine
         single_frame_s = min(self.single_frame_cases, self.test_videos) * self._single_frame_video_s
@@ -308,21 +312,21 @@ class Schedule(Workload):
     @property
     def can_keep_budget(self) -> bool:
         """Whether encoding and scoring leave any time for training."""
-        return self.other_s <= 0.95 * self.budget_s
+        return self.non_training_s <= 0.95 * self.budget_s
 
     @property
     def affordable_steps(self) -> int:
         """The steps that fit the budget. Training gets at least a sixth of it, or a third if it is exceeded anyway."""
         min_training_s = self.budget_s / (6 if self.can_keep_budget else 3)
-        return int(max(self.budget_s - self.other_s, min_training_s) / self.step_s)
+        return int(max(self.budget_s - self.non_training_s, min_training_s) / self.step_s)
 
     @property
     def needed_minutes(self) -> float:
         """The budget that is needed to compute the candidate's features, and to train it for its minimum of steps."""
-        return max((self.encoding_s - self.overtime_s) / self.encoder_share / 60, self.training_minutes)
+        return max((self.encoding_s - self.overtime_s) / self.max_encoder_fraction / 60, self.training_minutes)
 
     @property
-    def encoder_share(self) -> float:
+    def max_encoder_fraction(self) -> float:
         """The largest fraction of the budget that the frozen encoder may take."""
         return 0.75
 
@@ -330,7 +334,7 @@ class Schedule(Workload):
     def training_minutes(self) -> float:
         """The budget that is needed to train the candidate for its minimum of steps."""
         steps_s = self.candidate.least_steps * self.step_s
-        return min(self.other_s + steps_s, 3 * steps_s) / 60
+        return min(self.non_training_s + steps_s, 3 * steps_s) / 60
 
     @property
     def suits_long_runs(self) -> bool:
@@ -372,7 +376,7 @@ class Schedule(Workload):
     @property
     def minutes(self) -> float:
         """Estimated length of the whole run."""
-        return (self.other_s + self.overtime_s + self.steps * self.step_s) / 60
+        return (self.non_training_s + self.overtime_s + self.steps * self.step_s) / 60
 
     @property
     def expected(self) -> dict[str, float]:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from medvid.formatting import counted
 from medvid.planning import rules
-from medvid.planning.authors import HANDFUL, SpecialCandidate
+from medvid.planning.authors import MIN_VALIDATION_PATIENTS, SpecialCandidate
 from medvid.planning.budget import Schedule
 from medvid.planning.layout import ALL_WINDOWS
 from medvid.planning.machine import TUNING_MINUTES
@@ -38,7 +38,7 @@ _ANOMALY_LABEL_PHRASES = {
 }
 
 
-def write_down(request: PlanRequest, option: PlanOption, whole_frame_schedule: Schedule, outlook: str) -> Plan:
+def build_plan(request: PlanRequest, option: PlanOption, whole_frame_schedule: Schedule, outlook: str) -> Plan:
     """Return the settings of an option, each with its reason.
 
     ``whole_frame_schedule`` is the best schedule without patches, to which the reason for patches refers. ``outlook``
@@ -51,12 +51,12 @@ def write_down(request: PlanRequest, option: PlanOption, whole_frame_schedule: S
     has_planned_patch = candidate.allows_patches and schedule.patch
     method = request.draft.method
     choices = [
-        choose_from_videos(candidate, data.training, schedule.fixed, lacking=request.lacking),
+        choose_from_videos(candidate, data.training, schedule.fixed, lacking=request.download_errors),
         option.validation,
         *_describe_clips(schedule, option.size_reason),
         _describe_patches(schedule, whole_frame_schedule) if candidate.patches or has_planned_patch else None,
         rules.exploit_stillness(data, candidate),
-        _describe_augmentation(option, request.given),
+        _describe_augmentation(option, request.user_settings),
         None if is_closed_form else _balance_classes(request, schedule),
         _describe_steps(schedule, has_early_stopping=stops_early(request, schedule.fixed)),
         _describe_batch(schedule),
@@ -69,10 +69,12 @@ def write_down(request: PlanRequest, option: PlanOption, whole_frame_schedule: S
         _describe_precision(schedule),
         *(_describe_gpu(schedule) if schedule.steps else ()),
     ]
-    planned = [omit_fixed(choice, schedule.fixed, request.given) for choice in choices if choice is not None]
+    planned = [omit_fixed(choice, schedule.fixed, request.user_settings) for choice in choices if choice is not None]
     if method:
         method_choice = Choice("method", f"that of {method.source}", {"train.method": method.name})
-        method_choice = omit_fixed(method_choice, request.given, request.given)  # the plan names it unless the user has
+        method_choice = omit_fixed(
+            method_choice, request.user_settings, request.user_settings
+        )  # the plan names it unless the user has
         planned = [method_choice, *(choice for choice in planned if choice.topic not in _TOPICS_LEFT_TO_METHODS)]
     weights = candidate.weights if request.chooses_weights else ""
     explanation = _ANOMALY_LABEL_PHRASES.get(data.anomaly_labels, "") + outlook
@@ -90,7 +92,7 @@ def _raise_learning_rate(request: PlanRequest, schedule: Schedule, network: Choi
     usual_minutes = candidate.lr_minutes if isinstance(candidate, SpecialCandidate) else 0.0
     factor = min(_MAX_LR_FACTOR, math.sqrt(usual_minutes / (schedule.machine.minutes * schedule.machine.speed)))
     uses_candidate_weights = candidate.weights and (request.chooses_weights or request.draft.weights)
-    is_changed = request.given.keys() & {"optimizer.name", *LENGTH_SETTINGS} or find_given_backbone(request)
+    is_changed = request.user_settings.keys() & {"optimizer.name", *LENGTH_SETTINGS} or find_given_backbone(request)
     settings = dict(network.settings)
     default_lr = settings.pop("optimizer.lr", None)
     if (
@@ -110,7 +112,7 @@ def _describe_network(request: PlanRequest, schedule: Schedule, explanation: str
     """Return the choice of the network. ``explanation`` says what has led to it, or would lead to another."""
     candidate = schedule.candidate
     foreign = find_foreign_settings(request, candidate)
-    user_settings = request.given
+    user_settings = request.user_settings
     user_weights = request.draft.weights
     candidate_settings = {
         key: value for key, value in candidate.settings.items() if key not in (*foreign, "train.batch_size")
@@ -168,9 +170,9 @@ def _describe_windows(schedule: Schedule) -> Choice:
     reason = f"windows cover each video: the longest ({longest:,} frames) takes {num_windows}"
     if num_windows > 1:
         reason += ". Their answers are averaged, so a finding in only one window has little weight"
-    if schedule.most_windows < num_windows:
-        settings["train.max_windows"] = schedule.most_windows
-        reason += f". Training has time for {counted(schedule.most_windows, 'window')} of each video"
+    if schedule.max_windows < num_windows:
+        settings["train.max_windows"] = schedule.max_windows
+        reason += f". Training has time for {counted(schedule.max_windows, 'window')} of each video"
     return Choice("scoring", reason, settings)
 
 
@@ -209,7 +211,7 @@ def _weighs_classes(request: PlanRequest, candidate: Candidate) -> bool:
     """Whether the plan's own loss takes class weights, and the user has at most extended it."""
     planned = find_terms(registry(), candidate.settings.get("loss") or request.draft.inherited_loss)
     weighted = next((term for term in planned if "class_weights" in term.settings), None)
-    if weighted is None or "loss.name" not in request.given:
+    if weighted is None or "loss.name" not in request.user_settings:
         return weighted is not None
     user_terms = request.draft.loss_terms
     return is_sum(user_terms) and any(map(weighted.is_same_as, user_terms))
@@ -223,7 +225,7 @@ def _describe_steps(schedule: Schedule, has_early_stopping: bool) -> Choice:
     val_patients = min(schedule.val * schedule.data.patients, schedule.read_fractions["val"] * schedule.data.videos)
     if has_early_stopping:
         evaluate_every = 1
-    elif round(val_patients) < HANDFUL:  # too few to select a checkpoint, so the last weights are kept
+    elif round(val_patients) < MIN_VALIDATION_PATIENTS:  # too few to select a checkpoint, so the last weights are kept
         evaluate_every = epochs
     else:
         evaluate_every = math.ceil(epochs / max(1, schedule.validations))
@@ -308,8 +310,10 @@ def _describe_precision(schedule: Schedule) -> Choice | None:
     gains = {}
     if schedule.training_speedup > 1 and schedule.steps:
         gains["train.precision"] = f"training steps {schedule.training_speedup:.1f} times as fast"
-    if schedule.encoding_gain > 1:
-        gains["train.feature_precision"] = f"the features of training videos {schedule.encoding_gain:.1f} times as fast"
+    if schedule.encoding_speedup > 1:
+        gains["train.feature_precision"] = (
+            f"the features of training videos {schedule.encoding_speedup:.1f} times as fast"
+        )
     reason = f"bf16 makes {' and '.join(gains.values())} here; scores are computed in float32"
     topic = "precision" if schedule.machine.device == "cpu" else "features"
     return Choice(topic, reason, dict.fromkeys(gains, "bf16")) if gains else None

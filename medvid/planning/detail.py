@@ -11,7 +11,7 @@ import numpy as np
 from PIL import Image
 from scipy import ndimage
 
-from medvid.cohort.contents import Content
+from medvid.cohort.contents import CaseContent
 from medvid.media.sizes import frame_size
 from medvid_core.arrays import Array, Bools
 from medvid_core.data.cases import UNLABELLED, Case
@@ -107,7 +107,7 @@ def _read_masks(cases: Sequence[Case], size: tuple[int, int]) -> Iterator[Array]
 
 def _fill_scribbles(mask: Array) -> Array:
     """Give each pixel the class of the nearest scribble, because a thin stroke represents a wider structure."""
-    if not Content.is_scribbled(mask):
+    if not CaseContent.is_scribbled(mask):
         return mask
     nearest = ndimage.distance_transform_edt(mask == UNLABELLED, return_distances=False, return_indices=True)
     return np.asarray(mask[tuple(nearest)])

@@ -5,10 +5,10 @@ import statistics
 from dataclasses import dataclass, replace
 from functools import cached_property
 
+from medvid.planning.dataset_statistics import DatasetStatistics
 from medvid.planning.machine import Machine
 from medvid.planning.rules import choose_clip_shape
-from medvid.planning.survey import Survey
-from medvid.system.cache_folder import BLOCK
+from medvid.system.cache_folder import FRAMES_PER_CACHE_BLOCK
 from medvid_core.specs import Candidate, Settings
 
 ALL_WINDOWS = 1000
@@ -29,17 +29,17 @@ class ClipLayout:
         fixed: the settings that the plan must not change.
         val: the fraction of the videos that is used for validation.
         size: height and width of the network's input frames.
-        most_windows: the maximum number of windows read per training video. Other videos are scored on all of theirs.
+        max_windows: the maximum number of windows read per training video. Other videos are scored on all of theirs.
         patch: height and width of the patches that training sees; empty for whole frames.
     """
 
-    data: Survey
+    data: DatasetStatistics
     machine: Machine
     candidate: Candidate
     fixed: Settings
     val: float
     size: tuple[int, int]
-    most_windows: int = ALL_WINDOWS
+    max_windows: int = ALL_WINDOWS
     patch: tuple[int, ...] = ()
 
     def _get_fixed_count(self, key: str, default: int) -> int:
@@ -183,7 +183,7 @@ class ClipLayout:
         if self.data.level != "clip" or self.fixed.get("clip.windows") == 0:
             return math.ceil(length / self.frames)
         covering = math.ceil(length / (self.frames * self.stride))
-        max_count = self._get_fixed_count("train.max_windows", self.most_windows) if split == "train" else covering
+        max_count = self._get_fixed_count("train.max_windows", self.max_windows) if split == "train" else covering
         return min(covering, max_count, self._get_fixed_count("clip.windows", ALL_WINDOWS))
 
     @property
@@ -202,7 +202,7 @@ class ClipLayout:
         if not (max_clips and self.reads_only_its_clips):
             return clips
         return min(
-            clips, max_clips * (math.ceil(BLOCK / self.frames) if self.frames > 1 else 1)
+            clips, max_clips * (math.ceil(FRAMES_PER_CACHE_BLOCK / self.frames) if self.frames > 1 else 1)
         )  # whole blocks are cached
 
     def _count_random_clips(self) -> float:

@@ -9,8 +9,8 @@ import torch
 from accelerate import Accelerator
 
 from medvid.system.bfloat16 import has_bfloat16
-from medvid.system.cards import is_experimental_enabled
-from medvid.system.workers import Share
+from medvid.system.current_gpu import is_experimental_enabled
+from medvid.system.workers import HostResources
 
 _MIN_SPEEDUP = 1.2
 """A smaller speed-up from another precision may be the noise of a short benchmark."""
@@ -133,7 +133,7 @@ class Machine:
     fp16: bool = False
     tunes_cudnn: bool = False
     memory_gb: float = math.inf
-    share: Share | None = None
+    share: HostResources | None = None
     slowness: float = 1.0
     timings: tuple[Timing, ...] = ()
     planning_s: float = 0.0
@@ -170,16 +170,16 @@ class Machine:
         """Return how many clips are loaded at once, given the pixels of a micro-batch and ``train.workers``."""
         if self.device == "cpu":
             return self.processes
-        share = self.share or Share(self.cores / self.processes, math.inf)
+        share = self.share or HostResources(self.cores / self.processes, math.inf)
         if workers is None:
-            workers = share.workers(Share.BYTES_PER_PIXEL * batch_pixels)
+            workers = share.choose_num_workers(HostResources.BYTES_PER_PIXEL * batch_pixels)
         return self.processes * max(1, min(workers, int(share.cores)))
 
     @staticmethod
     def detect(accelerator: Accelerator, minutes: float | None) -> Machine:
         """Describe the devices of this command. Processes wait for one another, so the weakest decides."""
         device = accelerator.device.type if accelerator.device.type in DEFAULT_MINUTES else "cuda"
-        share = Share.here()
+        share = HostResources.detect()
         host_memory = share.memory + share.used_memory
         bf16 = has_bfloat16(accelerator.device)
         memory_gb = min(MAX_SHARED_MEMORY_GB, host_memory / 1e9)
@@ -204,5 +204,5 @@ class Machine:
             fp16=is_experimental and fp16,
             tunes_cudnn=is_experimental and accelerator.device.type == "cuda" and minutes >= TUNING_MINUTES,
             memory_gb=memory_gb,
-            share=Share(*host_limits),
+            share=HostResources(*host_limits),
         )

@@ -5,12 +5,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
+from medvid.planning.dataset_statistics import DatasetStatistics
 from medvid.planning.machine import Machine
 from medvid.planning.options import LENGTH_SETTINGS, PlanOption, fit_option
 from medvid.planning.request import PlanRequest
-from medvid.planning.survey import Survey
-from medvid.settings.parsing import quoted_setting
-from medvid_core.errors import CheckpointError, quoted
+from medvid.settings.parsing import quote_setting
+from medvid_core.errors import CheckpointError, shell_quote
 from medvid_core.plan import Choice
 from medvid_core.specs import RANDOM, Candidate, Settings, Weights
 
@@ -21,7 +21,9 @@ _SIZE_SETTINGS = ("clip.size", "clip.frames", "clip.per_case", "train.epochs", "
 """The settings of a method that the plan of a short run chooses anew."""
 
 
-def fit_method(request: PlanRequest, candidates: Sequence[Candidate], data: Survey, machine: Machine) -> PlanOption:
+def fit_method(
+    request: PlanRequest, candidates: Sequence[Candidate], data: DatasetStatistics, machine: Machine
+) -> PlanOption:
     """Return the paper's own recipe if there is time for enough of it, and else the short run.
 
     The candidates are the method's ``network`` and ``short``, and the request's draft has the paper's settings.
@@ -43,17 +45,19 @@ def fit_method(request: PlanRequest, candidates: Sequence[Candidate], data: Surv
     schedule = published.schedule
     epochs = method.settings.get("train.epochs", train.epochs)
     all_steps = epochs * schedule.epoch_steps
-    has_length = bool(request.given.keys() & LENGTH_SETTINGS)
+    has_length = bool(request.user_settings.keys() & LENGTH_SETTINGS)
     possible_steps = schedule.affordable_steps if schedule.fits_memory else 0
     steps = schedule.steps if has_length else possible_steps
     is_short = steps < max(MIN_STEPS_FRACTION * all_steps, min(network.least_steps, all_steps))
     if train.short_run is not None:
         is_short = train.short_run
-    remedy = f"train.epochs={epochs}" + (", without train.max_steps" if "train.max_steps" in request.given else "")
+    remedy = f"train.epochs={epochs}" + (
+        ", without train.max_steps" if "train.max_steps" in request.user_settings else ""
+    )
     if is_short:
-        short = _drop_unsuited_rates(short, request.given)
+        short = _drop_unsuited_rates(short, request.user_settings)
         option = fit(short, {key: value for key, value in paper_settings.items() if key not in _SIZE_SETTINGS})
-        minutes = math.ceil((schedule.other_s + all_steps * schedule.step_s) / 60)
+        minutes = math.ceil((schedule.non_training_s + all_steps * schedule.step_s) / 60)
         duration = f"{minutes} min" if minutes < 120 else f"{minutes / 60:,.0f} hours"
         reason = (
             f"a short run, with a recipe of its own. That of {method.source} would take about {duration} here. "
@@ -102,7 +106,7 @@ def require_method_files(request: PlanRequest, candidates: Sequence[Candidate]) 
     missing = {
         key: weights.name
         for key, weights in list_method_files(request, candidates).items()
-        if weights.name in request.lacking
+        if weights.name in request.download_errors
     }
     if method is None or not missing:
         return
@@ -111,10 +115,10 @@ def require_method_files(request: PlanRequest, candidates: Sequence[Candidate]) 
         substitute = method.substitutes.get(key, RANDOM)
         if substitute == candidates[0].weights:
             substitute = RANDOM
-        arguments.append(f"--weights {quoted(substitute)}" if key == "weights" else quoted_setting(key, substitute))
+        arguments.append(f"--weights {shell_quote(substitute)}" if key == "weights" else quote_setting(key, substitute))
     lines = [
         f"train.method={method.name} lacks what it needs.",
-        *(str(request.lacking[name]) for name in missing.values()),
+        *(str(request.download_errors[name]) for name in missing.values()),
         f"To go on without, add: {' '.join(arguments)}",
         f"The run then lists that among its differences from {method.source}.",
     ]

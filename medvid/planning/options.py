@@ -8,15 +8,15 @@ from functools import partial
 
 from medvid.formatting import counted
 from medvid.planning import rules
-from medvid.planning.authors import FEW_PATIENTS, HANDFUL, Outline, SpecialCandidate
+from medvid.planning.authors import FEW_PATIENTS, MIN_VALIDATION_PATIENTS, Outline, SpecialCandidate
 from medvid.planning.budget import READING_FRACTIONS, Schedule
+from medvid.planning.dataset_statistics import DatasetStatistics
 from medvid.planning.machine import Machine
 from medvid.planning.rate import MAX_MOTION_GAP_S, choose_rate, describe_rate
 from medvid.planning.request import PlanRequest
 from medvid.planning.rules import is_for_detail
 from medvid.planning.sizes import AMPLE_DICE_CEILING, MIN_DICE_CEILING, fit_frame_size
 from medvid.planning.suitable import find_foreign_settings, find_given_backbone
-from medvid.planning.survey import Survey
 from medvid.settings.resolved import ResolvedConfig
 from medvid_core.data.cases import Case
 from medvid_core.plan import Choice
@@ -33,7 +33,7 @@ MAX_OVERRUN = 3
 READING_FACTORS = tuple(0.9**step for step in range(16))
 """The factors on `READING_FRACTIONS` from which a plan chooses, down to a fifth."""
 
-MIN_CASES = {"train": FEW_PATIENTS, "val": HANDFUL}
+MIN_CASES = {"train": FEW_PATIENTS, "val": MIN_VALIDATION_PATIENTS}
 LAST_RESORT_MIN_CASES = {"train": FEW_PATIENTS, "val": 2}
 """The minimum numbers of cases that are read whatever they cost: normally, and if that would rule out the network."""
 
@@ -95,7 +95,7 @@ class PlanOption:
 
 
 def list_options(
-    request: PlanRequest, candidates: Sequence[Candidate], data: Survey, machine: Machine
+    request: PlanRequest, candidates: Sequence[Candidate], data: DatasetStatistics, machine: Machine
 ) -> tuple[list[PlanOption], Schedule]:
     """Return the options to choose from, and the best schedule for whole, downscaled frames.
 
@@ -120,7 +120,7 @@ def _find_schedule_class(candidate: Candidate) -> type[Schedule]:
 
 
 def fit_option(
-    request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate, paper_settings: Settings
+    request: PlanRequest, data: DatasetStatistics, machine: Machine, candidate: Candidate, paper_settings: Settings
 ) -> PlanOption:
     """Fit a candidate at the analysis frame rate that suits the data, and limit the data it reads to the budget.
 
@@ -128,12 +128,12 @@ def fit_option(
     """
     fixed = {**paper_settings, **candidate.settings}
     fixed.pop("train.batch_size", None)  # the workload rounds it up for the machine
-    fixed |= {**find_foreign_settings(request, candidate), **request.given}
+    fixed |= {**find_foreign_settings(request, candidate), **request.user_settings}
     schedule_class = _find_schedule_class(candidate)
     subsampled = choose_rate(schedule_class.read_labels(data, fixed), fixed, schedule_class.is_paced(data, candidate))
     fit = partial(_fit_teacher, request, subsampled, machine, candidate)
     option = fit(fixed)
-    if not request.given.keys() & LENGTH_SETTINGS:
+    if not request.user_settings.keys() & LENGTH_SETTINGS:
         option = _limit_reading(option, lambda limits: fit({**fixed, **limits}))
     if not subsampled.rate or "clip.rate" in fixed:
         return option
@@ -167,7 +167,7 @@ def _limit_reading(unlimited: PlanOption, fit: Callable[[Settings], PlanOption])
 
 
 def _fit_teacher(
-    request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate, fixed: Settings
+    request: PlanRequest, data: DatasetStatistics, machine: Machine, candidate: Candidate, fixed: Settings
 ) -> PlanOption:
     """Fit a candidate with a teacher (self-training on unlabelled videos) if that is likely to help, else without."""
     fit = partial(_fit_candidate, request, data, machine, candidate)
@@ -180,14 +180,14 @@ def _fit_teacher(
 
 
 def _fit_candidate(
-    request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate, fixed: Settings
+    request: PlanRequest, data: DatasetStatistics, machine: Machine, candidate: Candidate, fixed: Settings
 ) -> PlanOption:
     """Fit a candidate, let it make its own choices, and fit it again with those."""
 
     def fit(fixed: Settings, validation: Choice) -> PlanOption:
         clip = request.draft.config.clip
         val = validation.settings.get("split.val", data.val)
-        size = clip.size if "clip.size" in request.given else fixed.get("clip.size", (1, 1))
+        size = clip.size if "clip.size" in request.user_settings else fixed.get("clip.size", (1, 1))
         schedule_class = _find_schedule_class(candidate)
         draft = schedule_class(
             data=data, machine=machine, candidate=candidate, fixed=fixed, val=val, size=(size[0], size[1])
@@ -205,7 +205,7 @@ def _fit_candidate(
     if candidate.inspect and not inspects_videos(candidate):
         for choice in resolve(candidate.inspect)(_make_outline(request, option)):
             if choice.topic != "validation":
-                candidate_choices.append(omit_fixed(choice, fixed, request.given))
+                candidate_choices.append(omit_fixed(choice, fixed, request.user_settings))
             elif not is_needed:
                 validation = choice
         chosen_settings = {key: value for choice in candidate_choices for key, value in choice.settings.items()}
@@ -239,7 +239,9 @@ def list_downloads(candidates: Sequence[Candidate], settings: Settings) -> list[
 
 def _make_outline(request: PlanRequest, option: PlanOption) -> Outline:
     schedule = option.schedule
-    fixed = {key: value for key, value in schedule.fixed.items() if key not in request.given}  # the draft has those
+    fixed = {
+        key: value for key, value in schedule.fixed.items() if key not in request.user_settings
+    }  # the draft has those
     clips = {f"clip.{name}": getattr(schedule, name) for name in ("size", "frames", "stride", "patch")}
     settings = request.draft.settings | fixed | clips
     return Outline(data=schedule.data, patients=option.patients, settings=settings, fixed=frozenset(schedule.fixed))
@@ -247,11 +249,11 @@ def _make_outline(request: PlanRequest, option: PlanOption) -> Outline:
 
 def stops_early(request: PlanRequest, fixed: Settings) -> bool:
     """Whether training uses early stopping. A short run may turn off the paper's setting, but not the user's."""
-    is_off = "train.patience" not in request.given and fixed.get("train.patience") == 0
+    is_off = "train.patience" not in request.user_settings and fixed.get("train.patience") == 0
     return request.draft.config.train.patience > 0 and not is_off
 
 
-def _needs_validation(request: PlanRequest, data: Survey, fixed: Settings) -> bool:
+def _needs_validation(request: PlanRequest, data: DatasetStatistics, fixed: Settings) -> bool:
     """Whether a validation split is required: by the user, a search, a fitted pooling or the lack of test cases.
 
     A single patient cannot replace a test split, and is worth more in training.
@@ -260,7 +262,7 @@ def _needs_validation(request: PlanRequest, data: Survey, fixed: Settings) -> bo
     has_fitted_pooling = config.study.pool not in ("auto", "none") and bool(
         registry().get(PoolingSpec, config.study.pool).fit
     )
-    is_requested = "split.val" in request.given or stops_early(request, fixed) or request.searches
+    is_requested = "split.val" in request.user_settings or stops_early(request, fixed) or request.is_search
     replaces_test = not data.test and round(data.val * data.patients) > 1
     return is_requested or has_fitted_pooling or replaces_test
 

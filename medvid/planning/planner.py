@@ -2,7 +2,7 @@
 
 `assess` computes the data set statistics and benchmarks the machine. `make_plan` then chooses from these results.
 Neither downloads anything: the caller fetches the weights of a plan and, if that fails, calls again with the error in
-`PlanRequest.lacking`.
+`PlanRequest.download_errors`.
 """
 
 import dataclasses
@@ -14,16 +14,16 @@ from dataclasses import replace
 from functools import partial
 
 from medvid.formatting import counted
+from medvid.planning.benchmarking import Timer, measure_machine
 from medvid.planning.budget import Schedule
-from medvid.planning.choices import write_down
+from medvid.planning.choices import build_plan
+from medvid.planning.dataset_statistics import DatasetStatistics, compute_dataset_statistics
 from medvid.planning.machine import Machine
-from medvid.planning.measuring import Timer, measure_machine
 from medvid.planning.method import fit_method, require_method_files
 from medvid.planning.options import LENGTH_SETTINGS, PlanOption, list_options, rank_options
 from medvid.planning.request import PlanRequest
 from medvid.planning.sizes import MIN_DICE_CEILING
 from medvid.planning.suitable import list_suitable
-from medvid.planning.survey import Survey, survey
 from medvid.settings.plan import Plan
 from medvid.system.devices import create_accelerator
 from medvid.system.progress import Progress
@@ -31,7 +31,7 @@ from medvid_core.plan import Choice
 from medvid_core.specs import Candidate
 
 
-def assess(request: PlanRequest, time_step: Timer) -> tuple[Sequence[Candidate], Survey, Machine]:
+def assess(request: PlanRequest, time_step: Timer) -> tuple[Sequence[Candidate], DatasetStatistics, Machine]:
     """Return the suitable candidates, the data set statistics and the benchmarked machine.
 
     All processes call this together.
@@ -43,7 +43,7 @@ def assess(request: PlanRequest, time_step: Timer) -> tuple[Sequence[Candidate],
     start_time = time.monotonic()
     train = request.draft.config.train
     accelerator = create_accelerator(train.precision)
-    data = survey(request.draft, request.tested, request.folds)
+    data = compute_dataset_statistics(request.draft, request.test_ids, request.folds)
     machine = Machine.detect(accelerator, train.minutes)
     statistics_s = request.indexing_s + time.monotonic() - start_time
     # This may run the network. It is not timed, since compiling does not count towards the budget.
@@ -51,26 +51,26 @@ def assess(request: PlanRequest, time_step: Timer) -> tuple[Sequence[Candidate],
     require_method_files(request, candidates)
     if not _explain_estimates(request, machine):
         Progress(enabled=accelerator.is_main_process).say("timing   a few steps on this machine")
-        choose = partial(plan_rehearsal, request, candidates, data)
+        choose = partial(plan_benchmark, request, candidates, data)
         machine = measure_machine(request, replace(machine, planning_s=statistics_s), choose, time_step, accelerator)
     return candidates, data, machine
 
 
 def reassess(
-    request: PlanRequest, time_step: Timer, candidates: Sequence[Candidate], data: Survey, machine: Machine
-) -> tuple[Sequence[Candidate], Survey, Machine]:
+    request: PlanRequest, time_step: Timer, candidates: Sequence[Candidate], data: DatasetStatistics, machine: Machine
+) -> tuple[Sequence[Candidate], DatasetStatistics, Machine]:
     """Benchmark the network that replaces one whose weights could not be downloaded. All processes call this together.
 
     On a CPU, the timings of one network tell enough about another.
     """
     if machine.device != "cpu" and machine.timings:
-        choose = partial(plan_rehearsal, request, candidates, data)
+        choose = partial(plan_benchmark, request, candidates, data)
         accelerator = create_accelerator(request.draft.config.train.precision)
         machine = measure_machine(request, machine, choose, time_step, accelerator)
     return candidates, data, machine
 
 
-def make_plan(request: PlanRequest, candidates: Sequence[Candidate], data: Survey, machine: Machine) -> Plan:
+def make_plan(request: PlanRequest, candidates: Sequence[Candidate], data: DatasetStatistics, machine: Machine) -> Plan:
     """Return the plan for the results of `assess`. Candidates whose weights could not be downloaded are skipped.
 
     Raises:
@@ -80,7 +80,7 @@ def make_plan(request: PlanRequest, candidates: Sequence[Candidate], data: Surve
     chosen, notes = _find_available(request, rank_options(options))
     has_outlook = not notes and not request.draft.method
     outlook, advice = _describe_outlook(request, candidates, chosen, options) if has_outlook else ("", ())
-    plan = write_down(request, chosen, whole_frame_schedule, outlook)
+    plan = build_plan(request, chosen, whole_frame_schedule, outlook)
     schedule = chosen.schedule
     unlabelled_notes = [
         choice.reason for choice in chosen.extra_choices if choice.settings.get("train.unlabelled") is False
@@ -88,7 +88,7 @@ def make_plan(request: PlanRequest, candidates: Sequence[Candidate], data: Surve
     timings: dict[str, object] = {}
     if machine.timings:
         timings = {"slowness": machine.slowness, "rehearsals": [*map(dataclasses.asdict, machine.timings)]}
-        if not request.given.keys() & LENGTH_SETTINGS:
+        if not request.user_settings.keys() & LENGTH_SETTINGS:
             timings["expected"] = schedule.expected
     return replace(
         plan,
@@ -98,24 +98,26 @@ def make_plan(request: PlanRequest, candidates: Sequence[Candidate], data: Surve
     )
 
 
-def plan_rehearsal(
-    request: PlanRequest, candidates: Sequence[Candidate], data: Survey, machine: Machine
+def plan_benchmark(
+    request: PlanRequest, candidates: Sequence[Candidate], data: DatasetStatistics, machine: Machine
 ) -> tuple[Schedule, Plan]:
     """Return the best schedule and its plan for a benchmark. For speed, candidates inspect only one video."""
-    user_settings = {key: value for key, value in request.given.items() if (key, value) != ("train.batch_size", "auto")}
-    request = replace(request, given=user_settings)
+    user_settings = {
+        key: value for key, value in request.user_settings.items() if (key, value) != ("train.batch_size", "auto")
+    }
+    request = replace(request, user_settings=user_settings)
     options, whole_frame_schedule = _fit_all(request, candidates, replace(data, training=data.typical[:1]), machine)
     chosen = _find_available(request, rank_options(options))[0]
     if chosen.schedule.batch_factor < 1:  # a benchmark of the default batch also times the smaller ones
         chosen = replace(chosen, schedule=replace(chosen.schedule, batch_factor=1.0))
-    plan = write_down(request, chosen, whole_frame_schedule, "")
+    plan = build_plan(request, chosen, whole_frame_schedule, "")
     timed_both_ways = "precision" if machine.device == "cpu" else "features"  # a float32 benchmark also tries bf16
     choices = tuple(choice for choice in plan.choices if choice.topic != timed_both_ways)
     return chosen.schedule, replace(plan, choices=choices)
 
 
 def _fit_all(
-    request: PlanRequest, candidates: Sequence[Candidate], data: Survey, machine: Machine
+    request: PlanRequest, candidates: Sequence[Candidate], data: DatasetStatistics, machine: Machine
 ) -> tuple[list[PlanOption], Schedule]:
     """Return the result of `list_options`, or the single option of a published method."""
     if request.draft.method is None:
@@ -127,7 +129,7 @@ def _fit_all(
 def _find_available(request: PlanRequest, ranked: Sequence[PlanOption]) -> tuple[PlanOption, list[str]]:
     """Return the first option whose weights are available, and a note on each set of weights that was skipped."""
     require_method_files(request, [ranked[0].schedule.candidate])
-    lacking = request.lacking
+    lacking = request.download_errors
     skip_notes: dict[str, str] = {}
     for option in ranked:
         name = option.schedule.candidate.weights
@@ -146,7 +148,7 @@ def _explain_estimates(request: PlanRequest, machine: Machine) -> str:
         train.measure is None
         and train.minutes is None
         and machine.device == "cpu"
-        and request.given.keys() & LENGTH_SETTINGS
+        and request.user_settings.keys() & LENGTH_SETTINGS
     ):
         return "you have set the length of training"
     if train.shard and machine.processes > 1:
@@ -212,7 +214,7 @@ def _warn_of_limits(request: PlanRequest, chosen: PlanOption, options: Sequence[
             f"a step needs about {schedule.estimate_memory_gb(schedule.accumulate):.1f} GB, and may not fit into the "
             "memory. If it fails, set a smaller clip.size or fewer clip.frames"
         )
-    if request.given.keys() & LENGTH_SETTINGS:
+    if request.user_settings.keys() & LENGTH_SETTINGS:
         return
     if (
         schedule.steps < schedule.candidate.least_steps
@@ -225,7 +227,7 @@ def _warn_of_limits(request: PlanRequest, chosen: PlanOption, options: Sequence[
         )
     if schedule.minutes > 1.2 * schedule.machine.minutes:
         test_minutes = schedule.estimate_reading_s("test") / 60
-        num_test_cases = len(request.tested) or schedule.test_videos  # the latter is only an estimate
+        num_test_cases = len(request.test_ids) or schedule.test_videos  # the latter is only an estimate
         test_phrase = f". Scoring all {num_test_cases:,} test cases takes {max(1, test_minutes):.0f} min of that"
         yield (
             f"reading, encoding and scoring make this run take about {schedule.minutes:.0f} min, despite {budget}"

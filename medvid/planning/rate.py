@@ -3,9 +3,9 @@
 import math
 from dataclasses import replace
 
+from medvid.planning.dataset_statistics import DatasetStatistics
 from medvid.planning.rules import FRAMES_PER_S, MAX_FRAME_GAP_S, WHOLE_VIDEO_FRAMES
-from medvid.planning.survey import Survey
-from medvid_core.models.info import USUAL_FPS
+from medvid_core.models.info import DEFAULT_FPS
 from medvid_core.plan import Choice
 from medvid_core.specs import Settings
 from medvid_core.tasks import task_of
@@ -18,22 +18,22 @@ MAX_MOTION_GAP_S = 0.5
 """Frames that lie further apart show no motion."""
 
 
-def classify_segments(data: Survey, fixed: Settings) -> str:
+def classify_segments(data: DatasetStatistics, fixed: Settings) -> str:
     """Return the kind of segments that the data have under these settings; see `Demand.segments`."""
     if any(task_of(output).is_instant for output in data.outputs):
         return "instants"
     is_one_pass = fixed.get("clip.stride", 1) == 1 and fixed.get("clip.blend", "mean") == "mean"
     if not (data.segments_s and data.even and is_one_pass) or data.prepared or fixed.get("clip.rate") == 0:
         return ""
-    gap_s = (_get_fixed_interval(data, fixed) or 0) / (data.fps or USUAL_FPS) or _compute_target_gap_s(data)
-    return "long" if max(gap_s, 1 / (data.fps or USUAL_FPS)) > MAX_MOTION_GAP_S else "short"
+    gap_s = (_get_fixed_interval(data, fixed) or 0) / (data.fps or DEFAULT_FPS) or _compute_target_gap_s(data)
+    return "long" if max(gap_s, 1 / (data.fps or DEFAULT_FPS)) > MAX_MOTION_GAP_S else "short"
 
 
-def choose_rate(data: Survey, fixed: Settings, is_paced: bool) -> Survey:
+def choose_rate(data: DatasetStatistics, fixed: Settings, is_paced: bool) -> DatasetStatistics:
     """Return the statistics of the data after subsampling to the analysis rate. See also `Schedule.is_paced`."""
     if fixed_interval := _get_fixed_interval(data, fixed):
         return _subsample_statistics(data, fixed_interval)
-    fps = data.fps or USUAL_FPS
+    fps = data.fps or DEFAULT_FPS
     longest = max(data.length, data.long_length)
     may_subsample = data.even and not data.prepared and fixed.get("clip.stride", 1) == 1
     is_labelled_whole = data.level == "clip" or data.anomaly_labels == "videos"
@@ -52,7 +52,7 @@ def choose_rate(data: Survey, fixed: Settings, is_paced: bool) -> Survey:
     return _subsample_statistics(data, max(1, int(interval)))
 
 
-def describe_rate(data: Survey) -> Choice:
+def describe_rate(data: DatasetStatistics) -> Choice:
     """Return the `Choice` of the frame rate, given the result of `choose_rate`."""
     rate = data.rate
     rate_phrase = f"{rate:.3g} frames a second" if rate > 1 else f"one frame in {1 / rate:.3g} s"
@@ -66,22 +66,22 @@ def describe_rate(data: Survey) -> Choice:
     return Choice("rate", f"{rate_phrase}: {reason}", {"clip.rate": rate})
 
 
-def _compute_target_gap_s(data: Survey) -> float:
+def _compute_target_gap_s(data: DatasetStatistics) -> float:
     brief_s, usual_s = data.segments_s
     max_gap_s = 1 / FRAMES_PER_S if data.has_bouts else math.inf  # a tremor shows only in motion, however long it lasts
     return min(max_gap_s, brief_s / _FRAMES_PER_BRIEF_SEGMENT, usual_s / _FRAMES_PER_MEDIAN_SEGMENT)
 
 
-def _get_fixed_interval(data: Survey, fixed: Settings) -> float | None:
+def _get_fixed_interval(data: DatasetStatistics, fixed: Settings) -> float | None:
     """Return n if every n-th frame is analysed at a fixed ``clip.rate``; None if the plan may choose the rate."""
     rate = fixed.get("clip.rate")
     if not isinstance(rate, int | float):
         return None
-    return max(1.0, (data.fps or USUAL_FPS) / rate) if rate > 0 else 1.0
+    return max(1.0, (data.fps or DEFAULT_FPS) / rate) if rate > 0 else 1.0
 
 
-def _subsample_statistics(data: Survey, interval: float) -> Survey:
-    rate = (data.fps or USUAL_FPS) / interval
+def _subsample_statistics(data: DatasetStatistics, interval: float) -> DatasetStatistics:
+    rate = (data.fps or DEFAULT_FPS) / interval
     return replace(
         data,
         interval=interval,

@@ -22,24 +22,24 @@ class PlanRequest:
 
     Attributes:
         draft: the configuration before planning; its ``weights`` are the user's.
-        given: the settings that the user has given, which the plan never changes.
+        user_settings: the settings that the user has given, which the plan never changes.
         chooses_weights: False if the user has chosen the weights, including random ones.
-        lacking: the errors of the downloads that have failed, by the name of their `Weights`.
-        tested: the ids of the test cases, which the planner must not inspect.
+        download_errors: the errors of the downloads that have failed, by the name of their `Weights`.
+        test_ids: the ids of the test cases, which the planner must not inspect.
         folds: the number of folds of a cross-validation; 0 for a single run.
-        searches: whether settings or models are compared, so that all runs must keep the usual validation split.
+        is_search: whether settings or models are compared, so that all runs must keep the usual validation split.
         relatives: other models that will follow this plan, so that it must leave time and memory for them too.
         is_preview: whether the settings are only printed, so that the machine is not benchmarked.
         indexing_s: the seconds that indexing the data has taken, which count towards the budget.
     """
 
     draft: ResolvedConfig
-    given: Settings
+    user_settings: Settings
     chooses_weights: bool = True
-    lacking: Mapping[str, CheckpointError] = field(default_factory=dict)
-    tested: frozenset[str] = frozenset()
+    download_errors: Mapping[str, CheckpointError] = field(default_factory=dict)
+    test_ids: frozenset[str] = frozenset()
     folds: int = 0
-    searches: bool = False
+    is_search: bool = False
     relatives: tuple[Relative, ...] = ()
     is_preview: bool = False
     indexing_s: float = 0.0

@@ -5,13 +5,13 @@ from collections.abc import Iterator
 
 from medvid.evaluation.findings import has_findings
 from medvid.formatting import counted
-from medvid.measuring.vocabulary import names_sides, term
-from medvid.planning.authors import FEW_PATIENTS, HANDFUL
-from medvid.planning.survey import Survey
-from medvid_core.models.info import USUAL_FPS
+from medvid.measuring.vocabulary import find_term, has_laterality
+from medvid.planning.authors import FEW_PATIENTS, MIN_VALIDATION_PATIENTS
+from medvid.planning.dataset_statistics import DatasetStatistics
+from medvid_core.models.info import DEFAULT_FPS
 from medvid_core.plan import Choice
 from medvid_core.specs import Candidate, Settings
-from medvid_core.tasks import masks_of, task_of, without_masks
+from medvid_core.tasks import find_mask_output, list_non_mask_outputs, task_of
 
 MAX_PIXEL_VALIDATION_PATIENTS = 30
 """With a label for every pixel, more validation patients than these add time and no certainty."""
@@ -62,7 +62,7 @@ _AUGMENTATION_NAMES = {
 }
 
 
-def choose_validation(data: Survey, is_required: bool, calibrates: bool, shrinks: bool = False) -> Choice:
+def choose_validation(data: DatasetStatistics, is_required: bool, calibrates: bool, shrinks: bool = False) -> Choice:
     """Choose the fraction of the data that is used for validation.
 
     Args:
@@ -79,14 +79,17 @@ def choose_validation(data: Survey, is_required: bool, calibrates: bool, shrinks
         else:
             amount = f"{100 * data.val:.0f} % of the data" if data.val else "none"
         return Choice("validation", f"{amount}, as the data or your settings ask")
-    if calibrates and 1 < patients < HANDFUL and any(map(has_findings, data.outputs)):
+    if calibrates and 1 < patients < MIN_VALIDATION_PATIENTS and any(map(has_findings, data.outputs)):
         return Choice(
             "validation", f"about {patients_phrase} calibrate the last weights: too few to choose among others"
         )
     if shrinks and patients > 1:
         return Choice("validation", f"about {patients_phrase} judge the last weights against the baseline")
-    if patients < HANDFUL:
-        reason = f"none, and the last weights are kept: choosing a checkpoint would need {HANDFUL} validation patients"
+    if patients < MIN_VALIDATION_PATIENTS:
+        reason = (
+            "none, and the last weights are kept: "
+            f"choosing a checkpoint would need {MIN_VALIDATION_PATIENTS} validation patients"
+        )
         return Choice("validation", reason, {"split.val": 0.0})
     if data.has_lesions:
         patients = min(patients, _MAX_LESION_VALIDATION_PATIENTS)
@@ -105,24 +108,24 @@ def is_for_detail(candidate: Candidate) -> bool:
     return bool(candidate.patches) or not candidate.sides
 
 
-def has_dense_masks(data: Survey) -> bool:
+def has_dense_masks(data: DatasetStatistics) -> bool:
     """Whether videos have masks throughout, and not only at a few moments."""
-    return masks_of(data.outputs) is not None and data.drawn >= max(3, SPARSE_LABEL_FRACTION * data.mean_length)
+    return find_mask_output(data.outputs) is not None and data.drawn >= max(3, SPARSE_LABEL_FRACTION * data.mean_length)
 
 
-def has_long_videos(data: Survey) -> bool:
+def has_long_videos(data: DatasetStatistics) -> bool:
     """Whether videos are labelled as a whole, and at least a tenth of them are long."""
     return (
         data.level == "clip"
         and data.even
-        and max(data.length, data.long_length) > LONG_VIDEO_S * (data.fps or USUAL_FPS)
+        and max(data.length, data.long_length) > LONG_VIDEO_S * (data.fps or DEFAULT_FPS)
     )
 
 
-def fit_whole_videos(data: Survey, max_frames: int) -> tuple[int, int, str]:
+def fit_whole_videos(data: DatasetStatistics, max_frames: int) -> tuple[int, int, str]:
     """Return length, stride and reason for a clip that spans 90 % of the videos, if ``max_frames`` are enough."""
     length = max(data.length, data.long_length)
-    fps = data.fps or USUAL_FPS
+    fps = data.fps or DEFAULT_FPS
     stride = max(1, round(fps / FRAMES_PER_S), min(math.ceil(length / max_frames), int(MAX_FRAME_GAP_S * fps)))
     frames = min(max_frames, math.ceil(length / stride))
     span = "a whole video" if frames * stride >= length else f"{frames * stride / fps:.0f} s"
@@ -133,7 +136,7 @@ def fit_whole_videos(data: Survey, max_frames: int) -> tuple[int, int, str]:
     return frames, stride, reason
 
 
-def _fit_visits(data: Survey, max_frames: int) -> tuple[int, int, str]:
+def _fit_visits(data: DatasetStatistics, max_frames: int) -> tuple[int, int, str]:
     """Return length and stride of a clip for the longest history and one more visit, which a forecast will have."""
     length = data.longest + data.visit_length
     stride = min(data.visit_length, max(round((data.fps or 0) / FRAMES_PER_S), math.ceil(length / max_frames)))
@@ -142,12 +145,12 @@ def _fit_visits(data: Survey, max_frames: int) -> tuple[int, int, str]:
     return frames, stride, reason
 
 
-def has_numbers(data: Survey) -> bool:
+def has_numbers(data: DatasetStatistics) -> bool:
     """Whether videos are labelled with numbers, which plans shrink towards their baseline."""
     return any(output.task == "regression" for output in data.outputs)
 
 
-def choose_clip_shape(data: Survey, candidate: Candidate) -> tuple[int, int, str]:
+def choose_clip_shape(data: DatasetStatistics, candidate: Candidate) -> tuple[int, int, str]:
     """Return the length and stride of the clips, and the reason for them.
 
     A clip is longer than the median video only if it has to cover long videos.
@@ -159,7 +162,7 @@ def choose_clip_shape(data: Survey, candidate: Candidate) -> tuple[int, int, str
     if data.anomaly_labels == "videos":
         return fit_whole_videos(data, WHOLE_VIDEO_FRAMES)
     frames = min(candidate.frames, data.length)
-    fps = data.fps or USUAL_FPS
+    fps = data.fps or DEFAULT_FPS
     videos = f"videos have {counted(data.length, 'frame')}" + (f" at {data.fps:.3g} fps" if data.fps else "")
     if data.prepared:  # the plan may yet change its rate
         videos = "the preprocessor chooses the frames"
@@ -189,7 +192,7 @@ def choose_clip_shape(data: Survey, candidate: Candidate) -> tuple[int, int, str
     return frames, max(1, min(target_stride, data.length // frames)), f"{videos}, and {aim}"
 
 
-def choose_frame_shape(data: Survey, candidate: Candidate, side: int, multiple: int) -> tuple[int, int]:
+def choose_frame_shape(data: DatasetStatistics, candidate: Candidate, side: int, multiple: int) -> tuple[int, int]:
     """Return height and width with about ``side`` squared pixels, in the proportions of the videos."""
     if len(candidate.sides) == 1 or data.prepared:
         return side, side
@@ -200,7 +203,9 @@ def choose_frame_shape(data: Survey, candidate: Candidate, side: int, multiple: 
     return height, width
 
 
-def choose_augmentation(data: Survey, candidate: Candidate, patients: int, is_cached: bool, variants: int) -> Choice:
+def choose_augmentation(
+    data: DatasetStatistics, candidate: Candidate, patients: int, is_cached: bool, variants: int
+) -> Choice:
     """Choose label-preserving augmentation for this number of training patients.
 
     If training reads nothing but cached features, ``variants`` is the number of augmented copies of each clip that
@@ -218,7 +223,9 @@ def choose_augmentation(data: Survey, candidate: Candidate, patients: int, is_ca
     return Choice("augmentation", "; ".join(reason for reason, _ in transforms), settings)
 
 
-def _choose_transforms(data: Survey, candidate: Candidate, is_cached: bool) -> Iterator[tuple[str, Settings]]:
+def _choose_transforms(
+    data: DatasetStatistics, candidate: Candidate, is_cached: bool
+) -> Iterator[tuple[str, Settings]]:
     """Yield (reason, settings): first for the basic augmentation, then for imitating other scanners and patients."""
     if is_for_detail(candidate):
         yield "changes of brightness; no rotation or zoom, which would blur thin structures", _INTENSITY_AUGMENTATION
@@ -244,18 +251,20 @@ def _choose_transforms(data: Survey, candidate: Candidate, is_cached: bool) -> I
         yield "many contract, since one mask a video shows no heartbeat", {"deform": 0.6, "contraction": 0.65}
 
 
-def _lacks_heartbeat(data: Survey) -> bool:
+def _lacks_heartbeat(data: DatasetStatistics) -> bool:
     """Whether a ventricle is annotated in only one frame of each video, although the videos have more."""
-    has_ventricle = any(term(name) in (term("lv"), term("rv")) for output in data.outputs for name in output.classes)
+    has_ventricle = any(
+        find_term(name) in (find_term("lv"), find_term("rv")) for output in data.outputs for name in output.classes
+    )
     return has_ventricle and data.length > 1 and data.detail is not None and data.detail.stillness is None
 
 
-def _imitate_scanners(data: Survey, factor: int) -> dict[str, float]:
+def _imitate_scanners(data: DatasetStatistics, factor: int) -> dict[str, float]:
     """Return the probabilities of the augmentations that imitate other scanners, operators and patients."""
     if data.level != "pixel":  # a finding may lie in a structure's shape, or in a region that a large shift cuts off
         return {"scanner": 0.2} if data.shows_sectors else {}
     probabilities = {"wide": 0.4 * factor}
-    if not without_masks(data.outputs) and not data.has_other_streams:
+    if not list_non_mask_outputs(data.outputs) and not data.has_other_streams:
         if data.shows_sectors:
             probabilities["sector"] = 0.8
         probabilities["deform"] = 0.3 * factor
@@ -263,16 +272,16 @@ def _imitate_scanners(data: Survey, factor: int) -> dict[str, float]:
     return probabilities
 
 
-def _choose_mirroring(data: Survey, candidate: Candidate, patients: int) -> tuple[str, Settings]:
+def _choose_mirroring(data: DatasetStatistics, candidate: Candidate, patients: int) -> tuple[str, Settings]:
     """Mirror lesions and the masks of few patients, unless left and right may matter, as with a covariate."""
-    masks = masks_of(data.outputs) if len(data.outputs) == 1 else None
+    masks = find_mask_output(data.outputs) if len(data.outputs) == 1 else None
     has_grey_lesions = data.has_lesions and not data.has_colour  # polyps gain nothing
-    if masks and has_grey_lesions and not (names_sides(data.outputs) or data.has_other_streams):
+    if masks and has_grey_lesions and not (has_laterality(data.outputs) or data.has_other_streams):
         return "mirrored, since a lesion may lie on either side", {"horizontal_flip": 0.5}
     if masks and patients >= FEW_PATIENTS:
         return f"not mirrored, since {counted(patients, 'patient')} show enough variety", {}
-    if masks and not (names_sides(data.outputs) or data.has_sided_masks or data.has_other_streams):
-        if data.patients < HANDFUL and not data.shows_sectors:
+    if masks and not (has_laterality(data.outputs) or data.has_sided_masks or data.has_other_streams):
+        if data.patients < MIN_VALIDATION_PATIENTS and not data.shows_sectors:
             vertical_flip = {} if is_for_detail(candidate) else {"vertical_flip": 0.25}
             description = "mirrored and sometimes upside down" if vertical_flip else "mirrored"
             return f"{description}, since so few patients do not show how the anatomy may lie", {
@@ -283,7 +292,7 @@ def _choose_mirroring(data: Survey, candidate: Candidate, patients: int) -> tupl
     return "not mirrored, since a label may depend on left and right", {}
 
 
-def exploit_stillness(data: Survey, candidate: Candidate) -> Choice | None:
+def exploit_stillness(data: DatasetStatistics, candidate: Candidate) -> Choice | None:
     """Enable a candidate's settings for static structures (``if_still``), if the masks show that they do not move."""
     if not candidate.if_still or data.detail is None:
         return None
@@ -300,7 +309,7 @@ def exploit_stillness(data: Survey, candidate: Candidate) -> Choice | None:
     )
 
 
-def sample_rare_classes(data: Survey) -> Choice | None:
+def sample_rare_classes(data: DatasetStatistics) -> Choice | None:
     """Oversample rare events, which class weights alone cannot teach; None if no class is that rare."""
     if data.rarest >= RARE_CLASS_FRACTION:
         return None
@@ -308,7 +317,7 @@ def sample_rare_classes(data: Survey) -> Choice | None:
     return Choice("classes", reason, {"clip.rare_share": 0.5})
 
 
-def choose_class_weights(data: Survey) -> Choice | None:
+def choose_class_weights(data: DatasetStatistics) -> Choice | None:
     """Weight classes by the inverse of their frequency if they are unbalanced; None if there are no such classes."""
     if not any(data.counts):
         return None

@@ -3,13 +3,13 @@
 import math
 from dataclasses import replace
 
-from medvid.measuring.vocabulary import names_sides
+from medvid.measuring.vocabulary import has_laterality
 from medvid.planning.authors import FEW_PATIENTS
 from medvid.planning.budget import Schedule
+from medvid.planning.dataset_statistics import DatasetStatistics
 from medvid.planning.detail import SCALES
 from medvid.planning.rules import choose_frame_shape, is_for_detail
-from medvid.planning.survey import Survey
-from medvid_core.tasks import without_masks
+from medvid_core.tasks import list_non_mask_outputs
 
 AMPLE_STEPS_FACTOR = 3
 """Larger frames are worth their cost once training has this many times the candidate's ``least_steps``."""
@@ -145,10 +145,10 @@ def _allows_patches(draft: Schedule) -> bool:
     return draft.candidate.allows_patches and is_unchanged and "clip.patch" not in draft.fixed
 
 
-def _suits_patches(data: Survey) -> bool:
+def _suits_patches(data: DatasetStatistics) -> bool:
     """Whether there are few patients, with small structures in large images whose position does not matter."""
-    has_sides = data.has_sided_masks or names_sides(data.outputs)
-    if has_sides or data.shows_sectors or data.has_other_streams or without_masks(data.outputs):
+    has_sides = data.has_sided_masks or has_laterality(data.outputs)
+    if has_sides or data.shows_sectors or data.has_other_streams or list_non_mask_outputs(data.outputs):
         return False
     has_small_structures = data.detail is not None and data.detail.extent <= SMALL_EXTENT
     return has_small_structures and math.prod(data.size) >= LARGE_VIDEO_SIDE**2 and data.patients < FEW_PATIENTS

@@ -7,13 +7,13 @@ from dataclasses import fields, replace
 
 from medvid.planning import rules
 from medvid.planning.authors import Demand, SpecialCandidate
+from medvid.planning.dataset_statistics import DatasetStatistics
 from medvid.planning.rate import classify_segments
 from medvid.planning.request import PlanRequest
-from medvid.planning.survey import Survey
 from medvid.runs.weights import list_backbone_settings
 from medvid.settings.composition import accepts_settings
-from medvid_core.config.model import derive_settings
-from medvid_core.config.settings import with_lists
+from medvid_core.config.model import get_implied_settings
+from medvid_core.config.settings import tuples_to_lists
 from medvid_core.errors import ConfigError
 from medvid_core.specs import Candidate, ModelSpec, Settings, Weights, resolve
 
@@ -21,14 +21,14 @@ _DEFAULT_CANDIDATE = Candidate(summary="the model's own recipe", refine="medvid.
 """The only candidate of a model that lists none."""
 
 
-def list_suitable(request: PlanRequest, data: Survey, for_gpu: bool = False) -> Sequence[Candidate]:
+def list_suitable(request: PlanRequest, data: DatasetStatistics, for_gpu: bool = False) -> Sequence[Candidate]:
     """Return the candidates for the data's tasks that are compatible with the user's weights and architecture.
 
     Candidates that need a GPU are included only with ``for_gpu``. Most filters are skipped if they would leave nothing.
     """
     model = request.draft.model
     user_weights = request.draft.weights
-    user_settings = request.given
+    user_settings = request.user_settings
     if request.draft.method:
         return list_method_candidates(request)
 
@@ -152,7 +152,7 @@ def _switch_variant(request: PlanRequest, candidate: Candidate) -> Candidate | N
     """
     weights_by_name = {weights.name: weights for weights in request.draft.model.card.weights}
     default_weights = weights_by_name[candidate.weights]
-    user_choices = {**(request.draft.weights.settings if request.draft.weights else {}), **request.given}
+    user_choices = {**(request.draft.weights.settings if request.draft.weights else {}), **request.user_settings}
     changed = {
         key: user_choices[key] for key in default_weights.settings if key.startswith("model.") and key in user_choices
     }
@@ -197,7 +197,11 @@ def _keep_trainable(candidates: list[Candidate], user_settings: Settings) -> lis
 
 def find_given_backbone(request: PlanRequest) -> Settings:
     """Return the user's settings that name a backbone."""
-    return {key: request.given[key] for key in list_backbone_settings(request.draft.model) if key in request.given}
+    return {
+        key: request.user_settings[key]
+        for key in list_backbone_settings(request.draft.model)
+        if key in request.user_settings
+    }
 
 
 def find_foreign_settings(request: PlanRequest, candidate: Candidate) -> Settings:
@@ -209,8 +213,8 @@ def find_foreign_settings(request: PlanRequest, candidate: Candidate) -> Setting
     weights_settings = user_weights.settings if user_weights and is_foreign else {}
     if not weights_settings and not find_given_backbone(request):
         return {}
-    merged = {**candidate.settings, **weights_settings, **request.given, "weights": user_weights is not None}
-    return {**derive_settings(request.draft.model, merged), **weights_settings}
+    merged = {**candidate.settings, **weights_settings, **request.user_settings, "weights": user_weights is not None}
+    return {**get_implied_settings(request.draft.model, merged), **weights_settings}
 
 
 def _get_trained_settings(request: PlanRequest) -> Settings:
@@ -231,7 +235,7 @@ def _keep_closest(request: PlanRequest, candidates: Sequence[Candidate]) -> list
     """
     model = request.draft.model
     user_model_settings = {
-        key: value for key, value in request.given.items() if key.startswith("model.") and key != "model.name"
+        key: value for key, value in request.user_settings.items() if key.startswith("model.") and key != "model.name"
     }
     defaults = {f"model.{field.name}": field.default for field in dataclasses.fields(resolve(model.config))}
     flags = {key: bool(value) for key, value in user_model_settings.items() if isinstance(value, int)}
@@ -284,7 +288,9 @@ def match_candidates(
         return {**settings_by_weights.get(candidate.weights, {}), **candidate.settings}
 
     def count_differences(settings: Settings) -> int:
-        return sum(with_lists(settings[key]) != with_lists(trained[key]) for key in settings.keys() & trained.keys())
+        return sum(
+            tuples_to_lists(settings[key]) != tuples_to_lists(trained[key]) for key in settings.keys() & trained.keys()
+        )
 
     def measure_distance(candidate: Candidate) -> tuple[int, int, bool]:
         settings = get_settings(candidate)

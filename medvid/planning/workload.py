@@ -8,9 +8,9 @@ import math
 from dataclasses import dataclass
 from functools import cached_property
 
+from medvid.planning.dataset_statistics import MAX_PREPARED_FRAMES
 from medvid.planning.layout import ClipLayout
 from medvid.planning.machine import Timing, correct_cost, find_bf16_speedup, find_nearest_timing
-from medvid.planning.survey import MAX_PREPARED_FRAMES
 
 FORWARD_FRACTION = 0.33
 """The forward pass's fraction of the cost of a training step."""
@@ -69,10 +69,10 @@ FIXED_GB = 1.5
 _LIBRARIES_GB = 1.0
 """The part of `FIXED_GB` that does not depend on the network."""
 
-WARM_UP = 0.25
+TEACHER_WARM_UP_FRACTION = 0.25
 """For this fraction of the steps, the network sees only labelled clips. Then half of the clips are unlabelled."""
 
-REPEATS = 4
+UNLABELLED_CLIP_REPEATS = 4
 """An unlabelled clip is sampled about this often. The number of clips to decode thus depends only on the steps."""
 
 
@@ -166,7 +166,7 @@ class Workload(ClipLayout):
         return 1.0 if "train.precision" in self.fixed else self._find_speedup("training")
 
     @cached_property
-    def encoding_gain(self) -> float:
+    def encoding_speedup(self) -> float:
         """The speed-up of encoding training videos in bfloat16. A cross-validation would need both precisions."""
         is_disabled = "no" in (self.fixed.get("train.precision"), self.fixed.get("train.feature_precision"))
         if is_disabled or self.data.is_cross_validated:
@@ -250,7 +250,7 @@ class Workload(ClipLayout):
         return self._get_fixed_count("train.accumulate", next(fitting, divisors[-1]))
 
     @property
-    def clips_at_once(self) -> int:
+    def micro_batch_size(self) -> int:
         """The number of clips in a micro-batch."""
         return max(1, self.batch_size // (self.machine.processes * self.accumulate))
 
@@ -296,7 +296,7 @@ class Workload(ClipLayout):
         """How many clips the run will load at once. Cached features are read without workers."""
         if self.frozen:
             return self.machine.processes
-        pixels = self.clips_at_once * self.frames * math.prod(self.size)
+        pixels = self.micro_batch_size * self.frames * math.prod(self.size)
         workers = self.fixed.get("train.workers")
         return self.machine.count_loaders(pixels, workers if isinstance(workers, int) else None)
 
@@ -315,8 +315,8 @@ class Workload(ClipLayout):
             return self._costs["loading_s"]
         frames_decoded_to_seek = min(KEY_FRAME_INTERVAL, self.data.length // 2) if self.data.compressed else 0
         seeking_s = frames_decoded_to_seek * self._frame_decoding_s * self.machine.slowness
-        unlabelled_fraction = (1 - WARM_UP) / 2 if self.has_teacher else 0.0
-        uncached_fraction = unlabelled_fraction / REPEATS if self._decoding_s else 1
+        unlabelled_fraction = (1 - TEACHER_WARM_UP_FRACTION) / 2 if self.has_teacher else 0.0
+        uncached_fraction = unlabelled_fraction / UNLABELLED_CLIP_REPEATS if self._decoding_s else 1
         return self._costs["loading_s"] + uncached_fraction * (self._costs["reading_s"] + seeking_s)
 
     @cached_property
@@ -336,7 +336,7 @@ class Workload(ClipLayout):
         return max(device_s, self.batch_size * loading_s, logging_s) * slowdown
 
     @property
-    def rehearsal_s(self) -> float:
+    def benchmark_s(self) -> float:
         """The seconds of the shortest benchmark: it builds the network, and does each kind of work a few times."""
         length = min(self.data.length, MAX_PREPARED_FRAMES) if self.data.level == "clip" else self.data.length
         preparing = len(self.data.typical) * length * self._costs["preparing_s"]
@@ -381,7 +381,7 @@ class Workload(ClipLayout):
         encoder_s = self._encoder_s
         if split == "train":
             windows = self.count_encoded_clips(self._get_fixed_count("train.max_clips_per_case", 0))
-            encoder_s /= self.encoding_gain
+            encoder_s /= self.encoding_speedup
         reading_s = self.encoder_reading_s
         return (
             self.read_fractions[split] * self.data.videos * windows * (encoder_s + reading_s) / self.machine.processes

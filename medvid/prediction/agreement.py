@@ -19,11 +19,11 @@ from scipy.special import stdtrit
 from torch import nn
 
 from medvid.runs.flaws import Flaw, read_flaws
-from medvid.runs.training_summary import FEWEST_PATIENTS
-from medvid.runs.weights import weights_hash
+from medvid.runs.training_summary import MIN_SCORED_PATIENTS
+from medvid.runs.weights import hash_weights
 from medvid.settings.parsing import read_config_file
 from medvid_core.errors import MedvidError
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_core.runs.stored import StoredRun
 
 Agreement = Mapping[str, Mapping[str, float]]
@@ -109,7 +109,7 @@ def collect_agreement(model: nn.Module, runs: Sequence[StoredRun], home: Path) -
         home: the folder in which to look for evaluations of exactly these weights. An evaluation is ignored if it
             blended its windows differently, or turned off the temporal stage or test-time normalisation.
     """
-    info = describe(model)
+    info = get_model_info(model)
     agreements = [info.agreement, measure_agreement([run for run in runs if run.is_run])]
     dated_agreements = []
     model_hash = ""  # computed only if needed, since it reads all weights
@@ -119,7 +119,7 @@ def collect_agreement(model: nn.Module, runs: Sequence[StoredRun], home: Path) -
         agreement = measure_agreement([folder])
         if not agreement or (info.form and folder.record.get("adapt") is False):
             continue
-        model_hash = model_hash or weights_hash(model)
+        model_hash = model_hash or hash_weights(model)
         if folder.record.get("weights_hash") == model_hash and folder.record.get("blend", info.blend) == info.blend:
             dated_agreements.append((str(folder.record.get("finished")), agreement))
     agreements += [agreement for _, agreement in sorted(dated_agreements, key=lambda dated: dated[0])]
@@ -145,7 +145,7 @@ def measure_agreement(folders: Sequence[StoredRun]) -> Agreement:
     agreement = {}
     for name, by_patient in pairs.items():
         count = len(by_patient)
-        if count < FEWEST_PATIENTS:
+        if count < MIN_SCORED_PATIENTS:
             continue
         truths, predictions = np.array([np.mean(patient_pairs, axis=0) for patient_pairs in by_patient.values()]).T
         errors = (predictions - truths) * (1 if _is_in_points(name) else 100 / truths.mean())

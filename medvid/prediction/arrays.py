@@ -13,8 +13,8 @@ import numpy as np
 from PIL import Image, ImageSequence
 from torch import Tensor
 
-from medvid.settings.parsing import as_plain
-from medvid.system.hashes import hash_of
+from medvid.settings.parsing import to_plain_value
+from medvid.system.hashes import hash_value
 from medvid_core.data.cases import Array, Case, Source
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.io.json import write_json
@@ -39,7 +39,7 @@ def as_case(frames: Frames, by_content: bool = False) -> Iterator[Case]:
     """
     video = as_video(frames).view()
     video.flags.writeable = False  # the memory may belong to the caller
-    key = hash_of(video) if by_content else uuid.uuid4().hex
+    key = hash_value(video) if by_content else uuid.uuid4().hex
     if by_content:  # another call may share them, and outlast this one
         video = _frames_in_use.setdefault(key, video.copy())
         video.flags.writeable = False
@@ -182,7 +182,9 @@ def _write_prompts(prompts: Sequence[Mapping[str, Any]], file: Path) -> None:
     """Write prompts as a file of prompts; masks that are given as arrays become images beside it."""
     if not isinstance(prompts, Sequence) or not all(isinstance(prompt, Mapping) for prompt in prompts):
         raise ConfigError('prompts must be a file, or a list such as [{"frame": 0, "points": [[x, y]]}].')
-    entries = [{key: as_plain(key, value) for key, value in prompt.items() if key != "mask"} for prompt in prompts]
+    entries = [
+        {key: to_plain_value(key, value) for key, value in prompt.items() if key != "mask"} for prompt in prompts
+    ]
     for index, (entry, prompt) in enumerate(zip(entries, prompts, strict=True)):
         mask = prompt.get("mask")
         if isinstance(mask, str | Path):

@@ -9,10 +9,10 @@ import numpy as np
 
 from medvid.measuring.mask_quality import Quality
 from medvid.prediction.adaptation import Adaptation
-from medvid.prediction.batching.masks import begin_reducing, enlarge_masks
+from medvid.prediction.batching.masks import begin_reducing, upsample_masks
 from medvid.prediction.batching.summary import FrameSummary, is_on_gpu, reduce_maps, summarise_frame
-from medvid.prediction.enlarging import classes_at_source
-from medvid.system.helpers import map_on_cores
+from medvid.prediction.upsampling import classes_at_source
+from medvid.system.helper_threads import map_on_cores
 from medvid_core.arrays import Array, Integers
 from medvid_core.inference.mask_block import MaskBlock
 from medvid_core.metrics.pixels import count_values
@@ -38,7 +38,7 @@ class FrameBlock(MaskBlock):
     def classes(self, index: int) -> Array:
         """Return the label map of the frame at an index in this block, uint8 [H,W], at the source resolution."""
         if is_on_gpu(self.probabilities):
-            ((masks, _),) = enlarge_masks(replace(self, probabilities=self.probabilities[index, None]))
+            ((masks, _),) = upsample_masks(replace(self, probabilities=self.probabilities[index, None]))
             return np.array(masks[0])
         return classes_at_source(self.probabilities[index], self.affine, self.source_size)
 
@@ -51,7 +51,7 @@ class FrameBlock(MaskBlock):
         """Yield each frame's number, label map and class pixel counts [K]. GPU masks are pinned: copy to keep them."""
         if is_on_gpu(self.probabilities):
             masks_with_counts = (
-                pair for masks, pixels in enlarge_masks(self) for pair in zip(masks, pixels, strict=True)
+                pair for masks, pixels in upsample_masks(self) for pair in zip(masks, pixels, strict=True)
             )
         else:
             masks = map(self.classes, range(len(self.frames)))

@@ -9,11 +9,11 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import PoolingSpec
 from medvid_core.tasks import task_of
-from medvid_core.tasks.scored_case import UNCALIBRATED, WEIGHTED
+from medvid_core.tasks.scored_case import UNCALIBRATED_SUFFIX, WEIGHTED_SUFFIX
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -79,7 +79,7 @@ class Decision:
         return f"{self.label}: {self.answer} at the threshold {self.threshold:.3g} ({self.rule})"
 
 
-def calibrated(info: ModelInfo, predicted: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def apply_calibration(info: ModelInfo, predicted: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return the calibrated probabilities, float64 [...,K], of those predictions that have a `Calibration`."""
     outputs = {output.name: output for output in info.outputs}
     fits = [fit for fit in info.calibration if fit.output in predicted]
@@ -88,8 +88,10 @@ def calibrated(info: ModelInfo, predicted: Mapping[str, Tensor]) -> dict[str, Te
 
 def add_calibrated(info: ModelInfo | None, predicted: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return all predictions, calibrated as far as possible, and the replaced ones as ``NAME:uncalibrated``."""
-    calibrated_values = calibrated(info, predicted) if info else {}
-    return {**predicted, **calibrated_values} | {name + UNCALIBRATED: predicted[name] for name in calibrated_values}
+    calibrated_values = apply_calibration(info, predicted) if info else {}
+    return {**predicted, **calibrated_values} | {
+        name + UNCALIBRATED_SUFFIX: predicted[name] for name in calibrated_values
+    }
 
 
 def correct_for_class_weights(info: ModelInfo, predicted: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -102,14 +104,14 @@ def correct_for_class_weights(info: ModelInfo, predicted: Mapping[str, Tensor]) 
         name = output.name + suffix
         weights = info.class_weights.get(output.name)
         if name in predicted and weights:
-            corrected[output.name + WEIGHTED + suffix] = predicted[name]
+            corrected[output.name + WEIGHTED_SUFFIX + suffix] = predicted[name]
             logits = task_of(output).logits(predicted[name].double())
             corrected[name] = task_of(output).activate(logits - logits.new_tensor(weights).log())
     return corrected
 
 
-def uncalibrated(model: nn.Module) -> nn.Module:
+def without_calibration(model: nn.Module) -> nn.Module:
     """Return the model without its calibration and its correction for class weights; the parameters are shared."""
     model_copy = copy.copy(model)
-    model_copy.medvid = replace(describe(model), calibration=(), class_weights={})  # type: ignore[assignment]
+    model_copy.medvid = replace(get_model_info(model), calibration=(), class_weights={})  # type: ignore[assignment]
     return model_copy

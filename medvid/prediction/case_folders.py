@@ -16,26 +16,26 @@ from medvid.cohort.index import check_processes_have_same_data
 from medvid.cohort.pseudonyms import write_paths
 from medvid.cohort.recordings import CaseFiles, video_fingerprint
 from medvid.formatting import counted
-from medvid.media.fan import fan_mask
-from medvid.own.stored_fingerprints import differ_as_models
+from medvid.media.fan import find_fan_mask
+from medvid.own.stored_fingerprints import model_fingerprints_differ
 from medvid.prediction.batching.groups import run_in_groups
-from medvid.prediction.videos import Opened
-from medvid.runs.weights import weights_hash
+from medvid.prediction.videos import OpenedVideos
+from medvid.runs.weights import hash_weights
 from medvid.system.abandoned import remove_abandoned
-from medvid.system.background import in_this_order
+from medvid.system.background import prefetch_in_order
 from medvid.system.bfloat16 import uses_bfloat16
-from medvid.system.folder import from_main, make_folder
-from medvid.system.hashes import hash_of
+from medvid.system.folder import broadcast_from_main, make_folder
+from medvid.system.hashes import hash_value
 from medvid.system.progress import Progress
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, StoppedError
 from medvid_core.io.files import scratch
 from medvid_core.io.json import read_json, write_json
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_core.plugins import registry
 from medvid_core.runtime.processes import create_waiting_group, gather_results
 
-MADE = "made.json"
+PROVENANCE_FILE = "made.json"
 """In each folder of results: the inputs, the model and the settings that produced them."""
 
 _DIFFERENCES = {
@@ -55,18 +55,18 @@ class CaseFolders:
     Attributes:
         out: the parent of these folders.
         result_kind: what messages call the contents of one folder, such as ``prediction``.
-        made: the model, versions and settings: see `made_by`.
+        provenance: the model, versions and settings: see `describe_provenance`.
         opened: the videos, before any preprocessing.
         code_fingerprint: from `fingerprint_model`, as a module in memory may have been edited since an earlier call.
     """
 
     out: Path
     result_kind: str
-    made: Mapping[str, Any]
-    opened: Opened
+    provenance: Mapping[str, Any]
+    opened: OpenedVideos
     code_fingerprint: Mapping[str, Any]
 
-    def left(self, accelerator: Accelerator) -> Opened:
+    def find_remaining(self, accelerator: Accelerator) -> OpenedVideos:
         """Return the videos that still need results, skipping those that an identical earlier command finished.
 
         Scratch folders of killed commands are removed.
@@ -76,7 +76,7 @@ class CaseFolders:
                 before the work starts rather than hours later.
         """
         check_processes_have_same_data(accelerator, [video for case, _ in self.opened.cases for video in case.videos])
-        finished = from_main(accelerator, self._find_finished)
+        finished = broadcast_from_main(accelerator, self._find_finished)
         return replace(self.opened, cases=[(case, name) for case, name in self.opened.cases if name not in finished])
 
     def _find_finished(self) -> set[str]:
@@ -101,12 +101,12 @@ class CaseFolders:
 
     def _describe_difference(self, case: Case, name: str) -> str | None:
         """Describe how existing results differ from those that would be written; None if they do not."""
-        record = read_json(self.out / name / MADE)
+        record = read_json(self.out / name / PROVENANCE_FILE)
         if not record:
             return ""
         expected = self._build_record(case)
         difference = next((text for key, text in _DIFFERENCES.items() if record.get(key) != expected[key]), None)
-        if difference is None and differ_as_models(record, self.code_fingerprint):
+        if difference is None and model_fingerprints_differ(record, self.code_fingerprint):
             return " made before the network was edited"
         if difference is None and self._find_files(case).differ_from(record):
             return " made before the video's files were changed"
@@ -115,15 +115,15 @@ class CaseFolders:
     def _find_files(self, case: Case) -> CaseFiles:
         """Return the files on which the results for a case depend."""
         uses_fans = self.opened.windows.clips.config.fan_crop in ("mask", "auto")
-        return CaseFiles(case, *(fan_mask(video) for video in case.videos if uses_fans))
+        return CaseFiles(case, *(find_fan_mask(video) for video in case.videos if uses_fans))
 
     def _build_record(self, case: Case) -> dict[str, Any]:
-        truth = hash_of([case.targets, case.frame_targets, case.history])  # tables hold it beside what is predicted
-        return {**self.made, **self.code_fingerprint, "video": video_fingerprint(case), "truth": truth}
+        truth = hash_value([case.targets, case.frame_targets, case.history])  # tables hold it beside what is predicted
+        return {**self.provenance, **self.code_fingerprint, "video": video_fingerprint(case), "truth": truth}
 
     def write(
         self,
-        opened: Opened,
+        opened: OpenedVideos,
         accelerator: Accelerator,
         progress: Progress,
         write: Callable[[Case, Path], None],
@@ -164,13 +164,16 @@ class CaseFolders:
                 except DataError as error:
                     reasons[name] = str(error)
                     return
-                write_json(folder / MADE, read_json(folder / MADE) | self._build_record(original_cases[name]) | inputs)
+                write_json(
+                    folder / PROVENANCE_FILE,
+                    read_json(folder / PROVENANCE_FILE) | self._build_record(original_cases[name]) | inputs,
+                )
                 self._publish(folder, name)
 
         tasks = [partial(write_atomically, case, name) for case, name in shard]
         loads = measure_loads(cases) if measure_loads else [math.inf] * len(cases)
         try:
-            with progress, in_this_order(cases):
+            with progress, prefetch_in_order(cases):
                 pending_writes = run_in_groups(tasks, loads)
                 for (case, name), finish in zip(
                     progress.track(shard, f"{self.result_kind}s"), pending_writes, strict=True
@@ -207,22 +210,22 @@ class CaseFolders:
             raise DataError(f"{self.out / name} was written by another command meanwhile. Choose another --out.")
 
 
-def made_by(model: nn.Module, **settings: Any) -> dict[str, Any]:
+def describe_provenance(model: nn.Module, **settings: Any) -> dict[str, Any]:
     """Return what determines the results for any video, as recorded beside them; ``settings`` are plain JSON values."""
-    info = describe(model)
-    model_record = {"name": info.name, "version": info.version, "description": hash_of(info.to_dict())}
+    info = get_model_info(model)
+    model_record = {"name": info.name, "version": info.version, "description": hash_value(info.to_dict())}
     if info.form:
-        model_record["form"] = hash_of(info.form.to_dict())
+        model_record["form"] = hash_value(info.form.to_dict())
     if uses_bfloat16(model):
         model_record["precision"] = "bf16"
     if info.lesions:
-        model_record["lesions"] = hash_of(info.lesions)
+        model_record["lesions"] = hash_value(info.lesions)
     if info.alarms:
-        model_record["alarms"] = hash_of(info.alarms)
+        model_record["alarms"] = hash_value(info.alarms)
     if info.calibration:
-        model_record["calibration"] = hash_of(info.to_dict()["calibration"])
+        model_record["calibration"] = hash_value(info.to_dict()["calibration"])
     return {
-        "model": {**model_record, "weights": weights_hash(model)},
+        "model": {**model_record, "weights": hash_weights(model)},
         "by": registry().distributions,
         "settings": settings,
     }

@@ -1,7 +1,8 @@
 """Warnings and notes that accompany a prediction.
 
 Each becomes a `Remark`; a warning is a remark of the kind ``caution``, and is listed in `Prediction.cautions`.
-`collect_video_remarks`, `collect_reliability_remarks` and `unlike_training` are the entry points for one prediction.
+`collect_video_remarks`, `collect_reliability_remarks` and `detect_distribution_shift` are the entry points for one
+prediction.
 """
 
 import math
@@ -15,30 +16,30 @@ from torch import nn
 from medvid.audience import for_commands
 from medvid.cohort.notes import GUESSED_FRAMES
 from medvid.formatting import counted, joined
-from medvid.media.thinning import thin_videos
-from medvid.prediction.abilities import Abilities
+from medvid.media.subsampling import subsample_videos
 from medvid.prediction.adaptation import Adaptation
-from medvid.prediction.adapting.unusable import list_cautions
+from medvid.prediction.adapting.unusable import list_input_warnings
+from medvid.prediction.capabilities import Capabilities
 from medvid.prediction.forecasts import warn_of_horizon
+from medvid.prediction.out_of_distribution import find_ood_aspects, warn_of_length
 from medvid.prediction.outcome import Prediction
-from medvid.prediction.resemblance import find_ood_aspects, warn_of_length
-from medvid.runs.cautions import answers_for
+from medvid.runs.model_warnings import describe_prediction_unit
 from medvid_core.arrays import Floats
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case
-from medvid_core.errors import DataError, few
-from medvid_core.inference.running import CONFIDENCE
-from medvid_core.models.build import describe
+from medvid_core.errors import DataError, join_truncated
+from medvid_core.inference.running import CONFIDENCE_SUFFIX
+from medvid_core.models.build import get_model_info
 from medvid_core.models.info import ModelInfo
 from medvid_core.remarks import Remark, has_code, make_remarks
 from medvid_core.tasks import task_of
 
-LEAST_CONFIDENCE = 0.5
+MIN_POINT_CONFIDENCE = 0.5
 """A predicted point with a lower confidence gives a warning."""
 
 
 @dataclass(frozen=True)
-class Unlikeness:
+class DistributionShift:
     """How a video is out of distribution for a model. The object is falsy if the video is in distribution.
 
     Attributes:
@@ -72,7 +73,7 @@ def collect_video_remarks(
     """Return the warnings on skipped or unusable input, a preprocessor's findings, and notes on normalisation."""
     case = prediction.case
     assessments = [video.assessment for video in case.videos if video.assessment]
-    cautions = warn_of_unused(describe(model), case, clip, adaptations)
+    cautions = warn_of_unused(get_model_info(model), case, clip, adaptations)
     if prediction.scored:
         cautions.append(warn_of_points(prediction.scored.predicted))
         cautions += [caution for timeline in prediction.timelines for caution in timeline.list_cautions()]
@@ -81,11 +82,11 @@ def collect_video_remarks(
     return [
         *make_remarks("caution", cautions),
         *make_remarks("finding", (finding for assessment in assessments for finding in assessment.findings)),
-        *make_remarks("note", (note_adapted(case, adaptation.summary) for adaptation in adaptations)),
+        *make_remarks("note", (describe_adaptation(case, adaptation.summary) for adaptation in adaptations)),
     ]
 
 
-def collect_reliability_remarks(prediction: Prediction, shift: Unlikeness) -> Iterator[Remark]:
+def collect_reliability_remarks(prediction: Prediction, shift: DistributionShift) -> Iterator[Remark]:
     """Yield the remarks on the whole prediction: wrong imaging mode, distribution shift, or low mask quality."""
     if mode := prediction.case.unexpected_mode:
         advice = for_commands(f" If the model is made for that, write {mode!r} in the column view of a manifest.")
@@ -98,20 +99,20 @@ def collect_reliability_remarks(prediction: Prediction, shift: Unlikeness) -> It
         yield Remark("caution", prediction.quality.caution, withholds=True)
 
 
-def unlike_training(info: ModelInfo, case: Case, adaptations: Sequence[Adaptation] = ()) -> Unlikeness:
+def detect_distribution_shift(info: ModelInfo, case: Case, adaptations: Sequence[Adaptation] = ()) -> DistributionShift:
     """Compare a preprocessed case with the model's training images.
 
     With ``adaptations``, one for each of its videos, the videos are compared after test-time normalisation.
     """
     if not info.pictures:
-        return Unlikeness((), _get_subject(case))
+        return DistributionShift((), _get_subject(case))
     aspects: list[str] = []
     for video, adaptation in zip_longest(case.videos, adaptations):
         compared_info = replace(info, fan_crop="none") if adaptation and adaptation.matrix else info
         with suppress(DataError):  # the prediction reports a video that cannot be read
             network_input = adaptation.apply(video) if adaptation else video
             aspects += find_ood_aspects(compared_info, network_input)
-    return Unlikeness(tuple(dict.fromkeys(aspects)), _get_subject(case))
+    return DistributionShift(tuple(dict.fromkeys(aspects)), _get_subject(case))
 
 
 def warn_of_unused(info: ModelInfo, case: Case, clip: ClipConfig, adaptations: Sequence[Adaptation] = ()) -> list[str]:
@@ -121,7 +122,7 @@ def warn_of_unused(info: ModelInfo, case: Case, clip: ClipConfig, adaptations: S
     for video, adaptation in zip_longest(case.videos, adaptations):
         stride = (adaptation or Adaptation()).clip.get("stride", clip.stride)
         covered_frames = clip.windows * clip.frames * stride
-        if is_limited and 2 * covered_frames < thin_videos(info, [video])[0].frames:
+        if is_limited and 2 * covered_frames < subsample_videos(info, [video])[0].frames:
             advice = for_commands(" With clip.windows=0, it sees every frame.")
             cautions.append(
                 f"The model did not see most of the video: its answer rests on {counted(clip.windows, 'window')}, "
@@ -129,7 +130,10 @@ def warn_of_unused(info: ModelInfo, case: Case, clip: ClipConfig, adaptations: S
             )
         cautions += _warn_of_pace(info, video)
         with suppress(DataError):  # the prediction reports a video that cannot be read
-            cautions += [*list_cautions(info, video, info.adapts(clip.adapt)), *warn_of_length(info, video)]
+            cautions += [
+                *list_input_warnings(info, video, info.uses_test_time_normalisation(clip.adapt)),
+                *warn_of_length(info, video),
+            ]
         if has_code(video.notes, GUESSED_FRAMES.code):
             cautions.append(f"{GUESSED_FRAMES.text.capitalize()}.")
     return list(dict.fromkeys(cautions))
@@ -137,12 +141,14 @@ def warn_of_unused(info: ModelInfo, case: Case, clip: ClipConfig, adaptations: S
 
 def warn_of_points(predicted: Mapping[str, Floats]) -> str:
     """Return a warning if any predicted point has a low confidence; otherwise an empty string."""
-    if all((values >= LEAST_CONFIDENCE).all() for name, values in predicted.items() if name.endswith(CONFIDENCE)):
+    if all(
+        (values >= MIN_POINT_CONFIDENCE).all() for name, values in predicted.items() if name.endswith(CONFIDENCE_SUFFIX)
+    ):
         return ""
     return "In some frames, a point has a low confidence: it may be out of view, or in the wrong place."
 
 
-def note_adapted(case: Case, summary: str) -> str:
+def describe_adaptation(case: Case, summary: str) -> str:
     """Return a note on a video's test-time normalisation, given `Adaptation.summary`; empty if there was none."""
     advice = for_commands("; clip.adapt=false turns that off")
     return summary and f"{_get_subject(case)} was {summary} for the model{advice}."
@@ -159,22 +165,24 @@ def group_remarks(remarks_by_case: Mapping[str, Sequence[str]]) -> list[str]:
         for remark in remarks:
             cases_by_remark.setdefault(remark, []).append(name)
     return [
-        f"{text[:-1]} ({counted(len(names), 'case')}: {few(names)})." for text, names in cases_by_remark.items() if text
+        f"{text[:-1]} ({counted(len(names), 'case')}: {join_truncated(names)})."
+        for text, names in cases_by_remark.items()
+        if text
     ]
 
 
-def calibration_notes(info: ModelInfo, answers: str = "") -> list[str]:
+def describe_calibration(info: ModelInfo, answers: str = "") -> list[str]:
     """Return a note on each calibrated output: what it was calibrated on, and where that may not hold.
 
     ``answers`` describes the current predictions, if they are not pooled in the model's usual way.
     """
-    current_kind = answers or answers_for(info.pooling)
+    current_kind = answers or describe_prediction_unit(info.pooling)
     is_pooled = info.pooling and not answers
     notes = []
     for fit in info.calibration:
         note = f"{fit.output} was calibrated on {fit.cases}"
         if fit.unfitted:
-            note += f", but no fit was possible for {few(fit.unfitted)}"
+            note += f", but no fit was possible for {join_truncated(fit.unfitted)}"
         if fit.answers != current_kind:
             note += f". These were {fit.answers}: for {current_kind}, the calibration may not hold"
         if is_pooled:
@@ -183,9 +191,9 @@ def calibration_notes(info: ModelInfo, answers: str = "") -> list[str]:
     return notes
 
 
-def on_stage(abilities: Abilities) -> list[str]:
+def note_inactive_temporal_stage(abilities: Capabilities) -> list[str]:
     """Return a note if the temporal stage of a model, or of one in an ensemble, has no effect."""
-    if not abilities.has_idle_stage:
+    if not abilities.has_inactive_temporal_stage:
         return []
     return [
         "the temporal stage is off, so each frame is segmented alone. Either its run has said why, or this is a "
@@ -193,7 +201,7 @@ def on_stage(abilities: Abilities) -> list[str]:
     ]
 
 
-def on_rates(info: ModelInfo, cases: Sequence[Case], adapt: bool | None = False) -> list[str]:
+def note_frame_rate_mismatch(info: ModelInfo, cases: Sequence[Case], adapt: bool | None = False) -> list[str]:
     """Warn of videos whose frame rate differs from that of every training video by more than a factor of three.
 
     ``adapt`` is ``clip.adapt``. If it is on, the stride compensates for a higher rate, and for a lower one until it
@@ -205,7 +213,7 @@ def on_rates(info: ModelInfo, cases: Sequence[Case], adapt: bool | None = False)
         return []
     low = min(info.fps)
     high = max(info.fps)
-    if info.adapts(adapt):
+    if info.uses_test_time_normalisation(adapt):
         min_fps = low / info.stride / 1.5
         max_fps = math.inf
     else:
@@ -219,7 +227,7 @@ def on_rates(info: ModelInfo, cases: Sequence[Case], adapt: bool | None = False)
         ". If the training data were read by a data set that skips frames, name it here too: dataset=NAME"
     )
     return [
-        f"the model was trained at {trained_fps} fps, far from the rate of {few(mismatched)}: "
+        f"the model was trained at {trained_fps} fps, far from the rate of {join_truncated(mismatched)}: "
         f"its answers may be wrong{advice}"
     ]
 
@@ -235,12 +243,12 @@ def _warn_of_analysed_rates(info: ModelInfo, cases: Sequence[Case]) -> list[str]
     if unknown := [case.case_id for case in cases if info.fps and not (case.fps or case.times_s)]:
         advice = for_commands(". If it is another, give it: in the column fps of a manifest, or with fps=… in Python")
         notes.append(
-            f"the frame rate of {for_commands(few(unknown), 'this clip')} is unknown, and is taken to be "
+            f"the frame rate of {for_commands(join_truncated(unknown), 'this clip')} is unknown, and is taken to be "
             f"{info.assumed_fps:.3g} fps, as in training{advice}"
         )
     if slow := [_format_case_with_rate(case) for case in cases if case.fps and 1.5 * case.fps < required_fps]:
         notes.append(
-            f"the model analyses {required_fps:.3g} frames a second, far more than the rate of {few(slow)}: "
+            f"the model analyses {required_fps:.3g} frames a second, far more than the rate of {join_truncated(slow)}: "
             "everything seems faster to it, so its answers may be wrong"
         )
     return notes
@@ -270,7 +278,7 @@ def _warn_of_pace(info: ModelInfo, video: Case) -> list[str]:
     ]
 
 
-def on_weights(info: ModelInfo, dataset: str) -> list[str]:
+def note_pretraining_overlap(info: ModelInfo, dataset: str) -> list[str]:
     """Warn if the weights that a model started from were trained on this data set."""
     if dataset not in info.weights.get("datasets", "").split():
         return []

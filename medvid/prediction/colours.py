@@ -39,7 +39,7 @@ def palette(classes: int) -> Colours:
     return np.array(rows, np.uint8)
 
 
-def foreground(classes: Sequence[str]) -> dict[int, str]:
+def name_foreground_classes(classes: Sequence[str]) -> dict[int, str]:
     """Return the foreground class names by mask value. A single class has the value 1; otherwise 0 is background."""
     return {1: classes[0]} if len(classes) == 1 else dict(enumerate(classes[1:], 1))
 

@@ -18,7 +18,7 @@ FILL_OPACITY = 0.32
 _DASH_PIXELS = 6
 
 
-def contour(mask: Bytes) -> Bools:
+def find_contour(mask: Bytes) -> Bools:
     """Return the contour of every class, one pixel wide, on the inside, bool [H,W].
 
     Where two foreground classes touch, it lies in the one with the higher number. Unlabelled pixels (255) have none.
@@ -34,10 +34,10 @@ def _paint_classes(image: Bytes, mask: Bytes, classes: int) -> None:
     table[: max(2, classes), 0] = palette(classes)
     colours = cv2.applyColorMap(mask, table)
     cv2.copyTo(cv2.addWeighted(image, 1 - FILL_OPACITY, colours, FILL_OPACITY, 0), mask, image)
-    cv2.copyTo(colours, contour(mask).view(np.uint8), image)
+    cv2.copyTo(colours, find_contour(mask).view(np.uint8), image)
 
 
-def with_prediction(image: Bytes, predicted: Bytes, classes: int, truth: Bytes | None = None) -> Bytes:
+def overlay_prediction(image: Bytes, predicted: Bytes, classes: int, truth: Bytes | None = None) -> Bytes:
     """Draw a prediction, and the annotation if there is one, over an image.
 
     The prediction is filled translucently with a solid contour, in the colour of its class. The annotation is a thin
@@ -59,7 +59,7 @@ def with_prediction(image: Bytes, predicted: Bytes, classes: int, truth: Bytes |
     box = find_box(mask > 0, margin=1)
     _paint_classes(box.cut_image(overlay), box.cut(mask), classes)
     if truth is not None:
-        rows, columns = list_pixels(contour(resize_mask(truth.astype(np.uint8, copy=False), size))).T
+        rows, columns = list_pixels(find_contour(resize_mask(truth.astype(np.uint8, copy=False), size))).T
         # Diagonal stripes: a contour that crosses them is dashed in nearly any direction.
         white = (columns + 2 * rows) // _DASH_PIXELS % 2 == 0
         overlay[rows, columns] = 255 * white[:, None]

@@ -10,9 +10,9 @@ import torch
 from torch import Tensor, nn
 
 from medvid_core.errors import CheckpointError
-from medvid_core.models.build import describe
-from medvid_core.models.info import OF_TRAINING, ModelInfo
-from medvid_core.tasks.scored_case import PLACE
+from medvid_core.models.build import get_model_info
+from medvid_core.models.info import TRAINING_FIELDS, ModelInfo
+from medvid_core.tasks.scored_case import LOCATION_SUFFIX
 
 
 class Ensemble(nn.ModuleList):
@@ -31,7 +31,7 @@ class Ensemble(nn.ModuleList):
 
     def __init__(self, models: Sequence[nn.Module], names: Sequence[object] = ()) -> None:
         super().__init__(models)
-        infos = [describe(model) for model in models]
+        infos = [get_model_info(model) for model in models]
         self.medvid = _merge_infos(infos)
         expected = _list_required_matches(self.medvid, self.medvid.weights)
         for index, info in enumerate(infos):
@@ -52,7 +52,9 @@ class Ensemble(nn.ModuleList):
 
     def notes(self) -> list[str]:
         """Return a note if the members have decision thresholds, but the ensemble has none."""
-        if self.medvid.calibration or not any(fit.thresholds for model in self for fit in describe(model).calibration):
+        if self.medvid.calibration or not any(
+            fit.thresholds for model in self for fit in get_model_info(model).calibration
+        ):
             return []
         return ["each model has its own thresholds, which do not hold for their mean: for decisions, name one run"]
 
@@ -122,7 +124,7 @@ def _list_required_matches(info: ModelInfo, known_weights: Mapping[str, str]) ->
         "outputs",
         "calibration",
         "shrinkage",
-        *OF_TRAINING,
+        *TRAINING_FIELDS,
     )
     fields = {
         field.name: getattr(info, field.name) for field in dataclasses.fields(info) if field.name not in may_differ
@@ -147,4 +149,4 @@ def average_predictions(predictions: Sequence[dict[str, Tensor]]) -> dict[str, T
     first = predictions[0]
     common_names = [name for name in first if all(name in member for member in predictions)]  # some lack a calibration
     means = {name: torch.stack([member[name] for member in predictions]).mean(0) for name in common_names}
-    return means | {name: first[name] for name in common_names if name.endswith(PLACE)}
+    return means | {name: first[name] for name in common_names if name.endswith(LOCATION_SUFFIX)}

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from torch import nn
 
 from medvid_core.data.cases import Case
-from medvid_core.inference.running import INTERVAL
-from medvid_core.models.build import describe
+from medvid_core.inference.running import INTERVAL_SUFFIX
+from medvid_core.models.build import get_model_info
 from medvid_core.tasks.scored_case import ScoredCase
 
 _DAY_S = 86_400
@@ -39,7 +39,7 @@ def read_forecasts(case: Case, scored: ScoredCase) -> dict[str, Forecast]:
             earlier=tuple(((time_s - last_s) / _DAY_S, value) for time_s, value in case.history[name]),
             days_ahead=(float(case.visit_time) - last_s) / _DAY_S,
             value=float(scored.predicted[name][0]),
-            interval=tuple(map(float, scored.predicted.get(name + INTERVAL, ()))),
+            interval=tuple(map(float, scored.predicted.get(name + INTERVAL_SUFFIX, ()))),
         )
     return forecasts
 
@@ -47,6 +47,6 @@ def read_forecasts(case: Case, scored: ScoredCase) -> dict[str, Forecast]:
 def warn_of_horizon(model: nn.Module, case: Case, scored: ScoredCase) -> Iterator[str]:
     """Yield a warning for each forecast whose horizon is longer than any on which the model was validated."""
     for name, forecast in read_forecasts(case, scored).items():
-        longest_days = describe(model).shrinkage.get(name, {}).get("forecast", {}).get("longest_days")
+        longest_days = get_model_info(model).shrinkage.get(name, {}).get("forecast", {}).get("longest_days")
         if longest_days and forecast.days_ahead > 1.1 * longest_days:  # the stored limit is rounded
             yield f"No forecast in training lay more than about {longest_days:g} days ahead, so this one is untested."

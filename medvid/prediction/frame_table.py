@@ -8,12 +8,12 @@ from typing import Any
 
 import numpy as np
 
-from medvid.prediction.order import has_segments
-from medvid_core.inference.running import CONFIDENCE
+from medvid.prediction.class_order import has_segments
+from medvid_core.inference.running import CONFIDENCE_SUFFIX
 from medvid_core.io.tables import write_rows
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
-from medvid_core.tasks.scored_case import WEIGHTED, ScoredCase
+from medvid_core.tasks.scored_case import WEIGHTED_SUFFIX, ScoredCase
 
 
 def write_frame_table(path: Path, cases: Sequence[ScoredCase], outputs: Sequence[OutputSpec]) -> None:
@@ -45,11 +45,11 @@ def iterate_frame_rows(case: ScoredCase, outputs: Sequence[OutputSpec]) -> Itera
             row |= task.frame_columns(
                 output, case.get_weighted(name)[frame], case.true_frames.get(name, unknown)[frame]
             )
-            if name + WEIGHTED in case.predicted:
-                for prefix, key in (("p", name), ("weighted", name + WEIGHTED)):
+            if name + WEIGHTED_SUFFIX in case.predicted:
+                for prefix, key in (("p", name), ("weighted", name + WEIGHTED_SUFFIX)):
                     columns = (f"{prefix}/{name}/{label}" for label in output.classes)
                     row |= zip(columns, case.predicted[key][frame].tolist(), strict=True)
-            confidence = case.predicted.get(name + CONFIDENCE)
+            confidence = case.predicted.get(name + CONFIDENCE_SUFFIX)
             if confidence is not None:
                 columns = (f"confidence/{name}/{label}" for label in output.classes)
                 row |= zip(columns, confidence[frame, :, 0].round(3).tolist(), strict=True)

@@ -10,16 +10,16 @@ from torch import nn
 from medvid.cohort.folds import Folds
 from medvid.hub.published import choose_model_file
 from medvid.own.fingerprints import require_same_network
-from medvid.own.models import bring_trained, read_model_name
+from medvid.own.models import read_model_name, register_trained_model
 from medvid.own.network import Network
-from medvid.own.specs import DISTRIBUTION, is_own
+from medvid.own.specs import DISTRIBUTION, is_custom_name
 from medvid.prediction.agreement import collect_agreement
 from medvid.prediction.ensemble import Ensemble, list_members
-from medvid.runs.weights import initial_weights
-from medvid.system.hashes import hash_of
+from medvid.runs.weights import read_initial_weights
+from medvid.system.hashes import hash_value
 from medvid_core.errors import CheckpointError
 from medvid_core.io import checkpoint
-from medvid_core.models.build import MODEL_FILE, describe, load_model, model_file
+from medvid_core.models.build import MODEL_FILE, find_model_file, get_model_info, load_model
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
@@ -27,7 +27,7 @@ from medvid_core.specs import CommandSpec, load_module
 
 
 @dataclass(frozen=True)
-class Loaded:
+class LoadedModel:
     """A loaded model, with the files that it came from.
 
     Attributes:
@@ -57,15 +57,15 @@ class Loaded:
 
 
 def _read_initial_weights(model: nn.Module, file: Path) -> dict[str, str]:
-    imported = checkpoint.peek(file).get("imported")
+    imported = checkpoint.read_header(file).get("imported")
     record = {"begun_from": imported} if imported else StoredRun.of_model(file).training_record
-    return initial_weights(describe(model).weights, record)
+    return read_initial_weights(get_model_info(model).weights, record)
 
 
 def combine_initial_weights(members: Sequence[Mapping[str, str]]) -> dict[str, str]:
     """Describe the initial weights of several models as one entry, whose fields list each distinct value once.
 
-    Each member is described as `medvid.runs.weights.initial_weights` does.
+    Each member is described as `medvid.runs.weights.read_initial_weights` does.
     """
     separators = {"name": " and ", "datasets": " "}
     keys = dict.fromkeys(key for member in members for key in member)
@@ -73,19 +73,19 @@ def combine_initial_weights(members: Sequence[Mapping[str, str]]) -> dict[str, s
     return {key: separators.get(key, "; ").join(distinct) for key, distinct in values.items()}
 
 
-def load(path: Path | str) -> Loaded:
+def load(path: Path | str) -> LoadedModel:
     """Load a run directory, a model file, or the folder of a cross-validation.
 
     Raises:
         CheckpointError: there is no model, or one that cannot be used. DataError: a record is damaged.
     """
-    if files := tuple(model_file(run.path) for run in StoredRun(path).runs):
+    if files := tuple(find_model_file(run.path) for run in StoredRun(path).runs):
         return _attach_agreement(_build_ensemble([_load_unedited(file) for file in files], files, Path(path)))
     file = choose_model_file(path)
-    return _attach_agreement(Loaded(_load_unedited(file), file, StoredRun.of_model(file).path))
+    return _attach_agreement(LoadedModel(_load_unedited(file), file, StoredRun.of_model(file).path))
 
 
-def load_ensemble(paths: Sequence[Path], model: Network | None = None) -> Loaded:
+def load_ensemble(paths: Sequence[Path], model: Network | None = None) -> LoadedModel:
     """Load several paths, each as `load` does, as one ensemble in which every model has the same weight.
 
     ``model`` is the user-defined network that was given to `medvid.train`, for the runs that used one.
@@ -98,7 +98,7 @@ def load_ensemble(paths: Sequence[Path], model: Network | None = None) -> Loaded
     members: dict[Path, nn.Module] = {}
     for path in paths:
         name = read_model_name(path)
-        with bring_trained(path, model if name.startswith(DISTRIBUTION) or is_own(name) else None):
+        with register_trained_model(path, model if name.startswith(DISTRIBUTION) or is_custom_name(name) else None):
             loaded = load(path)
         for file, member in zip(loaded.files or [loaded.file], list_members(loaded.model), strict=True):
             if any(map(file.samefile, members)):
@@ -110,15 +110,15 @@ def load_ensemble(paths: Sequence[Path], model: Network | None = None) -> Loaded
     return _attach_agreement(_build_ensemble(list(members.values()), files, StoredRun.of_model(files[0]).path))
 
 
-def _build_ensemble(models: Sequence[nn.Module], files: tuple[Path, ...], home: Path) -> Loaded:
-    return Loaded(Ensemble(models, files).eval(), files[0], home, files)
+def _build_ensemble(models: Sequence[nn.Module], files: tuple[Path, ...], home: Path) -> LoadedModel:
+    return LoadedModel(Ensemble(models, files).eval(), files[0], home, files)
 
 
-def _attach_agreement(loaded: Loaded) -> Loaded:
+def _attach_agreement(loaded: LoadedModel) -> LoadedModel:
     """Add to the model's `ModelInfo` how well its measurements agreed with manual masks in earlier evaluations."""
     runs = [StoredRun.of_model(file) for file in loaded.files or [loaded.file] if file.name == MODEL_FILE]
     agreement = collect_agreement(loaded.model, runs, loaded.home)
-    loaded.model.medvid = replace(describe(loaded.model), agreement=agreement)  # type: ignore[assignment]
+    loaded.model.medvid = replace(get_model_info(loaded.model), agreement=agreement)  # type: ignore[assignment]
     return loaded
 
 
@@ -145,7 +145,7 @@ def _load_unedited(file: Path) -> nn.Module:
 def note_unused_calibrations(path: Path | None) -> list[str]:
     """Return a note if ``path`` is a run folder with calibrated model files, which are not loaded by default."""
     files = sorted(path.glob("*.safetensors")) if path else []
-    models = {str(file): checkpoint.peek(file).get("model") for file in files if file.name != MODEL_FILE}
+    models = {str(file): checkpoint.read_header(file).get("model") for file in files if file.name != MODEL_FILE}
     calibrated_files = [name for name, model in models.items() if isinstance(model, dict) and model.get("calibration")]
     return (
         [f"to apply the probabilities and thresholds of calibrate, name {' or '.join(calibrated_files)}"]
@@ -154,7 +154,7 @@ def note_unused_calibrations(path: Path | None) -> list[str]:
     )
 
 
-def parts_of(loaded: Loaded) -> dict[str, list[str]]:
+def merge_fold_splits(loaded: LoadedModel) -> dict[str, list[str]]:
     """Return the case ids of a cross-validation's ensemble by split.
 
     ``train`` has every case that any fold trained or validated on. ``test`` has the remaining held-out cases.
@@ -167,8 +167,8 @@ def parts_of(loaded: Loaded) -> dict[str, list[str]]:
     return {"train": sorted(seen_ids), "val": [], "test": test_ids}
 
 
-def describe_for_record(info: ModelInfo, loaded: Loaded) -> dict[str, object]:
+def describe_for_record(info: ModelInfo, loaded: LoadedModel) -> dict[str, object]:
     """Return the description of a model for a record; for an ensemble, with the runs it is made of."""
     if "fitted" in info.pooling:  # up to megabytes
-        info = replace(info, pooling={**info.pooling, "fitted": hash_of(info.pooling["fitted"])})
+        info = replace(info, pooling={**info.pooling, "fitted": hash_value(info.pooling["fitted"])})
     return info.to_dict() | ({"mean_of": [str(run) for run in loaded.runs]} if loaded.runs else {})

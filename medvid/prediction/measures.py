@@ -5,16 +5,18 @@ from medvid.measuring.heart import measure_ventricle
 from medvid.measuring.reasons import Reason
 from medvid.prediction.batching.groups import call_in_network_thread
 from medvid.prediction.lesions.sizes import measure_lesions
-from medvid.system.helpers import map_on_cores
+from medvid.system.helper_threads import map_on_cores
 from medvid_core import Measurements, PredictedMasks, Value
 from medvid_core.errors import PluginError
-from medvid_core.plugins import UPGRADE, registry
+from medvid_core.plugins import UPGRADE_ADVICE, registry
 
 
 def _measure_scale(masks: PredictedMasks) -> Measurements:
     """Return the area of one pixel in mm², or the reason why the scale is unknown or unreliable."""
-    spacing, no_scale_reason = gate.scale_of(masks.case, (masks.read(frame) > 0 for frame in range(masks.case.frames)))
-    if spacing and masks.quality and any(map(gate.list_changes, masks.quality.classes)):
+    spacing, no_scale_reason = gate.find_pixel_spacing(
+        masks.case, (masks.read(frame) > 0 for frame in range(masks.case.frames))
+    )
+    if spacing and masks.quality and any(map(gate.list_scale_changes, masks.quality.classes)):
         no_scale_reason = Reason.CHANGED
     if spacing is None or no_scale_reason:
         findings = [] if no_scale_reason == Reason.NO_SCALE else [f"Areas are in pixels: {no_scale_reason}."]
@@ -22,7 +24,7 @@ def _measure_scale(masks: PredictedMasks) -> Measurements:
     return Measurements([Value("pixel", spacing[0] * spacing[1], "mm²")])
 
 
-def measure_all(masks: PredictedMasks) -> Measurements:
+def measure_builtin(masks: PredictedMasks) -> Measurements:
     """Return medvid's built-in measurements: the pixel scale, the lesions and the left ventricle."""
     results = [_measure_scale(masks), measure_lesions(masks), measure_ventricle(masks, map_on_cores)]
     return Measurements(
@@ -41,6 +43,6 @@ def measure_with_plugins(masks: PredictedMasks) -> list[Measurements]:
             plugins = " or ".join(implementation.plugin_name for implementation in hook.get_hookimpls())
             raise PluginError(
                 f"Plugin {plugins} answers medvid_measure with a {type(result).__name__}, not with Measurements. "
-                + UPGRADE
+                + UPGRADE_ADVICE
             )
     return results

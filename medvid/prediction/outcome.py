@@ -18,32 +18,32 @@ from PIL import Image
 
 from medvid.measuring.mask_quality import Quality
 from medvid.measuring.reasons import Reason
-from medvid.media.text import read_shown
+from medvid.media.text import read_redacted_frame
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.agreement import Agreement, find_biases, warn_of_measurements
 from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.calibration import Decision
 from medvid.prediction.colours import palette, to_hex
-from medvid.prediction.drawing import with_prediction
+from medvid.prediction.drawing import overlay_prediction
 from medvid.prediction.forecasts import Forecast, read_forecasts
 from medvid.prediction.frame_table import iterate_frame_rows
-from medvid.prediction.gate import Withheld
 from medvid.prediction.lesion_list import Lesion
 from medvid.prediction.lesions.following import Track
-from medvid.prediction.measures import measure_all, measure_with_plugins
+from medvid.prediction.measures import measure_builtin, measure_with_plugins
 from medvid.prediction.plotting.charts import Chart, make_forecast_chart, make_frame_chart
 from medvid.prediction.segments import Segment, Timeline, make_lesion_timeline
-from medvid.system.background import map_behind, while_wanted
+from medvid.prediction.withholding import Withheld
+from medvid.system.background import iterate_until_cancelled, map_in_background
 from medvid_core.data.cases import Array, Case
-from medvid_core.data.geometry import to_source
-from medvid_core.inference.answers import case_columns
+from medvid_core.data.geometry import resample_to_source
 from medvid_core.inference.predicted_masks import PredictedMasks
-from medvid_core.inference.running import CONFIDENCE
+from medvid_core.inference.running import CONFIDENCE_SUFFIX
+from medvid_core.inference.scored_cases import make_case_columns
 from medvid_core.measurements import Event, Measurements, Value
 from medvid_core.metrics.base import Floats, Integers
 from medvid_core.remarks import Kind, Remark, make_remarks
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import masks_of, task_of, without_masks
+from medvid_core.tasks import find_mask_output, list_non_mask_outputs, task_of
 from medvid_core.tasks.scored_case import ScoredCase
 
 if TYPE_CHECKING:
@@ -145,7 +145,7 @@ class Prediction:
     @property
     def shown_timelines(self) -> list[Timeline]:
         """The timeline of the lesions, if there are any, and those of the segments."""
-        masks = masks_of(self.outputs)
+        masks = find_mask_output(self.outputs)
         lesion_timelines = [make_lesion_timeline(self.case, masks, self.lesions)] if masks and self.lesions else []
         return [*lesion_timelines, *self.timelines]
 
@@ -178,7 +178,7 @@ class Prediction:
     @property
     def organ_areas(self) -> dict[str, Floats]:
         """The `areas` of the classes that are not lesions."""
-        masks = masks_of(self.outputs)
+        masks = find_mask_output(self.outputs)
         return {name: area for name, area in self.areas.items() if masks and name not in masks.lesions}
 
     @property
@@ -200,7 +200,7 @@ class Prediction:
         scored = withheld.erase_predictions(self.scored, self.outputs)
         implausible = [
             f"Check {column.partition('/')[2]}: {cell}."
-            for column, cell in case_columns(scored, without_masks(self.outputs)).items()
+            for column, cell in make_case_columns(scored, list_non_mask_outputs(self.outputs)).items()
             if column.startswith("implausible/")
         ]
         cautions = make_remarks("caution", [*additional_reasons.describe(), *implausible])
@@ -208,7 +208,7 @@ class Prediction:
 
     def add_measurements(self, read_mask: Callable[[int], Array], tracks: Sequence[Track] | None = None) -> Prediction:
         """Return a copy with what medvid and the plugins measure in the masks."""
-        output = masks_of(self.outputs)
+        output = find_mask_output(self.outputs)
         assert output is not None
         masks = PredictedMasks(
             case=self.case,
@@ -220,7 +220,7 @@ class Prediction:
             tracks=tracks,
         )
         biases = Withheld(find_biases(self.agreement))
-        results = [biases.erase_values(result) for result in (measure_all(masks), *measure_with_plugins(masks))]
+        results = [biases.erase_values(result) for result in (measure_builtin(masks), *measure_with_plugins(masks))]
         values = [value for result in results for value in result.values]
         events = tuple(event for result in results for event in result.events)
         measured = replace(
@@ -287,7 +287,7 @@ class Prediction:
     @property
     def classes(self) -> dict[str, tuple[str, ...]]:
         """The names of classes, numbers or points, in the order of the arrays; for masks, of the pixel values."""
-        masks = masks_of(self.outputs)
+        masks = find_mask_output(self.outputs)
         return {
             output.name: output.mask_classes if output is masks else task_of(output).labels(output)
             for output in self.outputs
@@ -330,7 +330,11 @@ class Prediction:
     def confidence(self) -> dict[str, Floats]:
         """The confidence in each of `points`, [T,K], from 0 to 1. A network that gives no maps has none."""
         predicted = self.scored.predicted if self.scored else {}
-        return {name: predicted[name + CONFIDENCE][..., 0] for name in self.points if name + CONFIDENCE in predicted}
+        return {
+            name: predicted[name + CONFIDENCE_SUFFIX][..., 0]
+            for name in self.points
+            if name + CONFIDENCE_SUFFIX in predicted
+        }
 
     @property
     def frame_index(self) -> Sequence[int]:
@@ -356,7 +360,7 @@ class Prediction:
             if sentences:
                 row[column] = " ".join(sentences)
         if self.scored:
-            row |= case_columns(self.scored, without_masks(self.outputs))
+            row |= make_case_columns(self.scored, list_non_mask_outputs(self.outputs))
         row |= {f"withheld/{name}": reason for name, reason in self.withheld.items()}
         for timeline in self.timelines:
             row |= timeline.alarm_columns | timeline.totals
@@ -394,7 +398,7 @@ class Prediction:
 
     def _count_pixels(self) -> dict[str, Integers]:
         """Return the pixels of every frame [T] for each class but the background."""
-        masks = masks_of(self.outputs)
+        masks = find_mask_output(self.outputs)
         if masks is None or self.pixels is None:
             return {}
         return dict(zip(masks.mask_classes[1:], self.pixels.T[1:], strict=True))
@@ -461,14 +465,14 @@ def gather_masks(
     pixels = np.empty((frames, max(2, classes)), np.int64)
 
     def fill(block: FrameBlock) -> None:
-        for index, (frame, mask, counts) in enumerate(while_wanted(block.count_masks())):
+        for index, (frame, mask, counts) in enumerate(iterate_until_cancelled(block.count_masks())):
             masks[frame] = mask
             pixels[frame] = counts
             if probability_maps is not None:
-                maps = to_source(block.probabilities[index, None], block.affine, block.source_size)
+                maps = resample_to_source(block.probabilities[index, None], block.affine, block.source_size)
                 torch.from_numpy(probability_maps[frame]).copy_(maps[0])
 
-    map_behind(fill, itertools.chain([first], blocks))
+    map_in_background(fill, itertools.chain([first], blocks))
     return masks, pixels, probability_maps
 
 
@@ -476,7 +480,7 @@ def read_stills(case: Case) -> dict[int, Array]:
     """Return a few evenly spaced frames as thumbnails, with their burnt-in text blacked out."""
     stills = {}
     for frame in np.unique(np.linspace(0, case.frames - 1, _NUM_STILLS).round().astype(int)).tolist():
-        image = Image.fromarray(read_shown(case, frame))
+        image = Image.fromarray(read_redacted_frame(case, frame))
         height = image.height
         width = image.width * case.shown_aspect
         longer_side = max(height, width)
@@ -493,7 +497,7 @@ def draw_stills(images: Mapping[int, Array], masks: Array, classes: int) -> dict
     stills = {}
     for frame, image in images.items():
         buffer = io.BytesIO()
-        Image.fromarray(with_prediction(image, masks[frame], classes)).save(buffer, "JPEG", quality=85)
+        Image.fromarray(overlay_prediction(image, masks[frame], classes)).save(buffer, "JPEG", quality=85)
         stills[frame] = buffer.getvalue()
     return stills
 

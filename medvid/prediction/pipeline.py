@@ -9,7 +9,7 @@ A live stream is pushed frame by frame (`Streamer`), so its steps must be causal
 measure as it goes. A recording is pushed whole and then finished, so its steps may look at later frames. Its masks come
 out in blocks, which the caller writes or scores at once; `Predictor.conclude` measures them after the last block.
 
-For several videos, detect the model's `Abilities` once, and pass them in place of the model.
+For several videos, detect the model's `Capabilities` once, and pass them in place of the model.
 """
 
 import math
@@ -20,18 +20,18 @@ from typing import Any
 import torch
 from torch import nn
 
-from medvid.prediction.abilities import Abilities, find_abilities
-from medvid.prediction.batching.sizes import count_filling_windows
+from medvid.prediction.batching.sizes import choose_gpu_batch_size
 from medvid.prediction.blocks import FrameBlock
-from medvid.prediction.calibration import add_calibrated, correct_for_class_weights, uncalibrated
+from medvid.prediction.calibration import add_calibrated, correct_for_class_weights, without_calibration
+from medvid.prediction.capabilities import Capabilities, detect_capabilities
 from medvid.prediction.ensemble import average_predictions
 from medvid.prediction.prompts import Prompts
 from medvid.prediction.stages.adapting import LiveAdapter, RecordingAdapter
-from medvid.prediction.stages.base import Pipeline, Recording, Say, Stage
-from medvid.prediction.stages.judging import LiveGate, QualityEstimator, Watch
+from medvid.prediction.stages.base import Pipeline, Recording, RemarkCallback, Stage
+from medvid.prediction.stages.judging import LiveGate, QualityEstimator, StreamMonitor
 from medvid.prediction.stages.lesions import LesionFilter, LiveLesionMeasurer
 from medvid.prediction.stages.network import LiveRunner, MaskRunner, NonMaskRunner
-from medvid.prediction.stages.pacing import Pacer, Subsampler
+from medvid.prediction.stages.pacing import LiveSubsampler, Subsampler
 from medvid.prediction.stages.restoring import RateRestorer, SizeRestorer
 from medvid.prediction.studies import DEFAULT_POOLING, get_pooling_spec
 from medvid.prediction.windows import Windows
@@ -40,16 +40,16 @@ from medvid_core.data.cases import Case
 from medvid_core.inference.running import Answers, Values
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import OutputSpec, resolve
-from medvid_core.tasks import masks_of, task_of
+from medvid_core.tasks import find_mask_output, task_of
 
 
 def build_pipeline(
-    capabilities: Abilities,
+    capabilities: Capabilities,
     outputs: Sequence[OutputSpec],
     windows: Windows,
     video: Case | None,
     prompts: Prompts | None = None,
-    live: Say | None = None,
+    live: RemarkCallback | None = None,
 ) -> Pipeline[Any]:
     """Return the pipeline for one video.
 
@@ -62,7 +62,7 @@ def build_pipeline(
         live: for a stream, the callback that reports its remarks as they arise; None for a recording.
     """
     info = capabilities.info
-    masks = masks_of(outputs)
+    masks = find_mask_output(outputs)
     lesions = None
     if info and masks and masks.lesions and task_of(masks).outlines_objects and not windows.only:
         thresholds = {} if prompts else info.lesions  # a prompted lesion is never filtered out
@@ -71,13 +71,13 @@ def build_pipeline(
     stages: list[Stage[Any] | None]
     if live:
         assert info is not None
-        adapts = info.adapts(windows.clip.adapt)
+        adapts = info.uses_test_time_normalisation(windows.clip.adapt)
         stages = [
-            Pacer(capabilities, adapts, live),
+            LiveSubsampler(capabilities, adapts, live),
             LiveAdapter(info, adapts, live),
             LiveRunner(capabilities, windows),
             lesions,
-            Watch(info, live),
+            StreamMonitor(info, live),
             SizeRestorer() if masks else None,
             LiveLesionMeasurer(masks, lesions.follower, video) if masks and lesions else None,
             LiveGate(capabilities),
@@ -103,7 +103,7 @@ def build_pipeline(
     return Pipeline([stage for stage in stages if stage])
 
 
-def thin_and_adapt(info: ModelInfo | None, video: Case, windows: Windows) -> Recording:
+def subsample_and_normalise(info: ModelInfo | None, video: Case, windows: Windows) -> Recording:
     """Return a video subsampled and normalised as for inference, for tools that call the network themselves."""
     first_stages = Pipeline[Recording]([Subsampler(info), RecordingAdapter(info, splits_segments=False)])
     (recording,) = first_stages.push(Recording(video, windows))
@@ -111,7 +111,7 @@ def thin_and_adapt(info: ModelInfo | None, video: Case, windows: Windows) -> Rec
 
 
 def segment_case(
-    model: nn.Module | Abilities, output: OutputSpec, case: Case, windows: Windows, prompts: Prompts | None = None
+    model: nn.Module | Capabilities, output: OutputSpec, case: Case, windows: Windows, prompts: Prompts | None = None
 ) -> Iterator[FrameBlock]:
     """Yield the class probabilities of every frame of a case, in order; for an ensemble, the mean over its models.
 
@@ -121,12 +121,14 @@ def segment_case(
     Raises:
         DataError: a frame cannot be read.
     """
-    for result in _run_recording(find_abilities(model), [output], case, windows, prompts):
+    for result in _run_recording(detect_capabilities(model), [output], case, windows, prompts):
         assert result.masks is not None
         yield result.masks
 
 
-def predict_case(model: nn.Module | Abilities, outputs: Sequence[OutputSpec], case: Case, windows: Windows) -> Values:
+def predict_case(
+    model: nn.Module | Capabilities, outputs: Sequence[OutputSpec], case: Case, windows: Windows
+) -> Values:
     """Return the predictions for a case other than masks, on the CPU, in the shapes of `ScoredCase.predicted`.
 
     Clip values are averaged over the windows, at most ``clip.windows`` (with ``clip.overlap`` one less than
@@ -141,7 +143,7 @@ def predict_case(model: nn.Module | Abilities, outputs: Sequence[OutputSpec], ca
     """
     if isinstance(model, Answers):
         return model.answer(case)
-    capabilities = find_abilities(model)
+    capabilities = detect_capabilities(model)
     if case.clips:
         values = average_predictions(
             [_predict_study(member, outputs, case, windows) for member in capabilities.members]
@@ -155,7 +157,7 @@ def predict_case(model: nn.Module | Abilities, outputs: Sequence[OutputSpec], ca
 
 
 def measure_loads(
-    capabilities: Abilities, outputs: Sequence[OutputSpec], cases: Sequence[Case], windows: Windows
+    capabilities: Capabilities, outputs: Sequence[OutputSpec], cases: Sequence[Case], windows: Windows
 ) -> list[float]:
     """Return the fraction of a GPU batch that each case fills; infinity if it cannot share a batch with other cases.
 
@@ -163,14 +165,14 @@ def measure_loads(
     windows: one that tracks, carries a state, or pools the videos of a study.
     """
 
-    def takes_plain_windows(member: Abilities) -> bool:
+    def takes_plain_windows(member: Capabilities) -> bool:
         uses_stage = member.uses_temporal_stage(windows)
         if member.is_tracker or (member.carries_state(windows) and not uses_stage):
             return False
         plan = windows.clips.adapt_to(member.network)
         return replace(windows, clips=plan).has_safe_code and (not uses_stage or thread_safe(member.temporal_stage))
 
-    frames_per_batch = count_filling_windows(windows.clip, windows.device) * windows.clip.frames
+    frames_per_batch = choose_gpu_batch_size(windows.clip, windows.device) * windows.clip.frames
     has_safe_tasks = all(thread_safe(task_of(output)) for output in outputs)
     if frames_per_batch == windows.clip.frames or not (
         has_safe_tasks and all(map(takes_plain_windows, capabilities.members))
@@ -187,7 +189,7 @@ def measure_loads(
 
 
 def _run_recording(
-    capabilities: Abilities,
+    capabilities: Capabilities,
     outputs: Sequence[OutputSpec],
     video: Case,
     windows: Windows,
@@ -198,9 +200,9 @@ def _run_recording(
     yield from pipeline.finish()
 
 
-def _predict_study(member: Abilities, outputs: Sequence[OutputSpec], study: Case, windows: Windows) -> Values:
+def _predict_study(member: Capabilities, outputs: Sequence[OutputSpec], study: Case, windows: Windows) -> Values:
     """Pool the predictions for the videos of a study, and calibrate only the pooled result."""
     info = member.info
     pool = resolve(get_pooling_spec(info.pooling["pool"] if info else DEFAULT_POOLING).predict)
-    network = uncalibrated(member.model) if info and (info.calibration or info.class_weights) else member.model
+    network = without_calibration(member.model) if info and (info.calibration or info.class_weights) else member.model
     return add_calibrated(info, dict(pool(network, outputs, study, windows)))

@@ -15,39 +15,38 @@ from accelerate import Accelerator
 from torch import Tensor, nn
 
 from medvid.cohort.lineage import Lineage
-from medvid.cohort.notes import case_notes
+from medvid.cohort.notes import collect_case_notes
 from medvid.cohort.recordings import video_fingerprint
-from medvid.faults import report_failed
+from medvid.faults import raise_if_cases_failed
 from medvid.hub.published import warn_if_unfinished
-from medvid.media.formats import format_notes
-from medvid.media.held import hold_frames
+from medvid.media.formats import collect_format_notes
+from medvid.media.held import cache_frames
 from medvid.own.copying import copy_module
 from medvid.own.fingerprints import fingerprint_model
-from medvid.own.models import adapt, bring_trained
+from medvid.own.models import register_trained_model, wrap_plain_module
 from medvid.own.network import Network, set_to_evaluation, set_to_prediction
 from medvid.own.stepping import has_exact_steps
-from medvid.prediction.abilities import Abilities, find_abilities
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.alarm_rule import describe_alarms
 from medvid.prediction.arrays import Frames, PromptInput, as_case, override_fps_and_spacing, read_prompt_input
 from medvid.prediction.blocks import FrameBlock, TrackedBlocks
-from medvid.prediction.calibration import Decision, uncalibrated
-from medvid.prediction.case_folders import CaseFolders, made_by
+from medvid.prediction.calibration import Decision, without_calibration
+from medvid.prediction.capabilities import Capabilities, detect_capabilities
+from medvid.prediction.case_folders import CaseFolders, describe_provenance
 from medvid.prediction.cautions import (
-    Unlikeness,
-    calibration_notes,
+    DistributionShift,
     collect_reliability_remarks,
     collect_video_remarks,
-    on_rates,
-    on_stage,
-    unlike_training,
+    describe_calibration,
+    detect_distribution_shift,
+    note_frame_rate_mismatch,
+    note_inactive_temporal_stage,
 )
+from medvid.prediction.class_order import read_orders
 from medvid.prediction.ensemble import Ensemble, list_members
-from medvid.prediction.gate import Withheld
-from medvid.prediction.loading import Loaded, load, load_ensemble, locate_model, note_unused_calibrations
-from medvid.prediction.order import read_orders
+from medvid.prediction.loading import LoadedModel, load, load_ensemble, locate_model, note_unused_calibrations
 from medvid.prediction.outcome import Prediction, draw_stills, gather_masks, read_stills
-from medvid.prediction.pipeline import predict_case, segment_case, thin_and_adapt
+from medvid.prediction.pipeline import predict_case, segment_case, subsample_and_normalise
 from medvid.prediction.prompts import Pointing, Prompts
 from medvid.prediction.segments import make_timelines
 from medvid.prediction.stages.adapting import choose_adaptation
@@ -55,21 +54,22 @@ from medvid.prediction.stages.states import stream_step
 from medvid.prediction.studies import (
     describe_pooling,
     merge_into_studies,
-    unread_clips,
+    note_unreadable_clips,
     use_pooling,
     warn_of_other_views,
 )
-from medvid.prediction.videos import Opened, index_videos, plan_clips
+from medvid.prediction.videos import OpenedVideos, index_videos, plan_clips
 from medvid.prediction.windows import Windows
-from medvid.runs.cautions import answers_for, list_model_remarks
-from medvid.settings.adapt import STAGE, expand_stage_setting, parse_clip_settings
-from medvid.settings.datasets import check_words
-from medvid.settings.parsing import GivenSettings, to_words
+from medvid.prediction.withholding import Withheld
+from medvid.runs.model_warnings import describe_prediction_unit, list_model_remarks
+from medvid.settings.datasets import require_dataset_overrides
+from medvid.settings.inference_overrides import TEMPORAL_STAGE_KEY, expand_stage_setting, parse_clip_settings
+from medvid.settings.parsing import GivenSettings, to_overrides
 from medvid.system.background import Worker, has_safe_readers
 from medvid.system.bfloat16 import enable_bfloat16, has_bfloat16
 from medvid.system.devices import choose_backends, create_accelerator, create_local_accelerator
-from medvid.system.file_names import safe_names
-from medvid.system.header import say_scan
+from medvid.system.file_names import make_safe_names
+from medvid.system.header import show_scan_backend
 from medvid.system.open_files import release_files
 from medvid.system.private import open_private_folder
 from medvid.system.progress import Progress
@@ -77,22 +77,24 @@ from medvid_core.config.settings import require_choice
 from medvid_core.data.batches import to_device
 from medvid_core.data.cases import Array, Batch, Case
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.inference.answers import with_truth
+from medvid_core.inference.scored_cases import make_scored_case
 from medvid_core.metrics.base import Integers
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_core.models.info import ModelInfo
 from medvid_core.remarks import Note, Remark, make_remarks
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec, load_module
-from medvid_core.tasks import masks_of, without_masks
+from medvid_core.tasks import find_mask_output, list_non_mask_outputs
 
 FAN_CROP_KEY = "clip.fan_crop"
 ADAPT_KEY = "clip.adapt"
-CLIP_WORDS = tuple(f"{key}=" for key in (FAN_CROP_KEY, ADAPT_KEY, STAGE, "clip.windows", "clip.overlap"))
+CLIP_OVERRIDE_PREFIXES = tuple(
+    f"{key}=" for key in (FAN_CROP_KEY, ADAPT_KEY, TEMPORAL_STAGE_KEY, "clip.windows", "clip.overlap")
+)
 """The ``KEY=`` prefixes of the clip settings that may differ between training and prediction."""
 
 
-class TakenMasks(NamedTuple):
+class CollectedMasks(NamedTuple):
     """All masks of a video: the exhausted block iterator, the class pixel counts [T,K], and a reader of one frame."""
 
     blocks: TrackedBlocks
@@ -136,10 +138,10 @@ class Predictor:
     accelerator: Accelerator
     progress: Progress
     scan: dict[str, Any] | None = None
-    loaded: Loaded | None = None
+    loaded: LoadedModel | None = None
     path: Path | None = None
     _loaded_capabilities: (
-        Abilities  # detected on the loaded model; `model` may be a shallow copy of it with another `ModelInfo`
+        Capabilities  # detected on the loaded model; `model` may be a shallow copy of it with another `ModelInfo`
     )
 
     def __new__(cls, *positional: object, **_: object) -> Self:
@@ -151,7 +153,7 @@ class Predictor:
     @classmethod
     def load(
         cls,
-        source: nn.Module | Loaded | os.PathLike[str] | str | Sequence[os.PathLike[str] | str],
+        source: nn.Module | LoadedModel | os.PathLike[str] | str | Sequence[os.PathLike[str] | str],
         progress: Progress | bool = False,
         *,
         device: torch.device | str | None = None,
@@ -184,11 +186,11 @@ class Predictor:
         if isinstance(source, list | tuple):
             resolved_source = load_ensemble([locate_model(member) for member in source], model)
         elif path is not None:
-            with bring_trained(path, model):
+            with register_trained_model(path, model):
                 resolved_source = load(path)
-        loaded = resolved_source if isinstance(resolved_source, Loaded) else None
-        model = loaded.model if loaded else adapt(cast(nn.Module, resolved_source))
-        describe(model)  # raises for a module that is not medvid's, before it is moved to the device
+        loaded = resolved_source if isinstance(resolved_source, LoadedModel) else None
+        model = loaded.model if loaded else wrap_plain_module(cast(nn.Module, resolved_source))
+        get_model_info(model)  # raises for a module that is not medvid's, before it is moved to the device
         if precision == "bf16":
             if not has_bfloat16(accelerator.device):
                 raise ConfigError("This device has no bfloat16, and would only be slower. Leave --precision bf16 out.")
@@ -205,7 +207,7 @@ class Predictor:
             scan=choose_backends(model, accelerator.device, trained=trained or loaded is not None),
             loaded=loaded,
             path=path,
-            _loaded_capabilities=find_abilities(model),
+            _loaded_capabilities=detect_capabilities(model),
         )
 
     def __call__(
@@ -266,7 +268,12 @@ class Predictor:
                 case, videos.windows, case_prompts, mask_probabilities=mask_probabilities
             )
         prompt_notes = case_prompts.notes if case_prompts else ()
-        input_notes = (*videos.notes, *map(str, case.notes), *prompt_notes, *unread_clips(case, prediction.scored))
+        input_notes = (
+            *videos.notes,
+            *map(str, case.notes),
+            *prompt_notes,
+            *note_unreadable_clips(case, prediction.scored),
+        )
         ordered_notes = (*input_notes, *prediction.notes)
         return replace(prediction.add_remarks(make_remarks("note", input_notes)), notes=ordered_notes)
 
@@ -278,10 +285,10 @@ class Predictor:
     @property
     def info(self) -> ModelInfo:
         """What the model predicts, and how its clips are made."""
-        return describe(self.model)
+        return get_model_info(self.model)
 
     @cached_property
-    def abilities(self) -> Abilities:
+    def abilities(self) -> Capabilities:
         """The network's optional capabilities, as detected by `load`."""
         return self._loaded_capabilities.rebind_to(self.model)
 
@@ -301,7 +308,7 @@ class Predictor:
         return tuple(list_members(self.model))
 
     @property
-    def stored(self) -> Loaded:
+    def stored(self) -> LoadedModel:
         """The model's ``file``, the folder ``home`` of its run, and the ``runs`` of an ensemble."""
         if self.loaded is None:
             raise ConfigError("This model has no files. Save it with save_model, and name the file.")
@@ -309,7 +316,7 @@ class Predictor:
 
     def uncalibrated(self) -> Predictor:
         """Return a predictor with the same weights that applies no calibration."""
-        return self._with_model(uncalibrated(self.model))
+        return self._with_model(without_calibration(self.model))
 
     def unchecked(self) -> Predictor:
         """Return a predictor with the same weights that withholds no value for its bias, so that it can be scored."""
@@ -330,7 +337,12 @@ class Predictor:
         ensemble_notes = self.model.notes() if isinstance(self.model, Ensemble) else []
         file_notes = [*ensemble_notes, *self.unused_calibrations()] if decides else self._note_unfinished_runs()
         alarm_notes = list(describe_alarms(self.info)) if decides else []
-        return calibration_notes(self.info, answers) + file_notes + alarm_notes + on_stage(self._loaded_capabilities)
+        return (
+            describe_calibration(self.info, answers)
+            + file_notes
+            + alarm_notes
+            + note_inactive_temporal_stage(self._loaded_capabilities)
+        )
 
     def unused_calibrations(self) -> list[str]:
         """Return notes on which model file of a run was loaded, if the run is unfinished or has calibrated ones too."""
@@ -348,27 +360,27 @@ class Predictor:
     def list_remarks_on_model(self, answers: str = "", *, decides: bool = True) -> list[Remark]:
         """Return the `cautions` as remarks."""
         constants = [Remark("caution", text, of_model=True) for text in Withheld.for_model(self.model).describe()]
-        return [*list_model_remarks(self.info, answers, decides=decides), *constants]
+        return [*list_model_remarks(self.info, answers, uses_thresholds=decides), *constants]
 
     def unlike(self, case: Case) -> str:
         """Return a warning if a video is out of distribution for the model; otherwise an empty string."""
-        return unlike_training(self.info, case).caution
+        return detect_distribution_shift(self.info, case).caution
 
     def announce(self, answers: str = "", *, decides: bool = True) -> None:
         """Print the model's scan backend, its `notes` and its `cautions`."""
-        say_scan(self.progress, self.scan)
+        show_scan_backend(self.progress, self.scan)
         self.say("note", self.notes(answers, decides=decides))
         self.say("caution", self.cautions(answers, decides=decides))
 
-    def leave_lineage(self, folder: Path) -> None:
+    def write_lineage(self, folder: Path) -> None:
         """Record beside predicted masks which patients the model was trained on.
 
         A student model that is trained on these masks is then never tested on those patients.
         """
-        if self.loaded is not None and masks_of(self.info.outputs) and self.accelerator.is_main_process:
+        if self.loaded is not None and find_mask_output(self.info.outputs) and self.accelerator.is_main_process:
             files = self.loaded.files or [self.loaded.file]
             try:
-                lineage = Lineage.join([Lineage.of_masks(str(folder)), *map(Lineage.of_weights, files)])
+                lineage = Lineage.join([Lineage.from_masks(str(folder)), *map(Lineage.from_weights, files)])
             except DataError as error:
                 self.say("note", [f"a model that learns from these masks cannot know this one's patients: {error}"])
                 return
@@ -405,14 +417,14 @@ class Predictor:
             DataError: there are no videos.
             ConfigError: a setting or the overlap does not fit, or a stream is missing.
         """
-        overrides = to_words(settings)
-        clip_overrides = [override for override in overrides if override.startswith(CLIP_WORDS)]
+        overrides = to_overrides(settings)
+        clip_overrides = [override for override in overrides if override.startswith(CLIP_OVERRIDE_PREFIXES)]
         has_temporal_stage = self.abilities.temporal_stage is not None
         changes = parse_clip_settings(expand_stage_setting(clip_overrides, has_temporal_stage))
         adapts = changes.pop("adapt", None)
         predictor = self._with_clip_settings(changes) if changes else self
-        data_overrides = [override for override in overrides if not override.startswith(CLIP_WORDS)]
-        check_words(data_overrides)
+        data_overrides = [override for override in overrides if not override.startswith(CLIP_OVERRIDE_PREFIXES)]
+        require_dataset_overrides(data_overrides)
         config_file = StoredRun.of_model(self.loaded.file).config_file if self.loaded else None
         info = predictor.info
         if not hasattr(overlap, "__index__") or overlap < 0 or overlap >= info.frames > 1:
@@ -421,9 +433,11 @@ class Predictor:
         config = info.clip_config(overlap=overlap or info.overlap, adapt=adapts)
         index = index_videos(info, source, data_overrides, config_file)
         clips, preparation = plan_clips(info, config, index.cases, str(cache))
-        named_cases = list(zip(index.cases, safe_names([case.case_id for case in index.cases]), strict=True))
+        named_cases = list(zip(index.cases, make_safe_names([case.case_id for case in index.cases]), strict=True))
         windows = Windows(clips, batch_size, self.device)
-        opened = Opened(named_cases, index.skipped, windows, preparation, index.paths, tuple(map(str, index.notes)))
+        opened = OpenedVideos(
+            named_cases, index.skipped, windows, preparation, index.paths, tuple(map(str, index.notes))
+        )
         return Videos(predictor, opened)
 
     def _with_clip_settings(self, changes: Mapping[str, Any]) -> Predictor:
@@ -432,17 +446,17 @@ class Predictor:
             raise ConfigError(f"This model's preprocessor crops the videos itself. Leave {FAN_CROP_KEY} out.")
         other = self._with_model(copy.copy(self.model))
         for model in (other.model, *other.members):
-            model.medvid = replace(describe(model), **changes)  # type: ignore[assignment]
+            model.medvid = replace(get_model_info(model), **changes)  # type: ignore[assignment]
         return other
 
     def answers(self, case: Case, windows: Windows, outputs: Sequence[OutputSpec] = ()) -> dict[str, Tensor]:
         """Return some outputs for a prepared case, by default all but masks, shaped as in `ScoredCase.predicted`."""
-        outputs = outputs or without_masks(self.info.outputs)
+        outputs = outputs or list_non_mask_outputs(self.info.outputs)
         return predict_case(self.abilities, outputs, case, windows) if outputs else {}
 
     def masks(self, case: Case, windows: Windows, prompts: Prompts | None = None) -> Iterator[FrameBlock]:
         """Yield the masks of a prepared case in blocks of frames, in fixed memory; none if the model predicts none."""
-        if (output := masks_of(self.info.outputs)) is not None:
+        if (output := find_mask_output(self.info.outputs)) is not None:
             yield from segment_case(self.abilities, output, case, windows, prompts)
 
     def step(self, batch: Batch, state: Any) -> tuple[dict[str, Tensor], Any]:
@@ -453,18 +467,18 @@ class Predictor:
         self, case: Case, windows: Windows, prompts: Prompts | None = None, *, mask_probabilities: bool = False
     ) -> Prediction:
         """Return the complete `Prediction` for a prepared case."""
-        output = masks_of(self.info.outputs)
+        output = find_mask_output(self.info.outputs)
         if output is None:
             return self.conclude(case, windows)
         classes = len(output.classes)
         blocks = TrackedBlocks(self.masks(case, windows, prompts))
-        with hold_frames(), Worker("medvid-stills") as worker:
+        with cache_frames(), Worker("medvid-stills") as worker:
             get_stills: Callable[[], dict[int, Array]] = partial(read_stills, case)
             # Finding burnt-in text in the stills takes as long as predicting many frames, so it runs in parallel.
             if self.device.type == "cuda" and has_safe_readers(case):
                 get_stills = worker.submit(get_stills).result
             masks, pixels, probability_maps = gather_masks(iter(blocks), case.frames, classes, mask_probabilities)
-            prediction = self.conclude(case, windows, TakenMasks(blocks, pixels, masks.__getitem__))
+            prediction = self.conclude(case, windows, CollectedMasks(blocks, pixels, masks.__getitem__))
             return replace(
                 prediction,
                 masks=masks,
@@ -486,8 +500,8 @@ class Predictor:
         self,
         case: Case,
         windows: Windows,
-        masks: TakenMasks | None = None,
-        unlike: Callable[[], Unlikeness] | None = None,
+        masks: CollectedMasks | None = None,
+        unlike: Callable[[], DistributionShift] | None = None,
     ) -> Prediction:
         """Predict the outputs other than masks, add warnings and measurements, and return the finished prediction.
 
@@ -495,12 +509,12 @@ class Predictor:
             case: the prepared video or study.
             windows: how it is read.
             masks: its masks, after all blocks have been consumed; None if the model predicts none.
-            unlike: returns the result of `unlike_training`, if the caller computes that in the background.
+            unlike: returns the result of `detect_distribution_shift`, if the caller computes that in the background.
         """
         adaptations = [masks.blocks.adaptation] if masks else self.choose_adaptations(case, windows)
         prediction = self._predict_non_mask_outputs(case, windows, None if case.clips else adaptations[0])
         is_changed = any(adaptation.streams for adaptation in adaptations)
-        shift = unlike() if unlike and not is_changed else unlike_training(self.info, case, adaptations)
+        shift = unlike() if unlike and not is_changed else detect_distribution_shift(self.info, case, adaptations)
         quality = masks.blocks.quality if masks else None
         if quality and quality.doubt and shift and prediction.scored:
             quality = replace(quality, classes=())  # no class is trusted then, whatever its own estimate
@@ -523,11 +537,11 @@ class Predictor:
         )
         if case.assessment:
             prediction = replace(prediction, measurements=case.assessment.measurements, values=case.assessment.values)
-        others = without_masks(self.info.outputs)
+        others = list_non_mask_outputs(self.info.outputs)
         if not others:
             return prediction
         values = self.answers(case, windows.with_adaptation(adaptation))
-        scored = replace(with_truth(case, others, values), alarms=self.info.alarms)
+        scored = replace(make_scored_case(case, others, values), alarms=self.info.alarms)
         timelines = make_timelines(scored, others, read_orders(self.model), case.source_frames)
         return replace(prediction, scored=scored, timelines=timelines)
 
@@ -543,7 +557,7 @@ class Videos:
     """
 
     predictor: Predictor
-    opened: Opened
+    opened: OpenedVideos
     study_notes: tuple[str, ...] = ()
 
     @property
@@ -559,18 +573,18 @@ class Videos:
     @property
     def notes(self) -> list[str]:
         """What a user should know about the predictions for these videos."""
-        rates = on_rates(self.predictor.info, self.found, self.windows.clip.adapt)
+        rates = note_frame_rate_mismatch(self.predictor.info, self.found, self.windows.clip.adapt)
         return [*self.study_notes, *self.predictor.notes(), *rates]
 
     def __iter__(self) -> Iterator[Case]:
         """Yield the prepared videos. Raises `DataError` at the end if some could not be read."""
         prepared = self.prepare(self.opened)
         yield from (case for case, _ in prepared.cases)
-        report_failed(prepared.failed)
+        raise_if_cases_failed(prepared.failed)
 
     def batches(self, case: Case) -> Iterator[Batch]:
         """Yield the windows of a prepared video in order, as batches on the model's device."""
-        recording = thin_and_adapt(self.predictor.info, case.videos[0], self.windows)
+        recording = subsample_and_normalise(self.predictor.info, case.videos[0], self.windows)
         for _, samples in recording.windows.batches(recording.video):
             yield recording.windows.upload(samples)
 
@@ -582,7 +596,7 @@ class Videos:
         videos = self.found
         trained_pooling = self.predictor.info.pooling
         predictor = self.predictor._with_model(copy.copy(self.predictor.model))
-        pooling = use_pooling(predictor.model, videos, to_words(settings))
+        pooling = use_pooling(predictor.model, videos, to_overrides(settings))
         notes = (
             *describe_pooling(videos, pooling),
             *warn_of_other_views(trained_pooling, merge_into_studies(videos, pooling)),
@@ -592,7 +606,7 @@ class Videos:
                 notes += ("one answer per video: for one per study, give a table with the column study_id",)
             return Videos(predictor, self.opened, notes)
         studies = merge_into_studies([replace(case, recording=video_fingerprint(case)) for case in videos], pooling)
-        named_studies = list(zip(studies, safe_names([study.case_id for study in studies]), strict=True))
+        named_studies = list(zip(studies, make_safe_names([study.case_id for study in studies]), strict=True))
         return Videos(predictor, replace(self.opened, cases=named_studies), notes)
 
     def read_prompts(self, file: Path | str) -> Mapping[str, Prompts]:
@@ -603,7 +617,7 @@ class Videos:
             DataError: the file cannot be used.
         """
         info = self.predictor.info
-        output = masks_of(info.outputs)
+        output = find_mask_output(info.outputs)
         module = info.spec.prompts
         if output is None or not module:
             raise ConfigError(f"{info.name} takes no prompts: leave --prompts out, or choose a model that does.")
@@ -628,32 +642,39 @@ class Videos:
         """
         predictor = self.predictor
         folders = self.folders(out, what, settings)
-        remaining = folders.left(predictor.accelerator)
-        predictor.announce("" if any(case.clips for case in self.found) else answers_for({}), decides=False)
+        remaining = folders.find_remaining(predictor.accelerator)
+        predictor.announce(
+            "" if any(case.clips for case in self.found) else describe_prediction_unit({}), decides=False
+        )
         written, unreadable = folders.write(self.prepare(remaining), predictor.accelerator, predictor.progress, write)
-        report_failed(unreadable)
+        raise_if_cases_failed(unreadable)
         return written
 
     def folders(self, out: Path | str, what: str, settings: Mapping[str, Any]) -> CaseFolders:
         """Return the `CaseFolders` behind `write_folders`, for a command that needs control over each step."""
         model = self.predictor.model
-        return CaseFolders(Path(out), what, made_by(model, **settings), self.opened, fingerprint_model(model))
+        return CaseFolders(
+            Path(out), what, describe_provenance(model, **settings), self.opened, fingerprint_model(model)
+        )
 
-    def prepare(self, some: Opened) -> Opened:
+    def prepare(self, some: OpenedVideos) -> OpenedVideos:
         """Run the model's preprocessor, if any, on ``some`` of the videos. Raises `DataError` if it rejects all."""
         if not some.cases:
             return some
         predictor = self.predictor
         videos = [video for case, _ in some.cases for video in case.videos]
-        predictor.say("note", [*some.notes, *case_notes(videos), *format_notes(videos, self.windows.clip.black_out)])
+        predictor.say(
+            "note",
+            [*some.notes, *collect_case_notes(videos), *collect_format_notes(videos, self.windows.clip.black_out)],
+        )
         if some.preparation is None:
             return some
         result = some.preparation.prepare(videos, self.windows.clips.cache, predictor.accelerator, predictor.progress)
-        for line in result.lines():
+        for line in result.format_lines():
             predictor.progress.say(line, "once")
         prepared_cases = []
         for case, name in some.cases:
-            prepared_videos = result.of(case.videos)
+            prepared_videos = result.select(case.videos)
             if prepared_videos:
                 prepared_case = replace(case, clips=tuple(prepared_videos)) if case.clips else prepared_videos[0]
                 prepared_cases.append((prepared_case, name))

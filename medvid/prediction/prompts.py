@@ -13,7 +13,7 @@ from medvid.audience import for_commands
 from medvid.prediction.windows import Windows
 from medvid_core.data.cases import Case, Sample
 from medvid_core.errors import DataError
-from medvid_core.inference.cutting import WindowBatch
+from medvid_core.inference.sliding_windows import WindowBatch
 from medvid_core.specs import OutputSpec
 
 _FRAMES_PER_READ = 8

@@ -47,7 +47,7 @@ class Predicted:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Request:
+class PredictRequest:
     """The plan of a ``predict`` command, which a `Writer` gets before the first case.
 
     Attributes:

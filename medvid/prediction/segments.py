@@ -8,16 +8,16 @@ from typing import Any
 import numpy as np
 
 from medvid.prediction.alarm_rule import HOLD_S, UNSUPPORTED, AlarmRule
+from medvid.prediction.class_order import has_segments
 from medvid.prediction.lesion_list import Lesion
-from medvid.prediction.order import has_segments
 from medvid_core.arrays import Array, Floats
 from medvid_core.data.cases import Case
-from medvid_core.inference.answers import with_truth
-from medvid_core.models.info import USUAL_FPS
+from medvid_core.inference.scored_cases import make_scored_case
+from medvid_core.models.info import DEFAULT_FPS
 from medvid_core.models.training_videos import ClassOrder
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
-from medvid_core.tasks.scored_case import PLACE, ScoredCase
+from medvid_core.tasks.scored_case import LOCATION_SUFFIX, ScoredCase
 
 MIN_FRAME_PROBABILITY = 0.6
 """A frame has low confidence if its predicted class has a lower probability than this."""
@@ -101,12 +101,12 @@ class FrameClock:
         elif case.fps > 0:
             self.seconds = np.arange(count + 1) / case.fps
         self.positions: Array = self.frames if self.seconds is None else self.seconds
-        self.assumed_seconds: Floats = np.arange(count + 1) / USUAL_FPS if self.seconds is None else self.seconds
+        self.assumed_seconds: Floats = np.arange(count + 1) / DEFAULT_FPS if self.seconds is None else self.seconds
 
     @classmethod
     def from_case(cls, case: Case) -> FrameClock:
         """Return the clock of a video."""
-        return cls(with_truth(case, (), {}), case.frames, case.source_frames)
+        return cls(make_scored_case(case, (), {}), case.frames, case.source_frames)
 
     def make_segment(self, label: str, frames: slice) -> Segment:
         """Return some frames of the case as a segment."""
@@ -323,7 +323,7 @@ def _find_moments(case: ScoredCase, output: str, clock: FrameClock) -> Iterator[
 
 def _locate_peak(case: ScoredCase, output: str, clock: FrameClock, frame: int) -> tuple[int, float, float] | None:
     """Return the original frame number and the x and y of an anomaly; None if the model does not localise it."""
-    positions = case.predicted.get(output + PLACE)
+    positions = case.predicted.get(output + LOCATION_SUFFIX)
     if positions is None:
         return None
     x, y = positions[frame].round(1).tolist()

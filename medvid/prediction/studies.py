@@ -15,8 +15,8 @@ from medvid.settings.evaluation import StudyConfig
 from medvid.settings.parsing import parse_overrides
 from medvid_core.config.sections import build_section
 from medvid_core.data.cases import Case
-from medvid_core.errors import ConfigError, did_you_mean, few
-from medvid_core.models.build import describe
+from medvid_core.errors import ConfigError, did_you_mean, join_truncated
+from medvid_core.models.build import get_model_info
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec, PoolingSpec
@@ -49,8 +49,8 @@ def choose_pooling(config: StudyConfig, cases: Sequence[Case], outputs: Sequence
                 f"There cannot be one answer per study: {obstacle}. For one per video, set study.pool=none."
             )
         return {}
-    if config.views and not any(config.takes(case.view) for case in cases):
-        available_views = few(sorted({case.view for case in cases if case.view})) or "none"
+    if config.views and not any(config.includes_view(case.view) for case in cases):
+        available_views = join_truncated(sorted({case.view for case in cases if case.view})) or "none"
         raise ConfigError(
             f"No video has one of study.views={list(config.views)}. The data's views: {available_views}. "
             'To use all videos, set "study.views=[]".'
@@ -93,12 +93,12 @@ def warn_of_pooling_choice(config: StudyConfig, cases: Sequence[Case], outputs: 
 def warn_of_other_views(trained: Pooling, cases: Sequence[Case]) -> list[str]:
     """Warn of videos whose view the model was not trained on. ``trained`` is the model's stored pooling."""
     config = StudyConfig(views=trained.get("views", ()))
-    mismatched_ids = [video.case_id for case in cases for video in case.videos if not config.takes(video.view)]
+    mismatched_ids = [video.case_id for case in cases for video in case.videos if not config.includes_view(video.view)]
     if not mismatched_ids:
         return []
     return [
-        f"the model is made for {few(config.views)}, but {len(mismatched_ids)} video(s) name no such view: "
-        f"{few(mismatched_ids)}"
+        f"the model is made for {join_truncated(config.views)}, but {len(mismatched_ids)} video(s) name no such view: "
+        f"{join_truncated(mismatched_ids)}"
     ]
 
 
@@ -110,7 +110,7 @@ def use_pooling(model: nn.Module, cases: Sequence[Case], settings: Sequence[str]
     Raises:
         ConfigError: as in `choose_pooling`; or the pooling has to be fitted, and the model was trained without it.
     """
-    info = describe(model)
+    info = get_model_info(model)
     stored = info.pooling if any(case.study_id for case in cases) else {}
     overrides = {
         key.removeprefix("study."): value
@@ -132,8 +132,8 @@ def use_pooling(model: nn.Module, cases: Sequence[Case], settings: Sequence[str]
         )
     modules = (model, *model) if isinstance(model, Ensemble) else (model,)
     for module in modules:
-        module_pooling = {**describe(module).pooling, **pooling} if needs_fit else pooling  # each keeps its fit
-        module.medvid = replace(describe(module), pooling=module_pooling)
+        module_pooling = {**get_model_info(module).pooling, **pooling} if needs_fit else pooling  # each keeps its fit
+        module.medvid = replace(get_model_info(module), pooling=module_pooling)
     return pooling
 
 
@@ -145,10 +145,13 @@ def describe_pooling(cases: Sequence[Case], pooling: Pooling) -> list[str]:
     config = StudyConfig(views=pooling["views"])
     setting = for_commands(f" (study.pool={pooling['pool']})")
     notes = [f"one answer per study, pooled over its videos{setting}: a case is a study"]
-    skipped = [name for (_, name), videos in studies.items() if not any(config.takes(video.view) for video in videos)]
+    skipped = [
+        name for (_, name), videos in studies.items() if not any(config.includes_view(video.view) for video in videos)
+    ]
     if skipped:
         notes.append(
-            f"{len(skipped)} of {len(studies)} studies have none of study.views and get no answer: {few(skipped)}"
+            f"{len(skipped)} of {len(studies)} studies have none of study.views and get no answer: "
+            f"{join_truncated(skipped)}"
         )
     return notes
 
@@ -158,7 +161,7 @@ def count_studies(cases: Sequence[Case], pooling: Pooling) -> dict[str, Any]:
     return {"pool": pooling["pool"], "studies": len(group_by_study(cases)), "clips": len(cases)} if pooling else {}
 
 
-def unread_clips(case: Case, scored: ScoredCase | None) -> list[str]:
+def note_unreadable_clips(case: Case, scored: ScoredCase | None) -> list[str]:
     """Return a note for each video that is missing from its study's prediction, because it cannot be read."""
     clip_weights = next(iter(scored.weights.values()), ()) if scored else ()
     skipped = [clip.case_id for clip, weight in zip(case.clips, clip_weights, strict=False) if np.isnan(weight).all()]
@@ -196,7 +199,9 @@ def merge_into_studies(cases: Sequence[Case], pooling: Pooling, among: Sequence[
     name_counts = Counter(name for _, name in group_by_study(among or cases))
     studies = []
     for (patient, name), videos in group_by_study(cases).items():
-        selected = sorted((video for video in videos if config.takes(video.view)), key=lambda video: video.case_id)
+        selected = sorted(
+            (video for video in videos if config.includes_view(video.view)), key=lambda video: video.case_id
+        )
         if not selected:
             continue
         clips = tuple({video.recording or video.case_id: video for video in selected}.values())

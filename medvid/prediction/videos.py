@@ -8,31 +8,31 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import cast
 
-from medvid.cohort.accounting import describe_unread_files
-from medvid.cohort.concealing import conceal_ids
 from medvid.cohort.index import find_loose_videos, index_data
-from medvid.cohort.inheritance import Inheritance
+from medvid.cohort.inheritance import InheritedDatasetSettings
 from medvid.cohort.new_data import NewData
 from medvid.cohort.preparation import Preparation, plan_clip_steps, plan_preparation
+from medvid.cohort.pseudonymisation import pseudonymise_index
+from medvid.cohort.unread_files import describe_unread_files
 from medvid.media.fan import find_crop
 from medvid.prediction.windows import Windows
-from medvid.runs.weights import as_weights
-from medvid.settings.composition import compose
-from medvid.settings.datasets import datasets_for, located, parse_loose_settings
+from medvid.runs.weights import describe_as_weights
+from medvid.settings.composition import resolve_config
+from medvid.settings.datasets import find_matching_datasets, parse_location, parse_loose_settings
 from medvid.settings.resolved import ResolvedConfig
-from medvid.settings.run import NO_PREPROCESSOR, Chosen
+from medvid.settings.run import NO_PREPROCESSOR, ComponentConfig
 from medvid_core.config.sections import build_section
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case, Index, drop_masks
 from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.models.info import ModelInfo
-from medvid_core.plugins import normalise, registry
+from medvid_core.plugins import normalise_name, registry
 from medvid_core.specs import ModelSpec, NoSettings, PreprocessorSpec, resolve
 
 
 @dataclass(frozen=True)
-class Opened:
+class OpenedVideos:
     """The videos that a model is to run on, with the plan for reading them.
 
     Attributes:
@@ -51,7 +51,7 @@ class Opened:
     paths: Mapping[str, str] = field(default_factory=dict)
     notes: Sequence[str] = ()
 
-    def keep_refused(self) -> Opened:
+    def keep_refused(self) -> OpenedVideos:
         """Return these videos with a preparation that keeps the ones it rejects. Studies always exclude those."""
         keep = getattr(self.preparation, "keep_refused", None)
         has_studies = any(case.clips for case, _ in self.cases)
@@ -78,11 +78,13 @@ def index_videos(
     raise DataError("That is not the path of a video or folder. For frames in memory: Predictor.load(run)(frames).")
 
 
-def compose_for(info: ModelInfo, data: str | None, settings: Sequence[str], config_file: Path | None) -> ResolvedConfig:
+def resolve_config_for_model(
+    info: ModelInfo, data: str | None, settings: Sequence[str], config_file: Path | None
+) -> ResolvedConfig:
     """Resolve a trained model's config: that of its run, or else of its model file, overridden by ``settings``."""
     spec = info.spec
-    weights = as_weights(info, spec) if config_file is None and spec.implies else None
-    return compose(registry(), info.name, data, settings, config_file, weights)
+    weights = describe_as_weights(info, spec) if config_file is None and spec.implies else None
+    return resolve_config(registry(), info.name, data, settings, config_file, weights)
 
 
 def find_videos(info: ModelInfo, location: Path | str, settings: Sequence[str], config_file: Path | None) -> Index:
@@ -101,17 +103,19 @@ def find_videos(info: ModelInfo, location: Path | str, settings: Sequence[str], 
         ConfigError: several data sets recognise the layout, or a setting does not fit.
     """
     path = Path(location)
-    is_generated = not path.exists() and normalise(path.as_posix()) in registry().names("dataset")
-    data = path.as_posix() if is_generated else str(located(location))
-    inheritance = Inheritance(info, data, settings, config_file)
+    is_generated = not path.exists() and normalise_name(path.as_posix()) in registry().names("dataset")
+    data = path.as_posix() if is_generated else str(parse_location(location))
+    inheritance = InheritedDatasetSettings(info, data, settings, config_file)
     if not is_generated and parse_loose_settings(settings) is not None:
         new_data = NewData(outputs=(), streams=("video",), layout="", of_run={}, mapped=frozenset())
         with NewData.read_as(new_data if inheritance.is_elsewhere else None):  # some layouts are only for training
-            candidates = datasets_for(registry(), located(location))
+            candidates = find_matching_datasets(registry(), parse_location(location))
             if not candidates:
-                candidates = datasets_for(registry(), located(location), needs_labels=False)
+                candidates = find_matching_datasets(registry(), parse_location(location), needs_labels=False)
                 if candidates:
-                    inheritance = Inheritance(info, data, [f"dataset={candidates[0].name}", *settings], config_file)
+                    inheritance = InheritedDatasetSettings(
+                        info, data, [f"dataset={candidates[0].name}", *settings], config_file
+                    )
         if not candidates:
             return find_loose_videos(path, settings)
         if path.is_dir() and all(spec.sidecars for spec in candidates):
@@ -119,7 +123,7 @@ def find_videos(info: ModelInfo, location: Path | str, settings: Sequence[str], 
                 loose_videos = find_loose_videos(path, settings)
                 if loose_videos.cases:
                     return loose_videos
-    resolve_overrides = functools.partial(compose_for, info, data, config_file=config_file)
+    resolve_overrides = functools.partial(resolve_config_for_model, info, data, config_file=config_file)
     return inheritance.read(resolve_overrides, functools.partial(list_videos, counts_unread=True))[1]
 
 
@@ -127,17 +131,17 @@ def list_videos(resolved: ResolvedConfig, counts_unread: bool = False) -> Index:
     """Return the videos of a data set, without its annotations, and with no notes but those on unread files."""
     spec = resolved.dataset
     settings = resolved.config.dataset.config
-    root = located(resolved.config.data_root) if resolved.config.data_root else None
+    root = parse_location(resolved.config.data_root) if resolved.config.data_root else None
     index: Index = resolve(spec.unlabelled)(root, settings) if spec.unlabelled else index_data(resolved)
     notes = []
     if counts_unread and isinstance(root, Path):
         notes = describe_unread_files(index, root, spec.name, resolved.given_data, counts_masks=False)
     cases = [replace(drop_masks(case), targets={}, frame_targets={}, points={}) for case in index.cases]
     index = replace(index, cases=tuple(cases), notes=tuple(notes))
-    return conceal_ids(index, root) if spec.unlabelled else index
+    return pseudonymise_index(index, root) if spec.unlabelled else index
 
 
-def _read_preprocessor(info: ModelInfo) -> Chosen:
+def _read_preprocessor(info: ModelInfo) -> ComponentConfig:
     """Return the preprocessor that was applied to a trained model's videos.
 
     Raises:
@@ -147,9 +151,9 @@ def _read_preprocessor(info: ModelInfo) -> Chosen:
     settings = dict(info.preprocess)
     name = settings.pop("name", NO_PREPROCESSOR)
     if name == NO_PREPROCESSOR:
-        return Chosen(NO_PREPROCESSOR, NoSettings())
+        return ComponentConfig(NO_PREPROCESSOR, NoSettings())
     spec = registry().get(PreprocessorSpec, name)
-    return Chosen(name, build_section(spec.config, "preprocess", settings))
+    return ComponentConfig(name, build_section(spec.config, "preprocess", settings))
 
 
 def plan_clips(

@@ -14,13 +14,20 @@ from medvid.cohort.steps import LOADED_STREAMS
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.batching.groups import run_network
 from medvid.prediction.batching.running import NetworkCall, NetworkResult, upload
-from medvid.prediction.batching.sizes import count_filling_windows
-from medvid.system.background import Reads, has_frame_readers, has_safe_readers, read_ahead, thread_safe, while_wanted
-from medvid.system.helpers import map_on_cores
+from medvid.prediction.batching.sizes import choose_gpu_batch_size
+from medvid.system.background import (
+    ChunkReads,
+    has_frame_readers,
+    has_safe_readers,
+    iterate_until_cancelled,
+    read_ahead,
+    thread_safe,
+)
+from medvid.system.helper_threads import map_on_cores
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Batch, Case, Sample
 from medvid_core.data.loader import ClipPlan, load_sample
-from medvid_core.inference.cutting import Chunk, Keep, PlainWindows
+from medvid_core.inference.sliding_windows import Chunk, OutputSelector, SlidingWindows
 
 _PER_FRAME_KEYS = ("video", "frame_real", "mask", "mask_labelled", "frame_index", "time_s")
 """The entries of a sample whose first axis is time."""
@@ -33,7 +40,7 @@ _MAX_FRAMES_PER_READ = 16
 
 
 @dataclass(frozen=True)
-class Windows(PlainWindows):
+class Windows(SlidingWindows):
     """How a video is cut into windows and read for a model.
 
     Attributes:
@@ -66,7 +73,7 @@ class Windows(PlainWindows):
         The first has the same size on every device, since its masks decide whether another normalisation is tried.
         """
         starts = self.starts(frames)
-        size = max(self.batch_size, count_filling_windows(self.clip, self.device))
+        size = max(self.batch_size, choose_gpu_batch_size(self.clip, self.device))
         borders = [0, *range(self.batch_size, len(starts), size), len(starts)]
         return [starts[first:end] for first, end in itertools.pairwise(borders)]
 
@@ -74,7 +81,7 @@ class Windows(PlainWindows):
         """Return the samples of `batches` or `steps` as the batch that a network gets, on its device."""
         return upload(samples, self.clips, self.device)
 
-    def run(self, model: nn.Module, samples: list[Sample], keep: Keep) -> NetworkResult:
+    def run(self, model: nn.Module, samples: list[Sample], keep: OutputSelector) -> NetworkResult:
         """Run the model on a chunk. The batch is split if memory runs out, and merged across a group of videos."""
         return run_network(NetworkCall(model, self, samples, keep))
 
@@ -93,7 +100,7 @@ class Windows(PlainWindows):
         """
         return self._prefetch(case, self._plan_sorted_step_reads if rising else self._plan_step_reads)
 
-    def _prefetch(self, case: Case, reads: Reads[Chunk]) -> Iterator[Chunk]:
+    def _prefetch(self, case: Case, reads: ChunkReads[Chunk]) -> Iterator[Chunk]:
         """Execute the planned reads, in a background thread if that is safe, and report progress."""
         if self.adaptation:  # this makes it another case, so the next video is not prefetched with this normalisation
             case = self.adaptation.apply(case)
@@ -120,9 +127,9 @@ class Windows(PlainWindows):
                 case
             )
             if (overlap or are_short) and _can_share_frames(self.clips):
-                groups = while_wanted(itertools.batched(starts, windows_per_read, strict=False))
+                groups = iterate_until_cancelled(itertools.batched(starts, windows_per_read, strict=False))
                 return starts, [sample for group in groups for sample in shared_frames.read_windows(group)]
-            return starts, [reader.read(case, start, compact=True) for start in while_wanted(starts)]
+            return starts, [reader.read(case, start, compact=True) for start in iterate_until_cancelled(starts)]
 
         for starts in self.group_starts(case.frames):
             yield partial(read, starts)

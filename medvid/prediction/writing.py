@@ -10,18 +10,18 @@ import numpy as np
 from PIL import Image, PngImagePlugin
 
 from medvid.media.files import FileVersion
-from medvid.media.held import get_held_frames
+from medvid.media.held import get_frame_cache
 from medvid.prediction.blocks import FrameBlock
-from medvid.prediction.case_folders import MADE
+from medvid.prediction.case_folders import PROVENANCE_FILE
 from medvid.prediction.colours import palette
-from medvid.system.background import map_behind, while_wanted
-from medvid.system.helpers import map_on_cores
+from medvid.system.background import iterate_until_cancelled, map_in_background
+from medvid.system.helper_threads import map_on_cores
 from medvid_core.data.cases import Array
 from medvid_core.io.json import read_json, write_json
 from medvid_core.io.tables import read_rows, write_rows
 from medvid_core.metrics.base import Integers
 
-TABLE = "prediction.csv"
+CASE_TABLE = "prediction.csv"
 """The results for one video, in its folder."""
 
 SUMMARY_TABLE = "predictions.csv"
@@ -30,7 +30,7 @@ SUMMARY_TABLE = "predictions.csv"
 
 def read_mask(path: Path) -> Array:
     """Return the class of each pixel, uint8 [H,W], from a file that `save_mask` wrote."""
-    return get_held_frames().read_image(str(path), _decode_mask)
+    return get_frame_cache().read_image(str(path), _decode_mask)
 
 
 def _decode_mask(path: str) -> Array:
@@ -38,14 +38,14 @@ def _decode_mask(path: str) -> Array:
         return np.asarray(image)
 
 
-def write_list(out: Path) -> Path | None:
+def write_summary_table(out: Path) -> Path | None:
     """Merge the tables of all videos in a folder, also from earlier commands. Return the file; None without any.
 
     Videos with unreliable masks come first, sorted by their estimated Dice.
     """
     rows = []
-    for table in sorted(out.glob(f"*/{TABLE}")):
-        model = read_json(table.with_name(MADE)).get("model", {})
+    for table in sorted(out.glob(f"*/{CASE_TABLE}")):
+        model = read_json(table.with_name(PROVENANCE_FILE)).get("model", {})
         provenance = {"folder": table.parent.name, "model": f"{model.get('name')} {model.get('weights', '')[:8]}"}
         if "calibration" in model:  # the weights are those of the uncalibrated model
             provenance["model"] += f" calibration {model['calibration'][:8]}"
@@ -82,15 +82,15 @@ def write_masks(
         mask = np.array(mask, order="C")
         file = folder / f"{names[frame]}.png"
         save_mask(mask, file, classes)
-        get_held_frames().offer_image(FileVersion.of(str(file)), mask)
+        get_frame_cache().offer_image(FileVersion.of(str(file)), mask)
         checksums[names[frame]] = zlib.crc32(mask.data)
         return file, pixels
 
     def write(block: FrameBlock) -> list[tuple[Path, Integers]]:
         map_frames = map_on_cores if block.probabilities.is_cuda else map  # a network on the CPU needs all cores
-        return list(map_frames(write_frame, while_wanted(block.count_masks())))
+        return list(map_frames(write_frame, iterate_until_cancelled(block.count_masks())))
 
-    frames = [frame for block in map_behind(write, blocks) for frame in block]
+    frames = [frame for block in map_in_background(write, blocks) for frame in block]
     write_json(folder.with_name(f"{folder.name}.json"), {"classes": list(classes), "crc32": checksums})
     return [file for file, _ in frames], np.array([pixels for _, pixels in frames])
 

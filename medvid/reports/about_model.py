@@ -2,23 +2,23 @@
 
 from collections.abc import Mapping, Sequence
 
-from medvid.formatting import counted, joined, metric_name, number, shortened
+from medvid.formatting import counted, joined, metric_name, number, truncate_text
 from medvid.reports.names import name_structure
-from medvid.runs.training_summary import FEWEST_PATIENTS, TrainingSummary
+from medvid.runs.training_summary import MIN_SCORED_PATIENTS, TrainingSummary
 from medvid_core.models.info import ModelInfo
-from medvid_core.tasks import masks_of
+from medvid_core.tasks import find_mask_output
 
 
 def describe_outputs(info: ModelInfo) -> str:
     """Return a sentence on the structures that a model segments and the other outputs that it predicts."""
-    masks = masks_of(info.outputs)
+    masks = find_mask_output(info.outputs)
     phrases = []
     for output in info.outputs:
         if output is masks:
             structures = [name_structure(label) for label in output.mask_classes[1:]]
-            phrases.append(f"outlines {shortened(joined(structures), 200)}")
+            phrases.append(f"outlines {truncate_text(joined(structures), 200)}")
         else:
-            classes = f" ({shortened(', '.join(output.classes), 100)})" if len(output.classes) > 1 else ""
+            classes = f" ({truncate_text(', '.join(output.classes), 100)})" if len(output.classes) > 1 else ""
             phrases.append(f"predicts {output.name.replace('_', ' ')}{classes}")
     return f"This model {joined(phrases)}."
 
@@ -55,7 +55,7 @@ def _describe_scores(summaries: Sequence[TrainingSummary]) -> list[str]:
     patients = _format_count_range([summary.scored_patients for summary in summaries], "other patient")
     scores = [summary.score for summary in summaries if summary.score]
     if len(scores) < len(summaries):
-        is_small = any(summary.scored_patients < FEWEST_PATIENTS for summary in summaries)
+        is_small = any(summary.scored_patients < MIN_SCORED_PATIENTS for summary in summaries)
         return [f"It was tested on {patients}, which {'is too few for a' if is_small else 'gave no'} score."]
     value = _format_range([score.value for score in scores])
     direction = "higher" if scores[0].is_higher_better else "lower"

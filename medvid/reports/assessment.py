@@ -15,7 +15,7 @@ import numpy as np
 from markupsafe import Markup
 from PIL import Image
 
-from medvid.media.text import iterate_shown
+from medvid.media.text import iterate_redacted_frames
 from medvid.prediction.colours import palette, to_hex
 from medvid.prediction.drawing import resize_image
 from medvid.prediction.plotting.charts import Chart, Line
@@ -23,9 +23,9 @@ from medvid.prediction.segments import FrameClock, Segment, Timeline
 from medvid.reports.card import DISPLAYED, make_assessment_card
 from medvid.reports.playback import Locate, render_playback, write_playback
 from medvid.reports.render.charts import render_charts
-from medvid.reports.render.draw import fitted_size
+from medvid.reports.render.draw import compute_display_size
 from medvid.reports.render.pages import render
-from medvid.reports.render.video import VideoWriter, shown_times
+from medvid.reports.render.video import VideoWriter, compute_timestamps_ms
 from medvid_core.data.cases import Assessment, Case
 from medvid_core.data.readers import image_size
 from medvid_core.io.files import write_text
@@ -162,14 +162,14 @@ def _write_video(
     source = case.streams["video"]
     frames = display["frames"]
     lines_by_frame = display["lines"]
-    size = fitted_size(*image_size(source), _MIN_VIDEO_SIDE, _MAX_VIDEO_SIDE, case.shown_aspect)
+    size = compute_display_size(*image_size(source), _MIN_VIDEO_SIDE, _MAX_VIDEO_SIDE, case.shown_aspect)
     scale = np.divide(size, image_size(source))[::-1]
     fps = (len(frames) - 1) / (times_s[-1] - times_s[0]) if len(frames) > 1 else None
     # The poster is the middle one of the frames that begin with the first line of the legend.
     candidates = [index for index, lines in enumerate(lines_by_frame) if lines and lines[0][0] == next(iter(colours))]
     poster_index = candidates[len(candidates) // 2] if candidates else 0
     with VideoWriter(folder / _VIDEO, fps, times_s=times_s) as writer:
-        for index, frame in enumerate(iterate_shown(case, frames)):
+        for index, frame in enumerate(iterate_redacted_frames(case, frames)):
             image = resize_image(frame, size)
             for name, points in lines_by_frame[index]:
                 path = (np.multiply(points, scale) - 0.5).round().astype(np.int32)
@@ -177,4 +177,4 @@ def _write_video(
             writer.append(image)
             if index == poster_index:
                 Image.fromarray(image).save(folder / _POSTER, quality=85)
-    return [stamp / 1000 for stamp in shown_times(times_s, fps)]
+    return [stamp / 1000 for stamp in compute_timestamps_ms(times_s, fps)]

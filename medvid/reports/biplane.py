@@ -14,14 +14,14 @@ import numpy as np
 
 from medvid.measuring import gate
 from medvid.measuring.heart import BIPLANE_VIEWS, Heartbeat, join_views, pair_views, summarise_beats
-from medvid.measuring.ventricle import DISCS
+from medvid.measuring.ventricle import NUM_DISCS
 from medvid.media.recorded import read_stress_stage
 from medvid.prediction.agreement import find_biases, warn_of_measurements
-from medvid.prediction.gate import Withheld
 from medvid.prediction.outcome import Prediction
+from medvid.prediction.withholding import Withheld
 from medvid.remarks import merge_remarks
 from medvid.reports.card import make_table
-from medvid.system.hashes import hash_of
+from medvid.system.hashes import hash_value
 from medvid_core.io.json import read_json, write_json
 from medvid_core.io.tables import write_rows
 from medvid_core.remarks import Remark, make_remarks
@@ -70,14 +70,14 @@ def write_view_measurements(prediction: Prediction, folder: Path) -> None:
     case = prediction.case
     volume = next((value for value in prediction.values if value.name == "edv"), None)
     study = case.study_id or case.study_uid
-    if volume and study and gate.view_of(case) in BIPLANE_VIEWS:
+    if volume and study and gate.get_view(case) in BIPLANE_VIEWS:
         discs = list_discs(prediction)
         biases = Withheld(find_biases(prediction.agreement, biplane=True))
         reported_columns = [f"biplane/{name}" for name in _COLUMNS if name not in biases]
         stage = case.metadata.get("stage") or read_stress_stage(case)  # views of different stages make no pair
         view = _View(
-            study=hash_of([case.group_id, study, stage]),
-            view=gate.view_of(case),
+            study=hash_value([case.group_id, study, stage]),
+            view=gate.get_view(case),
             discs=discs,
             withheld="" if discs else volume.withheld,
             biases=biases,
@@ -107,7 +107,7 @@ def write_biplane(folder: Path, rows: Sequence[Mapping[str, str]]) -> Biplane:
 
 def _combine_views(videos: Sequence[tuple[str, _View]]) -> dict[str, Any]:
     """Return the CSV row of a study, given the id and the view of each of its videos; empty if it lacks a view."""
-    lengths = [view.discs[0][DISCS] if view.discs else 0 for _, view in videos]
+    lengths = [view.discs[0][NUM_DISCS] if view.discs else 0 for _, view in videos]
     pair_indices = pair_views([view.view for _, view in videos], lengths)
     if not pair_indices:
         return {}

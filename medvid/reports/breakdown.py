@@ -12,24 +12,24 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from medvid.evaluation.findings import TOO_FEW, TOO_FEW_PATIENTS
-from medvid.formatting import UNDEFINED, counted, in_brackets, metric_name
+from medvid.formatting import UNDEFINED, counted, format_with_interval, metric_name
 from medvid.reports.render.figures import breakdown_plot
 from medvid.reports.render.tables import Table, as_plain_text
 from medvid.reports.result_tables import flatten_values, format_value, name_with_arrow
-from medvid.statistics.intervals import FEW_PATIENTS, FEWEST_GROUPS
-from medvid.system.file_names import safe_names
-from medvid_core.errors import few as few_of
+from medvid.statistics.intervals import FEW_PATIENTS, MIN_RELIABLE_GROUPS
+from medvid.system.file_names import make_safe_names
+from medvid_core.errors import join_truncated as few_of
 from medvid_core.io.tables import write_rows
 
 if TYPE_CHECKING:
-    from medvid.evaluation.analysis.breakdown import Breakdown, Part
+    from medvid.evaluation.analysis.breakdown import Breakdown, Subgroup
 
 MAX_TEXT_COLUMNS = 3
 """Number of metrics in the text; the page and the CSV contain all."""
 MAX_PLOTS = 6
 
 
-def in_lines(breakdown: Breakdown, max_metrics: int = MAX_TEXT_COLUMNS) -> list[str]:
+def format_breakdown(breakdown: Breakdown, max_metrics: int = MAX_TEXT_COLUMNS) -> list[str]:
     """Return the table of the first metrics as lines of text."""
     names = breakdown.main[:max_metrics]
     title = f"by {breakdown.column}, with 95 % intervals over patients"
@@ -53,7 +53,7 @@ def _make_rows(breakdown: Breakdown, names: Sequence[str]) -> list[list[str]]:
     for subgroup in breakdown.rows:
         metric_cells = [format_value(subgroup[name]) if name in subgroup.values else "too few" for name in names]
         gap = subgroup.gaps.get(names[0]) if names else None
-        metric_cells.insert(1, in_brackets(gap.value, gap.low, gap.high) if gap else UNDEFINED)
+        metric_cells.insert(1, format_with_interval(gap.value, gap.low, gap.high) if gap else UNDEFINED)
         counts = [
             len(subgroup.cases),
             subgroup.patients,
@@ -65,17 +65,17 @@ def _make_rows(breakdown: Breakdown, names: Sequence[str]) -> list[list[str]]:
 
 def write_breakdowns(folder: Path, breakdowns: Sequence[Breakdown]) -> None:
     """Write a ``by_<column>.csv`` each: a row for all cases and one per value, every metric with its interval."""
-    names = safe_names([breakdown.column for breakdown in breakdowns])
+    names = make_safe_names([breakdown.column for breakdown in breakdowns])
     for name, breakdown in zip(names, breakdowns, strict=True):
-        write_rows(folder / f"by_{name}.csv", in_rows(breakdown))
+        write_rows(folder / f"by_{name}.csv", list_breakdown_rows(breakdown))
 
 
-def in_rows(breakdown: Breakdown) -> list[dict[str, Any]]:
+def list_breakdown_rows(breakdown: Breakdown) -> list[dict[str, Any]]:
     """Return the rows of ``by_<column>.csv``."""
     return [_flatten_subgroup(breakdown, subgroup) for subgroup in breakdown.rows]
 
 
-def _flatten_subgroup(breakdown: Breakdown, subgroup: Part) -> dict[str, Any]:
+def _flatten_subgroup(breakdown: Breakdown, subgroup: Subgroup) -> dict[str, Any]:
     row: dict[str, Any] = {
         breakdown.column: subgroup.label,
         "cases": len(subgroup.cases),
@@ -127,9 +127,10 @@ def _list_warnings(breakdown: Breakdown, names: Sequence[str]) -> list[str]:
     labels_by_warning: dict[str, dict[str, None]] = {}  # the inner dicts are ordered sets
     for subgroup in breakdown.rows:
         warnings = []
-        if subgroup.values and subgroup.patients < FEWEST_GROUPS:
+        if subgroup.values and subgroup.patients < MIN_RELIABLE_GROUPS:
             warnings.append(
-                f"fewer than {FEWEST_GROUPS} patients: intervals tend to be too narrow; for one patient there is none"
+                f"fewer than {MIN_RELIABLE_GROUPS} patients: intervals tend to be too narrow; "
+                "for one patient there is none"
             )
         for name in names:
             if name in subgroup.values:
@@ -147,7 +148,7 @@ def _list_warnings(breakdown: Breakdown, names: Sequence[str]) -> list[str]:
     return [f"{text} ({', '.join(labels)})" for text, labels in labels_by_warning.items()]
 
 
-def looked_at(breakdowns: Sequence[Breakdown]) -> list[str]:
+def describe_multiple_comparisons(breakdowns: Sequence[Breakdown]) -> list[str]:
     """Return a note that the subgroup comparisons are not corrected for multiple testing; none without subgroups."""
     subgroups = [subgroup for breakdown in breakdowns for subgroup in breakdown.rows[1:]]
     if not subgroups:

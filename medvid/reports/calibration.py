@@ -6,18 +6,18 @@ from dataclasses import dataclass
 import numpy as np
 from markupsafe import Markup
 
-from medvid.evaluation.analysis.calibration import NO_FIT, Plain
+from medvid.evaluation.analysis.calibration import NOT_CALIBRATED, JsonDict
 from medvid.evaluation.findings import TOO_FEW
-from medvid.formatting import in_brackets, number
+from medvid.formatting import format_with_interval, number
 from medvid.reports.render.pages import render
 from medvid.reports.render.plots import ACCENT, INK, Axes, plot
 from medvid.reports.render.tables import Table
-from medvid.statistics.calibration import BINS
-from medvid_core.errors import few
+from medvid.statistics.calibration import NUM_BINS
+from medvid_core.errors import join_truncated
 
 _STATES = {"uncalibrated": "Before calibration", "calibrated": "After calibration"}
 _MEASURES = {
-    "ece": (f"ECE, {BINS} bins", "about {chance:.3f} with this many cases"),
+    "ece": (f"ECE, {NUM_BINS} bins", "about {chance:.3f} with this many cases"),
     "adaptive_ece": ("Adaptive ECE", "0; needs 200 cases"),
     "brier": ("Brier score", "0; guessing the prevalence gives {guess:.3f}"),
     "intercept": ("Intercept", "0; below: probabilities too high"),
@@ -31,14 +31,14 @@ _MEASURES = {
 class _Finding:
     """One finding (a class of an output), with its entry from `assess`, its SVG plots and its tables."""
 
-    entry: Plain
+    entry: JsonDict
     name: str
     diagrams: Sequence[str]
     tables: Sequence[Table]
     decision_curve: str
 
 
-def render_probabilities(entries: Sequence[Plain], has_patient_overlap: bool) -> Markup:
+def render_probabilities(entries: Sequence[JsonDict], has_patient_overlap: bool) -> Markup:
     """Return the HTML section for the entries from `assess`.
 
     ``has_patient_overlap`` is true if the model was trained on some of the evaluated patients.
@@ -47,22 +47,22 @@ def render_probabilities(entries: Sequence[Plain], has_patient_overlap: bool) ->
     return render(
         "medvid/reports/templates/probabilities.html",
         findings=[_build_finding(entry) for entry in entries if not entry["too_few"]],
-        too_few=f"Too few to judge {few(rare)}: {TOO_FEW}." if rare else "",
+        too_few=f"Too few to judge {join_truncated(rare)}: {TOO_FEW}." if rare else "",
         knows_patients=has_patient_overlap,
-        NO_FIT=NO_FIT,
+        NO_FIT=NOT_CALIBRATED,
     )
 
 
-def _name_finding(entry: Plain) -> str:
+def _name_finding(entry: JsonDict) -> str:
     return f"{entry['output']}: {entry['finding']}"
 
 
-def _build_finding(entry: Plain) -> _Finding:
+def _build_finding(entry: JsonDict) -> _Finding:
     states = [state for state in _STATES if state in entry]
     prevalence = entry["positive"] / entry["cases"]
     references = {"guess": prevalence * (1 - prevalence), "chance": entry[states[-1]]["ece_by_chance"]}
     measures = [
-        [title, *(in_brackets(*entry[state][name]) for state in states), ideal.format(**references)]
+        [title, *(format_with_interval(*entry[state][name]) for state in states), ideal.format(**references)]
         for name, (title, ideal) in _MEASURES.items()
     ]
     points = entry["operating_points"]
@@ -70,7 +70,7 @@ def _build_finding(entry: Plain) -> _Finding:
         ["chosen on", *(point["chosen_on"] for point in points)],
         ["threshold", *(f"{point['threshold']:.4g}" for point in points)],
         *(
-            [_format_measure_title(name), *(in_brackets(*point["values"][name]) for point in points)]
+            [_format_measure_title(name), *(format_with_interval(*point["values"][name]) for point in points)]
             for name in points[0]["values"]
         ),
     ]
@@ -95,7 +95,7 @@ def _format_measure_title(name: str) -> str:
     )
 
 
-def _plot_reliability(entry: Plain, state: str) -> str:
+def _plot_reliability(entry: JsonDict, state: str) -> str:
     """Return an SVG reliability diagram with a histogram below; ``state`` is ``calibrated`` or ``uncalibrated``."""
     bins = entry[state]["bins"]
     observed, low, high = np.array([bin_entry["observed"] for bin_entry in bins]).T
@@ -110,8 +110,8 @@ def _plot_reliability(entry: Plain, state: str) -> str:
         curve_axes.vlines(predicted, low, high, color=ACCENT, linewidth=1, alpha=0.6)
         curve_axes.plot(predicted, observed, "o-", color=ACCENT, ms=5)
         curve_axes.set(title=title, ylabel="share with the finding", xlim=(-0.02, 1.02), ylim=(-0.03, 1.03))
-        bin_centres = [(bin_entry["bin"] + 0.5) / BINS for bin_entry in bins]
-        bars = histogram_axes.bar(bin_centres, [bin_entry["cases"] for bin_entry in bins], 0.9 / BINS, color=ACCENT)
+        bin_centres = [(bin_entry["bin"] + 0.5) / NUM_BINS for bin_entry in bins]
+        bars = histogram_axes.bar(bin_centres, [bin_entry["cases"] for bin_entry in bins], 0.9 / NUM_BINS, color=ACCENT)
         histogram_axes.bar_label(bars, fontsize=8)
         histogram_axes.margins(y=0.35)
         histogram_axes.set(xlabel="predicted probability", ylabel="cases", yticks=[])
@@ -119,7 +119,7 @@ def _plot_reliability(entry: Plain, state: str) -> str:
     return plot(draw, f"Reliability diagram of {_name_finding(entry)}, {state}", height=4.4)
 
 
-def _plot_decision_curve(entry: Plain) -> str:
+def _plot_decision_curve(entry: JsonDict) -> str:
     """Return an SVG plot of the net benefit against the risk threshold, beside "treat all" and "treat none"."""
     curve = entry["decision_curve"]
     prevalence = entry["positive"] / entry["cases"]  # the highest possible net benefit
@@ -135,11 +135,11 @@ def _plot_decision_curve(entry: Plain) -> str:
     return plot(draw, f"Decision curve of {_name_finding(entry)}")
 
 
-def calibration_lines(entries: Sequence[Plain]) -> list[str]:
+def format_calibration(entries: Sequence[JsonDict]) -> list[str]:
     """Return, for the console, what calibration changed and what the thresholds from validation achieve."""
     lines = []
     for entry in entries:
-        if entry.get("method", NO_FIT) == NO_FIT:
+        if entry.get("method", NOT_CALIBRATED) == NOT_CALIBRATED:
             continue
         changes = [
             f"{name} {' -> '.join(number(entry[state][name][0]) for state in _STATES if state in entry)}"

@@ -12,7 +12,7 @@ from typing import Any
 
 from medvid.formatting import UNDEFINED, counted, number
 from medvid.measuring import gate
-from medvid.measuring.beat import named_frames
+from medvid.measuring.beat import get_annotated_ed_es_frames
 from medvid.measuring.heart import SUMMARY, Heartbeat
 from medvid.prediction.outcome import Prediction
 from medvid.reports.names import list_colours
@@ -20,7 +20,7 @@ from medvid_core import Value
 from medvid_core.data.cases import Assessment, Case
 from medvid_core.io.json import read_json, write_json
 from medvid_core.remarks import Remark, make_remarks
-from medvid_core.tasks import ends, masks_of, task_of
+from medvid_core.tasks import find_mask_output, list_column_suffixes, task_of
 
 CARD = "card.json"
 DISPLAYED = "measured.json"
@@ -135,7 +135,7 @@ def make_assessment_card(assessment: Assessment, model_remarks: Sequence[Remark]
 def make_card(prediction: Prediction) -> Card:
     """Return the card of a prediction."""
     row = prediction.row
-    masks = masks_of(prediction.outputs)
+    masks = find_mask_output(prediction.outputs)
     beats = prediction.event_tables.get(Heartbeat.TABLE, [])
     values = [value for value in prediction.values if value.title]
     probabilities = {
@@ -165,10 +165,10 @@ def find_units(prediction: Prediction) -> dict[str, str]:
     """Return the unit of each of `Prediction.numbers` by its name; empty if it is unknown."""
     numbers = prediction.numbers
     return {
-        name: gate.learnt(output, index, numbers[name]).unit
+        name: gate.validate_predicted_number(output, index, numbers[name]).unit
         for output in prediction.outputs
         if task_of(output).numeric
-        for index, name in enumerate(ends(output))
+        for index, name in enumerate(list_column_suffixes(output))
         if name in numbers
     }
 
@@ -210,7 +210,7 @@ def _list_moments(case: Case, moments: Mapping[str, int], num_beats: int) -> Ite
     """Yield the frames of end diastole and end systole with their origin, if the ventricle was measured."""
     if not moments:
         return
-    if named_frames(case):
+    if get_annotated_ed_es_frames(case):
         origin = "named by the data (ed_frame and es_frame), and not found by the model"
     else:
         origin = "found where the model's outline of the ventricle is largest and smallest, and not in an ECG"

@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from medvid.evaluation.analysis.withheld import reasons_of
+from medvid.evaluation.analysis.withheld import read_withheld_reasons
 from medvid.formatting import counted, number
 from medvid.reports.names import name_number
 from medvid.reports.ranking import score_for_ranking
@@ -73,8 +73,10 @@ def _list_columns(run: RunData, rows: Sequence[Row]) -> Iterator[_Column]:
         is_fraction = run.higher_is_better(name) and all(0 <= value <= 1 for value in run.values(name))
         cells = [number(row.get(name, math.nan)) for row in rows]
         yield _Column(name_number(run, name), cells, "bar" if name == run.headline and is_fraction else "")
-    if any(map(reasons_of, run.rows)):
-        yield _Column("withheld", ["; ".join(dict.fromkeys(reasons_of(row).values())) for row in rows], "text")
+    if any(map(read_withheld_reasons, run.rows)):
+        yield _Column(
+            "withheld", ["; ".join(dict.fromkeys(read_withheld_reasons(row).values())) for row in rows], "text"
+        )
 
 
 def _list_metrics(run: RunData) -> list[str]:
@@ -86,7 +88,7 @@ def _list_metrics(run: RunData) -> list[str]:
     other_columns = [column for column in run.columns if not run.split_off_class(column)[1] and column != name]
     if run.has_masks and not run.others:  # their many further metrics would make the table unreadable
         other_columns = [column for column in other_columns if column.partition("/")[2] in ("true", "predicted")]
-    class_columns = [column for column in run.results.list_class_parts(name).values() if run.values(column)]
+    class_columns = [column for column in run.results.list_class_values(name).values() if run.values(column)]
     if len(class_columns) == 1 and run.values(class_columns[0]) == run.values(name):
         class_columns = []
     columns = [name, *class_columns, *other_columns]

@@ -6,19 +6,19 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from medvid.evaluation.analysis.breakdown import Breakdown
-from medvid.evaluation.results import SMALL
+from medvid.evaluation.results import SMALL_SAMPLE_PATIENTS
 from medvid.evaluation.scored import Scored
 from medvid.formatting import counted, joined, number
-from medvid.reports.breakdown import in_lines, looked_at
+from medvid.reports.breakdown import describe_multiple_comparisons, format_breakdown
 from medvid.reports.overview import exclude_classes, get_column_decimals, list_absent_classes, list_titles
 from medvid.reports.render.tables import as_plain_text
 from medvid.reports.result_tables import tabulate_overview
 from medvid.reports.rundata import RunData, collect_run_data
-from medvid.reports.summary import describe_numbers, list_cautions
-from medvid.runs.cautions import POSITION_CAUTION
+from medvid.reports.summary import describe_numbers, list_result_warnings
 from medvid.runs.flaws import Flaw, read_flaws
+from medvid.runs.model_warnings import POSITION_WARNING
 from medvid.system.progress import Progress
-from medvid_core.errors import quoted
+from medvid_core.errors import shell_quote
 
 _VOLUMES = ("ejection-fraction/edv", "ejection-fraction/esv")
 
@@ -27,18 +27,18 @@ def log_final_summary(scored: Scored, page: Path, breakdowns: Sequence[Breakdown
     """Log the result, the path of its page and, after training, the command that uses the model."""
     progress = scored.progress
     run = collect_run_data(scored)
-    if POSITION_CAUTION in (scored.record.get("warnings") or ()):
-        progress.say(f"\ncaution  {POSITION_CAUTION}", "closing")
+    if POSITION_WARNING in (scored.record.get("warnings") or ()):
+        progress.say(f"\ncaution  {POSITION_WARNING}", "closing")
     if hasattr(sys.stdout, "isatty") and sys.stdout.isatty():
         # Only the first metric: all of them side by side would be too wide for a terminal.
-        tables = [in_lines(breakdown, 1) for breakdown in breakdowns]
-        for lines in (*tables, looked_at(breakdowns)):
+        tables = [format_breakdown(breakdown, 1) for breakdown in breakdowns]
+        for lines in (*tables, describe_multiple_comparisons(breakdowns)):
             if lines:
                 progress.say("\n".join(["", *lines]), "closing")
     _log_result(progress, run)
     progress.say(f"report   {page}", "closing")
     if scored.trained:
-        progress.say(f"predict  medvid-run predict {quoted(scored.folder)} VIDEO", "closing")
+        progress.say(f"predict  medvid-run predict {shell_quote(scored.folder)} VIDEO", "closing")
     for command in scored.record.get("to_outline", {}).get("commands", ()):
         progress.say(f"outline  {command}", "closing")
 
@@ -72,12 +72,12 @@ def _log_result(progress: Progress, run: RunData) -> None:
         progress.say(f"baseline {strongest_baseline.label}{fitted}", "closing")
     if math.isnan(run.result(name)):
         remarks.append(f"caution  {name} is undefined on these cases: the report says why")
-    elif strongest_baseline and (weak_lead := results.doubt_lead(results.rows[0], strongest_baseline)):
+    elif strongest_baseline and (weak_lead := results.describe_weak_lead(results.rows[0], strongest_baseline)):
         remarks.append(f"caution  the model {weak_lead} this baseline")
-    if 0 < patients < SMALL:
+    if 0 < patients < SMALL_SAMPLE_PATIENTS:
         remarks.append(f"caution  a result on only {counted(patients, 'patient')} is a rough estimate at best")
     already_logged = read_flaws(run.record).get(Flaw.MODEL_LABELLED, ())
-    remarks += [f"caution  {warning}" for warning in list_cautions(run) if warning not in already_logged]
+    remarks += [f"caution  {warning}" for warning in list_result_warnings(run) if warning not in already_logged]
     if caveat := run.record.get("caveat"):
         remarks.append(f"note     {caveat}")
     remarks += [f"note     {sentence}" for sentence in describe_numbers(run)]

@@ -7,9 +7,9 @@ from typing import Any
 
 from PIL import Image, ImageDraw
 
-from medvid.formatting import shortened
-from medvid.media.fan import STREAM, fan_mask, find_crop
-from medvid.media.text import read_shown
+from medvid.formatting import truncate_text
+from medvid.media.fan import FAN_STREAM, find_crop, find_fan_mask
+from medvid.media.text import read_redacted_frame
 from medvid.prediction.drawing import Bytes, resize_image
 from medvid.reports.render.draw import font
 from medvid.system.progress import Progress
@@ -52,12 +52,14 @@ def write_crops(folder: Path, cases: Sequence[Case], crop_mode: str, progress: P
         try:
             box = find_crop(case, ClipConfig(fan_crop=crop_mode))
             size = image_size(case.streams["video"])
-            frames = [read_shown(case, case.frames // 2)] if len(cells) < MAX_SHOWN_CROPS else []
+            frames = [read_redacted_frame(case, case.frames // 2)] if len(cells) < MAX_SHOWN_CROPS else []
         except DataError as error:  # a corrupt file loses its case, not the run
             rows.append({"case_id": case.case_id, "problem": str(error)})
             continue
         assert box is not None  # something is cropped
-        box_source = "mask" if crop_mode != "estimate" and (STREAM in case.streams or fan_mask(case)) else "estimate"
+        box_source = (
+            "mask" if crop_mode != "estimate" and (FAN_STREAM in case.streams or find_fan_mask(case)) else "estimate"
+        )
         source_size = {"source_height": size[0], "source_width": size[1]}
         rows.append({"case_id": case.case_id, "problem": "", "how": box_source, **box._asdict(), **source_size})
         cells += [_draw_cell(frame, box, case.case_id, case.shown_aspect) for frame in frames]
@@ -82,7 +84,7 @@ def _draw_cell(image: Bytes, box: Box, name: str, aspect: float) -> Image.Image:
     cell = Image.new("RGB", (_CELL_WIDTH, _CELL_HEIGHT))
     cell.paste(Image.fromarray(thumbnail), (0, _LABEL_HEIGHT))
     pen = ImageDraw.Draw(cell)
-    pen.text((2, 2), shortened(name, 28), fill=(255, 255, 255), font=font(13))
+    pen.text((2, 2), truncate_text(name, 28), fill=(255, 255, 255), font=font(13))
     left = scale_x * box.left
     top = _LABEL_HEIGHT + scale_y * box.top
     right = scale_x * (box.left + box.width) - 1

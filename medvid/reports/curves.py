@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from medvid.formatting import as_float, metric_name, shortened
+from medvid.formatting import as_float, metric_name, truncate_text
 from medvid.prediction.colours import palette, to_hex
 from medvid.reports.render.plots import ACCENT, FAINT, INK, Axes, draw_points, escape_legend_label, plot
 from medvid.reports.rundata import RunData
@@ -113,7 +113,7 @@ def plot_validation(run: RunData) -> str:
     log = [line for line in run.log if line.get("kind") == "evaluation" and line.get("split") == "val"]
     name = run.headline
     steps, values = _read_series(log, name)
-    class_columns = run.results.list_class_parts(name)
+    class_columns = run.results.list_class_values(name)
     best_step = as_float((run.record.get("best") or {}).get("step"))
 
     def draw(axes: Axes) -> None:
@@ -121,7 +121,12 @@ def plot_validation(run: RunData) -> str:
             for label, column in class_columns.items():
                 colour = run.colour(label) or FAINT
                 axes.plot(
-                    *_read_series(log, column), color=colour, linewidth=1.2, marker="o", ms=2, label=shortened(label)
+                    *_read_series(log, column),
+                    color=colour,
+                    linewidth=1.2,
+                    marker="o",
+                    ms=2,
+                    label=truncate_text(label),
                 )
         axes.plot(steps, values, color=INK, label="mean" if class_columns else metric_name(name), marker="o", ms=2.5)
         if best_step in steps:
@@ -149,7 +154,7 @@ def _choose_per_case_metric(run: RunData) -> str:
 def plot_distribution(run: RunData) -> str:
     """Return box plots of a metric, overall and per class, with the trivial baselines; empty below two cases."""
     name = _choose_per_case_metric(run)
-    class_columns = run.results.list_class_parts(name)
+    class_columns = run.results.list_class_values(name)
     columns = {name: metric_name(name)}
     if 0 < len(class_columns) <= _MAX_BOXES:
         columns = {name: "mean"} | {column: label for label, column in class_columns.items()}
@@ -163,7 +168,7 @@ def plot_distribution(run: RunData) -> str:
             colour = (run.colour(label) if column != name else None) or ACCENT
             draw_points(axes, row, run.values(column), colour, jitter)
         _draw_baselines(axes, run, list(columns))
-        axes.set_yticks(range(len(columns)), [shortened(label, 32) for label in columns.values()])
+        axes.set_yticks(range(len(columns)), [truncate_text(label, 32) for label in columns.values()])
         axes.set_ylim(len(columns) - 0.4, -0.6)
         axes.grid(axis="y", visible=False)
         axes.set_xlabel(f"{metric_name(name)} per case")

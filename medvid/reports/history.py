@@ -6,8 +6,8 @@ from typing import Any
 
 from medvid.formatting import as_float, counted, duration
 from medvid.reports.rundata import RunData
-from medvid.runs.weights import initial_weights
-from medvid_core.errors import quoted
+from medvid.runs.weights import read_initial_weights
+from medvid_core.errors import shell_quote
 
 Facts = list[tuple[str, object]]
 
@@ -22,7 +22,7 @@ def describe_training(run: RunData) -> list[str]:
     phrases = [f"{output.name}: {output.task.replace('_', ' ')}" for output in run.outputs if run.others]
     if preset := run.record.get("preset"):
         phrases.append(f"preset {preset}")
-    phrases.append(f"weights: {initial_weights(run.record.get('weights'), run.record)['name']}")
+    phrases.append(f"weights: {read_initial_weights(run.record.get('weights'), run.record)['name']}")
     if num_parameters := model.get("parameters"):
         phrases.append(
             f"{num_parameters / 1e6:.2f} M parameters"
@@ -55,7 +55,7 @@ def list_origin(run: RunData) -> Facts:
     command = record.get("command")
     memory_mib = as_float(record.get("peak_memory_mib"))
     return [
-        ("command", " ".join(map(quoted, command)) if isinstance(command, list) else command),
+        ("command", " ".join(map(shell_quote, command)) if isinstance(command, list) else command),
         ("model", f"{model.get('name', '')} {model.get('version', '')}".strip()),
         ("started from", weights.get("name")),
         ("terms of those weights", weights.get("terms")),

@@ -9,8 +9,8 @@ import math
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from medvid.evaluation.analysis.measurements import FLAT, Measurement, Range, is_minor, measurements_of
-from medvid.formatting import in_brackets, metric_name, number
+from medvid.evaluation.analysis.measurements import FLAT_SLOPE, Measurement, Range, analyse_measurements, is_minor
+from medvid.formatting import format_with_interval, metric_name, number
 from medvid.reports.names import name_measured
 from medvid.reports.render.tables import Table
 from medvid.reports.rundata import RunData
@@ -30,7 +30,7 @@ def _is_minor(measurement: Measurement) -> bool:
 
 
 def _format_slope(measurement: Measurement) -> str:
-    return in_brackets(measurement.slope, measurement.low, measurement.high)
+    return format_with_interval(measurement.slope, measurement.low, measurement.high)
 
 
 def format_measurements(measurements: Sequence[Measurement]) -> list[str]:
@@ -79,7 +79,7 @@ def _describe_distortion(measurement: Measurement) -> str:
     if measurement.pulled_to_mean:
         return f"extremes are pulled to the mean of {format_value(mean)}. {examples}"
     slope_of_examples = (high.predicted - low.predicted) / (high.true - low.true)
-    return f"{by_slope} {examples}" if slope_of_examples < (0 if is_reversed else FLAT) else by_slope
+    return f"{by_slope} {examples}" if slope_of_examples < (0 if is_reversed else FLAT_SLOPE) else by_slope
 
 
 def _format_range(value_range: Range) -> str:
@@ -127,7 +127,7 @@ def tabulate_measured(run: RunData) -> list[Table]:
     def with_unit(measurement: Measurement) -> str:
         return name_measured(run, measurement.name, " from masks") if measurement.from_masks else measurement.name
 
-    return measurement_tables(measurements_of(run.scored, run.outputs), with_unit)
+    return measurement_tables(analyse_measurements(run.scored, run.outputs), with_unit)
 
 
 def write_measurements(folder: Path, measurements: Sequence[Measurement]) -> None:

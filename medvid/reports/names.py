@@ -4,8 +4,8 @@ import re
 from collections.abc import Sequence
 
 from medvid.formatting import joined, metric_name, name_quantity
-from medvid.measuring.vocabulary import term
-from medvid.prediction.colours import foreground, palette, to_hex
+from medvid.measuring.vocabulary import find_term
+from medvid.prediction.colours import name_foreground_classes, palette, to_hex
 from medvid.reports.rundata import RunData
 from medvid_core.tasks import task_of
 
@@ -22,14 +22,14 @@ def name_class(run: RunData, label: str) -> str:
 
 def name_structure(label: str) -> str:
     """Return the name of a mask class, spelt out if it is a structure of the vocabulary."""
-    entry = term(label, "structure")
+    entry = find_term(label, "structure")
     return f"{entry.meaning} ({label})" if entry and entry.meaning.lower() != label.lower() else label
 
 
 def list_colours(classes: Sequence[str]) -> dict[str, str]:
     """Return the colour of each class of masks but the background, by its full name."""
     colours = palette(len(classes))
-    return {name_structure(label): to_hex(colours[value]) for value, label in foreground(classes).items()}
+    return {name_structure(label): to_hex(colours[value]) for value, label in name_foreground_classes(classes).items()}
 
 
 def name_number(run: RunData, column: str) -> str:

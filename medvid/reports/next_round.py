@@ -8,9 +8,9 @@ from typing import Any
 from medvid.cohort.omitted import interleave_patients
 from medvid.evaluation.scored import Scored
 from medvid.settings.origins import COMMAND_LINE, read_origins
-from medvid.settings.parsing import quoted_setting, read_config_file
+from medvid.settings.parsing import quote_setting, read_config_file
 from medvid_core.data.cases import Case
-from medvid_core.errors import quoted
+from medvid_core.errors import shell_quote
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import Settings
 
@@ -32,12 +32,12 @@ def describe_next_round(scored: Scored) -> dict[str, Any]:
     origins = read_origins(scored.record)
     explicit_settings = {key: value for key, value in settings.items() if origins.get(key) == COMMAND_LINE}
     repeated = [
-        quoted_setting(key, explicit_settings[key]) for key in explicit_settings if key.startswith(_REPEATED_SETTINGS)
+        quote_setting(key, explicit_settings[key]) for key in explicit_settings if key.startswith(_REPEATED_SETTINGS)
     ]
     entry = {
         "videos": {video.case_id: video.group_id for video in videos},
         "commands": list(_list_annotate_commands(run, settings, explicit_settings, videos)),
-        "then": " ".join(["medvid-run --weights", quoted(run), "--data FOLDER", *repeated]),
+        "then": " ".join(["medvid-run --weights", shell_quote(run), "--data FOLDER", *repeated]),
     }
     return {"to_outline": entry}
 
@@ -53,7 +53,7 @@ def _list_annotate_commands(
 ) -> Iterator[str]:
     """Yield a command for each folder that holds some of the videos."""
     options = [
-        quoted_setting(key, explicit_settings[key])
+        quote_setting(key, explicit_settings[key])
         for key in explicit_settings
         if key.startswith("dataset.") and key != "dataset.root"
     ]
@@ -61,8 +61,10 @@ def _list_annotate_commands(
     names_by_source = defaultdict[tuple[str, ...], list[str]](list)
     for video in videos:
         if extra_folder and video.case_id.startswith("unlabelled/"):
-            names_by_source[(quoted(Path(extra_folder)),)].append(video.case_id.removeprefix("unlabelled/"))
+            names_by_source[(shell_quote(Path(extra_folder)),)].append(video.case_id.removeprefix("unlabelled/"))
         else:
-            names_by_source[(quoted(Path(settings["dataset.root"])), *options)].append(video.case_id)
+            names_by_source[(shell_quote(Path(settings["dataset.root"])), *options)].append(video.case_id)
     for source, names in names_by_source.items():
-        yield " ".join(["medvid-run annotate", *source, "--page --model", quoted(run), "--only", *map(quoted, names)])
+        yield " ".join(
+            ["medvid-run annotate", *source, "--page --model", shell_quote(run), "--only", *map(shell_quote, names)]
+        )

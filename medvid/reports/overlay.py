@@ -10,14 +10,14 @@ from av.error import FFmpegError
 from PIL import Image
 
 from medvid.evaluation.scored import Scored
-from medvid.measuring.beat import beat_obstacle, duration, named_frames
-from medvid.measuring.vocabulary import term
-from medvid.media.held import FRAMES_AT_ONCE, hold_frames
-from medvid.media.text import iterate_shown
+from medvid.measuring.beat import beat_obstacle, get_annotated_ed_es_frames, get_duration_s
+from medvid.measuring.vocabulary import find_term
+from medvid.media.held import FRAMES_PER_READ, cache_frames
+from medvid.media.text import iterate_redacted_frames
 from medvid.prediction.blocks import FrameBlock
-from medvid.prediction.colours import foreground
-from medvid.prediction.drawing import Bytes, resize_image, with_prediction
-from medvid.prediction.order import has_segments, read_orders
+from medvid.prediction.class_order import has_segments, read_orders
+from medvid.prediction.colours import name_foreground_classes
+from medvid.prediction.drawing import Bytes, overlay_prediction, resize_image
 from medvid.prediction.results import Predicted
 from medvid.prediction.segments import Timeline, make_timelines
 from medvid.prediction.writing import read_mask
@@ -33,29 +33,29 @@ from medvid.reports.playback import (
     describe_video,
     write_playback,
 )
-from medvid.reports.ranking import best_and_worst
+from medvid.reports.ranking import select_best_and_worst
 from medvid.reports.render.captions import draw_captioned, draw_captioned_strip, list_caption_lines
 from medvid.reports.render.draw import (
-    LARGEST,
+    MAX_STILL_SIDE,
+    MAX_VIDEO_SIDE,
+    MIN_STILL_SIDE,
+    MIN_VIDEO_SIDE,
     NUM_STILLS,
-    SHORTEST,
-    STILL_LONGEST,
-    STILL_SIDE,
     Still,
-    fitted_size,
-    strip,
+    compute_display_size,
+    draw_strip,
 )
 from medvid.reports.render.previews import TIME_LAPSE_FPS, choose_preview_frames
 from medvid.reports.render.video import VideoWriter
-from medvid.reports.studies import leading
-from medvid.system.file_names import safe_names
+from medvid.reports.studies import choose_leading_video
+from medvid.system.file_names import make_safe_names
 from medvid_core.data.cases import Case
-from medvid_core.data.readers import image_size, portions, read_case_masks
-from medvid_core.errors import DataError, MedvidError, trouble
+from medvid_core.data.readers import image_size, read_case_masks, split_into_chunks
+from medvid_core.errors import DataError, MedvidError, describe_system_error
 from medvid_core.io.json import write_json
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import masks_of, task_of
+from medvid_core.tasks import find_mask_output, task_of
 
 FOLDER = "overlays"
 MAX_REPORT_FRAMES = 64
@@ -127,7 +127,7 @@ def _join_frames(
     """Yield frames of this height and width, with these predicted masks and the annotated ones."""
     truths = _read_truths(case, frame_indices, size)
     for number, image, mask, truth in zip(
-        frame_indices, iterate_shown(case, frame_indices), masks, truths, strict=True
+        frame_indices, iterate_redacted_frames(case, frame_indices), masks, truths, strict=True
     ):
         if image.shape[:2] != size:
             raise DataError(
@@ -139,7 +139,7 @@ def _join_frames(
 
 def _read_truths(case: Case, frame_indices: Sequence[int], size: tuple[int, int]) -> Iterator[Bytes | None]:
     """Yield the annotated mask of each frame, or None. Masks are read in chunks, to limit memory."""
-    for chunk in portions(case.streams["video"], frame_indices, FRAMES_AT_ONCE):
+    for chunk in split_into_chunks(case.streams["video"], frame_indices, FRAMES_PER_READ):
         labelled = [number for number in chunk if case.is_labelled(number)]
         truths = dict(zip(labelled, read_case_masks(case, labelled, size)[0], strict=True))
         yield from map(truths.get, chunk)
@@ -150,23 +150,29 @@ def name_phases(case: Case, classes: Sequence[str]) -> dict[int, str]:
 
     They come from the data set's metadata or, where possible, from the annotated area of the left ventricle.
     """
-    phase_frames = named_frames(case)
-    cavities = [value for value, label in foreground(classes).items() if term(label) == term("lv")]
+    phase_frames = get_annotated_ed_es_frames(case)
+    cavities = [
+        value for value, label in name_foreground_classes(classes).items() if find_term(label) == find_term("lv")
+    ]
     annotated = [frame for frame in phase_frames or range(case.frames) if case.is_labelled(frame)]
     if len(cavities) == 1 and (len(annotated) == 2 or len(annotated) == case.frames <= MAX_REPORT_FRAMES):
         size = image_size(case.streams["video"])
         areas = np.array([(read_case_masks(case, [frame], size)[0] == cavities[0]).sum() for frame in annotated])
         # The area to the power 1.5 approximates the volume.
-        if 0 < areas.min() < areas.max() and (len(annotated) == 2 or not beat_obstacle(areas**1.5, duration(case))):
+        if 0 < areas.min() < areas.max() and (
+            len(annotated) == 2 or not beat_obstacle(areas**1.5, get_duration_s(case))
+        ):
             phase_frames = annotated[areas.argmax()], annotated[areas.argmin()]  # metadata sometimes swap the two
     return dict(zip(phase_frames, ("end diastole", "end systole"), strict=False))
 
 
-def draw_still(frame: ShownFrame, num_classes: int, aspect: float, phase: str = "", side: int = STILL_LONGEST) -> Still:
+def draw_still(
+    frame: ShownFrame, num_classes: int, aspect: float, phase: str = "", side: int = MAX_STILL_SIDE
+) -> Still:
     """Return a small copy of a frame with and without its masks, labelled with its ``phase`` or else its number."""
     height, width = frame.image.shape[:2]
-    image = resize_image(frame.image, fitted_size(height, width, STILL_SIDE, side, aspect))
-    overlay = with_prediction(image, frame.predicted, num_classes, frame.truth)
+    image = resize_image(frame.image, compute_display_size(height, width, MIN_STILL_SIDE, side, aspect))
+    overlay = overlay_prediction(image, frame.predicted, num_classes, frame.truth)
     label = (phase or f"frame {frame.number}") + ("" if frame.truth is not None else ", not annotated")
     return Still(label, image, overlay)
 
@@ -181,21 +187,21 @@ def _write_overlay(blocks: Iterable[FrameBlock], case: Case, stem: Path, names: 
     video = Path(f"{stem}.webm")
     strip_path = Path(f"{stem}.png")
     aspect = case.shown_aspect
-    size = fitted_size(*image_size(case.streams["video"]), SHORTEST, MAX_REPORT_SIDE, aspect)
+    size = compute_display_size(*image_size(case.streams["video"]), MIN_VIDEO_SIDE, MAX_REPORT_SIDE, aspect)
     with _make_writer(video, case, shown) as writer:
         for frame in iterate_shown_frames(blocks, case, shown):
-            writer.append(with_prediction(resize_image(frame.image, size), frame.predicted, len(names), frame.truth))
+            writer.append(overlay_prediction(resize_image(frame.image, size), frame.predicted, len(names), frame.truth))
             if frame.number in still_indices:
                 stills.append(draw_still(frame, len(names), aspect, phases.get(frame.number, "")))
                 annotated_areas[frame.number] = -1 if frame.truth is None else int(np.count_nonzero(frame.truth))
-    strip(stills).save(strip_path, compress_level=_PNG_LEVEL)
+    draw_strip(stills).save(strip_path, compress_level=_PNG_LEVEL)
     # The poster is the end-diastolic frame, or else the still with the largest annotated area.
     poster = next(iter(phases), max(annotated_areas, key=annotated_areas.__getitem__))
     entry = _make_index_entry(case, video, strip_path, shown, writer.fps)
     return {**entry, "shows": "masks", "poster": poster - shown.start, "phase": phases.get(poster, "")}
 
 
-@hold_frames()
+@cache_frames()
 def _write_captions(
     case: Case, scored: ScoredCase, stem: Path, outputs: Sequence[OutputSpec], timelines: Sequence[Timeline] = ()
 ) -> dict[str, Any]:
@@ -203,7 +209,7 @@ def _write_captions(
 
     With timelines, these are written too, and the video is a small one that spans the whole case.
     """
-    case = leading(case, scored)
+    case = choose_leading_video(case, scored)
     shown = (
         choose_preview_frames(case, timelines, _REPORT_TIME_LAPSE_FRAMES) if timelines else choose_report_frames(case)
     )
@@ -252,7 +258,7 @@ def write_overlays(scored: Scored) -> list[dict[str, Any]]:
     rows = scored.rows
     scorer = scored.scorer
     metric = scorer.metrics[0].name
-    best, worst = best_and_worst(rows, metric, scored.metrics[metric], scorer.settings.overlays, scorer.others)
+    best, worst = select_best_and_worst(rows, metric, scored.metrics[metric], scorer.settings.overlays, scorer.others)
     cases_by_id = {case.case_id: case for case in scored.cases}
     values = {row["case_id"]: row.get(metric) for row in rows}
     predictions = {row["case_id"]: row.scored for row in rows if row.scored is not None}  # other than masks
@@ -260,7 +266,7 @@ def write_overlays(scored: Scored) -> list[dict[str, Any]]:
     directory.mkdir(parents=True, exist_ok=True)
     index: list[dict[str, Any]] = []
     kinds = ["best"] * len(best) + ["worst"] * len(worst)
-    examples = list(zip([*best, *worst], kinds, safe_names([*best, *worst]), strict=True))
+    examples = list(zip([*best, *worst], kinds, make_safe_names([*best, *worst]), strict=True))
     for case_id, kind, name in scored.progress.track(examples, "overlays"):
         case = cases_by_id[case_id]
         prediction = predictions.get(case_id)
@@ -279,7 +285,7 @@ def write_overlays(scored: Scored) -> list[dict[str, Any]]:
             elif "timeline" not in entry:
                 entry |= _write_captions(case, predictions[case_id], directory / name, scorer.others)
         except (MedvidError, OSError, FFmpegError) as error:
-            if trouble(error):
+            if describe_system_error(error):
                 raise
             scored.progress.say(f"overlay of {case_id} left out: {error}")
             entry["problem"] = str(error)
@@ -302,18 +308,18 @@ def write_predicted(predicted: Predicted) -> None:
     scored = predicted.scored
     timelines = predicted.prediction.shown_timelines
     needs_no_drawing = all(has_segments(output) or task_of(output).belongs_to == "clip" for output in predicted.outputs)
-    if scored is not None and not masks_of(predicted.outputs):
-        case = leading(case, scored)
+    if scored is not None and not find_mask_output(predicted.outputs):
+        case = choose_leading_video(case, scored)
     is_long = needs_no_drawing and case.frames > _LONG_VIDEO_FRAMES
     if is_long and scored and timelines:
         video = copy_recording(folder / RECORDING, case)
         if video:
-            (image,) = iterate_shown(case, [case.frames // 2])
+            (image,) = iterate_redacted_frames(case, [case.frames // 2])
             _write_poster(image, folder / POSTER, case.shown_aspect)
             write_playback(folder / TIMELINE, case, timelines, video)
             return
     shown = choose_preview_frames(case, timelines, _TIME_LAPSE_FRAMES) if is_long else range(case.frames)
-    if masks := masks_of(predicted.outputs):
+    if masks := find_mask_output(predicted.outputs):
         _write_predicted_masks(predicted, masks)
     else:
         assert scored is not None
@@ -321,7 +327,7 @@ def write_predicted(predicted: Predicted) -> None:
         if is_long:
             extra_lines.append("time-lapse")
         images = draw_captioned(
-            case, scored, predicted.outputs, shown, MAX_REPORT_SIDE if is_long else LARGEST, extra_lines
+            case, scored, predicted.outputs, shown, MAX_REPORT_SIDE if is_long else MAX_VIDEO_SIDE, extra_lines
         )
         _write_video_and_poster(folder, case, shown, images, poster=shown[0])
     if timelines:
@@ -345,8 +351,8 @@ def _write_predicted_masks(predicted: Predicted, masks: OutputSpec) -> None:
     case = predicted.case
     shown = range(case.frames)
     source_size = image_size(case.streams["video"])
-    size = fitted_size(*source_size, SHORTEST, LARGEST, case.shown_aspect)
-    plain_size = fitted_size(*source_size, 1, MAX_REPORT_SIDE, case.shown_aspect)
+    size = compute_display_size(*source_size, MIN_VIDEO_SIDE, MAX_VIDEO_SIDE, case.shown_aspect)
+    plain_size = compute_display_size(*source_size, 1, MAX_REPORT_SIDE, case.shown_aspect)
     counts = predicted.prediction.pixels
     poster = 0 if counts is None else int(counts[:, 1:].sum(1).argmax())
 
@@ -360,7 +366,7 @@ def _write_predicted_masks(predicted: Predicted, masks: OutputSpec) -> None:
             plain_writer.append(plain)
         if frame.number == poster:
             _write_poster(plain, folder / PLAIN_POSTER)
-        return with_prediction(resize_image(frame.image, size), frame.predicted, len(masks.classes), frame.truth)
+        return overlay_prediction(resize_image(frame.image, size), frame.predicted, len(masks.classes), frame.truth)
 
     with _make_writer(folder / PLAIN_VIDEO, case, shown) as plain_writer:
         frames = _join_frames(case, shown, map(read, shown), source_size)
@@ -382,5 +388,5 @@ def _write_video_and_poster(
 
 
 def _write_poster(image: Bytes, path: Path, aspect: float = 1.0) -> None:
-    size = fitted_size(image.shape[0], image.shape[1], 1, MAX_REPORT_SIDE, aspect)
+    size = compute_display_size(image.shape[0], image.shape[1], 1, MAX_REPORT_SIDE, aspect)
     Image.fromarray(resize_image(image, size)).save(path, quality=_JPEG_QUALITY)

@@ -28,7 +28,7 @@ _MEASUREMENT_COLUMNS = (
 
 def list_absent_classes(run: RunData) -> list[str]:
     """Return the classes of the headline metric that occur in no scored case; none if that is true of all classes."""
-    classes = list(run.results.list_class_parts(run.headline))
+    classes = list(run.results.list_class_values(run.headline))
     absent = [label for label in classes if label in run.absent]
     return absent if absent != classes else []
 
@@ -39,7 +39,7 @@ def exclude_classes(run: RunData, absent: Sequence[str]) -> RunData:
     An absent class scores 1 merely for not being predicted, which would inflate the mean.
     """
     name = run.headline
-    columns = [column for label, column in run.results.list_class_parts(name).items() if label not in absent]
+    columns = [column for label, column in run.results.list_class_values(name).items() if label not in absent]
 
     def average(values: Mapping[str, Any]) -> dict[str, Any]:
         class_values = [as_float(values.get(column)) for column in columns]
@@ -58,9 +58,9 @@ def list_titles(run: RunData) -> dict[str, str]:
     """Return the columns of the headline, of its classes and of the measurements, each with its title."""
     class_prefix = f"{name_class(run, run.mask_classes[0])}: " if len(run.mask_classes) == 1 and not run.others else ""
     titles = {run.headline: class_prefix + name_number(run, run.headline)}
-    metric = next(filter(run.results.list_class_parts, (run.headline, *_PER_CLASS_METRICS)), "")
+    metric = next(filter(run.results.list_class_values, (run.headline, *_PER_CLASS_METRICS)), "")
     class_metric_title = "Sensitivity" if metric in ("recall", "balanced-accuracy") else name_number(run, metric)
-    labels = [label for label in run.results.list_class_parts(metric) if label not in run.absent]
+    labels = [label for label in run.results.list_class_values(metric) if label not in run.absent]
     class_titles = {
         f"{metric}/{label}": f"{name_class(run, label)}: {class_metric_title}" for label in labels[:MAX_CLASS_ROWS]
     }

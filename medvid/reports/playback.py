@@ -12,7 +12,7 @@ from medvid.media.text import hide_text
 from medvid.media.video import frame_times
 from medvid.prediction.segments import Timeline
 from medvid.reports.render.pages import render
-from medvid.reports.render.previews import draw_segment_pictures, time_frames
+from medvid.reports.render.previews import compute_frame_times, draw_segment_thumbnails
 from medvid.reports.render.timeline import choose_cards, render_cards, render_timeline
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
@@ -57,9 +57,9 @@ def make_player(locate: Locate, video: str, poster: str) -> Player:
 
 
 def describe_video(path: Path, case: Case, frames: Sequence[int], times_s: Sequence[float] = ()) -> dict[str, Any]:
-    """Return the ``video`` for `write_playback`; see `time_frames`."""
+    """Return the ``video`` for `write_playback`; see `compute_frame_times`."""
     is_time_lapse = len(frames) < case.frames
-    return {"file": path.name, "times": time_frames(case, frames, times_s), "is_time_lapse": is_time_lapse}
+    return {"file": path.name, "times": compute_frame_times(case, frames, times_s), "is_time_lapse": is_time_lapse}
 
 
 def copy_recording(path: Path, case: Case) -> dict[str, Any]:
@@ -80,7 +80,7 @@ def write_playback(path: Path, case: Case, timelines: Sequence[Timeline], video:
     for index, timeline in enumerate(timelines):
         if not video or not choose_cards(timeline):  # there are no cards if, for example, no instant was found
             continue
-        sheet, shape = draw_segment_pictures(case, timeline)
+        sheet, shape = draw_segment_thumbnails(case, timeline)
         file = path.with_suffix(f".{index}.jpg")
         file.write_bytes(sheet)
         entries[index] |= {"sheet": file.name, "shape": shape}

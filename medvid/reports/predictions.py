@@ -11,22 +11,22 @@ from pathlib import Path
 import numpy as np
 from markupsafe import Markup
 
-from medvid.evaluation.decisions import confusion_of
+from medvid.evaluation.decisions import count_class_confusions
 from medvid.formatting import as_float, counted, number
 from medvid.measuring.reasons import BY_CAMUS
-from medvid.measuring.vocabulary import term
+from medvid.measuring.vocabulary import find_term
 from medvid.prediction.lesions.following import THRESHOLDS
 from medvid.reports.names import name_measured
 from medvid.reports.render import figures
 from medvid.reports.render.tables import Table
 from medvid.reports.rundata import Row, RunData
-from medvid.statistics.agreement import agreement, list_pairs
-from medvid.system.file_names import safe_names
+from medvid.statistics.agreement import compute_agreement, list_pairs
+from medvid.system.file_names import make_safe_names
 from medvid_core.arrays import Floats, Integers
 from medvid_core.io.tables import write_rows
 from medvid_core.metrics import Metric
 from medvid_core.runs.stored import StoredRun
-from medvid_core.tasks import masks_of, task_of
+from medvid_core.tasks import find_mask_output, task_of
 
 _OUTLINE_METRICS = {"dice": "Dice", "assd": "Mean distance", "hausdorff": "Hausdorff distance"}
 
@@ -69,7 +69,7 @@ def show_predictions(run: RunData) -> Predictions:
 
 def _plot_pixels(run: RunData) -> list[Markup]:
     """Return the confusion matrix of the pixels of masks."""
-    masks = masks_of(run.outputs)
+    masks = find_mask_output(run.outputs)
     if masks is None or run.pixels is None:
         return []
     alt = f"Confusion matrix of the pixels of {masks.name}"
@@ -98,11 +98,13 @@ def _plot_agreement(run: RunData, names: Sequence[str]) -> list[Markup]:
 def write_confusions(run: RunData) -> None:
     """Write the confusion matrix of each output; if there are several, the files have the names of their outputs."""
     matrices = {
-        output: confusion_of(output, run.answers) for output in run.others if task_of(output).exclusive and run.answers
+        output: count_class_confusions(output, run.answers)
+        for output in run.others
+        if task_of(output).exclusive and run.answers
     }
-    if (masks := masks_of(run.outputs)) and run.pixels is not None:
+    if (masks := find_mask_output(run.outputs)) and run.pixels is not None:
         matrices = {replace(masks, classes=masks.mask_classes): run.pixels, **matrices}
-    names = safe_names([output.name for output in matrices])
+    names = make_safe_names([output.name for output in matrices])
     for name, (output, counts) in zip(names, matrices.items(), strict=True):
         write_confusion(run.directory, f"-{name}" if len(matrices) > 1 else "", counts, output.classes)
 
@@ -119,7 +121,7 @@ def _tabulate_heart(run: RunData) -> list[Table]:
     """Return the tables of outlines and of volumes; none unless the ventricle was scored at both ED and ES."""
     if math.isnan(run.result("dice-ed/epicardium")):
         return []
-    names = {entry.name: name for name in run.mask_classes if (entry := term(name, "structure"))}
+    names = {entry.name: name for name in run.mask_classes if (entry := find_term(name, "structure"))}
     structures = {"cavity": names["lv"], "epicardium": "epicardium", "atrium": names.get("la")}
     outlines = [
         [title, *(_format_ed_and_es(run, metric, structure) for metric in _OUTLINE_METRICS)]
@@ -162,7 +164,7 @@ def _format_agreement(run: RunData, column: str, reference: str) -> list[str]:
     columns = (reference or f"{column}/true", f"{column}/predicted")
     pairs = np.array([[as_float(row.get(name)) for name in columns] for row in run.scored])
     count = np.isfinite(pairs).all(1).sum()
-    statistics = agreement("error", pairs)
+    statistics = compute_agreement("error", pairs)
     if not count:
         return []
     bias = statistics["error/bias"]
@@ -203,7 +205,7 @@ def _show_lesion_curves(run: RunData) -> list[Markup]:
             # The curve runs from the highest threshold to the lowest, without the operating point.
             axis_labels = (unit, "share of lesions found")
             plot = figures.plot_froc(false_alarms[-2::-1], sensitivity[-2::-1], operating_point, axis_labels, title)
-            indices = figures.few(int(np.count_nonzero(sensitivity[:-1])), 8)
+            indices = figures.subsample_indices(int(np.count_nonzero(sensitivity[:-1])), 8)
             columns = (sensitivity, false_alarms, marked_fraction)
             cells = [[f"{THRESHOLDS[index]:g}", *(number(rates[index], 2) for rates in columns)] for index in indices]
             table = Table(title, ["threshold", "found", unit, "empty frames marked"], cells)

@@ -34,7 +34,7 @@ def score_for_ranking(
     return math.nan if prediction is None else task_of(outputs[0]).fit(outputs[0], prediction)
 
 
-def best_and_worst(
+def select_best_and_worst(
     rows: Sequence[CaseRow], metric: str, higher_is_better: bool, count: int, outputs: Sequence[OutputSpec] = ()
 ) -> tuple[list[str], list[str]]:
     """Return the ids of the best and of the worst cases (see `score_for_ranking`), without overlap."""
@@ -51,7 +51,7 @@ def list_worst(
     """Return the ids of the worst cases, without those that tie with the best case."""
     scores = {case_id: value for value, case_id in _rank(rows, metric, higher_is_better, outputs)}
     highest = max(scores.values(), default=math.nan)
-    _, worst = best_and_worst(rows, metric, higher_is_better, count, outputs)
+    _, worst = select_best_and_worst(rows, metric, higher_is_better, count, outputs)
     return [case_id for case_id in worst if scores[case_id] < highest]
 
 

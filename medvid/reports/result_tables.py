@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from medvid.evaluation.results import Difference, Results, Row, Value
-from medvid.formatting import UNDEFINED, counted, in_brackets, metric_name, number
+from medvid.formatting import UNDEFINED, counted, format_with_interval, metric_name, number
 from medvid.reports.render.tables import Table
 from medvid.statistics.intervals import has_width
 
@@ -21,7 +21,7 @@ UNDIRECTED_SUFFIXES = (
 
 def format_value(value: Value) -> str:
     """Return ``0.912 (0.880 to 0.944) ± 0.004``, without the interval or the deviation where there is none."""
-    text = in_brackets(value.value, value.low, value.high)
+    text = format_with_interval(value.value, value.low, value.high)
     return text if math.isnan(value.deviation) else f"{text} ± {number(value.deviation)}"
 
 
@@ -65,7 +65,7 @@ def tabulate_rows[RowT: Row](
 
     Args:
         results: the rows and baselines.
-        names: the names of the values, such as `Results.main`, or those of `Results.list_class_parts`.
+        names: the names of the values, such as `Results.main`, or those of `Results.list_class_values`.
         title: the title of the table.
         heading: the heading of the first column.
         columns: further columns before the values, each with the function that formats its cell. Baselines have none.
@@ -134,7 +134,7 @@ def tabulate_differences(results: Results[Row], names: Sequence[str], title: str
 
 def _format_difference(difference: Difference) -> list[str]:
     return [
-        in_brackets(difference.difference, difference.low, difference.high),
+        format_with_interval(difference.difference, difference.low, difference.high),
         format_p_value(difference.p_value),
         format_p_value(difference.p_holm),
         f"{difference.discordant} of {difference.patients}",

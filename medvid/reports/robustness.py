@@ -9,12 +9,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from medvid.evaluation.analysis.estimate import BAD_DICE, GOOD_DICE
+from medvid.evaluation.analysis.quality_estimate import BAD_DICE, GOOD_DICE
 from medvid.evaluation.analysis.score_loss import is_large_loss
 from medvid.formatting import as_float, counted, joined, metric_name, number
 from medvid.reports.render.bars import Bar, make_bars
 from medvid.reports.rundata import RunData
-from medvid.statistics.permutation import SIGNIFICANT, holm
+from medvid.statistics.permutation import SIGNIFICANCE_LEVEL, holm
 
 _MIN_CONCLUSIVE_PATIENTS = 20
 
@@ -29,14 +29,16 @@ def list_harmful_changes(robustness: Mapping[str, Any]) -> list[str]:
     ]
 
 
-def _list_breaks(robustness: Mapping[str, Any]) -> list[str]:
+def _list_significant_harms(robustness: Mapping[str, Any]) -> list[str]:
     """Return the harmful changes that cannot be chance: predictions or the score are missing, or Holm's p is small."""
     changes = robustness["changes"]
     p_values = holm({name: entry.get("p_value", 1.0) for name, entry in changes.items()})
     return [
         name
         for name in list_harmful_changes(robustness)
-        if changes[name]["unanswered"] or math.isnan(as_float(changes[name]["changed"])) or p_values[name] < SIGNIFICANT
+        if changes[name]["unanswered"]
+        or math.isnan(as_float(changes[name]["changed"]))
+        or p_values[name] < SIGNIFICANCE_LEVEL
     ]
 
 
@@ -48,7 +50,7 @@ def describe_changes(robustness: Mapping[str, Any]) -> str:
     def list_values(names: Sequence[str]) -> str:
         return joined([f"{name} ({_format_change(changes[name])})" for name in names])
 
-    significant = _list_breaks(robustness)
+    significant = _list_significant_harms(robustness)
     unproven = list_values([name for name in list_harmful_changes(robustness) if name not in significant])
     if significant:
         clauses = [f"The model breaks on videos that are {list_values(significant)}, against {reference}"]

@@ -12,19 +12,27 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from medvid.evaluation.analysis.finished import read_pixels, read_with_alarms
-from medvid.evaluation.results import Results, Value, metric_of, read_results
+from medvid.evaluation.results import Results, Value, get_metric_name, read_results
 from medvid.evaluation.results import Row as ResultRow
 from medvid.formatting import as_float, metric_name
 from medvid.measuring.reasons import IMPLAUSIBLE, WITHHELD
 from medvid.prediction.colours import palette, to_hex
-from medvid.statistics.intervals import SHARES, bound_share, bounds_of, cut, deviation, has_width, mean_interval
+from medvid.statistics.intervals import (
+    PROPORTION_METRICS,
+    clip_interval,
+    fall_back_to_wilson,
+    find_value_range,
+    has_width,
+    mean_interval,
+    sample_std,
+)
 from medvid_core.arrays import Integers
 from medvid_core.errors import DataError
 from medvid_core.io.json import parse_json
 from medvid_core.metrics import ScoredCase
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import masks_of, task_of, without_masks
+from medvid_core.tasks import find_mask_output, list_non_mask_outputs, task_of
 
 if TYPE_CHECKING:
     from medvid.evaluation.scored import Scored
@@ -114,27 +122,29 @@ class RunData:
         is_binary = set(case_values) <= {0.0, 1.0}
         if len(case_values) < 2 or is_binary or not math.isclose(mean, value.value, rel_tol=1e-6, abs_tol=1e-9):
             return value
-        value = dataclasses.replace(value, deviation=deviation(case_values))
+        value = dataclasses.replace(value, deviation=sample_std(case_values))
         if has_width(value.low, value.high):
             return value
         values_by_patient: dict[str, list[float]] = {}
         for row in self.scored:
             values_by_patient.setdefault(_name_patient(row), []).append(row.get(name, math.nan))
-        interval = cut(mean_interval(values_by_patient), bounds_of(case_values, self.higher_is_better(name)))
+        interval = clip_interval(
+            mean_interval(values_by_patient), find_value_range(case_values, self.higher_is_better(name))
+        )
         if self._is_proportion(name):
-            interval = bound_share(interval, interval.groups)
+            interval = fall_back_to_wilson(interval, interval.groups)
         if interval.groups < _MIN_PATIENTS_FOR_INTERVAL:
             return value
         return dataclasses.replace(value, low=interval.low, high=interval.high)
 
     def _is_proportion(self, column: str) -> bool:
         """Return whether a column is a proportion, overall or for one output or class, rather than a raw count."""
-        metric = metric_of(column)
+        metric = get_metric_name(column)
         proportions = {metric}
         for output in self.outputs:
             for prefix in (metric, f"{metric}/{output.name}"):
                 proportions |= {prefix, *(f"{prefix}/{name}" for name in output.classes)}
-        return metric in SHARES and column in proportions
+        return metric in PROPORTION_METRICS and column in proportions
 
     @property
     def metrics(self) -> dict[str, bool]:
@@ -165,12 +175,12 @@ class RunData:
     @property
     def others(self) -> list[OutputSpec]:
         """All outputs other than masks."""
-        return list(without_masks(self.outputs))
+        return list(list_non_mask_outputs(self.outputs))
 
     @property
     def mask_classes(self) -> list[str]:
         """Class names of the masks: one if binary, else background first; empty without masks."""
-        masks = masks_of(self.outputs)
+        masks = find_mask_output(self.outputs)
         return [] if masks is None else list(masks.classes)
 
     @property
@@ -189,7 +199,7 @@ class RunData:
     def columns(self) -> dict[str, None]:
         """The names of all result columns, as an ordered set."""
         names = [*(self.record.get("results") or {}), *(name for row in self.rows[:1] for name in row)]
-        return dict.fromkeys(name for name in names if metric_of(name) in self.metrics)
+        return dict.fromkeys(name for name in names if get_metric_name(name) in self.metrics)
 
     def colour(self, label: str) -> str | None:
         """Return the colour of a class, ``#rrggbb``; None if it is not a class. The background is black."""
@@ -202,7 +212,7 @@ class RunData:
 
     def higher_is_better(self, name: str) -> bool:
         """Return whether larger values are better, for a metric or one of its columns."""
-        return self.metrics.get(metric_of(name), True)
+        return self.metrics.get(get_metric_name(name), True)
 
     def values(self, name: str) -> list[float]:
         """Return the defined values of a metric over the scored cases."""
@@ -284,7 +294,7 @@ def read_run(directory: Path) -> RunData:
 
 def _read_predictions(run: RunData) -> RunData:
     """Add what ``cases.csv``, ``frames.csv`` and ``pixels.csv`` hold; damage is a `problem`, never an error."""
-    masks = masks_of(run.outputs)
+    masks = find_mask_output(run.outputs)
     try:
         pixels = read_pixels(run.directory, masks) if masks and (run.directory / StoredRun.PIXELS).is_file() else {}
         predictions = read_with_alarms(run.directory, run.others, run.record) if run.others and run.rows else []

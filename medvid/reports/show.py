@@ -5,22 +5,27 @@ from collections.abc import Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
-from medvid.evaluation.analysis.breakdown import break_down
-from medvid.evaluation.analysis.calibration import assess
-from medvid.evaluation.analysis.estimate import check_estimate
-from medvid.evaluation.analysis.measurements import measurements_of
+from medvid.evaluation.analysis.breakdown import analyse_subgroups
+from medvid.evaluation.analysis.calibration import assess_probabilities
+from medvid.evaluation.analysis.measurements import analyse_measurements
+from medvid.evaluation.analysis.quality_estimate import evaluate_quality_estimate
 from medvid.evaluation.analysis.robustness import score_changed_cases
-from medvid.evaluation.analysis.shortcuts.baselines import column_baselines
-from medvid.evaluation.analysis.shortcuts.find import find_shortcuts, shortcut_warnings
+from medvid.evaluation.analysis.shortcuts.baselines import score_column_baselines
+from medvid.evaluation.analysis.shortcuts.find import find_shortcuts, list_shortcut_warnings
 from medvid.evaluation.analysis.uncertainty import compare_frames_alone, estimate_intervals
-from medvid.evaluation.analysis.withheld import withheld_warnings
+from medvid.evaluation.analysis.withheld import list_withheld_warnings
 from medvid.evaluation.scored import Scored
 from medvid.formatting import as_float
-from medvid.prediction.positions import depends_on_position
+from medvid.prediction.position_dependence import depends_on_position
 from medvid.prediction.results import Predicted
 from medvid.reports.biplane import write_view_measurements
-from medvid.reports.breakdown import in_lines, in_rows, looked_at, write_breakdowns
-from medvid.reports.calibration import calibration_lines
+from medvid.reports.breakdown import (
+    describe_multiple_comparisons,
+    format_breakdown,
+    list_breakdown_rows,
+    write_breakdowns,
+)
+from medvid.reports.calibration import format_calibration
 from medvid.reports.card import make_card
 from medvid.reports.closing import log_final_summary
 from medvid.reports.crops import CROPS_TABLE, MAX_SHOWN_CROPS, write_crops
@@ -35,12 +40,12 @@ from medvid.reports.robustness import describe_changes, describe_findings, list_
 from medvid.reports.rundata import collect_run_data
 from medvid.reports.studies import write_studies, write_study_tables
 from medvid.reports.summary import describe_frames_alone
-from medvid.runs.cautions import POSITION_CAUTION
+from medvid.runs.model_warnings import POSITION_WARNING
 from medvid.system.progress import Progress
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case
 from medvid_core.io.files import write_text
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_core.plugins import guard_report
 from medvid_core.runs.record import Run
 
@@ -70,22 +75,28 @@ def show_scored(scored: Scored) -> None:
         return
     metrics = scored.scorer.metrics
     breakdowns = [
-        break_down(column, values, scored.rows, metrics, scored.metrics, test_sets=scored.record["test_sets"][column])
+        analyse_subgroups(
+            column, values, scored.rows, metrics, scored.metrics, test_sets=scored.record["test_sets"][column]
+        )
         for column, values in scored.columns.items()
     ]
     write_breakdowns(scored.folder, breakdowns)
     record = {
         **scored.record,
-        "notes": [*scored.record["notes"], *looked_at(breakdowns)],
-        "subgroups": {breakdown.column: in_rows(breakdown) for breakdown in breakdowns},
-        "probabilities": assess(scored),
+        "notes": [*scored.record["notes"], *describe_multiple_comparisons(breakdowns)],
+        "subgroups": {breakdown.column: list_breakdown_rows(breakdown) for breakdown in breakdowns},
+        "probabilities": assess_probabilities(scored),
     }
     scored = replace(scored, record=record)
     scored.write_summary()
     page = write_evaluation(collect_run_data(scored, overlays), breakdowns)
     videos = [video for case in scored.cases for video in case.videos]
     write_crops(scored.folder, videos, scored.scorer.clips.config.fan_crop, scored.progress)
-    for lines in (calibration_lines(record["probabilities"]), *map(in_lines, breakdowns), looked_at(breakdowns)):
+    for lines in (
+        format_calibration(record["probabilities"]),
+        *map(format_breakdown, breakdowns),
+        describe_multiple_comparisons(breakdowns),
+    ):
         if lines:
             scored.progress.say("\n".join(["", *lines]), "script", stdout=True)
     log_final_summary(scored, page, breakdowns)
@@ -99,11 +110,11 @@ def _analyse_results(scored: Scored) -> dict[str, Any]:
     outputs = scored.scorer.outputs
     metric = next(iter(scored.metrics))
     rows = [row for row in scored.rows if row["scored_frames"]]
-    measurements = measurements_of(rows, outputs)
+    measurements = analyse_measurements(rows, outputs)
     write_measurements(scored.folder, measurements)
     shortcuts = find_shortcuts(scored.among or scored.cases, outputs, scored.index)
-    baselines = column_baselines(shortcuts, scored)
-    warnings = [*shortcut_warnings(shortcuts), *withheld_warnings(rows), *measurement_warnings(measurements)]
+    baselines = score_column_baselines(shortcuts, scored)
+    warnings = [*list_shortcut_warnings(shortcuts), *list_withheld_warnings(rows), *measurement_warnings(measurements)]
     frames_alone = compare_frames_alone(scored)
 
     if frames_alone:
@@ -116,7 +127,7 @@ def _analyse_results(scored: Scored) -> dict[str, Any]:
     for warning in warnings:
         scored.progress.say(f"warning  {warning}", "once")
     if _depends_on_position(scored):  # not logged here: the console shows it above the result
-        warnings.insert(0, POSITION_CAUTION)
+        warnings.insert(0, POSITION_WARNING)
 
     entries: dict[str, Any] = {
         "measurements": [asdict(measurement) for measurement in measurements],
@@ -133,7 +144,7 @@ def _analyse_results(scored: Scored) -> dict[str, Any]:
 
 def _depends_on_position(scored: Scored) -> bool | None:
     """Return the result of training's check for a dependence on position. If it made none, an evaluation runs it."""
-    stored_result = describe(scored.model).depends_on_position
+    stored_result = get_model_info(scored.model).depends_on_position
     if stored_result is not None or scored.trained or scored.scorer.pointing:
         return stored_result
     return depends_on_position(scored.model, scored.cases, scored.scorer.windows)
@@ -141,7 +152,7 @@ def _depends_on_position(scored: Scored) -> bool | None:
 
 def _assess_robustness(scored: Scored) -> dict[str, Any]:
     """Test the model on perturbed videos, check its Dice estimate, log both, and return new entries for the record."""
-    entries = {"quality_estimate": check_estimate(scored.rows), **score_changed_cases(scored)}
+    entries = {"quality_estimate": evaluate_quality_estimate(scored.rows), **score_changed_cases(scored)}
     if changed := entries.get("changed_cases"):
         scored.progress.say(
             f"changes  {describe_changes(changed)}", "message" if list_harmful_changes(changed) else "detail"

@@ -13,18 +13,18 @@ import numpy as np
 from PIL import Image
 
 from medvid.evaluation.analysis.contrast import count_patients
-from medvid.formatting import as_float, in_brackets
-from medvid.media.text import read_shown
-from medvid.reports.ranking import best_and_worst
-from medvid.reports.render.draw import as_webp, data_uri, fitted_size
+from medvid.formatting import as_float, format_with_interval
+from medvid.media.text import read_redacted_frame
+from medvid.reports.ranking import select_best_and_worst
+from medvid.reports.render.draw import as_webp, compute_display_size, data_uri
 from medvid.reports.render.tables import Table
 from medvid.reports.result_tables import name_with_arrow
 from medvid.reports.rundata import RunData
-from medvid.statistics.intervals import bootstrap, bound_share, by_group
+from medvid.statistics.intervals import bootstrap, fall_back_to_wilson, group_by_patient
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
-from medvid_core.inference.answers import case_columns
+from medvid_core.inference.scored_cases import make_case_columns
 from medvid_core.io.json import read_json, write_json
 from medvid_core.io.tables import write_rows
 from medvid_core.metrics import CaseMetric, ScoredCase
@@ -62,7 +62,7 @@ def _compute_video_weights(prediction: ScoredCase) -> Floats:
     return video_weights
 
 
-def leading(case: Case, prediction: ScoredCase) -> Case:
+def choose_leading_video(case: Case, prediction: ScoredCase) -> Case:
     """Return the video to show for a case: of a study, the one with the largest weight."""
     return case.clips[int(_compute_video_weights(prediction).argmax())] if prediction.weights else case
 
@@ -87,7 +87,7 @@ def write_study_tables(
         readable = _list_readable_videos(prediction)
         ids = {"study_id": study.case_id, "group_id": study.group_id}
         study_row = {**ids, "clips_used": len(readable), "clips_found": study.metadata["clips"], "views": study.view}
-        study_row |= case_columns(prediction, outputs)
+        study_row |= make_case_columns(prediction, outputs)
         for output in outputs:
             values = prediction.clips[output.name][readable]
             spread = values.std(0, ddof=1) if len(readable) > 1 else values[0] * math.nan
@@ -96,7 +96,7 @@ def write_study_tables(
         for index, video in enumerate(study.clips):
             video_row: dict[str, Any] = {**ids, "case_id": video.case_id, "view": video.view}
             if index in readable:
-                video_row |= case_columns(_average_videos(prediction, [index]), outputs)
+                video_row |= make_case_columns(_average_videos(prediction, [index]), outputs)
             else:
                 video_row["problem"] = "unreadable"
             for output in outputs:
@@ -118,7 +118,7 @@ def write_studies(scored: Scored) -> None:
     assert isinstance(metric, CaseMetric)
     write_study_tables(scored.folder, list(studies.values()), outputs)
     num_examples = scored.scorer.settings.overlays
-    best, worst = best_and_worst(scored.rows, metric.name, scored.metrics[metric.name], num_examples, outputs)
+    best, worst = select_best_and_worst(scored.rows, metric.name, scored.metrics[metric.name], num_examples, outputs)
     labelled = [(study, prediction) for study, prediction in studies.values() if prediction.true]
     summary = {
         "answered": len(studies),
@@ -153,12 +153,17 @@ def _score_poolings(studies: Sequence[PredictedStudy], metric: CaseMetric, pool:
         return {"value": metric.summarise(cases).get(column, math.nan)}
 
     def make_row(name: str, cases: Sequence[ScoredCase], *value_and_interval: float) -> dict[str, Any]:
-        return {"name": name, "answers": len(cases), "patients": len(by_group(cases)), "value": value_and_interval}
+        return {
+            "name": name,
+            "answers": len(cases),
+            "patients": len(group_by_patient(cases)),
+            "value": value_and_interval,
+        }
 
     for name, cases in by_pooling.items():
         if cases:
-            patients = count_patients(metric, by_group(cases).values())[column]
-            interval = bound_share(bootstrap(by_group(cases), score, resamples=1000)["value"], patients)
+            patients = count_patients(metric, group_by_patient(cases).values())[column]
+            interval = fall_back_to_wilson(bootstrap(group_by_patient(cases), score, resamples=1000)["value"], patients)
             yield make_row(name, cases, interval.value, interval.low, interval.high)
     videos = [
         _average_videos(prediction, [index]) for _, prediction in studies for index in _list_readable_videos(prediction)
@@ -177,10 +182,12 @@ def _describe_study(study: Case, prediction: ScoredCase, outputs: Sequence[Outpu
     for index in sorted(_list_readable_videos(prediction), key=lambda index: -weights[index])[:MAX_SHOWN_VIDEOS]:
         video = study.clips[index]
         try:
-            image = Image.fromarray(read_shown(video, video.frames // 2))
+            image = Image.fromarray(read_redacted_frame(video, video.frames // 2))
         except DataError:  # damaged since it was predicted
             continue
-        image = image.resize(fitted_size(image.height, image.width, 1, _THUMBNAIL_SIDE, video.shown_aspect)[::-1])
+        image = image.resize(
+            compute_display_size(image.height, image.width, 1, _THUMBNAIL_SIDE, video.shown_aspect)[::-1]
+        )
         videos.append(
             {
                 "id": video.case_id,
@@ -208,7 +215,12 @@ def read_studies(run: RunData) -> Studies | None:
         return None
     head = ["answer from", f"{name_with_arrow(run.results, summary['metric'])} (95 % interval)", "answers", "patients"]
     rows = [
-        [score["name"], in_brackets(*map(as_float, score["value"])), str(score["answers"]), str(score["patients"])]
+        [
+            score["name"],
+            format_with_interval(*map(as_float, score["value"])),
+            str(score["answers"]),
+            str(score["patients"]),
+        ]
         for score in summary["scores"]
     ]
     lead = (

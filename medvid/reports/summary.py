@@ -7,8 +7,8 @@ from typing import Any
 
 from markupsafe import Markup
 
-from medvid.evaluation.analysis.withheld import reasons_of
-from medvid.evaluation.results import OF_THE_MODEL, SMALL
+from medvid.evaluation.analysis.withheld import read_withheld_reasons
+from medvid.evaluation.results import MODEL_DEPENDENT_BASELINES, SMALL_SAMPLE_PATIENTS
 from medvid.formatting import as_float, counted, joined, metric_name, number
 from medvid.reports.embed import CaptionedImage
 from medvid.reports.names import find_unit, spell_out
@@ -18,10 +18,10 @@ from medvid.reports.render.pages import render
 from medvid.reports.result_tables import format_p_value
 from medvid.reports.robustness import describe_findings
 from medvid.reports.rundata import RunData
-from medvid.runs.cautions import NO_HEALTHY_FRAMES
 from medvid.runs.flaws import Flaw, read_flaws
-from medvid.statistics.intervals import FEWEST_ALIKE, has_width
-from medvid.statistics.permutation import SIGNIFICANT
+from medvid.runs.model_warnings import NO_HEALTHY_FRAMES
+from medvid.statistics.intervals import MIN_SIGN_TEST_GROUPS, has_width
+from medvid.statistics.permutation import SIGNIFICANCE_LEVEL
 
 _MAX_NOTES = 20
 _SPLIT_NAMES = {"test": "held-out test", "val": "validation", "train": "training"}
@@ -42,7 +42,7 @@ def list_notices(run: RunData) -> list[str]:
     lines = [spell_out(str(line)) for line in record.get("warnings") or ()]
     if record.get("status") in ("failed", "stopped"):
         lines.insert(0, f"The run {record['status']} before its end: what follows is incomplete.")
-    beside_result = [] if math.isnan(run.result(run.headline)) else list_cautions(run)
+    beside_result = [] if math.isnan(run.result(run.headline)) else list_result_warnings(run)
     notes = [str(note) for note in dict.fromkeys(record.get("notes") or ()) if note not in beside_result]
     lines += [note[:1].upper() + note[1:] for note in notes[:_MAX_NOTES]]
     if hidden_notes := notes[_MAX_NOTES:]:
@@ -54,7 +54,7 @@ def render_summary(run: RunData, extremes: Sequence[CaptionedImage] = ()) -> Mar
     """Return the HTML of the headline number, bars against the baselines, the best and worst case, and the verdict."""
     name = run.headline
     if math.isnan(run.result(name)):
-        is_withheld = any(name in reasons_of(row) for row in run.scored)
+        is_withheld = any(name in read_withheld_reasons(row) for row in run.scored)
         return render("medvid/reports/templates/no_result.html", run=run, is_withheld=is_withheld)
     if excluded_classes := list_absent_classes(run):
         run = exclude_classes(run, excluded_classes)
@@ -67,13 +67,13 @@ def render_summary(run: RunData, extremes: Sequence[CaptionedImage] = ()) -> Mar
         extremes=extremes,
         overview=tabulate_first_screen(run),
         left_out=excluded_classes,
-        cautions=list_cautions(run),
-        verdict=_judge(run),
+        cautions=list_result_warnings(run),
+        verdict=_compare_with_baselines(run),
         unscored_baselines=[f"the {row.label}" for row in run.results.baselines.values() if not row[name].is_defined],
         numbers=describe_numbers(run),
         findings=describe_findings(run.record).values(),
         frames_alone=describe_frames_alone(frames_alone) if frames_alone else "",
-        SMALL=SMALL,
+        SMALL=SMALL_SAMPLE_PATIENTS,
     )
 
 
@@ -85,7 +85,7 @@ def _describe_headline(run: RunData) -> str:
         text += f" in {unit}"
     if run.scored:
         cases = counted(len(run.scored), f"{_SPLIT_NAMES.get(str(run.record.get('split')), '')} case".strip())
-        may_omit_cases = name == "dice-present" or any(name in reasons_of(row) for row in run.scored)
+        may_omit_cases = name == "dice-present" or any(name in read_withheld_reasons(row) for row in run.scored)
         num_counted = len(run.values(name))
         text += f", {num_counted} of {cases}" if may_omit_cases and num_counted < len(run.scored) else f", {cases}"
     text += f" ({'higher' if run.higher_is_better(name) else 'lower'} is better)"
@@ -108,7 +108,7 @@ def _list_bars(run: RunData) -> list[Bar]:
     return make_bars(values, run.higher_is_better(name), {"this model": "own"})
 
 
-def _judge(run: RunData) -> _Verdict:
+def _compare_with_baselines(run: RunData) -> _Verdict:
     """Return whether the model beats the trivial baselines that have a value: clearly, perhaps by chance, or not."""
     if len(run.outputs) == 1 and set(run.record.get("video_shares", ())) == {0}:
         return _Verdict("The answers do not use the videos, so this is the result of a baseline.", "bad")
@@ -142,11 +142,11 @@ def _judge(run: RunData) -> _Verdict:
     if unbeaten == ["single-frames"]:
         return _Verdict(claim, "bad", f"{addition} Following the video through time has not helped on these cases.")
     blind = "A predictor that never looks at the video does at least as well"
-    reason = "Training has not helped" if set(unbeaten) <= set(OF_THE_MODEL) else blind
+    reason = "Training has not helped" if set(unbeaten) <= set(MODEL_DEPENDENT_BASELINES) else blind
     return _Verdict(claim, "bad", f"{addition} {reason}: this result is of no use yet.")
 
 
-def list_cautions(run: RunData) -> list[str]:
+def list_result_warnings(run: RunData) -> list[str]:
     """Return warnings on incomplete or model-made masks, missed events and lesions, and a lack of healthy frames."""
     flaws = read_flaws(run.record)
     warnings = [*flaws.get(Flaw.MODEL_LABELLED, ()), *flaws.get(Flaw.SCRIBBLES, ())]
@@ -176,8 +176,8 @@ def describe_frames_alone(ablation: Mapping[str, Any]) -> str:
     # Bounds of NaN make all comparisons below false, so that no effect is claimed.
     if not has_width(low, high):
         interval = "too few patients for an interval" if ablation["patients"] < 2 else "the same in all patients"
-        low = high = difference if ablation["patients"] >= FEWEST_ALIKE else math.nan
-    if ablation.get("p_value", 0) >= SIGNIFICANT:
+        low = high = difference if ablation["patients"] >= MIN_SIGN_TEST_GROUPS else math.nan
+    if ablation.get("p_value", 0) >= SIGNIFICANCE_LEVEL:
         interval += f"; p = {format_p_value(ablation['p_value'])}"
         low = high = math.nan
     is_significant = low > 0 or high < 0

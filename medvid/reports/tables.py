@@ -2,8 +2,8 @@
 
 import math
 
-from medvid.evaluation.results import metric_of
-from medvid.formatting import counted, number, with_deviation
+from medvid.evaluation.results import get_metric_name
+from medvid.formatting import counted, format_with_deviation, number
 from medvid.reports.names import name_number
 from medvid.reports.render.tables import Table
 from medvid.reports.result_tables import name_with_arrow
@@ -61,7 +61,9 @@ def group_metric_columns(run: RunData) -> dict[str, dict[str, str]]:
         if run.results.rows[0][column].is_defined and not run.results.is_redundant(column):
             lines.setdefault(line, {})[label] = column
     order = list(run.metrics)
-    return {line: lines[line] for line in sorted(lines, key=lambda line: (order.index(metric_of(line)), "/" in line))}
+    return {
+        line: lines[line] for line in sorted(lines, key=lambda line: (order.index(get_metric_name(line)), "/" in line))
+    }
 
 
 def _format_legend(run: RunData, lines: dict[str, dict[str, str]], num_classes: int) -> str:
@@ -93,5 +95,5 @@ def _format_cell(run: RunData, column: str) -> str:
     """Format a value, with the standard deviation of a mean over cases, and their number if some cases lack it."""
     value = run.results.rows[0][column]
     num_cases = len(run.values(column))
-    text = with_deviation(value.value, value.deviation)
+    text = format_with_deviation(value.value, value.deviation)
     return f"{text} ({counted(num_cases, 'case')})" if 0 < num_cases < run.results.cases else text

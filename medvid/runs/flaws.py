@@ -23,23 +23,23 @@ class Flaw(StrEnum):
     UNTESTED_CLASSES = "untested_classes"  # a class does not occur in any test case
     SKIPPED_CASES = "skipped_cases"  # some cases were excluded from the evaluation
 
-    def mark(self, text: str) -> Remark:
+    def make_warning(self, text: str) -> Remark:
         """Return the text as a warning that has this flaw as its code."""
         return Remark("caution", text, code=self.value)
 
 
-STRADDLING_NOTE = Flaw.STRADDLING.mark(
+STRADDLING_NOTE = Flaw.STRADDLING.make_warning(
     "clips of one patient are on both sides of the split (split.group=none or split.keep_shared=true): the result "
     "says nothing about other patients"
 )
-LEARNT_BEFORE_NOTE = Flaw.LEARNT_BEFORE.mark(
+LEARNT_BEFORE_NOTE = Flaw.LEARNT_BEFORE.make_warning(
     "the run that made --weights was trained or validated on some of the test cases, or on patients with their "
     "ids: the result is too optimistic"
 )
-MODEL_LABELLED_NOTE = Flaw.MODEL_LABELLED.mark(
+MODEL_LABELLED_NOTE = Flaw.MODEL_LABELLED.make_warning(
     "the scores rest on model-labelled masks: they show agreement with the model that made these, not accuracy"
 )
-SCRIBBLES_NOTE = Flaw.SCRIBBLES.mark(
+SCRIBBLES_NOTE = Flaw.SCRIBBLES.make_warning(
     "most pixels of the masks are unlabelled, as with scribbles: the scores and the estimate of quality cover only "
     "the labelled pixels, and say little about the outlines. Outline some patients fully, and evaluate on those"
 )
@@ -63,7 +63,10 @@ def read_flaws(record: Mapping[str, Any]) -> dict[str, list[str]]:
         return dict(record["flaws"])
     notes = record.get("notes") or ()
     return collect_flaws(
-        flaw.mark(note) for note in notes for flaw, pattern in _LEGACY_NOTE_PATTERNS.items() if re.search(pattern, note)
+        flaw.make_warning(note)
+        for note in notes
+        for flaw, pattern in _LEGACY_NOTE_PATTERNS.items()
+        if re.search(pattern, note)
     )
 
 

@@ -48,7 +48,7 @@ def read_validation_metric(record: Mapping[str, Any]) -> str:
     return str(record.get(VALIDATED_WITH, {}).get("metric") or next(iter(record.get("metrics", ())), ""))
 
 
-def count_frames_holding(run: StoredRun, classes: Sequence[str]) -> list[int]:
+def count_frames_per_class(run: StoredRun, classes: Sequence[str]) -> list[int]:
     """Return how many annotated frames, over all cases, contain each of the mask's classes."""
     frame_counts = [0] * len(classes)
     try:
@@ -59,7 +59,7 @@ def count_frames_holding(run: StoredRun, classes: Sequence[str]) -> list[int]:
     return frame_counts
 
 
-def forget_after(run: Run, step: int) -> None:
+def truncate_log(run: Run, step: int) -> None:
     """Drop the result, and log lines later than ``step``: a resumed run writes them again."""
     if run.main and run.has_begun:
         kept_lines = [line for line in run.stored.log if line["step"] <= step and line.get("kind") != "result"]

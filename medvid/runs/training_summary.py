@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-FEWEST_PATIENTS = 5
+MIN_SCORED_PATIENTS = 5
 """No score is stored for fewer patients. It would prove little, and reveal too much about each of them."""
 
 

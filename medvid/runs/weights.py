@@ -9,8 +9,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from medvid_core.config.model import derive_settings
-from medvid_core.errors import quoted
+from medvid_core.config.model import get_implied_settings
+from medvid_core.errors import shell_quote
 from medvid_core.models.info import ModelInfo
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import RANDOM, ModelSpec, Weights
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
 
-def weights_named(name: str) -> dict[str, str]:
+def describe_weights_by_name(name: str) -> dict[str, str]:
     """Return `ModelInfo.weights` for weights of which only the name is known."""
     return {"name": name, "terms": "", "trained_on": "", "datasets": ""}
 
@@ -45,17 +45,17 @@ def list_backbone_settings(model: ModelSpec) -> list[str]:
     return [key for key in keys if all(isinstance(weights.settings.get(key), str) for weights in published)]
 
 
-def initial_weights(weights: Mapping[str, str] | None, record: Mapping[str, Any]) -> dict[str, str]:
+def read_initial_weights(weights: Mapping[str, str] | None, record: Mapping[str, Any]) -> dict[str, str]:
     """Return the weights that a model started from, always with a name: `RANDOM` if there were none.
 
     Args:
         weights: as in `ModelInfo`, or in a record.
         record: of the model's run; older ones name a file under ``begun_from`` alone.
     """
-    return dict(weights or weights_named((record.get("begun_from") or {}).get("file") or RANDOM))
+    return dict(weights or describe_weights_by_name((record.get("begun_from") or {}).get("file") or RANDOM))
 
 
-def normalised_as(model: nn.Module, mean: tuple[float, ...], std: tuple[float, ...]) -> None:
+def record_normalisation(model: nn.Module, mean: tuple[float, ...], std: tuple[float, ...]) -> None:
     """Record in a model the normalisation that its weights were trained with, unless another one was set.
 
     Args:
@@ -72,13 +72,13 @@ def normalised_as(model: nn.Module, mean: tuple[float, ...], std: tuple[float, .
         model.medvid = replace(info, clip=replace(info.clip, mean=mean, std=std))  # type: ignore[assignment]
 
 
-def list_prefixes(keys: Iterable[str], least_keys: int) -> list[str]:
+def list_prefixes(keys: Iterable[str], min_keys: int) -> list[str]:
     """Return "" and each dotted prefix that at least ``min_keys`` keys share, the shortest first."""
     counts = Counter(key[: index + 1] for key in keys for index, character in enumerate(key) if character == ".")
-    return ["", *sorted((prefix for prefix, count in counts.items() if count >= least_keys), key=len)]
+    return ["", *sorted((prefix for prefix, count in counts.items() if count >= min_keys), key=len)]
 
 
-def weights_hash(model: nn.Module) -> str:
+def hash_weights(model: nn.Module) -> str:
     """Return the SHA-256 of a model's weights and their names, in hexadecimal, wherever they came from."""
     return hash_tensors(model.state_dict().items())
 
@@ -95,7 +95,7 @@ def hash_tensors(tensors: Iterable[tuple[str, Tensor]]) -> str:
     return digest.hexdigest()
 
 
-def as_weights(info: ModelInfo, spec: ModelSpec, name: str = "") -> Weights:
+def describe_as_weights(info: ModelInfo, spec: ModelSpec, name: str = "") -> Weights:
     """Describe a model, whose spec is ``spec``, as weights to start from: its origin and its settings.
 
     Clip settings that the model's settings imply are omitted, so that they follow any change to those.
@@ -103,7 +103,7 @@ def as_weights(info: ModelInfo, spec: ModelSpec, name: str = "") -> Weights:
     model_settings = {f"model.{key}": value for key, value in info.config.items()}
     clip_settings = {f"clip.{key}": value for key, value in info.clip_settings.items()}
     clip_settings |= {"clip.mean": info.clip.mean, "clip.std": info.clip.std}
-    implied_settings = derive_settings(spec, model_settings)
+    implied_settings = get_implied_settings(spec, model_settings)
     return Weights(
         name=info.weights.get("name", name),
         source="",
@@ -120,4 +120,4 @@ def suggest_weights_option(directory: Path) -> str:
     """Return the option ``--weights FILE`` that starts a new run from a run's best weights; empty if there are none."""
     run = StoredRun(directory)
     best = run.model_file if run.model_file.is_file() else run / run.BEST
-    return f"--weights {quoted(best)}" if best.is_file() else ""
+    return f"--weights {shell_quote(best)}" if best.is_file() else ""

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 
-from medvid_core.errors import quoted
+from medvid_core.errors import shell_quote
 from medvid_core.plugins import registry
 from medvid_core.specs import LossSpec, MetricSpec, ModelSpec, OutputSpec, check_tasks
 from medvid_core.tasks import task_of
@@ -10,13 +10,13 @@ from medvid_core.tasks import task_of
 LOSS_OF_ANY_OUTPUTS = "auto"
 
 
-def choose_usual_loss(outputs: Iterable[OutputSpec]) -> str:
+def choose_default_loss(outputs: Iterable[OutputSpec]) -> str:
     """Return the name of the default loss that the tasks of these outputs share, or else ``auto``."""
     names = {task_of(output).loss for output in outputs}
     return names.pop() if len(names) == 1 else LOSS_OF_ANY_OUTPUTS
 
 
-def serves(spec: ModelSpec | LossSpec | MetricSpec, outputs: Iterable[OutputSpec]) -> bool:
+def supports_outputs(spec: ModelSpec | LossSpec | MetricSpec, outputs: Iterable[OutputSpec]) -> bool:
     """Return whether a component supports the tasks of all these outputs."""
     return all(output.task in spec.tasks for output in outputs)
 
@@ -27,7 +27,7 @@ def require_tasks(spec: ModelSpec | LossSpec | MetricSpec, outputs: Sequence[Out
     Raises:
         ConfigError: it does not. The message names the first such output, and an alternative.
     """
-    if not serves(spec, outputs):
+    if not supports_outputs(spec, outputs):
         check_tasks(spec, outputs, _suggest_alternative(spec, outputs))
 
 
@@ -36,11 +36,11 @@ def _suggest_alternative(spec: ModelSpec | LossSpec | MetricSpec, outputs: Seque
     if isinstance(spec, MetricSpec):
         return "Leave it out, or set metrics=auto"
     suggestion = (
-        _suggest_model(spec, outputs) if isinstance(spec, ModelSpec) else f"Set loss={choose_usual_loss(outputs)}"
+        _suggest_model(spec, outputs) if isinstance(spec, ModelSpec) else f"Set loss={choose_default_loss(outputs)}"
     )
     supported_names = [output.name for output in outputs if output.task in spec.tasks]
     if suggestion and supported_names:
-        return f"{suggestion}, or leave the rest out with {quoted(f'outputs=[{",".join(supported_names)}]')}"
+        return f"{suggestion}, or leave the rest out with {shell_quote(f'outputs=[{",".join(supported_names)}]')}"
     return suggestion
 
 
@@ -55,6 +55,7 @@ def _suggest_model(rejected_model: ModelSpec, outputs: Sequence[OutputSpec]) -> 
     if not models:
         return ""
     best = max(
-        models, key=lambda spec: (serves(spec, outputs), not spec.recipe.get("preprocess"), len(spec.candidates))
+        models,
+        key=lambda spec: (supports_outputs(spec, outputs), not spec.recipe.get("preprocess"), len(spec.candidates)),
     )
     return f"Choose another model, such as --model {installed.name_of('model', best)}"

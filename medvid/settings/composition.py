@@ -26,25 +26,25 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from medvid.settings.datasets import choose_dataset, located
+from medvid.settings.datasets import choose_dataset, parse_location
 from medvid.settings.heads import disable_untrained_heads
 from medvid.settings.layers import Layers, UserLayers
 from medvid.settings.loss_choice import choose_loss
 from medvid.settings.loss_terms import LossTerm, combine_terms, format_loss_name
 from medvid.settings.method import add_method, find_method
-from medvid.settings.origins import DEFAULT, Giver, Origin
-from medvid.settings.parsing import expand_short_keys, format_value, quoted_setting
+from medvid.settings.origins import DEFAULT, Origin, OriginKind
+from medvid.settings.parsing import expand_short_keys, format_value, quote_setting
 from medvid.settings.plan import Plan
 from medvid.settings.resolved import ResolvedConfig
-from medvid.settings.run import AUTO_PRESET, NO_PREPROCESSOR, SECTIONS, TOP_LEVEL, Chosen, RunConfig
+from medvid.settings.run import AUTO_PRESET, NO_PREPROCESSOR, SECTIONS, TOP_LEVEL, ComponentConfig, RunConfig
 from medvid.settings.stored import is_method_name
 from medvid_core import remedies
-from medvid_core.config.model import derive_settings, get_preset_settings
-from medvid_core.config.sections import build_section, typed_section
-from medvid_core.config.settings import CHOSEN, DEFAULT_PRESET, FULL_PRESET, PRESETS, check_setting
-from medvid_core.config.values import converted, flatten
+from medvid_core.config.model import get_implied_settings, get_preset_settings
+from medvid_core.config.sections import build_section, build_typed_section
+from medvid_core.config.settings import COMPONENT_SECTIONS, DEFAULT_PRESET, FULL_PRESET, PRESETS, check_setting
+from medvid_core.config.values import convert_value, flatten
 from medvid_core.errors import ConfigError
-from medvid_core.plugins import Registry, normalise
+from medvid_core.plugins import Registry, normalise_name
 from medvid_core.specs import (
     NO_SETTINGS,
     DatasetSpec,
@@ -55,22 +55,22 @@ from medvid_core.specs import (
     Weights,
     resolve,
 )
-from medvid_core.tasks import Task, task_named
+from medvid_core.tasks import Task, get_task
 
 DEFAULT_DATASET = "echo-phantom"
 
 
 def _check_keys(layers: Layers, classes: Mapping[str, type]) -> None:
     """Reject any unknown key, and suggest the closest known one."""
-    known_keys = set(TOP_LEVEL) | {f"{name}.name" for name in CHOSEN} | {"dataset.root"}
+    known_keys = set(TOP_LEVEL) | {f"{name}.name" for name in COMPONENT_SECTIONS} | {"dataset.root"}
     for section, config_class in classes.items():
         known_keys |= {f"{section}.{item.name}" for item in dataclasses.fields(config_class)}
     for key, (value, origin) in layers.values.items():
         if key not in known_keys:
             section = key.partition(".")[0]
-            component_name = layers.get(f"{section}.name") if section in CHOSEN else None
+            component_name = layers.get(f"{section}.name") if section in COMPONENT_SECTIONS else None
             owner = f" with {section}={component_name}" if component_name else ""
-            remedy = remedies.for_key(key, value, known_keys)
+            remedy = remedies.advise_on_key(key, value, known_keys)
             raise ConfigError(f"Unknown key {key!r} (value {value!r}, {origin}){owner}. {remedy}")
 
 
@@ -98,9 +98,9 @@ def _reject_removed_settings(model: ModelSpec, user: Layers) -> None:
 
 def _check_file_overrides(model: ModelSpec, user: UserLayers, required_settings: Settings, has_weights: bool) -> None:
     """Reject a stored run's config file if it would silently override settings that new weights or overrides imply."""
-    previously_implied = derive_settings(model, {**user.stored, "weights": has_weights})
+    previously_implied = get_implied_settings(model, {**user.stored, "weights": has_weights})
     overridden = [
-        quoted_setting(key, value)
+        quote_setting(key, value)
         for key, value in required_settings.items()
         if user.origin(key) == user.file
         and format_value(value) not in (format_value(user.stored[key]), format_value(previously_implied.get(key)))
@@ -112,7 +112,7 @@ def _check_file_overrides(model: ModelSpec, user: UserLayers, required_settings:
         )
 
 
-def compose(
+def resolve_config(
     registry: Registry,
     model: str | None = None,
     data: str | None = None,
@@ -166,15 +166,15 @@ def compose(
         raise ConfigError(f"train.method={method.name} does not go with preset={preset}. Leave one of them out.")
 
     # 2. Collect their defaults.
-    is_installed = normalise(recipe_dataset) in registry.names("dataset")
+    is_installed = normalise_name(recipe_dataset) in registry.names("dataset")
     is_recipe_dataset = is_installed and registry.find("dataset", recipe_dataset).spec is dataset_spec
     original_dataset = dataset_spec
     if dataset_spec.origin and root:  # a converted copy, such as shards, takes the defaults of its original
-        original_dataset = resolve(dataset_spec.origin)(located(root))
+        original_dataset = resolve(dataset_spec.origin)(parse_location(root))
     layers = _collect_defaults(model_spec, original_dataset, preset, is_recipe_dataset, method)
     if not (method or user.repeats_run) and layers.get("clip.balance_positions") is None:
         layers.add({"clip.balance_positions": True}, DEFAULT)
-    tasks = [task_named(name) for name in model_spec.tasks if name in original_dataset.tasks] or [Task()]
+    tasks = [get_task(name) for name in model_spec.tasks if name in original_dataset.tasks] or [Task()]
     task_loss = next((task.loss for task in tasks if task.belongs_to == "pixel"), tasks[0].loss)
     if default_loss or (plan is not None and layers.get("loss.name") is None):
         layers.drop("loss")  # a loss without a name would lose the class weights of a plan
@@ -188,16 +188,16 @@ def compose(
         "source": weights and weights.source,
     }
     run_context["command"] = command
-    implied_settings = derive_settings(
-        model_spec, {**layers.plain(), **weights_settings, **plan_settings, **user.plain(), **run_context}
+    implied_settings = get_implied_settings(
+        model_spec, {**layers.to_dict(), **weights_settings, **plan_settings, **user.to_dict(), **run_context}
     )
-    layers.add(implied_settings, Origin(Giver.MODEL_SETTINGS, (model_spec.name,)))
+    layers.add(implied_settings, Origin(OriginKind.MODEL_SETTINGS, (model_spec.name,)))
     if weights is not None:
-        layers.add(weights_settings, Origin(Giver.WEIGHTS, (weights.name,)))
+        layers.add(weights_settings, Origin(OriginKind.WEIGHTS, (weights.name,)))
     if plan is not None:
         if method is None:  # the plan replaces the recipe's augmentation, and the clips that the data set suggests
             layers.drop("augment")
-            layers.drop("clip", Origin(Giver.DATASET, (original_dataset.name,)))
+            layers.drop("clip", Origin(OriginKind.DATASET, (original_dataset.name,)))
         _add_plan(layers, plan)
     # In a hand-written file every value is intended, so only a stored run's file is checked.
     if user.repeats_run and (implied_settings or weights_settings):
@@ -213,11 +213,11 @@ def compose(
     layers.add({"preset": preset}, user.origin("preset"))
     layers.add(
         {"model.name": _get_stored_model_name(registry, model_spec)},
-        Origin(Giver.OPTION, ("model",)) if model else user.origin("model.name"),
+        Origin(OriginKind.OPTION, ("model",)) if model else user.origin("model.name"),
     )
     layers.add(
         {"dataset.name": registry.name_of("dataset", dataset_spec), "dataset.root": root},
-        Origin(Giver.OPTION, ("data",)) if data else layers.origin("dataset.name"),
+        Origin(OriginKind.OPTION, ("data",)) if data else layers.origin("dataset.name"),
     )
     layers.add({"loss.name": format_loss_name(loss_terms)}, layers.origin("loss.name"))
     layers.add({"preprocess.name": preprocess_name}, layers.origin("preprocess.name"))
@@ -270,10 +270,10 @@ def _add_plan(layers: Layers, plan: Plan) -> None:
         settings = expand_short_keys(choice.settings)
         if "loss.name" in settings:
             layers.drop("loss")
-        layers.add(settings, Origin(Giver.PLAN, (choice.topic,)))
+        layers.add(settings, Origin(OriginKind.PLAN, (choice.topic,)))
 
 
-def compose_data(
+def resolve_dataset_config(
     registry: Registry, data: str | None, overrides: Sequence[str] = ()
 ) -> tuple[DatasetSpec, Path | str | None, Any]:
     """Return a data set's spec, root and typed configuration, independently of any model.
@@ -289,7 +289,7 @@ def compose_data(
     user = UserLayers(overrides, None)
     spec, root = choose_dataset(registry, data, user, DEFAULT_DATASET)
     dataset_values = {key: value for key, (value, _) in user.section("dataset").items() if key not in ("name", "root")}
-    return spec, located(root) if root else None, build_section(spec.config, "dataset", dataset_values)
+    return spec, parse_location(root) if root else None, build_section(spec.config, "dataset", dataset_values)
 
 
 def _collect_defaults(
@@ -309,28 +309,30 @@ def _collect_defaults(
     preset_settings = expand_short_keys(get_preset_settings(model, preset)) if preset else {}
     layers = Layers()
     layers.add(TOP_LEVEL, DEFAULT)
-    layers.add({"clip.frames": model.clip.frames, "clip.size": model.clip.size}, Origin(Giver.MODEL, (model.name,)))
+    layers.add(
+        {"clip.frames": model.clip.frames, "clip.size": model.clip.size}, Origin(OriginKind.MODEL, (model.name,))
+    )
     added_settings = {f"model.{name}": default for name, default in model.added_settings.items()}
-    layers.add(added_settings, Origin(Giver.DERIVED_MODEL, (model.name,)))
+    layers.add(added_settings, Origin(OriginKind.DERIVED_MODEL, (model.name,)))
     if method:
-        layers.add(expand_short_keys(dataset.defaults), Origin(Giver.DATASET, (dataset.name,)))
+        layers.add(expand_short_keys(dataset.defaults), Origin(OriginKind.DATASET, (dataset.name,)))
         add_method(layers, method)
         layers.add(
             expand_short_keys(model.embedded if is_recipe_dataset else {}),
-            Origin(Giver.MODEL_ON_DATASET, (model.name, dataset.name)),
+            Origin(OriginKind.MODEL_ON_DATASET, (model.name, dataset.name)),
         )
         return layers
-    layers.add(expand_short_keys(model.recipe), Origin(Giver.RECIPE, (model.name,)))
-    layers.add(preset_settings, Origin(Giver.PRESET, (preset,)))
+    layers.add(expand_short_keys(model.recipe), Origin(OriginKind.RECIPE, (model.name,)))
+    layers.add(preset_settings, Origin(OriginKind.PRESET, (preset,)))
     if is_recipe_dataset:
-        layers.add(expand_short_keys(model.embedded), Origin(Giver.MODEL_ON_DATASET, (model.name, dataset.name)))
+        layers.add(expand_short_keys(model.embedded), Origin(OriginKind.MODEL_ON_DATASET, (model.name, dataset.name)))
     else:
         layers.drop("dataset")  # the recipe's settings for its own data set do not apply to others
-    layers.add(expand_short_keys(dataset.defaults), Origin(Giver.DATASET, (dataset.name,)))
+    layers.add(expand_short_keys(dataset.defaults), Origin(OriginKind.DATASET, (dataset.name,)))
     # A preset sizes the network and the clips together, so its clip size wins over that of the data set.
     layers.add(
         {key: preset_settings[key] for key in ("clip.frames", "clip.size") if key in preset_settings},
-        Origin(Giver.PRESET, (preset,)),
+        Origin(OriginKind.PRESET, (preset,)),
     )
     return layers
 
@@ -378,7 +380,7 @@ def _build_config(
     sections: dict[str, Any] = {}
     for section, config_class in classes.items():
         values = {key: value for key, value in layers.section(section).items() if key not in reserved.get(section, ())}
-        sections[section] = typed_section(config_class, section, values)
+        sections[section] = build_typed_section(config_class, section, values)
     if sections["clip"].fan_crop != "none" and layers.get("preprocess.name") != NO_PREPROCESSOR:
         raise ConfigError(
             f"clip.fan_crop={sections['clip'].fan_crop} crops videos as recorded, but "
@@ -389,7 +391,7 @@ def _build_config(
     outputs = _read_names("outputs", "an output", layers)
     check_setting(isinstance(layers.get("cache"), str | None), "cache", layers.get("cache"), "a folder")
     check_setting(len(metrics) > 0, "metrics", list(metrics), "the name of a metric, or a list of names")
-    seed = converted(layers.get("seed"), int)
+    seed = convert_value(layers.get("seed"), int)
     if type(seed) is not int:
         raise ConfigError(f"seed={seed!r} ({layers.origin('seed')}) cannot be used: it must be an integer.")
     check_setting(0 <= seed < 2**63, "seed", seed, "from 0 to 2**63 - 1")
@@ -401,11 +403,11 @@ def _build_config(
         metrics=metrics,
         outputs=outputs,
         data_root=layers.get("dataset.root"),
-        model=Chosen(layers.get("model.name"), sections.pop("model")),
-        dataset=Chosen(layers.get("dataset.name"), sections.pop("dataset")),
-        loss=Chosen(layers.get("loss.name"), loss_config),
+        model=ComponentConfig(layers.get("model.name"), sections.pop("model")),
+        dataset=ComponentConfig(layers.get("dataset.name"), sections.pop("dataset")),
+        loss=ComponentConfig(layers.get("loss.name"), loss_config),
         cache=layers.get("cache") or "",
-        preprocess=Chosen(layers.get("preprocess.name"), sections.pop("preprocess")),
+        preprocess=ComponentConfig(layers.get("preprocess.name"), sections.pop("preprocess")),
         **sections,
     )
     origins = {key: layers.origin(key) for key in flatten(config.to_dict())}

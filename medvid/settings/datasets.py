@@ -10,10 +10,10 @@ from medvid.settings.layers import Layers
 from medvid.settings.media_files import find_media, is_image_file, is_result_folder
 from medvid.settings.origins import COMMAND_LINE
 from medvid.settings.parsing import parse_overrides
-from medvid.system.reuse import reused
+from medvid.system.reuse import get_or_compute
 from medvid_core import remedies
-from medvid_core.errors import ConfigError, did_you_mean, quoted
-from medvid_core.plugins import Problem, Registry, normalise
+from medvid_core.errors import ConfigError, did_you_mean, shell_quote
+from medvid_core.plugins import PluginProblem, Registry, normalise_name
 from medvid_core.specs import DatasetSpec, resolve
 
 _CREDENTIALS = re.compile(r"://[^/]*:.*@|https?://[^/]*@|\?", re.IGNORECASE)
@@ -26,7 +26,7 @@ _MAX_FIGURES = 5
 """Up to this many images beside a data set are assumed to be its previews and figures."""
 
 
-def located(location: str | Path) -> Path | str:
+def parse_location(location: str | Path) -> Path | str:
     """Return a path as a `Path`, and a URL as text.
 
     Raises:
@@ -46,18 +46,18 @@ def detect_dataset(registry: Registry, root: Path | str) -> DatasetSpec:
     Raises:
         ConfigError: the path does not exist, no data set can read it, or several can.
     """
-    if isinstance(root, str) and (remote_specs := datasets_for(registry, root)):
+    if isinstance(root, str) and (remote_specs := find_matching_datasets(registry, root)):
         return remote_specs[0]
     if isinstance(root, str) or not root.exists():
         names = [spec.name for spec in registry.specs(DatasetSpec) if not spec.can_read]
         remedy = did_you_mean(str(root), names).strip() or "Check the path, or see the names in: medvid-run plugins."
-        raise ConfigError(f"There is no folder, file or data set {root}. {remedies.for_path(root, remedy)}")
-    problems: list[Problem] = []
+        raise ConfigError(f"There is no folder, file or data set {root}. {remedies.advise_on_path(root, remedy)}")
+    problems: list[PluginProblem] = []
     readers = _list_readers(registry, root, problems)
     if len(readers) == 1:
         return readers[0]
     if not readers:
-        hints = [str(hint) for _, hint in registry.asked(DatasetSpec, "hint", root, problems) if hint]
+        hints = [str(hint) for _, hint in registry.probe_path(DatasetSpec, "hint", root, problems) if hint]
         if root.is_dir() and not any(root.iterdir()):
             problem = f"{root} is empty."
         else:
@@ -68,7 +68,7 @@ def detect_dataset(registry: Registry, root: Path | str) -> DatasetSpec:
     raise ConfigError(f"--data {root} can be read as {reader_names}. Say which: dataset={readers[0].name}.")
 
 
-def datasets_for(registry: Registry, root: Path | str, needs_labels: bool = True) -> list[DatasetSpec]:
+def find_matching_datasets(registry: Registry, root: Path | str, needs_labels: bool = True) -> list[DatasetSpec]:
     """Return the data sets that can read a folder, file or URL, judging by file names; none if it does not exist.
 
     A folder that `find_root` rejects matches only if the caller does not need its labels and patients.
@@ -94,7 +94,7 @@ def find_root(registry: Registry, root: Path, named_spec: DatasetSpec | None = N
     if not root.is_dir() or not specific_specs:
         return root
     if not named_spec:  # with a named layout, predicting on a subfolder is allowed, so indexing decides
-        refuse_part(registry, root, specific_specs)
+        reject_dataset_subfolder(registry, root, specific_specs)
     if any(_can_read(spec, root) for spec in specific_specs) or _find_enclosing_dataset(root.resolve(), specific_specs):
         return root
     nested_datasets = _find_nested_datasets(
@@ -103,14 +103,14 @@ def find_root(registry: Registry, root: Path, named_spec: DatasetSpec | None = N
     if not nested_datasets:
         return root
     folder, spec = next(iter(nested_datasets.items()))
-    other_files = find_media(root, apart_from=folder).files
+    other_files = find_media(root, excluded_folder=folder).files
     if len(nested_datasets) > 1 or len(other_files) > _MAX_FIGURES or not all(map(is_image_file, other_files)):
         problem = f"holds other data beside a data set ({spec.name}). Move that, or give its folder"
         raise _make_folder_error(registry, root, problem, folder)
     return folder
 
 
-def refuse_part(registry: Registry, root: Path, specs: Sequence[DatasetSpec]) -> None:
+def reject_dataset_subfolder(registry: Registry, root: Path, specs: Sequence[DatasetSpec]) -> None:
     """Raise a `ConfigError` that names the right folder if ``root`` is a subfolder of one of these data sets."""
     folder = root.resolve()
     enclosing_spec = None
@@ -124,7 +124,7 @@ def refuse_part(registry: Registry, root: Path, specs: Sequence[DatasetSpec]) ->
 
 
 def _make_folder_error(registry: Registry, root: Path, problem: str, folder: Path) -> ConfigError:
-    lines = [f"{root} {problem}: --data {quoted(folder)}"]
+    lines = [f"{root} {problem}: --data {shell_quote(folder)}"]
     if readers := _list_readers(registry, root, []):
         lines.append(f"To read {root} without that data set's patients and split, add dataset={readers[0].name}.")
     return ConfigError("\n".join(lines))
@@ -169,9 +169,9 @@ def _can_read(spec: DatasetSpec, folder: Path) -> bool:
     return False
 
 
-def _list_readers(registry: Registry, root: Path, problems: list[Problem]) -> list[DatasetSpec]:
+def _list_readers(registry: Registry, root: Path, problems: list[PluginProblem]) -> list[DatasetSpec]:
     """List the data sets that can read ``root``. Generic layouts are listed only if no specific one can."""
-    readers = [spec for spec, can_read in registry.asked(DatasetSpec, "can_read", root, problems) if can_read]
+    readers = [spec for spec, can_read in registry.probe_path(DatasetSpec, "can_read", root, problems) if can_read]
     return [spec for spec in readers if not spec.generic] or readers
 
 
@@ -182,7 +182,7 @@ def choose_dataset(registry: Registry, data: str | None, user: Layers, default_n
     if data is not None:
         if not data.strip():  # probably an unset shell variable: the phantom must not replace the user's data
             raise ConfigError("--data is empty. Name a data set, or a folder or file of your own; or leave it out.")
-        if normalise(data) in registry.names("dataset") and not Path(data).exists():
+        if normalise_name(data) in registry.names("dataset") and not Path(data).exists():
             named_spec = registry.find("dataset", data).spec
             if isinstance(named_spec, DatasetSpec) and named_spec.can_read and not root:
                 raise ConfigError(
@@ -195,21 +195,21 @@ def choose_dataset(registry: Registry, data: str | None, user: Layers, default_n
             root = data
             if user.origin("dataset.name") != COMMAND_LINE:
                 name = None  # a stored configuration names the data it was made with, not the new data
-    location = located(root)
+    location = parse_location(root)
     if root and isinstance(location, Path):
         layout = registry.get(DatasetSpec, str(name)) if name else None
-        location = reused(("root", location, layout), partial(find_root, registry, location, layout))
+        location = get_or_compute(("root", location, layout), partial(find_root, registry, location, layout))
     if root:
         root = str(location.resolve()) if isinstance(location, Path) else location
     if name is None and root:
-        return reused(("layout", location), partial(detect_dataset, registry, location)), root
+        return get_or_compute(("layout", location), partial(detect_dataset, registry, location)), root
     spec = registry.get(DatasetSpec, str(name or default_name))
     if isinstance(location, str) and not spec.urls:
         raise ConfigError(f"dataset={spec.name} reads no URL. Leave it out, or copy the data to a folder.")
     return spec, root
 
 
-def check_words(settings: Sequence[str]) -> None:
+def require_dataset_overrides(settings: Sequence[str]) -> None:
     """Check that the overrides hold only ``dataset`` settings.
 
     Raises:

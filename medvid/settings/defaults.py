@@ -6,22 +6,22 @@ from typing import Any
 
 from medvid.settings.run import SECTIONS, TOP_LEVEL
 from medvid_core import plugins
-from medvid_core.config.settings import CHOSEN, with_lists
+from medvid_core.config.settings import COMPONENT_SECTIONS, tuples_to_lists
 from medvid_core.config.values import flatten
 from medvid_core.errors import MedvidError
 from medvid_core.specs import Settings, resolve
 
 
-def default_settings(component_names: Settings) -> dict[str, Any]:
+def list_default_settings(component_names: Settings) -> dict[str, Any]:
     """Return the default of every setting by dotted key, including those of the model, data set and loss named."""
     classes = dict(SECTIONS)
-    for section in CHOSEN:
+    for section in COMPONENT_SECTIONS:
         if name := component_names.get(f"{section}.name"):
             with suppress(MedvidError, ImportError):  # the tables of a run can be read without its plugins
                 spec: Any = plugins.registry().find(section.replace("preprocess", "preprocessor"), name).spec
                 classes[section] = resolve(spec.config)
     section_defaults = {name: read_defaults(config_class) for name, config_class in classes.items()}
-    return flatten(with_lists({**TOP_LEVEL, **section_defaults}))
+    return flatten(tuples_to_lists({**TOP_LEVEL, **section_defaults}))
 
 
 def read_defaults(config_class: type) -> dict[str, Any]:

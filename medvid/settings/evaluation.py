@@ -83,6 +83,6 @@ class StudyConfig:
     def __post_init__(self) -> None:
         check_setting(self.top >= 1, "study.top", self.top, "at least 1")
 
-    def takes(self, view: str) -> bool:
+    def includes_view(self, view: str) -> bool:
         """Return whether videos of this view are used. The comparison ignores case."""
         return not self.views or view.casefold() in {name.casefold() for name in self.views}

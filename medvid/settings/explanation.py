@@ -6,8 +6,8 @@ from medvid.settings.parsing import format_value
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import AUTO_PRESET
 from medvid.system.console import open_console
-from medvid_core.errors import quoted
-from medvid_core.tasks import task_named
+from medvid_core.errors import shell_quote
+from medvid_core.tasks import get_task
 
 _ALWAYS_FIRST = ("model.name", "dataset.name", "dataset.root", "preset")
 _SEGMENTATION_KEYS = (
@@ -49,7 +49,7 @@ def _explain_plan(resolved: ResolvedConfig) -> list[str]:
         return []
     lines = [f"# {choice.topic}: {choice.reason}" for choice in resolved.plan.choices]
     if weights := resolved.plan.weights:
-        lines.append(f"# weights: with --config, add --weights {quoted(weights)}")
+        lines.append(f"# weights: with --config, add --weights {shell_quote(weights)}")
     return lines
 
 
@@ -67,7 +67,7 @@ def _find_inapplicable(resolved: ResolvedConfig) -> set[str]:
     augment = config.augment
     optimizer = config.optimizer.name
     schedule = config.schedule.name
-    is_mask_task = [task_named(name).belongs_to == "pixel" for name in resolved.model.tasks]
+    is_mask_task = [get_task(name).belongs_to == "pixel" for name in resolved.model.tasks]
     applies = {
         **dict.fromkeys(_SEGMENTATION_KEYS, any(is_mask_task)),
         **dict.fromkeys(_NON_SEGMENTATION_KEYS, not all(is_mask_task)),

@@ -4,14 +4,20 @@ from collections.abc import Sequence
 
 from medvid.settings.layers import Layers
 from medvid.settings.loss_terms import LossTerm, select_active_terms
-from medvid.settings.origins import Giver, Origin
+from medvid.settings.origins import Origin, OriginKind
 from medvid.settings.parsing import format_value
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.packages import PACKAGES
-from medvid_core.plugins import Registry, normalise
+from medvid_core.plugins import Registry, normalise_name
 from medvid_core.specs import Head, Settings
 
-_ORIGINS_WITH_A_LOSS = (Giver.RECIPE, Giver.PRESET, Giver.MODEL_ON_DATASET, Giver.METHOD, Giver.PLAN)
+_ORIGINS_WITH_A_LOSS = (
+    OriginKind.RECIPE,
+    OriginKind.PRESET,
+    OriginKind.MODEL_ON_DATASET,
+    OriginKind.METHOD,
+    OriginKind.PLAN,
+)
 """These origins enable a head together with its loss. Others, such as trained weights, need the head regardless."""
 
 
@@ -26,9 +32,9 @@ def disable_untrained_heads(registry: Registry, layers: Layers, resolved: Resolv
     has_changed = False
     for head in resolved.model.heads:
         keys = [key for key, value in head.without.items() if format_value(values[key]) != format_value(value)]
-        is_optional = keys and all(layers.origin(key).giver in _ORIGINS_WITH_A_LOSS for key in keys)
+        is_optional = keys and all(layers.origin(key).kind in _ORIGINS_WITH_A_LOSS for key in keys)
         if is_optional and not _may_be_trained(registry, head, terms):
-            layers.add({key: head.without[key] for key in keys}, Origin(Giver.UNTRAINED_HEAD, (head.name,)))
+            layers.add({key: head.without[key] for key in keys}, Origin(OriginKind.UNTRAINED_HEAD, (head.name,)))
             has_changed = True
     return has_changed
 
@@ -45,14 +51,14 @@ def _may_be_trained(registry: Registry, head: Head, terms: Sequence[LossTerm]) -
     undeclared_terms = [
         term for term in terms if term.spec.may_read_heads and not _list_training_settings(registry, head, term)
     ]
-    distributions = {normalise(registry.find("loss", term.name).distribution) for term in undeclared_terms}
+    distributions = {normalise_name(registry.find("loss", term.name).distribution) for term in undeclared_terms}
     return not distributions.issubset(PACKAGES) or is_trained_as_declared(registry, head, terms)
 
 
 def _list_training_settings(registry: Registry, head: Head, term: LossTerm) -> list[Settings]:
     """Return the settings under which the loss of this term would train a head."""
     names = registry.find("loss", term.name).names
-    return [settings for settings in head.trained_by if normalise(settings["loss"]) in names]
+    return [settings for settings in head.trained_by if normalise_name(settings["loss"]) in names]
 
 
 def _has_settings(term: LossTerm, settings: Settings) -> bool:
@@ -62,8 +68,8 @@ def _has_settings(term: LossTerm, settings: Settings) -> bool:
     )
 
 
-def list_left_out_heads(resolved: ResolvedConfig) -> list[str]:
+def describe_disabled_heads(resolved: ResolvedConfig) -> list[str]:
     """Return a note for each head that `disable_untrained_heads` has switched off."""
-    names = [origin.names[0] for origin in resolved.origins.values() if origin.giver is Giver.UNTRAINED_HEAD]
+    names = [origin.names[0] for origin in resolved.origins.values() if origin.kind is OriginKind.UNTRAINED_HEAD]
     loss = resolved.config.loss.name
     return [f"the {name} is left out, because the loss {loss} does not train it" for name in dict.fromkeys(names)]

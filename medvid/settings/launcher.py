@@ -11,7 +11,7 @@ from typing import Any
 import psutil
 
 from medvid.settings.origins import FROM_LAUNCHER, Origin
-from medvid_core.errors import ConfigError, quoted
+from medvid_core.errors import ConfigError, shell_quote
 from medvid_core.specs import Settings
 
 LAUNCHER = str(FROM_LAUNCHER)
@@ -29,7 +29,7 @@ _LAUNCHERS = re.compile(r"(torchrun|torch\.distributed\.\w+|accelerate[\w.-]*)(\
 _PROGRAM = re.compile(r"accelerate([-_]launch|\.commands\.launch|\.commands\.accelerate_cli)?(\.exe|-script\.py)?")
 
 
-def refuse_sharding() -> None:
+def reject_launcher_sharding() -> None:
     """Reject Accelerate's own sharding (FSDP, DeepSpeed and others), which medvid can neither evaluate nor save.
 
     Raises:
@@ -49,7 +49,7 @@ def read_launcher_settings() -> dict[str, Any]:
     Raises:
         ConfigError: the launcher requests something that medvid cannot train with.
     """
-    refuse_sharding()
+    reject_launcher_sharding()
     command_options = (
         _read_launcher_options() if "ACCELERATE_DYNAMO_BACKEND" in os.environ else {}
     )  # the launcher always sets this
@@ -122,7 +122,7 @@ def find_program(arguments: Sequence[str]) -> str:
     program = _find_launcher(list(arguments))
     if "SLURM_STEP_NUM_TASKS" in os.environ and "SLURM_PTY_PORT" not in os.environ:  # the latter: an interactive shell
         program = ["srun", "--ntasks", os.environ["SLURM_STEP_NUM_TASKS"], *program]
-    return " ".join(map(quoted, program))
+    return " ".join(map(shell_quote, program))
 
 
 def _find_launcher(arguments: list[str]) -> list[str]:

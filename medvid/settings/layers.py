@@ -9,14 +9,20 @@ from typing import Any
 
 from medvid.media.augmenting.settings import AUGMENT_PRESETS, AugmentConfig
 from medvid.settings.launcher import read_launcher_settings
-from medvid.settings.origins import COMMAND_LINE, DEFAULT, FROM_LAUNCHER, Giver, Origin
+from medvid.settings.origins import COMMAND_LINE, DEFAULT, FROM_LAUNCHER, Origin, OriginKind
 from medvid.settings.parsing import parse_overrides, read_config_file
 from medvid.settings.run import AUTO_PRESET, TOP_LEVEL
 from medvid_core.config.settings import check_setting
 from medvid_core.errors import ConfigError
 from medvid_core.specs import ModelSpec, Settings
 
-EXCEPTIONS = ("split.keep_shared", "split.keep_ids", "split.keep_folders", "split.same_ids", "dataset.accept_guesses")
+SAFETY_OPT_OUTS = (
+    "split.keep_shared",
+    "split.keep_ids",
+    "split.keep_folders",
+    "split.same_ids",
+    "dataset.accept_guesses",
+)
 """Settings that switch off a safety check, and so hold only for one run's data. Runs up to 0.8.0 have all flags on."""
 
 
@@ -34,7 +40,7 @@ class Layers:
         preset = settings.get("augment.preset")
         if isinstance(preset, str) and preset in AUGMENT_PRESETS:
             keys = dataclasses.asdict(AugmentConfig(**{"preset": preset, **AUGMENT_PRESETS[preset]}))
-            preset_origin = Origin(Giver.AUGMENT_PRESET, (preset,))
+            preset_origin = Origin(OriginKind.AUGMENT_PRESET, (preset,))
             self.values.update({f"augment.{key}": (value, preset_origin) for key, value in keys.items()})
         self.values.update({key: (value, origin) for key, value in settings.items()})
 
@@ -42,7 +48,7 @@ class Layers:
         """Return the value of a key; None if no layer sets it."""
         return self.values[key][0] if key in self.values else None
 
-    def plain(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         """Return all values without their origins."""
         return {key: value for key, (value, _) in self.values.items()}
 
@@ -84,7 +90,7 @@ class UserLayers(Layers):
 
     def __init__(self, overrides: Sequence[str], config_file: Path | None) -> None:
         super().__init__()
-        self.file = Origin(Giver.FILE, (str(config_file),))
+        self.file = Origin(OriginKind.FILE, (str(config_file),))
         self.stored = read_config_file(config_file) if config_file else {}
         self.repeats_run = self.stored.keys() >= TOP_LEVEL.keys()
         self.derived_model_origin: Origin | None = None
@@ -109,7 +115,7 @@ class UserLayers(Layers):
         """Add a derived model's recipe below the user's settings, omitting what conflicts with the user's choices."""
         if self.repeats_run or not model.overrides:
             return
-        self.derived_model_origin = Origin(Giver.DERIVED_MODEL, (model.name,))
+        self.derived_model_origin = Origin(OriginKind.DERIVED_MODEL, (model.name,))
         recipe = Layers()
         recipe.add(model.overrides, self.derived_model_origin)
         self.derived_loss = recipe.get("loss.name")
@@ -125,9 +131,9 @@ class UserLayers(Layers):
         return key in override_values and self.stored.get(key) not in (None, override_values[key])
 
     def drop_safety_opt_outs(self, root: str) -> None:
-        """Remove the `EXCEPTIONS` that come from a stored run's file, unless that run used the data at ``root``."""
+        """Remove the `SAFETY_OPT_OUTS` that come from a stored run's file, unless that run used the data at ``root``."""
         stored_root = str(self.stored.get("dataset.root") or "")
         if self.repeats_run and os.path.realpath(stored_root) != os.path.realpath(root):
-            for key in EXCEPTIONS:
+            for key in SAFETY_OPT_OUTS:
                 if self.origin(key) == self.file:
                     del self.values[key]

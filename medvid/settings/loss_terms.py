@@ -16,7 +16,7 @@ from medvid_core import remedies
 from medvid_core.config.sections import build_section
 from medvid_core.config.values import flatten
 from medvid_core.errors import ConfigError
-from medvid_core.plugins import Registry, normalise
+from medvid_core.plugins import Registry, normalise_name
 from medvid_core.specs import Card, LossSpec, OutputSpec, Settings, resolve
 from medvid_core.tasks import task_of
 
@@ -140,10 +140,10 @@ def find_terms(registry: Registry, loss: Any) -> tuple[LossTerm, ...]:
     terms = []
     for name, weight in weighted_names:
         looks_like_sum = "+" in name or "," in name
-        if looks_like_sum and normalise(name) not in registry.names("loss"):
+        if looks_like_sum and normalise_name(name) not in registry.names("loss"):
             raise ConfigError(f"No loss is called {name!r}. A sum of losses is a list. {_HOW_TO_WRITE}")
         spec = registry.get(LossSpec, name)
-        base_label = normalise(spec.name).replace(".", "-")
+        base_label = normalise_name(spec.name).replace(".", "-")
         numbered_labels = (f"{base_label}-{number}" for number in itertools.count(2))
         label = next(label for label in itertools.chain([base_label], numbered_labels) if label not in used_labels)
         used_labels.add(label)
@@ -187,7 +187,7 @@ def combine_terms(terms: Sequence[LossTerm]) -> tuple[LossSpec, Any]:
 def find_terms_with_setting(key: str, terms: Sequence[LossTerm]) -> list[tuple[LossTerm, str]]:
     """Return the terms to which ``loss.LABEL.SETTING`` or ``loss.SETTING`` may refer, each with that setting."""
     label, _, setting = key.removeprefix("loss.").rpartition(".")
-    matching_terms = [term for term in terms if not label or term.label == normalise(label)]
+    matching_terms = [term for term in terms if not label or term.label == normalise_name(label)]
     return [(term, setting) for term in matching_terms if setting in term.settings]
 
 
@@ -214,7 +214,7 @@ def configure_terms(terms: Sequence[LossTerm], settings: Settings) -> tuple[Loss
         section, _, setting = qualify_key(key, terms).rpartition(".")
         if section not in values:
             known_keys = [f"{term.section}.{field}" for term in terms for field in term.settings]
-            raise ConfigError(f"Unknown setting {key}. {remedies.for_key(key, value, known_keys)}")
+            raise ConfigError(f"Unknown setting {key}. {remedies.advise_on_key(key, value, known_keys)}")
         values[section][setting] = value
     configs = (build_section(term.spec.config, term.section, values[term.section]) for term in terms)
     return tuple(dataclasses.replace(term, config=config) for term, config in zip(terms, configs, strict=True))

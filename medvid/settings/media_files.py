@@ -7,13 +7,13 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from medvid.media.formats import clip_suffixes
+from medvid.media.formats import list_clip_suffixes
 from medvid.media.frames import SUFFIXES
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import ReaderSpec
 
-MOST_UNRELATED = 100_000
+MAX_UNRELATED_NAMES = 100_000
 """The search stops after this many names in folders without any known file, since a table may lie in a home folder."""
 _WRITTEN_BY_MEDVID = {*StoredRun.MARKS, "annotated.json", "entry.json", "explanation.json", "latency.json"}
 _IGNORED_NAME = re.compile(
@@ -28,7 +28,7 @@ class FoundMedia(NamedTuple):
     is_complete: bool
 
 
-def find_media(root: Path, known_paths: Iterable[str] = (), apart_from: Path | None = None) -> FoundMedia:
+def find_media(root: Path, known_paths: Iterable[str] = (), excluded_folder: Path | None = None) -> FoundMedia:
     """Return the videos, images and masks under a folder that are not among the ``known_paths``.
 
     Hidden files, medvid's results and the ``excluded_folder`` are skipped. Links are followed, but no folder is
@@ -36,8 +36,8 @@ def find_media(root: Path, known_paths: Iterable[str] = (), apart_from: Path | N
     """
     known_names = _group_by_folder(known_paths)
     related_folders = {*known_names, *(str(parent) for folder in known_names for parent in Path(folder).parents)}
-    visited = {os.path.realpath(apart_from)} if apart_from else set[str]()
-    suffixes = (*clip_suffixes(), *SUFFIXES)
+    visited = {os.path.realpath(excluded_folder)} if excluded_folder else set[str]()
+    suffixes = (*list_clip_suffixes(), *SUFFIXES)
     files: list[str] = []
     num_unrelated_names = 0
     for folder, subfolders, names in os.walk(root, followlinks=True):
@@ -45,7 +45,7 @@ def find_media(root: Path, known_paths: Iterable[str] = (), apart_from: Path | N
         is_skipped = real_path in visited
         if real_path not in related_folders and not is_skipped:
             num_unrelated_names += len(subfolders) + len(names)
-            is_skipped = num_unrelated_names > MOST_UNRELATED or not _WRITTEN_BY_MEDVID.isdisjoint(names)
+            is_skipped = num_unrelated_names > MAX_UNRELATED_NAMES or not _WRITTEN_BY_MEDVID.isdisjoint(names)
         if is_skipped:
             subfolders.clear()
             continue
@@ -56,7 +56,7 @@ def find_media(root: Path, known_paths: Iterable[str] = (), apart_from: Path | N
                 continue
             if name.lower().endswith(suffixes) or _is_clip(folder, name):
                 files.append(Path(folder, name).relative_to(root).as_posix())
-    return FoundMedia(files, is_complete=num_unrelated_names <= MOST_UNRELATED)
+    return FoundMedia(files, is_complete=num_unrelated_names <= MAX_UNRELATED_NAMES)
 
 
 def is_image_file(name: str) -> bool:
@@ -85,4 +85,4 @@ def _is_clip(folder: str, name: str) -> bool:
     path = Path(folder, name)
     if has_suffix or not os.path.isfile(path):
         return False
-    return any(is_recognised for _, is_recognised in registry().asked(ReaderSpec, "recognises", path, []))
+    return any(is_recognised for _, is_recognised in registry().probe_path(ReaderSpec, "recognises", path, []))

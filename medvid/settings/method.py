@@ -10,12 +10,12 @@ from medvid.settings.evaluation import EvaluateConfig
 from medvid.settings.layers import Layers
 from medvid.settings.loss_choice import inherit_settings
 from medvid.settings.loss_terms import LossTerm, find_terms, format_loss_name
-from medvid.settings.origins import DEFAULT, Giver, Origin
+from medvid.settings.origins import DEFAULT, Origin, OriginKind
 from medvid.settings.parsing import expand_short_keys, format_value
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import NO_PREPROCESSOR, TOP_LEVEL
-from medvid_core.config.sections import typed_section
-from medvid_core.config.settings import CHOSEN, ClipConfig
+from medvid_core.config.sections import build_typed_section
+from medvid_core.config.settings import COMPONENT_SECTIONS, ClipConfig
 from medvid_core.errors import ConfigError, did_you_mean
 from medvid_core.plugins import registry
 from medvid_core.specs import RANDOM, ModelSpec, PublishedMethod, Settings
@@ -34,7 +34,7 @@ _IGNORED_KEYS = ("model.scan_backend", "model.checkpointing", "augment.preset", 
 """Keys that are not compared. The first two affect only time and memory; the others act through compared settings."""
 
 
-class Length(NamedTuple):
+class TrainingLength(NamedTuple):
     """The length of a run's training.
 
     Attributes:
@@ -68,10 +68,10 @@ def find_method(model: ModelSpec, name: object) -> PublishedMethod:
 def add_method(layers: Layers, method: PublishedMethod) -> None:
     """Add the settings of a method. The precision is left to the plan, and pseudo-labelling is off by default."""
     settings = {key: value for key, value in expand_short_keys(method.settings).items() if key != "train.precision"}
-    layers.add({"train.unlabelled": False, **settings}, Origin(Giver.METHOD, (method.name,)))
+    layers.add({"train.unlabelled": False, **settings}, Origin(OriginKind.METHOD, (method.name,)))
 
 
-def describe_method(resolved: ResolvedConfig, length: Length | None = None) -> dict[str, Any] | None:
+def describe_method(resolved: ResolvedConfig, length: TrainingLength | None = None) -> dict[str, Any] | None:
     """Return the record of a run's method and of the run's differences from it, or None if it follows no method.
 
     ``without_origins`` lists the same differences without the origin of each setting, so that runs can be compared.
@@ -106,7 +106,7 @@ def summarise_method(method: Mapping[str, Any]) -> str:
 
 def build_published_clips(resolved: ResolvedConfig, method: PublishedMethod) -> ClipConfig:
     """Return the clip settings of the paper."""
-    return typed_section(ClipConfig, "clip", _collect_published(resolved, method).section("clip"))
+    return build_typed_section(ClipConfig, "clip", _collect_published(resolved, method).section("clip"))
 
 
 def _format_epochs(*epochs: float) -> str:
@@ -158,7 +158,7 @@ def _compare_network_and_weights(resolved: ResolvedConfig, method: PublishedMeth
 
 
 def _compare_settings(
-    resolved: ResolvedConfig, method: PublishedMethod, length: Length | None
+    resolved: ResolvedConfig, method: PublishedMethod, length: TrainingLength | None
 ) -> Iterator[tuple[str, str]]:
     """Yield a sentence for each setting that makes the run differ, with the origin of that setting."""
     run_settings = resolved.settings
@@ -170,7 +170,7 @@ def _compare_settings(
     if {run_settings["clip.sampling"], published["clip.sampling"]} - {"random", "equispaced"}:
         ignored_keys.add("clip.per_case")
     if length is None:
-        planned_keys = {key for key, origin in resolved.origins.items() if origin.giver is Giver.PLAN}
+        planned_keys = {key for key, origin in resolved.origins.items() if origin.kind is OriginKind.PLAN}
         if (
             run_settings["train.max_steps"] is not None
             and "train.epochs" in planned_keys
@@ -186,7 +186,7 @@ def _compare_settings(
     for key, value in published.items():
         if key not in ignored_keys and format_value(run_settings[key]) != format_value(value):
             origin = resolved.origins[key]
-            origin_text = "plan" if origin.giver is Giver.PLAN else str(origin)
+            origin_text = "plan" if origin.kind is OriginKind.PLAN else str(origin)
             yield f"{key}={format_value(run_settings[key])} instead of {format_value(value)}", origin_text
 
 
@@ -194,7 +194,7 @@ def _collect_published(resolved: ResolvedConfig, method: PublishedMethod) -> Lay
     published = Layers()
     published.add({"preprocess.name": NO_PREPROCESSOR, "evaluate.at": EvaluateConfig.at, **TOP_LEVEL}, DEFAULT)
     published.add({"clip.frames": resolved.model.clip.frames, "clip.size": resolved.model.clip.size}, DEFAULT)
-    published.add(expand_short_keys(method.settings), Origin(Giver.METHOD, (method.name,)))
+    published.add(expand_short_keys(method.settings), Origin(OriginKind.METHOD, (method.name,)))
     return published
 
 
@@ -207,13 +207,13 @@ def _list_published_values(resolved: ResolvedConfig, method: PublishedMethod) ->
             continue
         values = published.section(section)
         config = getattr(resolved.config, section)
-        if section in CHOSEN:
+        if section in COMPONENT_SECTIONS:
             name, _ = values.pop("name", (config.name, ""))
             if name != config.name:
                 yield f"{section}.name", name
                 continue
             config = config.config
-        for field, value in dataclasses.asdict(typed_section(type(config), section, values)).items():
+        for field, value in dataclasses.asdict(build_typed_section(type(config), section, values)).items():
             is_relevant = section != "train" or field in _METHOD_TRAIN_FIELDS or field in values
             if is_relevant and f"{section}.{field}" not in _IGNORED_KEYS:
                 yield f"{section}.{field}", value
@@ -236,5 +236,5 @@ def _list_published_loss(
     for term in resolved.loss_terms:
         if any(map(term.is_same_as, published_terms)):
             values = {key: value for key, value in published.section(term.section).items() if key != "name"}
-            config = typed_section(type(term.config), term.section, values)
+            config = build_typed_section(type(term.config), term.section, values)
             yield from ((f"{term.section}.{field}", value) for field, value in dataclasses.asdict(config).items())

@@ -7,7 +7,7 @@ from enum import Enum
 from typing import Any
 
 
-class Giver(Enum):
+class OriginKind(Enum):
     """The possible sources of a setting. The values are format strings that ``run.json`` stores, so they must stay."""
 
     DEFAULT = "default"
@@ -33,31 +33,31 @@ class Giver(Enum):
 class Origin:
     """The source of a setting, with the names that identify it, such as a preset's name or a file's path."""
 
-    giver: Giver
+    kind: OriginKind
     names: tuple[str, ...] = ()
 
     @property
     def is_from_user(self) -> bool:
         """Whether the user has given the value for this run."""
-        return self.giver in (Giver.COMMAND_LINE, Giver.LAUNCHER, Giver.OPTION, Giver.FILE)
+        return self.kind in (OriginKind.COMMAND_LINE, OriginKind.LAUNCHER, OriginKind.OPTION, OriginKind.FILE)
 
     @property
     def is_automatic(self) -> bool:
         """Whether medvid has chosen the value, so that another release may choose another."""
-        return not self.is_from_user and self.giver not in (Giver.METHOD, Giver.DERIVED_MODEL)
+        return not self.is_from_user and self.kind not in (OriginKind.METHOD, OriginKind.DERIVED_MODEL)
 
     @property
     def is_derived(self) -> bool:
         """Whether the value was worked out from the data or from other settings."""
-        return self.giver in (Giver.PLAN, Giver.MODEL_SETTINGS)
+        return self.kind in (OriginKind.PLAN, OriginKind.MODEL_SETTINGS)
 
     def __str__(self) -> str:
-        return self.giver.value.format(*self.names)
+        return self.kind.value.format(*self.names)
 
 
-DEFAULT = Origin(Giver.DEFAULT)
-COMMAND_LINE = Origin(Giver.COMMAND_LINE)
-FROM_LAUNCHER = Origin(Giver.LAUNCHER)
+DEFAULT = Origin(OriginKind.DEFAULT)
+COMMAND_LINE = Origin(OriginKind.COMMAND_LINE)
+FROM_LAUNCHER = Origin(OriginKind.LAUNCHER)
 
 
 def read_origins(record: Mapping[str, Any]) -> dict[str, Origin]:
@@ -67,8 +67,8 @@ def read_origins(record: Mapping[str, Any]) -> dict[str, Origin]:
 
 def _parse_origin(text: str) -> Origin:
     if not text.endswith((".yaml", ".yml")):  # a file may be called "preset for lungs.yaml"
-        for kind in Giver:
-            name_pattern = r"(\S+)" if kind is Giver.MODEL_ON_DATASET else "(.+)"
+        for kind in OriginKind:
+            name_pattern = r"(\S+)" if kind is OriginKind.MODEL_ON_DATASET else "(.+)"
             if match := re.fullmatch(kind.value.replace("{}", name_pattern), text):
                 return Origin(kind, match.groups())
-    return Origin(Giver.FILE, (text,))
+    return Origin(OriginKind.FILE, (text,))

@@ -15,10 +15,10 @@ from medvid.settings.run import SECTIONS
 from medvid.settings.stored import upgrade_config
 from medvid.settings.yaml import MAX_YAML_BYTES, parse_yaml
 from medvid_core import remedies
-from medvid_core.config.earlier import FORMAT
-from medvid_core.config.settings import CHOSEN
-from medvid_core.config.values import flatten, map_strings, with_types
-from medvid_core.errors import ConfigError, quoted, raise_if_unavailable
+from medvid_core.config.legacy_defaults import FORMAT
+from medvid_core.config.settings import COMPONENT_SECTIONS
+from medvid_core.config.values import convert_settings, flatten, map_strings
+from medvid_core.errors import ConfigError, raise_if_unavailable, shell_quote
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import Settings
 
@@ -37,10 +37,10 @@ _HOW_TO_TYPE = "Write key=value without spaces, as in train.epochs=20, and put a
 BACKSLASH_ADVICE = "in double quotes, a backslash starts an escape: write the path with / or in single quotes"
 
 
-def to_words(settings: GivenSettings) -> list[str]:
+def to_overrides(settings: GivenSettings) -> list[str]:
     """Return settings as a list of ``key=value`` overrides."""
     if isinstance(settings, Mapping):
-        return [as_word(key, as_plain(key, value)) for key, value in flatten(settings).items()]
+        return [format_override(key, to_plain_value(key, value)) for key, value in flatten(settings).items()]
     is_list = isinstance(settings, Collection) and not isinstance(settings, str)
     if settings is None or (is_list and all(isinstance(override, str) for override in settings)):
         return list(settings or ())
@@ -67,7 +67,7 @@ def expand_short_keys(settings: Settings) -> dict[str, Any]:
 
     A list of losses becomes the name of their sum.
     """
-    full_keys = {"encoder": "model.encoder", **{key: f"{key}.name" for key in CHOSEN}}
+    full_keys = {"encoder": "model.encoder", **{key: f"{key}.name" for key in COMPONENT_SECTIONS}}
     expanded = {full_keys.get(key, key): value for key, value in settings.items()}
     terms = expanded.get("loss.name")
     if isinstance(terms, list | tuple):
@@ -109,7 +109,7 @@ def parse_overrides(overrides: Sequence[str]) -> dict[str, Any]:
         settings.update(flat_values)
     for key, value in settings.items():
         check_text(key, value, "command line")
-    return with_types(expand_short_keys(settings), SECTIONS)
+    return convert_settings(expand_short_keys(settings), SECTIONS)
 
 
 def read_config_file(path: Path) -> dict[str, Any]:
@@ -131,7 +131,7 @@ def read_config_file(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path} cannot be read as YAML (wrong encoding). Save it as UTF-8.") from error
     except FileNotFoundError as error:
         raise ConfigError(
-            f"There is no configuration file {path}. {remedies.for_path(path, 'Check the path.')}"
+            f"There is no configuration file {path}. {remedies.advise_on_path(path, 'Check the path.')}"
         ) from error
     except (OSError, yaml.YAMLError) as error:
         if path.is_dir():
@@ -153,7 +153,7 @@ def read_config_file(path: Path) -> dict[str, Any]:
     if not StoredRun(path.parent).is_run:
         for key, value in settings.items():
             check_text(key, value, str(path))
-    return with_types(upgrade_config(settings, path), SECTIONS)
+    return convert_settings(upgrade_config(settings, path), SECTIONS)
 
 
 def _decode(content: bytes) -> str:
@@ -192,7 +192,7 @@ def check_text(key: str, value: Any, origin: str) -> None:
             raise ConfigError(f"{key}={text!r} ({origin}) cannot be used: {BACKSLASH_ADVICE}.")
 
 
-def as_word(key: str, value: Any) -> str:
+def format_override(key: str, value: Any) -> str:
     """Return a setting as a ``key=value`` override that parses back to exactly this value."""
     return f"{key}={_format_inline_yaml(value)}"
 
@@ -208,26 +208,26 @@ def _format_inline_yaml(value: Any) -> str:
     return f"!!str {text}" if "${" in text else text
 
 
-def as_plain(key: str, value: Any) -> Any:
+def to_plain_value(key: str, value: Any) -> Any:
     """Convert a Python value to the types that YAML and JSON have. The ``key`` is used in error messages."""
     if isinstance(value, os.PathLike):
         return os.path.expanduser(value)
     if hasattr(value, "tolist"):  # of NumPy or PyTorch
         return value.tolist()
     if isinstance(value, Mapping):
-        return {name: as_plain(key, item) for name, item in value.items()}
+        return {name: to_plain_value(key, item) for name, item in value.items()}
     if isinstance(value, str | int | float | None):
         return value
     if isinstance(value, Sequence):
-        return [as_plain(key, item) for item in value]
+        return [to_plain_value(key, item) for item in value]
     if callable(value) and key in ("optimizer", "transform", "metrics", "callbacks"):
         raise ConfigError(f"Your own {key} cannot be a setting or part of a recipe. Give the call the argument {key}=.")
     raise ConfigError(f"{key} has the type {type(value).__name__}. Give a number, a text, a path or a list of these.")
 
 
-def quoted_setting(key: str, value: object) -> str:
+def quote_setting(key: str, value: object) -> str:
     """Return ``key=value`` with the quotes that make both the shell and medvid's parser preserve the value."""
-    return quoted(f"{key}={format_value(value)}")
+    return shell_quote(f"{key}={format_value(value)}")
 
 
 def format_value(value: object) -> str:

@@ -11,7 +11,7 @@ from medvid.settings.loss_terms import LossTerm
 from medvid.settings.origins import Origin
 from medvid.settings.plan import Plan
 from medvid.settings.run import RunConfig
-from medvid_core.config.model import input_of
+from medvid_core.config.model import resolve_clip_spec
 from medvid_core.config.values import flatten
 from medvid_core.errors import ConfigError, did_you_mean
 from medvid_core.specs import (
@@ -64,8 +64,10 @@ class ResolvedConfig:
 
     @property
     def input_spec(self) -> ClipSpec:
-        """The model's input, with the streams and the normalisation of these settings. See `input_of` for errors."""
-        return input_of(self.model, self.config.model.config, self.config.clip.mean, self.config.clip.std)
+        """The model's input, with the streams and the normalisation of these settings. See `resolve_clip_spec` for
+        errors.
+        """
+        return resolve_clip_spec(self.model, self.config.model.config, self.config.clip.mean, self.config.clip.std)
 
     @property
     def settings(self) -> dict[str, Any]:
@@ -73,11 +75,11 @@ class ResolvedConfig:
         return flatten(self.config.to_dict())
 
     def outputs(self, available_outputs: Sequence[OutputSpec]) -> tuple[OutputSpec, ...]:
-        """Return those outputs of the data that the run predicts; see `usable_outputs`."""
-        return usable_outputs(self.model, available_outputs, self.config.outputs)
+        """Return those outputs of the data that the run predicts; see `select_usable_outputs`."""
+        return select_usable_outputs(self.model, available_outputs, self.config.outputs)
 
 
-def usable_outputs(
+def select_usable_outputs(
     spec: ModelSpec, outputs: Sequence[OutputSpec], requested_names: Sequence[str] = ()
 ) -> tuple[OutputSpec, ...]:
     """Return the outputs whose task the model supports, e.g. the masks of data that hold masks and labels.

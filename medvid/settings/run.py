@@ -11,7 +11,7 @@ from medvid.settings.evaluation import EvaluateConfig, StudyConfig
 from medvid.settings.loss_terms import LossSumConfig
 from medvid.settings.split import SplitConfig
 from medvid.settings.training import OptimizerConfig, ScheduleConfig, TrainConfig
-from medvid_core.config.settings import ClipConfig, with_lists
+from medvid_core.config.settings import ClipConfig, tuples_to_lists
 from medvid_core.specs import NoSettings, Settings
 
 AUTO_PRESET = "auto"
@@ -19,7 +19,7 @@ NO_PREPROCESSOR = "none"
 
 
 @dataclass
-class Chosen:
+class ComponentConfig:
     """A selected component (model, data set, loss or preprocessor): its name, and its typed configuration."""
 
     name: str
@@ -51,11 +51,11 @@ class RunConfig:
     metrics: tuple[str, ...]
     outputs: tuple[str, ...]
     data_root: str
-    model: Chosen
-    dataset: Chosen
-    loss: Chosen
+    model: ComponentConfig
+    dataset: ComponentConfig
+    loss: ComponentConfig
     cache: str = ""
-    preprocess: Chosen = field(default_factory=lambda: Chosen(NO_PREPROCESSOR, NoSettings()))
+    preprocess: ComponentConfig = field(default_factory=lambda: ComponentConfig(NO_PREPROCESSOR, NoSettings()))
     clip: ClipConfig = field(default_factory=ClipConfig)
     augment: AugmentConfig = field(default_factory=AugmentConfig)
     split: SplitConfig = field(default_factory=SplitConfig)
@@ -75,18 +75,18 @@ class RunConfig:
         values: dict[str, Any] = {}
         for config_field in dataclasses.fields(self):
             value = getattr(self, config_field.name)
-            if isinstance(value, Chosen):
+            if isinstance(value, ComponentConfig):
                 values[config_field.name] = {"name": value.name, **value.settings}
             else:
                 values[config_field.name] = dataclasses.asdict(value) if config_field.name in SECTIONS else value
         values["dataset"]["root"] = values.pop("data_root")
-        return typing.cast("dict[str, Any]", with_lists(values))
+        return typing.cast("dict[str, Any]", tuples_to_lists(values))
 
 
 # The config class of each section that every run has, and the defaults of the settings outside any section.
 SECTIONS: Mapping[str, type] = {
     name: field_type
     for name, field_type in typing.get_type_hints(RunConfig).items()
-    if isinstance(field_type, type) and dataclasses.is_dataclass(field_type) and field_type is not Chosen
+    if isinstance(field_type, type) and dataclasses.is_dataclass(field_type) and field_type is not ComponentConfig
 }
 TOP_LEVEL: Settings = {"preset": "", "seed": 0, "metrics": ("auto",), "outputs": (), "cache": ""}

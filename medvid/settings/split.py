@@ -46,7 +46,7 @@ class SplitConfig:
     same_ids: bool | None = None
 
     @property
-    def allows_shared(self) -> bool:
+    def allows_shared_patients(self) -> bool:
         """Whether a patient may be used both for training and for evaluation."""
         return self.keep_shared or self.group == "none"
 

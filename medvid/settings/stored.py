@@ -11,10 +11,10 @@ import yaml
 from medvid.settings.removed import drop_removed_settings
 from medvid.settings.run import TOP_LEVEL, RunConfig
 from medvid_core import plugins
-from medvid_core.config.earlier import FORMAT, list_missing_settings
+from medvid_core.config.legacy_defaults import FORMAT, list_missing_settings
 from medvid_core.config.settings import FULL_PRESET
 from medvid_core.errors import ConfigError, PluginError
-from medvid_core.io.versions import upgraded
+from medvid_core.io.versions import upgrade_header
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import ModelSpec
 
@@ -39,7 +39,7 @@ def upgrade_config(settings: dict[str, Any], path: Path) -> dict[str, Any]:
         settings = _replace_method_preset(drop_removed_settings(settings))
         settings.setdefault("split.keep_folders", True)  # up to 0.9.0
     if "format" in settings:
-        current = upgraded("settings", settings, FORMAT, path, ConfigError)
+        current = upgrade_header("settings", settings, FORMAT, path, ConfigError)
         del current["format"]
         return current
     if StoredRun(path.parent).is_run:

@@ -136,12 +136,12 @@ class OptimizerConfig:
     clip_norm: float = 0.0
 
     @property
-    def is_own(self) -> bool:
+    def is_custom(self) -> bool:
         """Whether the optimiser is a custom one, passed as a Python object."""
         return self.name.startswith("own-")
 
     def __post_init__(self) -> None:
-        if not self.is_own:
+        if not self.is_custom:
             require_choice("optimizer.name", self.name, ("adam", "adamw", "sgd", "madgrad", "muon"))
         check_setting(0 < self.lr < math.inf, "optimizer.lr", self.lr, "above 0")
         factors = self.lr_scale.values()  # not checked to be numbers yet: a nested mapping comes through

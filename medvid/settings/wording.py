@@ -2,7 +2,7 @@
 
 import re
 
-from medvid_core.plugins import normalise, registry
+from medvid_core.plugins import normalise_name, registry
 
 _OPTION = re.compile(
     r"""medvid-run train --resume (?P<run>(?:"[^"]*"|'[^']*'|\S)+)|medvid-run .*?(?=\. |$)"""  # others stay as they are
@@ -19,7 +19,7 @@ _PHRASES = {
 }
 
 
-def in_python(message: str) -> str:
+def reword_for_python(message: str) -> str:
     """Return a message of ``train`` or ``evaluate`` with the arguments of the function in place of the options."""
 
     def reword_option(match: re.Match[str]) -> str:
@@ -29,7 +29,7 @@ def in_python(message: str) -> str:
         if file:
             return f"weights={_unquote(file)!r}"
         if model := match["model"]:  # the next word may also be part of the sentence
-            return f"model={model!r}" if normalise(model) in registry().names("model") else f"`model` {model}"
+            return f"model={model!r}" if normalise_name(model) in registry().names("model") else f"`model` {model}"
         if value:
             return f"{name}={value if value.isupper() else repr(value)}"
         return f"`{name}`" if name else match[0]

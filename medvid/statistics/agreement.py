@@ -18,12 +18,12 @@ def list_pairs(column: str, rows: Sequence[Mapping[str, float]]) -> Floats:
     return np.array([[row.get(name, math.nan) for row in rows] for name in names], np.float64).T
 
 
-def agreement(column: str, pairs: Floats) -> dict[str, float]:
+def compute_agreement(column: str, pairs: Floats) -> dict[str, float]:
     """Return the agreement statistics of pairs [N,2] (true, predicted), in which NaN marks an unknown value."""
     is_labelled = ~np.isnan(pairs[:, 0])
     is_undefined = np.isnan(pairs[is_labelled, 1])
     true, predicted = pairs[is_labelled][~is_undefined].T
-    bias, half_width = bias_and_half_width(predicted, true)
+    bias, half_width = compute_bland_altman(predicted, true)
     return {
         column: mae(predicted, true),
         f"{column}/bias": bias,
@@ -48,7 +48,7 @@ def rmse(predicted: Floats, true: Floats) -> float:
 
 def r_squared(predicted: Floats, true: Floats) -> float:
     """Return 1 - SSE / SST: 0 for predicting the mean, negative if worse. Papers often mean `squared_correlation`."""
-    if not varies(true):
+    if not has_variation(true):
         return math.nan
     residual_sum_of_squares = ((predicted - true) ** 2).sum()
     total_sum_of_squares = ((true - true.mean()) ** 2).sum()
@@ -57,7 +57,7 @@ def r_squared(predicted: Floats, true: Floats) -> float:
 
 def correlation(predicted: Floats, true: Floats) -> float:
     """Return Pearson's correlation; NaN if either side is constant."""
-    return float(np.corrcoef(true, predicted)[0, 1]) if varies(predicted) and varies(true) else math.nan
+    return float(np.corrcoef(true, predicted)[0, 1]) if has_variation(predicted) and has_variation(true) else math.nan
 
 
 def squared_correlation(predicted: Floats, true: Floats) -> float:
@@ -65,7 +65,7 @@ def squared_correlation(predicted: Floats, true: Floats) -> float:
     return correlation(predicted, true) ** 2
 
 
-def bias_and_half_width(predicted: Floats, true: Floats) -> tuple[float, float]:
+def compute_bland_altman(predicted: Floats, true: Floats) -> tuple[float, float]:
     """Return the bias (the mean of predicted - true, [N]) and the half-width of the 95 % limits of agreement.
 
     The half-width is 1.96 sample standard deviations, and NaN for fewer than two values.
@@ -77,12 +77,12 @@ def bias_and_half_width(predicted: Floats, true: Floats) -> tuple[float, float]:
 
 def slope(predicted: Floats, true: Floats) -> float:
     """Return the least-squares slope of predicted on true [N]: 1 if right, 0 if constant; NaN if true is constant."""
-    if not varies(true):
+    if not has_variation(true):
         return math.nan
     centred = true - true.mean()
     return float(centred @ (predicted - predicted.mean()) / (centred @ centred))
 
 
-def varies(values: Floats) -> bool:
+def has_variation(values: Floats) -> bool:
     """Return whether at least two of the values differ."""
     return len(values) > 1 and bool((values != values[0]).any())

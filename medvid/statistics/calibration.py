@@ -9,13 +9,13 @@ from scipy import special
 from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.metrics import mean
 
-BINS = 10
+NUM_BINS = 10
 MIN_CASES_PER_BIN = 20
 PROBABILITY_EPSILON = 1e-7
 """For intercept and slope, probabilities are clipped to this distance from 0 and 1, the float32 resolution near 1."""
 
 
-def bins_of(p: Floats, num_bins: int = BINS) -> Integers:
+def assign_bins(p: Floats, num_bins: int = NUM_BINS) -> Integers:
     """Return the bin of each probability, [N]. Bins are (low, high] and equally wide; 0 is in the first."""
     return np.searchsorted(np.arange(1, num_bins) / num_bins, p)
 
@@ -24,9 +24,9 @@ def _compute_binned_error(p: Floats, y: Bools, bins: Integers) -> float:
     return float(np.abs(np.bincount(bins, y - p)).sum() / len(p)) if len(p) else math.nan
 
 
-def ece(p: Floats, y: Bools, num_bins: int = BINS) -> float:
-    """Return the expected calibration error Σ (n_b / n) |mean y - mean p| over the bins b of `bins_of`, 0 to 1."""
-    return _compute_binned_error(p, y, bins_of(p, num_bins))
+def ece(p: Floats, y: Bools, num_bins: int = NUM_BINS) -> float:
+    """Return the expected calibration error Σ (n_b / n) |mean y - mean p| over the bins b of `assign_bins`, 0 to 1."""
+    return _compute_binned_error(p, y, assign_bins(p, num_bins))
 
 
 def ece_by_chance(p: Floats, groups: Integers | None = None) -> float:
@@ -41,12 +41,12 @@ def ece_by_chance(p: Floats, groups: Integers | None = None) -> float:
 
 def adaptive_ece(p: Floats, y: Bools) -> float:
     """Return the `ece` for bins between the deciles; equal probabilities share a bin. NaN below 200 cases."""
-    if len(p) < BINS * MIN_CASES_PER_BIN:
+    if len(p) < NUM_BINS * MIN_CASES_PER_BIN:
         return math.nan
-    return _compute_binned_error(p, y, np.searchsorted(np.quantile(p, np.arange(1, BINS) / BINS), p))
+    return _compute_binned_error(p, y, np.searchsorted(np.quantile(p, np.arange(1, NUM_BINS) / NUM_BINS), p))
 
 
-def logistic(x: Floats, y: Bools) -> tuple[float, float]:
+def fit_logistic_regression(x: Floats, y: Bools) -> tuple[float, float]:
     """Fit logit P(y) = a + b x by maximum likelihood, and return a and b. Both are NaN if x separates the classes."""
     has_both_classes = y.any() and not y.all()
     classes_overlap = has_both_classes and x[y].min() < x[~y].max() and x[~y].min() < x[y].max()
@@ -82,7 +82,7 @@ def intercept(p: Floats, y: Bools) -> float:
 
 def slope(p: Floats, y: Bools) -> float:
     """Return the calibration slope, b in logit P(y) = a + b logit p. 1 is ideal; below 1, p is overconfident."""
-    return logistic(_logit(p), y)[1]
+    return fit_logistic_regression(_logit(p), y)[1]
 
 
 def brier(p: Floats, y: Bools | Floats) -> float:

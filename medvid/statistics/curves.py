@@ -59,7 +59,7 @@ def average_precision(scores: Floats, positive: Bools) -> float:
     return float((recall_steps * true_positives / num_predicted_positive).sum())
 
 
-def alarm_threshold(normal_scores: Floats) -> float:
+def find_alarm_threshold(normal_scores: Floats) -> float:
     """Return the lowest of the normal scores that has at least the fraction `SPECIFICITY` of them at or below it.
 
     Anything that scores above it raises an alarm. NaN without scores, or if one is NaN.
@@ -72,7 +72,7 @@ def alarm_threshold(normal_scores: Floats) -> float:
     return float(np.partition(normal_scores, rank)[rank])
 
 
-def share_above(scores: Floats, thresholds: Floats) -> float:
+def fraction_above(scores: Floats, thresholds: Floats) -> float:
     """Return the fraction of scores [N] above their thresholds [N]; NaN without scores, or if any value is NaN.
 
     For positives this is the sensitivity at these thresholds, and for negatives 1 - specificity.

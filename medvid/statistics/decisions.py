@@ -27,10 +27,10 @@ def choose_thresholds(p: Floats, y: Bools, sensitivity: float = SENSITIVITY) -> 
     thresholds = _list_candidate_thresholds(p)
     sensitivities = _count_at_or_above(p[y], thresholds) / y.sum()
     highest_threshold = float(thresholds[sensitivities >= sensitivity][-1])
-    return {f"sensitivity at least {sensitivity:g}": highest_threshold, YOUDEN: youden(p, y)}
+    return {f"sensitivity at least {sensitivity:g}": highest_threshold, YOUDEN: find_youden_threshold(p, y)}
 
 
-def youden(p: Floats, y: Bools) -> float:
+def find_youden_threshold(p: Floats, y: Bools) -> float:
     """Return the threshold with the largest sensitivity + specificity - 1; of equally good ones, the lowest."""
     thresholds = _list_candidate_thresholds(p)
     true_positives = _count_at_or_above(p[y], thresholds)
@@ -45,7 +45,7 @@ def _list_candidate_thresholds(p: Floats) -> Floats:
     return np.append(0.0, (values[1:] + values[:-1]) / 2)
 
 
-def rates(p: Floats, y: Bools, threshold: float) -> tuple[float, float]:
+def compute_sensitivity_specificity(p: Floats, y: Bools, threshold: float) -> tuple[float, float]:
     """Return sensitivity and specificity; NaN without cases of that class."""
     predicted_positive = (p >= threshold).astype(np.float64)
     return mean(predicted_positive[y]), 1 - mean(predicted_positive[~y])
@@ -69,7 +69,7 @@ def net_benefit(p: Floats, y: Bools, thresholds: Floats) -> Floats:
     return (true_positives - false_positives * thresholds / (1 - thresholds)) / len(p)
 
 
-def shifted(p: Floats, prior: Floats, prevalence: Floats) -> Floats:
+def shift_prior(p: Floats, prior: Floats, prevalence: Floats) -> Floats:
     """Adjust probabilities [N,K] from the class frequencies ``prior`` [K] to ``prevalence`` [K], by Bayes' rule."""
     weighted = p * prevalence / np.maximum(prior, 1e-300)
     return np.asarray(weighted / weighted.sum(1, keepdims=True))
@@ -90,7 +90,7 @@ def estimate_prevalence(p: Floats, prior: Floats) -> Floats:
     estimate = prior
     for _ in range(5000):
         previous_estimate = estimate
-        estimate = shifted(p, prior, estimate).mean(0)
+        estimate = shift_prior(p, prior, estimate).mean(0)
         if np.abs(estimate - previous_estimate).max() < 1e-7:
             return np.asarray(estimate)
     return np.full(len(prior), math.nan)

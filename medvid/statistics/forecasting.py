@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from medvid.statistics.mixed_model import Course, MixedModel, fit
+from medvid.statistics.mixed_model import Course, MixedModel, fit_mixed_model
 from medvid_core.data.cases import Case
 
 if TYPE_CHECKING:
@@ -49,7 +49,10 @@ class Forecaster:
         """Return the value at time 0, given measurements at negative times, the oldest first."""
         # The trend is extrapolated no further than the span of the course: a week's change says little about a year.
         max_extrapolation_time = 2 * course[-1][0] - course[0][0]
-        values = {"carry-forward": course[-1][1], "trend": extend_line(course, min(0.0, max_extrapolation_time))}
+        values = {
+            "carry-forward": course[-1][1],
+            "trend": extrapolate_linearly(course, min(0.0, max_extrapolation_time)),
+        }
         if self.mixed:
             model = MixedModel(np.array(self.mixed[:2]), np.reshape(self.mixed[2:6], (2, 2)), self.mixed[6])
             values["mixed-model"] = model.forecast(_start_at_time_zero(course), -course[0][0])
@@ -60,13 +63,13 @@ class Forecaster:
         return math.sqrt((1 + abs(course[-1][0]) / self.usual_days) / 2)
 
 
-def fit_mixed(courses: Sequence[Course]) -> tuple[float, ...]:
+def fit_mixed_parameters(courses: Sequence[Course]) -> tuple[float, ...]:
     """Return `Forecaster.mixed` for whole series of measurements."""
-    model = fit([_start_at_time_zero(course) for course in courses])
+    model = fit_mixed_model([_start_at_time_zero(course) for course in courses])
     return (*model.mean.tolist(), *model.spread.ravel().tolist(), model.noise) if model else ()
 
 
-def extend_line(course: Course, time: float) -> float:
+def extrapolate_linearly(course: Course, time: float) -> float:
     """Return the value at a time on the least-squares line through all measurements."""
     times, values = np.array(course).T
     if np.ptp(times) == 0:

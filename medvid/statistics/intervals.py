@@ -7,11 +7,11 @@ close the methods here come to 95 % coverage and 5 % false positives. A *group* 
 | metric | interval | is one model better? (`medvid.statistics.permutation`) |
 | --- | --- | --- |
 | mean over cases (Dice, accuracy, absolute error) | `mean_interval` | `sign_flip_test` |
-| defined only on all cases together (AUROC, F1, R²) | `bootstrap` of `by_group` | `swap_test` of `paired` |
-| difference of two models, any metric | the difference of the results of `resample` | |
+| defined only on all cases together (AUROC, F1, R²) | `bootstrap` of `group_by_patient` | `swap_test` of
+`pair_by_patient` | | difference of two models, any metric | the difference of the results of `resample` | |
 
-If all patients have the same score, there is no interval. For a proportion, `bound_share` then provides one. All
-results depend only on the arguments and the seed, not on the order of cases and groups.
+If all patients have the same score, there is no interval. For a proportion, `fall_back_to_wilson` then provides one.
+All results depend only on the arguments and the seed, not on the order of cases and groups.
 """
 
 import math
@@ -31,12 +31,12 @@ from medvid_core.remarks import Remark
 type Statistic[T] = Callable[[Sequence[T]], Mapping[str, float]]
 """A function from cases to named values, such as `medvid_core.metrics.CaseMetric.summarise`."""
 
-LEVEL = 0.95
+CONFIDENCE_LEVEL = 0.95
 RESAMPLES = 2000
 MAX_BOOTSTRAP_GROUPS = 500
-FEWEST_GROUPS = 20
+MIN_RELIABLE_GROUPS = 20
 """With fewer patients, intervals are marked as rough: at 10, some contain the truth 80 % of the time, not 95 %."""
-FEWEST_ALIKE = 6
+MIN_SIGN_TEST_GROUPS = 6
 """A difference that is identical in this many patients has no interval, but passes the sign test at 5 %."""
 
 FEW_PATIENTS = "few_patients"
@@ -47,7 +47,7 @@ _CASE_PROPORTIONS = ("accuracy", "balanced-accuracy", "precision", "recall", "re
 _MASK_PROPORTIONS = ("specificity", "precision-present", "recall-present", "lesions-found", "empty-frames-marked")
 _FRAME_PROPORTIONS = ("frame-accuracy", "phase-precision", "phase-recall", "pck")
 _ALARM_PROPORTIONS = ("events-found", "false-alarm-time", "sensitivity-at-95-specificity")
-SHARES = frozenset((*_CASE_PROPORTIONS, *_MASK_PROPORTIONS, *_FRAME_PROPORTIONS, *_ALARM_PROPORTIONS))
+PROPORTION_METRICS = frozenset((*_CASE_PROPORTIONS, *_MASK_PROPORTIONS, *_FRAME_PROPORTIONS, *_ALARM_PROPORTIONS))
 
 
 class PatientCase(Protocol):
@@ -99,13 +99,13 @@ class Interval(Estimate):
     value: float
     low: float = math.nan
     high: float = math.nan
-    level: float = LEVEL
+    level: float = CONFIDENCE_LEVEL
     groups: int
     method: str
     undefined: float = 0.0
 
 
-def by_group[C: PatientCase](cases: Sequence[C]) -> dict[str, list[C]]:
+def group_by_patient[C: PatientCase](cases: Sequence[C]) -> dict[str, list[C]]:
     """Return the cases of every patient, in the order of their ids."""
     groups: dict[str, list[C]] = {}
     for case in sorted(cases, key=lambda case: (case.group_id, case.case_id)):
@@ -113,7 +113,7 @@ def by_group[C: PatientCase](cases: Sequence[C]) -> dict[str, list[C]]:
     return groups
 
 
-def paired[C: PatientCase](first: Sequence[C], second: Sequence[C]) -> dict[str, list[tuple[C, C]]]:
+def pair_by_patient[C: PatientCase](first: Sequence[C], second: Sequence[C]) -> dict[str, list[tuple[C, C]]]:
     """Return, by patient, the results of two models on the same cases.
 
     Raises:
@@ -144,11 +144,14 @@ def paired[C: PatientCase](first: Sequence[C], second: Sequence[C]) -> dict[str,
                 f"Case {case.case_id!r} is of patient {first_patient!r} for one model and of "
                 f"{second_patient!r} for the other. Evaluate both on the same data."
             )
-    return {group: [(case, second_by_id[case.case_id]) for case in cases] for group, cases in by_group(first).items()}
+    return {
+        group: [(case, second_by_id[case.case_id]) for case in cases]
+        for group, cases in group_by_patient(first).items()
+    }
 
 
 @dataclass(frozen=True)
-class Resampled:
+class BootstrapDistribution:
     """A statistic with its bootstrap and jackknife replicates; NaN where it is undefined.
 
     Attributes:
@@ -161,8 +164,8 @@ class Resampled:
     bootstrap_values: Floats
     jackknife_values: Floats
 
-    def __sub__(self, other: Resampled) -> Resampled:
-        return Resampled(
+    def __sub__(self, other: BootstrapDistribution) -> BootstrapDistribution:
+        return BootstrapDistribution(
             self.value - other.value,
             self.bootstrap_values - other.bootstrap_values,
             self.jackknife_values - other.jackknife_values,
@@ -179,7 +182,7 @@ class Resampled:
         defined_replicates = self.bootstrap_values[~np.isnan(self.bootstrap_values)]
         point_estimate = Interval(value=self.value, groups=num_groups, method="BCa bootstrap")
         if num_groups == 1:
-            return replace(point_estimate, doubts=(doubt_few_patients("one patient, nothing to resample"),))
+            return replace(point_estimate, doubts=(warn_of_few_patients("one patient, nothing to resample"),))
         if math.isnan(self.value) or not len(defined_replicates):
             return replace(point_estimate, doubts=(UNDEFINED_HERE,))
         jackknife_values = self.jackknife_values[~np.isnan(self.jackknife_values)]
@@ -189,7 +192,7 @@ class Resampled:
         if not has_width(low, high):
             return point_estimate
         undefined_fraction = 1 - len(defined_replicates) / len(self.bootstrap_values)
-        doubts = _doubt_width(num_groups)
+        doubts = _warn_of_narrow_interval(num_groups)
         if undefined_fraction > 0.05:
             doubts += (Remark("doubt", f"undefined in {undefined_fraction:.0%} of the resamples"),)
         return replace(point_estimate, low=float(low), high=float(high), undefined=undefined_fraction, doubts=doubts)
@@ -197,7 +200,7 @@ class Resampled:
 
 def resample[T](
     groups: Sequence[Sequence[T]], statistic: Statistic[T], resamples: int, seed: int = 0
-) -> dict[str, Resampled]:
+) -> dict[str, BootstrapDistribution]:
     """Compute a statistic on bootstrap and jackknife samples of patients. One seed gives two models the same samples.
 
     Raises:
@@ -210,13 +213,13 @@ def resample[T](
     def evaluate(group_indices: Sequence[int]) -> Mapping[str, float]:
         return statistic([case for index in group_indices for case in groups[index]]) if group_indices else {}
 
-    samples = draw_groups(num_groups, resamples if num_groups > 1 else 0, seed).tolist()
+    samples = sample_groups(num_groups, resamples if num_groups > 1 else 0, seed).tolist()
     bootstrap_rows = [evaluate(sample) for sample in samples]
     jackknife_rows = [
         evaluate([index for index in range(num_groups) if index != held_out]) for held_out in range(num_groups)
     ]
     return {
-        name: Resampled(value, extract_column(bootstrap_rows, name), extract_column(jackknife_rows, name))
+        name: BootstrapDistribution(value, extract_column(bootstrap_rows, name), extract_column(jackknife_rows, name))
         for name, value in evaluate(range(num_groups)).items()
     }
 
@@ -229,7 +232,7 @@ def bootstrap[T](
     return {name: values.estimate_interval() for name, values in distributions.items()}
 
 
-def bootstrap_places(
+def bootstrap_indices(
     patients: npt.ArrayLike, statistic: Callable[[npt.NDArray[np.int64]], Mapping[str, float]], resamples: int
 ) -> dict[str, Interval]:
     """Return the `bootstrap` of a statistic of case indices; ``patients`` [N] names the patient of each case.
@@ -244,7 +247,7 @@ def bootstrap_places(
     return {name: replace(interval, groups=len(patient_ids)) for name, interval in intervals.items()}
 
 
-def draw_groups(num_groups: int, resamples: int, seed: int) -> npt.NDArray[np.int64]:
+def sample_groups(num_groups: int, resamples: int, seed: int) -> npt.NDArray[np.int64]:
     """Return the group indices of each resample, sampled with replacement, [resamples,num_groups]."""
     return np.random.default_rng(seed).integers(0, num_groups, (resamples, num_groups))
 
@@ -254,7 +257,7 @@ def extract_column(rows: Sequence[Mapping[str, float]], name: str) -> Floats:
     return np.array([row.get(name, math.nan) for row in rows], dtype=np.float64)
 
 
-def doubt_few_patients(reason: str) -> Remark:
+def warn_of_few_patients(reason: str) -> Remark:
     """Return a warning with the code `FEW_PATIENTS`."""
     return Remark("doubt", f"n too small: {reason}", code=FEW_PATIENTS)
 
@@ -264,20 +267,20 @@ def has_width(low: float, high: float) -> bool:
     return high > low and not math.isclose(low, high, abs_tol=1e-12)
 
 
-def find_wilson_ends(proportion: float, num_trials: int) -> tuple[float, float]:
+def compute_wilson_interval(proportion: float, num_trials: int) -> tuple[float, float]:
     """Return Wilson's score interval (JASA 1927) for a proportion of independent trials. It holds at 0 and 1 too."""
-    weight = float(special.ndtri((1 + LEVEL) / 2)) ** 2 / num_trials
+    weight = float(special.ndtri((1 + CONFIDENCE_LEVEL) / 2)) ** 2 / num_trials
     half_width = math.sqrt(weight * proportion * (1 - proportion) + weight**2 / 4)
     low = (proportion + weight / 2 - half_width) / (1 + weight)
     high = 1 - (1 - proportion + weight / 2 - half_width) / (1 + weight)
     return low, high
 
 
-def bound_share(interval: Interval, patients: int) -> Interval:
+def fall_back_to_wilson(interval: Interval, patients: int) -> Interval:
     """Give Wilson's interval to a proportion that has no interval, because all of its ``patients`` score the same."""
     if not patients or interval.groups < 2 or not 0 <= interval.value <= 1 or not math.isnan(interval.low):
         return interval
-    low, high = find_wilson_ends(interval.value, patients)
+    low, high = compute_wilson_interval(interval.value, patients)
     return replace(interval, low=low, high=high, groups=patients, method="Wilson's interval over patients")
 
 
@@ -288,7 +291,7 @@ def _compute_bca_levels(value: float, bootstrap_values: Floats, jackknife_values
     deviations = jackknife_values.mean() - jackknife_values if len(jackknife_values) else np.zeros(1)
     sum_of_squares = (deviations**2).sum()
     acceleration = (deviations**3).sum() / (6 * sum_of_squares**1.5) if sum_of_squares > 0 else 0.0
-    quantile = math.sqrt(num_groups / (num_groups - 1)) * special.stdtrit(num_groups - 1, (1 + LEVEL) / 2)
+    quantile = math.sqrt(num_groups / (num_groups - 1)) * special.stdtrit(num_groups - 1, (1 + CONFIDENCE_LEVEL) / 2)
     z = bias + np.array([-quantile, quantile])
     # The denominator reaches 0 only with few patients. From there on, the end is the most extreme resample.
     denominator = np.maximum(1 - acceleration * z, 1e-9)
@@ -296,9 +299,9 @@ def _compute_bca_levels(value: float, bootstrap_values: Floats, jackknife_values
     return levels
 
 
-def _doubt_width(num_groups: int) -> tuple[Remark, ...]:
-    reason = f"{num_groups} patients; with fewer than {FEWEST_GROUPS} intervals tend to be too narrow"
-    return (doubt_few_patients(reason),) if num_groups < FEWEST_GROUPS else ()
+def _warn_of_narrow_interval(num_groups: int) -> tuple[Remark, ...]:
+    reason = f"{num_groups} patients; with fewer than {MIN_RELIABLE_GROUPS} intervals tend to be too narrow"
+    return (warn_of_few_patients(reason),) if num_groups < MIN_RELIABLE_GROUPS else ()
 
 
 def mean_interval(values_by_group: Mapping[str, Sequence[float]]) -> Interval:
@@ -307,7 +310,7 @@ def mean_interval(values_by_group: Mapping[str, Sequence[float]]) -> Interval:
     The standard error is that of a ratio of sums over patients, √(G/(G-1) Σ (S_g - m n_g)²) / Σ n_g where S_g is the
     sum and n_g the number of a patient's values (Cochran, Sampling Techniques, 1977, §6.4), and there are G - 1 degrees
     of freedom. If every patient has the same number of cases, this is the t-interval of the patients' means. It is not
-    clipped to the range of a metric, 0 to 1: see `bounds_of`.
+    clipped to the range of a metric, 0 to 1: see `find_value_range`.
 
     Args:
         values_by_group: the values of each patient's cases; NaN is ignored.
@@ -315,7 +318,7 @@ def mean_interval(values_by_group: Mapping[str, Sequence[float]]) -> Interval:
     Raises:
         DataError: there are no values.
     """
-    group_values = defined_values(values_by_group)
+    group_values = drop_nan_values(values_by_group)
     if not group_values:
         raise DataError("There are no values to take the mean of: all are undefined.")
     sums = np.array([sum(values) for values in group_values])
@@ -324,21 +327,23 @@ def mean_interval(values_by_group: Mapping[str, Sequence[float]]) -> Interval:
     mean = float(sums.sum() / counts.sum())
     point_estimate = Interval(value=mean, groups=num_groups, method="t-interval over patients")
     if num_groups == 1:
-        return replace(point_estimate, doubts=(doubt_few_patients("one patient, nothing to compare with"),))
+        return replace(point_estimate, doubts=(warn_of_few_patients("one patient, nothing to compare with"),))
     residual = sums - mean * counts
     standard_error = math.sqrt(num_groups / (num_groups - 1) * (residual**2).sum()) / counts.sum()
-    half_width = float(special.stdtrit(num_groups - 1, (1 + LEVEL) / 2)) * standard_error
+    half_width = float(special.stdtrit(num_groups - 1, (1 + CONFIDENCE_LEVEL) / 2)) * standard_error
     if not has_width(mean - half_width, mean + half_width):
         return point_estimate
-    return replace(point_estimate, low=mean - half_width, high=mean + half_width, doubts=_doubt_width(num_groups))
+    return replace(
+        point_estimate, low=mean - half_width, high=mean + half_width, doubts=_warn_of_narrow_interval(num_groups)
+    )
 
 
-def deviation(values: Sequence[float]) -> float:
+def sample_std(values: Sequence[float]) -> float:
     """Return the sample standard deviation (n - 1); NaN for fewer than two values, or if one is NaN."""
     return float(np.std(values, ddof=1)) if len(values) > 1 else math.nan
 
 
-def bounds_of(values: Iterable[float], is_proportion: bool) -> tuple[float, float]:
+def find_value_range(values: Iterable[float], is_proportion: bool) -> tuple[float, float]:
     """Return the lowest and highest possible mean of such values: displayed intervals are clipped there.
 
     Non-negative values have a mean of at least 0. Proportions, which all lie in [0, 1], have a mean of at most 1.
@@ -353,13 +358,13 @@ def bounds_of(values: Iterable[float], is_proportion: bool) -> tuple[float, floa
     return low, high
 
 
-def cut(interval: Interval, bounds: tuple[float, float]) -> Interval:
+def clip_interval(interval: Interval, bounds: tuple[float, float]) -> Interval:
     """Return an interval clipped to the bounds; an undefined one stays undefined."""
     low, high = (float(np.clip(end, *bounds)) for end in (interval.low, interval.high))
     return replace(interval, low=low, high=high)
 
 
-def defined_values(values_by_group: Mapping[str, Sequence[float]]) -> list[list[float]]:
+def drop_nan_values(values_by_group: Mapping[str, Sequence[float]]) -> list[list[float]]:
     """Return the values of each patient with any value other than NaN, in the order of their ids."""
     groups = ([value for value in values_by_group[name] if not math.isnan(value)] for name in sorted(values_by_group))
     return [values for values in groups if values]

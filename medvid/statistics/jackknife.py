@@ -14,7 +14,7 @@ from medvid.statistics.permutation import ROUNDING_TOLERANCE
 from medvid_core.arrays import Integers
 
 
-def find_p_of_gain(patients: npt.ArrayLike, measure_gain: Callable[[Integers], float]) -> float:
+def compute_gain_p_value(patients: npt.ArrayLike, measure_gain: Callable[[Integers], float]) -> float:
     """Return the one-sided p-value of a gain above 0, by Student's test with the jackknife's standard error.
 
     For a mean with one case per patient, this is the t-test. A gain that stays the same whichever patient is held out

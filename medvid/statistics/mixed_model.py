@@ -49,7 +49,7 @@ class MixedModel:
         return float(future_design @ (self.mean + random_effects))
 
 
-def fit(courses: Sequence[Course]) -> MixedModel | None:
+def fit_mixed_model(courses: Sequence[Course]) -> MixedModel | None:
     """Fit the model to patients' measurements; None if there are too few or if they do not vary."""
     courses = [course for course in courses if course]
     if sum(len(course) > 1 for course in courses) < MIN_PATIENTS:

@@ -17,14 +17,14 @@ from medvid.statistics.intervals import (
     UNDEFINED_HERE,
     Estimate,
     Statistic,
-    defined_values,
-    doubt_few_patients,
+    drop_nan_values,
     extract_column,
+    warn_of_few_patients,
 )
 from medvid_core.arrays import Floats
 from medvid_core.remarks import Remark
 
-SIGNIFICANT = 0.05
+SIGNIFICANCE_LEVEL = 0.05
 ROUNDING_TOLERANCE = 1e-9
 """Differences this much smaller than the largest count as zero: sums in another order differ in the last digits."""
 
@@ -67,13 +67,13 @@ def sign_flip_test(
         permutations: the number of permutations to sample.
         seed: the random seed.
     """
-    group_values = defined_values(differences_by_group)
+    group_values = drop_nan_values(differences_by_group)
     if not group_values:
-        return permutation_result(math.nan, np.zeros(0), 0, 0, exact=False)
+        return summarise_permutations(math.nan, np.zeros(0), 0, 0, exact=False)
     sums = np.array([math.fsum(values) for values in group_values]) / sum(map(len, group_values))
     nonzero_sums = sums[np.abs(sums) > ROUNDING_TOLERANCE * np.abs(sums).max()]
-    signs, exact = sign_patterns(len(nonzero_sums), permutations, seed)
-    return permutation_result(float(sums.sum()), signs @ nonzero_sums, len(sums), len(nonzero_sums), exact)
+    signs, exact = make_sign_patterns(len(nonzero_sums), permutations, seed)
+    return summarise_permutations(float(sums.sum()), signs @ nonzero_sums, len(sums), len(nonzero_sums), exact)
 
 
 def swap_test[T](
@@ -98,7 +98,7 @@ def swap_test[T](
     """
     # For each patient: the cases as the first model predicted them, and as the second did.
     groups = [[list(side) for side in zip(*pairs_by_group[name], strict=True)] for name in sorted(pairs_by_group)]
-    signs, exact = sign_patterns(len(groups), permutations, seed)
+    signs, exact = make_sign_patterns(len(groups), permutations, seed)
     single_swap_signs = 1 - 2 * np.eye(len(groups), dtype=np.int8)
 
     def compute_differences(group_signs: Sequence[int]) -> dict[str, float]:
@@ -120,11 +120,11 @@ def swap_test[T](
         discordant = int(
             np.sum(~np.isclose(extract_column(single_swaps, name), value, rtol=0, atol=ROUNDING_TOLERANCE))
         )
-        tests[name] = permutation_result(value, extract_column(permuted, name), len(groups), discordant, exact)
+        tests[name] = summarise_permutations(value, extract_column(permuted, name), len(groups), discordant, exact)
     return tests
 
 
-def sign_patterns(num_groups: int, permutations: int, seed: int) -> tuple[npt.NDArray[np.int8], bool]:
+def make_sign_patterns(num_groups: int, permutations: int, seed: int) -> tuple[npt.NDArray[np.int8], bool]:
     """Return signs, 1 or -1, of ``num_groups`` groups, [P,count], and whether these are all combinations."""
     if 2**num_groups <= permutations:
         bits = np.arange(2**num_groups)[:, None] >> np.arange(num_groups) & 1
@@ -133,7 +133,9 @@ def sign_patterns(num_groups: int, permutations: int, seed: int) -> tuple[npt.ND
     return 1 - 2 * random_bits, False
 
 
-def permutation_result(value: float, permuted: Floats, groups: int, discordant: int, exact: bool) -> PermutationTest:
+def summarise_permutations(
+    value: float, permuted: Floats, groups: int, discordant: int, exact: bool
+) -> PermutationTest:
     """Return the test of a difference against its permutations.
 
     Args:
@@ -156,15 +158,15 @@ def permutation_result(value: float, permuted: Floats, groups: int, discordant: 
         least_p=min_p_value,
         permutations=len(permuted),
         exact=exact,
-        doubts=(UNDEFINED_HERE,) if math.isnan(value) else _doubt_power(discordant, min_p_value),
+        doubts=(UNDEFINED_HERE,) if math.isnan(value) else _warn_of_low_power(discordant, min_p_value),
     )
 
 
-def _doubt_power(discordant: int, least_p: float) -> tuple[Remark, ...]:
+def _warn_of_low_power(discordant: int, least_p: float) -> tuple[Remark, ...]:
     if discordant == 0:
         return (Remark("doubt", "the models do not differ in any patient"),)
     reason = f"the models differ in {discordant} patients, so that p cannot fall below {least_p:.3g}"
-    return () if least_p < SIGNIFICANT else (doubt_few_patients(reason),)
+    return () if least_p < SIGNIFICANCE_LEVEL else (warn_of_few_patients(reason),)
 
 
 def holm(p_values: Mapping[str, float]) -> dict[str, float]:

@@ -11,8 +11,8 @@ from medvid_core.io.files import (
     UNLOCKED_HOST,
     NoLocksError,
     hash_host,
+    hold_lock,
     locate_scratch_lock,
-    locked,
     remove_scratch_lock,
 )
 
@@ -26,7 +26,7 @@ def is_empty(folder: Path) -> bool:
     return set(os.listdir(folder)) <= {LOCK}
 
 
-def remove_abandoned(parent: Path, own: bool = False) -> None:
+def remove_abandoned(parent: Path, is_reserved: bool = False) -> None:
     """Remove the `scratch` folders that killed processes left in a folder. Those in use are kept.
 
     File locks may be invisible to other hosts, or unsupported. If a lock cannot prove that a scratch folder is unused,
@@ -34,20 +34,20 @@ def remove_abandoned(parent: Path, own: bool = False) -> None:
 
     Args:
         parent: the folder.
-        own: whether the caller has reserved it, so that no other host writes there.
+        is_reserved: whether the caller has reserved it, so that no other host writes there.
     """
     matches = (SCRATCH_NAME.fullmatch(path.name) for path in parent.glob(".medvid-*"))
     for name, host in {match.group(1, 2) for match in matches if match}:
         folder = parent / name
         with suppress(OSError), ExitStack() as stack:  # another user's, or just removed
-            is_lock_unreliable = (host == UNLOCKED_HOST or host != hash_host()) and not own
+            is_lock_unreliable = (host == UNLOCKED_HOST or host != hash_host()) and not is_reserved
             # The folder may not exist yet, since its lock is created first.
             if (is_lock_unreliable or not folder.exists()) and _was_modified_recently(folder):
                 continue
             try:
-                is_free = stack.enter_context(locked(locate_scratch_lock(folder)))
+                is_free = stack.enter_context(hold_lock(locate_scratch_lock(folder)))
             except NoLocksError:
-                is_free = own or not _was_modified_recently(folder)
+                is_free = is_reserved or not _was_modified_recently(folder)
             if is_free:
                 shutil.rmtree(folder, ignore_errors=True)
                 stack.close()

@@ -23,17 +23,17 @@ from queue import SimpleQueue
 from types import ModuleType
 from typing import Any, Self
 
-from medvid.system.cards import find_current_gpu, use_card
+from medvid.system.current_gpu import find_current_gpu, use_gpu
 from medvid.system.hashes import OUR_PACKAGES
 from medvid_core.data.cases import Case
-from medvid_core.data.readers.formats import format_named, format_spec
+from medvid_core.data.readers.formats import get_format_spec, load_format
 from medvid_core.errors import PluginError
 from medvid_core.specs import resolve
 
 _MAX_PENDING_JOBS = 2
-"""Jobs that `map_behind` may have pending while the caller produces the next item."""
+"""Jobs that `map_in_background` may have pending while the caller produces the next item."""
 
-TICK_S = 0.2  # on Windows, Ctrl-C does not interrupt a wait without a time limit
+POLL_INTERVAL_S = 0.2  # on Windows, Ctrl-C does not interrupt a wait without a time limit
 _SHUTDOWN_TIMEOUT_S = 8.0  # for a job that still computes after Ctrl-C
 _MIN_BUSY_CPU_FRACTION = 0.05  # fraction of one core above which the process counts as computing
 
@@ -70,7 +70,7 @@ class Job[T]:
         """Make the call, unless it was cancelled, and keep its result or error."""
         if self.future.set_running_or_notify_cancel():
             try:
-                with use_card(self._gpu):
+                with use_gpu(self._gpu):
                     result = self._context.run(self.call)
                 self.future.set_result(result)
             except BaseException as error:
@@ -81,11 +81,11 @@ class Job[T]:
         while not self.future.done():
             if self._worker_closed.is_set() and self.future.cancel():
                 return self.call()
-            wait([self.future], TICK_S)
+            wait([self.future], POLL_INTERVAL_S)
         return self.call() if isinstance(self.future.exception(), CancelledError) else self.future.result()
 
 
-def while_wanted[T](items: Iterable[T]) -> Iterator[T]:
+def iterate_until_cancelled[T](items: Iterable[T]) -> Iterator[T]:
     """Yield the items of a long job. Raises CancelledError once the job's worker has shut down, as after Ctrl-C."""
     worker_closed = _WORKER_CLOSED.get(None)
     for item in items:
@@ -133,13 +133,13 @@ class Worker:
         # the garbage collector may end an abandoned generator in any thread
         while self._thread.is_alive() and self._thread is not threading.current_thread():
             cpu_time_before = time.process_time()
-            self._thread.join(TICK_S)
-            is_idle = time.process_time() - cpu_time_before < _MIN_BUSY_CPU_FRACTION * TICK_S
+            self._thread.join(POLL_INTERVAL_S)
+            is_idle = time.process_time() - cpu_time_before < _MIN_BUSY_CPU_FRACTION * POLL_INTERVAL_S
             if is_interrupted and (is_idle or time.monotonic() > deadline):
                 return
 
 
-def map_behind[T, R](function: Callable[[T], R], items: Iterable[T]) -> list[R]:
+def map_in_background[T, R](function: Callable[[T], R], items: Iterable[T]) -> list[R]:
     """Map a function over items in a background thread, while this thread produces the next items.
 
     If several errors occur, the one that a sequential loop would have met first is raised.
@@ -162,7 +162,7 @@ def map_behind[T, R](function: Callable[[T], R], items: Iterable[T]) -> list[R]:
                 results.append(pending.popleft().result())
 
 
-type Reads[T] = Callable[[Case], Iterator[Callable[[], T]]]
+type ChunkReads[T] = Callable[[Case], Iterator[Callable[[], T]]]
 """Yields one call per chunk of a video, which reads it. Each call is made only after the previous one has succeeded."""
 
 
@@ -182,11 +182,11 @@ class _Prefetcher:
     def __init__(self, worker: Worker, videos: Sequence[Case]) -> None:
         self.worker = worker
         self.videos = videos
-        self.process = os.getpid()
+        self.pid = os.getpid()
         self.index_by_id = {id(video): index for index, video in enumerate(videos)}
         self.prefetched: list[_VideoRead[Any]] = []
 
-    def read[T](self, video: Case, read_key: object, reads: Reads[T]) -> Iterator[T]:
+    def read[T](self, video: Case, read_key: object, reads: ChunkReads[T]) -> Iterator[T]:
         """Yield the chunks of a video, see `read_ahead`. Prefetched reads of earlier videos are discarded."""
         index = self.index_by_id.get(id(video))
         if index is not None:
@@ -224,14 +224,14 @@ _PREFETCHER: contextvars.ContextVar[_Prefetcher | None] = contextvars.ContextVar
 
 
 @contextmanager
-def in_this_order(cases: Sequence[Case]) -> Iterator[None]:
+def prefetch_in_order(cases: Sequence[Case]) -> Iterator[None]:
     """Declare the order in which the block will read cases, so that `read_ahead` can prefetch the next video."""
     videos = [video for case in cases for video in case.videos]
     with Worker("medvid-ahead") as worker, _PREFETCHER.set(_Prefetcher(worker, videos)):
         yield
 
 
-def read_ahead[T](video: Case, read_key: object, reads: Reads[T]) -> Iterator[T]:
+def read_ahead[T](video: Case, read_key: object, reads: ChunkReads[T]) -> Iterator[T]:
     """Yield the chunks of a video, while a background thread prefetches the next chunk.
 
     Args:
@@ -242,7 +242,7 @@ def read_ahead[T](video: Case, read_key: object, reads: Reads[T]) -> Iterator[T]
     with ExitStack() as stack:
         if (
             prefetcher := _PREFETCHER.get()
-        ) is None or prefetcher.process != os.getpid():  # a forked process lacks the thread
+        ) is None or prefetcher.pid != os.getpid():  # a forked process lacks the thread
             prefetcher = _Prefetcher(stack.enter_context(Worker("medvid-ahead")), ())
         yield from prefetcher.read(video, read_key, reads)
 
@@ -258,7 +258,7 @@ def has_safe_readers(case: Case) -> bool:
     """Whether any thread may read a video, or all videos of a study."""
     readers = {name for video in case.videos for name in _list_readers(tuple(video.streams.values()))} - {"", "frames"}
     try:
-        return all(thread_safe(resolve(name) if ":" in name else format_named(name)) for name in readers)
+        return all(thread_safe(resolve(name) if ":" in name else load_format(name)) for name in readers)
     except PluginError:  # it is raised when this case is read
         return False
 
@@ -269,10 +269,10 @@ def reads_by_frame(reader: str) -> bool:
 
     A plugin's reader must declare that with ``by_frame = True``, since it might normalise a group of frames together.
     """
-    module = reader if ":" in reader else format_spec(reader).module
+    module = reader if ":" in reader else get_format_spec(reader).module
     if module.partition(".")[0] in OUR_PACKAGES:
         return True
-    return bool(getattr(resolve(reader) if ":" in reader else format_named(reader), "by_frame", False))
+    return bool(getattr(resolve(reader) if ":" in reader else load_format(reader), "by_frame", False))
 
 
 def has_frame_readers(video: Case) -> bool:

@@ -8,7 +8,7 @@ import torch
 from accelerate.utils import convert_to_fp32
 from torch import nn
 
-from medvid_core.optional_methods import find_methods
+from medvid_core.optional_methods import find_optional_methods
 
 _BACKBONE_PACKAGES = ("timm.", "torchvision.", "transformers.")
 """The packages of image networks. Their blocks keep no state between frames, and are made for mixed precision."""
@@ -32,7 +32,7 @@ def enable_bfloat16(network: nn.Module, device: torch.device) -> None:
 
     All else keeps float32: the state of a scan or a stream, the small last layers, and what was fitted after training.
     """
-    if find_methods(network).after_training is not None:
+    if find_optional_methods(network).after_training is not None:
         return
     for layer in network.children():
         if sum(weight.numel() for weight in layer.parameters()) < _MIN_PARAMETERS:

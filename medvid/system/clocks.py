@@ -33,7 +33,7 @@ _CACHE_TIMER = _CacheTimer()
 
 
 @contextmanager
-def filling_a_cache() -> Iterator[None]:
+def time_cache_filling() -> Iterator[None]:
     """Mark work whose result is kept, so that later epochs will not repeat it. May be nested."""
     start_time = time.monotonic()
     seconds_before = _CACHE_TIMER.seconds
@@ -74,7 +74,7 @@ class TimeLeft:
         cache_s = _CACHE_TIMER.seconds - self._cache_s_in_validation
         return time.monotonic() - self._total_validation_s - cache_s, cache_s
 
-    def stepped(self, step: int) -> None:
+    def record_step(self, step: int) -> None:
         """Note that a step has ended."""
         self._step = step
         self._clock_readings.append(self._read_clocks())
@@ -93,7 +93,7 @@ class TimeLeft:
         self._cache_s_in_validation += cache_s
         self._recent_validation_s = [*self._recent_validation_s[-2:], seconds - cache_s]
 
-    def text(self) -> str:
+    def format_estimate(self) -> str:
         """Return ``about 3 min left``; empty while it is too early to tell."""
         if self._step - self._first_step < MIN_STEPS_FOR_ESTIMATE or self._step >= self._total_steps:
             return ""

@@ -16,7 +16,7 @@ from typing import Any
 from rich.console import Console
 from rich.text import Text
 
-from medvid.formatting import printable
+from medvid.formatting import escape_control_characters
 from medvid.system.private import describe_for_record
 from medvid.system.progress import Progress
 from medvid_core.errors import MedvidError
@@ -46,7 +46,7 @@ class Printer:
         self.verbose = verbose or os.environ.get("MEDVID_VERBOSE", "").lower() not in ("", "0", "false", "no")
         self.log: Path | None = None
         self.unlogged: deque[str] = deque(maxlen=10_000)
-        self.said: set[str] = set()
+        self.shown_once: set[str] = set()
 
     @property
     def is_brief(self) -> bool:
@@ -62,7 +62,7 @@ class Printer:
         """Print a text if its kind is to be shown, and log it in any case."""
         if self.verbose or self._should_show(text, kind):
             should_wrap = kind != "script" and _is_terminal(sys.stdout if stdout else console.file)
-            shown = "\n".join(wrap(line, console.width) for line in text.split("\n")) if should_wrap else text
+            shown = "\n".join(wrap_line(line, console.width) for line in text.split("\n")) if should_wrap else text
             if stdout:
                 print(shown, flush=kind != "script")  # a closed pipe must not fail before the results page is written
             else:
@@ -70,7 +70,7 @@ class Printer:
                 styled.highlight_regex(r"^(note|caution|warning|terms)(?=  )", "yellow")
                 console.print(styled, soft_wrap=True)
         if kind == "once":
-            self.said.add(text)
+            self.shown_once.add(text)
         self.record(text)
 
     def _should_show(self, text: str, kind: LineKind) -> bool:
@@ -80,7 +80,7 @@ class Printer:
         if kind == "script":
             return has_own_summary or not self.is_brief
         if kind == "once":
-            return text not in self.said
+            return text not in self.shown_once
         return kind == "message"
 
     def record(self, text: str) -> None:
@@ -98,7 +98,7 @@ def _is_terminal(stream: object) -> bool:
     return hasattr(stream, "isatty") and stream.isatty()  # a script's own logger may only write and flush
 
 
-def wrap(line: str, width: int) -> str:
+def wrap_line(line: str, width: int) -> str:
     """Wrap a line at spaces. Continuation lines are indented past the line's label or its own indentation."""
     margin = len(line) - len(line.lstrip())
     indent = margin + 2 if margin else 0
@@ -133,7 +133,7 @@ def keep_log(folder: Path) -> Iterator[None]:
 
     def log_warning(message: Warning | str, *args: Any, **kwargs: Any) -> None:
         show_warning(message, *args, **kwargs)
-        printer.record(printable(f"warning  {message}"))
+        printer.record(escape_control_characters(f"warning  {message}"))
 
     with open_console("train") as printer:
         printer.log = folder / LOG_FILE
@@ -143,7 +143,7 @@ def keep_log(folder: Path) -> Iterator[None]:
             yield
         except Exception as error:
             text = describe_for_record(error) if isinstance(error, MedvidError) else traceback.format_exc()
-            printer.record(printable(text))
+            printer.record(escape_control_characters(text))
             raise
         finally:
             printer.log = None

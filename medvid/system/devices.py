@@ -13,12 +13,12 @@ from torch import nn
 
 from medvid.formatting import counted
 from medvid.system.device_choice import get_requested_device
-from medvid.system.groups import leave_groups
-from medvid.system.nvidia import cuda_works, disable_triton_without_compiler, unusable_card
+from medvid.system.groups import destroy_process_groups
+from medvid.system.nvidia import disable_triton_without_compiler, explain_unusable_gpu, is_cuda_usable
 from medvid.system.spinning import limit_spinning_under_load
 from medvid.system.workers import limit_threads
 from medvid_core.errors import ConfigError, MedvidError
-from medvid_core.optional_methods import find_methods
+from medvid_core.optional_methods import find_optional_methods
 from medvid_core.runtime.processes import Accelerator
 
 
@@ -37,7 +37,7 @@ def create_accelerator(precision: str = "no") -> Accelerator:
     device_name = get_requested_device()
     require_device(device_name)
     if device_name == "auto":
-        uses_gpu = cuda_works() or (torch.backends.mps.is_available() and is_single_process)
+        uses_gpu = is_cuda_usable() or (torch.backends.mps.is_available() and is_single_process)
     else:
         uses_gpu = device_name != "cpu"
     if uses_gpu and not is_single_process:
@@ -62,8 +62,8 @@ def create_accelerator(precision: str = "no") -> Accelerator:
     if is_single_process and uses_gpu and accelerator.device.type == "cuda":
         # Without an index, other threads would resolve the device to GPU 0.
         PartialState().device = accelerator.state.device = torch.device("cuda", torch.cuda.current_device())
-    atexit.unregister(leave_groups)
-    atexit.register(leave_groups)
+    atexit.unregister(destroy_process_groups)
+    atexit.register(destroy_process_groups)
     return accelerator
 
 
@@ -114,8 +114,10 @@ def require_device(name: str) -> None:
         raise ConfigError(
             f"PyTorch finds {counted(num_gpus, 'GPU')}, so there is no {name}. Use --device {valid_names}."
         )
-    if kind == "cuda" and not cuda_works(int(index or 0)):
-        raise ConfigError(f"This PyTorch has no kernels for {name}. Use another --device. {unusable_card()}".strip())
+    if kind == "cuda" and not is_cuda_usable(int(index or 0)):
+        raise ConfigError(
+            f"This PyTorch has no kernels for {name}. Use another --device. {explain_unusable_gpu()}".strip()
+        )
 
 
 @contextmanager
@@ -197,7 +199,7 @@ def choose_backends(
     dtype = {"no": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}[precision]
     if device.type == "cuda":
         disable_triton_without_compiler()
-    module_methods = [find_methods(module) for module in model.modules()]
+    module_methods = [find_optional_methods(module) for module in model.modules()]
     place_methods = [methods.place for methods in module_methods if methods.place is not None]
     try:
         choices = list(dict.fromkeys(place(device, dtype, trained) for place in place_methods))  # unique, in order

@@ -32,7 +32,7 @@ LIBRARIES = (
 )
 
 
-def now() -> str:
+def format_now() -> str:
     """Return the local time with its offset, to the second."""
     return datetime.datetime.now().astimezone().isoformat(timespec="seconds")
 

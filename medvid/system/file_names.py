@@ -13,7 +13,7 @@ _MAX_NAME_BYTES = 150
 DIGITS = re.compile(r"([0-9]+)")
 
 
-def safe_names(texts: Sequence[str]) -> list[str]:
+def make_safe_names(texts: Sequence[str]) -> list[str]:
     """Return a readable file name for each text, valid on every system: no path, not hidden, and all different.
 
     Letters and digits of any script stay, as do ``.``, ``_``, ``-``, ``=`` and ``+``; anything else becomes ``_``.

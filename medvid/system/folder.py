@@ -14,15 +14,15 @@ from torch import distributed
 
 from medvid.system.abandoned import LOCK, is_empty, remove_abandoned
 from medvid_core.errors import DataError, MedvidError
-from medvid_core.io.files import NoLocksError, locked
+from medvid_core.io.files import NoLocksError, hold_lock
 from medvid_core.runs.stored import StoredRun
-from medvid_core.runtime.processes import host_group
+from medvid_core.runtime.processes import get_host_group
 
 _MAX_ATTEMPTS = 100_000
 
 
 @contextmanager
-def reserved(
+def reserve_folder(
     accelerator: Accelerator, folder: Path, new: bool = False, check: Callable[[Path], None] | None = None
 ) -> Iterator[Path]:
     """Reserve a folder until the block ends or this process dies: no other command can take it meanwhile.
@@ -41,10 +41,10 @@ def reserved(
         DataError: on every process: another command works there, or the folder is refused or cannot be written to.
     """
     with ExitStack() as stack:
-        yield from_main(accelerator, lambda: stack.enter_context(_reserve_locally(folder, new, check)))
+        yield broadcast_from_main(accelerator, lambda: stack.enter_context(_reserve_locally(folder, new, check)))
 
 
-def from_main[T](accelerator: Accelerator, compute: Callable[[], T]) -> T:
+def broadcast_from_main[T](accelerator: Accelerator, compute: Callable[[], T]) -> T:
     """Call ``compute`` on the main process and broadcast the result. Other hosts may see a shared folder differently.
 
     Raises:
@@ -57,7 +57,7 @@ def from_main[T](accelerator: Accelerator, compute: Callable[[], T]) -> T:
         except MedvidError as error:
             payload[0] = error
     if accelerator.num_processes > 1:
-        distributed.broadcast_object_list(payload, src=0, group=host_group())
+        distributed.broadcast_object_list(payload, src=0, group=get_host_group())
     if isinstance(payload[0], MedvidError):
         raise payload[0]
     return cast(T, payload[0])
@@ -65,16 +65,16 @@ def from_main[T](accelerator: Accelerator, compute: Callable[[], T]) -> T:
 
 @contextmanager
 def _reserve_locally(requested: Path, new: bool, check: Callable[[Path], None] | None) -> Iterator[Path]:
-    """Create, check and lock a folder in this process; see `reserved`."""
+    """Create, check and lock a folder in this process; see `reserve_folder`."""
     folder = make_folder(requested, new)
     if check is not None and not os.path.lexists(folder / LOCK):  # leave no lock file in a folder that is rejected
         check(folder)
-    with ExitStack() as after_release, alone(folder / LOCK):
+    with ExitStack() as after_release, hold_write_lock(folder / LOCK):
         if new:
             after_release.callback(_remove_if_empty, folder)
         if check is not None:
             check(folder)
-        remove_torn(folder)
+        remove_partial_writes(folder)
         yield folder
 
 
@@ -85,18 +85,18 @@ def _remove_if_empty(folder: Path) -> None:
             folder.rmdir()
 
 
-def remove_torn(folder: Path) -> None:
+def remove_partial_writes(folder: Path) -> None:
     """Remove the temporary files of killed processes from a reserved folder and its direct subfolders.
 
     A partly written checkpoint may otherwise take up gigabytes in a hidden folder.
     """
-    remove_abandoned(folder, own=True)
+    remove_abandoned(folder, is_reserved=True)
     for subfolder in folder.glob("[!.]*/"):
-        remove_abandoned(subfolder, own=subfolder.name == "checkpoints")
+        remove_abandoned(subfolder, is_reserved=subfolder.name == "checkpoints")
 
 
 def make_folder(requested: Path, new: bool = False) -> Path:
-    """Return a folder, which is made unless it exists. For ``new``, see `reserved`.
+    """Return a folder, which is made unless it exists. For ``new``, see `reserve_folder`.
 
     Raises:
         DataError: it cannot be made.
@@ -128,7 +128,7 @@ def _describe_non_folder(path: Path) -> str:
 
 
 @contextmanager
-def alone(lock: Path) -> Iterator[None]:
+def hold_write_lock(lock: Path) -> Iterator[None]:
     """Hold an exclusive lock on a lock file until the block ends. The file's folder must exist.
 
     Raises:
@@ -136,7 +136,7 @@ def alone(lock: Path) -> Iterator[None]:
     """
     with ExitStack() as stack:
         try:
-            is_acquired = stack.enter_context(locked(lock))
+            is_acquired = stack.enter_context(hold_lock(lock))
         except NoLocksError:
             is_acquired = True
             warnings.warn(
@@ -147,8 +147,8 @@ def alone(lock: Path) -> Iterator[None]:
             raise DataError(f"{lock.parent} cannot be written to: {error.strerror}. Choose another --out.") from error
         if not is_acquired:
             raise DataError(
-                f"{lock.parent} is in use: {holder(lock)} is writing there. Wait until it has ended, or choose another "
-                "folder."
+                f"{lock.parent} is in use: {describe_lock_holder(lock)} is writing there. "
+                "Wait until it has ended, or choose another folder."
             )
         try:
             yield
@@ -158,12 +158,12 @@ def alone(lock: Path) -> Iterator[None]:
             raise OSError(error.errno, error.strerror, str(lock.parent)) from error  # a failed write names no file
 
 
-def run_folder(model: str, dataset: str) -> Path:
+def make_run_folder_name(model: str, dataset: str) -> Path:
     """Return ``runs/<model>-<data set>-<time>``."""
     return Path("runs") / f"{model}-{dataset}-{datetime.datetime.now():%Y%m%d-%H%M%S}"
 
 
-def refuse_run(folder: Path) -> None:
+def require_no_run(folder: Path) -> None:
     """Check that a folder holds no run. A run that failed before it saved or logged anything may be overwritten.
 
     Raises:
@@ -174,7 +174,7 @@ def refuse_run(folder: Path) -> None:
         raise DataError(f"{folder} already holds a run. Choose another --out, or resume it: {run.resume_command}")
 
 
-def holder(path: Path) -> str:
+def describe_lock_holder(path: Path) -> str:
     """Describe the process that holds a lock file, for an error message."""
     try:
         pid, host = path.read_text("utf-8").split()

@@ -3,7 +3,7 @@
 _NO_ENGINE_MESSAGE = "unable to find an engine"
 """PyTorch's error for a convolution if no cuDNN workspace fits into memory, but also if cuDNN is broken."""
 
-FREE_MEMORY = "Close other programs that use it, or add --device cpu."
+FREE_MEMORY_ADVICE = "Close other programs that use it, or add --device cpu."
 
 _FIX_CUDNN_ADVICE = (
     "remove other installations of CUDA and cuDNN from LD_LIBRARY_PATH (on Windows, PATH), or install PyTorch again"
@@ -33,7 +33,7 @@ def _is_cudnn_broken() -> bool:
     return False
 
 
-def explain_gpu_error(error: BaseException, occasion: str = "", remedy: str = FREE_MEMORY) -> str:
+def explain_gpu_error(error: BaseException, occasion: str = "", remedy: str = FREE_MEMORY_ADVICE) -> str:
     """Return advice for an out-of-memory or cuDNN error, quoting PyTorch's message; empty for any other error.
 
     Args:

@@ -37,19 +37,21 @@ OUR_PACKAGES = ("medvid", "medvid_core", "medvid_standard")
 
 
 @dataclasses.dataclass(frozen=True)
-class Digested:
+class Prehashed:
     """Base class of data that carry a precomputed content hash, which a fingerprint uses instead of the content."""
 
     digest: str
 
 
-def hash_of(value: Any) -> str:
-    """Return a hash of plain data (see `plain`): equal data have equal hashes, whatever the order of mappings."""
-    return hashlib.sha256(_encode_json(plain(value)).encode()).hexdigest()
+def hash_value(value: Any) -> str:
+    """Return a hash of plain data (see `to_plain_data`): equal data have equal hashes, whatever the order of mappings."""
+    return hashlib.sha256(_encode_json(to_plain_data(value)).encode()).hexdigest()
 
 
-def hash_of_texts(texts: Iterable[str]) -> str:
-    """Return the `hash_of` a list from the JSON of its items (`text_of`), without holding all of it in memory."""
+def hash_json_items(texts: Iterable[str]) -> str:
+    """Return the `hash_value` a list from the JSON of its items (`to_canonical_json`), without holding all of it in
+    memory.
+    """
     digest = hashlib.sha256(b"[")
     separator = b""
     for chunk in itertools.batched(texts, 100, strict=False):
@@ -59,13 +61,15 @@ def hash_of_texts(texts: Iterable[str]) -> str:
     return digest.hexdigest()
 
 
-def text_of(value: Any) -> str:
-    """Return the JSON of `plain` data, with sorted keys."""
-    return _SCALAR_ENCODERS[type(value)](value) if type(value) in _SCALAR_ENCODERS else _encode_json(plain(value))
+def to_canonical_json(value: Any) -> str:
+    """Return the JSON of `to_plain_data` data, with sorted keys."""
+    return (
+        _SCALAR_ENCODERS[type(value)](value) if type(value) in _SCALAR_ENCODERS else _encode_json(to_plain_data(value))
+    )
 
 
-def texts_of(values: Sequence[Any]) -> Iterable[str]:
-    """Apply `text_of` to all values. Sources and short tuples are encoded column by column, which is faster."""
+def to_canonical_json_items(values: Sequence[Any]) -> Iterable[str]:
+    """Apply `to_canonical_json` to all values. Sources and short tuples are encoded column by column, which is faster."""
     kinds = set(map(type, values))
     kind = kinds.pop() if len(kinds) == 1 else object
     if kind in _SCALAR_ENCODERS:
@@ -73,17 +77,19 @@ def texts_of(values: Sequence[Any]) -> Iterable[str]:
     if kind is Source:
         return _encode_sources(values)
     if issubclass(kind, tuple) and 0 < len(values[0]) < len(values) and len(set(map(len, values))) == 1:
-        columns = map(texts_of, zip(*values, strict=True))
+        columns = map(to_canonical_json_items, zip(*values, strict=True))
         return [f"[{', '.join(row)}]" for row in zip(*columns, strict=True)]
-    return map(text_of, values)
+    return map(to_canonical_json, values)
 
 
 def _encode_sources(sources: Sequence[Source]) -> list[str]:
-    """Apply `text_of` to sources. Most differ only in their options, so the JSON of the other fields is reused."""
+    """Apply `to_canonical_json` to sources. Most differ only in their options, so the JSON of the other fields is
+    reused.
+    """
     texts = []
     before = after = ""
     previous_fields: tuple[object, ...] = (object(),)
-    for source, options in zip(sources, texts_of([source.options for source in sources]), strict=True):
+    for source, options in zip(sources, to_canonical_json_items([source.options for source in sources]), strict=True):
         fields = source.as_recorded, source.ignore, source.kind, source.nonzero, source.reader, source.values
         # Compare by identity: 1 and 1.0 are equal, but their JSON is not.
         if any(map(operator.is_not, fields, previous_fields, strict=False)):
@@ -97,19 +103,19 @@ def _encode_around_options(
     as_recorded: bool, ignore: int, kind: str, nonzero: bool, reader: str, values: Sequence[int]
 ) -> tuple[str, str]:
     """Return the text of a source before and after its options: the fields that differ from their default."""
-    before = f'"as_recorded": {text_of(as_recorded)}, ' if as_recorded else ""
+    before = f'"as_recorded": {to_canonical_json(as_recorded)}, ' if as_recorded else ""
     if ignore != -1:
-        before += f'"ignore": {text_of(ignore)}, '
+        before += f'"ignore": {to_canonical_json(ignore)}, '
     if kind != "image":
-        before += f'"kind": {text_of(kind)}, '
+        before += f'"kind": {to_canonical_json(kind)}, '
     if nonzero:
-        before += f'"nonzero": {text_of(nonzero)}, '
-    values_json = text_of(values)
+        before += f'"nonzero": {to_canonical_json(nonzero)}, '
+    values_json = to_canonical_json(values)
     after = "" if values_json == "[]" else f', "values": {values_json}'
-    return f"{{{before}", f'"reader": {quote(reader_name(reader))}{after}}}'
+    return f"{{{before}", f'"reader": {quote(get_stable_reader_name(reader))}{after}}}'
 
 
-def plain(value: Any) -> Any:
+def to_plain_data(value: Any) -> Any:
     """Convert data to JSON types: a dataclass to its fields that differ from their default, and an array to a hash.
 
     The class itself is not included. If two classes must be distinguished, give them a field that differs.
@@ -120,25 +126,25 @@ def plain(value: Any) -> Any:
     if type(value) in _SCALAR_TYPES or isinstance(value, str | bool | int | float):
         return value
     if isinstance(value, list | tuple | range):  # may hold thousands of paths or times
-        return list(value) if _SCALAR_TYPES.issuperset(map(type, value)) else [plain(item) for item in value]
-    if isinstance(value, Digested):
+        return list(value) if _SCALAR_TYPES.issuperset(map(type, value)) else [to_plain_data(item) for item in value]
+    if isinstance(value, Prehashed):
         return value.digest
     if isinstance(value, Source):  # hash how a source is interpreted, not where it is or where it was configured
         value = dataclasses.replace(value, paths=(), configured=False, url="")
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return _get_non_default_fields(value)
     if isinstance(value, Mapping):
-        return {str(key): plain(item) for key, item in value.items()}
+        return {str(key): to_plain_data(item) for key, item in value.items()}
     if isinstance(value, set | frozenset):
-        return sorted(map(plain, value), key=repr)
+        return sorted(map(to_plain_data, value), key=repr)
     if isinstance(value, bytes):
         return hashlib.sha256(value).hexdigest()
     if isinstance(value, Path):
         return str(value)
     if isinstance(value, Enum):
-        return plain(value.value)
+        return to_plain_data(value.value)
     if isinstance(value, np.generic):
-        return plain(value.item())
+        return to_plain_data(value.item())
     if isinstance(value, np.ndarray) and value.dtype.kind in "biufc":
         return [
             _type_name(value.dtype),
@@ -157,17 +163,17 @@ def _get_non_default_fields(value: Any) -> dict[str, Any]:
     fields = {}
     for field in dataclasses.fields(value):
         raw_value = getattr(value, field.name)
-        plain_value = reader_name(raw_value) if field.name == "reader" else plain(raw_value)
+        plain_value = get_stable_reader_name(raw_value) if field.name == "reader" else to_plain_data(raw_value)
         default = field.default
         if field.default_factory is not dataclasses.MISSING:
             default = field.default_factory()
-        if default is dataclasses.MISSING or plain_value != plain(default):
+        if default is dataclasses.MISSING or plain_value != to_plain_data(default):
             fields[field.name] = plain_value
     return fields
 
 
 @functools.cache
-def reader_name(reader: str) -> str:
+def get_stable_reader_name(reader: str) -> str:
     """Return a reader's name, which does not depend on its module: ``"package:function"``.
 
     Core's own readers are named by the function alone.

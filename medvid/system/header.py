@@ -9,7 +9,7 @@ from medvid_core.runtime.display import Display
 from medvid_core.specs import RANDOM
 
 
-def say_notes(display: Display, notes: Sequence[Note]) -> None:
+def show_notes(display: Display, notes: Sequence[Note]) -> None:
     """Show the notes that may need action, and count the others."""
     for note in notes:
         display.note(note)
@@ -17,7 +17,7 @@ def say_notes(display: Display, notes: Sequence[Note]) -> None:
         display.note(f"the report and the log have {counted(count, 'more note')}")
 
 
-def weights_lines(weights: Mapping[str, str] | None) -> list[str]:
+def format_weights_lines(weights: Mapping[str, str] | None) -> list[str]:
     """Return the lines that name a model's initial weights and their licence terms; see `ModelInfo`."""
     if not weights or weights["name"] == RANDOM:
         return [f"weights: {RANDOM}"]
@@ -25,13 +25,13 @@ def weights_lines(weights: Mapping[str, str] | None) -> list[str]:
     return [f"weights: {weights['name']}{training_data}", f"terms    {weights['terms'] or 'not stated'}"]
 
 
-def say_scan(display: Display, scan: Mapping[str, Any] | None) -> None:
+def show_scan_backend(display: Display, scan: Mapping[str, Any] | None) -> None:
     """Show the backend of a model's selective scans, if it has any. A routine choice is only logged."""
     if scan is not None:
         display.say(f"scan     {scan['backend']}: {scan['reason']}", "detail" if scan.get("is_routine") else "once")
 
 
-def prepare_lines(record: Mapping[str, Any] | None, most: int | None = 5) -> list[str]:
+def format_preparation_lines(record: Mapping[str, Any] | None, max_remarks: int | None = 5) -> list[str]:
     """Return a summary of the preprocessing, with at most ``max_remarks`` warnings (None: all); empty without any."""
     if not record:
         return []
@@ -41,7 +41,7 @@ def prepare_lines(record: Mapping[str, Any] | None, most: int | None = 5) -> lis
         + (f", {record['left_out']} could not be prepared" if record["left_out"] else "")
     ]
     remarks = [f"note     {name}: {remark}" for name, texts in record["remarks"].items() for remark in texts]
-    shown_remarks = remarks[:most]
+    shown_remarks = remarks[:max_remarks]
     lines += shown_remarks
     if num_omitted := len(remarks) - len(shown_remarks):
         lines.append(f"note     … and {num_omitted} more such remarks, see the record")

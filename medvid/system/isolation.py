@@ -46,7 +46,7 @@ class _LoggingStream(io.TextIOBase):
 
 
 @contextmanager
-def muted() -> Iterator[list[str]]:
+def capture_output() -> Iterator[list[str]]:
     """Collect and log all printed lines instead of showing them. Stdin is empty, since nobody would see a prompt."""
     lines: list[str] = []
     original_streams = sys.stdin, sys.stdout, sys.stderr
@@ -68,7 +68,7 @@ def muted() -> Iterator[list[str]]:
 
 
 @contextmanager
-def isolated() -> Iterator[None]:
+def isolate_global_state() -> Iterator[None]:
     """Run the block with the defaults of PyTorch and Accelerate, then restore the caller's settings and RNG state."""
     gpus = range(torch.cuda.device_count()) if torch.cuda.is_initialized() else ()  # type: ignore[no-untyped-call]
     with ExitStack() as stack, torch.random.fork_rng(gpus), torch.inference_mode(False), torch.enable_grad():

@@ -7,8 +7,8 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from medvid.system.error_reporting import is_distributed_launch
 from medvid.system.packages import PACKAGES
-from medvid.system.speaker import is_one_of_several
 from medvid_core.installer import CORE
 from medvid_core.plugins import registry
 
@@ -16,7 +16,7 @@ _FULL_COLLECTION_INTERVAL = 100
 """Young-generation collections between two full ones. With Python's default of 10, imports trigger several."""
 
 
-def is_own_process() -> bool:
+def is_cli_process() -> bool:
     """Whether Python was started as ``medvid-run`` or with ``-m medvid``, and not for a program that calls them."""
     arguments = sys.argv[1:]
     start = len(sys.orig_argv) - len(arguments)
@@ -25,7 +25,7 @@ def is_own_process() -> bool:
     return Path(sys.orig_argv[start - 1]).stem in ("medvid", "medvid-run")
 
 
-def collect_seldom() -> None:
+def reduce_gc_frequency() -> None:
     """Make full garbage collections rarer. The young generations are collected as usual."""
     gc.set_threshold(*gc.get_threshold()[:2], _FULL_COLLECTION_INTERVAL)
 
@@ -36,7 +36,7 @@ def skip_teardown() -> None:
     Freeing them takes more than a second. The normal teardown still happens under a launcher, and if third-party
     plugins are installed, which may rely on Python to close their files.
     """
-    if registry().distributions.keys() <= {CORE, *PACKAGES} and not is_one_of_several():
+    if registry().distributions.keys() <= {CORE, *PACKAGES} and not is_distributed_launch():
         atexit.register(_FastExit())
 
 

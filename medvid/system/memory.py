@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 
-def peak_bytes(step: Callable[[], object], device: torch.device) -> float:
+def measure_peak_bytes(step: Callable[[], object], device: torch.device) -> float:
     """Call ``step``, and return the peak size in bytes of the tensors that it allocates."""
     if device.type == "cuda":
         torch.cuda.reset_peak_memory_stats(device)
@@ -22,7 +22,7 @@ def peak_bytes(step: Callable[[], object], device: torch.device) -> float:
     return tracker.peak
 
 
-def measure_room(device: torch.device) -> int:
+def measure_free_gpu_bytes(device: torch.device) -> int:
     """Return the bytes that this process could still allocate on a CUDA GPU, beside what other programs hold."""
     free, total = torch.cuda.mem_get_info(device)
     allowed = int(total * torch.cuda.get_per_process_memory_fraction(device))

@@ -39,13 +39,13 @@ class GpuInfo:
     capability: int | None
 
 
-def cuda_works(index: int = 0) -> bool:
+def is_cuda_usable(index: int = 0) -> bool:
     """Return whether PyTorch finds a GPU and has kernels for it. ``torch.cuda.is_available`` checks only the former."""
     if not torch.cuda.is_available():
         return False
     if torch.version.cuda is None:  # ROCm
         return True
-    with warnings.catch_warnings(action="ignore"):  # `unusable_card` reports the problem instead
+    with warnings.catch_warnings(action="ignore"):  # `explain_unusable_gpu` reports the problem instead
         major, minor = torch.cuda.get_device_capability(index)
     return _has_kernels(10 * major + minor)
 
@@ -63,9 +63,9 @@ def disable_triton_without_compiler() -> None:
         triton.disable()
 
 
-def unusable_card() -> str:
+def explain_unusable_gpu() -> str:
     """Return why the NVIDIA GPU is not used, and the remedy; empty if it works, is hidden on purpose, or is absent."""
-    if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1") or cuda_works():
+    if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1") or is_cuda_usable():
         return ""
     gpu = _find_newest_gpu()
     if gpu is not None:
@@ -78,9 +78,9 @@ def unusable_card() -> str:
     return ""
 
 
-def card_lines(device: torch.device) -> list[str]:
+def format_gpu_warning(device: torch.device) -> list[str]:
     """Return the header's warning, if a command runs on the CPU only because the GPU is unusable."""
-    reason = unusable_card() if device.type == "cpu" and get_requested_device() == "auto" else ""
+    reason = explain_unusable_gpu() if device.type == "cpu" and get_requested_device() == "auto" else ""
     return [f"warning  {reason}"] if reason else []
 
 

@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from medvid_core.errors import quoted
-from medvid_core.installer import CORE, pip_command, read_own_metadata, shorten_path
+from medvid_core.errors import shell_quote
+from medvid_core.installer import CORE, pip_command, read_core_metadata, shorten_path
 from medvid_core.io.json import parse_json
 
 SCAN = "medvid-scan"
@@ -87,7 +87,7 @@ PACKAGES = {
 }
 
 
-def how_to_get(kind: str, name: str) -> str:
+def suggest_missing_package(kind: str, name: str) -> str:
     """Return a sentence that names the missing package for a component, and its install command; else an empty string.
 
     Args:
@@ -98,9 +98,9 @@ def how_to_get(kind: str, name: str) -> str:
     for distribution, package in PACKAGES.items():
         is_listed = short_name in package.offers.get(kind, "").split(", ")
         is_offered = is_listed and stored_distribution in ("", CORE, distribution)
-        if short_name and is_offered and not _installed(distribution):
+        if short_name and is_offered and not _is_installed(distribution):
             return f"The {kind} {short_name!r} is in the package {distribution}. Type: {install_command(distribution)}"
-    if kind not in ("model", "command") and not _installed(STANDARD):
+    if kind not in ("model", "command") and not _is_installed(STANDARD):
         return f"The {kind} {short_name!r} may be in the package {STANDARD}. Type: {install_command(STANDARD)}"
     return ""
 
@@ -114,26 +114,30 @@ def install_command(*requirements: str) -> str:
     arguments: list[str] = []
     for requirement in requirements:
         name, extras = re.findall(r"([\w.-]*)(\[.*\])?", requirement)[0]
-        if name in PACKAGES and not _installed(name):
+        if name in PACKAGES and not _is_installed(name):
             for needed in PACKAGES[name].needs:  # pip does not find them by itself
-                if not _installed(needed):
+                if not _is_installed(needed):
                     arguments += _build_install_arguments(needed)
             arguments += _build_install_arguments(name, extras)
         else:  # an installed package is not looked up, so its name is enough to add an extra
-            arguments.append(quoted(requirement))
+            arguments.append(shell_quote(requirement))
     return " ".join([pip_command(), *dict.fromkeys(arguments)])
 
 
 def _build_install_arguments(name: str, extras: str = "") -> list[str]:
     """Return pip's arguments for a missing package: from the core's git repository or checkout, or from wheels."""
-    origin = parse_json(read_own_metadata("direct_url.json") or "{}")
+    origin = parse_json(read_core_metadata("direct_url.json") or "{}")
     folder = f"plugins/{PACKAGES[name].folder}"
     if "vcs_info" in origin:
-        return [quoted(f"{name}{extras} @ git+{origin['url']}@{origin['vcs_info']['commit_id']}#subdirectory={folder}")]
+        return [
+            shell_quote(f"{name}{extras} @ git+{origin['url']}@{origin['vcs_info']['commit_id']}#subdirectory={folder}")
+        ]
     if "dir_info" in origin and (checkout := Path.from_uri(origin["url"]) / folder).is_dir():
-        return [("-e " if origin["dir_info"].get("editable") else "") + quoted(f"{shorten_path(checkout)}{extras}")]
-    return ["--find-links FOLDER_OF_WHEELS", quoted(f"{name}{extras}")]  # installers do not record that folder
+        return [
+            ("-e " if origin["dir_info"].get("editable") else "") + shell_quote(f"{shorten_path(checkout)}{extras}")
+        ]
+    return ["--find-links FOLDER_OF_WHEELS", shell_quote(f"{name}{extras}")]  # installers do not record that folder
 
 
-def _installed(name: str) -> bool:
+def _is_installed(name: str) -> bool:
     return any(importlib.metadata.distributions(name=name))

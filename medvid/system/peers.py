@@ -15,16 +15,16 @@ import sys
 import threading
 from contextlib import suppress
 
-from medvid.formatting import printable
+from medvid.formatting import escape_control_characters
 from medvid.system.console import Printer
-from medvid.system.folder import from_main
+from medvid.system.error_reporting import ExitReport, print_after_torchrun
+from medvid.system.folder import broadcast_from_main
 from medvid.system.signals import Watchdog
-from medvid.system.speaker import Speaker, speak_after_torchrun
 from medvid_core.errors import MedvidError
 from medvid_core.runtime.processes import Accelerator
 
-PROBE_S = 5
-PROBES = 5
+PROBE_INTERVAL_S = 5
+MAX_MISSED_PROBES = 5
 """Keepalive probes that may go unanswered. With their interval, a host counts as lost after 30 s of silence."""
 
 GRACE_S = 10.0
@@ -40,7 +40,7 @@ _DONE = b"\n"
 """The final message of a process that has succeeded. A failed one sends its error, and a killed one sends nothing."""
 
 
-class Watch:
+class PeerMonitor:
     """A context manager that ends this process if another one fails or dies. All processes must enter it.
 
     Attributes:
@@ -97,8 +97,8 @@ class Watch:
             self._send_final_message(message)
             self.failure_announced.wait(GRACE_S)  # for the main process's reply, which names the first failure
         self._leave(message)
-        Speaker.is_reported_elsewhere = self.failure not in ("", message.decode())
-        if Speaker.is_reported_elsewhere and may_be_collective and not self.failure.endswith(reason):
+        ExitReport.is_reported_elsewhere = self.failure not in ("", message.decode())
+        if ExitReport.is_reported_elsewhere and may_be_collective and not self.failure.endswith(reason):
             raise SystemExit(2)  # the group is broken, so not even a script can go on
 
     def _leave(self, message: bytes) -> None:
@@ -118,7 +118,7 @@ class Watch:
             address, family=family, backlog=len(self.hosts), dualstack_ipv6=is_dual_stack
         ) as server:
             server.settimeout(JOIN_TIMEOUT_S)
-            from_main(self.accelerator, lambda: (server.getsockname()[1], token))
+            broadcast_from_main(self.accelerator, lambda: (server.getsockname()[1], token))
             while len(self.peers) < len(self.hosts) - 1:
                 peer, _ = server.accept()
                 peer.settimeout(JOIN_TIMEOUT_S)
@@ -130,7 +130,7 @@ class Watch:
                 peer.close()
 
     def _connect(self) -> None:
-        port, token = from_main(self.accelerator, lambda: (0, b""))
+        port, token = broadcast_from_main(self.accelerator, lambda: (0, b""))
         host = "127.0.0.1" if self.is_local else os.environ.get("MASTER_ADDR", self.hosts[0])
         peer = socket.create_connection((host, port), JOIN_TIMEOUT_S)
         peer.sendall(token + self.accelerator.process_index.to_bytes(4))
@@ -147,7 +147,7 @@ class Watch:
                     self.failure = self.failure or self._receive_final_message(*key.data)
         if not self.failure:
             return
-        Speaker.is_reported_elsewhere = True  # unless it turns out to be this process's own failure
+        ExitReport.is_reported_elsewhere = True  # unless it turns out to be this process's own failure
         is_stopping = Watchdog.has_signal()  # then it may be saving, and its watchdog ends it
         self.printer.record(self.failure)
         self._send_final_message(self.failure.encode())
@@ -178,9 +178,9 @@ class Watch:
     def _report_lost_peer(self, failure: str, lost_ranks: list[int]) -> str:
         """Print a failure that the dead process cannot report, and return it. Only the lowest surviving rank prints."""
         if all(earlier in lost_ranks for earlier in range(self.accelerator.process_index)):
-            advice = Speaker.advice or "Start the same command again: it keeps what is done."
-            print(printable(f"medvid-run: error: {failure} {advice}"), file=sys.__stderr__, flush=True)
-            speak_after_torchrun(Speaker.advice)
+            advice = ExitReport.advice or "Start the same command again: it keeps what is done."
+            print(escape_control_characters(f"medvid-run: error: {failure} {advice}"), file=sys.__stderr__, flush=True)
+            print_after_torchrun(ExitReport.advice)
         return failure
 
     def _describe_rank(self, rank: int) -> str:
@@ -199,5 +199,9 @@ def _enable_keepalive(connection: socket.socket) -> None:
     """Let the operating system break the connection if the other host stops answering."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     idle = "TCP_KEEPALIVE" if sys.platform == "darwin" else "TCP_KEEPIDLE"
-    for option, value in {idle: PROBE_S, "TCP_KEEPINTVL": PROBE_S, "TCP_KEEPCNT": PROBES}.items():
+    for option, value in {
+        idle: PROBE_INTERVAL_S,
+        "TCP_KEEPINTVL": PROBE_INTERVAL_S,
+        "TCP_KEEPCNT": MAX_MISSED_PROBES,
+    }.items():
         connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)

@@ -14,7 +14,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Task, TextColumn, TimeR
 from rich.progress import Progress as Bars
 from rich.text import Text
 
-from medvid.formatting import printable
+from medvid.formatting import escape_control_characters
 from medvid.system.clocks import TimeLeft
 from medvid_core.runtime.display import Display, LineKind
 
@@ -22,7 +22,7 @@ MIN_LINE_INTERVAL_S = 5.0
 MAX_LINE_INTERVAL_S = 30.0
 """Without bars, the interval between progress lines grows from the minimum to this maximum, to keep the log short."""
 
-_PAUSE_S = 15
+_COMPILE_NOTICE_INTERVAL_S = 15
 
 
 class _TimeLeftColumn(TimeRemainingColumn):
@@ -81,7 +81,7 @@ class Progress(Display):
             stdout: whether a command prints the line to standard output.
         """
         if self.enabled:
-            Progress.printer(self.console, printable(line), kind, stdout)
+            Progress.printer(self.console, escape_control_characters(line), kind, stdout)
         if kind != "detail":
             self._last_line_time = time.monotonic()
 
@@ -112,9 +112,9 @@ class Progress(Display):
     def show_step(self, step: int, loss: float) -> None:
         """Advance the training bar."""
         if self._training_task is not None:
-            self.time_left.stepped(step)
+            self.time_left.record_step(step)
             note = self._score or f"loss {loss:.4f}"
-            time_left = self.time_left.text()
+            time_left = self.time_left.format_estimate()
             self._bars.update(self._training_task, completed=step, note=note, left=time_left)  # type: ignore[arg-type]
             line = f"training: step {step} of {self._total_steps}, {note}"
             self._print_periodically(f"{line}, {time_left}" if time_left else line)
@@ -123,16 +123,16 @@ class Progress(Display):
         """Show the current state of a stream, replacing the previous one."""
         if self._stream_task is None:
             self._stream_task = self._bars.add_task("streaming", total=None, note="")
-        self._bars.update(self._stream_task, advance=1, note=printable(line))
+        self._bars.update(self._stream_task, advance=1, note=escape_control_characters(line))
 
-    def track[T](self, items: Sequence[T], what: str) -> Iterator[T]:
+    def track[T](self, items: Sequence[T], title: str) -> Iterator[T]:
         """Yield the items, with a bar that vanishes at the end."""
-        task = self._bars.add_task(what, total=len(items), note="")
+        task = self._bars.add_task(title, total=len(items), note="")
         for done, item in enumerate(items, 1):
-            self._tracked = task, f"{what}: {done} of {len(items)}"
+            self._tracked = task, f"{title}: {done} of {len(items)}"
             yield item
             self._bars.advance(task)
-            self._print_periodically(f"{what}: {done} of {len(items)} done")
+            self._print_periodically(f"{title}: {done} of {len(items)} done")
         self._tracked = None
         self._bars.remove_task(task)
 
@@ -150,8 +150,8 @@ def announce_compiling(progress: Progress) -> Iterator[None]:
     has_ended = threading.Event()
 
     def announce() -> None:
-        for seconds in itertools.count(_PAUSE_S, _PAUSE_S):
-            if has_ended.wait(_PAUSE_S):
+        for seconds in itertools.count(_COMPILE_NOTICE_INTERVAL_S, _COMPILE_NOTICE_INTERVAL_S):
+            if has_ended.wait(_COMPILE_NOTICE_INTERVAL_S):
                 return
             progress.say(f"waiting  {seconds} s for the first step, in which a first run compiles its kernels")
 

@@ -9,8 +9,8 @@ _CACHE: ContextVar[list[tuple[object, Any]]] = ContextVar("indices")
 
 
 @contextmanager
-def indexed_once() -> Iterator[None]:
-    """Cache the results of `reused` until the block ends; afterwards, the files may have changed.
+def cache_indexing() -> Iterator[None]:
+    """Cache the results of `get_or_compute` until the block ends; afterwards, the files may have changed.
 
     The cached values are a data set's index, root folder, detected layout, and listing including unannotated videos.
     """
@@ -18,8 +18,8 @@ def indexed_once() -> Iterator[None]:
         yield
 
 
-def reused[T](key: object, compute: Callable[[], T]) -> T:
-    """Return the value cached for an equal key inside `indexed_once`; otherwise compute it."""
+def get_or_compute[T](key: object, compute: Callable[[], T]) -> T:
+    """Return the value cached for an equal key inside `cache_indexing`; otherwise compute it."""
     entries = _CACHE.get([])
     for cached_key, cached_value in entries:  # a list, since settings need not be hashable
         if cached_key == key:

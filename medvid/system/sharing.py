@@ -1,6 +1,6 @@
 """Keep very long lists, such as a million cases, cheap in memory and time.
 
-`SharedList` stores one copy of a list in shared memory for all DataLoader workers. `collector_paused` keeps Python's
+`SharedList` stores one copy of a list in shared memory for all DataLoader workers. `pause_gc` keeps Python's
 garbage collector from traversing the objects again and again while they are created.
 """
 
@@ -26,7 +26,7 @@ _ITEMS_PER_BLOCK = 32
 """Items that are pickled together. Their common field names and constants are stored once; unpickling takes 0.2 ms."""
 
 _FREEZE_THRESHOLD = 500_000
-"""Number of new objects above which `collector_paused` freezes the garbage collector."""
+"""Number of new objects above which `pause_gc` freezes the garbage collector."""
 
 
 class SharedList[T](list[T]):
@@ -45,7 +45,7 @@ class SharedList[T](list[T]):
     def pack(self) -> None:
         """Copy the items to shared memory, unless they are there already or the list is short."""
         if self._packed is None and len(self) >= MIN_SHARED_ITEMS:
-            with collector_paused():
+            with pause_gc():
                 self._packed = _PackedList(_copy_to_shared_memory(_serialise_blocks(list(self))), len(self))
             _freeze_gc_in_forks()
 
@@ -164,17 +164,17 @@ def _freeze_gc_in_forks() -> None:
 
 
 class _GcState:
-    """Whether `collector_paused` has called ``gc.freeze``, and whether unfrozen objects still await a collection."""
+    """Whether `pause_gc` has called ``gc.freeze``, and whether unfrozen objects still await a collection."""
 
     is_frozen = False
     is_collection_due = False
 
 
 @contextlib.contextmanager
-def collector_paused() -> Iterator[None]:
+def pause_gc() -> Iterator[None]:
     """Disable the cyclic garbage collector while many long-lived objects are created; it would traverse them often.
 
-    If very many were created, all existing objects are frozen (``gc.freeze``) until `collector_restored` ends.
+    If very many were created, all existing objects are frozen (``gc.freeze``) until `unfreeze_gc_afterwards` ends.
     Reference counting still frees them.
     """
     if not gc.isenabled():
@@ -194,7 +194,7 @@ def collector_paused() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def collector_restored() -> Iterator[None]:
+def unfreeze_gc_afterwards() -> Iterator[None]:
     """Unfreeze the garbage collector after a run, so that the next run in this process can collect its garbage."""
     try:
         yield

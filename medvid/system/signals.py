@@ -17,7 +17,7 @@ from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from types import FrameType
 from typing import Any, ClassVar, Self
 
-from medvid.system.speaker import Speaker, is_first_on_host
+from medvid.system.error_reporting import ExitReport, is_first_on_host
 from medvid_core.errors import DataError
 from medvid_core.runtime.stopping import StopControl
 
@@ -155,7 +155,7 @@ class StopRequest(Watchdog, StopControl):
     """Records Ctrl-C and SIGTERM (sent by cluster schedulers), so that training can stop between two steps.
 
     Args:
-        alone: whether this is the run's only process.
+        is_single_process: whether this is the run's only process.
         shards: whether the training state is sharded across the processes.
 
     Attributes:
@@ -167,7 +167,7 @@ class StopRequest(Watchdog, StopControl):
 
     def __init__(self, alone: bool = True, shards: bool = False) -> None:
         super().__init__()
-        self.alone = alone
+        self.is_single_process = alone
         self.sharded = shards and not alone
         self.rescue: Callable[[bool], None] = lambda waiting: None
         self.interrupted = False
@@ -183,13 +183,13 @@ class StopRequest(Watchdog, StopControl):
             return self
         for signal_number in _SIGNALS:
             self._previous_handlers[signal_number] = signal.signal(signal_number, self._handle_signal)
-            if not self.alone and sys.platform != "win32":
+            if not self.is_single_process and sys.platform != "win32":
                 signal.siginterrupt(signal_number, False)  # an interrupted read would count as a damaged file
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         super().__exit__(kind, error, trace)
-        if self.asked and isinstance(error, RuntimeError):  # the signal ended the loading processes too
+        if self.is_requested and isinstance(error, RuntimeError):  # the signal ended the loading processes too
             raise KeyboardInterrupt from error
 
     @contextmanager
@@ -198,7 +198,7 @@ class StopRequest(Watchdog, StopControl):
         was_interruptible = self._is_interruptible
         try:
             self._is_interruptible = wanted or was_interruptible
-            if wanted and self.asked:
+            if wanted and self.is_requested:
                 raise KeyboardInterrupt
             yield
         finally:
@@ -214,7 +214,7 @@ class StopRequest(Watchdog, StopControl):
             self._waiting_since = time.monotonic()
             self.interrupted = True
         try:
-            with self.at_once(self.alone):
+            with self.at_once(self.is_single_process):
                 yield
         except DataError:
             self.interrupted = False
@@ -222,7 +222,9 @@ class StopRequest(Watchdog, StopControl):
         finally:
             with self._rescue_lock:  # never released once a rescue has begun
                 self._waiting_since = None
-        if self.alone and self.asked:  # a library has swallowed the interruption: what it returned may be incomplete
+        if (
+            self.is_single_process and self.is_requested
+        ):  # a library has swallowed the interruption: what it returned may be incomplete
             raise KeyboardInterrupt
         self.interrupted = False
 
@@ -246,15 +248,17 @@ class StopRequest(Watchdog, StopControl):
             self._is_writing = False
 
     def _handle_signal(self, signal_number: int, frame: FrameType | None) -> None:
-        if self.asked:
+        if self.is_requested:
             # Accelerate's SIGTERM may arrive before the first Ctrl-C.
             if signal_number == signal.SIGINT and not self._is_hurried:
                 raise KeyboardInterrupt
             return
-        self.asked = True
-        should_print = is_first_on_host() and not Speaker.is_reported_elsewhere
+        self.is_requested = True
+        should_print = is_first_on_host() and not ExitReport.is_reported_elsewhere
         if should_print and (self._is_hurried or not self._is_interruptible):
-            advice = f" {Speaker.advice}" if self._is_hurried or not self.alone else ""  # a launcher may not wait
+            advice = (
+                f" {ExitReport.advice}" if self._is_hurried or not self.is_single_process else ""
+            )  # a launcher may not wait
             with suppress(OSError):
                 os.write(2, os.fsencode(f"{_STOPPING_MESSAGE}{advice}\n"))  # print is not safe here
         if self._is_interruptible:

@@ -22,7 +22,7 @@ _MIN_BATCHES_PER_WORKER = 25
 
 
 @dataclass(frozen=True)
-class Share:
+class HostResources:
     """The resources available to one training process: the host's limits divided by the number of local processes.
 
     Attributes:
@@ -41,7 +41,7 @@ class Share:
     used_memory: float = 0.0
 
     @staticmethod
-    def here(root: Path = Path("/")) -> Share:
+    def detect(root: Path = Path("/")) -> HostResources:
         """Measure the resources of this process. ``root`` is the folder that holds ``proc``, ``sys`` and ``dev``."""
         cores = [float(os.process_cpu_count() or 1)]  # all limits on the number of cores; the lowest applies
         host = psutil.virtual_memory()
@@ -63,9 +63,9 @@ class Share:
         with suppress(OSError):
             shared = shutil.disk_usage(root / "dev" / "shm").free if os.name == "posix" else math.inf
         ranks = int(os.environ.get("LOCAL_WORLD_SIZE") or os.environ.get("OMPI_COMM_WORLD_LOCAL_SIZE") or 1)
-        return Share(min(cores) / ranks, free / ranks, shared / ranks, (total - free) / ranks)
+        return HostResources(min(cores) / ranks, free / ranks, shared / ranks, (total - free) / ranks)
 
-    def workers(self, batch_bytes: int = 0, batches: float = math.inf) -> int:
+    def choose_num_workers(self, batch_bytes: int = 0, batches: float = math.inf) -> int:
         """Return the number of DataLoader workers for loading ``batches`` batches of ``batch_bytes`` each.
 
         One core is left to the training, and half of the free memory to it and to the system's cache of files.
@@ -126,7 +126,7 @@ def limit_threads(from_python: bool = True) -> None:
     logical_cores = os.cpu_count() or 1
     visible_cores = os.process_cpu_count() or 1
     physical_cores = max(1, visible_cores * (psutil.cpu_count(logical=False) or logical_cores) // logical_cores)
-    granted_cores = max(1, int(Share.here().cores))
+    granted_cores = max(1, int(HostResources.detect().cores))
     user_threads = os.environ.get("OMP_NUM_THREADS", "")  # OpenCV ignores it, and its idle threads spin
     opencv_threads = min(granted_cores, max(1, int(user_threads))) if user_threads.isdecimal() else granted_cores
     if not (user_threads or os.environ.get("MKL_NUM_THREADS")):

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from pathlib import Path
 
-from medvid_core.plugins import GROUP
+from medvid_core.plugins import ENTRY_POINT_GROUP
 
 
 def install(
@@ -27,6 +27,6 @@ def install(
     metadata = folder / f"{distribution.replace('-', '_')}-{version}.dist-info"
     metadata.mkdir(parents=True)
     (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {distribution}\nVersion: {version}\n", "utf-8")
-    lines = [f"[{GROUP}]", *(f"{name} = {module}" for name, module in entry_points.items())]
+    lines = [f"[{ENTRY_POINT_GROUP}]", *(f"{name} = {module}" for name, module in entry_points.items())]
     (metadata / "entry_points.txt").write_text("\n".join(lines) + "\n", "utf-8")
     return folder

@@ -11,7 +11,7 @@ from medvid.own.probing import copy_for_trial
 from medvid.testing.samples import without_labels
 from medvid_core.data.cases import Batch
 from medvid_core.losses.base import Loss
-from medvid_core.optional_methods import find_methods
+from medvid_core.optional_methods import find_optional_methods
 
 TOTAL_STEPS = 10_000
 """The length of the simulated training. Networks and losses that depend on the step are tested at its last step."""
@@ -49,7 +49,7 @@ class RepeatableLoss:
 
     def _copy(self) -> Loss:
         loss = copy_for_trial(self.loss)
-        find_methods(loss).announce_step(TOTAL_STEPS - 1, TOTAL_STEPS)
+        find_optional_methods(loss).call_before_step(TOTAL_STEPS - 1, TOTAL_STEPS)
         torch.manual_seed(0)
         return loss
 
@@ -58,7 +58,7 @@ class RepeatableLoss:
         if self.network is None:
             return {}
         network = copy_for_trial(self.network).train()
-        find_methods(network).announce_step(TOTAL_STEPS - 1, TOTAL_STEPS)
+        find_optional_methods(network).call_before_step(TOTAL_STEPS - 1, TOTAL_STEPS)
         for layer in network.modules():
             # Containers stay in training mode; leaves, such as dropout and batch norm, do not.
             layer.training = layer is network or any(True for _ in layer.children())

@@ -17,7 +17,7 @@ Truth = Floats
 """The ground truth of a case: a class or grade [], labels [K], numbers [D], frame labels [T], or points [T,K,2]."""
 
 
-def described(output: OutputSpec) -> OutputSpec:
+def with_target_statistics(output: OutputSpec) -> OutputSpec:
     """Return the output; for a regression, with the mean and standard deviation of the synthetic targets."""
     if output.task != "regression":
         return output
@@ -25,7 +25,7 @@ def described(output: OutputSpec) -> OutputSpec:
     return replace(output, center=tuple(values.mean(0).tolist()), scale=tuple(values.std(0).tolist()))
 
 
-def perfect(output: OutputSpec) -> list[ScoredCase]:
+def make_perfect_cases(output: OutputSpec) -> list[ScoredCase]:
     """Return perfectly predicted cases: every class, grade and label occurs, and anomalies in every other case."""
     return _make_cases(output, lambda truth, case_index: _make_certain_prediction(output, truth))
 
@@ -38,7 +38,7 @@ def make_wrong_cases(output: OutputSpec) -> list[ScoredCase]:
     )
 
 
-def chance(output: OutputSpec, seed: int) -> list[ScoredCase]:
+def make_random_cases(output: OutputSpec, seed: int) -> list[ScoredCase]:
     """Return the same cases, predicted at random."""
     rng = np.random.default_rng(seed)
 
@@ -54,9 +54,9 @@ def chance(output: OutputSpec, seed: int) -> list[ScoredCase]:
     return _make_cases(output, sample_prediction)
 
 
-def unknown(output: OutputSpec) -> list[ScoredCase]:
+def make_unannotated_cases(output: OutputSpec) -> list[ScoredCase]:
     """Return two cases without annotation."""
-    return [replace(case, true={}, true_frames={}) for case in chance(output, 99)[:2]]
+    return [replace(case, true={}, true_frames={}) for case in make_random_cases(output, 99)[:2]]
 
 
 def _make_cases(output: OutputSpec, predict: Callable[[Truth, int], Floats]) -> list[ScoredCase]:

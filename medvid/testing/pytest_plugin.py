@@ -42,7 +42,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(worker, "medvid-conformance-worker")
     if config.args_source is not pytest.Config.ArgsSource.ARGS:
         checks = config.stash[SUBJECT].checks()
-        config.args = [str(subject.CHECKS)]  # the folder, so that tests are named after their file
+        config.args = [str(subject.CONFORMANCE_FOLDER)]  # the folder, so that tests are named after their file
         for path in checks:
             config.addinivalue_line("python_files", str(path))
 

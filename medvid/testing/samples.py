@@ -13,18 +13,18 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from medvid.cohort.steps import LOADED_STREAMS, Step, plan_steps
-from medvid.settings.composition import compose
+from medvid.cohort.steps import LOADED_STREAMS, PreprocessingStep, plan_steps
+from medvid.settings.composition import resolve_config
 from medvid.settings.resolved import ResolvedConfig
-from medvid_core.config.model import input_of
+from medvid_core.config.model import resolve_clip_spec
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.batches import collate, select_clips
 from medvid_core.data.cases import UNLABELLED, Array, Batch, Case, Point, Sample, Source, Target
 from medvid_core.data.loader import ClipPlan, load_sample
-from medvid_core.data.sampling import window
+from medvid_core.data.sampling import get_window_indices
 from medvid_core.losses.base import Loss
 from medvid_core.models.build import create_model
-from medvid_core.plugins import Provided, Registry, registry
+from medvid_core.plugins import Registry, RegistryEntry, registry
 from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, PreprocessorSpec, resolve
 from medvid_core.tasks import task_of
 
@@ -84,7 +84,7 @@ def read_joints(source: Source, frames: Sequence[int]) -> Array:
     return np.array([points[frame] for frame in frames], np.float32)
 
 
-DRAWN_STREAMS = ("person_mask", "flow", "joints")
+SYNTHETIC_STREAMS = ("person_mask", "flow", "joints")
 """The streams that synthetic cases have besides video and annotation, so that models that read them can be tested."""
 
 
@@ -180,7 +180,7 @@ def make_targets(
 def list_tabular_streams(registry: Registry, streams: Sequence[str]) -> list[str]:
     """Return the streams that no plugin provides: each is taken to be one number per case, such as an age."""
     derived_streams = {stream for spec in registry.specs(PreprocessorSpec) for stream in spec.provides}
-    return [stream for stream in streams if stream not in (*LOADED_STREAMS, *DRAWN_STREAMS, *derived_streams)]
+    return [stream for stream in streams if stream not in (*LOADED_STREAMS, *SYNTHETIC_STREAMS, *derived_streams)]
 
 
 def make_sample(
@@ -189,7 +189,7 @@ def make_sample(
     frames: int,
     size: tuple[int, int],
     spec: ClipSpec | None = None,
-    steps: Sequence[Step] = (),
+    steps: Sequence[PreprocessingStep] = (),
     present: int | None = None,
 ) -> Sample:
     """Make one sample through the loader.
@@ -211,11 +211,11 @@ def make_sample(
     }
     case = replace(case, streams={**case.streams, **tabular_streams})
     clip = ClipConfig(frames=frames, size=size)
-    indices, real = window(0, case.frames, clip)
+    indices, real = get_window_indices(0, case.frames, clip)
     return load_sample(case, indices, real, ClipPlan(clip, spec, steps))
 
 
-def random_outputs(output: OutputSpec, batch: Batch, seed: int = 0, scale: float = 2.0) -> dict[str, Tensor]:
+def make_random_outputs(output: OutputSpec, batch: Batch, seed: int = 0, scale: float = 2.0) -> dict[str, Tensor]:
     """Return random predictions that require gradients; anomaly scores are positive, as they may be errors."""
     generator = torch.Generator().manual_seed(seed)
     values = scale * torch.randn(task_of(output).shape(output, tuple(batch["video"].shape)), generator=generator)
@@ -248,7 +248,7 @@ def with_all_frames_labelled(batch: Batch) -> Batch:
     return {**batch, "mask_labelled": torch.ones_like(batch["mask_labelled"])}
 
 
-def total(loss: Loss, outputs: Mapping[str, Tensor], batch: Batch) -> Tensor:
+def compute_total_loss(loss: Loss, outputs: Mapping[str, Tensor], batch: Batch) -> Tensor:
     """Return the loss as the engine computes it, ``Σ sum / count``."""
     counts = loss.counts(batch)
     terms = [value / counts[name].clamp(min=1) for name, value in loss(outputs, batch).items()]
@@ -260,7 +260,7 @@ class ModelUnderTest:
     """A model on its tiny preset, for one output."""
 
     registry: Registry
-    provided: Provided
+    provided: RegistryEntry
     output: OutputSpec
 
     @property
@@ -272,7 +272,7 @@ class ModelUnderTest:
     @cached_property
     def composed(self) -> ResolvedConfig:
         """The configuration of a run on the tiny preset."""
-        return compose(self.registry, self.provided.full_name, overrides=TINY_OVERRIDES)
+        return resolve_config(self.registry, self.provided.full_name, overrides=TINY_OVERRIDES)
 
     @property
     def frames(self) -> int:
@@ -297,9 +297,9 @@ class ModelUnderTest:
         present: int | None = None,
     ) -> Batch:
         """Make a batch of different clips."""
-        spec = input_of(self.spec, self.composed.config.model.config)
+        spec = resolve_clip_spec(self.spec, self.composed.config.model.config)
         steps = plan_steps(
-            self.registry, spec.streams, (*DRAWN_STREAMS, *list_tabular_streams(self.registry, spec.streams))
+            self.registry, spec.streams, (*SYNTHETIC_STREAMS, *list_tabular_streams(self.registry, spec.streams))
         )
         frames = frames or self.frames
         size = size or self.size
@@ -311,7 +311,7 @@ class ModelUnderTest:
         return loss
 
 
-def run(network: nn.Module, batch: Batch) -> dict[str, Tensor]:
+def run_without_gradients(network: nn.Module, batch: Batch) -> dict[str, Tensor]:
     """Compute the outputs without gradients."""
     with torch.no_grad():
         outputs: dict[str, Tensor] = network(batch)

@@ -13,7 +13,7 @@ import pytest
 
 from medvid_core import plugins
 from medvid_core.errors import PluginError, did_you_mean
-from medvid_core.plugins import GROUP, KINDS, Problem, Provided, Registry, normalise
+from medvid_core.plugins import ENTRY_POINT_GROUP, KINDS, PluginProblem, Registry, RegistryEntry, normalise_name
 from medvid_core.specs import (
     CommandSpec,
     ModelSpec,
@@ -29,7 +29,7 @@ HEAVY_MODULES = ("torch", "torchvision", "monai", "timm", "transformers", "av", 
 _NON_REFERENCE_FIELDS = ("name", "base", "module", "prompts", "recorded")
 """The string fields of a spec that name components or whole modules, rather than a ``module:attribute``."""
 
-CHECKS = Path(__file__).with_name("conformance")
+CONFORMANCE_FOLDER = Path(__file__).with_name("conformance")
 
 _CLASSES_BY_TASK = {
     "segmentation": (("foreground",), ("background", "chamber", "wall")),
@@ -44,7 +44,7 @@ _CLASSES_BY_TASK = {
 }
 
 
-def outputs_of(task: str) -> list[OutputSpec]:
+def make_test_outputs(task: str) -> list[OutputSpec]:
     """Return the outputs with which a component of this task is tested: one and three classes for segmentation."""
     return [OutputSpec(name="answer", task=task, classes=classes) for classes in _CLASSES_BY_TASK.get(task, ())]
 
@@ -57,29 +57,29 @@ class PluginUnderTest:
     distribution: str
 
     @property
-    def provided(self) -> list[tuple[str, Provided]]:
+    def provided(self) -> list[tuple[str, RegistryEntry]]:
         """The kind and registry entry of each of its components."""
         return [(kind, entry) for kind in KINDS for entry in self.of_kind(kind)]
 
-    def of_kind(self, kind: str) -> list[Provided]:
+    def of_kind(self, kind: str) -> list[RegistryEntry]:
         """Return its components of one kind, such as "model" or "dataset"."""
         return [entry for entry in self.registry.provided[kind] if entry.distribution == self.distribution]
 
     @property
-    def problems(self) -> list[Problem]:
+    def problems(self) -> list[PluginProblem]:
         """What went wrong when it was loaded."""
         return [problem for problem in self.registry.problems if problem.distribution == self.distribution]
 
     @property
     def modules(self) -> list[str]:
         """Names of its plugin modules."""
-        entry_points = importlib.metadata.distribution(self.distribution).entry_points.select(group=GROUP)
+        entry_points = importlib.metadata.distribution(self.distribution).entry_points.select(group=ENTRY_POINT_GROUP)
         return [entry_point.module for entry_point in entry_points]
 
     def checks(self) -> list[Path]:
         """Return the conformance test files for the kinds of component that it provides."""
         offered = [kind for kind in KINDS if self.of_kind(kind)]
-        return [CHECKS / "plugin.py", *(CHECKS / f"{kind}.py" for kind in offered)]
+        return [CONFORMANCE_FOLDER / "plugin.py", *(CONFORMANCE_FOLDER / f"{kind}.py" for kind in offered)]
 
     def describe(self) -> str:
         """Return one line for the head of the test report."""
@@ -94,12 +94,12 @@ def find_plugin(distribution: str) -> PluginUnderTest:
         PluginError: there is none, or it failed to load; the text lists those that there are, and all problems.
     """
     registry = plugins.registry()
-    normalised_name = normalise(distribution)
+    normalised_name = normalise_name(distribution)
     for name in registry.distributions:
-        if normalise(name) == normalised_name:
+        if normalise_name(name) == normalised_name:
             return PluginUnderTest(registry, name)
     loaded_names = sorted(registry.distributions)
-    has_failed = any(normalise(problem.distribution) == normalised_name for problem in registry.problems)
+    has_failed = any(normalise_name(problem.distribution) == normalised_name for problem in registry.problems)
     status = "did not load" if has_failed else "is not installed"
     hint = "" if has_failed else did_you_mean(distribution, loaded_names)
     lines = [f"--medvid-plugin: the plugin {distribution!r} {status}.{hint} Loaded: {', '.join(loaded_names)}."]
@@ -145,7 +145,7 @@ def list_required_references(spec: Spec) -> tuple[str, ...]:
 
 
 @functools.cache
-def heavy_after_import(modules: tuple[str, ...]) -> list[str]:
+def find_heavy_imports(modules: tuple[str, ...]) -> list[str]:
     """Import modules in a fresh interpreter and return which heavy ones were imported with them.
 
     Raises:

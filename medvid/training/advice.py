@@ -9,31 +9,31 @@ from torch import nn
 
 from medvid.cohort.folds import Folds
 from medvid.cohort.lineage import Lineage, find_earlier_test
-from medvid.cohort.notes import case_notes
-from medvid.cohort.partial import warn_of_missing_background, warn_of_scribbles
-from medvid.cohort.parts import require_abnormal_cases
-from medvid.cohort.splits import fixes_parts, straddles
+from medvid.cohort.notes import collect_case_notes
+from medvid.cohort.partial_labels import warn_of_missing_background, warn_of_scribbles
+from medvid.cohort.split_data import require_abnormal_cases
+from medvid.cohort.splits import has_patient_overlap, has_predefined_splits
 from medvid.cohort.training_clips import restrict_mirroring
 from medvid.faults import describe_failures
 from medvid.fitting.session import Session
-from medvid.media.formats import format_notes
-from medvid.own.specs import is_own
-from medvid.prediction.abilities import find_abilities
-from medvid.prediction.cautions import on_weights
+from medvid.media.formats import collect_format_notes
+from medvid.own.specs import is_custom_name
+from medvid.prediction.capabilities import detect_capabilities
+from medvid.prediction.cautions import note_pretraining_overlap
 from medvid.prediction.studies import warn_of_pooling_choice
 from medvid.runs.flaws import LEARNT_BEFORE_NOTE, MODEL_LABELLED_NOTE, STRADDLING_NOTE, Flaw
 from medvid.settings.composition import can_be_planned
-from medvid.settings.origins import COMMAND_LINE, DEFAULT, Giver
+from medvid.settings.origins import COMMAND_LINE, DEFAULT, OriginKind
 from medvid.settings.run import AUTO_PRESET
 from medvid.settings.split import SplitConfig
 from medvid.training.epoch import have_targets
 from medvid.training.pretrained import find_frozen_parameters
-from medvid.training.start import RunSetup
+from medvid.training.run_setup import RunSetup
 from medvid_core.config.settings import FULL_PRESET
-from medvid_core.data.sampling import RankBatches, steps_per_epoch
-from medvid_core.errors import few
+from medvid_core.data.sampling import RankBatchSampler, count_steps_per_epoch
+from medvid_core.errors import join_truncated
 from medvid_core.losses.base import ChecksTraining
-from medvid_core.optional_methods import find_methods
+from medvid_core.optional_methods import find_optional_methods
 from medvid_core.remarks import Note, Remark
 from medvid_core.runs.stored import StoredRun
 
@@ -47,21 +47,21 @@ def list_training_notes(session: Session, setup: RunSetup) -> list[Note]:
     data = session.data
     is_from_scratch = setup.resume_state is None and setup.weights is None
     notes: list[Note] = []
-    if is_from_scratch and not is_own(session.info.name):
+    if is_from_scratch and not is_custom_name(session.info.name):
         notes += [*_explain_random_start(session), *_warn_if_frozen_at_random(session.network)]
-    if data.fallen and setup.resume_state is None:
+    if data.unusable_ids and setup.resume_state is None:
         notes.append(
-            f"{len(data.fallen)} case(s) of the given parts cannot be used and are skipped; the parts are otherwise "
-            f"unchanged: {few(data.fallen)}"
+            f"{len(data.unusable_ids)} case(s) of the given parts cannot be used and are skipped; "
+            f"the parts are otherwise unchanged: {join_truncated(data.unusable_ids)}"
         )
     flagged_cases = zip(data.splits["train"], have_targets(data.splits["train"], session.info.outputs), strict=True)
-    already_reported = {*data.absent, *(case.case_id for case in data.unlabelled)}
+    already_reported = {*data.missing_clip_counts, *(case.case_id for case in data.unlabelled)}
     unannotated = [
         case.case_id for case, has_target in flagged_cases if not has_target and case.case_id not in already_reported
     ]
     if unannotated:
         usage = "are used for training anyway" if session.composed.loss.unlabelled else "are not used for training"
-        notes.append(f"{len(unannotated)} training case(s) without annotation {usage}: {few(unannotated)}")
+        notes.append(f"{len(unannotated)} training case(s) without annotation {usage}: {join_truncated(unannotated)}")
     for output in session.info.outputs:
         if not output.lesions:
             continue
@@ -80,14 +80,14 @@ def list_training_notes(session: Session, setup: RunSetup) -> list[Note]:
         notes += _warn_if_too_few_steps(session.batches, session.config.train.max_steps)
     # Harmonising and subsampling append notes to the cases that they change. Only those notes are new.
     pairs = zip(session.training_cases, data.splits["train"], strict=True)
-    notes += case_notes(
+    notes += collect_case_notes(
         replace(converted, notes=converted.notes[len(original.notes) :])
         for converted, original in pairs
         if converted is not original
     )
-    notes += format_notes(data.index.cases, session.info.black_out)
+    notes += collect_format_notes(data.index.cases, session.info.black_out)
     if setup.resume_state is None:
-        notes += _describe_test_leakage(session, Lineage.of_start(setup.weights, session.config.data_root))
+        notes += _describe_test_leakage(session, Lineage.from_run_inputs(setup.weights, session.config.data_root))
     if session.reported_split != "test":  # also where the test cases have gone since
         notes.append(f"no test cases: the result is that of the {session.reported_split} cases, and too optimistic")
     return notes
@@ -103,17 +103,20 @@ def _describe_test_leakage(session: Session, lineage: Lineage) -> list[Note]:
     root = session.config.data_root
     trained_case_ids = lineage.find_patients(cases, session.config)
     notes = lineage.describe_gaps(cases)
-    is_random = not split.file and not fixes_parts(cases)
-    source = "--weights or the model that made the masks" if Lineage.of_masks(root).ancestors else "--weights"
-    unlabelled_case_ids = lineage.without_labels.find_patients(cases, session.config) - trained_case_ids
+    is_random = not split.file and not has_predefined_splits(cases)
+    source = "--weights or the model that made the masks" if Lineage.from_masks(root).ancestors else "--weights"
+    unlabelled_case_ids = lineage.unlabelled_lineage.find_patients(cases, session.config) - trained_case_ids
     if leaked := [case.case_id for case in test_cases if case.case_id in unlabelled_case_ids]:
-        note = f"{source} has seen {len(leaked)} test case(s) without labels, which may flatter them: {few(leaked)}"
-        notes.append(Flaw.SEEN_UNLABELLED.mark(note))
+        note = (
+            f"{source} has seen {len(leaked)} test case(s) without labels, which may flatter them: "
+            f"{join_truncated(leaked)}"
+        )
+        notes.append(Flaw.SEEN_UNLABELLED.make_warning(note))
     num_tested = len({case.group_id for case in test_cases})
     num_patients = len({case.group_id for case in cases})
     if leaked := [case.case_id for case in test_cases if case.case_id in trained_case_ids]:
         notes.append(LEARNT_BEFORE_NOTE)
-        notes.append(f"{source} has learnt from {len(leaked)} test case(s): {few(leaked)}")
+        notes.append(f"{source} has learnt from {len(leaked)} test case(s): {join_truncated(leaked)}")
     elif is_random and not find_earlier_test(session.composed, cases).isdisjoint(case.case_id for case in test_cases):
         session.progress.say("split    the test patients are those of --weights; another split.seed draws them anew")
         if 2 * num_tested < split.test * num_patients:
@@ -156,8 +159,8 @@ def _explain_random_start(session: Session) -> list[str]:
 def _warn_if_frozen_at_random(model: nn.Module) -> list[str]:
     """Warn if frozen parameters have random values. A network that loads weights itself sets ``pretrained``."""
     num_frozen = sum(parameter.numel() for parameter in find_frozen_parameters(model).values())
-    may_unfreeze = find_methods(model).before_step is not None
-    if not num_frozen or may_unfreeze or find_abilities(model).is_pretrained:
+    may_unfreeze = find_optional_methods(model).before_step is not None
+    if not num_frozen or may_unfreeze or detect_capabilities(model).is_pretrained:
         return []
     return [f"{num_frozen / 1e6:.2f} M parameters stay as drawn at random: give them weights with --weights."]
 
@@ -169,12 +172,12 @@ MIN_TOTAL_STEPS = 100
 """Shorter runs get a warning: even on their phantoms, the small presets take 140 to 470 steps to learn anything."""
 
 
-def _warn_if_too_few_steps(batches: RankBatches, max_steps: int | None) -> list[str]:
+def _warn_if_too_few_steps(batches: RankBatchSampler, max_steps: int | None) -> list[str]:
     """Warn if all epochs together are too few steps to learn from random weights, unless the user set the steps."""
     total_steps = batches.last_step
     if max_steps is not None or total_steps >= MIN_TOTAL_STEPS:
         return []
-    epoch_steps = steps_per_epoch(batches.items, batches.batch_size)
+    epoch_steps = count_steps_per_epoch(batches.items, batches.batch_size)
     return [
         f"All epochs together are {total_steps} steps, {epoch_steps} each: probably too few to learn much from "
         f"random weights. Set train.epochs={math.ceil(MIN_TOTAL_STEPS / epoch_steps)} or more."
@@ -189,12 +192,12 @@ def _suggest_cross_validation(session: Session) -> list[str]:
     """Recommend leave-one-patient-out cross-validation if a planned run has only a handful of labelled patients."""
     index = session.data.index
     split = session.config.split
-    if not session.composed.plan or index.synthetic or split.file or fixes_parts(index.cases):
+    if not session.composed.plan or index.synthetic or split.file or has_predefined_splits(index.cases):
         return []
     root = session.config.data_root
-    if Lineage.of_start(session.composed.weights_file, root).find_patients(index.cases, session.config):
+    if Lineage.from_run_inputs(session.composed.weights_file, root).find_patients(index.cases, session.config):
         return []  # these patients cannot be tested any more
-    cases = [case.drop_model_labels() for case in index.cases] if session.data.drawn_only else index.cases
+    cases = [case.drop_model_labels() for case in index.cases] if session.data.scores_manual_only else index.cases
     labelled = itertools.compress(cases, have_targets(cases, session.info.outputs))
     num_patients = len({case.group_id for case in labelled})
     if not 1 < num_patients < _MIN_PATIENTS_FOR_TEST:
@@ -223,7 +226,7 @@ def _explain_missing_plan(session: Session) -> list[str]:
     missing_features = (
         "time budget, planned sizes or pretrained weights" if has_lost_weights else "time budget or planned sizes"
     )
-    cause = few(causes) if causes else "--weights"
+    cause = join_truncated(causes) if causes else "--weights"
     remedy = "add preset=auto"
     if resolved.model.methods:
         remedy += f" for medvid's variant, or train.method={resolved.model.methods[0].name} for the published method"
@@ -280,11 +283,11 @@ def list_data_notes(session: Session) -> list[Note]:
     notes += session.data.notes
     notes += warn_of_scribbles(splits[session.reported_split])
     notes += warn_of_missing_background(splits["train"]) if will_train else []
-    if not session.data.drawn_only and any(case.model_labelled for cases in splits.values() for case in cases):
+    if not session.data.scores_manual_only and any(case.model_labelled for cases in splits.values() for case in cases):
         notes.append(MODEL_LABELLED_NOTE)
-    notes += on_weights(session.info, resolved.original)
+    notes += note_pretraining_overlap(session.info, resolved.original)
     notes += warn_of_pooling_choice(resolved.config.study, session.data.index.cases, session.info.outputs)
-    if straddles(splits):
+    if has_patient_overlap(splits):
         notes.append(STRADDLING_NOTE)
     file = resolved.config.split.file
     skipped = session.data.index.skipped
@@ -292,12 +295,16 @@ def list_data_notes(session: Session) -> list[Note]:
     if excluded := [case.case_id for case in session.data.index.cases if case.case_id in unused]:
         notes.append(
             f"{len(excluded)} case(s) could not be used when the folds were made, are in none, and are left out: "
-            f"{few(excluded)}"
+            f"{join_truncated(excluded)}"
         )
-    if resolved.origins["train.unlabelled"].giver is Giver.PLAN:  # the plan already explains why it skips these videos
+    if (
+        resolved.origins["train.unlabelled"].kind is OriginKind.PLAN
+    ):  # the plan already explains why it skips these videos
         skipped = {case: reason for case, reason in skipped.items() if case not in session.data.index.unannotated}
-    failures = describe_failures(skipped, most=_MAX_LISTED_FAILURES)
-    notes += [Flaw.SKIPPED_CASES.mark(f"left out {line}") for line in failures[:_MAX_LISTED_FAILURES]]
+    failures = describe_failures(skipped, max_cases=_MAX_LISTED_FAILURES)
+    notes += [Flaw.SKIPPED_CASES.make_warning(f"left out {line}") for line in failures[:_MAX_LISTED_FAILURES]]
     if len(failures) > _MAX_LISTED_FAILURES:
-        notes.append(Flaw.SKIPPED_CASES.mark(f"… and more, {len(skipped)} cases in all: see {StoredRun.RECORD}"))
+        notes.append(
+            Flaw.SKIPPED_CASES.make_warning(f"… and more, {len(skipped)} cases in all: see {StoredRun.RECORD}")
+        )
     return notes

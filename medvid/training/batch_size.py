@@ -5,14 +5,14 @@ from dataclasses import replace
 import torch
 
 from medvid.fitting.session import Session
-from medvid.system.workers import Share
+from medvid.system.workers import HostResources
+from medvid.training.benchmark import TrialStep
 from medvid.training.epoch import plan_batches
-from medvid.training.rehearsal import TrialStep
+from medvid.training.run_setup import RunSetup
 from medvid.training.scaling.strategies import preserve_buffers
-from medvid.training.start import RunSetup
 from medvid_core.cases import Sample
 from medvid_core.data.batches import collate, to_device
-from medvid_core.data.sampling import ClipKey, RankBatches
+from medvid_core.data.sampling import ClipKey, RankBatchSampler
 from medvid_core.errors import ConfigError
 from medvid_core.runs.stored import StoredRun
 from medvid_core.training.step import freeze_batch_norms
@@ -25,7 +25,7 @@ MIN_STEPS_PER_EPOCH = 8
 """An epoch has at least this many steps, however much memory there is, because a few large steps learn little."""
 
 
-def choose_batches(setup: RunSetup, session: Session) -> tuple[RankBatches, list[str]]:
+def choose_batches(setup: RunSetup, session: Session) -> tuple[RankBatchSampler, list[str]]:
     """Return the batch sampler of this process, and notes on how it was chosen. A resumed run keeps its batch size.
 
     If sharding a batch would leave batch normalisation with a single clip, each process also computes a second one.
@@ -41,7 +41,7 @@ def choose_batches(setup: RunSetup, session: Session) -> tuple[RankBatches, list
     cases = session.data.splits["train"]
     rank = accelerator.process_index
     batches = plan_batches(session.config, cases, session.items, size, rank, accelerator.num_processes)
-    if batches.processes == 1 or batches.clips_at_once > 1:
+    if batches.processes == 1 or batches.micro_batch_size > 1:
         return batches, notes
     with freeze_batch_norms(session.network.train()) as active_batch_norms:  # only to list them
         if active_batch_norms:
@@ -95,7 +95,7 @@ def get_usable_bytes(device: torch.device) -> float:
     """Return the memory that one process may use for training."""
     if device.type == "cuda":
         return GPU_MEMORY_FRACTION * torch.cuda.get_device_properties(device).total_memory
-    allowance = Share.here()
+    allowance = HostResources.detect()
     return HOST_MEMORY_FRACTION * (allowance.memory + allowance.used_memory)
 
 

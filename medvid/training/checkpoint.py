@@ -19,15 +19,15 @@ from torch import Tensor, nn
 
 from medvid.fitting.session import Session
 from medvid.own.optimizers import STATE_ENTRY, unpack_state
-from medvid.runs.records import forget_after
+from medvid.runs.records import truncate_log
 from medvid.runs.weights import hash_tensors
 from medvid.training.pretrained import OWN_WEIGHTS, read_weights
-from medvid.training.start import RunSetup
-from medvid_core.errors import CheckpointError, quoted
-from medvid_core.io.checkpoint import peek, read, write
-from medvid_core.io.json import restored
+from medvid.training.run_setup import RunSetup
+from medvid_core.errors import CheckpointError, shell_quote
+from medvid_core.io.checkpoint import read, read_header, write
+from medvid_core.io.json import restore_dataclass
 from medvid_core.runs.stored import StoredRun
-from medvid_core.training.trainer import State
+from medvid_core.training.trainer import TrainingState
 
 
 def restore_session(session: Session) -> None:
@@ -47,22 +47,22 @@ def restore_session(session: Session) -> None:
                 f"{run.directory} holds no checkpoint, so it would restart from random weights instead of "
                 f"{session.info.weights['name']}. Start a new run with the command in its {StoredRun.RECORD}."
             )
-        forget_after(run, 0)
+        truncate_log(run, 0)
         return  # killed before its first checkpoint: it restarts, with the same result
     values = load_training(path, session.network, session.optimizer, session.average, session.loss_module)
     try:
-        vars(session.state).update(vars(restored(State, values)))
+        vars(session.state).update(vars(restore_dataclass(TrainingState, values)))
     except TypeError as error:
         raise CheckpointError(f"{path} is damaged or of another version: {error}.") from error
     is_out_of_patience = 0 < session.config.train.patience <= session.state.without_improvement
     stopped_early = is_out_of_patience or session.state.is_ended_early
-    if "best" in peek(path) and session.state.step < session.batches.last_step and not stopped_early:
+    if "best" in read_header(path) and session.state.step < session.batches.last_step and not stopped_early:
         raise CheckpointError(
             f"{run.directory} has finished after {session.state.step} steps, and has kept neither its last weights nor "
             "its optimiser for further ones. To train its model longer, start a new run: "
-            f"medvid-run --weights {quoted(run.directory)} train.epochs=N"
+            f"medvid-run --weights {shell_quote(run.directory)} train.epochs=N"
         )
-    forget_after(run, session.state.step)
+    truncate_log(run, session.state.step)
 
 
 def load_training(
@@ -72,7 +72,7 @@ def load_training(
     average: nn.Module | None,
     loss: nn.Module | None = None,
 ) -> dict[str, Any]:
-    """Load a training checkpoint in place, and return the values of its `State` as a dictionary.
+    """Load a training checkpoint in place, and return the values of its `TrainingState` as a dictionary.
 
     Raises:
         CheckpointError: the file is damaged, or belongs to another model or configuration.
@@ -136,7 +136,7 @@ def shrink_checkpoints_when_done(setup: RunSetup) -> Iterator[None]:
 def _shrink_checkpoints(setup: RunSetup) -> None:
     """Replace the checkpoints of a finished run by a stub, unless the user keeps them, or had kept them before."""
     run = StoredRun(setup.directory)
-    last_header = peek(run / run.LAST)
+    last_header = read_header(run / run.LAST)
     keeps_checkpoints = os.environ.get("MEDVID_KEEP_CHECKPOINTS", "").lower() not in ("", "0", "false", "no")
     were_kept = setup.resume_state is not None and setup.resume_state.has_finished and "best" not in last_header
     if keeps_checkpoints or were_kept:
@@ -152,7 +152,7 @@ def _shrink_checkpoints(setup: RunSetup) -> None:
             tensors |= {name: last.get_tensor(name).clone() for name in names}  # a view would keep the file open
     header = {
         "kind": "training",
-        "state": last_header.get("state", vars(State())),
+        "state": last_header.get("state", vars(TrainingState())),
         "best": {"header": best_header, "lacks": sorted(final_weights.keys() - best.keys())},
         "model_hash": hash_tensors(sorted(final_weights.items())),
     }
@@ -169,7 +169,7 @@ def restore_best(run: StoredRun) -> None:
     Raises:
         CheckpointError: the model file is not the one with which the run has finished.
     """
-    if (run / run.BEST).is_file() or "best" not in peek(run / run.LAST):
+    if (run / run.BEST).is_file() or "best" not in read_header(run / run.LAST):
         return
     tensors, header = read(run / run.LAST)
     final_weights = read(run.model_file)[0] if run.model_file.exists() else {}

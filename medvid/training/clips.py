@@ -19,39 +19,39 @@ from torch.utils.data import Dataset
 
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.index import index_data, open_data
-from medvid.cohort.inheritance import Inheritance
+from medvid.cohort.inheritance import InheritedDatasetSettings
 from medvid.cohort.omitted import choose_omitted
 from medvid.cohort.preparation import prepare_index
 from medvid.cohort.training_clips import build_training_clips, restrict_mirroring
 from medvid.evaluation.mapping.match import match
 from medvid.hub.published import choose_model_file
 from medvid.media.augmenting.settings import AugmentConfig
-from medvid.media.thinning import thin_videos
-from medvid.own.models import CLIPS_INFO, bring_model
+from medvid.media.subsampling import subsample_videos
+from medvid.own.models import CLIPS_INFO, register_model_temporarily
 from medvid.own.network import Network
 from medvid.own.transforms import build_transform, check_transform
 from medvid.prediction.adapting.reading import harmonise_all
-from medvid.runs.weights import as_weights
-from medvid.settings.composition import compose
-from medvid.settings.parsing import as_word
+from medvid.runs.weights import describe_as_weights
+from medvid.settings.composition import resolve_config
+from medvid.settings.parsing import format_override
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import NO_PREPROCESSOR, RunConfig
 from medvid.system import devices
 from medvid.system.progress import Progress
 from medvid.system.sharing import SharedList
-from medvid.training.epoch import Numerosity
+from medvid.training.epoch import PatientClipLimiter
 from medvid.training.feeding.folder import open_frame_caches
 from medvid.training.inputs import list_epoch_items, plan_model, plan_reading
 from medvid.training.transfer import match_classes
 from medvid_core import plugins
 from medvid_core.arrays import Integers
-from medvid_core.cases import LATEST, Case, Index, Sample
+from medvid_core.cases import HISTORY_LENGTH, Case, Index, Sample
 from medvid_core.data.loader import ClipPlan
-from medvid_core.data.sampling import ClipItem, ClipKey, epoch_order
+from medvid_core.data.sampling import ClipItem, ClipKey, shuffle_epoch
 from medvid_core.data.training_clips import TrainingClips
 from medvid_core.errors import CheckpointError, ConfigError
 from medvid_core.io import checkpoint
-from medvid_core.models.build import build_model, describe
+from medvid_core.models.build import build_model, get_model_info
 from medvid_core.models.info import ModelInfo
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
@@ -82,7 +82,7 @@ class Clips(Dataset[Sample]):
         self._samples = samples
         clip = samples.clips.config
         self._clip_limiter = (
-            Numerosity(samples.items, self.cases, clip) if clip.max_numerosity and split == "train" else None
+            PatientClipLimiter(samples.items, self.cases, clip) if clip.max_numerosity and split == "train" else None
         )
         self._target_placeholders = _build_target_placeholders(self.cases, clip.frames)
         self._epoch: Tensor = torch.zeros((), dtype=torch.long).share_memory_()  # type: ignore[no-untyped-call]
@@ -98,7 +98,7 @@ class Clips(Dataset[Sample]):
 
     def create_model(self) -> nn.Module:
         """Build the model, freshly initialised. It stores how these clips are made, and predicts from such clips."""
-        with bring_model(self._network, self.info.name):
+        with register_model_temporarily(self._network, self.info.name):
             return build_model(self.info)
 
     def __getstate__(self) -> dict[str, Any]:
@@ -130,7 +130,7 @@ class Clips(Dataset[Sample]):
         """Return the item indices of an epoch, in an order that does not depend on the batch size."""
         if self._order is None or self._order[0] != epoch:
             seed = self._samples.seed
-            order = epoch_order(seed, epoch, len(self), len(self))[0]
+            order = shuffle_epoch(seed, epoch, len(self), len(self))[0]
             if self._clip_limiter is not None:
                 order = self._clip_limiter.items(seed, epoch)[order]
             self._order = (epoch, order)
@@ -159,7 +159,7 @@ def _build_target_placeholders(cases: Sequence[Case], frames: int) -> dict[str, 
         "targets_present": dict.fromkeys(targets, torch.tensor(False)),
         "frame_targets": frame_targets,
         "frame_targets_present": {name: zeros.bool() for name, zeros in frame_targets.items()},
-        "history": {name: torch.full((LATEST, 2), math.nan) for case in cases for name in case.history},
+        "history": {name: torch.full((HISTORY_LENGTH, 2), math.nan) for case in cases for name in case.history},
     }
 
 
@@ -167,7 +167,7 @@ def open_clips(data: str | None, model: _Model | Network, split: str, overrides:
     """Index, split and preprocess the data as training does; see `medvid.clips`."""
     if isinstance(model, str | PathLike) or (isinstance(model, nn.Module) and hasattr(model, "medvid")):
         return _open_clips(data, model, split, overrides, augment)
-    with bring_model(model) as name:
+    with register_model_temporarily(model) as name:
         clips = _open_clips(data, str(name), split, overrides, augment)
     clips._network = model
     if isinstance(model, nn.Module) and (split == "train" or CLIPS_INFO not in vars(model)):
@@ -179,7 +179,7 @@ def _open_clips(data: str | None, model: _Model, split: str, overrides: list[str
     notes: list[str] = []
     resolved, index, model_info, run = _resolve_settings_and_index(data, model, overrides, notes)
     recorded_splits = None if run is None else _find_recorded_splits(run, index, overrides, is_run_data=data is None)
-    split_data = open_data(resolved, index, recorded=recorded_splits)
+    split_data = open_data(resolved, index, recorded_splits=recorded_splits)
     info = _merge_with_model(plan_model(resolved, split_data), model_info)
     plan, preparation = plan_reading(resolved, info, split_data)
     if preparation is not None:
@@ -214,7 +214,7 @@ def _build_samples(
     augment_config = restrict_mirroring(config.augment, info.outputs) if augment else AugmentConfig()
     check_transform(augment_config.transform, info)
     transform = build_transform(augment_config.transform, info)
-    samples = build_training_clips(thin_videos(info, cases), items, plan, augment_config, config.seed, transform)
+    samples = build_training_clips(subsample_videos(info, cases), items, plan, augment_config, config.seed, transform)
     _cache_frames(samples, resolved.config)
     return samples
 
@@ -243,14 +243,16 @@ def _resolve_settings_and_index(
     ``model`` is a name, a module, a model file or a run. The last two results are None where they do not apply.
     """
     registry = plugins.registry()
-    if isinstance(model, str) and (plugins.normalise(model) in registry.names("model") or not Path(model).exists()):
-        resolved = compose(registry, model, data, overrides, command="train")
+    if isinstance(model, str) and (
+        plugins.normalise_name(model) in registry.names("model") or not Path(model).exists()
+    ):
+        resolved = resolve_config(registry, model, data, overrides, command="train")
         return resolved, index_data(resolved), None, None
     if not isinstance(model, str | PathLike):
-        info = describe(model)
+        info = get_model_info(model)
     else:
         file = choose_model_file(model)
-        if not isinstance((header := checkpoint.peek(file)).get("model"), dict):
+        if not isinstance((header := checkpoint.read_header(file)).get("model"), dict):
             raise CheckpointError(f"{file} is not a model file.")
         info = ModelInfo.from_header(header)
         run = StoredRun.of_model(file)
@@ -262,8 +264,8 @@ def _resolve_settings_and_index(
         model_settings |= {
             f"preprocess.{key}": value for key, value in {"name": NO_PREPROCESSOR, **info.preprocess}.items()
         }
-    overrides = [*(as_word(key, value) for key, value in model_settings.items()), *overrides]
-    resolved = compose(registry, info.name, data, overrides, weights=as_weights(info, info.spec))
+    overrides = [*(format_override(key, value) for key, value in model_settings.items()), *overrides]
+    resolved = resolve_config(registry, info.name, data, overrides, weights=describe_as_weights(info, info.spec))
     return resolved, index_data(resolved), info, None
 
 
@@ -272,8 +274,8 @@ def _read_for_run(
 ) -> tuple[ResolvedConfig, Index]:
     """Read data as ``evaluate`` does. Data other than the run's are mapped to its class indices, and add ``notes``."""
     registry = plugins.registry()
-    inheritance = Inheritance(info, data, overrides, run.config_file)
-    compose_overrides = functools.partial(compose, registry, None, data, config_file=run.config_file)
+    inheritance = InheritedDatasetSettings(info, data, overrides, run.config_file)
+    compose_overrides = functools.partial(resolve_config, registry, None, data, config_file=run.config_file)
     copy_of_run_data = inheritance.read_copy(compose_overrides, [run])
     resolved, index = copy_of_run_data or inheritance.read(compose_overrides, index_data, info.outputs)
     if copy_of_run_data or not inheritance.is_elsewhere:

@@ -7,13 +7,13 @@ from typing import Any
 
 from medvid.cohort.index import check_processes_have_same_data, index_data, open_data
 from medvid.cohort.omitted import choose_omitted
-from medvid.cohort.partial import mark_unknown_classes
-from medvid.cohort.parts import Data
+from medvid.cohort.partial_labels import mark_unknown_classes
 from medvid.cohort.preparation import Preparation, prepare_index
-from medvid.cohort.unlabelled import add_unlabelled, refuse_unlabelled_namesakes, uses_unlabelled
-from medvid.prediction.adapting.reading import survey_files
+from medvid.cohort.split_data import SplitData
+from medvid.cohort.unlabelled import add_unlabelled, reject_unlabelled_namesakes, uses_unlabelled
+from medvid.prediction.adapting.reading import fit_reading
 from medvid.training.inputs import plan_model, plan_reading
-from medvid.training.start import RunSetup
+from medvid.training.run_setup import RunSetup
 from medvid_core.data.loader import ClipPlan
 from medvid_core.io import checkpoint
 from medvid_core.models.info import ModelInfo
@@ -32,7 +32,7 @@ class Cohort:
         change_notes: notes on how the data have changed since a resumed run began.
     """
 
-    data: Data
+    data: SplitData
     info: ModelInfo
     clips: ClipPlan
     preparation: Preparation | None = None
@@ -48,11 +48,11 @@ def load_cohort(setup: RunSetup) -> Cohort:
     check_processes_have_same_data(setup.accelerator, index.cases)
     if setup.resume_state is not None:
         index = setup.resume_state.restore_index(index)
-    data = open_data(resolved, index, recorded=recorded_splits)
+    data = open_data(resolved, index, recorded_splits=recorded_splits)
     if setup.resume_state is not None:
         setup.resume_state.check_unchanged(resolved, data.index)
     elif uses_unlabelled(resolved):
-        refuse_unlabelled_namesakes(resolved, data)
+        reject_unlabelled_namesakes(resolved, data)
     info = _describe_model(setup, data)
     if setup.resume_state and recorded_splits:
         omitted = setup.resume_state.omitted
@@ -98,11 +98,11 @@ def _prepare_videos(setup: RunSetup, cohort: Cohort, preparation: Preparation) -
     return Cohort(data, _describe_model(setup, data), cohort.clips, prepared=prepared.record)
 
 
-def _describe_model(setup: RunSetup, data: Data) -> ModelInfo:
+def _describe_model(setup: RunSetup, data: SplitData) -> ModelInfo:
     """Return the model's description. A resumed run keeps the outputs and the input format that it began with."""
     info = plan_model(setup.resolved, data)
     if setup.resolved.config.clip.adapt is not False:
-        if setup.weights and setup.source is None and (header := checkpoint.peek(setup.weights)).get("model"):
+        if setup.weights and setup.source is None and (header := checkpoint.read_header(setup.weights)).get("model"):
             info = dataclasses.replace(info, form=ModelInfo.from_header(header).form)
-        info = dataclasses.replace(info, form=survey_files(info, data.index.cases))
+        info = dataclasses.replace(info, form=fit_reading(info, data.index.cases))
     return info if setup.resume_state is None else setup.resume_state.restore_model_info(info)

@@ -21,7 +21,7 @@ from medvid_core.cases import UNLABELLED, Case
 from medvid_core.errors import DataError
 from medvid_core.evaluation.scoring import CaseRow, summarise
 from medvid_core.io import checkpoint
-from medvid_core.metrics.base import CaseMetric, Metric, Row, ScoredFrames, mean, values_of_frames
+from medvid_core.metrics.base import CaseMetric, Metric, Row, ScoredFrames, compute_frame_values, mean
 from medvid_core.runs.stored import StoredRun
 from medvid_core.tasks import task_of
 from medvid_core.tasks.scored_case import ScoredCase
@@ -70,7 +70,7 @@ class _MaskCriterion(Metric):
         self._penalised_summary: dict[str, float] = {}
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
-        values = values_of_frames(self._metric, frames)
+        values = compute_frame_values(self._metric, frames)
         penalised = {name: column.double().clone() for name, column in values.items() if column.ndim == 1}
         true_positives, false_positives, false_negatives, _ = frames.confusion.unbind(-1)
         has_miss = ((true_positives + false_positives == 0) & (false_negatives > 0)).any(1).tolist()
@@ -124,7 +124,7 @@ class _MaskCriterion(Metric):
         classes = range(channels) if channels > 1 else [1]
         one_hot = torch.from_numpy(np.stack([predicted == class_index for class_index in classes])).float()
         context = frames.labelled[frame], frames.spacing, frames.indices[frame], frames.case, frames.window
-        columns = values_of_frames(
+        columns = compute_frame_values(
             self._metric, ScoredFrames(one_hot[None], torch.from_numpy(true_mask)[None], *context)
         )
         values = {name: float(column) for name, column in columns.items() if column.ndim == 1}

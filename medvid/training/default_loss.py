@@ -2,12 +2,12 @@
 
 from collections.abc import Callable
 
-from medvid.settings.compatibility import choose_usual_loss, serves
+from medvid.settings.compatibility import choose_default_loss, supports_outputs
 from medvid.settings.loss_terms import is_sum
-from medvid.settings.origins import Giver
+from medvid.settings.origins import OriginKind
 from medvid.settings.resolved import ResolvedConfig
 
-_DEFAULT_ORIGINS = (Giver.DEFAULT, Giver.RECIPE)
+_DEFAULT_ORIGINS = (OriginKind.DEFAULT, OriginKind.RECIPE)
 
 
 def compose_for_outputs(compose: Callable[..., ResolvedConfig]) -> ResolvedConfig:
@@ -18,11 +18,11 @@ def compose_for_outputs(compose: Callable[..., ResolvedConfig]) -> ResolvedConfi
     """
     resolved = compose()
     possible_tasks = set(resolved.model.tasks) & set(resolved.dataset.tasks)
-    if resolved.origins["loss.name"].giver not in _DEFAULT_ORIGINS or possible_tasks <= set(resolved.loss.tasks):
+    if resolved.origins["loss.name"].kind not in _DEFAULT_ORIGINS or possible_tasks <= set(resolved.loss.tasks):
         return resolved
     if is_sum(resolved.loss_terms):  # replacing it would silently drop the terms that its author has added
         return resolved
     from medvid.cohort.index import index_data
 
     outputs = resolved.outputs(index_data(resolved).outputs)
-    return resolved if serves(resolved.loss, outputs) else compose(default_loss=choose_usual_loss(outputs))
+    return resolved if supports_outputs(resolved.loss, outputs) else compose(default_loss=choose_default_loss(outputs))

@@ -21,9 +21,9 @@ from contextlib import nullcontext
 
 from medvid.fitting.session import Session
 from medvid.formatting import counted
+from medvid.system.error_reporting import ResumableError
 from medvid.system.gpu_errors import explain_gpu_error, is_out_of_memory
-from medvid.system.memory import measure_room, peak_bytes
-from medvid.system.speaker import ResumableError
+from medvid.system.memory import measure_free_gpu_bytes, measure_peak_bytes
 from medvid.training.buffers import BufferBackup
 from medvid_core.cases import Batch
 from medvid_core.data.batches import select_clips
@@ -140,10 +140,12 @@ class BatchDivider:
         results: list[T] = []
         if accelerator.device.type != "cuda" or self.has_returned:
             return self._compute(compute, micro_batches, limit)
-        peak = peak_bytes(lambda: results.append(self._compute(compute, micro_batches, limit)), accelerator.device)
+        peak = measure_peak_bytes(
+            lambda: results.append(self._compute(compute, micro_batches, limit)), accelerator.device
+        )
         needed = peak * math.ceil(len(micro_batches[0]["case_id"]) / limit)
         (is_any_short,) = accelerator.reduce_max(
-            [int(needed > _USABLE_MEMORY_FRACTION * measure_room(accelerator.device))]
+            [int(needed > _USABLE_MEMORY_FRACTION * measure_free_gpu_bytes(accelerator.device))]
         )
         self.has_returned = not is_any_short
         self._set_limit(self.session.state.step + 2, limit if is_any_short else None)

@@ -13,13 +13,13 @@ from medvid_core.cases import Case
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.sampling import (
     ClipItem,
-    RankBatches,
-    centred_starts,
-    covering_starts,
-    last_start,
+    RankBatchSampler,
+    count_steps_per_epoch,
+    find_last_start,
+    list_centred_starts,
+    list_covering_starts,
     list_labelled_frames,
-    spread_starts,
-    steps_per_epoch,
+    list_spread_starts,
 )
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
@@ -29,7 +29,7 @@ _CLIP_LIMIT_SPAWN_KEY = 1
 """The spawn key of the random stream that selects an epoch's clips if their number per patient is limited."""
 
 
-def training_items(
+def list_training_items(
     cases: Sequence[Case],
     clip: ClipConfig,
     outputs: Sequence[OutputSpec],
@@ -72,14 +72,14 @@ def training_items(
             items += [ClipItem(case_index, None)] * count
             continue
         if clip.sampling == "equispaced":
-            starts = _space_evenly(last_start(case.frames, clip), clip.per_case)
+            starts = _space_evenly(find_last_start(case.frames, clip), clip.per_case)
         elif clip.sampling == "dense":
-            centred = enumerate(centred_starts(case.frames, clip))
+            centred = enumerate(list_centred_starts(case.frames, clip))
             starts = [start for frame, start in centred if _is_annotated(case, frame)]
         elif spreads_windows:
-            starts = list(spread_starts(case.frames, clip))
+            starts = list(list_spread_starts(case.frames, clip))
         else:
-            starts = list(covering_starts(case.frames, clip))
+            starts = list(list_covering_starts(case.frames, clip))
         items += [
             ClipItem(case_index, start)
             for start in starts
@@ -152,7 +152,7 @@ def have_targets(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> list[b
     return flags
 
 
-class Numerosity:
+class PatientClipLimiter:
     """Selects the clips of an epoch if their number per patient is limited (``clip.max_numerosity``).
 
     Attributes:
@@ -199,14 +199,14 @@ def plan_batches(
     batch_size: int,
     rank: int = 0,
     processes: int = 1,
-) -> RankBatches:
+) -> RankBatchSampler:
     """Return the batch sampler of the process ``rank``: its micro-batches from the first step to the last."""
-    limiter = Numerosity(items, cases, config.clip) if config.clip.max_numerosity else None
+    limiter = PatientClipLimiter(items, cases, config.clip) if config.clip.max_numerosity else None
     clips_per_epoch = len(items if limiter is None else limiter)
-    steps = config.train.epochs * steps_per_epoch(clips_per_epoch, batch_size)
+    steps = config.train.epochs * count_steps_per_epoch(clips_per_epoch, batch_size)
     if config.train.max_steps is not None:
         steps = min(steps, config.train.max_steps)
     choose_items = None if limiter is None else limiter.items
-    return RankBatches(
+    return RankBatchSampler(
         config.seed, clips_per_epoch, batch_size, config.train.accumulate, rank, processes, 0, steps, choose_items
     )

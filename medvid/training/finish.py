@@ -13,42 +13,42 @@ import torch
 from torch import nn
 
 from medvid.cohort.unlabelled import add_unlabelled
-from medvid.evaluation.alarms import own_alarms
+from medvid.evaluation.alarms import describe_in_sample_thresholds
 from medvid.evaluation.baselines import score_baselines
 from medvid.evaluation.metric_choice import describe_absent_metrics
 from medvid.evaluation.output_cache import OutputCache
 from medvid.evaluation.results import read_results
 from medvid.evaluation.scored import Scored
-from medvid.evaluation.scorer import Scorer, score_live, score_single_frames, without_further_metrics
+from medvid.evaluation.scorer import Scorer, drop_extra_metrics, score_live, score_single_frames
 from medvid.evaluation.tables import write_tables
-from medvid.fitting.session import Session, score
-from medvid.fitting.steps import fit_parts
+from medvid.fitting.session import Session, score_and_summarise
+from medvid.fitting.steps import run_fitting_steps
 from medvid.fitting.thresholds import choose_thresholds
 from medvid.own.fingerprints import fingerprint_trained_model
-from medvid.prediction.abilities import find_abilities
 from medvid.prediction.agreement import measure_agreement
 from medvid.prediction.alarm_rule import describe_alarms
-from medvid.prediction.positions import depends_on_position
+from medvid.prediction.capabilities import detect_capabilities
+from medvid.prediction.position_dependence import depends_on_position
 from medvid.prediction.studies import count_studies, describe_pooling
 from medvid.prediction.videos import plan_clips
 from medvid.reports.show import show_scored
 from medvid.runs.flaws import MODEL_LABELLED_NOTE, Flaw, read_flaws
-from medvid.runs.training_summary import FEWEST_PATIENTS, Score, TrainingSummary, round_score
-from medvid.settings.origins import DEFAULT, Giver, read_origins
+from medvid.runs.training_summary import MIN_SCORED_PATIENTS, Score, TrainingSummary, round_score
+from medvid.settings.origins import DEFAULT, OriginKind, read_origins
 from medvid.settings.run import AUTO_PRESET
 from medvid.system.devices import choose_backends
 from medvid.system.environment import measure_peak_mib
 from medvid.system.progress import Progress
 from medvid.training.epoch import have_targets
 from medvid.training.followed_method import record_epochs
-from medvid.training.pretrained import find_unchanged_parts
+from medvid.training.pretrained import find_unchanged_modules
 from medvid.training.trial import verify_model_file
 from medvid_core.cases import Batch, Case
-from medvid_core.errors import ConfigError, MedvidError, quoted
+from medvid_core.errors import ConfigError, MedvidError, shell_quote
 from medvid_core.evaluation.scoring import CaseRow, score_cases
 from medvid_core.inference.running import Answers
 from medvid_core.io import checkpoint
-from medvid_core.models.build import build_model, describe, write_model
+from medvid_core.models.build import build_model, get_model_info, write_model
 from medvid_core.plugins import Observers
 from medvid_core.runs.stored import StoredRun
 from medvid_core.tasks import drop_unneeded_masks
@@ -106,15 +106,15 @@ def cache_last_validation(trainer: Trainer, cache: OutputCache) -> Trainer:
 
 def fit_after_training(training_session: Session, strategy: Strategy, cache: OutputCache) -> FittedModel:
     """Load the best weights, run the post-training fits, and write the model file."""
-    cache.follow(_load_best(training_session, strategy))
+    cache.attach(_load_best(training_session, strategy))
     if training_session.state.best_step != training_session.batches.last_step:
-        cache.forget()
+        cache.invalidate()
     session = replace(
         training_session, network=cache.network, scorer=replace(training_session.scorer, run_network=cache.run)
     )
     cases, is_sampled = choose_scored_cases(session)
     record_epochs(session)
-    fit_parts(session, cache)
+    run_fitting_steps(session, cache)
     _check_position_dependence(session, cases)
     _save_model(session)
     _check_model_file(session)
@@ -133,7 +133,7 @@ def choose_scored_cases(session: Session) -> tuple[list[Case], bool]:
     if num_omitted := run.record["dataset"].get("omitted", {}).get(split):
         total = len(session.data.splits[split])
         sampling_detail = ", with some of each rare class" if session.scorer.others else ""
-        command = f"medvid-run evaluate {quoted(run.directory)} --split {split}"
+        command = f"medvid-run evaluate {shell_quote(run.directory)} --split {split}"
         session.note(
             f"only {total - num_omitted} of {total} {split} cases are scored{sampling_detail}. For all: {command}"
         )
@@ -148,23 +148,23 @@ def evaluate(fitted: FittedModel, observers: Observers) -> FinalScores:
     split = session.reported_split
     num_omitted = run.record["dataset"].get("omitted", {}).get(split)
     num_earlier_notes = len(run.record["notes"])
-    pooling = describe(network).pooling
-    alarms = describe(network).alarms
-    for note in (*describe_pooling(session.data.list_used(split), pooling), *describe_alarms(describe(network))):
+    pooling = get_model_info(network).pooling
+    alarms = get_model_info(network).alarms
+    for note in (*describe_pooling(session.data.list_used(split), pooling), *describe_alarms(get_model_info(network))):
         session.note(note)
-    rows, summary = score(session, network, cases, f"{split} cases", alarms, final=True)
-    if remark := own_alarms(session.scorer.metrics, session.scorer.others, alarms, split):
+    rows, summary = score_and_summarise(session, network, cases, f"{split} cases", alarms, final=True)
+    if remark := describe_in_sample_thresholds(session.scorer.metrics, session.scorer.others, alarms, split):
         session.note(remark)
     for note in describe_absent_metrics(session.config.metrics, summary):
         session.note(note)
     single_frames = score_single_frames(rows, session.scorer)  # with these, no video needs to be encoded again
-    with_untrained = not (single_frames or session.abilities.revises_answers)
-    baselines = {} if is_sampled else (_baselines(session, cases, with_untrained) | single_frames)
+    with_untrained = not (single_frames or session.abilities.revises_predictions)
+    baselines = {} if is_sampled else (_score_baselines(session, cases, with_untrained) | single_frames)
     single_frame_rows = [] if single_frames else score_without_context(session, cases, rows)
     if with_untrained and not (session.state.step or session.info.weights):  # the untrained network has been scored
         baselines = {"untrained": summary, **baselines}
     observers.notify("medvid_evaluated", run=run, step=session.state.step, final=True, rows=rows, summary=summary)
-    calibration = {fit.output: [list(fit.slope), list(fit.intercept)] for fit in describe(network).calibration}
+    calibration = {fit.output: [list(fit.slope), list(fit.intercept)] for fit in get_model_info(network).calibration}
     if scoring_notes := run.record["notes"][num_earlier_notes:]:  # they are dropped if the run is scored again
         run.record["scoring_notes"] = scoring_notes
     run.update(  # the status is not yet "done", because the tables that comparisons need are still missing
@@ -175,7 +175,7 @@ def evaluate(fitted: FittedModel, observers: Observers) -> FinalScores:
         **score_live(rows, session.scorer),
         alarm_thresholds=alarms,
         **({"calibration": calibration} if calibration else {}),
-        **({"lesions": describe(network).lesions} if describe(network).lesions else {}),
+        **({"lesions": get_model_info(network).lesions} if get_model_info(network).lesions else {}),
         baselines=baselines,
         best={"step": session.state.best_step, "value": session.state.best},
         peak_memory_mib=round(measure_peak_mib(session.accelerator.device), 1),
@@ -203,7 +203,7 @@ def _sample_training_cases(session: Session, cases: list[Case]) -> list[Case]:
     count_for_frames = max(_MIN_TRAINING_CASES, math.ceil(_MAX_TRAINING_FRAMES / mean_frames))
     count = min(len(cases), _MAX_TRAINING_CASES, count_for_frames)
     if count < len(cases):
-        command = f"medvid-run evaluate {quoted(session.run.directory)} --split train"
+        command = f"medvid-run evaluate {shell_quote(session.run.directory)} --split train"
         session.note(f"only {count} of {len(cases)} training cases are scored. For all, and for baselines: {command}")
     return [cases[index * len(cases) // count] for index in range(count)]
 
@@ -237,7 +237,7 @@ def _check_model_file(session: Session) -> None:
 
 def _update_best_checkpoint_header(session: Session) -> None:
     """Copy the training videos' appearance statistics into the best checkpoint, since users may predict with it."""
-    info = describe(session.network)
+    info = get_model_info(session.network)
     best = session.run.directory / StoredRun.BEST
     if session.run.main and (info.pictures or info.form):
         tensors, header = checkpoint.read(best)
@@ -257,25 +257,25 @@ def _check_position_dependence(session: Session, cases: Sequence[Case]) -> None:
         )
         is_position_dependent = session.accelerator.gather_objects(is_position_dependent)[0]
     if is_position_dependent is not None:
-        network.medvid = replace(describe(network), depends_on_position=is_position_dependent)  # type: ignore[assignment]
+        network.medvid = replace(get_model_info(network), depends_on_position=is_position_dependent)  # type: ignore[assignment]
 
 
 def _build_untrained_network(session: Session) -> nn.Module:
     """Return a freshly initialised network that shares the trained one's unchanged, frozen modules."""
     device = session.accelerator.device
     untrained = build_model(session.info).to(device).eval()
-    for name, module in find_unchanged_parts(session).items():  # a frozen encoder has not been trained either
+    for name, module in find_unchanged_modules(session).items():  # a frozen encoder has not been trained either
         untrained.add_module(name, module)
     for name, module in session.network.named_modules():  # likewise a nested one whose features are cached
         if getattr(module, "weights_hash", ""):
             untrained.set_submodule(name, module)
     choose_backends(untrained, device)
-    if find_abilities(untrained).is_pretrained:
+    if detect_capabilities(untrained).is_pretrained:
         session.note("the baseline 'untrained' is the pretrained network, before its training on these data", "detail")
     return untrained
 
 
-def _baselines(session: Session, cases: Sequence[Case], with_untrained: bool) -> dict[str, dict[str, float]]:
+def _score_baselines(session: Session, cases: Sequence[Case], with_untrained: bool) -> dict[str, dict[str, float]]:
     """Score what a model must beat: the untrained network, if this run has trained, and the trivial baselines."""
     torch.manual_seed(session.config.seed)
     readable_training_cases = [
@@ -297,7 +297,7 @@ def _score_baseline(session: Session, network: nn.Module, cases: Sequence[Case],
     if isinstance(network, Answers):  # it opens no video, so it would also predict for those that cannot be read
         cases = [case for case in cases if case.case_id not in session.run.record.get("damaged", {})]
     alarms = choose_thresholds(session, network, {}, f"alarm thresholds of the {name} baseline")["alarms"]
-    return score(session, network, cases, f"{name} baseline", alarms)[1]
+    return score_and_summarise(session, network, cases, f"{name} baseline", alarms)[1]
 
 
 def _summarise_training(session: Session, results: FinalScores) -> TrainingSummary:
@@ -321,7 +321,7 @@ def _summarise_training(session: Session, results: FinalScores) -> TrainingSumma
         patients=len({case.group_id for case in videos}),
         split=session.reported_split,
         scored_patients=scored.patients,
-        score=result if math.isfinite(result.value) and scored.patients >= FEWEST_PATIENTS else None,
+        score=result if math.isfinite(result.value) and scored.patients >= MIN_SCORED_PATIENTS else None,
     )
 
 
@@ -330,7 +330,7 @@ def _write_results(fitted: FittedModel, results: FinalScores, observers: Observe
     session = fitted.session
     run = session.run
     write_tables(run.directory, results.rows, session.scorer.outputs)
-    info = replace(describe(session.network), training_summary=_summarise_training(session, results).to_dict())
+    info = replace(get_model_info(session.network), training_summary=_summarise_training(session, results).to_dict())
     if agreement := measure_agreement([StoredRun(run.directory)]):
         info = replace(info, agreement=agreement)
     session.network.medvid = info  # type: ignore[assignment]
@@ -361,7 +361,7 @@ def _write_results(fitted: FittedModel, results: FinalScores, observers: Observe
 
 def _update_training_summary(session: Session, results: FinalScores) -> None:
     """Rewrite the model file if the report's analyses found a stronger baseline, such as the site, or a bias."""
-    info = describe(session.network)
+    info = get_model_info(session.network)
     summary = _summarise_training(session, results).to_dict()
     if summary != info.training_summary:
         session.network.medvid = replace(info, training_summary=summary)  # type: ignore[assignment]
@@ -370,7 +370,7 @@ def _update_training_summary(session: Session, results: FinalScores) -> None:
 
 def _list_unlabelled(session: Session) -> Sequence[Case]:
     """Return the unlabelled videos that the run has trained on, or that its plan has found and decided not to use."""
-    is_planned = read_origins(session.run.record).get("train.unlabelled", DEFAULT).giver is Giver.PLAN
+    is_planned = read_origins(session.run.record).get("train.unlabelled", DEFAULT).kind is OriginKind.PLAN
     if session.data.unlabelled or session.prepared or not is_planned:
         return session.data.unlabelled
     return add_unlabelled(session.composed, session.data).unlabelled
@@ -383,10 +383,14 @@ def _preprocess_changed_case(session: Session, case: Case, change: Callable[[Cas
     raw_videos = [
         drop_unneeded_masks(video, info.outputs) for video in session.data.index.cases if video.case_id in names
     ]
-    changed_videos = [change(video.drop_model_labels() if session.data.drawn_only else video) for video in raw_videos]
+    changed_videos = [
+        change(video.drop_model_labels() if session.data.scores_manual_only else video) for video in raw_videos
+    ]
     preparation = plan_clips(info, session.config.clip, changed_videos)[1]
     assert preparation is not None
-    videos = preparation.prepare(changed_videos, cache, session.accelerator, Progress(enabled=False)).of(case.videos)
+    videos = preparation.prepare(changed_videos, cache, session.accelerator, Progress(enabled=False)).select(
+        case.videos
+    )
     return replace(case, clips=tuple(videos), streams=videos[0].streams) if case.clips else videos[0]
 
 
@@ -416,13 +420,18 @@ def score_without_context(session: Session, cases: Sequence[Case], rows_with_con
     All processes call this together. If the temporal refinement has no effect, ``rows_with_context`` are returned,
     because they already are the scores of single frames.
     """
-    scorer = without_further_metrics(session.scorer, session.config.metrics)
+    scorer = drop_extra_metrics(session.scorer, session.config.metrics)
     max_cases = session.config.evaluate.frames_alone
     clip = scorer.clips.config
     sees_other_frames = clip.frames > 1 or session.abilities.uses_temporal_stage(scorer.windows)
     if not max_cases or not sees_other_frames or scorer.pointing or session.reported_split == "train":
         return []
-    if clip.frames == 1 and session.abilities.has_idle_stage and max_cases >= len(cases) and not scorer.others:
+    if (
+        clip.frames == 1
+        and session.abilities.has_inactive_temporal_stage
+        and max_cases >= len(cases)
+        and not scorer.others
+    ):
         return rows_with_context
     # With `blend=centre`, every frame has its own window, and nothing is carried from one to the next.
     single_frame_clip = replace(clip, frames=1, overlap=0, blend="centre", windows=FRAMES_PER_VIDEO)

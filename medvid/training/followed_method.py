@@ -8,11 +8,11 @@ from typing import Any
 
 from medvid.fitting.session import Session
 from medvid.settings.evaluation import SCORING_KEYS
-from medvid.settings.method import Length, build_published_clips, describe_method, summarise_method
+from medvid.settings.method import TrainingLength, build_published_clips, describe_method, summarise_method
 from medvid.settings.origins import read_origins
 from medvid.training.epoch import plan_batches
 from medvid.training.inputs import list_epoch_items
-from medvid_core.data.sampling import steps_per_epoch
+from medvid_core.data.sampling import count_steps_per_epoch
 
 _SCORING_PREFIXES = tuple(f"{key}=" for key in SCORING_KEYS)
 
@@ -60,10 +60,10 @@ def record_scoring_of_method(session: Session) -> None:
 
 
 def _count_epochs(session: Session, steps: int) -> float:
-    return round(steps / steps_per_epoch(session.batches.items, session.batches.batch_size), 3)
+    return round(steps / count_steps_per_epoch(session.batches.items, session.batches.batch_size), 3)
 
 
-def _measure_length(session: Session) -> Length | None:
+def _measure_length(session: Session) -> TrainingLength | None:
     """Return the run's epochs and batch size, with the clips per epoch of this run and of the published method."""
     resolved = session.composed
     if resolved.method is None:
@@ -71,7 +71,9 @@ def _measure_length(session: Session) -> Length | None:
     train = replace(resolved.config.train, max_windows=0, max_clips_per_case=0)
     config = replace(resolved.config, clip=build_published_clips(resolved, resolved.method), train=train)
     cases = session.data.splits["train"]
-    items = list_epoch_items(replace(resolved, config=config), cases, session.info, session.data.absent)
+    items = list_epoch_items(replace(resolved, config=config), cases, session.info, session.data.missing_clip_counts)
     batches = session.batches
     published_batches = plan_batches(config, cases, items, batches.batch_size)
-    return Length(_count_epochs(session, batches.last_step), batches.batch_size, batches.items, published_batches.items)
+    return TrainingLength(
+        _count_epochs(session, batches.last_step), batches.batch_size, batches.items, published_batches.items
+    )

@@ -9,7 +9,7 @@ from medvid.settings.launcher import LAUNCHER
 from medvid.settings.method import summarise_method
 from medvid.settings.origins import FROM_LAUNCHER, read_origins
 from medvid.system.console import LOG_FILE, open_console
-from medvid.system.header import prepare_lines, say_scan, weights_lines
+from medvid.system.header import format_preparation_lines, format_weights_lines, show_scan_backend
 from medvid.system.progress import Progress
 from medvid_core.runtime.display import LineKind
 from medvid_core.weights import ImportReport
@@ -18,7 +18,7 @@ _PERMISSIVE_LICENCES = ("Apache-2.0", "MIT", "BSD-3-Clause")
 _MAIN_CHOICES = ("network", "recipe", "walker", "rate", "reading", "precision", "schedule")
 
 
-def say_header(progress: Progress, record: Mapping[str, Any]) -> None:
+def print_header(progress: Progress, record: Mapping[str, Any]) -> None:
     """Print what is trained, on which data, for how long, and where to watch it."""
     with open_console("train") as printer:
         single_run_kind: LineKind = "detail" if printer.makes_several_runs else "message"
@@ -29,14 +29,14 @@ def say_header(progress: Progress, record: Mapping[str, Any]) -> None:
     for choice in (record.get("plan") or {}).get("choices", ()):
         kind: LineKind = "once" if choice["topic"].startswith(_MAIN_CHOICES) else "detail"
         progress.say(f"plan     {choice['topic']}: {choice['reason']}", kind)
-    for line in prepare_lines(record.get("preprocess")):
+    for line in format_preparation_lines(record.get("preprocess")):
         progress.say(line, "once")
     progress.say(f"output   {record['directory']}", output_kind)  # a script reads the folder from this line
     progress.say(f"watch    {Path(record['directory'], 'report.html')}")
     progress.say(f"log      {Path(record['directory'], LOG_FILE)}", single_run_kind)
 
 
-def say_import(progress: Progress, report: ImportReport, is_published: bool) -> None:
+def print_import_report(progress: Progress, report: ImportReport, is_published: bool) -> None:
     """Print which weights a run has loaded. For published ones, the counts and the lists of keys go only to the log."""
     for line_index, line in enumerate(report.text().splitlines()):
         is_detail = is_published and (line_index == 0 or line.startswith(" ")) and line not in report.problems()
@@ -56,7 +56,7 @@ def _print_model(progress: Progress, record: Mapping[str, Any]) -> None:
             progress.say(f"differs  {difference}", "detail")
     elif model.get("variant"):
         progress.say(f"variant  {model['variant']}", "once")
-    origin, *terms = weights_lines(record.get("weights"))
+    origin, *terms = format_weights_lines(record.get("weights"))
     progress.say(origin, "once")
     for line in terms:
         progress.say(line, "detail" if record["weights"]["terms"] in _PERMISSIVE_LICENCES else "once")
@@ -83,7 +83,7 @@ def _print_machine(progress: Progress, record: Mapping[str, Any]) -> None:
     )
     if launcher_keys := [key for key, origin in read_origins(record).items() if origin == FROM_LAUNCHER]:
         progress.say(f"launcher {LAUNCHER} has set {', '.join(launcher_keys)}")
-    say_scan(progress, record["scan"])
+    show_scan_backend(progress, record["scan"])
 
 
 def _describe_labels(counts: Mapping[str, int]) -> str:

@@ -5,32 +5,32 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from medvid.cohort.parts import Data
 from medvid.cohort.preparation import Preparation
+from medvid.cohort.split_data import SplitData
 from medvid.media.fan import check_fans
-from medvid.media.thinning import thin_videos
+from medvid.media.subsampling import subsample_videos
+from medvid.prediction.class_order import has_segments
 from medvid.prediction.lesions.classes import find_lesion_classes
-from medvid.prediction.order import has_segments
 from medvid.prediction.studies import DEFAULT_POOLING, choose_pooling, get_pooling_spec, merge_into_studies
 from medvid.prediction.videos import plan_clips
-from medvid.settings.resolved import ResolvedConfig, usable_outputs
+from medvid.settings.resolved import ResolvedConfig, select_usable_outputs
 from medvid.settings.training import TrainConfig
-from medvid.system.sharing import collector_paused
-from medvid.training.epoch import limit_clips_per_case, training_items
+from medvid.system.sharing import pause_gc
+from medvid.training.epoch import limit_clips_per_case, list_training_items
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.sampling import ClipItem
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.models.info import OF_CLIPS, ModelInfo, terms_of
+from medvid_core.models.info import CLIP_FIELDS, ModelInfo, describe_weights
 from medvid_core.plugins import registry
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import masks_of, task_of, without_masks
+from medvid_core.tasks import find_mask_output, list_non_mask_outputs, task_of
 
 
-def plan_model(resolved: ResolvedConfig, data: Data) -> ModelInfo:
+def plan_model(resolved: ResolvedConfig, data: SplitData) -> ModelInfo:
     """Return the description of the model to train. Raises a MedvidError if the settings do not fit the data."""
-    info = model_info(resolved, data.index.outputs, data.splits["train"])
+    info = build_model_info(resolved, data.index.outputs, data.splits["train"])
     _check_patch(resolved, info)
     _check_rate(info)
     if resolved.config.augment.variants and resolved.config.clip.sampling == "random":
@@ -55,7 +55,7 @@ def plan_model(resolved: ResolvedConfig, data: Data) -> ModelInfo:
     return dataclasses.replace(info, outputs=outputs, pooling=pooling, synthetic=data.index.synthetic)
 
 
-def model_info(
+def build_model_info(
     resolved: ResolvedConfig, data_outputs: Sequence[OutputSpec], training_cases: Sequence[Case]
 ) -> ModelInfo:
     """Return the model's description for these settings and the outputs that the data have labels for.
@@ -78,7 +78,7 @@ def model_info(
         preprocessor["name"] = registry().find("preprocessor", preprocess.name).full_name
     rates = [float(case.fps) for case in training_cases if case.fps]
     outputs = tuple(
-        standardise(output, training_cases) for output in usable_outputs(spec, data_outputs, config.outputs)
+        standardise(output, training_cases) for output in select_usable_outputs(spec, data_outputs, config.outputs)
     )
     _check_shrinkage(config.train, outputs)
     losses = {term.name for term in resolved.loss_terms}
@@ -88,14 +88,14 @@ def model_info(
         config=dataclasses.asdict(config.model.config),
         outputs=outputs,
         clip=resolved.input_spec,
-        **{name: getattr(config.clip, name) for name in OF_CLIPS},
+        **{name: getattr(config.clip, name) for name in CLIP_FIELDS},
         overlap=config.clip.overlap,
         blends_passes=any(map(has_segments, outputs)),
         # With another loss, the network may have learnt to use its whole heatmap, and not only the peak.
         locates_peaks=any(task.located and losses & {task.loss, "auto"} for task in map(task_of, outputs)),
         preprocess={**preprocessor, **dataclasses.asdict(preprocess.config)},
         fps=(min(rates), max(rates)) if rates else (),
-        weights=terms_of(resolved.weights),
+        weights=describe_weights(resolved.weights),
     )
 
 
@@ -134,7 +134,7 @@ def standardise(output: OutputSpec, cases: Sequence[Case]) -> OutputSpec:
 
 def _mark_lesions(outputs: tuple[OutputSpec, ...], cases: Sequence[Case], train: TrainConfig) -> tuple[OutputSpec, ...]:
     """Return the outputs with the lesion classes of the masks set: from ``train.lesions``, or else from the data."""
-    masks = masks_of(outputs)
+    masks = find_mask_output(outputs)
     lesions = train.lesions
     foreground_classes = masks.mask_classes[1:] if masks else ()
     if lesions is None:
@@ -170,7 +170,7 @@ def _check_patch(resolved: ResolvedConfig, info: ModelInfo) -> None:
         return
     setting = f"clip.patch={list(patch)}"
     remedy = 'Set "clip.patch=[]" to train on whole frames'
-    if other_outputs := [output.name for output in without_masks(info.outputs)]:
+    if other_outputs := [output.name for output in list_non_mask_outputs(info.outputs)]:
         raise ConfigError(f"{setting} is only for masks: a patch may not show {', '.join(other_outputs)}. {remedy}.")
     if info.clip.fixed_size:
         raise ConfigError(f"{setting} does not fit model {spec.name!r}, which takes frames of one size. {remedy}.")
@@ -178,7 +178,7 @@ def _check_patch(resolved: ResolvedConfig, info: ModelInfo) -> None:
         raise ConfigError(f"{setting} does not fit model {spec.name!r}: give multiples of {spec.clip.multiple}.")
 
 
-def plan_reading(resolved: ResolvedConfig, info: ModelInfo, data: Data) -> tuple[ClipPlan, Preparation | None]:
+def plan_reading(resolved: ResolvedConfig, info: ModelInfo, data: SplitData) -> tuple[ClipPlan, Preparation | None]:
     """Return how clips are made, with the input streams of model and loss, and any preprocessing of whole videos."""
     config = resolved.config
     streams = dict.fromkeys((*info.clip.streams, *resolved.loss.streams))
@@ -194,7 +194,7 @@ def limit_windows(clip: ClipConfig, train: TrainConfig) -> ClipConfig:
     return dataclasses.replace(clip, windows=min(train.max_windows, clip.windows or train.max_windows))
 
 
-@collector_paused()
+@pause_gc()
 def list_epoch_items(
     resolved: ResolvedConfig,
     cases: Sequence[Case],
@@ -202,13 +202,17 @@ def list_epoch_items(
     absent: Mapping[str, int],
     omitted: frozenset[str] = frozenset(),
 ) -> list[ClipItem]:
-    """Return the clips of an epoch, from the views in ``study.views``. For ``absent`` and ``omitted``, see `Data`."""
+    """Return the clips of an epoch, from the views in ``study.views``. For ``absent`` and ``omitted``, see `SplitData`."""
     config = resolved.config
     clip = limit_windows(config.clip, config.train)
-    items = training_items(thin_videos(info, cases), clip, info.outputs, absent, resolved.loss.unlabelled)
+    items = list_training_items(subsample_videos(info, cases), clip, info.outputs, absent, resolved.loss.unlabelled)
     items = [item for item in items if cases[item.case].case_id not in omitted]
     if config.train.max_clips_per_case:
         items = limit_clips_per_case(items, config.train.max_clips_per_case)
     if not config.study.views:
         return items
-    return [item for item in items if config.study.takes(cases[item.case].view) or cases[item.case].case_id in absent]
+    return [
+        item
+        for item in items
+        if config.study.includes_view(cases[item.case].view) or cases[item.case].case_id in absent
+    ]

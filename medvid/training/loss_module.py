@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from medvid.own.loss_sum import split_loss
 from medvid.settings.run import RunConfig
 from medvid_core.data.cases import Batch
-from medvid_core.errors import ConfigError, few
+from medvid_core.errors import ConfigError, join_truncated
 from medvid_core.losses.base import Loss
 from medvid_core.runtime.processes import Accelerator
 
@@ -21,7 +21,7 @@ _EXCLUDED_LOGIT = -1e4
 """The logit of a class that is ruled out. An infinite one would make some losses NaN."""
 
 
-def place_loss(loss: Loss, accelerator: Accelerator, config: RunConfig, is_shared: bool) -> nn.Module | None:
+def prepare_loss_module(loss: Loss, accelerator: Accelerator, config: RunConfig, is_shared: bool) -> nn.Module | None:
     """Move a loss to the device, and return its module if that holds anything to train or to store.
 
     Its submodules in ``eval()`` mode are frozen. With ``is_shared``, all processes get the weights of the main one.
@@ -75,7 +75,7 @@ def describe_loss_parameters(loss: Loss) -> Iterator[str]:
         if reason := _explain_unstorable(unwrapped):
             yield f"your loss is neither trained nor stored, because its {reason}"
         elif trained_names := [name for name, weight in unwrapped.named_parameters() if weight.requires_grad]:
-            yield f"the parameters of your loss are trained with the network: {few(trained_names)}"
+            yield f"the parameters of your loss are trained with the network: {join_truncated(trained_names)}"
     plain_terms = [term for term in map(inspect.unwrap, split_loss(loss)) if not isinstance(term, nn.Module)]
     for attribute in (value for term in plain_terms for value in getattr(term, "__dict__", {}).values()):
         weights = attribute.parameters() if isinstance(attribute, nn.Module) else [attribute]

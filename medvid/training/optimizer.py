@@ -9,13 +9,13 @@ import torch
 from torch import nn
 
 from medvid.fitting.muon import Muon
-from medvid.own.changes import Changes, get_changes
-from medvid.own.optimizers import build_own_optimizer
-from medvid.own.specs import get_object
+from medvid.own.changes import ParameterChanges, get_changes
+from medvid.own.optimizers import build_custom_optimizer
+from medvid.own.specs import get_registered_object
 from medvid.settings.training import OptimizerConfig, ScheduleConfig
 from medvid.system.packages import install_command
 from medvid_core.errors import ConfigError, did_you_mean
-from medvid_core.optional_methods import find_methods
+from medvid_core.optional_methods import find_optional_methods
 from medvid_core.specs import ModelSpec
 
 
@@ -48,7 +48,7 @@ def build_optimizer(
     if not trained:
         raise ConfigError("The network has nothing to train. Call .requires_grad_(True) on the part that should learn.")
     frozen = {name: parameter for name, parameter in model.named_parameters() if name not in trained}
-    unfrozen_later = frozen if find_methods(model).has_stages else {}
+    unfrozen_later = frozen if find_optional_methods(model).has_step_hooks else {}
     names = (*trained, *(frozen if is_selection else unfrozen_later))
     changes = get_changes(model)
     for pattern in config.lr_scale:
@@ -61,7 +61,7 @@ def build_optimizer(
                 f"{did_you_mean(pattern, [*roots, *trained])} Their names begin: {', '.join(roots)}."
             )
     param_groups = _group_parameters(config, trained, changes)
-    loss_has_stages = find_methods(loss).has_stages
+    loss_has_stages = find_optional_methods(loss).has_step_hooks
     loss_parameters = () if loss is None else loss.parameters()
     if trained_loss_parameters := [
         parameter for parameter in loss_parameters if parameter.requires_grad or loss_has_stages
@@ -69,8 +69,8 @@ def build_optimizer(
         param_groups.append({"params": trained_loss_parameters, "lr_scale": 1.0, "weight_decay": 0.0})
     # These come last, because checkpoints identify parameters by their index.
     param_groups += _group_parameters(config, unfrozen_later, changes)
-    if config.is_own:
-        return build_own_optimizer(get_object("optimizer", config.name), param_groups)
+    if config.is_custom:
+        return build_custom_optimizer(get_registered_object("optimizer", config.name), param_groups)
     if config.name == "madgrad":
         try:
             from timm.optim.madgrad import MADGRAD
@@ -88,7 +88,7 @@ def build_optimizer(
 
 
 def _group_parameters(
-    config: OptimizerConfig, parameters: dict[str, nn.Parameter], changes: Changes
+    config: OptimizerConfig, parameters: dict[str, nn.Parameter], changes: ParameterChanges
 ) -> list[dict[str, Any]]:
     """Group parameters by learning rate factor and weight decay. Of the matching patterns, the longest applies."""
     new_layer_patterns = [
@@ -131,7 +131,7 @@ def freeze(model: nn.Module, spec: ModelSpec, choice: str) -> None:
         parameter.requires_grad_(changes.learning.get(name, is_chosen))
 
 
-def learning_rate(
+def compute_learning_rate(
     step: int, total_steps: int, epoch_steps: int, optimizer: OptimizerConfig, schedule: ScheduleConfig
 ) -> float:
     """Return the learning rate of a step: linear warm-up, then the schedule that `ScheduleConfig` names.

@@ -14,19 +14,26 @@ from medvid.settings.launcher import check_launcher
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system import devices
 from medvid.system.console import keep_log, open_console
-from medvid.system.environment import now
-from medvid.system.folder import from_main, refuse_run, reserved, run_folder
+from medvid.system.environment import format_now
+from medvid.system.error_reporting import ExitReport, ResumableError
+from medvid.system.folder import broadcast_from_main, make_run_folder_name, require_no_run, reserve_folder
 from medvid.system.gpu_errors import explain_gpu_error
 from medvid.system.progress import Progress
-from medvid.system.sharing import collector_restored
+from medvid.system.sharing import unfreeze_gc_afterwards
 from medvid.system.signals import StopRequest
-from medvid.system.speaker import ResumableError, Speaker
 from medvid.training.checkpoint import restore_best
 from medvid.training.pretrained import describe_weights_file
 from medvid.training.resume import ResumeState
-from medvid.training.start import RunSetup
+from medvid.training.run_setup import RunSetup
 from medvid.training.weights import PlanAndWeights
-from medvid_core.errors import CheckpointError, ConfigError, MedvidError, ReportError, StoppedError, trouble
+from medvid_core.errors import (
+    CheckpointError,
+    ConfigError,
+    MedvidError,
+    ReportError,
+    StoppedError,
+    describe_system_error,
+)
 from medvid_core.runs.stored import StoredRun
 from medvid_core.training.trainer import Trainer
 
@@ -42,23 +49,23 @@ def reserve_run(
     """Initialise the process group, lock the run's folder, and yield the `RunSetup` of a new or resumed run."""
     resolved = dataclasses.replace(resolved, weights_file=plan_and_weights.weights)
     check_launcher(resolved.settings, resolved.origins.__getitem__)
-    with collector_restored(), open_console("train"):
+    with unfreeze_gc_afterwards(), open_console("train"):
         accelerator = devices.create_accelerator(resolved.config.train.precision)
-        requested_directory = resume or out or run_folder(resolved.model.name, resolved.dataset.name)
-        with reserved(
-            accelerator, requested_directory, new=not (resume or out), check=None if resume else refuse_run
+        requested_directory = resume or out or make_run_folder_name(resolved.model.name, resolved.dataset.name)
+        with reserve_folder(
+            accelerator, requested_directory, new=not (resume or out), check=None if resume else require_no_run
         ) as directory:
             devices.check_processes(accelerator.num_processes, expect_processes)
             if resolved.config.evaluate.map:
                 raise ConfigError("evaluate.map has no effect on training. Give it to medvid-run evaluate afterwards.")
             if resume:
-                from_main(accelerator, lambda: restore_best(StoredRun(directory)))
+                broadcast_from_main(accelerator, lambda: restore_best(StoredRun(directory)))
             yield RunSetup(
                 resolved=resolved,
                 directory=directory,
                 accelerator=accelerator,
                 progress=Progress(enabled=accelerator.is_main_process),
-                stop=StopRequest(alone=accelerator.num_processes == 1, shards=resolved.config.train.shard),
+                stop=StopRequest(is_single_process=accelerator.num_processes == 1, shards=resolved.config.train.shard),
                 resume_state=ResumeState.read(resume) if resume is not None else None,
                 weights=plan_and_weights.weights,
                 source=plan_and_weights.source,
@@ -75,7 +82,7 @@ def supervise(setup: RunSetup, session: Session, trainer: Trainer) -> Iterator[N
     run = session.run
     with open_console("train") as printer:
         if not printer.makes_several_runs:  # a command with several runs, such as `cv`, is resumed by repeating it
-            Speaker.advice = run.stored.how_to_resume
+            ExitReport.advice = run.stored.how_to_resume
     log = keep_log(run.directory) if run.main else contextlib.nullcontext()
     try:
         with log, _record_outcome(setup, session, trainer), setup.stop:
@@ -113,7 +120,7 @@ def _explain_system_error(error: Exception, directory: Path) -> str:
         return str(error)
     if explanation := explain_gpu_error(error, remedy="Close other programs that use it."):
         return explanation
-    if description := trouble(error):
+    if description := describe_system_error(error):
         is_unnamed = isinstance(error, OSError) and not error.filename  # a failed write names no file
         return f"{directory}: {description}." if is_unnamed else f"{description}."
     if "DataLoader worker" in str(error):
@@ -129,7 +136,7 @@ def _record_outcome(setup: RunSetup, session: Session, trainer: Trainer) -> Iter
     """Notify the observers that the run has started. After the block, record its status and notify them again."""
     run = session.run
     if run.main and setup.resume_state is None:
-        lineage = Lineage.of_start(setup.weights, session.config.data_root)
+        lineage = Lineage.from_run_inputs(setup.weights, session.config.data_root)
         if setup.weights is not None or lineage.ancestors:
             lineage.write(run.stored, with_sketches=True)
     if setup.weights is not None:
@@ -152,7 +159,7 @@ def _record_outcome(setup: RunSetup, session: Session, trainer: Trainer) -> Iter
         status = "stopped"
         raise StoppedError(_format_stop_message(trainer)) from error
     finally:
-        run.update(status=status, finished=now(), seconds=round(session.state.seconds, 2))
+        run.update(status=status, finished=format_now(), seconds=round(session.state.seconds, 2))
         if run.main:
             trainer.observers.notify("medvid_run_ended", run=run, status=status)
     session.accelerator.wait_for_everyone()  # every process may go on to read the record
@@ -169,7 +176,7 @@ def _save_hanging_run(trainer: Trainer, is_between_steps: bool) -> None:
         if is_between_steps:
             trainer.save()
             message = _format_stop_message(trainer)
-        trainer.run.update(status="stopped", finished=now(), seconds=round(trainer.state.seconds, 2))
+        trainer.run.update(status="stopped", finished=format_now(), seconds=round(trainer.state.seconds, 2))
     except (MedvidError, OSError) as error:
         message = f"{error}\n{message}"
     trainer.progress.say(f"medvid-run: {message}")

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from medvid.system.clocks import Clock, read_steady_clock
-from medvid.training.start import RunSetup
+from medvid.training.run_setup import RunSetup
 from medvid_core.hookspecs import hookimpl
 
 _TOLERANCE = 0.2

@@ -17,7 +17,7 @@ from medvid.settings.composition import accepts_settings
 from medvid.settings.plan import Plan
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import AUTO_PRESET
-from medvid.system.reuse import indexed_once
+from medvid.system.reuse import cache_indexing
 from medvid.training.request import TrainingRequest
 from medvid.training.weights import PlanAndWeights
 from medvid_core.errors import CheckpointError, ConfigError, DataError
@@ -26,16 +26,16 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import RANDOM
 
 if TYPE_CHECKING:
-    from medvid.hub.published import Found
+    from medvid.hub.published import WeightsFile
     from medvid_core.data.cases import Case
 
 
-def settle_run(request: TrainingRequest) -> tuple[ResolvedConfig, PlanAndWeights]:
+def resolve_run(request: TrainingRequest) -> tuple[ResolvedConfig, PlanAndWeights]:
     """Return all settings of a new or a resumed run, and its initial weights."""
     if request.resume is not None:
         return request.compose_resumed(request.resume), PlanAndWeights()
     request = request.complete_from_weights()
-    plan_and_weights = Planner(request).settle()
+    plan_and_weights = Planner(request).resolve()
     command = "" if request.config else "train"
     return request.compose(plan_and_weights.listed, plan_and_weights.plan, command=command), plan_and_weights
 
@@ -67,33 +67,33 @@ class Planner:
         self.chooses_weights = self._located_weights is None and not self.is_random
         self._fetched: dict[str, PlanAndWeights] = {}
 
-    @indexed_once()
-    def settle(self, searches: bool = False) -> PlanAndWeights:
+    @cache_indexing()
+    def resolve(self, searches: bool = False) -> PlanAndWeights:
         """Return the initial weights with a new plan, an earlier run's, or none. ``searches``: see `PlanRequest`."""
         if not self._needs_new_plan():
-            return self.settle_without_planning()
+            return self.resolve_without_planning()
         draft = replace(self._compose_draft(), weights_file=self.user_weights.weights)
         request = self._check_data(draft)
-        user_weights = self.options.fetch_found(self._located_weights)
-        plan = self._make_plan(replace(request, searches=searches))
+        user_weights = self.options.fetch_located_weights(self._located_weights)
+        plan = self._make_plan(replace(request, is_search=searches))
         return replace(self._fetch_by_name(plan.weights) if plan.weights else user_weights, plan=plan)
 
-    def settle_without_planning(self) -> PlanAndWeights:
+    def resolve_without_planning(self) -> PlanAndWeights:
         """Return the initial weights, and the plan of an earlier run if that is reused."""
         plan = self._read_earlier_plan()
         located = self._located_weights
         if self.chooses_weights and plan and plan.weights:
             located = self._find_by_name(plan.weights)
         # Check the data before a download. Without one, the run's own check comes early enough.
-        if located and not located.present and not self.options.print_config:
-            self._check_data(self.options.compose(located.listed, plan))
-        return replace(self.options.fetch_found(located), plan=plan)
+        if located and not located.is_available and not self.options.print_config:
+            self._check_data(self.options.compose(located.description, plan))
+        return replace(self.options.fetch_located_weights(located), plan=plan)
 
     def _check_data(self, resolved: ResolvedConfig) -> PlanRequest:
-        """Index the cases, and check that a run could start on them. Within `indexed_once`, the run reuses them."""
+        """Index the cases, and check that a run could start on them. Within `cache_indexing`, the run reuses them."""
         from medvid.cohort.folds import require_groups
         from medvid.cohort.index import check_processes_have_same_data, index_data, open_data, require_readable
-        from medvid.cohort.strata import groups_of
+        from medvid.cohort.strata import list_group_ids
         from medvid.media.fan import check_fans
         from medvid.system.devices import create_accelerator
 
@@ -109,13 +109,13 @@ class Planner:
             )  # in a cross-validation, each case is tested in one fold
             require_readable(splits["train"])
             if self._must_create_folds(resolved):
-                require_groups(groups_of(index.cases, resolved.config.split), self.folds, resolved.config.split)
+                require_groups(list_group_ids(index.cases, resolved.config.split), self.folds, resolved.config.split)
             check_fans([case for cases in splits.values() for case in cases], resolved.config.clip.fan_crop)
         return PlanRequest(
             draft=resolved,
-            given=self.options.given,
+            user_settings=self.options.fixed_settings,
             chooses_weights=self.chooses_weights,
-            tested=frozenset(case.case_id for case in test_cases),
+            test_ids=frozenset(case.case_id for case in test_cases),
             folds=self.folds,
             relatives=self.relatives,
             is_preview=self.options.print_config,
@@ -132,7 +132,7 @@ class Planner:
         split = resolved.config.split
         if self.folds > 1:
             split = replace(split, val=0.0, test=0.0)
-        elif self._needs_new_plan() and "split.val" not in self.options.given:
+        elif self._needs_new_plan() and "split.val" not in self.options.fixed_settings:
             split = replace(split, val=0.0)
         return replace(resolved, config=replace(resolved.config, split=split))
 
@@ -142,9 +142,9 @@ class Planner:
         from medvid.system.devices import create_accelerator
 
         download_errors = {} if request.is_preview else self._fetch_before_timing(request)
-        situation = assess(replace(request, lacking=download_errors), self._time_step)
+        situation = assess(replace(request, download_errors=download_errors), self._time_step)
         while True:
-            plan = make_plan(replace(request, lacking=download_errors), *situation)
+            plan = make_plan(replace(request, download_errors=download_errors), *situation)
             accelerator = create_accelerator(request.draft.config.train.precision)
             failures = accelerator.gather_objects(self._try_fetching(plan.weights))
             if not any(failures):
@@ -152,7 +152,7 @@ class Planner:
                 return main_plan
             for process_errors in failures:
                 download_errors |= process_errors
-            situation = reassess(replace(request, lacking=download_errors), self._time_step, *situation)
+            situation = reassess(replace(request, download_errors=download_errors), self._time_step, *situation)
 
     def _fetch_before_timing(self, request: PlanRequest) -> dict[str, CheckpointError]:
         """Download what any plan would need, and return the errors by name."""
@@ -167,13 +167,13 @@ class Planner:
             return self._try_fetching(weights.name if weights else "") | self.options.try_fetching(files.values())
         if self.is_random:  # `--weights random` also means: no downloads
             return {}
-        settings = {**(draft.weights.settings if draft.weights else {}), **request.given}
+        settings = {**(draft.weights.settings if draft.weights else {}), **request.user_settings}
         return self.options.try_fetching(list_downloads(draft.model.candidates, settings))
 
     def _needs_new_plan(self) -> bool:
-        if self.options.user.repeats_run or not self._wants_plan():
+        if self.options.user_layers.repeats_run or not self._wants_plan():
             return False
-        return not (self.earlier and (read_plan(self.earlier) or "preset" not in self.options.given))
+        return not (self.earlier and (read_plan(self.earlier) or "preset" not in self.options.fixed_settings))
 
     def _wants_plan(self) -> bool:
         is_chosen = bool(self.user_weights.weights or self.options.config) and not self.user_weights.continues_training
@@ -182,8 +182,10 @@ class Planner:
     def _read_earlier_plan(self) -> Plan | None:
         """Return the plan of a run that is repeated from its config file, or of `earlier`; else None."""
         options = self.options
-        if options.config is not None and options.user.repeats_run:
-            was_planned = options.given.get("preset") == AUTO_PRESET and AUTO_PRESET not in options.model_spec.presets
+        if options.config is not None and options.user_layers.repeats_run:
+            was_planned = (
+                options.fixed_settings.get("preset") == AUTO_PRESET and AUTO_PRESET not in options.model_spec.presets
+            )
             return _repeat_plan(options.config, self.chooses_weights) if was_planned else None
         return read_plan(self.earlier) if self.earlier and self._wants_plan() else None
 
@@ -194,20 +196,20 @@ class Planner:
         try:
             return compose(Plan())
         except ConfigError:
-            if self.options.given.get("train.method"):  # a method has its own network
+            if self.options.fixed_settings.get("train.method"):  # a method has its own network
                 raise
             for candidate in model.candidates:
                 network = {key: value for key, value in candidate.settings.items() if key.startswith("model.")}
-                if accepts_settings(model, {**network, **self.options.given}):
+                if accepts_settings(model, {**network, **self.options.fixed_settings}):
                     return compose(Plan((Choice("network", candidate.summary, network),)))
             raise
 
-    def _find_by_name(self, name: str) -> Found | None:
+    def _find_by_name(self, name: str) -> WeightsFile | None:
         return replace(self.options, weights=Path(name), source=None).find_weights()
 
     def _fetch_by_name(self, name: str) -> PlanAndWeights:
         if name not in self._fetched:
-            self._fetched[name] = self.options.fetch_found(self._find_by_name(name))
+            self._fetched[name] = self.options.fetch_located_weights(self._find_by_name(name))
         return self._fetched[name]
 
     def _try_fetching(self, name: str) -> dict[str, CheckpointError]:
@@ -221,7 +223,7 @@ class Planner:
 
     def _time_step(self, plan: Plan, cases: Sequence[Case], seconds: float) -> dict[str, float]:
         """Benchmark a plan for about ``seconds``. Return each cost as its maximum over the model and its relatives."""
-        from medvid.training.rehearsal import rehearse
+        from medvid.training.benchmark import benchmark_run
 
         options = self.options
         weights_by_name = {weights.name: weights for weights in options.model_spec.card.weights}
@@ -233,7 +235,7 @@ class Planner:
         for relative in self.relatives:
             requests.append(replace(options, model=relative.model, settings=[*options.settings, *relative.settings]))
         seconds_each = seconds / len(requests)
-        costs = [rehearse(request.compose(weights, plan), cases, seconds_each) for request in requests]
+        costs = [benchmark_run(request.compose(weights, plan), cases, seconds_each) for request in requests]
         # A network that fails in bfloat16, or runs out of memory, lacks some costs: then no plan may count on them.
         common_names = [name for name in costs[0] if all(name in model_costs for model_costs in costs)]
         return {name: max(model_costs[name] for model_costs in costs) for name in common_names}

@@ -1,12 +1,12 @@
 """Detect a run that would use bfloat16 on a CPU that only emulates it, which is slow."""
 
-from medvid.settings.origins import DEFAULT, Giver, read_origins
+from medvid.settings.origins import DEFAULT, OriginKind, read_origins
 from medvid.system.bfloat16 import has_bfloat16
-from medvid.training.start import RunSetup
+from medvid.training.run_setup import RunSetup
 from medvid_core.errors import ConfigError
 from medvid_core.runs.stored import StoredRun
 
-PRECISIONS = ("train.precision", "train.feature_precision")
+PRECISION_KEYS = ("train.precision", "train.feature_precision")
 """The settings that a run may change when it moves to another processor."""
 
 
@@ -17,14 +17,14 @@ def check_precision(setup: RunSetup) -> list[str]:
         ConfigError: a plan has chosen bfloat16 for another CPU.
     """
     device = setup.accelerator.device
-    keys = [key for key in PRECISIONS if setup.resolved.settings[key] == "bf16"]
+    keys = [key for key in PRECISION_KEYS if setup.resolved.settings[key] == "bf16"]
     if not keys or device.type != "cpu" or has_bfloat16(device):
         return []
     record = StoredRun(setup.directory).training_record if setup.resume_state else {}
     origins = read_origins(record) or setup.resolved.origins
     began_on_cpu = record.get("hardware", {}).get("device_type", "cpu") == "cpu"
     overrides = " ".join(f"{key}=no" for key in keys)
-    if began_on_cpu and any(origins.get(key, DEFAULT).giver is Giver.PLAN for key in keys):
+    if began_on_cpu and any(origins.get(key, DEFAULT).kind is OriginKind.PLAN for key in keys):
         raise ConfigError(
             f"This run was planned for a processor with bfloat16, and this one has none. Add {overrides} to the "
             "command to go on in float32. That takes longer than planned, and the result differs by rounding."

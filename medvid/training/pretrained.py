@@ -10,45 +10,45 @@ from torch import nn
 
 from medvid.fitting.session import Session
 from medvid.own.changes import get_changes, is_changed
-from medvid.own.network import OwnNetwork
-from medvid.own.specs import is_own
-from medvid.prediction.abilities import find_abilities
-from medvid.runs.cautions import answers_for
+from medvid.own.network import CustomNetwork
+from medvid.own.specs import is_custom_name
+from medvid.prediction.capabilities import detect_capabilities
+from medvid.runs.model_warnings import describe_prediction_unit
 from medvid.runs.weights import (
+    describe_weights_by_name,
     find_backbone_importer,
+    hash_weights,
     list_backbone_settings,
-    normalised_as,
-    weights_hash,
-    weights_named,
+    record_normalisation,
 )
 from medvid.settings.evaluation import StudyConfig
-from medvid.settings.origins import COMMAND_LINE, DEFAULT, Giver, Origin
+from medvid.settings.origins import COMMAND_LINE, DEFAULT, Origin, OriginKind
 from medvid.settings.resolved import ResolvedConfig
-from medvid.training.start import RunSetup
+from medvid.training.run_setup import RunSetup
 from medvid.training.transfer import TransferReport, are_outputs_equivalent, build_for_outputs, transfer_weights
 from medvid_core.errors import (
     CheckpointError,
     ConfigError,
-    few,
+    join_truncated,
 )
 from medvid_core.io import checkpoint
 from medvid_core.io.files import sha256
 from medvid_core.models.build import (
-    Base,
+    BaseWeights,
     build_model,
     derive_model,
-    describe,
+    get_model_info,
+    holds_base_model_weights,
     import_weights,
     load_model,
-    precedes_change,
-    stored_info,
+    read_model_info,
 )
-from medvid_core.models.info import OF_ANSWERS, ModelInfo
-from medvid_core.optional_methods import find_methods
+from medvid_core.models.info import INFERENCE_FLAG_FIELDS, ModelInfo
+from medvid_core.optional_methods import find_optional_methods
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import RANDOM
-from medvid_core.tasks import masks_of
-from medvid_core.weights import EXAMPLES, ImportReport, compare, load_strictly, read_state
+from medvid_core.tasks import find_mask_output
+from medvid_core.weights import MAX_EXAMPLE_KEYS, ImportReport, compare, load_strictly, read_state
 
 OWN_WEIGHTS = "those of your code"
 """The recorded origin of a user-defined network's weights: medvid cannot tell whether they are random or pretrained."""
@@ -59,28 +59,30 @@ def build_initial_network(setup: RunSetup, info: ModelInfo) -> tuple[nn.Module, 
     resolved = setup.resolved
     config = resolved.config
     torch.manual_seed(config.seed)
-    header = checkpoint.peek(setup.weights) if setup.weights else {}
+    header = checkpoint.read_header(setup.weights) if setup.weights else {}
     model, import_report = build_from_weights(info, setup.weights, setup.source)
-    if describe(model).clip != info.clip:  # the weights have set the normalisation that they were trained with
-        info = describe(model)
+    if get_model_info(model).clip != info.clip:  # the weights have set the normalisation that they were trained with
+        info = get_model_info(model)
         config.clip.mean = info.clip.mean
         config.clip.std = info.clip.std
-        resolved.origins.update(dict.fromkeys(("clip.mean", "clip.std"), Origin(Giver.WEIGHTS, (str(setup.weights),))))
+        resolved.origins.update(
+            dict.fromkeys(("clip.mean", "clip.std"), Origin(OriginKind.WEIGHTS, (str(setup.weights),)))
+        )
     origin = Path(setup.weights or str(info.config.get("weights") or "")).name
-    origin = origin or (OWN_WEIGHTS if is_own(info.name) else "")
+    origin = origin or (OWN_WEIGHTS if is_custom_name(info.name) else "")
     if not info.weights and origin not in ("", RANDOM):  # no model card describes them
-        info = dataclasses.replace(info, weights=weights_named(origin))
+        info = dataclasses.replace(info, weights=describe_weights_by_name(origin))
         model.medvid = info  # type: ignore[assignment]
     will_train = config.train.max_steps != 0 or must_refit(resolved, import_report)
     if will_train and setup.weights and header.get("model"):
-        stored = stored_info(setup.weights, header)
+        stored = read_model_info(setup.weights, header)
         if config.train.lesions is None and (lesions := _map_lesion_classes(info, stored)):
             info = _add_lesions(info, lesions)
             model.medvid = info  # type: ignore[assignment]
             if isinstance(import_report, TransferReport):
                 import_report = dataclasses.replace(import_report, lesions=stored.lesions)
     elif setup.weights and header.get("model"):
-        stored = stored_info(setup.weights, header)  # nothing is trained, so the model keeps its post-training fits
+        stored = read_model_info(setup.weights, header)  # nothing is trained, so the model keeps its post-training fits
         if stored.frames > 1 and info.config.get("temporal_stage") and not stored.config.get("temporal_stage"):
             raise ConfigError(
                 f"The network in {setup.weights} has learnt from clips of {stored.frames} frames, but a temporal "
@@ -102,9 +104,9 @@ def build_from_weights(
 
     Weights of a derived model's base are loaded into the base network, which is modified afterwards.
     """
-    is_changed_later = precedes_change(checkpoint.peek(weights) if weights else {}, info)
-    model = build_model(info.of_base if is_changed_later else info)
-    import_report = None if weights is None else start_from(model, weights, source)
+    is_changed_later = holds_base_model_weights(checkpoint.read_header(weights) if weights else {}, info)
+    model = build_model(info.base_info if is_changed_later else info)
+    import_report = None if weights is None else load_initial_weights(model, weights, source)
     if is_changed_later:
         model = derive_model(model, info)
     return model, import_report
@@ -112,8 +114,8 @@ def build_from_weights(
 
 def _map_lesion_classes(info: ModelInfo, stored: ModelInfo) -> tuple[str, ...]:
     """Return the stored model's lesion classes under their names in ``info``; none if the masks have other classes."""
-    masks = masks_of(info.outputs)
-    stored_masks = masks_of(stored.outputs)
+    masks = find_mask_output(info.outputs)
+    stored_masks = find_mask_output(stored.outputs)
     if not (masks and stored_masks and are_outputs_equivalent([masks], [stored_masks])):
         return ()
     return tuple(masks.classes[stored_masks.classes.index(name)] for name in stored_masks.lesions)
@@ -121,7 +123,7 @@ def _map_lesion_classes(info: ModelInfo, stored: ModelInfo) -> tuple[str, ...]:
 
 def _add_lesions(info: ModelInfo, lesions: tuple[str, ...]) -> ModelInfo:
     """Keep the lesion classes when fine-tuning. Its few patients may not suffice to detect them as lesions again."""
-    masks = masks_of(info.outputs)
+    masks = find_mask_output(info.outputs)
     assert masks is not None
     all_lesions = tuple(name for name in masks.classes if name in lesions or name in masks.lesions)
     marked = dataclasses.replace(masks, lesions=all_lesions)
@@ -131,7 +133,7 @@ def _add_lesions(info: ModelInfo, lesions: tuple[str, ...]) -> ModelInfo:
 def _inherit_fits(info: ModelInfo, stored: ModelInfo, resolved: ResolvedConfig) -> ModelInfo:
     """Return the description of a network that is not trained further, with the stored fits that still apply."""
     config = resolved.config
-    inherited_fields = {"pictures", "form", "alarms", "alarm_curves", *OF_ANSWERS}
+    inherited_fields = {"pictures", "form", "alarms", "alarm_curves", *INFERENCE_FLAG_FIELDS}
     outputs = info.outputs
     stored_classes = [(output.name, output.classes) for output in stored.outputs]
     if stored_classes == [(output.name, output.classes) for output in info.outputs]:
@@ -139,10 +141,10 @@ def _inherit_fits(info: ModelInfo, stored: ModelInfo, resolved: ResolvedConfig) 
         outputs = stored.outputs  # regression outputs keep their centre, their scale and their baseline
         if info.pooling and stored.pooling and config.study == StudyConfig():
             inherited_fields |= {"pooling", "calibration"}
-        elif answers_for(info.pooling) == answers_for(stored.pooling):
+        elif describe_prediction_unit(info.pooling) == describe_prediction_unit(stored.pooling):
             inherited_fields.add("calibration")
-    masks = masks_of(info.outputs)
-    stored_masks = masks_of(stored.outputs) if masks else None
+    masks = find_mask_output(info.outputs)
+    stored_masks = find_mask_output(stored.outputs) if masks else None
     if masks and stored_masks and are_outputs_equivalent([masks], [stored_masks]):
         stored_lesions = _map_lesion_classes(info, stored)
         is_set_by_user = config.train.lesions is not None or (config.train.lesion_threshold and not stored_lesions)
@@ -167,15 +169,15 @@ def must_refit(resolved: ResolvedConfig, import_report: ImportReport | None) -> 
     return isinstance(import_report, TransferReport) and (are_steps_planned or not import_report.is_complete)
 
 
-def start_from(model: nn.Module, weights: Path, source: str | None) -> ImportReport | None:
+def load_initial_weights(model: nn.Module, weights: Path, source: str | None) -> ImportReport | None:
     """Load initial weights into a network, adapting them to other classes if necessary. Return the import report."""
     if source is not None:
         return import_weights(model, weights, source)
-    if not (header := checkpoint.peek(weights)):
-        if is_own(describe(model).name):
+    if not (header := checkpoint.read_header(weights)):
+        if is_custom_name(get_model_info(model).name):
             return _load_plain_state(model, weights)
-        keys = few(list(read_state(weights)))
-        spec = describe(model).spec
+        keys = join_truncated(list(read_state(weights)))
+        spec = get_model_info(model).spec
         importers = ", ".join(spec.importers)
         source_hint = f", or say what it holds with --source KIND: {importers}" if importers else ""
         settings = list_backbone_settings(spec) if find_backbone_importer(spec) else []
@@ -189,9 +191,9 @@ def start_from(model: nn.Module, weights: Path, source: str | None) -> ImportRep
     tensors = read_weights(weights)
     trained = model  # the network with the stored outputs, into which the file is loaded
     if isinstance(header.get("model"), dict):
-        info = describe(model)
+        info = get_model_info(model)
         stored = ModelInfo.from_header(header)
-        normalised_as(model, stored.clip.mean, stored.clip.std)
+        record_normalisation(model, stored.clip.mean, stored.clip.std)
         if stored.spec is info.spec and not are_outputs_equivalent(info.outputs, stored.outputs):
             trained = build_for_outputs(info, stored.outputs)
     tensors = _reset_incompatible_temporal_stage(tensors, trained)
@@ -226,7 +228,7 @@ def _reset_incompatible_temporal_stage(tensors: dict[str, torch.Tensor], model: 
 def _load_plain_state(model: nn.Module, weights: Path) -> ImportReport:
     """Load a plain state dict into a user-defined network, ignoring wrappers such as DDP's on either side."""
     state = read_state(weights)
-    model = model.network if isinstance(model, OwnNetwork) else model
+    model = model.network if isinstance(model, CustomNetwork) else model
     model_keys = {stripped: key for key, stripped in _strip_wrappers(model.state_dict()).items()}
     renamed = {model_keys.get(stripped, key): state[key] for key, stripped in _strip_wrappers(state).items()}
     hint = "To take a part of them, call load_state_dict on that part in the function that builds your network."
@@ -244,20 +246,20 @@ def _strip_wrappers(keys: Iterable[str]) -> dict[str, str]:
 
 def _explain_mismatch(model: nn.Module, tensors: dict[str, torch.Tensor], error: RuntimeError) -> str:
     """Return advice on a model file that does not fit a network, to replace PyTorch's list of every key."""
-    importers = describe(model).spec.importers
+    importers = get_model_info(model).spec.importers
     if "encoder" in importers:
         return "its outputs or settings differ. To take only the encoder, add --source encoder"
     if not str(error).startswith("Error(s) in loading state_dict"):  # the network has its own explanation
         return str(error)
-    mismatches = compare(model, tensors, source="", dead={}).problems(EXAMPLES)
-    if is_own(describe(model).name):
+    mismatches = compare(model, tensors, source="", dead={}).problems(MAX_EXAMPLE_KEYS)
+    if is_custom_name(get_model_info(model).name):
         remedy = "Give the network that they were trained in, or leave out --weights."
         return "\n".join([f"its layers or outputs differ. {remedy}", *mismatches])
     remedy = "Leave out --model and the model.… settings, so that the file's apply."
     return "\n".join([f"its outputs or settings differ. {remedy}", *mismatches])
 
 
-def describe_frozen_base(setup: RunSetup, model: nn.Module, import_report: ImportReport | None) -> Base | None:
+def describe_frozen_base(setup: RunSetup, model: nn.Module, import_report: ImportReport | None) -> BaseWeights | None:
     """For ``train.save=trained``, describe the frozen weights that the model file omits, and the file that has them.
 
     Raises:
@@ -269,7 +271,7 @@ def describe_frozen_base(setup: RunSetup, model: nn.Module, import_report: Impor
     if setup.resolved.config.train.save == "all":
         return None
     if setup.resume_state is not None:
-        return Base.from_dict(StoredRun(setup.directory).training_record["base"])
+        return BaseWeights.from_dict(StoredRun(setup.directory).training_record["base"])
     owners = {name: model.get_submodule(name.rpartition(".")[0]) for name in find_frozen_parameters(model)}
     # A layer that a derived model has modified may have been initialised at random, so it cannot be omitted.
     frozen = {name for name, layer in owners.items() if not is_changed(layer)}
@@ -282,9 +284,9 @@ def describe_frozen_base(setup: RunSetup, model: nn.Module, import_report: Impor
     if missing := sorted({former_names.get(name, name) for name in frozen} - set(import_report.loaded)):
         raise ConfigError(
             f"train.save=trained would lose {len(missing)} frozen parameters that {weights} does not hold: "
-            f"{few(missing)}. Set train.save=all."
+            f"{join_truncated(missing)}. Set train.save=all."
         )
-    return Base(
+    return BaseWeights(
         file=weights.name,
         sha256=sha256(weights),
         source=source,
@@ -308,7 +310,7 @@ def describe_weights_file(weights: Path | None, source: str | None) -> dict[str,
 
 def find_frozen_parameters(network: nn.Module) -> dict[str, nn.Parameter]:
     """Return, by name, the parameters that neither the optimiser nor a layer's ``after_training`` changes."""
-    late_prefixes = tuple(f"{name}." for name in find_abilities(network).late_layers)
+    late_prefixes = tuple(f"{name}." for name in detect_capabilities(network).post_training_layers)
     parameters = network.named_parameters()
     return {
         name: parameter
@@ -317,18 +319,18 @@ def find_frozen_parameters(network: nn.Module) -> dict[str, nn.Parameter]:
     }
 
 
-def record_frozen_parts(session: Session) -> None:
+def record_initial_hashes(session: Session) -> None:
     """Record a hash of each child module's initial weights, if the network freezes and unfreezes them in phases."""
-    if find_methods(session.network).has_stages:
-        session.run.update(frozen_parts={name: weights_hash(child) for name, child in session.network.named_children()})
+    if find_optional_methods(session.network).has_step_hooks:
+        session.run.update(frozen_parts={name: hash_weights(child) for name, child in session.network.named_children()})
 
 
-def find_unchanged_parts(session: Session) -> dict[str, nn.Module]:
+def find_unchanged_modules(session: Session) -> dict[str, nn.Module]:
     """Return the child modules of the trained network that still have their initial weights, by name."""
     initial_hashes = session.run.record.get("frozen_parts", {})
     unchanged = {}
     for name, child in session.network.named_children():
         is_frozen = {parameter.requires_grad for parameter in child.parameters()} == {False}
-        if is_frozen and (name not in initial_hashes or initial_hashes[name] == weights_hash(child)):
+        if is_frozen and (name not in initial_hashes or initial_hashes[name] == hash_weights(child)):
             unchanged[name] = child
     return unchanged

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from medvid.fitting.session import Session
-from medvid.system.cards import is_experimental_enabled
+from medvid.system.current_gpu import is_experimental_enabled
 from medvid.system.gpu_errors import is_out_of_memory
 from medvid.system.graphs import CaptureError, Graph, allow_capture, warm_up
 from medvid.training.scaling.strategies import preserve_buffers
@@ -63,7 +63,7 @@ def replay_steps(session: Session, trainer: Trainer) -> Iterator[Trainer]:
     updates = UpdateReplay(micro_batches, report)
     try:
         # A graph would skip whatever a user-defined optimiser does in Python.
-        run_update = trainer.run_update if session.config.optimizer.is_own else updates
+        run_update = trainer.run_update if session.config.optimizer.is_custom else updates
         yield replace(trainer, run_micro_batch=micro_batches, run_update=run_update)
     finally:
         micro_batches.release()

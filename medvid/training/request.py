@@ -8,14 +8,14 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
-from medvid.own.specs import DISTRIBUTION, find_successor, get_object
+from medvid.own.specs import DISTRIBUTION, find_plugin_successor, get_registered_object
 from medvid.planning.authors import SpecialCandidate
 from medvid.settings.added import list_added_keys
-from medvid.settings.composition import can_be_planned, choose_model, compose
+from medvid.settings.composition import can_be_planned, choose_model, resolve_config
 from medvid.settings.launcher import check_launcher
-from medvid.settings.layers import EXCEPTIONS, UserLayers
-from medvid.settings.origins import COMMAND_LINE, Giver, read_origins
-from medvid.settings.parsing import as_word, read_config_file
+from medvid.settings.layers import SAFETY_OPT_OUTS, UserLayers
+from medvid.settings.origins import COMMAND_LINE, OriginKind, read_origins
+from medvid.settings.parsing import format_override, read_config_file
 from medvid.settings.plan import Plan
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import AUTO_PRESET
@@ -23,12 +23,12 @@ from medvid.training.default_loss import compose_for_outputs
 from medvid.training.weights import PlanAndWeights, add_clip_settings
 from medvid_core import plugins
 from medvid_core.config.model import convert_model_settings
-from medvid_core.errors import CheckpointError, ConfigError, quoted
-from medvid_core.runs.stored import StoredRun, for_run
+from medvid_core.errors import CheckpointError, ConfigError, shell_quote
+from medvid_core.runs.stored import StoredRun, advise_on_run_path
 from medvid_core.specs import ModelSpec, Settings, Weights
 
 if TYPE_CHECKING:
-    from medvid.hub.published import Found
+    from medvid.hub.published import WeightsFile
 
 _NON_ARCHITECTURE_KEYS = ("model.name", "model.scan_backend", "model.inputs")
 """Model settings that a user can give without turning off the planning of the network's size and weights."""
@@ -51,33 +51,33 @@ class TrainingRequest:
     print_config: bool = False
 
     @classmethod
-    def of(cls, arguments: object) -> Self:
+    def from_arguments(cls, arguments: object) -> Self:
         """Return the request in a command's parsed arguments; options that the command lacks keep their defaults."""
         names = [option.name for option in fields(cls)]
         return cls(**{name: getattr(arguments, name) for name in names if hasattr(arguments, name)})
 
     @cached_property
-    def user(self) -> UserLayers:
+    def user_layers(self) -> UserLayers:
         """The settings from the launcher, the config file and the ``key=value`` overrides, with their origins."""
         return UserLayers(self.settings, self.config)
 
     @property
     def model_spec(self) -> ModelSpec:
         """The spec of the requested model."""
-        return choose_model(plugins.registry(), self.model, self.user)
+        return choose_model(plugins.registry(), self.model, self.user_layers)
 
     @property
-    def given(self) -> Settings:
+    def fixed_settings(self) -> Settings:
         """The settings that a plan must respect: the user's, and the recipe of a derived model.
 
         Settings that a derived model has added are excluded: they affect a plan only through the time of a step.
         """
-        check_launcher(self.user.plain(), self.user.origin)
+        check_launcher(self.user_layers.to_dict(), self.user_layers.origin)
         model = self.model_spec
-        layers = copy.copy(self.user)
+        layers = copy.copy(self.user_layers)
         layers.add_derived_recipe(model)
         added_keys = list_added_keys(model)
-        values = {key: value for key, value in layers.plain().items() if key not in added_keys}
+        values = {key: value for key, value in layers.to_dict().items() if key not in added_keys}
         return convert_model_settings(model, values)
 
     def complete_from_weights(self) -> Self:
@@ -89,7 +89,7 @@ class TrainingRequest:
             return self
         from medvid.own.models import read_model_name
 
-        user_settings = self.user.plain()
+        user_settings = self.user_layers.to_dict()
         trained_model_name = read_model_name(self.weights) or None
         model = self.model or user_settings.get("model.name") or trained_model_name
         base = plugins.registry().get(ModelSpec, model).base if model and trained_model_name else ""
@@ -102,38 +102,38 @@ class TrainingRequest:
         )
         return replace(self, model=model, settings=[*inherited_overrides, *self.settings])
 
-    def find_weights(self) -> Found | None:
+    def find_weights(self) -> WeightsFile | None:
         """Locate ``--weights`` without downloading; None if not given. Raises a MedvidError if they do not exist."""
         if self.weights is None:
             if self.source:
                 raise ConfigError("--source names the kind of the --weights file; give both.")
             return None
         model = self.model_spec
-        from medvid.hub.published import find, find_backbone
+        from medvid.hub.published import find_backbone, find_weights
 
-        return find_backbone(model, find([model], self.weights, self.source), self.user.plain())
+        return find_backbone(model, find_weights([model], self.weights, self.source), self.user_layers.to_dict())
 
-    def describe_weights(self, located: Found | None) -> PlanAndWeights:
+    def describe_weights(self, located: WeightsFile | None) -> PlanAndWeights:
         """Describe weights from `find_weights`, whose file may not have been downloaded yet."""
         if located is None:
             return PlanAndWeights()
-        fixed_settings = self.given
-        if located.trained and located.listed and self.config is None and not fixed_settings.get("preset"):
-            settings = add_clip_settings(located.listed.settings, located.trained, fixed_settings)
+        fixed_settings = self.fixed_settings
+        if located.trained_model and located.description and self.config is None and not fixed_settings.get("preset"):
+            settings = add_clip_settings(located.description.settings, located.trained_model, fixed_settings)
             return PlanAndWeights(
-                located.path, None, replace(located.listed, settings=settings), continues_training=True
+                located.path, None, replace(located.description, settings=settings), continues_training=True
             )
-        return PlanAndWeights(located.path, located.source, located.listed)
+        return PlanAndWeights(located.path, located.source, located.description)
 
-    def initial_weights(self) -> PlanAndWeights:
+    def fetch_initial_weights(self) -> PlanAndWeights:
         """Locate ``--weights`` and, unless the settings are only printed, download them. The result has no plan.
 
         Raises:
             MedvidError: the weights cannot be found, read or downloaded.
         """
-        return self.fetch_found(self.find_weights())
+        return self.fetch_located_weights(self.find_weights())
 
-    def fetch_found(self, located: Found | None) -> PlanAndWeights:
+    def fetch_located_weights(self, located: WeightsFile | None) -> PlanAndWeights:
         """Describe weights from `find_weights`, and download them unless the settings are only printed."""
         described = self.describe_weights(located)
         if located and not self.print_config:
@@ -146,10 +146,10 @@ class TrainingRequest:
         Raises:
             CheckpointError: the download has failed.
         """
-        from medvid.hub.published import Found
-        from medvid_core.weights import downloads
+        from medvid.hub.published import WeightsFile
+        from medvid_core.weights import get_download_folder
 
-        return Found(downloads() / weights.file, weights.source, weights, named=True).fetch(self.yes)
+        return WeightsFile(get_download_folder() / weights.file, weights.source, weights, is_named=True).fetch(self.yes)
 
     def try_fetching(self, all_weights: Iterable[Weights]) -> dict[str, CheckpointError]:
         """Call `fetch` for each of these, and return the errors by name."""
@@ -167,7 +167,7 @@ class TrainingRequest:
         They are with ``preset=auto``, and by default if data are given, but no architecture, weights or config file.
         """
         model = self.model_spec
-        fixed_settings = self.given
+        fixed_settings = self.fixed_settings
         if not can_be_planned(model):
             return False
         if fixed_settings.get("preset") or fixed_settings.get("train.method"):
@@ -178,7 +178,7 @@ class TrainingRequest:
             if isinstance(candidate, SpecialCandidate)
             for key in candidate.selected_by
         }
-        user_keys = fixed_settings.keys() & self.user.values.keys()  # a derived model is planned like its base
+        user_keys = fixed_settings.keys() & self.user_layers.values.keys()  # a derived model is planned like its base
         sets_architecture = any(
             key.startswith("model.") for key in user_keys - {*_NON_ARCHITECTURE_KEYS, *selector_keys}
         )
@@ -193,7 +193,7 @@ class TrainingRequest:
     def compose(self, weights: Weights | None, plan: Plan | None, command: str = "") -> ResolvedConfig:
         """Return all settings of a run that has these weights and this plan; see `medvid.settings.composition`."""
         user_input = (self.model, self.data, self.settings, self.config)
-        return compose_for_outputs(partial(compose, plugins.registry(), *user_input, weights, plan, command))
+        return compose_for_outputs(partial(resolve_config, plugins.registry(), *user_input, weights, plan, command))
 
     def compose_resumed(self, run: Path) -> ResolvedConfig:
         """Return the stored settings of a stopped run, with the few overrides that are allowed when resuming."""
@@ -205,17 +205,19 @@ class TrainingRequest:
                 "A resumed run uses its own settings. Give --resume alone, or with --data, --device, cache=DIR, "
                 "train.cache_gb=N, train.workers=N, train.unlabelled_data=DIR, train.precision=no or "
                 "train.feature_precision=no. To train its model longer, start a new run: "
-                f"medvid-run --weights {quoted(run)} train.epochs=N"
+                f"medvid-run --weights {shell_quote(run)} train.epochs=N"
             )
         if not (config_file := run / StoredRun.CONFIG).is_file():
-            raise ConfigError(f"There is no {config_file}. {for_run(run)}")
+            raise ConfigError(f"There is no {config_file}. {advise_on_run_path(run)}")
         name = StoredRun(run).training_record.get("model", {}).get("name", "")
-        if name.startswith(DISTRIBUTION) and not find_successor(name):
-            get_object("model", name)  # raises unless the program that defines this model has registered it again
+        if name.startswith(DISTRIBUTION) and not find_plugin_successor(name):
+            get_registered_object(
+                "model", name
+            )  # raises unless the program that defines this model has registered it again
         # data that have moved are the same data set, whatever else might read the folder
-        root_override = [as_word("dataset.root", self.data)] if self.data else []
+        root_override = [format_override("dataset.root", self.data)] if self.data else []
         overrides = [*self.settings, *root_override]
-        return compose(plugins.registry(), overrides=overrides, config_file=config_file, is_resumed=True)
+        return resolve_config(plugins.registry(), overrides=overrides, config_file=config_file, is_resumed=True)
 
 
 def list_data_settings(run: Path, data: str | None, user_settings: Settings) -> list[str]:
@@ -243,13 +245,13 @@ def list_data_settings(run: Path, data: str | None, user_settings: Settings) -> 
         inherited_keys.append("train.method")
     origins = read_origins(earlier_run.record)
     overridden_sections = {key.partition(".")[0] for key in user_settings}
-    inherited_keys = [key for key in inherited_keys if key not in EXCEPTIONS or origins.get(key) == COMMAND_LINE]
+    inherited_keys = [key for key in inherited_keys if key not in SAFETY_OPT_OUTS or origins.get(key) == COMMAND_LINE]
     explicit_keys = {
-        key for key, origin in origins.items() if origin.giver in (Giver.COMMAND_LINE, Giver.DERIVED_MODEL)
+        key for key, origin in origins.items() if origin.kind in (OriginKind.COMMAND_LINE, OriginKind.DERIVED_MODEL)
     }
     if "train.lesions" in explicit_keys and "train.lesions" not in user_settings:
         inherited_keys.append("train.lesions")
     for section in {"loss", "metrics", "augment"} - overridden_sections:
         inherited_keys += [key for key in stored_settings if key.partition(".")[0] == section and key in explicit_keys]
     # A transform is a Python object, which the caller passes again.
-    return [as_word(key, stored_settings[key]) for key in inherited_keys if key != "augment.transform"]
+    return [format_override(key, stored_settings[key]) for key in inherited_keys if key != "augment.transform"]

@@ -11,33 +11,33 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from medvid.evaluation.alarms import own_alarms
+from medvid.evaluation.alarms import describe_in_sample_thresholds
 from medvid.evaluation.analysis.finished import read_settings
 from medvid.evaluation.staleness import list_changed_scoring
 from medvid.fitting.session import Session
 from medvid.fitting.thresholds import choose_thresholds
 from medvid.formatting import as_float
 from medvid.reports.overlay import FOLDER as OVERLAYS
-from medvid.runs.records import IS_SCORING, VALIDATED_WITH, forget_after, read_validation_metric
+from medvid.runs.records import IS_SCORING, VALIDATED_WITH, read_validation_metric, truncate_log
 from medvid.settings.evaluation import VALIDATION_KEYS
-from medvid.settings.parsing import quoted_setting
+from medvid.settings.parsing import quote_setting
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.stored import format_config
 from medvid.system.devices import choose_backends
+from medvid.training.begin import describe_dataset, describe_metrics, update_metric_fingerprints
 from medvid.training.checkpoint import shrink_checkpoints_when_done
 from medvid.training.cohort import load_cohort, prepare_cohort
 from medvid.training.feeding.folder import open_output_cache
 from medvid.training.finish import FinalScores, FittedModel, choose_scored_cases, evaluate, write_report
-from medvid.training.first_record import describe_dataset, describe_metrics, update_metric_fingerprints
 from medvid.training.followed_method import record_scoring_of_method
 from medvid.training.optimizer import freeze
 from medvid.training.outcome import reserve_run
+from medvid.training.run_setup import RunSetup
 from medvid.training.setup import assemble_session, build_learner
-from medvid.training.start import RunSetup
 from medvid.training.weights import PlanAndWeights
 from medvid_core.errors import StoppedError
 from medvid_core.io.files import write_text
-from medvid_core.models.build import describe, load_model
+from medvid_core.models.build import get_model_info, load_model
 from medvid_core.plugins import Observers
 from medvid_core.runs.record import Run
 from medvid_core.runs.stored import StoredRun
@@ -139,7 +139,7 @@ def _record_scoring(session: Session) -> None:
 def _describe_other_validation(validated_with: Mapping[str, Any], settings: Mapping[str, Any]) -> str:
     """Return a note if the scoring settings differ from those that validation used; else an empty string."""
     overrides = [
-        quoted_setting(key, validated_with[key]) for key in VALIDATION_KEYS if validated_with[key] != settings[key]
+        quote_setting(key, validated_with[key]) for key in VALIDATION_KEYS if validated_with[key] != settings[key]
     ]
     return f"validation used {' '.join(overrides)}, and what it has chosen or fitted stays" if overrides else ""
 
@@ -149,9 +149,9 @@ def _complete_model(session: Session) -> None:
 
     Such a metric would otherwise choose its thresholds on the test cases.
     """
-    info = describe(session.network)
+    info = get_model_info(session.network)
     alarms = info.alarms or session.run.record.get("alarm_thresholds") or {}
-    if own_alarms(session.scorer.metrics, session.scorer.others, alarms, session.reported_split):
+    if describe_in_sample_thresholds(session.scorer.metrics, session.scorer.others, alarms, session.reported_split):
         new_thresholds = choose_thresholds(session, session.network, {}, "alarm thresholds")["alarms"]
         alarms = {**alarms, **{name: {**levels, **alarms.get(name, {})} for name, levels in new_thresholds.items()}}
     session.network.medvid = replace(info, overlap=session.config.clip.overlap, alarms=alarms)  # type: ignore[assignment]
@@ -165,7 +165,7 @@ def _replace_results(fitted: FittedModel, results: FinalScores, is_main: bool) -
     stored_record = run.stored.training_record
     training_entries = {key: stored_record[key] for key in ("peak_memory_mib",) if key in stored_record}
     run.update(**training_entries, **{IS_SCORING: True})
-    forget_after(run, session.state.step)
+    truncate_log(run, session.state.step)
     run.log(kind="result", split=session.reported_split, step=session.state.step, **results.summary)
     if is_main:
         write_text(run.directory / StoredRun.CONFIG, format_config(session.config))

@@ -13,24 +13,24 @@ from pathlib import Path
 
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.identity import restore_listed_groups
-from medvid.cohort.index import scan_unknown_contents
-from medvid.cohort.memory import SYNTHETIC, Memory
-from medvid.cohort.parts import Data
+from medvid.cohort.index import scan_contents_cached
+from medvid.cohort.memory import SYNTHETIC, CaseMemory
 from medvid.cohort.pseudonyms import key_fingerprint
-from medvid.evaluation.staleness import READER_CHANGED, CurrentData, Inputs, check_result
+from medvid.cohort.split_data import SplitData
+from medvid.evaluation.staleness import READER_CHANGED, CurrentData, ResultInputs, check_result
 from medvid.runs.records import read_identities, read_omitted, read_unlabelled, require_resumable
 from medvid.runs.weights import suggest_weights_option
 from medvid.settings.resolved import ResolvedConfig
-from medvid.system.sharing import collector_paused
+from medvid.system.sharing import pause_gc
 from medvid_core.data.cases import Array, Case, Index, Source
 from medvid_core.data.sampling import ClipItem
-from medvid_core.errors import DataError, few
+from medvid_core.errors import DataError, join_truncated
 from medvid_core.io import checkpoint
-from medvid_core.models.info import OF_ANSWERS, ModelInfo, outputs_from, read_record
-from medvid_core.models.training_videos import VideoForm
+from medvid_core.models.info import INFERENCE_FLAG_FIELDS, ModelInfo, read_record, restore_outputs
+from medvid_core.models.training_videos import TrainingStatistics
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import RANDOM
-from medvid_core.tasks import masks_of
+from medvid_core.tasks import find_mask_output
 
 
 @dataclass(frozen=True)
@@ -44,7 +44,7 @@ class ResumeState:
         damaged: the ids of cases that could not be read since.
         memory: the salted hashes and clip counts by which it recognises its cases; None for runs of early releases.
         fingerprint: a hash of all cases and their annotation; empty if it was not recorded.
-        omitted: the ids of cases that the run does not use, to save time; see `Data`.
+        omitted: the ids of cases that the run does not use, to save time; see `SplitData`.
         has_finished: whether the run had ended, so that it is only scored again.
     """
 
@@ -52,13 +52,13 @@ class ResumeState:
     split_ids: Mapping[str, Sequence[str]]
     excluded_ids: frozenset[str]
     damaged: frozenset[str]
-    memory: Memory | None
+    memory: CaseMemory | None
     fingerprint: str
     omitted: frozenset[str] = frozenset()
     has_finished: bool = False
 
     @classmethod
-    @collector_paused()
+    @pause_gc()
     def read(cls, directory: Path) -> ResumeState:
         """Read the record of a run.
 
@@ -74,7 +74,7 @@ class ResumeState:
             run.splits,
             frozenset((*dataset.get("skipped", ()), *dataset.get("shared", ()))),
             frozenset(record.get("damaged", ())),
-            Memory.from_dict(identities) if identities else None,
+            CaseMemory.from_dict(identities) if identities else None,
             dataset.get("fingerprint", ""),
             read_omitted(run),
             has_finished=record.get("status") == "done",
@@ -83,11 +83,11 @@ class ResumeState:
     def check_unchanged(self, resolved: ResolvedConfig, index: Index) -> None:
         """Raise an error, as `check_result` does, if the data or the code have changed since the run began."""
         outputs = resolved.outputs(index.outputs)
-        if masks_of(outputs) is not None:
-            scan_unknown_contents(index.cases, outputs, resolved.config.data_root)  # the processes share this work
+        if find_mask_output(outputs) is not None:
+            scan_contents_cached(index.cases, outputs, resolved.config.data_root)  # the processes share this work
         advice = advise_new_run(self.directory)
         data = CurrentData(index, outputs)
-        check_result(self.directory, Inputs(composed=resolved, data=data, is_resumed=True, advice=advice))
+        check_result(self.directory, ResultInputs(composed=resolved, data=data, is_resumed=True, advice=advice))
 
     def restore_model_info(self, info: ModelInfo) -> ModelInfo:
         """Return the model's description as it was when the run began, with the same standardisation of targets."""
@@ -95,13 +95,13 @@ class ResumeState:
         dataset_entry = record.get("dataset") or {}
         if "outputs" not in dataset_entry:
             return info
-        outputs = outputs_from(dataset_entry["outputs"])
-        if record.get("inherits") and (header := checkpoint.peek(self.directory / StoredRun.BEST)):
+        outputs = restore_outputs(dataset_entry["outputs"])
+        if record.get("inherits") and (header := checkpoint.read_header(self.directory / StoredRun.BEST)):
             return ModelInfo.from_header(header)  # it holds the fits that were inherited from the initial weights
         weights = record.get("weights") or {}
         weights = {} if weights.get("name") == RANDOM else weights
-        info = dataclasses.replace(info, **{name: record.get(name, False) for name in OF_ANSWERS})
-        form = read_record(VideoForm, record.get("form", {}))
+        info = dataclasses.replace(info, **{name: record.get(name, False) for name in INFERENCE_FLAG_FIELDS})
+        form = read_record(TrainingStatistics, record.get("form", {}))
         return dataclasses.replace(info, outputs=outputs, weights=weights, form=form)
 
     @property
@@ -113,7 +113,7 @@ class ResumeState:
         """Give the run's recordings the ids that they had when it began, if a new pseudonym key has changed these."""
         if self.memory is None or not self._has_other_key:
             return index
-        former_ids = self.memory.former_ids([*index.cases, *index.unlabelled])
+        former_ids = self.memory.find_former_ids([*index.cases, *index.unlabelled])
 
         def rename(cases: Sequence[Case]) -> tuple[Case, ...]:
             return tuple(
@@ -146,8 +146,8 @@ class ResumeState:
         manual_index = dataclasses.replace(index, cases=cases)
         return manual_index if fingerprint(manual_index) == self.fingerprint else index
 
-    @collector_paused()
-    def restore_data(self, data: Data) -> tuple[Data, list[str]]:
+    @pause_gc()
+    def restore_data(self, data: SplitData) -> tuple[SplitData, list[str]]:
         """Return the data with a placeholder for every missing training case, and notes on what has changed.
 
         A placeholder adds nothing to the loss, and keeps the order of all other clips the same.
@@ -165,7 +165,7 @@ class ResumeState:
         if self.memory is None:
             if missing_ids:
                 raise DataError(
-                    f"{len(missing_ids)} case(s) of {self.directory} are gone: {few(missing_ids)}. "
+                    f"{len(missing_ids)} case(s) of {self.directory} are gone: {join_truncated(missing_ids)}. "
                     f"{advise_new_run(self.directory)}"
                 )
             return data, []
@@ -179,10 +179,12 @@ class ResumeState:
         if missing_ids:
             notes.append(
                 f"{len(missing_ids)} case(s) of the run are gone, and the run continues without them: "
-                f"{few(missing_ids)}"
+                f"{join_truncated(missing_ids)}"
             )
         if new_ids:
-            notes.append(f"{len(new_ids)} case(s) came after the run began and are in no part of it: {few(new_ids)}")
+            notes.append(
+                f"{len(new_ids)} case(s) came after the run began and are in no part of it: {join_truncated(new_ids)}"
+            )
         has_same_cases = not missing_ids and not new_ids and self.excluded_ids.isdisjoint(present_ids)
         data = dataclasses.replace(data, fingerprint=fingerprint(data.index))
         if has_same_cases and self.fingerprint not in ("", data.fingerprint):
@@ -192,8 +194,8 @@ class ResumeState:
             training_patients = {case.group_id for case in data.splits["train"]}
             if leaked := [case.case_id for case in data.splits.get("test", ()) if case.group_id in training_patients]:
                 notes.append(
-                    f"the patients of {len(leaked)} test case(s) are also in training: {few(leaked)}. The result will "
-                    "be too optimistic; a new run keeps them apart"
+                    f"the patients of {len(leaked)} test case(s) are also in training: {join_truncated(leaked)}. "
+                    "The result will be too optimistic; a new run keeps them apart"
                 )
         absent_clip_counts = {
             name: self.memory.cases[name].clips for name in self.split_ids["train"] if name not in available
@@ -206,9 +208,11 @@ class ResumeState:
                 training.append(available[name])
             else:
                 training.append(_make_placeholder(name, groups.get(patient, patient)))
-        return dataclasses.replace(data, splits={**data.splits, "train": training}, absent=absent_clip_counts), notes
+        return dataclasses.replace(
+            data, splits={**data.splits, "train": training}, missing_clip_counts=absent_clip_counts
+        ), notes
 
-    def restore_unlabelled(self, data: Data) -> Data:
+    def restore_unlabelled(self, data: SplitData) -> SplitData:
         """Return the data with the run's unlabelled videos, in its order. A missing one is reported when sampled.
 
         Raises:
@@ -216,10 +220,13 @@ class ResumeState:
         """
         if not self.split_ids:
             return data
-        if self.memory and (changed := self.memory.changed(data.unlabelled)):
-            problem = f"{len(changed)} unlabelled video(s) of {self.directory} hold other recordings: {few(changed)}"
+        if self.memory and (changed := self.memory.find_changed_ids(data.unlabelled)):
+            problem = (
+                f"{len(changed)} unlabelled video(s) of {self.directory} hold other recordings: "
+                f"{join_truncated(changed)}"
+            )
             raise DataError(f"{problem}. {advise_new_run(self.directory)}")
-        former_ids = self.memory.former_ids(data.unlabelled) if self.memory else {}  # pseudonyms may have changed
+        former_ids = self.memory.find_former_ids(data.unlabelled) if self.memory else {}  # pseudonyms may have changed
         available = {former_ids.get(case.case_id, case.case_id): case for case in data.unlabelled}
         names = read_unlabelled(StoredRun(self.directory))
         unlabelled = [available.get(name) or _make_placeholder(name, name) for name in names]
@@ -236,7 +243,7 @@ class ResumeState:
         if changed_ids := [name for name, stored in stored_cases.items() if stored.clips != clip_counts[name]]:
             raise DataError(
                 f"The annotation of {len(changed_ids)} case(s) of {self.directory} has changed, and so would their "
-                f"clips: {few(changed_ids)}. {advise_new_run(self.directory)} {READER_CHANGED}"
+                f"clips: {join_truncated(changed_ids)}. {advise_new_run(self.directory)} {READER_CHANGED}"
             )
 
 

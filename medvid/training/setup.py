@@ -9,21 +9,21 @@ from torch import nn
 
 from medvid.cohort.index import open_data
 from medvid.evaluation.metric_choice import build_metrics, list_run_metrics
-from medvid.evaluation.pointing import pointing_of
+from medvid.evaluation.prompting import load_prompt_module
 from medvid.evaluation.scorer import Scorer
 from medvid.fitting.session import Session
 from medvid.media.fan import check_fans
-from medvid.media.thinning import thin_videos
-from medvid.own.changes import refuse_idle_change
+from medvid.media.subsampling import subsample_videos
+from medvid.own.changes import require_modified_network
 from medvid.own.copying import copy_module
-from medvid.own.heads import needs_trial, require_trained_heads
-from medvid.own.loss_sum import copy_loss, list_functions
+from medvid.own.heads import needs_head_check, require_trained_heads
+from medvid.own.loss_sum import copy_loss, list_function_losses
 from medvid.own.optimizers import check_optimizer
-from medvid.own.sketches import isolate
-from medvid.own.specs import get_object
+from medvid.own.sketches import isolate_computation
+from medvid.own.specs import get_registered_object
 from medvid.own.transforms import check_transform
-from medvid.prediction.abilities import find_abilities
 from medvid.prediction.adapting.reading import harmonise_all
+from medvid.prediction.capabilities import detect_capabilities
 from medvid.settings.compatibility import require_tasks
 from medvid.settings.loss_terms import is_sum, require_matching_outputs
 from medvid.settings.resolved import ResolvedConfig
@@ -31,15 +31,15 @@ from medvid.settings.run import RunConfig
 from medvid.system import devices
 from medvid.training.cohort import Cohort
 from medvid.training.epoch import plan_batches
-from medvid.training.inputs import limit_windows, list_epoch_items, model_info
-from medvid.training.loss_module import place_loss
+from medvid.training.inputs import build_model_info, limit_windows, list_epoch_items
+from medvid.training.loss_module import prepare_loss_module
 from medvid.training.optimizer import build_optimizer, freeze
 from medvid.training.pretrained import build_initial_network, describe_frozen_base
-from medvid.training.start import RunSetup
+from medvid.training.run_setup import RunSetup
 from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import ConfigError, did_you_mean
 from medvid_core.losses.base import Loss, build_loss
-from medvid_core.models.build import Base, build_model
+from medvid_core.models.build import BaseWeights, build_model
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import registry
 from medvid_core.runs.record import Run
@@ -51,13 +51,13 @@ def check_data(resolved: ResolvedConfig) -> ModelInfo:
     """Check settings against data, so that errors do not appear hours into a run. Return the model's description.
 
     Raises:
-        MedvidError: see `open_data` and `model_info`. DataError: a fan mask does not fit its video.
+        MedvidError: see `open_data` and `build_model_info`. DataError: a fan mask does not fit its video.
     """
     data = open_data(resolved)
     check_fans([case for cases in data.splits.values() for case in cases], resolved.config.clip.fan_crop)
-    info = model_info(resolved, data.index.outputs, data.splits["train"])
+    info = build_model_info(resolved, data.index.outputs, data.splits["train"])
     _require_compatible_loss(resolved, info)
-    refuse_idle_change(build_model(info), resolved.model)  # building it also reveals missing dependencies
+    require_modified_network(build_model(info), resolved.model)  # building it also reveals missing dependencies
     _try_optimizer_and_transform(resolved.config, info)
     return info
 
@@ -65,9 +65,9 @@ def check_data(resolved: ResolvedConfig) -> ModelInfo:
 def _try_optimizer_and_transform(config: RunConfig, info: ModelInfo) -> None:
     """Run a user-defined optimiser and transform on dummy inputs, and raise an error if they fail."""
     check_transform(config.augment.transform, info)
-    if config.optimizer.is_own:
+    if config.optimizer.is_custom:
         device = devices.create_accelerator(config.train.precision).device  # some optimisers need a GPU
-        check_optimizer(get_object("optimizer", config.optimizer.name), device)
+        check_optimizer(get_registered_object("optimizer", config.optimizer.name), device)
 
 
 def _require_compatible_loss(resolved: ResolvedConfig, info: ModelInfo) -> None:
@@ -79,8 +79,8 @@ def _require_compatible_loss(resolved: ResolvedConfig, info: ModelInfo) -> None:
 
 def require_trained_heads_early(resolved: ResolvedConfig, info: ModelInfo) -> None:
     """Call `require_trained_heads` before a run begins. The run's initial weights must cover at most an encoder."""
-    if needs_trial(resolved, info.outputs):
-        with isolate():
+    if needs_head_check(resolved, info.outputs):
+        with isolate_computation():
             network = build_model(info)
             freeze(network, resolved.model, resolved.config.train.trainable)
             loss = build_loss(resolved.loss, resolved.config.loss.config, info.outputs)
@@ -95,7 +95,7 @@ class Learner:
     info: ModelInfo
     clips: ClipPlan
     import_report: ImportReport | None
-    base: Base | None
+    base: BaseWeights | None
     backend: dict[str, Any] | None
     average: nn.Module | None
     optimizer: torch.optim.Optimizer
@@ -116,14 +116,14 @@ def build_learner(setup: RunSetup, cohort: Cohort, is_trial: bool = False) -> Le
     cases = () if is_trial else cohort.data.index.cases
     network, info, import_report = build_initial_network(setup, cohort.info)
     if not is_trial:  # a plan may time networks that it does not choose
-        refuse_idle_change(network, resolved.model)
+        require_modified_network(network, resolved.model)
         _try_optimizer_and_transform(config, info)
     layers = [name for name, _ in network.named_modules()]
     if (feature_layer := config.study.features) not in layers:
         raise ConfigError(
             f"study.features={feature_layer}: the model has no such layer.{did_you_mean(feature_layer, layers)}"
         )
-    if find_abilities(network).revises_answers and config.clip.blend != "mean":
+    if detect_capabilities(network).revises_predictions and config.clip.blend != "mean":
         raise ConfigError("This network follows whole recordings, and has no windows to centre. Set clip.blend=mean.")
     freeze(network, resolved.model, config.train.trainable)
     _require_compatible_loss(resolved, info)
@@ -134,9 +134,9 @@ def build_learner(setup: RunSetup, cohort: Cohort, is_trial: bool = False) -> Le
         config=limit_windows(clips.config, config.train),
     )
     loss = build_loss(resolved.loss, config.loss.config, info.outputs)
-    if is_trial and list_functions(loss):
+    if is_trial and list_function_losses(loss):
         loss = copy_loss(loss)
-    loss_module = place_loss(loss, accelerator, config, is_shared=not is_trial)
+    loss_module = prepare_loss_module(loss, accelerator, config, is_shared=not is_trial)
     # The learning rate factors of a method's short schedule may name layers that the user has removed.
     optional_prefixes = resolved.method.short.settings.get("optimizer.lr_scale", ()) if resolved.method else ()
     is_selection = config.train.trainable != "all"
@@ -162,7 +162,7 @@ def build_learner(setup: RunSetup, cohort: Cohort, is_trial: bool = False) -> Le
             dataclasses.replace(clips, spec=info.clip),
             accelerator.device,
             config.evaluate,
-            pointing_of(resolved.model, config.evaluate),
+            load_prompt_module(resolved.model, config.evaluate),
             watch=setup.progress.frames,
         ),
     )
@@ -172,7 +172,7 @@ def assemble_session(setup: RunSetup, cohort: Cohort, learner: Learner) -> Sessi
     """Return a session with preliminary batches: not yet sharded among processes, and of minimal size for ``auto``."""
     config = setup.resolved.config
     cases = cohort.data.splits["train"]
-    items = list_epoch_items(setup.resolved, cases, learner.info, cohort.data.absent, cohort.data.omitted)
+    items = list_epoch_items(setup.resolved, cases, learner.info, cohort.data.missing_clip_counts, cohort.data.omitted)
     if setup.resume_state is not None:
         setup.resume_state.check_items(items, cases)
     min_batch_size = setup.accelerator.num_processes * config.train.accumulate
@@ -196,7 +196,7 @@ def assemble_session(setup: RunSetup, cohort: Cohort, learner: Learner) -> Sessi
         composed=setup.resolved,
         registry=registry(),
         data=cohort.data,
-        training_cases=thin_videos(learner.info, harmonise_all(learner.info, cases)),
+        training_cases=subsample_videos(learner.info, harmonise_all(learner.info, cases)),
         items=items,
         batches=plan_batches(config, cases, items, batch_size),
         prepared=cohort.prepared,

@@ -9,11 +9,11 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from medvid.cohort.training_clips import choose_worker_count
-from medvid.evaluation.scorer import without_further_metrics
+from medvid.evaluation.scorer import drop_extra_metrics
 from medvid.fitting.session import Session
-from medvid.media.thinning import thin_videos
-from medvid.own.divergence import LossWatch, advise_on_divergence
-from medvid.own.loss_sum import list_functions
+from medvid.media.subsampling import subsample_videos
+from medvid.own.divergence import LossMonitor, advise_on_divergence
+from medvid.own.loss_sum import list_function_losses
 from medvid.own.network import copy_scheduled_attributes
 from medvid.own.optimizers import pack_state
 from medvid.reports.live import LiveReport
@@ -25,17 +25,17 @@ from medvid.training.criterion import count_failures
 from medvid.training.dividing import BatchDivider
 from medvid.training.feeding.folder import open_frame_caches
 from medvid.training.loss_module import MarginalLoss
-from medvid.training.optimizer import learning_rate
+from medvid.training.optimizer import compute_learning_rate
 from medvid.training.pace import watch_pace
+from medvid.training.run_setup import RunSetup
 from medvid.training.scaling.strategies import DataParallel
 from medvid.training.scaling.whole_batch import WholeBatchLoss
-from medvid.training.start import RunSetup
 from medvid.training.teaching.teacher import MeanTeacher
 from medvid.training.trial import RebuildCheck
 from medvid_core.data.loader import ClipPlan
-from medvid_core.data.sampling import steps_per_epoch
+from medvid_core.data.sampling import count_steps_per_epoch
 from medvid_core.losses.base import Loss, segmentation_output
-from medvid_core.optional_methods import find_methods
+from medvid_core.optional_methods import find_optional_methods
 from medvid_core.plugins import Observers, registry
 from medvid_core.specs import TrackerSpec, resolve
 from medvid_core.training.method import TrainingMethod
@@ -77,7 +77,7 @@ def build_single_process_trainer(session: Session, method: TrainingMethod) -> Tr
     dataset = session.build_dataset()
     # Clips travel as uint8 and are normalised on the device, unless a preprocessor needs them normalised earlier.
     dataset.compact = not dataset.clips.has_preprocessors
-    epoch_steps = steps_per_epoch(batches.items, batches.batch_size)
+    epoch_steps = count_steps_per_epoch(batches.items, batches.batch_size)
     return Trainer(
         accelerator=session.accelerator,
         run=session.run,
@@ -95,12 +95,12 @@ def build_single_process_trainer(session: Session, method: TrainingMethod) -> Tr
         loss_name=config.loss.name,
         optimizer=session.optimizer,
         clip_norm=config.optimizer.clip_norm,
-        learning_rate=lambda step: learning_rate(
+        learning_rate=lambda step: compute_learning_rate(
             step, batches.last_step, epoch_steps, config.optimizer, config.schedule
         ),
         strategy=Strategy(session.accelerator),
         validation_cases=(),
-        scorer=without_further_metrics(session.scorer, config.metrics),
+        scorer=drop_extra_metrics(session.scorer, config.metrics),
         higher_is_better=session.higher_is_better(session.scorer.metrics[0].name),
         observers=Observers(session.registry, enabled=False),
         method=method,
@@ -129,7 +129,7 @@ def build_trainer(
     builtin_observers = {"medvid:pace": pace, "medvid:report": report}
     active_observers = {name: observer for name, observer in builtin_observers.items() if observer}
     observers = {**trackers, **active_observers, "medvid:callbacks": callbacks}
-    scorer = without_further_metrics(session.scorer, session.config.metrics)
+    scorer = drop_extra_metrics(session.scorer, session.config.metrics)
     first_metric, *other_metrics = scorer.metrics
     metrics = (count_failures(first_metric, base_trainer.higher_is_better), *other_metrics)
     on_masks = report.cases.keep_frame if report else scorer.on_masks
@@ -137,7 +137,7 @@ def build_trainer(
     loss = _allow_unknown_classes(session)
     explain_divergence = base_trainer.explain_divergence
     if not session.composed.loss.capturable:  # a CUDA graph would not keep the watch's records
-        loss_watch = LossWatch(loss, base_trainer)
+        loss_watch = LossMonitor(loss, base_trainer)
         loss = loss_watch
         explain_divergence = loss_watch.explain_divergence
     listeners = (session.network, inspect.unwrap(session.loss), strategy, _AverageAttributeSync(session))
@@ -158,11 +158,13 @@ def build_trainer(
         scorer=replace(scorer, metrics=metrics, on_masks=on_masks),
         observers=Observers(session.registry, observers, enabled=session.run.main, handlers=callbacks.handlers),
         workers=count_workers(session, base_trainer.dataset.clips),
-        listeners=[find_methods(listener) for listener in listeners],
+        listeners=[find_optional_methods(listener) for listener in listeners],
         run_passes=cuda_kernels(train.tf32, train.cudnn_benchmark)(divider),
-        run_accumulation=WholeBatchLoss(session) if list_functions(session.loss) else base_trainer.run_accumulation,
+        run_accumulation=WholeBatchLoss(session)
+        if list_function_losses(session.loss)
+        else base_trainer.run_accumulation,
         explain_divergence=explain_divergence,
-        pack_optimizer=pack_state if session.config.optimizer.is_own else base_trainer.pack_optimizer,
+        pack_optimizer=pack_state if session.config.optimizer.is_custom else base_trainer.pack_optimizer,
         after_saving=after_saving,
         between_steps=callbacks.handle_pending,
     )
@@ -195,20 +197,20 @@ def count_workers(session: Session, clips: ClipPlan) -> int:
     if (configured := session.config.train.workers) is not None:
         return configured
     remaining_batches = replace(session.batches, first_step=session.state.step)
-    pixels = remaining_batches.clips_at_once * clips.config.frames * math.prod(clips.config.size)
+    pixels = remaining_batches.micro_batch_size * clips.config.frames * math.prod(clips.config.size)
     return choose_worker_count(session.accelerator.device, pixels, len(remaining_batches))
 
 
 @contextmanager
-def keep_frames(session: Session, trainer: Trainer) -> Iterator[Trainer]:
+def cache_frames(session: Session, trainer: Trainer) -> Iterator[Trainer]:
     """Yield a trainer that caches decoded frames from one epoch to the next, until the block ends."""
     batches = trainer.batches
     validation_cases = session.data.list_used("val") if session.clips.adapt_to(session.network).pixels else ()
     with open_frame_caches(
         config=session.config,
         training=session.data.list_used("train") if trainer.dataset.clips.pixels else (),
-        validation=thin_videos(session.info, validation_cases),
-        epochs=(batches.last_step - trainer.state.step) / steps_per_epoch(batches.items, batches.batch_size),
+        validation=subsample_videos(session.info, validation_cases),
+        epochs=(batches.last_step - trainer.state.step) / count_steps_per_epoch(batches.items, batches.batch_size),
         accelerator=session.accelerator,
         display=session.progress,
     ) as caches:

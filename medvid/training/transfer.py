@@ -11,8 +11,8 @@ import torch
 from torch import Tensor, nn
 
 from medvid.measuring.names import match_names
-from medvid_core.errors import ConfigError, few
-from medvid_core.models.build import build_model, describe
+from medvid_core.errors import ConfigError, join_truncated
+from medvid_core.models.build import build_model, get_model_info
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
@@ -80,8 +80,8 @@ def transfer_weights(trained: nn.Module, model: nn.Module) -> TransferReport:
     Raises:
         ConfigError: the network cannot be built for other classes.
     """
-    new_outputs = describe(model).outputs
-    old_outputs = describe(trained).outputs
+    new_outputs = get_model_info(model).outputs
+    old_outputs = get_model_info(trained).outputs
     state = trained.state_dict()
     old_names = match_names([output.name for output in new_outputs], [output.name for output in old_outputs])
     renamed_outputs = [replace(output, name=old_names.get(output.name, output.name)) for output in new_outputs]
@@ -108,11 +108,11 @@ def _transfer_by_class(trained: nn.Module, model: nn.Module) -> TransferReport:
     class_tensors: dict[str, Tensor] = {}  # the new network's class-specific tensors, filled in class by class
     candidates = dict(old_state)  # the old tensors, with those of heads also under their new keys
     clauses = []
-    for output in describe(model).outputs:
+    for output in get_model_info(model).outputs:
         slots = _find_class_slots(model, output)
         class_tensors |= {key: new_state[key].clone() for key in slots.keys - class_tensors.keys()}
         copied_classes = []
-        for old_output in _find_counterparts(output, describe(model).outputs, describe(trained).outputs):
+        for old_output in _find_counterparts(output, get_model_info(model).outputs, get_model_info(trained).outputs):
             old_slots = _find_class_slots(trained, old_output)
             candidates |= _move_head(old_state, old_slots.keys, slots.keys)
             by_label = match_names(
@@ -126,9 +126,9 @@ def _transfer_by_class(trained: nn.Module, model: nn.Module) -> TransferReport:
                     for target, source in zip(targets, sources, strict=True):
                         target.copy_(source)
         if copied_classes:
-            clauses.append(f"the weights for {few(copied_classes)}")
+            clauses.append(f"the weights for {join_truncated(copied_classes)}")
         if new_classes := [name for name in slots.entries_by_class if name not in copied_classes]:
-            clauses.append(f"new: {few(new_classes)}")
+            clauses.append(f"new: {join_truncated(new_classes)}")
     matching_keys = [key for key in new_state if key in candidates and candidates[key].shape == new_state[key].shape]
     shared = {key: candidates[key] for key in matching_keys if key not in class_tensors}
     model.load_state_dict({**new_state, **shared, **class_tensors})
@@ -184,7 +184,7 @@ class _ClassSlots:
 
 def _find_class_slots(model: nn.Module, output: OutputSpec) -> _ClassSlots:
     """Locate an output's class-specific weights, by comparing the network with one that has an additional class."""
-    info = describe(model)
+    info = get_model_info(model)
     state = model.state_dict()
     task = task_of(output)
     names = output.classes if task.located else task.labels(output)

@@ -20,18 +20,18 @@ from medvid.fitting.session import Session
 from medvid.own.changes import get_changes, is_changed
 from medvid.own.copying import copy_module
 from medvid.own.functions import NO_GRADIENT, FunctionLoss, FunctionMetric
-from medvid.own.loss_sum import LossSum, copy_loss, is_divisible, list_functions, split_loss
+from medvid.own.loss_sum import LossSum, copy_loss, is_divisible, list_function_losses, split_loss
 from medvid.own.network import describe_unclear_heads
 from medvid.own.probing import (
     describe_foreign_parameters,
     describe_probabilities,
     find_leaves,
-    leave_no_trace,
+    preserve_random_state,
     quote_error,
 )
 from medvid.own.reloading import compare_networks, describe_unsaved_state, require_tensor_state, summarise_unsaved_state
-from medvid.own.specs import is_own, shorten_name
-from medvid.prediction.abilities import find_abilities
+from medvid.own.specs import is_custom_name, shorten_name
+from medvid.prediction.capabilities import detect_capabilities
 from medvid.runs.weights import suggest_weights_option
 from medvid.system.devices import choose_backends, cuda_kernels
 from medvid.system.gpu_errors import explain_gpu_error, is_out_of_memory
@@ -39,7 +39,7 @@ from medvid.system.packages import PACKAGES
 from medvid.training.loss_module import UNTRAINED_PARAMETERS
 from medvid_core.cases import Batch
 from medvid_core.data.batches import collate, to_device
-from medvid_core.errors import CheckpointError, ConfigError, MedvidError, PluginError, few
+from medvid_core.errors import CheckpointError, ConfigError, MedvidError, PluginError, join_truncated
 from medvid_core.evaluation.scoring import score_cases
 from medvid_core.metrics.base import Metric
 from medvid_core.models.build import build_model, load_model
@@ -48,16 +48,18 @@ _BATCHES_TO_TRY = 10
 """How many batches are searched for one that has a label."""
 
 
-def try_own_code(session: Session) -> list[str]:
+def try_custom_code(session: Session) -> list[str]:
     """Test user-defined metrics, networks and losses, and return warnings about them.
 
     Raises:
         ConfigError: the code cannot work.
     """
-    with leave_no_trace():
+    with preserve_random_state():
         notes = _try_metrics(session)
         _try_temporal_stage(session)
-        has_custom_step = is_own(session.info.name) or session.info.spec.base or list_functions(session.loss)
+        has_custom_step = (
+            is_custom_name(session.info.name) or session.info.spec.base or list_function_losses(session.loss)
+        )
         if has_custom_step and not session.config.train.shard:  # a sharded network may not fit on one device
             with cuda_kernels(session.config.train.tf32, session.config.train.cudnn_benchmark):
                 notes += _try_step_within_memory(session)
@@ -66,7 +68,7 @@ def try_own_code(session: Session) -> list[str]:
 
 def _try_temporal_stage(session: Session) -> None:
     """Test a modified temporal refinement, which would otherwise first run after the rest has been trained."""
-    stage = find_abilities(session.network).temporal_stage
+    stage = detect_capabilities(session.network).temporal_stage
     if stage is None or not is_changed(stage):
         return
     name = session.info.spec.name
@@ -99,14 +101,14 @@ def _try_step(session: Session, max_clips: int) -> list[str]:
     network = copy_module(session.network.to(session.accelerator.device))
     batch = _load_labelled_batch(session, max_clips)
     problem = ""
-    if is_own(session.info.name):  # some networks add their sigmoid only in evaluation
+    if is_custom_name(session.info.name):  # some networks add their sigmoid only in evaluation
         with suppress(Exception), session.accelerator.autocast():  # that mode may not allow for gradients
             problem = describe_probabilities(session.info.outputs, network.eval()(batch))
     qualifier = f", as the change of {session.info.spec.name} has left it," if session.info.spec.base else ""
     failure = f"The network{qualifier} fails on a training batch {list(batch['video'].shape)}"
     with _explain_failure(failure), session.accelerator.autocast():
         outputs = convert_to_fp32(network.train()(batch))
-    if is_own(session.info.name):
+    if is_custom_name(session.info.name):
         problem = problem or describe_probabilities(session.info.outputs, outputs)
     if problem:
         raise ConfigError(problem)
@@ -116,17 +118,19 @@ def _try_step(session: Session, max_clips: int) -> list[str]:
         return []
     with _explain_failure("The loss fails on a training batch"):
         notes = _try_loss(session, network, outputs, batch)
-    if is_own(session.info.name):
+    if is_custom_name(session.info.name):
         _try_rebuilding(session, network, batch)
     names_without_gradient = [
         name for name, weight in network.named_parameters() if weight.requires_grad and weight.grad is None
     ]
-    late_prefixes = tuple(f"{name}." for name in find_abilities(network).late_layers)
+    late_prefixes = tuple(f"{name}." for name in detect_capabilities(network).post_training_layers)
     new_names = get_changes(network).new
     unreached = [name for name in names_without_gradient if name in new_names and not name.startswith(late_prefixes)]
     if unreached:
-        notes.append(f"the loss does not reach the new {few(unreached)} on a trial batch. Does the network call them?")
-    if is_own(session.info.name):
+        notes.append(
+            f"the loss does not reach the new {join_truncated(unreached)} on a trial batch. Does the network call them?"
+        )
+    if is_custom_name(session.info.name):
         notes += _describe_layers(network, names_without_gradient)
     return notes
 
@@ -164,7 +168,11 @@ class RebuildCheck:
         """Call this after a checkpoint is written. Raises a ConfigError if the network cannot be rebuilt from it."""
         session = self._session
         step = self._session.state.step
-        if not self._is_needed or session.stop.asked or not 2 * self._checked_step <= step < session.batches.last_step:
+        if (
+            not self._is_needed
+            or session.stop.is_requested
+            or not 2 * self._checked_step <= step < session.batches.last_step
+        ):
             return
         if summarise_unsaved_state(session.network) == self._checked_state:
             return
@@ -182,7 +190,10 @@ class RebuildCheck:
     def _find_problem(self) -> str:
         session = self._session
         device = self._session.accelerator.device
-        with leave_no_trace(), suppress(Exception):  # such as a lack of memory; the model file is checked in any case
+        with (
+            preserve_random_state(),
+            suppress(Exception),
+        ):  # such as a lack of memory; the model file is checked in any case
             network = copy_module(session.network)
             rebuilt = build_model(session.info).to(device)
             rebuilt.load_state_dict(network.state_dict())
@@ -200,7 +211,7 @@ def verify_model_file(session: Session) -> str:
     if session.info.name.partition("/")[0] in PACKAGES:
         return ""
     device = session.accelerator.device
-    with leave_no_trace():
+    with preserve_random_state():
         try:
             loaded = load_model(session.run.stored.model_file).to(device)
             choose_backends(loaded, device, session.config.train.precision)
@@ -226,7 +237,7 @@ def _load_labelled_batch(session: Session, max_clips: int) -> Batch:
         if _has_labels(session, batch):
             break
     batch_size = session.batches.batch_size
-    is_cut_to_one_clip = session.batches.clips_at_once == 1 < batch_size
+    is_cut_to_one_clip = session.batches.micro_batch_size == 1 < batch_size
     if is_cut_to_one_clip and not is_divisible(session.loss, batch, batch_size):
         # Such a loss gets the whole batch in training, and may be undefined for a single clip, as a correlation is.
         return _load_labelled_batch(replace(session, batches=replace(session.batches, overlap=1)), max_clips)
@@ -239,8 +250,8 @@ def _has_labels(session: Session, batch: Batch) -> bool:
 
 def _try_loss(session: Session, network: nn.Module, outputs: Mapping[str, Tensor], batch: Batch) -> list[str]:
     """Pass the loss backward, and check that its gradient reaches the network."""
-    loss = copy_loss(session.loss) if list_functions(session.loss) else copy_module(copy.copy(session.loss))
-    functions = list_functions(loss)
+    loss = copy_loss(session.loss) if list_function_losses(session.loss) else copy_module(copy.copy(session.loss))
+    functions = list_function_losses(loss)
     notes = [note for function in functions for note in function.check(outputs, batch, function is loss)]
     if isinstance(loss, LossSum):
         for function in functions:
@@ -249,7 +260,7 @@ def _try_loss(session: Session, network: nn.Module, outputs: Mapping[str, Tensor
     total = torch.stack(list(sums.values())).sum()
     if not total.isfinite():
         failed = [term for term, value in sums.items() if not value.isfinite()]
-        subject = f"The term {few(failed)} of the loss" if failed and len(sums) > 1 else "The loss"
+        subject = f"The term {join_truncated(failed)} of the loss" if failed and len(sums) > 1 else "The loss"
         is_single_frame = batch["video"].shape[1] == 1
         frames_hint = (
             " The clips have one frame: to compare frames, set clip.frames=2 or more." if is_single_frame else ""
@@ -288,8 +299,8 @@ def _describe_layers(network: nn.Module, names_without_gradient: list[str]) -> I
     """Yield warnings about parameters that get no gradient, and frozen batch norms whose statistics still change."""
     if names_without_gradient:
         yield (
-            f"the loss does not reach {few(names_without_gradient)} on a trial batch. To train auxiliary heads, "
-            "write a loss of (heads: list, target)"
+            f"the loss does not reach {join_truncated(names_without_gradient)} on a trial batch. "
+            "To train auxiliary heads, write a loss of (heads: list, target)"
         )
     layers = network.named_modules()
     norms = [(name, layer) for name, layer in layers if isinstance(layer, nn.modules.batchnorm._BatchNorm)]
@@ -297,8 +308,8 @@ def _describe_layers(network: nn.Module, names_without_gradient: list[str]) -> I
         name for name, norm in norms if norm.training and norm.affine and not norm.weight.requires_grad
     ]:
         yield (
-            f"the batch-norm statistics of the frozen {few(updating_norms)} still change. To keep them, call .eval() "
-            "on them"
+            f"the batch-norm statistics of the frozen {join_truncated(updating_norms)} still change. "
+            "To keep them, call .eval() on them"
         )
 
 

@@ -34,18 +34,18 @@ class PlanAndWeights:
     plan: Plan | None = None
     continues_training: bool = False
 
-    def begun_from(self) -> dict[str, str | None] | None:
-        """Return the entry ``begun_from`` of the run's record; None for random initialisation."""
+    def describe_initial_weights(self) -> dict[str, str | None] | None:
+        """Return the entry ``describe_initial_weights`` of the run's record; None for random initialisation."""
         from medvid.training.pretrained import describe_weights_file
 
         return describe_weights_file(self.weights, self.source)
 
-    def dry_session(self, resolved: ResolvedConfig) -> Session:
+    def build_dry_session(self, resolved: ResolvedConfig) -> Session:
         """Return the session that a training would start with, without creating a run or writing any files of one."""
         from medvid.system.devices import create_accelerator
         from medvid.training.cohort import load_cohort, prepare_cohort
+        from medvid.training.run_setup import RunSetup
         from medvid.training.setup import assemble_session, build_learner
-        from medvid.training.start import RunSetup
 
         accelerator = create_accelerator(resolved.config.train.precision)
         setup = RunSetup(

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from medvid_core.config.settings import PRESETS
-from medvid_core.config.values import with_types
+from medvid_core.config.values import convert_settings
 from medvid_core.errors import ConfigError, did_you_mean
 from medvid_core.specs import ClipSpec, ModelSpec, Settings, resolve
 
@@ -23,17 +23,17 @@ def get_preset_settings(spec: ModelSpec, name: str) -> Settings:
     return spec.presets.get(name, {})
 
 
-def derive_settings(model: ModelSpec, settings: Settings) -> Settings:
+def get_implied_settings(model: ModelSpec, settings: Settings) -> Settings:
     """Return the defaults that follow from a model's settings."""
     return resolve(model.implies)(convert_model_settings(model, settings)) if model.implies else {}
 
 
 def convert_model_settings(model: ModelSpec, settings: Settings) -> dict[str, Any]:
     """Return settings with those of the model in their types, so that ``model.frozen=no`` is false."""
-    return with_types(settings, {"model": resolve(model.config)})
+    return convert_settings(settings, {"model": resolve(model.config)})
 
 
-def input_of(spec: ModelSpec, config: Any, mean: Sequence[float] = (), std: Sequence[float] = ()) -> ClipSpec:
+def resolve_clip_spec(spec: ModelSpec, config: Any, mean: Sequence[float] = (), std: Sequence[float] = ()) -> ClipSpec:
     """Return a model's `ClipSpec`, with the channels, streams and normalisation that follow from its configuration.
 
     Args:

@@ -13,7 +13,7 @@ from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from medvid_core import remedies
-from medvid_core.config.values import converted, explain_type_mismatch, map_strings
+from medvid_core.config.values import convert_value, explain_type_mismatch, map_strings
 from medvid_core.errors import ConfigError, PluginError
 from medvid_core.specs import Settings, resolve
 
@@ -36,7 +36,7 @@ def _validate(node: Any, key: str, value: Any) -> Any:
     return map_strings(plain, lambda text: re.sub("([$?])\0", r"\1", text))
 
 
-def typed_section[C](config_class: type[C], section: str, values: Mapping[str, tuple[Any, str]]) -> C:
+def build_typed_section[C](config_class: type[C], section: str, values: Mapping[str, tuple[Any, str]]) -> C:
     """Build a section's dataclass. ``values`` maps each key to its value and, for error messages, its origin."""
     without_default = [
         item.name
@@ -55,7 +55,7 @@ def typed_section[C](config_class: type[C], section: str, values: Mapping[str, t
     for key, (value, origin) in values.items():
         if types[key] is str and value is None and getattr(config_class, key, None) == "":  # key= with nothing after it
             value = ""
-        value = converted(value, types[key])
+        value = convert_value(value, types[key])
         if types[key] is bool and value not in (True, False):  # OmegaConf takes any number for true
             raise ConfigError(f"{section}.{key}={value!r} ({origin}) cannot be used: it must be true or false.")
         try:
@@ -99,6 +99,8 @@ def build_section(reference: str, section: str, values: Settings) -> Any:
     field_names = [item.name for item in dataclasses.fields(config_class)]
     for key in values:
         if key not in field_names:
-            remedy = remedies.for_key(f"{section}.{key}", values[key], [f"{section}.{name}" for name in field_names])
+            remedy = remedies.advise_on_key(
+                f"{section}.{key}", values[key], [f"{section}.{name}" for name in field_names]
+            )
             raise ConfigError(f"Unknown setting {section}.{key}. {remedy if field_names else 'Leave it out.'}")
-    return typed_section(config_class, section, {key: (value, "given") for key, value in values.items()})
+    return build_typed_section(config_class, section, {key: (value, "given") for key, value in values.items()})

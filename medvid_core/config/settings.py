@@ -27,7 +27,7 @@ def require_choice(key: str, value: str, choices: Sequence[str]) -> None:
         check_setting(False, key, value, allowed.rstrip("."))
 
 
-MOST_PIXELS = 2**28
+MAX_CLIP_PIXELS = 2**28
 """The most pixels in a clip: 256 frames of 1024x1024, or 3 GB in float32. More would be a mistake, or malicious."""
 
 
@@ -110,7 +110,7 @@ class ClipConfig:
             )
             check_setting(is_valid_patch, "clip.patch", self.patch, f"a height and a width up to {list(self.size)}")
         pixels = self.frames * self.size[0] * self.size[1]
-        check_setting(pixels <= MOST_PIXELS, "clip.frames · clip.size", pixels, f"at most {MOST_PIXELS} pixels")
+        check_setting(pixels <= MAX_CLIP_PIXELS, "clip.frames · clip.size", pixels, f"at most {MAX_CLIP_PIXELS} pixels")
         check_setting(self.stride >= 1, "clip.stride", self.stride, "at least 1")
         check_setting(0 <= self.rate < math.inf, "clip.rate", self.rate, "0 or more frames a second")
         check_setting(0 <= self.rare_share <= 1, "clip.rare_share", self.rare_share, "from 0 to 1")
@@ -178,12 +178,12 @@ class LoopConfig:
             check_setting((getattr(self, name) or 0) >= 0, f"train.{name}", getattr(self, name), "0 or more")
 
 
-CHOSEN = ("model", "dataset", "loss", "preprocess")
+COMPONENT_SECTIONS = ("model", "dataset", "loss", "preprocess")
 """The sections whose ``name`` selects a plugin's component, which then defines the section's other settings."""
 
 
-def with_lists(value: Any) -> Any:
+def tuples_to_lists(value: Any) -> Any:
     """Turn tuples into lists at every level, as YAML and JSON need."""
     if isinstance(value, Mapping):
-        return {key: with_lists(item) for key, item in value.items()}
-    return [with_lists(item) for item in value] if isinstance(value, list | tuple) else value
+        return {key: tuples_to_lists(item) for key, item in value.items()}
+    return [tuples_to_lists(item) for item in value] if isinstance(value, list | tuple) else value

@@ -8,7 +8,7 @@ import typing
 from collections.abc import Callable, Mapping
 from typing import Any
 
-MAPPINGS = ("optimizer.lr_scale",)
+MAPPING_KEYS = ("optimizer.lr_scale",)
 """Keys whose value is a mapping, set as a whole: its entries are not configuration keys."""
 
 _BOOLEAN_WORDS = dict.fromkeys(("true", "yes", "on", "y", "1"), True) | dict.fromkeys(
@@ -16,7 +16,7 @@ _BOOLEAN_WORDS = dict.fromkeys(("true", "yes", "on", "y", "1"), True) | dict.fro
 )
 
 
-def converted(value: Any, annotation: Any) -> Any:
+def convert_value(value: Any, annotation: Any) -> Any:
     """Convert a value to the type of its setting if that is unambiguous; otherwise return it unchanged.
 
     Numbers and booleans may be given as text, also inside lists and mappings. If a setting takes a number or a word,
@@ -27,15 +27,17 @@ def converted(value: Any, annotation: Any) -> Any:
     if origin in (tuple, list) and type_arguments and isinstance(value, list | tuple):
         has_variable_length = origin is list or ... in type_arguments
         item_types = type_arguments[:1] * len(value) if has_variable_length else type_arguments
-        items = list(map(converted, value, item_types, strict=True)) if len(item_types) == len(value) else value
+        items = list(map(convert_value, value, item_types, strict=True)) if len(item_types) == len(value) else value
         return tuple(items) if isinstance(value, tuple) else items
     if origin in (dict, Mapping) and type_arguments and isinstance(value, Mapping):
-        return {converted(key, type_arguments[0]): converted(item, type_arguments[1]) for key, item in value.items()}
+        return {
+            convert_value(key, type_arguments[0]): convert_value(item, type_arguments[1]) for key, item in value.items()
+        }
     allowed_types = type_arguments if origin is typing.Union else (annotation,)
     if isinstance(value, list | tuple | Mapping):
         container_types = [allowed for allowed in allowed_types if typing.get_origin(allowed)]
         if len(container_types) == 1 and len(allowed_types) > 1:  # a union with a single container type
-            return converted(value, container_types[0])
+            return convert_value(value, container_types[0])
         return value
     if isinstance(value, bool):
         return str(value).lower() if str in allowed_types and bool not in allowed_types else value
@@ -77,13 +79,13 @@ def _get_field_types(config_class: type) -> dict[str, Any]:
     return typing.get_type_hints(config_class) if dataclasses.is_dataclass(config_class) else {}
 
 
-def with_types(settings: Mapping[str, Any], sections: Mapping[str, type]) -> dict[str, Any]:
-    """Apply `converted` to the dotted settings of these sections, and leave all others unchanged."""
+def convert_settings(settings: Mapping[str, Any], sections: Mapping[str, type]) -> dict[str, Any]:
+    """Apply `convert_value` to the dotted settings of these sections, and leave all others unchanged."""
     typed_settings = dict(settings)
     for key, value in settings.items():
         section, _, name = key.partition(".")
         if section in sections and name in _get_field_types(sections[section]):
-            typed_settings[key] = converted(value, _get_field_types(sections[section])[name])
+            typed_settings[key] = convert_value(value, _get_field_types(sections[section])[name])
     return typed_settings
 
 
@@ -107,10 +109,10 @@ def explain_type_mismatch(value: Any, annotation: Any) -> str:
 
 
 def flatten(nested: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Return ``{"a": {"b": 1}}`` as ``{"a.b": 1}``; the values of `MAPPINGS` stay whole."""
+    """Return ``{"a": {"b": 1}}`` as ``{"a.b": 1}``; the values of `MAPPING_KEYS` stay whole."""
     flat: dict[str, Any] = {}
     for key, value in nested.items():
-        if isinstance(value, Mapping) and f"{prefix}{key}" not in MAPPINGS:
+        if isinstance(value, Mapping) and f"{prefix}{key}" not in MAPPING_KEYS:
             flat.update(flatten(value, f"{prefix}{key}."))
         else:
             flat[f"{prefix}{key}"] = value

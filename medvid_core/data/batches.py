@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from medvid_core.cases import Batch, Sample
-from medvid_core.runtime.transfers import keep_original, on_host, send
+from medvid_core.runtime.transfers import attach_host_copy, on_host, send
 from medvid_core.specs import ClipSpec
 
 _MIN_HUGE_PAGE_BYTES = 2**22
@@ -43,7 +43,7 @@ def _stack(tensors: Sequence[Tensor]) -> Tensor:
     return torch.stack(list(tensors), out=out)
 
 
-def normalised(video: Tensor, spec: ClipSpec) -> Tensor:
+def normalise_uint8(video: Tensor, spec: ClipSpec) -> Tensor:
     """Return uint8 frames [...,3,H,W] scaled to [0, 1] and normalised, with the same bits on every device."""
     if video.device.type != "cpu":
         return _normalise_by_lookup(video, spec)
@@ -70,7 +70,7 @@ def _normalise_by_lookup(video: Tensor, spec: ClipSpec) -> Tensor:
 def _make_lookup_table(mean: tuple[float, ...], std: tuple[float, ...], device: torch.device) -> tuple[Tensor, Tensor]:
     """Return the normalised values of three channels [768], and where each channel begins, int32 [3,1,1]."""
     levels = torch.arange(256, dtype=torch.uint8, device="cpu").expand(1, 3, 1, 256)
-    table = normalised(levels, ClipSpec(mean=mean, std=std)).flatten()
+    table = normalise_uint8(levels, ClipSpec(mean=mean, std=std)).flatten()
     return send(table, device), send([0, 256, 512], device, torch.int32).view(3, 1, 1)
 
 
@@ -78,13 +78,13 @@ def expand_batch(batch: Batch, spec: ClipSpec, padding: str) -> Batch:
     """Normalise the uint8 video of a compact batch (see `load_sample`) and widen its mask, on the batch's device."""
     expanded = batch.copy()
     if batch["video"].dtype == torch.uint8:
-        expanded["video"] = normalised(batch["video"], spec)
+        expanded["video"] = normalise_uint8(batch["video"], spec)
         if padding == "zero":
             expanded["video"].masked_fill_(~batch["frame_real"][..., None, None, None], 0)
     mask = batch.get("mask")
     if mask is not None and mask.dtype == torch.uint8:
         long_mask = allocate_tensor(mask.shape, torch.long).copy_(mask) if mask.device.type == "cpu" else mask.long()
-        expanded["mask"] = keep_original(long_mask, on_host(mask))
+        expanded["mask"] = attach_host_copy(long_mask, on_host(mask))
     return expanded
 
 
@@ -125,7 +125,7 @@ def _move_value(value: Any, device: torch.device) -> Any:
         # only CUDA orders such a copy before what reads it, and keeps its source alive
         moved = value.to(device, non_blocking=device.type == "cuda")
         may_be_read_on_host = value.ndim <= 3 or not value.is_floating_point()  # labels, but not the video
-        return keep_original(moved, value) if may_be_read_on_host else moved
+        return attach_host_copy(moved, value) if may_be_read_on_host else moved
     if isinstance(value, dict):
         return to_device(value, device)
     return [_move_value(item, device) for item in value] if isinstance(value, list) else value

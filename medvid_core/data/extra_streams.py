@@ -49,7 +49,7 @@ def read_extra_streams(
             )
         stream = read_stream(source, [int(index) for index in indices])
         if source.kind == "points":
-            streams[name] = transforms.positions(stream, box, clip.size)
+            streams[name] = transforms.to_centred_pixels(stream, box, clip.size)
             continue
         if source.kind == "vector":  # flow is zero where the clip does not go on to the next frame, as in padding
             stream = np.where(has_next_frame[:, None, None, None], stream, np.float32(0))

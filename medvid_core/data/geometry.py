@@ -9,12 +9,12 @@ from torch import Tensor
 from medvid_core.box import Box
 
 
-def resize_affine(source: tuple[int, int], size: Sequence[int]) -> Tensor:
+def make_resize_affine(source: tuple[int, int], size: Sequence[int]) -> Tensor:
     """Return the [3,3] map from source to resized pixel coordinates (x, y, 1), pixel centres at integers."""
-    return crop_affine(Box(0, 0, *source), size)
+    return make_crop_affine(Box(0, 0, *source), size)
 
 
-def crop_affine(box: Box, size: Sequence[int]) -> Tensor:
+def make_crop_affine(box: Box, size: Sequence[int]) -> Tensor:
     """Return the [3,3] map from source to model pixel coordinates (x, y, 1) for a crop that is resized to ``size``."""
     scale_y = size[0] / box.height
     scale_x = size[1] / box.width
@@ -23,8 +23,8 @@ def crop_affine(box: Box, size: Sequence[int]) -> Tensor:
     return torch.tensor([[scale_x, 0, shift_x], [0, scale_y, shift_y], [0, 0, 1]], dtype=torch.float32)
 
 
-def crop_box(affine: Tensor, size: Sequence[int], source_size: tuple[int, int]) -> Box | None:
-    """Invert `crop_affine`: return the crop in a source of (H, W), or None if the map is not a crop and a resize."""
+def recover_crop_box(affine: Tensor, size: Sequence[int], source_size: tuple[int, int]) -> Box | None:
+    """Invert `make_crop_affine`: return the crop in a source of (H, W), or None if the map is not a crop and a resize."""
     (scale_x, _, shift_x), (_, scale_y, shift_y), _ = affine.double().tolist()
     if scale_x <= 0 or scale_y <= 0:
         return None
@@ -36,10 +36,10 @@ def crop_box(affine: Tensor, size: Sequence[int], source_size: tuple[int, int]) 
     if not is_inside or height < 1 or width < 1:
         return None
     box = Box(top, left, height, width)
-    return box if torch.allclose(affine.cpu(), crop_affine(box, size)) else None
+    return box if torch.allclose(affine.cpu(), make_crop_affine(box, size)) else None
 
 
-def to_source(maps: Tensor, affine: Tensor, source_size: tuple[int, int]) -> Tensor:
+def resample_to_source(maps: Tensor, affine: Tensor, source_size: tuple[int, int]) -> Tensor:
     """Resample maps [T,K,h,w] in model pixels to source pixels [T,K,H,W], bilinear, by inverting the geometry.
 
     If the model saw only a crop, the rest is background: 1 in the first of several maps, and otherwise 0.
@@ -50,7 +50,7 @@ def to_source(maps: Tensor, affine: Tensor, source_size: tuple[int, int]) -> Ten
         source_size: (H, W).
     """
     height, width = source_size
-    box = crop_box(affine, maps.shape[-2:], source_size)
+    box = recover_crop_box(affine, maps.shape[-2:], source_size)
     if box is not None:
         resized = F.interpolate(maps, size=(box.height, box.width), mode="bilinear", align_corners=False)
         if box == (0, 0, height, width):

@@ -26,14 +26,14 @@ from torch import Tensor
 
 from medvid_core.arrays import Array, Bools, Integers
 from medvid_core.box import Box
-from medvid_core.cases import LATEST, UNLABELLED, Case, Sample
+from medvid_core.cases import HISTORY_LENGTH, UNLABELLED, Case, Sample
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data import geometry, transforms
 from medvid_core.data.extra_streams import read_extra_streams
-from medvid_core.data.readers import each_image, image_size, portions, read_case_masks, read_numbers
-from medvid_core.data.sampling import window
+from medvid_core.data.readers import image_size, iterate_images, read_case_masks, read_numbers, split_into_chunks
+from medvid_core.data.sampling import get_window_indices
 from medvid_core.errors import ConfigError
-from medvid_core.optional_methods import find_methods
+from medvid_core.optional_methods import find_optional_methods
 from medvid_core.specs import ClipSpec
 
 _SECONDS_PER_DAY = 86_400
@@ -144,18 +144,18 @@ class ClipPlan:
         A network with a frozen encoder may have a method ``cached_clips(plan) -> plan``, which sets `features` and
         `pixels`. For any other network, the plan stays as it is.
         """
-        cached_clips = find_methods(network).cached_clips
+        cached_clips = find_optional_methods(network).cached_clips
         return self if cached_clips is None else cached_clips(self)
 
     def window(self, case: Case, start: int = 0) -> tuple[Integers, Bools]:
         """Return ``indices`` and ``real`` for the clip that begins at the frame ``start``."""
-        return window(start, case.frames, self.config)
+        return get_window_indices(start, case.frames, self.config)
 
     def read(self, case: Case, indices: Integers, real: Bools, masks: bool = True) -> Sample:
         """Read a clip as a sample, without augmentation; see `load_sample`."""
         return load_sample(case, indices, real, self, masks=masks)
 
-    def decode(self, case: Case, indices: Integers, real: Bools) -> Decoded:
+    def decode(self, case: Case, indices: Integers, real: Bools) -> DecodedClip:
         """Read frames and masks from their files, and crop and resize them.
 
         Raises:
@@ -166,12 +166,12 @@ class ClipPlan:
         videos = []
         masks = []
         # Huge frames are read a few at a time, unless the model's own framing needs the whole clip.
-        chunks = portions(source, indices.tolist()) if self.framing is None else [indices.tolist()]
+        chunks = split_into_chunks(source, indices.tolist()) if self.framing is None else [indices.tolist()]
         for chunk in chunks:
             if self.framing is None:
                 crop = self._choose_crop(case)
                 video, source_size = transforms.resize_each(
-                    each_image(source, chunk), len(chunk), crop, config.size, self.map_images
+                    iterate_images(source, chunk), len(chunk), crop, config.size, self.map_images
                 )
                 box = crop or Box(0, 0, *source_size)
             else:
@@ -185,7 +185,7 @@ class ClipPlan:
                 mask = torch.full((len(chunk), 1, 1), UNLABELLED, dtype=torch.uint8)
             videos.append(video)
             masks.append(transforms.resize_masks(mask, config.size))
-        return Decoded(torch.cat(videos).contiguous(), torch.cat(masks).contiguous(), real, box, source_size)
+        return DecodedClip(torch.cat(videos).contiguous(), torch.cat(masks).contiguous(), real, box, source_size)
 
     def _choose_crop(self, case: Case) -> Box | None:
         if self.config.fan_crop == "none":
@@ -197,7 +197,7 @@ class ClipPlan:
         return self.find_crop(case, self.config)
 
 
-class Decoded(NamedTuple):
+class DecodedClip(NamedTuple):
     """The cropped and resized frames and masks of a clip, before augmentation.
 
     Attributes:
@@ -239,7 +239,7 @@ class VideoAdaptation(Protocol):
 class FrameCache(Protocol):
     """A cache of decoded frames. Several threads use it at once, and it is pickled for the loader's workers."""
 
-    def decode(self, plan: ClipPlan, case: Case, indices: Integers, real: Bools) -> Decoded:
+    def decode(self, plan: ClipPlan, case: Case, indices: Integers, real: Bools) -> DecodedClip:
         """Return what `ClipPlan.decode` does, bit for bit."""
 
     def remark(self) -> str:
@@ -286,7 +286,7 @@ class Clip:
     kinds: dict[str, str]
     points: dict[str, Tensor]
     labelled: Bools
-    decoded: Decoded
+    decoded: DecodedClip
 
     @property
     def size(self) -> tuple[int, int]:
@@ -313,7 +313,9 @@ def _decode(case: Case, indices: Integers, real: Bools, plan: ClipPlan) -> Clip:
         mask=decoded.mask,
         streams=streams,
         kinds={name: case.streams[name].kind for name in streams},
-        points={name: transforms.positions(case.positions(name)[indices], box, config.size) for name in case.points},
+        points={
+            name: transforms.to_centred_pixels(case.positions(name)[indices], box, config.size) for name in case.points
+        },
         labelled=np.array([case.is_labelled(frame) for frame in indices.tolist()], dtype=bool),
         decoded=decoded,
     )
@@ -346,7 +348,7 @@ def _collect_entries(clip: Clip, config: ClipConfig) -> tuple[Sample, dict[str, 
             image[~real] = 0
 
     def to_fractions(points: Tensor) -> Tensor:
-        return transforms.fractions(points, clip.size).masked_fill(~real[:, None, None], math.nan)
+        return transforms.to_unit_coordinates(points, clip.size).masked_fill(~real[:, None, None], math.nan)
 
     sample = {
         **images,
@@ -354,7 +356,7 @@ def _collect_entries(clip: Clip, config: ClipConfig) -> tuple[Sample, dict[str, 
         "frame_real": real,
         "mask": clip.mask,
         "mask_labelled": torch.from_numpy(clip.labelled) & real,
-        "affine": geometry.crop_affine(clip.decoded.box, config.size),
+        "affine": geometry.make_crop_affine(clip.decoded.box, config.size),
         "source_size": torch.tensor(clip.decoded.source_size),
     }
     return sample, {name: to_fractions(points) for name, points in clip.points.items()}
@@ -404,8 +406,8 @@ def pack_history(measurements: Sequence[tuple[float, float]], forecast_time_s: f
         measurements: the time in seconds and the value of each measurement, the oldest first.
         forecast_time_s: the time of the visit whose value is to be forecast.
     """
-    history = torch.full((LATEST, 2), math.nan)
-    for row, (time_s, value) in enumerate(reversed(measurements[-LATEST:])):
+    history = torch.full((HISTORY_LENGTH, 2), math.nan)
+    for row, (time_s, value) in enumerate(reversed(measurements[-HISTORY_LENGTH:])):
         history[row] = torch.tensor([value, (forecast_time_s - time_s) / _SECONDS_PER_DAY])
     return history
 

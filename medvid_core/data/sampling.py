@@ -65,13 +65,13 @@ class ClipKey:
     chosen: ChosenClip | None = None
 
 
-def window(start: int, num_frames: int, clip: ClipConfig) -> tuple[Integers, Bools]:
+def get_window_indices(start: int, num_frames: int, clip: ClipConfig) -> tuple[Integers, Bools]:
     """Return source frame indices [T] and which are real [T]; those outside the video repeat its nearest frame."""
     indices = start + clip.stride * np.arange(clip.frames)
     return indices.clip(0, num_frames - 1), (indices >= 0) & (indices < num_frames)
 
 
-def last_start(num_frames: int, clip: ClipConfig) -> int:
+def find_last_start(num_frames: int, clip: ClipConfig) -> int:
     """Return the latest start frame whose window still fits in the video.
 
     A short video counts as padded to ``frames * stride`` frames, as in EchoNet-Dynamic, so that its clips start at
@@ -81,9 +81,9 @@ def last_start(num_frames: int, clip: ClipConfig) -> int:
     return max(0, min(num_frames - 1, end - 1 - clip.stride * (clip.frames - 1)))
 
 
-def random_start(case: Case, clip: ClipConfig, rng: np.random.Generator) -> int:
+def draw_random_start(case: Case, clip: ClipConfig, rng: np.random.Generator) -> int:
     """Sample the first frame of a window that holds at least one annotated frame, if the case has masks or points."""
-    last = last_start(case.frames, clip)
+    last = find_last_start(case.frames, clip)
     if not case.annotated:  # all frames are annotated, or the labels belong to the whole video
         return int(rng.integers(last + 1))
     annotated = np.array(case.annotated)
@@ -119,12 +119,12 @@ def draw_rare_start(case: Case, clip: ClipConfig, rng: np.random.Generator) -> i
     for values in map(np.array, case.frame_targets.values()):
         frames_by_class += [np.flatnonzero(values == label) for label in np.unique(values[~np.isnan(values)])]
     if not frames_by_class:
-        return random_start(case, clip, rng)
+        return draw_random_start(case, clip, rng)
     weights = np.array([len(frames) ** -0.5 for frames in frames_by_class])
     class_index = rng.choice(len(frames_by_class), p=weights / weights.sum())
     frame = rng.choice(frames_by_class[class_index])
     starts = frame - clip.stride * np.arange(clip.frames)
-    return int(rng.choice(starts[(starts >= 0) & (starts <= last_start(case.frames, clip))]))
+    return int(rng.choice(starts[(starts >= 0) & (starts <= find_last_start(case.frames, clip))]))
 
 
 def mirror_window(start: int, num_frames: int, clip: ClipConfig) -> Integers:
@@ -139,7 +139,7 @@ def mirror_window(start: int, num_frames: int, clip: ClipConfig) -> Integers:
     return phase + clip.stride * reflected
 
 
-def covering_starts(num_frames: int, clip: ClipConfig, overlap: int = 0) -> list[int]:
+def list_covering_starts(num_frames: int, clip: ClipConfig, overlap: int = 0) -> list[int]:
     """Return the sorted first frames of sliding windows that together cover every frame of a video.
 
     Args:
@@ -156,7 +156,7 @@ def covering_starts(num_frames: int, clip: ClipConfig, overlap: int = 0) -> list
     return sorted(starts)
 
 
-def spread_starts(num_frames: int, clip: ClipConfig, overlap: int = 0) -> list[int]:
+def list_spread_starts(num_frames: int, clip: ClipConfig, overlap: int = 0) -> list[int]:
     """Return the sorted first frames of at most ``clip.windows`` windows, evenly spread over a video.
 
     All lie on the first phase of the stride, and there are no more than it takes to cover that phase. A single window
@@ -171,25 +171,25 @@ def spread_starts(num_frames: int, clip: ClipConfig, overlap: int = 0) -> list[i
     return [clip.stride * (last * index // (num_windows - 1)) for index in range(num_windows)]
 
 
-def centred_starts(num_frames: int, clip: ClipConfig) -> list[int]:
+def list_centred_starts(num_frames: int, clip: ClipConfig) -> list[int]:
     """Return the sorted first frames of one window for each frame of a video, with that frame in the middle.
 
     The middle is at index (T - 1) // 2. The windows of the first and last frames reach beyond the video, and are
-    padded by `window`.
+    padded by `get_window_indices`.
     """
     frames_before_centre = clip.stride * ((clip.frames - 1) // 2)
     return list(range(-frames_before_centre, num_frames - frames_before_centre))
 
 
-def steps_per_epoch(num_items: int, batch_size: int) -> int:
+def count_steps_per_epoch(num_items: int, batch_size: int) -> int:
     """Return the number of optimiser steps in an epoch; the last batch is filled from the epoch's beginning."""
     return -(-num_items // batch_size)
 
 
-def epoch_order(seed: int, epoch: int, num_items: int, batch_size: int) -> Integers:
+def shuffle_epoch(seed: int, epoch: int, num_items: int, batch_size: int) -> Integers:
     """Return the shuffled item indices of an epoch, [steps, batch_size]. Every item occurs at least once."""
     order = np.random.default_rng(np.random.SeedSequence([seed, epoch])).permutation(num_items)
-    return np.resize(order, (steps_per_epoch(num_items, batch_size), batch_size))
+    return np.resize(order, (count_steps_per_epoch(num_items, batch_size), batch_size))
 
 
 def make_sample_rng(seed: int, key: ClipKey) -> np.random.Generator:
@@ -198,7 +198,7 @@ def make_sample_rng(seed: int, key: ClipKey) -> np.random.Generator:
 
 
 @dataclass(frozen=True)
-class RankBatches:
+class RankBatchSampler:
     """The batch sampler of one process. It yields the keys of each micro-batch, up to the end of training.
 
     Each optimiser step's batch is divided equally among the processes, and each process divides its portion into
@@ -240,7 +240,7 @@ class RankBatches:
             )
 
     @property
-    def clips_at_once(self) -> int:
+    def micro_batch_size(self) -> int:
         """The number of clips in a micro-batch."""
         return self.batch_size // (self.processes * self.accumulate) + self.overlap
 
@@ -248,19 +248,19 @@ class RankBatches:
         return (self.last_step - self.first_step) * self.accumulate
 
     def __iter__(self) -> Iterator[list[ClipKey]]:
-        epoch_steps = steps_per_epoch(self.items, self.batch_size)
+        epoch_steps = count_steps_per_epoch(self.items, self.batch_size)
         clips_per_process = self.batch_size // self.processes
         first_column = self.rank * clips_per_process
         micro_batch_starts = range(first_column, first_column + clips_per_process, clips_per_process // self.accumulate)
         for step in range(self.first_step, self.last_step):
             epoch, row = divmod(step, epoch_steps)
             if row == 0 or step == self.first_step:
-                order = epoch_order(self.seed, epoch, self.items, self.batch_size)  # one row for each step
+                order = shuffle_epoch(self.seed, epoch, self.items, self.batch_size)  # one row for each step
                 if self.choose_items is not None:
                     order = self.choose_items(self.seed, epoch)[order]
             chosen_clips = self.choose_clips(step) if self.choose_clips else {}
             for start in micro_batch_starts:
-                columns = [(start + offset) % self.batch_size for offset in range(self.clips_at_once)]
+                columns = [(start + offset) % self.batch_size for offset in range(self.micro_batch_size)]
                 yield [
                     ClipKey(epoch, row * self.batch_size + column, int(order[row, column]), chosen_clips.get(column))
                     for column in columns

@@ -1,7 +1,7 @@
 """The PyTorch data set and loader of training.
 
-The loader's sampler (`RankBatches`) yields keys instead of integers. A `ClipKey` holds the epoch, the position in that
-epoch, and the item: which of the epoch's clips to load. From a key, `TrainingClips` makes a sample as follows:
+The loader's sampler (`RankBatchSampler`) yields keys instead of integers. A `ClipKey` holds the epoch, the position in
+that epoch, and the item: which of the epoch's clips to load. From a key, `TrainingClips` makes a sample as follows:
 
 1. It seeds a random generator with the run's seed, the epoch and the position, so each epoch gets new random choices.
 2. It chooses the clip's first frame and the seed of its augmentation.
@@ -26,8 +26,16 @@ from medvid_core.cases import Batch, Case, Sample
 from medvid_core.data import PREFETCH, sampling
 from medvid_core.data.batches import collate
 from medvid_core.data.loader import Augmentation, ClipPlan, load_sample
-from medvid_core.data.sampling import ChosenClip, ClipItem, ClipKey, RankBatches, make_sample_rng, random_start, window
-from medvid_core.errors import DataError, MedvidError, PluginError, UnavailableError, trouble
+from medvid_core.data.sampling import (
+    ChosenClip,
+    ClipItem,
+    ClipKey,
+    RankBatchSampler,
+    draw_random_start,
+    get_window_indices,
+    make_sample_rng,
+)
+from medvid_core.errors import DataError, MedvidError, PluginError, UnavailableError, describe_system_error
 from medvid_core.runtime.stopping import end_with_parent
 
 _MAX_SUBSTITUTE_ATTEMPTS = 20
@@ -96,11 +104,11 @@ class TrainingClips(Dataset[Sample]):
             return self._load_chosen(key.chosen, replace(key, chosen=None), rng)
         item = self.items[key.item]
         case = self.cases[item.case]
-        draw_start = sampling.draw_balanced_start if item.is_balanced else random_start
+        draw_start = sampling.draw_balanced_start if item.is_balanced else draw_random_start
         if self.clips.config.rare_share and rng.random() < self.clips.config.rare_share:
             draw_start = sampling.draw_rare_start
         start = draw_start(case, self.clips.config, rng) if item.start is None else item.start
-        indices, is_in_video = window(start, case.frames, self.clips.config)
+        indices, is_in_video = get_window_indices(start, case.frames, self.clips.config)
         if item.is_balanced:
             indices = sampling.mirror_window(start, case.frames, self.clips.config)
         skips_encoder = self.skip_encoder > 0 and rng.random() < self.skip_encoder
@@ -141,7 +149,7 @@ class TrainingClips(Dataset[Sample]):
         except Exception as error:
             raise MedvidError(  # a bug ends the run; as a DataError, it would silently drop one case after another
                 f"Case {case.case_id!r}, frames {indices[0]} to {indices[-1]}, could not be loaded: "
-                + (trouble(error) or f"{type(error).__name__}: {error}")
+                + (describe_system_error(error) or f"{type(error).__name__}: {error}")
             ) from error
 
     def _draw_augmentation(
@@ -175,7 +183,7 @@ def _unlabel_mirrored_frames(sample: Sample, mirrored: torch.Tensor) -> None:
     }
 
 
-def build_loader(dataset: TrainingClips, batches: RankBatches, workers: int, pin: bool) -> DataLoader[Sample]:
+def build_loader(dataset: TrainingClips, batches: RankBatchSampler, workers: int, pin: bool) -> DataLoader[Sample]:
     """Return one loader for all the micro-batches that a process has yet to train on, over all remaining epochs.
 
     Workers are spawned, not forked: decoders and CUDA do not survive a fork.

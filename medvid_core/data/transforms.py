@@ -9,14 +9,14 @@ from torch import Tensor
 
 from medvid_core.arrays import Array
 from medvid_core.box import Box
-from medvid_core.data.batches import normalised
+from medvid_core.data.batches import normalise_uint8
 from medvid_core.specs import ClipSpec
 
 LUMA = (0.299, 0.587, 0.114)
 """Weights of red, green and blue in grey (ITU-R BT.601)."""
 
 
-def positions(points: Array, box: Box, size: Sequence[int]) -> Tensor:
+def to_centred_pixels(points: Array, box: Box, size: Sequence[int]) -> Tensor:
     """Map points [T,K,2] from a recording to a clip that is cropped to ``box`` and resized to ``size``.
 
     In the recording, 0 is the centre of the first pixel, as in `medvid_core.data.cases.Case`. In the result, x and y
@@ -28,8 +28,10 @@ def positions(points: Array, box: Box, size: Sequence[int]) -> Tensor:
     return torch.from_numpy(centred.astype(np.float32))
 
 
-def fractions(points: Tensor, size: Sequence[int]) -> Tensor:
-    """Convert the result of `positions` to fractions of width and height from the top left; NaN outside the frame."""
+def to_unit_coordinates(points: Tensor, size: Sequence[int]) -> Tensor:
+    """Convert the result of `to_centred_pixels` to fractions of width and height from the top left; NaN outside the
+    frame.
+    """
     coordinates = points / points.new_tensor([size[1], size[0]]) + 0.5
     is_inside = ((coordinates >= 0) & (coordinates <= 1)).all(-1, keepdim=True)
     return torch.where(is_inside, coordinates, torch.nan)
@@ -67,7 +69,7 @@ def resize_each(
     size: Sequence[int],
     map_images: Callable[..., Iterable[tuple[int, int]]] = map,
 ) -> tuple[Tensor, tuple[int, int]]:
-    """Crop and resize frames one by one, as `medvid_core.data.readers.each_image` yields them.
+    """Crop and resize frames one by one, as `medvid_core.data.readers.iterate_images` yields them.
 
     Returns:
         The video, uint8 [T,3,h,w]; and height and width of the source.
@@ -93,7 +95,7 @@ def _resize_channels_last(frames: Array, size: Sequence[int]) -> Tensor:
 def normalise(video: Tensor, spec: ClipSpec) -> Tensor:
     """Return a float video [T,C,H,W] scaled to [0, 1], then normalised with the model's mean and std."""
     if video.dtype == torch.uint8 and video.shape[1] == spec.channels == 3 and video.is_cpu:
-        return normalised(video, spec)
+        return normalise_uint8(video, spec)
     scaled = to_float(video)
     if spec.channels == 1:
         scaled = (scaled * scaled.new_tensor(LUMA).view(1, 3, 1, 1)).sum(1, keepdim=True)

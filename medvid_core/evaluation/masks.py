@@ -13,10 +13,10 @@ from medvid_core import limits
 from medvid_core.arrays import Array, Floats, Integers
 from medvid_core.box import Box
 from medvid_core.data.cases import UNLABELLED, Case
-from medvid_core.data.geometry import crop_box, to_source
+from medvid_core.data.geometry import recover_crop_box, resample_to_source
 from medvid_core.data.readers import read_case_masks
 from medvid_core.inference.mask_block import MaskBlock
-from medvid_core.metrics.base import Metric, ScoredFrames, values_of_frames
+from medvid_core.metrics.base import Metric, ScoredFrames, compute_frame_values
 from medvid_core.runtime.transfers import send
 
 _MAX_CHUNK_PIXELS = 2**24
@@ -24,7 +24,7 @@ _MAX_CHUNK_PIXELS = 2**24
 
 
 @dataclass(frozen=True)
-class Tally:
+class MaskScores:
     """The scores of some frames, from which the row of their case is computed.
 
     Attributes:
@@ -40,10 +40,10 @@ class Tally:
     columns: Mapping[str, Floats]
 
     @staticmethod
-    def of(num_classes: int, chunks: Sequence[Tally]) -> Tally:
+    def concatenate(num_classes: int, chunks: Sequence[MaskScores]) -> MaskScores:
         """Combine the scores of consecutive chunks of frames."""
         names = dict.fromkeys(name for chunk in chunks for name in chunk.columns)
-        return Tally(
+        return MaskScores(
             sum(chunk.frames for chunk in chunks),
             sum((chunk.pixels for chunk in chunks), np.zeros((num_classes, num_classes), np.int64)),
             sum((chunk.holding for chunk in chunks), np.zeros(num_classes, np.int64)),
@@ -74,19 +74,19 @@ class FrameScorer:
         metrics: Sequence[Metric],
         num_classes: int,
         resolution: str,
-        pointed_at: Collection[int],
-        together: int,
+        prompted_frames: Collection[int],
+        max_chunk_pixels: int,
     ) -> None:
         self.case = case
         self.num_classes = num_classes
         self.resolution = resolution
-        self.prompted_frames = pointed_at
+        self.prompted_frames = prompted_frames
         self.annotated_frame_metrics = [metric for metric in metrics if not metric.every_frame]
         self.every_frame_metrics = [metric for metric in metrics if metric.every_frame]
         self._get_spacing = functools.cache(functools.partial(_find_annotated_spacing, case))
-        self._max_chunk_pixels = together
+        self._max_chunk_pixels = max_chunk_pixels
 
-    def score(self, block: MaskBlock) -> Iterator[Tally]:
+    def score(self, block: MaskBlock) -> Iterator[MaskScores]:
         """Yield the scores of a block, chunk by chunk. Frames that no metric needs are not resized.
 
         Raises:
@@ -105,10 +105,10 @@ class FrameScorer:
                 positions = [group[offset] for offset in offsets]
                 frames = [block.frames[position] for position in positions]
                 chunk = replace(block, frames=frames, probabilities=_select_frames(block.probabilities, positions))
-                yield self._score_part(chunk, masks[offsets[0] : offsets[-1] + 1])
+                yield self._score_chunk(chunk, masks[offsets[0] : offsets[-1] + 1])
 
-    def _score_part(self, block: MaskBlock, annotation: Array) -> Tally:
-        probabilities, masks = bring_to_one_size(block, annotation, self.resolution)
+    def _score_chunk(self, block: MaskBlock, annotation: Array) -> MaskScores:
+        probabilities, masks = match_resolution(block, annotation, self.resolution)
         if unknown_classes := list(self.case.unknown_classes):  # the masks show them as background
             probabilities = probabilities.index_fill(1, send(unknown_classes, probabilities.device), 0)
             probabilities[:, 0] += 1 - probabilities.sum(1)
@@ -117,7 +117,7 @@ class FrameScorer:
             for frame, mask in zip(block.frames, masks.numpy(), strict=True)
         ]
         labelled = torch.tensor(is_labelled)
-        box = seen(block) if self.resolution == "model" else Box(0, 0, *block.source_size)
+        box = get_visible_box(block) if self.resolution == "model" else Box(0, 0, *block.source_size)
         spacing = self._get_spacing(block.source_size)
         if spacing:  # convert it from source pixels to the pixels that are scored
             spacing = (spacing[0] * box.height / masks.shape[1], spacing[1] * box.width / masks.shape[2])
@@ -147,10 +147,10 @@ class FrameScorer:
         columns: dict[str, Tensor] = {}
         if annotated.indices:
             for metric in self.annotated_frame_metrics:
-                columns |= values_of_frames(metric, annotated)
+                columns |= compute_frame_values(metric, annotated)
         for metric in self.every_frame_metrics:
-            columns |= values_of_frames(metric, all_frames)
-        return Tally(
+            columns |= compute_frame_values(metric, all_frames)
+        return MaskScores(
             frames=len(confusion),
             pixels=confusion.sum(0),
             holding=np.count_nonzero(confusion.sum(2), axis=0),
@@ -168,20 +168,20 @@ def _split_by_pixels(frames: Sequence[int], size: Sequence[int], max_pixels: int
     return (frames[first : first + chunk_size] for first in range(0, len(frames), chunk_size))
 
 
-def bring_to_one_size(block: MaskBlock, annotation: Array, resolution: str) -> tuple[Tensor, Tensor]:
+def match_resolution(block: MaskBlock, annotation: Array, resolution: str) -> tuple[Tensor, Tensor]:
     """Return probabilities [n,K,H,W] and uint8 masks [n,H,W] of one size; for ``resolution``, see `FrameScorer`."""
     masks = torch.from_numpy(annotation)
     if resolution == "source":
-        return to_source(block.probabilities, block.affine, block.source_size), masks
-    cropped = seen(block).cut(masks)
+        return resample_to_source(block.probabilities, block.affine, block.source_size), masks
+    cropped = get_visible_box(block).cut(masks)
     resized = F.interpolate(cropped[:, None], size=block.probabilities.shape[-2:], mode="nearest-exact")
     return block.probabilities, resized[:, 0]
 
 
-def seen(block: MaskBlock) -> Box:
+def get_visible_box(block: MaskBlock) -> Box:
     """Return the rectangle of the source frames that the model saw."""
     size = block.probabilities.shape[-2:]
-    return crop_box(block.affine, size, block.source_size) or Box(0, 0, *block.source_size)
+    return recover_crop_box(block.affine, size, block.source_size) or Box(0, 0, *block.source_size)
 
 
 def _find_annotated_spacing(case: Case, size: tuple[int, int]) -> tuple[float, float] | None:

@@ -14,18 +14,18 @@ from accelerate import Accelerator
 from torch import nn
 
 from medvid_core import limits
-from medvid_core.contract import mapping_of
+from medvid_core.contract import require_mapping
 from medvid_core.data.cases import Case
 from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import DataError
-from medvid_core.evaluation.masks import FrameScorer, Tally
-from medvid_core.inference.answers import case_columns, with_truth
+from medvid_core.evaluation.masks import FrameScorer, MaskScores
 from medvid_core.inference.blending import predict_windows, segment_windows
-from medvid_core.inference.cutting import PlainWindows
+from medvid_core.inference.scored_cases import make_case_columns, make_scored_case
+from medvid_core.inference.sliding_windows import SlidingWindows
 from medvid_core.metrics.base import CaseMetric, Floats, Integers, Metric, mean
 from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import has_target, masks_of, without_masks
+from medvid_core.tasks import find_mask_output, has_target, list_non_mask_outputs
 from medvid_core.tasks.scored_case import ScoredCase
 
 _CASE_COLUMNS = ("case_id", "group_id", "frames", "fps", "scored_frames")
@@ -51,13 +51,13 @@ class CaseRow(dict[str, Any]):
     curves: Mapping[str, Floats] = MappingProxyType({})
 
     @staticmethod
-    def begin(case: Case) -> CaseRow:
+    def create_empty(case: Case) -> CaseRow:
         """Return the row of a case of which nothing is scored yet."""
         return CaseRow(case_id=case.case_id, group_id=case.group_id, frames=case.frames, scored_frames=0)
 
 
 @dataclass(frozen=True)
-class PlainScorer:
+class BaseScorer:
     """Scores cases by basic sliding-window inference. A subclass may predict in other ways, by overriding `score`."""
 
     outputs: tuple[OutputSpec, ...]
@@ -68,30 +68,30 @@ class PlainScorer:
     @property
     def masks(self) -> OutputSpec | None:
         """The segmentation that is scored."""
-        return masks_of(self.outputs)
+        return find_mask_output(self.outputs)
 
     @property
     def others(self) -> tuple[OutputSpec, ...]:
         """All outputs other than masks."""
-        return without_masks(self.outputs)
+        return list_non_mask_outputs(self.outputs)
 
-    def prepare_for(self, model: nn.Module) -> PlainScorer:
+    def prepare_for(self, model: nn.Module) -> BaseScorer:
         """Return the scorer for many cases of one model. A subclass may look at the model here, once."""
         return self
 
     def score(self, model: nn.Module, case: Case) -> CaseRow:
         """Return the row of one case: its masks, if any are predicted, and everything else."""
-        row = CaseRow.begin(case)
-        windows = PlainWindows(self.clips, 1, self.device)
+        row = CaseRow.create_empty(case)
+        windows = SlidingWindows(self.clips, 1, self.device)
         if self.masks is not None:
             num_classes = len(self.masks.mask_classes)
             frame_scorer = FrameScorer(case, self._mask_metrics, num_classes, "source", (), limits.FRAME_PIXELS)
             blocks = segment_windows(model, self.masks, case, windows)
             chunk_scores = [scores for block in blocks for scores in frame_scorer.score(block)]
-            self._add_masks(row, Tally.of(num_classes, chunk_scores))
+            self._add_mask_scores(row, MaskScores.concatenate(num_classes, chunk_scores))
         if self.others:
             predicted = predict_windows(model, self.others, case, windows)
-            self._add_answers(row, case, with_truth(case, self.others, predicted))
+            self._add_predictions(row, case, make_scored_case(case, self.others, predicted))
         return row
 
     def schedule(
@@ -102,7 +102,7 @@ class PlainScorer:
 
     def list_problems(self, cases: Sequence[Case], rows: Sequence[CaseRow]) -> list[str]:
         """Return a message for each case that could not be read."""
-        return problems(rows)
+        return list_unreadable_cases(rows)
 
     def summarise(self, rows: Sequence[CaseRow]) -> dict[str, float]:
         """Return every metric over all rows that have scored frames."""
@@ -112,7 +112,7 @@ class PlainScorer:
     def _mask_metrics(self) -> list[Metric]:
         return [metric for metric in self.metrics if isinstance(metric, Metric)]
 
-    def _add_masks(self, row: CaseRow, total: Tally) -> None:
+    def _add_mask_scores(self, row: CaseRow, total: MaskScores) -> None:
         row["scored_frames"] = total.frames
         row.pixels = total.pixels
         row.holding = total.holding
@@ -120,18 +120,18 @@ class PlainScorer:
             columns = {name: values for name, values in total.columns.items() if name.split("/")[0] == metric.name}
             row |= metric.per_case(columns)
 
-    def _add_answers(self, row: CaseRow, case: Case, scored: ScoredCase) -> None:
+    def _add_predictions(self, row: CaseRow, case: Case, scored: ScoredCase) -> None:
         row.scored = scored
         if has_target(case, *self.others):
             row["scored_frames"] = case.frames
-        row |= {"fps": scored.fps, **case_columns(scored, self.others)}
+        row |= {"fps": scored.fps, **make_case_columns(scored, self.others)}
         for metric in self.metrics:
             if isinstance(metric, CaseMetric):
                 expectation = f"{{{metric.name!r}: number}}"
-                row |= mapping_of(metric.per_case(scored), f"per_case of the metric {metric.name!r}", expectation)
+                row |= require_mapping(metric.per_case(scored), f"per_case of the metric {metric.name!r}", expectation)
 
 
-def problems(rows: Sequence[CaseRow]) -> list[str]:
+def list_unreadable_cases(rows: Sequence[CaseRow]) -> list[str]:
     """Return a line for each case that could not be read."""
     return [f"left out {row['case_id']}: {row['problem']}" for row in rows if "problem" in row]
 
@@ -139,7 +139,7 @@ def problems(rows: Sequence[CaseRow]) -> list[str]:
 def score_cases(
     model: nn.Module,
     cases: Sequence[Case],
-    scorer: PlainScorer,
+    scorer: BaseScorer,
     accelerator: Accelerator | None = None,
     track: Callable[[Sequence[Case]], Iterable[Case]] = iter,
     cache: MutableMapping[str, CaseRow] | None = None,
@@ -175,12 +175,12 @@ def score_cases(
             try:
                 cache[case.case_id] = get_row()
             except DataError as error:  # a corrupt file excludes its case, but does not end the run
-                cache[case.case_id] = CaseRow(CaseRow.begin(case), problem=str(error))
+                cache[case.case_id] = CaseRow(CaseRow.create_empty(case), problem=str(error))
     model.train(was_training)
     local_rows = {case.case_id: cache[case.case_id] for case in local_cases}
     rows = cached_rows | gather_results(local_rows, num_processes, process_group)
     ordered = [rows[case.case_id] for case in cases]
-    _complete(ordered, cases, scorer.metrics)
+    _add_cross_case_values(ordered, cases, scorer.metrics)
     if ordered and not any(row["scored_frames"] for row in ordered):
         reason = next((f" First problem: {row['problem']}" for row in ordered if "problem" in row), "")
         requirement = "an annotated frame" if scorer.masks is not None else "a known target"
@@ -188,7 +188,9 @@ def score_cases(
     return ordered
 
 
-def _complete(rows: Sequence[CaseRow], cases: Sequence[Case], metrics: Sequence[Metric | CaseMetric]) -> None:
+def _add_cross_case_values(
+    rows: Sequence[CaseRow], cases: Sequence[Case], metrics: Sequence[Metric | CaseMetric]
+) -> None:
     """Let the metrics add values that depend on all cases, then remove the arrays they kept for this.
 
     Curves are kept beside the row: together with other cases, the best threshold may differ.

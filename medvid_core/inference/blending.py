@@ -9,16 +9,23 @@ import torch
 from torch import Tensor, nn
 
 from medvid_core.data.cases import Case
-from medvid_core.data.sampling import window
-from medvid_core.inference.cutting import PlainWindows, WindowBatch
+from medvid_core.data.sampling import get_window_indices
 from medvid_core.inference.mask_block import MaskBlock
-from medvid_core.inference.running import INTERVAL, Values, activate_masks, activate_outputs, run_windows, take_window
+from medvid_core.inference.running import (
+    INTERVAL_SUFFIX,
+    Values,
+    activate_masks,
+    activate_outputs,
+    run_windows,
+    select_window,
+)
+from medvid_core.inference.sliding_windows import SlidingWindows, WindowBatch
 from medvid_core.runtime.transfers import PendingCopy, look_ahead
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
 
-class Blend:
+class WindowBlender:
     """A running weighted mean for each frame. Frames are removed once no later window overlaps them."""
 
     def __init__(self) -> None:
@@ -63,7 +70,7 @@ class FrameMeans:
         return {name: (total / self.weights).movedim(-1, 0).contiguous() for name, total in self.sums.items()}
 
 
-def segment_windows(model: nn.Module, output: OutputSpec, case: Case, windows: PlainWindows) -> Iterator[MaskBlock]:
+def segment_windows(model: nn.Module, output: OutputSpec, case: Case, windows: SlidingWindows) -> Iterator[MaskBlock]:
     """Yield the class probabilities of every frame, in order, on the CPU."""
     batches = run_windows(model, case, windows, partial(activate_masks, output, windows))
     blocks = blend_masks(batches, output, case, windows)
@@ -71,29 +78,29 @@ def segment_windows(model: nn.Module, output: OutputSpec, case: Case, windows: P
 
 
 def blend_masks(
-    batches: Iterable[WindowBatch], output: OutputSpec, case: Case, windows: PlainWindows
+    batches: Iterable[WindowBatch], output: OutputSpec, case: Case, windows: SlidingWindows
 ) -> Iterator[MaskBlock]:
     """Blend what `activate_masks` gave for the windows; yield frames as soon as no later window adds to them."""
     weights = windows.weights[windows.weighted_frames]
     stride = windows.clip.stride
     offset = windows.weighted_frames.start * stride
-    blend = Blend()
+    blend = WindowBlender()
     for batch in batches:
         values = batch.outputs[output.name]
         frames = [start + offset + stride * step for start in batch.starts for step in range(len(weights))]
         probabilities: Tensor | None
-        if not blend.sums and frames[0] >= 0 and frames == list(range(frames[0], batch.following)):
+        if not blend.sums and frames[0] >= 0 and frames == list(range(frames[0], batch.next_start)):
             probabilities = values.flatten(0, 1).contiguous()  # the windows do not overlap, so nothing is blended
         else:
             for start, value in zip(batch.starts, values, strict=True):
                 blend.add_window(start + offset, value, weights, case.frames, stride)
-            frames, probabilities = blend.pop_before(batch.following)
+            frames, probabilities = blend.pop_before(batch.next_start)
         if probabilities is not None:
             height, width = batch.samples[0]["source_size"].tolist()
             yield MaskBlock(frames, probabilities, batch.samples[0]["affine"], (height, width))
 
 
-def predict_windows(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, windows: PlainWindows) -> Values:
+def predict_windows(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, windows: SlidingWindows) -> Values:
     """Return video-level predictions, averaged over at most ``clip.windows`` windows, and blended frame-level ones."""
     if not windows.clip.windows:  # the same windows serve all outputs
         return _average_windows(model, outputs, case, windows)
@@ -103,7 +110,7 @@ def predict_windows(model: nn.Module, outputs: Sequence[OutputSpec], case: Case,
     return video_predictions | _average_windows(model, frame_outputs, case, windows)
 
 
-def _average_windows(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, windows: PlainWindows) -> Values:
+def _average_windows(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, windows: SlidingWindows) -> Values:
     """Run the windows, and return the mean of each video-level output and the blend of each frame-level one."""
     frame_outputs = [output for output in outputs if task_of(output).belongs_to == "frame"]
     video_output_names = [output.name for output in outputs if output not in frame_outputs]
@@ -117,10 +124,10 @@ def _average_windows(model: nn.Module, outputs: Sequence[OutputSpec], case: Case
         predictions = {name: copy.read() for name, copy in copies.items()}
         num_windows += len(batch.starts)
         for name, prediction in predictions.items():
-            if name.removesuffix(INTERVAL) in video_output_names:
+            if name.removesuffix(INTERVAL_SUFFIX) in video_output_names:
                 video_sums[name] = prediction.sum(0) + video_sums.get(name, 0)
         for index, start in enumerate(batch.starts):
-            indices, real = map(torch.from_numpy, window(start, case.frames, windows.clip))
-            values = take_window(frame_outputs, predictions, index, batch.samples[index])
+            indices, real = map(torch.from_numpy, get_window_indices(start, case.frames, windows.clip))
+            values = select_window(frame_outputs, predictions, index, batch.samples[index])
             frame_means.add(indices, values, windows.weights * real)
     return {name: total / num_windows for name, total in video_sums.items()} | frame_means.compute()

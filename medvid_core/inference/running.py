@@ -6,15 +6,15 @@ from dataclasses import replace
 from torch import Tensor, nn
 
 from medvid_core.data.cases import Case, Sample
-from medvid_core.inference.cutting import Chunk, Keep, PlainWindows, WindowBatch
-from medvid_core.models.build import describe
+from medvid_core.inference.sliding_windows import Chunk, OutputSelector, SlidingWindows, WindowBatch
+from medvid_core.models.build import get_model_info
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
-CONFIDENCE = ":confidence"
+CONFIDENCE_SUFFIX = ":confidence"
 """Suffix of a frame-level output's name for the result of `Task.estimate_confidence`."""
 
-INTERVAL = ":interval"
+INTERVAL_SUFFIX = ":interval"
 """Suffix of a forecast's name for the two ends of its 90% prediction interval."""
 
 Values = dict[str, Tensor]
@@ -30,7 +30,7 @@ class Answers(nn.Module):
 
 
 def run_windows(
-    model: nn.Module, case: Case, windows: PlainWindows, keep: Keep, chunks: Iterable[Chunk] | None = None
+    model: nn.Module, case: Case, windows: SlidingWindows, keep: OutputSelector, chunks: Iterable[Chunk] | None = None
 ) -> Iterator[WindowBatch]:
     """Run the model over the windows of a case, and yield each batch with the outputs that ``keep`` selects.
 
@@ -48,26 +48,26 @@ def run_windows(
 
 def activate_outputs(model: nn.Module, outputs: Sequence[OutputSpec], raw: Mapping[str, Tensor]) -> Values:
     """Return a batch's predictions other than masks, with their intervals and confidences if they have any."""
-    interval_names = [output.name + INTERVAL for output in outputs]
+    interval_names = [output.name + INTERVAL_SUFFIX for output in outputs]
     predictions = {name: raw[name] for name in interval_names if name in raw}
     for output in outputs:
         task = task_of(output)
         if hasattr(model, "medvid"):
-            task = task.adapt_to(describe(model))
+            task = task.adapt_to(get_model_info(model))
         predictions[output.name] = task.activate(raw[output.name].float())
         confidence = task.estimate_confidence(raw[output.name].float())
         if confidence is not None:
-            predictions[output.name + CONFIDENCE] = confidence
+            predictions[output.name + CONFIDENCE_SUFFIX] = confidence
     return predictions
 
 
-def activate_masks(output: OutputSpec, windows: PlainWindows, raw: Mapping[str, Tensor]) -> Values:
+def activate_masks(output: OutputSpec, windows: SlidingWindows, raw: Mapping[str, Tensor]) -> Values:
     """Return the class probabilities of those frames of the windows that have a blending weight."""
     return {output.name: task_of(output).activate(raw[output.name][:, windows.weighted_frames].float())}
 
 
-def take_window(outputs: Sequence[OutputSpec], values: Mapping[str, Tensor], index: int, sample: Sample) -> Values:
+def select_window(outputs: Sequence[OutputSpec], values: Mapping[str, Tensor], index: int, sample: Sample) -> Values:
     """Return the predictions of one window in a batch, in the pixels of the recording, with any confidences."""
     predictions = {output.name: task_of(output).to_recording(values[output.name][index], sample) for output in outputs}
-    confidence_names = [name + CONFIDENCE for name in predictions]
+    confidence_names = [name + CONFIDENCE_SUFFIX for name in predictions]
     return predictions | {name: values[name][index] for name in confidence_names if name in values}

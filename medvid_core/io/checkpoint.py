@@ -15,7 +15,7 @@ from safetensors import SafetensorError, safe_open
 from medvid_core.errors import CheckpointError, find_remedy, raise_if_unavailable
 from medvid_core.io.files import atomic_write
 from medvid_core.io.json import parse_json
-from medvid_core.io.versions import upgraded
+from medvid_core.io.versions import upgrade_header
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -71,11 +71,13 @@ def read(path: Path) -> tuple[dict[str, Tensor], dict[str, Any]]:
             f"{path} was not written by medvid. To start from weights published elsewhere, add --source KIND; to "
             "convert them: medvid-run import."
         ) from error
-    header = upgraded("checkpoint", header if isinstance(header, dict) else {}, FORMAT, path, CheckpointError, tensors)
+    header = upgrade_header(
+        "checkpoint", header if isinstance(header, dict) else {}, FORMAT, path, CheckpointError, tensors
+    )
     return tensors, header
 
 
-def peek(path: Path) -> dict[str, Any]:
+def read_header(path: Path) -> dict[str, Any]:
     """Return the header of a file written by `write`, without reading its tensors; empty for any other file."""
     try:
         with safe_open(path, "numpy") as file:
@@ -83,6 +85,6 @@ def peek(path: Path) -> dict[str, Any]:
     except SafetensorError, OSError, KeyError, TypeError, ValueError:
         return {}
     try:
-        return upgraded("checkpoint", header, FORMAT, path, CheckpointError)
+        return upgrade_header("checkpoint", header, FORMAT, path, CheckpointError)
     except CheckpointError:  # it is still medvid's own file, and `read` will report what is wrong with it
         return header

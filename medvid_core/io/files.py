@@ -14,11 +14,11 @@ from pathlib import Path
 
 from filelock import FileLock, Timeout
 
-from medvid_core.errors import trouble
+from medvid_core.errors import describe_system_error
 
 _NO_LOCK_SUPPORT_ERRNOS = {errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EBADF, 524}
 """The error numbers with which file systems refuse locks; 524 is that of Cray's DVS."""
-_PAUSES_S = (0.01, 0.1, 0.5, 1.0)
+_RETRY_DELAYS_S = (0.01, 0.1, 0.5, 1.0)
 SCRATCH_NAME = re.compile(r"(\.medvid-([0-9a-f]{4})-[0-9a-f]{8})(\.lock)?")
 """Matches the name of a `scratch` folder or of its lock. The groups are the folder, the host's hash and the suffix."""
 UNLOCKED_HOST = "0000"
@@ -30,7 +30,7 @@ class NoLocksError(OSError):
 
 
 @contextmanager
-def locked(path: Path, wait: bool = False) -> Iterator[bool]:
+def hold_lock(path: Path, wait: bool = False) -> Iterator[bool]:
     """Hold an exclusive file lock, which works across all machines that share the file system.
 
     The operating system releases the lock when the process dies. The file is created here, and names the process
@@ -90,14 +90,14 @@ def scratch(parent: Path, target: Path | None = None, mode: int = 0o777) -> Iter
             else:
                 cleanup.callback(remove_scratch_lock, folder)
                 try:
-                    cleanup.enter_context(locked(locate_scratch_lock(folder)))
+                    cleanup.enter_context(hold_lock(locate_scratch_lock(folder)))
                 except OSError:  # writing must work on any file system
                     folder = parent / f".medvid-{UNLOCKED_HOST}-{secrets.token_hex(4)}"
             folder.mkdir(mode)
             cleanup.callback(shutil.rmtree, folder, ignore_errors=True)
             yield folder
         except OSError as error:
-            if not trouble(error) or (error.filename and folder.name not in str(error)):
+            if not describe_system_error(error) or (error.filename and folder.name not in str(error)):
                 raise
             cause = error.strerror or str(error)  # a new error, since PyAV's cannot be changed
             raise OSError(error.errno, cause, str(target or parent), getattr(error, "winerror", None)) from error
@@ -134,7 +134,7 @@ def atomic_write(path: Path, private: bool = False) -> Iterator[Path]:
         if private:
             temporary.touch(0o600)
         yield temporary
-        for pause in _PAUSES_S:
+        for pause in _RETRY_DELAYS_S:
             try:
                 os.replace(temporary, path)
                 return

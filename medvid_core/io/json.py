@@ -51,7 +51,7 @@ def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return result
 
 
-def restored[T](dataclass_type: type[T], data: Mapping[str, Any]) -> T:
+def restore_dataclass[T](dataclass_type: type[T], data: Mapping[str, Any]) -> T:
     """Return a dataclass from its fields as JSON holds them: lists become tuples.
 
     msgspec only checks the types: its own result lacks unknown fields, and has 1.0 for 1, which hashes differently.

@@ -18,7 +18,7 @@ MIGRATIONS: Mapping[str, dict[int, Migration]] = {
 """Format → version → its migration to the next. A version that only added optional entries needs none."""
 
 
-def upgraded(
+def upgrade_header(
     name: str,
     header: Mapping[str, Any],
     current: int,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
-from medvid_core.contract import call
+from medvid_core.contract import call_reference
 from medvid_core.errors import ConfigError, PluginError
 from medvid_core.specs import LossSpec, OutputSpec
 from medvid_core.tasks import task_of
@@ -43,7 +43,7 @@ def build_loss(spec: LossSpec, config: Any, outputs: tuple[OutputSpec, ...]) -> 
     Raises:
         PluginError: ``LossSpec.build`` returns something else.
     """
-    loss: Loss = call(spec.build, "config, outputs", config, outputs)
+    loss: Loss = call_reference(spec.build, "config, outputs", config, outputs)
     if not callable(loss) or not callable(getattr(loss, "counts", None)):
         raise PluginError(
             f"{spec.build} returned a {type(loss).__name__} without a method counts(batch). A loss returns the sum of "

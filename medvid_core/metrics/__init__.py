@@ -3,19 +3,19 @@
 The metrics themselves come from plugins.
 """
 
-from medvid_core.metrics.base import CaseMetric, Metric, ScoredFrames, confusion, mean, to_classes
-from medvid_core.metrics.pixels import likeliest
-from medvid_core.tasks.scored_case import PLACE, WEIGHTED, ScoredCase
+from medvid_core.metrics.base import CaseMetric, Metric, ScoredFrames, compute_confusion_matrix, mean, to_classes
+from medvid_core.metrics.pixels import argmax_classes
+from medvid_core.tasks.scored_case import LOCATION_SUFFIX, WEIGHTED_SUFFIX, ScoredCase
 
 __all__ = [
-    "PLACE",
-    "WEIGHTED",
+    "LOCATION_SUFFIX",
+    "WEIGHTED_SUFFIX",
     "CaseMetric",
     "Metric",
     "ScoredCase",
     "ScoredFrames",
-    "confusion",
-    "likeliest",
+    "argmax_classes",
+    "compute_confusion_matrix",
     "mean",
     "to_classes",
 ]

@@ -16,10 +16,10 @@ from medvid_core.arrays import Floats as Floats
 from medvid_core.arrays import Integers as Integers
 from medvid_core.box import Box
 from medvid_core.cases import UNLABELLED, Batch, Case
-from medvid_core.contract import check_arguments, mapping_of
+from medvid_core.contract import check_arguments, require_mapping
 from medvid_core.errors import ConfigError, PluginError
 from medvid_core.metrics.batches import PredictedClip, split_into_clips
-from medvid_core.metrics.pixels import count_values, likeliest
+from medvid_core.metrics.pixels import argmax_classes, count_values
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks.scored_case import ScoredCase
 
@@ -78,11 +78,11 @@ class ScoredFrames:
     @functools.cached_property
     def predicted_array(self) -> Array:
         """`predicted` as a uint8 array."""
-        classes = self.predicted if self._is_overridden("predicted") else self._likeliest
+        classes = self.predicted if self._is_overridden("predicted") else self._argmax_classes
         return classes.byte().cpu().numpy()
 
     @functools.cached_property
-    def _likeliest(self) -> Tensor:
+    def _argmax_classes(self) -> Tensor:
         return _to_uint8_classes(self.probabilities)
 
     def _is_overridden(self, name: str) -> bool:
@@ -97,7 +97,7 @@ class ScoredFrames:
     @functools.cached_property
     def predicted(self) -> Tensor:
         """Predicted class of each pixel, long [T,H,W]."""
-        return self._likeliest.long()
+        return self._argmax_classes.long()
 
     @functools.cached_property
     def valid(self) -> Tensor:
@@ -254,7 +254,7 @@ def _to_uint8_classes(probabilities: Tensor) -> Tensor:
     import torch
 
     if probabilities.is_cpu and probabilities.dtype in (torch.float32, torch.float64):
-        return torch.from_numpy(likeliest(probabilities.detach().numpy().swapaxes(0, 1)))
+        return torch.from_numpy(argmax_classes(probabilities.detach().numpy().swapaxes(0, 1)))
     return to_classes(probabilities).to(torch.uint8)
 
 
@@ -318,7 +318,7 @@ class Metric(_BatchMetric):
         indices = clip.sample.get("frame_index", torch.arange(len(mask)))[is_scored].tolist()
         probabilities = clip.predicted[self.outputs[0].name][is_scored]
         frames = ScoredFrames(probabilities, mask[is_scored], labelled[is_scored], clip.compute_spacing(), indices)
-        values = {name: column.double().numpy() for name, column in values_of_frames(self, frames).items()}
+        values = {name: column.double().numpy() for name, column in compute_frame_values(self, frames).items()}
         return self.per_case(values), clip.case
 
     def _summarise_clips(self, scored: list[tuple[Mapping[str, Any], Case]]) -> dict[str, float]:
@@ -330,7 +330,7 @@ class Metric(_BatchMetric):
         return self.summarise(scalar_rows)
 
 
-def values_of_frames(metric: Metric, frames: ScoredFrames) -> Mapping[str, Tensor]:
+def compute_frame_values(metric: Metric, frames: ScoredFrames) -> Mapping[str, Tensor]:
     """Call a metric's ``per_frame``, and check its result.
 
     Raises:
@@ -338,7 +338,9 @@ def values_of_frames(metric: Metric, frames: ScoredFrames) -> Mapping[str, Tenso
     """
     subject = f"per_frame of the metric {metric.name!r}"
     num_frames = len(frames.labelled)
-    values = mapping_of(metric.per_frame(frames), subject, f"{{{metric.name!r}: tensor [T]}}, a value for each frame")
+    values = require_mapping(
+        metric.per_frame(frames), subject, f"{{{metric.name!r}: tensor [T]}}, a value for each frame"
+    )
     for name, column in values.items():
         if tuple(column.shape[:1]) != (num_frames,):
             raise PluginError(
@@ -354,7 +356,7 @@ def mean(values: Sequence[float] | npt.NDArray[np.float64]) -> float:
     return float(defined.mean()) if len(defined) else math.nan
 
 
-def confusion(true: npt.NDArray[Any], predicted: npt.NDArray[Any], num_classes: int) -> Integers:
+def compute_confusion_matrix(true: npt.NDArray[Any], predicted: npt.NDArray[Any], num_classes: int) -> Integers:
     """Return how often class i was predicted as j, [K,K], from class indices [N]."""
     pair_codes = true.astype(np.int64) * num_classes + predicted.astype(np.int64)
     return np.bincount(pair_codes, minlength=num_classes * num_classes).reshape(num_classes, num_classes)

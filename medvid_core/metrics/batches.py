@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from medvid_core.arrays import Floats
 from medvid_core.cases import Case, Sample
-from medvid_core.contract import handmade
+from medvid_core.contract import wrap_user_batch
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
@@ -69,12 +69,12 @@ def split_into_clips(specs: Sequence[OutputSpec], outputs: Mapping[str, Tensor],
     """Yield each clip of a batch with its slice of the model's raw ``outputs``, after the task's activation."""
     predicted = {spec.name: task_of(spec).activate(outputs[spec.name].detach().float()).cpu() for spec in specs}
     entries = dict(batch)
-    # Read these keys explicitly: a user's batch may lack them, and then supplies defaults (see `handmade`).
+    # Read these keys explicitly: a user's batch may lack them, and then supplies defaults (see `wrap_user_batch`).
     if any(task_of(spec).belongs_to == "pixel" for spec in specs):
         entries |= {name: batch[name] for name in ("mask", "frame_real", "mask_labelled")}
     entries |= {f"{name}_present": batch[f"{name}_present"] for name in ("targets", "frame_targets") if name in batch}
     for index in range(len(predicted[specs[0].name])):
-        yield PredictedClip(handmade(_select_clip(entries, index)), _select_clip(predicted, index))
+        yield PredictedClip(wrap_user_batch(_select_clip(entries, index)), _select_clip(predicted, index))
 
 
 def _select_clip(value: Any, index: int) -> Any:

@@ -12,7 +12,7 @@ _MAX_VALUES_COUNTED_SEPARATELY = 20
 _BINCOUNT_CHUNK_SIZE = 2**18  # bincount copies its input to int64
 
 
-def likeliest(maps: Iterable[Array]) -> Array:
+def argmax_classes(maps: Iterable[Array]) -> Array:
     """Return the class of each pixel as uint8, given the probabilities of one class after the other, at most 256.
 
     A single map is the foreground probability, and is thresholded at 0.5. For several maps, the result equals that of

@@ -19,18 +19,26 @@ from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from medvid_core import plugins
-from medvid_core.config.model import derive_settings, get_preset_settings, input_of
+from medvid_core.config.model import get_implied_settings, get_preset_settings, resolve_clip_spec
 from medvid_core.config.sections import build_section
-from medvid_core.contract import Outputs, call, output_specs, require
-from medvid_core.errors import CheckpointError, ConfigError, DataError, MedvidError, did_you_mean, few, quoted
+from medvid_core.contract import OutputHook, call_reference, require_output_specs, require_type
+from medvid_core.errors import (
+    CheckpointError,
+    ConfigError,
+    DataError,
+    MedvidError,
+    did_you_mean,
+    join_truncated,
+    shell_quote,
+)
 from medvid_core.io import checkpoint
 from medvid_core.io.files import sha256
-from medvid_core.io.json import read_json, restored
-from medvid_core.models.info import ModelInfo, terms_of
-from medvid_core.models.inputs import Inputs
-from medvid_core.runs.stored import StoredRun, for_run
+from medvid_core.io.json import read_json, restore_dataclass
+from medvid_core.models.info import ModelInfo, describe_weights
+from medvid_core.models.inputs import InputHook
+from medvid_core.runs.stored import StoredRun, advise_on_run_path
 from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, Settings, Weights, check_tasks, read_signature, resolve
-from medvid_core.weights import ImportReport, downloads, read_state, unwrap_state
+from medvid_core.weights import ImportReport, get_download_folder, read_state, unwrap_state
 
 MODEL_FILE = StoredRun.MODEL
 
@@ -41,7 +49,7 @@ def list_models() -> list[str]:
     return sorted(registry.name_of("model", spec) for spec in registry.specs(ModelSpec))
 
 
-def model_spec(name: str) -> ModelSpec:
+def get_model_spec(name: str) -> ModelSpec:
     """Return the spec of an installed model.
 
     Raises:
@@ -57,8 +65,8 @@ def build_network(spec: ModelSpec, config: Any, outputs: tuple[OutputSpec, ...],
         PluginError: it returns no network.
     """
     optional_arguments = {"clip": clip} if "clip" in read_signature(resolve(spec.build)).parameters else {}
-    module = call(spec.build, "config, outputs", config, outputs, **optional_arguments)
-    network: nn.Module = require(module, nn.Module, spec.build, "the network, a torch.nn.Module")
+    module = call_reference(spec.build, "config, outputs", config, outputs, **optional_arguments)
+    network: nn.Module = require_type(module, nn.Module, spec.build, "the network, a torch.nn.Module")
     return network
 
 
@@ -67,7 +75,7 @@ def build_model(info: ModelInfo) -> nn.Module:
     spec = info.spec
     check_tasks(spec, info.outputs)
     if spec.change:
-        return derive_model(build_model(info.of_base), info)
+        return derive_model(build_model(info.base_info), info)
     config = build_section(spec.config, "model", info.config)
     try:
         module = build_network(spec, config, info.outputs, info.trained_clip)
@@ -78,10 +86,10 @@ def build_model(info: ModelInfo) -> nn.Module:
 
 def derive_model(base_model: nn.Module, info: ModelInfo) -> nn.Module:
     """Apply a derived model's ``change`` function to its base model, which may already have pretrained weights."""
-    clip = describe(base_model).clip  # an importer of weights may have set another normalisation
+    clip = get_model_info(base_model).clip  # an importer of weights may have set another normalisation
     del base_model.medvid
     for hooks in (base_model._forward_pre_hooks, base_model._forward_hooks):  # the change may wrap the network
-        for key in [key for key, hook in hooks.items() if isinstance(hook, Inputs | Outputs)]:
+        for key in [key for key, hook in hooks.items() if isinstance(hook, InputHook | OutputHook)]:
             del hooks[key]
     assert info.spec.change is not None
     config = build_section(info.spec.config, "model", info.config)
@@ -93,8 +101,8 @@ def _attach_info_and_hooks(module: nn.Module, info: ModelInfo) -> nn.Module:
     """Attach the `ModelInfo` to a network, and the hooks that check its inputs and outputs."""
     vars(module)["medvid_layers"] = _describe_layers(module)
     module.medvid = info  # type: ignore[assignment]  # plain data on a module
-    module.register_forward_pre_hook(Inputs(info), prepend=True)  # the network's own hooks may convert the video
-    module.register_forward_hook(Outputs(info.name, info.outputs))
+    module.register_forward_pre_hook(InputHook(info), prepend=True)  # the network's own hooks may convert the video
+    module.register_forward_hook(OutputHook(info.name, info.outputs))
     return module
 
 
@@ -127,23 +135,23 @@ def create_model(name: str, *, outputs: Sequence[OutputSpec], preset: str = "ful
     Raises:
         PluginError: no such model. ConfigError: no such preset or setting, or a task it cannot do.
     """
-    return build_model(planned(name, outputs, preset, config))
+    return build_model(make_model_info(name, outputs, preset, config))
 
 
-def planned(
+def make_model_info(
     name: str, outputs: Sequence[OutputSpec], preset: str, config: Settings, weights: Weights | None = None
 ) -> ModelInfo:
     """Return the `ModelInfo` of the model that `create_model` builds, with the settings that ``weights`` need."""
-    spec = model_spec(name)
+    spec = get_model_spec(name)
     only_overrides_settings = spec.base and not spec.change
     entry = plugins.registry().find("model", spec.base if only_overrides_settings else name)
-    outputs = output_specs(outputs)
+    outputs = require_output_specs(outputs)
     # In rising priority: the recipe, the preset, implied settings, and the overrides.
     settings = {**spec.recipe, **get_preset_settings(spec, preset or "full"), "weights": weights is not None}
     settings |= {"preset": preset, "source": weights and weights.source}
     overrides = {**(weights.settings if weights else {}), **spec.overrides}
     overrides |= {f"model.{key}": value for key, value in config.items()}
-    settings |= {**derive_settings(spec, settings | overrides), **overrides}
+    settings |= {**get_implied_settings(spec, settings | overrides), **overrides}
     model_settings = {key.removeprefix("model."): value for key, value in settings.items() if key.startswith("model.")}
     model_config = build_section(spec.config, "model", model_settings)
     return ModelInfo(
@@ -151,7 +159,7 @@ def planned(
         version=entry.version,
         config=dataclasses.asdict(model_config),
         outputs=outputs,
-        clip=input_of(spec, model_config, settings.get("clip.mean", ()), settings.get("clip.std", ())),
+        clip=resolve_clip_spec(spec, model_config, settings.get("clip.mean", ()), settings.get("clip.std", ())),
         frames=settings.get("clip.frames", spec.clip.frames),
         size=tuple(settings.get("clip.size", spec.clip.size)),
         stride=settings.get("clip.stride", 1),
@@ -160,11 +168,11 @@ def planned(
         blend=settings.get("clip.blend", "mean"),
         black_out=settings.get("clip.black_out", True),
         windows=settings.get("clip.windows", 0),
-        weights=terms_of(weights),
+        weights=describe_weights(weights),
     )
 
 
-def describe(model: nn.Module) -> ModelInfo:
+def get_model_info(model: nn.Module) -> ModelInfo:
     """Return the `ModelInfo` of a model that medvid has built.
 
     Raises:
@@ -182,7 +190,7 @@ def describe(model: nn.Module) -> ModelInfo:
 
 
 @dataclass(frozen=True)
-class Base:
+class BaseWeights:
     """A file of pretrained weights that holds the frozen tensors which a model file omits to save space.
 
     Attributes:
@@ -200,14 +208,14 @@ class Base:
     folder: str = ""
 
     @staticmethod
-    def from_dict(data: Mapping[str, Any]) -> Base:
+    def from_dict(data: Mapping[str, Any]) -> BaseWeights:
         """Restore it from plain data.
 
         Raises:
             CheckpointError: a field is missing or unknown.
         """
         try:
-            return restored(Base, data)
+            return restore_dataclass(BaseWeights, data)
         except TypeError as error:
             raise CheckpointError(f"The description of the weights a model starts from is damaged: {error}.") from error
 
@@ -221,7 +229,7 @@ class Base:
         folders = [model_path.parent]
         if folder:
             folders.append(Path(folder))
-        folders.append(downloads())
+        folders.append(get_download_folder())
         candidates = [directory / self.file for directory in folders if (directory / self.file).is_file()]
         for path in candidates:
             if sha256(path) == self.sha256:
@@ -235,7 +243,7 @@ class Base:
 
 
 def save_model(
-    model: nn.Module, path: Path | str, extra: Mapping[str, Any] | None = None, base: Base | None = None
+    model: nn.Module, path: Path | str, extra: Mapping[str, Any] | None = None, base: BaseWeights | None = None
 ) -> None:
     """Write weights and description to one safetensors file that `load_model` reads, without what ``base`` holds.
 
@@ -250,15 +258,16 @@ def save_model(
     edited = sorted({name or "its top level" for name, _ in layers ^ layers_as_built})
     if edited:
         raise CheckpointError(
-            f"This network was edited after it was built, at {few(edited)}, so its file could not be loaded. Make the "
-            "edit in a function, and give create_model the result of medvid.derive(MODEL, name=NAME, change=FUNCTION)."
+            f"This network was edited after it was built, at {join_truncated(edited)}, "
+            "so its file could not be loaded. Make the edit in a function, "
+            "and give create_model the result of medvid.derive(MODEL, name=NAME, change=FUNCTION)."
         )
     write_model(model, path, extra, base)
 
 
-def write_model(model: nn.Module, path: Path | str, extra: Mapping[str, Any] | None, base: Base | None) -> None:
+def write_model(model: nn.Module, path: Path | str, extra: Mapping[str, Any] | None, base: BaseWeights | None) -> None:
     """Like `save_model`, but without checking that the layers are still those that were built."""
-    header = {"kind": "model", **describe(model).to_header(), **(extra or {})}
+    header = {"kind": "model", **get_model_info(model).to_header(), **(extra or {})}
     tensors = model.state_dict()
     if base is not None:
         header["base"] = {key: value for key, value in dataclasses.asdict(base).items() if key != "folder"}
@@ -266,7 +275,7 @@ def write_model(model: nn.Module, path: Path | str, extra: Mapping[str, Any] | N
     checkpoint.write(Path(path), tensors, header)
 
 
-def model_file(run_or_file: os.PathLike[str] | str) -> Path:
+def find_model_file(run_or_file: os.PathLike[str] | str) -> Path:
     """Return the model file of a run directory, or the file itself.
 
     Raises:
@@ -277,16 +286,20 @@ def model_file(run_or_file: os.PathLike[str] | str) -> Path:
     if path.is_dir():
         if not run.model_file.is_file():
             if run.config_file is None:
-                raise CheckpointError(f"{path} holds no {MODEL_FILE}. {for_run(path)}")
+                raise CheckpointError(f"{path} holds no {MODEL_FILE}. {advise_on_run_path(path)}")
             raise CheckpointError(f"{path} holds no {MODEL_FILE}: the run has not finished. {run.how_to_resume}")
         return run.model_file
     if not path.exists():
-        raise CheckpointError(f"There is no run or model file {path}. {for_run(path)}")
+        raise CheckpointError(f"There is no run or model file {path}. {advise_on_run_path(path)}")
     if path.suffix != ".safetensors" and path.is_file():
         with path.open("rb") as file:
             if file.read(9)[8:] != b"{":  # where the header of a safetensors file begins
                 is_foreign_weights = path.suffix in (".pth", ".pt", ".ckpt", ".bin", ".pyth")
-                remedy = f"Convert it first: medvid-run import {quoted(path)}." if is_foreign_weights else for_run(path)
+                remedy = (
+                    f"Convert it first: medvid-run import {shell_quote(path)}."
+                    if is_foreign_weights
+                    else advise_on_run_path(path)
+                )
                 raise CheckpointError(f"{path} is not a model file of medvid. {remedy}")
     return path
 
@@ -325,7 +338,7 @@ def _limit_model_size(num_tensors: int, file_bytes: int) -> Iterator[None]:
         hook.remove()
 
 
-def stored_info(file: Path, header: Mapping[str, Any]) -> ModelInfo:
+def read_model_info(file: Path, header: Mapping[str, Any]) -> ModelInfo:
     """Return the `ModelInfo` in a model file's header.
 
     Older files do not record whether the training clips were synthetic. That is read from the file's run, or from the
@@ -352,21 +365,21 @@ def load_model(run_or_file: os.PathLike[str] | str) -> nn.Module:
         CheckpointError: the file is absent, damaged, or not a model; or its weights do not fit.
         PluginError: the plugin that offers the architecture is not installed.
     """
-    path = model_file(run_or_file)
+    path = find_model_file(run_or_file)
     tensors, header = checkpoint.read(path)
     if header.get("kind") != "model" or not isinstance(header.get("model"), dict):
         raise CheckpointError(f"{path} is not a model file (its header says {header.get('kind')!r}).")
     try:
-        base = Base.from_dict(header["base"]) if "base" in header else None
+        base = BaseWeights.from_dict(header["base"]) if "base" in header else None
         base_path = None if base is None else base.find(path)
         num_tensors = len(tensors) + (0 if base is None else len(base.entries))
         file_bytes = sum(file.stat().st_size for file in (path, base_path) if file is not None)
         with _limit_model_size(num_tensors, file_bytes):
-            model = build_model(stored_info(path, header))
+            model = build_model(read_model_info(path, header))
     except MedvidError as error:
         raise type(error)(f"{path} cannot be loaded: {error}") from error
     if base is not None and base_path is not None:
-        stored_description = describe(model)
+        stored_description = get_model_info(model)
         import_weights(model, base_path, base.source)
         model.medvid = stored_description  # type: ignore[assignment]  # an importer may set another normalisation
         imported_state = model.state_dict()
@@ -397,15 +410,15 @@ def import_weights(model: nn.Module, path: Path | str, source: str = "upstream")
         CheckpointError: the file cannot be read safely, or keys are missing, unexpected or of the wrong shape.
         ConfigError: the model has no such importer.
     """
-    spec = describe(model).spec
+    spec = get_model_info(model).spec
     kind, _, submodule = source.partition(":")
     if kind not in spec.importers:
         raise ConfigError(
             f"Model {spec.name!r} imports no weights of the kind {kind!r}.{did_you_mean(kind, spec.importers)} "
             f"Known: {', '.join(spec.importers) or 'none'}."
         )
-    header = checkpoint.peek(Path(path))
-    if precedes_change(header, describe(model)):
+    header = checkpoint.read_header(Path(path))
+    if holds_base_model_weights(header, get_model_info(model)):
         return _import_before_change(model, path, source)
     omits_base_weights = "base" in header
     state: dict[str, Tensor] = load_model(path).state_dict() if omits_base_weights else read_state(path, submodule)
@@ -417,19 +430,21 @@ def import_weights(model: nn.Module, path: Path | str, source: str = "upstream")
     return load(unwrapped_state, model)
 
 
-def precedes_change(header: Mapping[str, Any], info: ModelInfo) -> bool:
+def holds_base_model_weights(header: Mapping[str, Any], info: ModelInfo) -> bool:
     """Return whether the model is derived, and the file with this header holds weights for its base model."""
     stored_name = header["model"].get("name", "") if isinstance(header.get("model"), dict) else ""
-    has_same_name = plugins.normalise(str(stored_name).rpartition("/")[2]) == plugins.normalise(info.spec.name)
+    has_same_name = plugins.normalise_name(str(stored_name).rpartition("/")[2]) == plugins.normalise_name(
+        info.spec.name
+    )
     # The full names may differ for one and the same derived model, if it has been moved into a plugin since.
     return bool(info.spec.base) and (stored_name == info.spec.base or not has_same_name)
 
 
 def _import_before_change(model: nn.Module, path: Path | str, source: str) -> ImportReport:
     """Import weights into the base model, apply the change again, and copy the result into the derived model."""
-    info = describe(model)
+    info = get_model_info(model)
     with torch.random.fork_rng(devices=()):
-        base_model = build_model(info.of_base)
+        base_model = build_model(info.base_info)
     base_state = base_model.state_dict()
     derived_state = derive_model(copy.deepcopy(base_model), info).state_dict()
     unchanged_names = {
@@ -451,7 +466,7 @@ def config_from_upstream(name: str, mapping: Mapping[str, Any]) -> Any:
     Raises:
         ConfigError: the model has no such translation, or an argument is unknown.
     """
-    spec = model_spec(name)
+    spec = get_model_spec(name)
     if not spec.upstream_config:
         raise ConfigError(f"Model {spec.name!r} has no upstream configuration to translate.")
     return resolve(spec.upstream_config)(mapping)

@@ -11,13 +11,13 @@ import msgspec
 import numpy as np
 
 from medvid_core import plugins
-from medvid_core.config import earlier
+from medvid_core.config import legacy_defaults
 from medvid_core.config.settings import ClipConfig
 from medvid_core.config.values import flatten
 from medvid_core.errors import CheckpointError
-from medvid_core.io.json import restored
-from medvid_core.io.versions import upgraded
-from medvid_core.models.training_videos import PictureSummary, VideoForm
+from medvid_core.io.json import restore_dataclass
+from medvid_core.io.versions import upgrade_header
+from medvid_core.models.training_videos import OodStatistics, TrainingStatistics
 from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, Weights, resolve
 from medvid_core.tasks import task_of
 
@@ -25,13 +25,13 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 
-OF_CLIPS = ("frames", "size", "stride", "padding", "fan_crop", "blend", "black_out", "windows", "rate")
+CLIP_FIELDS = ("frames", "size", "stride", "padding", "fan_crop", "blend", "black_out", "windows", "rate")
 """The clip settings that a model is trained with and stores; fields of both `ModelInfo` and `ClipConfig`."""
 
-OF_ANSWERS = ("blends_passes", "locates_peaks")
+INFERENCE_FLAG_FIELDS = ("blends_passes", "locates_peaks")
 """Fields of `ModelInfo` that switch on improvements in inference. Older models and their resumed runs lack them."""
 
-OF_TRAINING = (
+TRAINING_FIELDS = (
     "synthetic",
     "pictures",
     "form",
@@ -44,14 +44,14 @@ OF_TRAINING = (
     "constants",
     "class_weights",
     "training_summary",
-    *OF_ANSWERS,
+    *INFERENCE_FLAG_FIELDS,
 )
 """Fields of `ModelInfo` about its training. A file has them under ``training``, which older versions ignore."""
 
 _FIELD_BY_SECTION = {"model": "config", "preprocess": "preprocess"}
 """Section of the settings → the field of `ModelInfo` that holds it."""
 
-USUAL_FPS = 25.0
+DEFAULT_FPS = 25.0
 """The frame rate that is assumed if no file states one."""
 
 
@@ -162,8 +162,8 @@ class ModelInfo:
     calibration: tuple[Calibration, ...] = ()
     windows: int = 0
     synthetic: bool = field(default=False, kw_only=True)
-    pictures: PictureSummary = field(default_factory=PictureSummary, kw_only=True, repr=False)
-    form: VideoForm = field(default_factory=VideoForm, kw_only=True, repr=False)
+    pictures: OodStatistics = field(default_factory=OodStatistics, kw_only=True, repr=False)
+    form: TrainingStatistics = field(default_factory=TrainingStatistics, kw_only=True, repr=False)
     depends_on_position: bool | None = field(default=None, kw_only=True)
     overlap: int = field(default=0, kw_only=True)
     rate: float = field(default=0.0, kw_only=True)
@@ -194,7 +194,7 @@ class ModelInfo:
         return f"{derived}; before the change, {line}" if line else derived
 
     @property
-    def of_base(self) -> ModelInfo:
+    def base_info(self) -> ModelInfo:
         """For a derived model, the metadata of its base model."""
         config = {name: value for name, value in self.config.items() if name not in self.spec.added_settings}
         return dataclasses.replace(self, name=self.spec.base, config=config)
@@ -207,14 +207,14 @@ class ModelInfo:
     @property
     def clip_settings(self) -> dict[str, Any]:
         """The fields of `ClipConfig` that it was trained with and keeps, by name."""
-        return {name: getattr(self, name) for name in OF_CLIPS}
+        return {name: getattr(self, name) for name in CLIP_FIELDS}
 
     @property
     def assumed_fps(self) -> float:
         """The frame rate of a video that states none: that of the training videos, or else 25."""
-        return float(f"{max(self.fps, default=USUAL_FPS):.2g}")  # push and export keep two digits
+        return float(f"{max(self.fps, default=DEFAULT_FPS):.2g}")  # push and export keep two digits
 
-    def adapts(self, setting: bool | None) -> bool:
+    def uses_test_time_normalisation(self, setting: bool | None) -> bool:
         """Return whether videos get test-time normalisation, given the setting ``clip.adapt`` (None: automatic)."""
         return bool(self.form) if setting is None else setting
 
@@ -234,7 +234,7 @@ class ModelInfo:
 
     def to_dict(self) -> dict[str, Any]:
         """Return all that determines the network and its clips, as plain data."""
-        data = {name: value for name, value in dataclasses.asdict(self).items() if name not in OF_TRAINING}
+        data = {name: value for name, value in dataclasses.asdict(self).items() if name not in TRAINING_FIELDS}
         data["outputs"] = tuple(output.to_dict() for output in self.outputs)
         # Stored predictions identify their model by a hash of this dict. To keep old hashes valid, fields and settings
         # that were introduced later are included only if the file had them.
@@ -247,10 +247,13 @@ class ModelInfo:
     def to_header(self) -> dict[str, Any]:
         """Return the entries of a model file's header that describe the model."""
         plain = vars(self) | {"pictures": self.pictures.to_dict(), "form": self.form.to_dict()}
-        training = {name: plain[name] for name in OF_TRAINING if plain[name]}
+        training = {name: plain[name] for name in TRAINING_FIELDS if plain[name]}
         if self.depends_on_position is False:  # unlike None, this is a result
             training["depends_on_position"] = False
-        header = {"model": dataclasses.replace(self, added_settings=()).to_dict(), "settings_format": earlier.FORMAT}
+        header = {
+            "model": dataclasses.replace(self, added_settings=()).to_dict(),
+            "settings_format": legacy_defaults.FORMAT,
+        }
         if training:
             return header | {"training": training}
         return header
@@ -261,13 +264,15 @@ class ModelInfo:
         training = header.get("training", {})
         if not isinstance(training, Mapping):
             raise CheckpointError("The model file's description of its training is damaged.")
-        info = ModelInfo.from_dict(header["model"] | {key: training[key] for key in OF_TRAINING if key in training})
+        info = ModelInfo.from_dict(header["model"] | {key: training[key] for key in TRAINING_FIELDS if key in training})
         if "settings_format" in header:
-            upgraded("settings", {"format": header["settings_format"]}, earlier.FORMAT, "The model", CheckpointError)
+            upgrade_header(
+                "settings", {"format": header["settings_format"]}, legacy_defaults.FORMAT, "The model", CheckpointError
+            )
             return info
         # Older files lack the settings that were introduced since. Add them with the values that applied then.
         stored = flatten({"model": {"name": info.name, **info.config}, "preprocess": info.preprocess})
-        added = earlier.list_missing_settings(stored)
+        added = legacy_defaults.list_missing_settings(stored)
         completed: dict[str, Any] = {
             field_name: dict(getattr(info, field_name)) for field_name in _FIELD_BY_SECTION.values()
         }
@@ -285,13 +290,13 @@ class ModelInfo:
         """
         try:
             values = dict(data)
-            values["outputs"] = outputs_from(values["outputs"])
+            values["outputs"] = restore_outputs(values["outputs"])
             # Files of plugin API 1 have the obsolete field any_frames.
-            values["clip"] = restored(ClipSpec, {k: v for k, v in values["clip"].items() if k != "any_frames"})
-            values["calibration"] = [restored(Calibration, fit) for fit in values.get("calibration", ())]
-            values["pictures"] = read_record(PictureSummary, values.get("pictures", {}))
-            values["form"] = read_record(VideoForm, values.get("form", {}))
-            info = restored(ModelInfo, values)
+            values["clip"] = restore_dataclass(ClipSpec, {k: v for k, v in values["clip"].items() if k != "any_frames"})
+            values["calibration"] = [restore_dataclass(Calibration, fit) for fit in values.get("calibration", ())]
+            values["pictures"] = read_record(OodStatistics, values.get("pictures", {}))
+            values["form"] = read_record(TrainingStatistics, values.get("form", {}))
+            info = restore_dataclass(ModelInfo, values)
             _check_fitted_values(info)
             info.clip_config(mean=info.clip.mean, std=info.clip.std, overlap=info.overlap)  # rejects impossible clips
             return info
@@ -318,7 +323,9 @@ def _check_fitted_values(info: ModelInfo) -> None:
             raise TypeError("its class weights do not suit its outputs")
 
 
-def read_record[Record: (PictureSummary, VideoForm)](record_type: type[Record], data: Mapping[str, Any]) -> Record:
+def read_record[Record: (OodStatistics, TrainingStatistics)](
+    record_type: type[Record], data: Mapping[str, Any]
+) -> Record:
     """Restore statistics of the training videos from plain data. Raises CheckpointError if they are damaged."""
     try:
         return msgspec.convert(data, record_type)
@@ -326,12 +333,12 @@ def read_record[Record: (PictureSummary, VideoForm)](record_type: type[Record], 
         raise CheckpointError(f"The record of the training videos is damaged: {error}. Get the file again.") from error
 
 
-def outputs_from(data: Sequence[Mapping[str, Any]]) -> tuple[OutputSpec, ...]:
+def restore_outputs(data: Sequence[Mapping[str, Any]]) -> tuple[OutputSpec, ...]:
     """Return outputs from plain data, as records and model files hold them."""
     return tuple(map(OutputSpec.from_dict, data))
 
 
-def terms_of(weights: Weights | None) -> dict[str, str]:
+def describe_weights(weights: Weights | None) -> dict[str, str]:
     """Return the name, licence terms and training data of pretrained weights, as a model file stores them."""
     if weights is None:
         return {}

@@ -6,12 +6,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from medvid_core.contract import handmade
+from medvid_core.contract import wrap_user_batch
 from medvid_core.errors import ConfigError
 from medvid_core.models.info import ModelInfo
 
 
-class Inputs:
+class InputHook:
     """The forward pre-hook on every network. It checks the video, and wraps a bare tensor in a batch.
 
     It looks at types and shapes only, so it neither synchronises with a GPU nor adds to a compiled or exported graph.
@@ -38,7 +38,7 @@ class Inputs:
         if isinstance(batch, Tensor):
             batch = {"video": batch, "frame_real": batch.new_ones(batch.shape[:2], dtype=torch.bool)}
         if not torch.compiler.is_compiling():
-            batch = handmade(batch)
+            batch = wrap_user_batch(batch)
         return batch, *arguments[1:]
 
     def _describe_problem(self, video: Any, network: nn.Module) -> str:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 Vector = tuple[float, ...]
 
 
-class Span(NamedTuple):
+class ValueRange(NamedTuple):
     """The range of a measurement over the training videos, without outliers, and its typical value (``usual``)."""
 
     low: float
@@ -51,7 +51,7 @@ class QualityFit:
 
 
 @dataclass(frozen=True, kw_only=True)
-class ScannerForm:
+class AppearanceStatistics:
     """The appearance of the training videos.
 
     Attributes:
@@ -74,12 +74,12 @@ class ScannerForm:
     is_sided: bool = False
     turns: tuple[str, ...] = ("mirror", "invert")
     in_one_piece: tuple[int, ...] = ()
-    spans: dict[str, Span] = field(default_factory=dict)
+    spans: dict[str, ValueRange] = field(default_factory=dict)
     quality: QualityFit = field(default_factory=QualityFit)
 
 
 @dataclass(frozen=True)
-class Reading:
+class StorageStatistics:
     """How the training videos are stored: their bit depth and their anatomical orientation.
 
     Attributes:
@@ -94,7 +94,7 @@ class Reading:
 
 
 @dataclass(frozen=True)
-class VideoForm:
+class TrainingStatistics:
     """The statistics to which new videos are normalised at test time. It is falsy if it records nothing.
 
     Attributes:
@@ -102,8 +102,8 @@ class VideoForm:
         scanner: added when training ends.
     """
 
-    reading: Reading | None = None
-    scanner: ScannerForm | None = None
+    reading: StorageStatistics | None = None
+    scanner: AppearanceStatistics | None = None
 
     def __bool__(self) -> bool:
         return bool(self.reading or self.scanner)
@@ -119,7 +119,7 @@ class VideoForm:
 
 
 @dataclass(frozen=True)
-class Distribution:
+class FeatureDistribution:
     """A Gaussian fit to D statistics of the training images.
 
     Attributes:
@@ -147,7 +147,7 @@ class ClassOrder:
 
 
 @dataclass(frozen=True)
-class PictureSummary:
+class OodStatistics:
     """The reference statistics for out-of-distribution detection. It is falsy if it records nothing.
 
     They are used with or without test-time normalisation.
@@ -159,8 +159,8 @@ class PictureSummary:
         class_orders: the order of the classes of frames, by output.
     """
 
-    statistics: dict[str, Distribution] = field(default_factory=dict)
-    frames: PictureSummary | None = None
+    statistics: dict[str, FeatureDistribution] = field(default_factory=dict)
+    frames: OodStatistics | None = None
     longest: dict[str, float] = field(default_factory=dict)
     class_orders: dict[str, ClassOrder] = field(default_factory=dict)
 

@@ -9,11 +9,11 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from medvid_core.errors import CheckpointError, DataError, quoted
+from medvid_core.errors import CheckpointError, DataError, shell_quote
 from medvid_core.io.json import parse_json, read_json
 from medvid_core.io.tables import parse_numeric_columns, read_rows
-from medvid_core.io.versions import upgraded
-from medvid_core.remedies import for_path
+from medvid_core.io.versions import upgrade_header
+from medvid_core.remedies import advise_on_path
 
 FORMAT = 2
 """The version of a run's record. Records of earlier versions are migrated by `medvid_core.io.versions`."""
@@ -119,7 +119,7 @@ class StoredRun:
     def require_run(self) -> StoredRun:
         """Return this run, or raise a `DataError` if no training has begun here."""
         if not self.is_run:
-            raise DataError(f"{self} is no run directory: it holds no {self.RECORD}. {for_run(self.path)}")
+            raise DataError(f"{self} is no run directory: it holds no {self.RECORD}. {advise_on_run_path(self.path)}")
         return self
 
     def require_finished(self) -> StoredRun:
@@ -132,7 +132,7 @@ class StoredRun:
     @property
     def resume_command(self) -> str:
         """The command that resumes the run."""
-        return f"{self.program} train --resume {quoted(self.path)}"
+        return f"{self.program} train --resume {shell_quote(self.path)}"
 
     @property
     def how_to_resume(self) -> str:
@@ -150,7 +150,7 @@ class StoredRun:
     def training_record(self) -> dict[str, Any]:
         """The record of a run in today's format, or as it is if older than any release; empty in any other folder."""
         record = _read_record(self / self.RECORD)
-        return record if is_unreleased(record) else upgraded("run", record, FORMAT, self.path, DataError)
+        return record if is_unreleased(record) else upgrade_header("run", record, FORMAT, self.path, DataError)
 
     @property
     def evaluation_record(self) -> dict[str, Any]:
@@ -359,14 +359,14 @@ def is_unreleased(record: Mapping[str, Any]) -> bool:
     return not isinstance(version, int) or version < OLDEST_RESUMABLE_FORMAT
 
 
-def for_run(path: Path | str) -> str:
+def advise_on_run_path(path: Path | str) -> str:
     """Return advice on what to give in place of a path that is not a run directory."""
     if StoredRun(Path(path).parent).is_run:
-        return f"Give the run directory, {quoted(Path(path).parent)}."
+        return f"Give the run directory, {shell_quote(Path(path).parent)}."
     runs = StoredRun.find(Path(path), "*") or StoredRun.find(Path(path), "seed*/*") or StoredRun.find(Path("runs"), "*")
     latest = max(runs, key=lambda run: os.path.getmtime(run / run.RECORD), default=None)
     if latest:
-        advice = f"Give a run directory, such as {quoted(latest.path)}."
+        advice = f"Give a run directory, such as {shell_quote(latest.path)}."
     else:
         advice = "Give a run directory, which training writes."
-    return advice if os.path.exists(path) else for_path(path, advice)
+    return advice if os.path.exists(path) else advise_on_path(path, advice)

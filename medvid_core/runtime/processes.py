@@ -19,10 +19,10 @@ HOST_TIMEOUT = datetime.timedelta(days=7)
 """How long a process waits for another that is still working on its cases. Long videos take hours."""
 
 HOST_GROUPS: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
-"""The gloo group that `host_group` has made for each default process group."""
+"""The gloo group that `get_host_group` has made for each default process group."""
 
 
-def host_group() -> Any:
+def get_host_group() -> Any:
     """Return the gloo group of all processes, with the long timeout. All must make the first call together."""
     world = distributed.group.WORLD
     if world not in HOST_GROUPS:
@@ -44,7 +44,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             gradient_accumulation_plugin=GradientAccumulationPlugin(num_steps=1),
         )
         if self.num_processes > 1:
-            host_group()
+            get_host_group()
 
     def wait_for_everyone(self) -> None:
         """Return when all processes have come here, however long that takes."""
@@ -55,14 +55,14 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         if self.num_processes == 1:
             return list(numbers)
         maxima = torch.tensor(numbers, dtype=torch.int64, device="cpu")
-        distributed.all_reduce(maxima, distributed.ReduceOp.MAX, group=host_group())
+        distributed.all_reduce(maxima, distributed.ReduceOp.MAX, group=get_host_group())
         return maxima.tolist()
 
     def gather_objects[T](self, local_object: T) -> list[T]:
         """Return the object of each process, in the order of their ranks."""
         objects = [local_object] * self.num_processes
         if self.num_processes > 1:
-            distributed.all_gather_object(objects, local_object, group=host_group())
+            distributed.all_gather_object(objects, local_object, group=get_host_group())
         return objects
 
 
@@ -70,8 +70,8 @@ def create_waiting_group(processes: int) -> Any:
     """Wait for all processes, and return the group in which they can wait very long; None for a single one."""
     if processes == 1:
         return None
-    distributed.all_reduce(torch.zeros(1, device="cpu"), group=host_group())
-    return host_group()
+    distributed.all_reduce(torch.zeros(1, device="cpu"), group=get_host_group())
+    return get_host_group()
 
 
 def gather_results[T](local_results: Mapping[str, T], num_processes: int, group: Any) -> dict[str, T]:

@@ -11,13 +11,14 @@ class StopControl:
     """Holds a request to stop, and marks where the loops may be interrupted. A subclass in ``medvid`` handles signals.
 
     Attributes:
-        asked: whether a stop was requested.
-        alone: whether this is the only process. Several must stop after the same step, so none is interrupted.
+        is_requested: whether a stop was requested.
+        is_single_process: whether this is the only process. Several must stop after the same step, so none is
+            interrupted.
         interrupted: whether `waiting` has ended with an exception. The last complete step is then saved.
     """
 
-    asked = False
-    alone = True
+    is_requested = False
+    is_single_process = True
     interrupted = False
 
     def waiting(self) -> AbstractContextManager[None]:

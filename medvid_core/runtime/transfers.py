@@ -27,7 +27,7 @@ def copy_tensors(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
         torch._foreach_copy_([target for target, _ in pairs], [source for _, source in pairs])
 
 
-def keep_original(moved: Tensor, original: Tensor) -> Tensor:
+def attach_host_copy(moved: Tensor, original: Tensor) -> Tensor:
     """Attach the host ``original`` to its copy on a GPU, so that `on_host` need not copy it back. Return that copy."""
     if original.is_cpu and not moved.is_cpu and not (original.is_inference() or moved.is_inference()):
         setattr(moved, _HOST_COPY_ATTRIBUTE, (original, original._version, moved._version))

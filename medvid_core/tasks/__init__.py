@@ -10,23 +10,30 @@ from medvid_core import plugins
 from medvid_core.cases import Case, drop_masks
 from medvid_core.specs import OutputSpec, TaskSpec, resolve
 from medvid_core.tasks.base import Task, Track
-from medvid_core.tasks.tables import Cells, ends, index, number, numbers, read_last
+from medvid_core.tasks.tables import (
+    Cells,
+    list_column_suffixes,
+    parse_class_index,
+    parse_number,
+    parse_numbers,
+    parse_previous_values,
+)
 
 __all__ = [
     "Cells",
     "Task",
     "Track",
     "drop_unneeded_masks",
-    "ends",
+    "find_mask_output",
+    "get_task",
     "has_target",
-    "index",
-    "masks_of",
-    "number",
-    "numbers",
-    "read_last",
-    "task_named",
+    "list_column_suffixes",
+    "list_non_mask_outputs",
+    "parse_class_index",
+    "parse_number",
+    "parse_numbers",
+    "parse_previous_values",
     "task_of",
-    "without_masks",
 ]
 
 
@@ -36,7 +43,7 @@ class _UnknownTask(Task):
     of_cases = False
 
 
-def task_named(name: str) -> Task:
+def get_task(name: str) -> Task:
     """Return a task by name; a nameless placeholder if no plugin offers it.
 
     Raises:
@@ -53,15 +60,15 @@ def task_named(name: str) -> Task:
 
 def task_of(output: OutputSpec) -> Task:
     """Return the task of an output."""
-    return task_named(output.task)
+    return get_task(output.task)
 
 
-def masks_of(outputs: Sequence[OutputSpec]) -> OutputSpec | None:
+def find_mask_output(outputs: Sequence[OutputSpec]) -> OutputSpec | None:
     """Return the output that has a value for every pixel; None if there is none."""
     return next((output for output in outputs if task_of(output).belongs_to == "pixel"), None)
 
 
-def without_masks(outputs: Sequence[OutputSpec]) -> tuple[OutputSpec, ...]:
+def list_non_mask_outputs(outputs: Sequence[OutputSpec]) -> tuple[OutputSpec, ...]:
     """Return the outputs that have no value for every pixel."""
     return tuple(output for output in outputs if task_of(output).belongs_to != "pixel")
 
@@ -73,4 +80,4 @@ def has_target(case: Case, *outputs: OutputSpec) -> bool:
 
 def drop_unneeded_masks(case: Case, outputs: Sequence[OutputSpec]) -> Case:
     """Return a case without its masks unless one of these outputs needs them, so that they are not read."""
-    return case if masks_of(outputs) is not None else drop_masks(case)
+    return case if find_mask_output(outputs) is not None else drop_masks(case)

@@ -8,13 +8,13 @@ import numpy as np
 
 from medvid_core.arrays import Floats
 
-PLACE = ":place"
+LOCATION_SUFFIX = ":place"
 """Suffix of an anomaly output's name for where each frame is most abnormal: x and y [T,2] in the recording's pixels."""
 
-UNCALIBRATED = ":uncalibrated"
+UNCALIBRATED_SUFFIX = ":uncalibrated"
 """Suffix of a calibrated output's name for its probabilities before calibration."""
 
-WEIGHTED = ":weighted"
+WEIGHTED_SUFFIX = ":weighted"
 """Suffix of an output's name for its probabilities before they are corrected for the class weights of training."""
 
 
@@ -63,7 +63,7 @@ class ScoredCase:
 
     def get_weighted(self, output: str) -> Floats:
         """Return the probabilities that decide the class. Unlike ``predicted``, they include the class weights."""
-        return self.predicted.get(output + WEIGHTED, self.predicted[output])
+        return self.predicted.get(output + WEIGHTED_SUFFIX, self.predicted[output])
 
     def label_anomalies(self, output: str) -> Floats:
         """Return 1 for abnormal frames and 0 for normal ones [T]. Unlabelled ones are NaN, except in a normal video."""

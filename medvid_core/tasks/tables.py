@@ -12,30 +12,30 @@ Cells = Mapping[str, str]
 """A row of a CSV file: the text of each cell, by column."""
 
 
-def read_last(output: OutputSpec, row: Cells) -> Floats | None:
+def parse_previous_values(output: OutputSpec, row: Cells) -> Floats | None:
     """Parse the measurements of the previous visit; None if there are none, as for all tasks but regression."""
-    if f"last/{ends(output)[0]}" not in row:
+    if f"last/{list_column_suffixes(output)[0]}" not in row:
         return None
-    values = numbers(row, "last", ends(output))
+    values = parse_numbers(row, "last", list_column_suffixes(output))
     return None if np.isnan(values).all() else values
 
 
-def ends(output: OutputSpec) -> list[str]:
+def list_column_suffixes(output: OutputSpec) -> list[str]:
     """Return the suffixes of a regression output's columns: ``OUTPUT/LABEL``, or ``OUTPUT`` for a single number."""
     return [f"{output.name}/{label}" for label in output.classes] if len(output.classes) > 1 else [output.name]
 
 
-def number(cell: str) -> float:
+def parse_number(cell: str) -> float:
     """Read a number; NaN if the cell is empty."""
     return float(cell) if cell else math.nan
 
 
-def numbers(row: Cells, prefix: str, labels: Sequence[str]) -> Floats:
+def parse_numbers(row: Cells, prefix: str, labels: Sequence[str]) -> Floats:
     """Parse the columns ``PREFIX/LABEL`` as numbers, one for each label."""
-    return np.array([number(row[f"{prefix}/{label}"]) for label in labels])
+    return np.array([parse_number(row[f"{prefix}/{label}"]) for label in labels])
 
 
-def index(label: str, classes: Sequence[str]) -> float:
+def parse_class_index(label: str, classes: Sequence[str]) -> float:
     """Return the index of a class name; NaN for an empty cell."""
     if label and label not in classes:
         raise ValueError(f"{label!r} is none of the classes {', '.join(classes)}")

@@ -1,8 +1,8 @@
 """Training checkpoints: everything from which a run resumes.
 
 A checkpoint holds the weights, the optimiser's state, the moving average and, in its header, the plain values of
-`medvid_core.training.trainer.State`. The order of samples and every random draw are functions of (seed, step), so on
-the same cases a run resumes bit for bit.
+`medvid_core.training.trainer.TrainingState`. The order of samples and every random draw are functions of (seed, step),
+so on the same cases a run resumes bit for bit.
 """
 
 from collections.abc import Callable, Mapping
@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from medvid_core.io.checkpoint import write
-from medvid_core.optional_methods import find_methods
+from medvid_core.optional_methods import find_optional_methods
 
 
 def _add_prefix(prefix: str, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -53,6 +53,8 @@ def save_training(
     for prefix, module in (("average", average), ("loss", loss)):
         if module is not None:
             tensors |= _add_prefix(prefix, module.state_dict())
-    if find_methods(model).has_stages:  # the network may have frozen or unfrozen parameters during training
+    if find_optional_methods(
+        model
+    ).has_step_hooks:  # the network may have frozen or unfrozen parameters during training
         tensors["trainable"] = torch.tensor([weight.requires_grad for weight in model.parameters()])
     write(path, tensors, {"kind": "training", "state": dict(state)})

@@ -48,12 +48,12 @@ class BatchFeeder:
         count = self.trainer.train.accumulate
         with stop.waiting():
             try:
-                return _take(self.micro_batches, count)
+                return _take_micro_batches(self.micro_batches, count)
             except RuntimeError:
-                if stop.alone or not stop.asked:
+                if stop.is_single_process or not stop.is_requested:
                     raise
                 # The signal has killed the workers too. Load this step without them, since other processes wait for it.
-                return _take(iter(self.build_loader(workers=0, pin=False)), count)
+                return _take_micro_batches(iter(self.build_loader(workers=0, pin=False)), count)
 
     def build_loader(self, workers: int, pin: bool) -> DataLoader[Sample]:
         """Return the loader of the remaining steps."""
@@ -62,7 +62,7 @@ class BatchFeeder:
         return build_loader(self.dataset, remaining, workers, pin=pin)
 
 
-def _take(micro_batches: Iterator[Batch], count: int) -> list[Batch]:
+def _take_micro_batches(micro_batches: Iterator[Batch], count: int) -> list[Batch]:
     """Take the next ``count`` micro-batches from the loader.
 
     Raises:

@@ -22,11 +22,11 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple, NoReturn
 
-from medvid_core.data.sampling import steps_per_epoch
+from medvid_core.data.sampling import count_steps_per_epoch
 from medvid_core.training.feeder import BatchFeeder
 from medvid_core.training.step import train_step
 from medvid_core.training.trainer import Trainer
-from medvid_core.training.validate import keep_best, validate
+from medvid_core.training.validate import save_best_weights, validate
 from medvid_core.training.values import StepValues
 
 _MAX_UNREAD_STEPS = 2
@@ -40,7 +40,7 @@ def train_loop(trainer: Trainer, build_feeder: Callable[[Trainer], BatchFeeder] 
         KeyboardInterrupt: a process was asked to stop, by Ctrl-C or SIGTERM. The run can be resumed.
     """
     if trainer.batches.last_step == 0:  # train.max_steps=0: the initial weights are the result
-        keep_best(trainer, trainer.strategy.gather_weights(trainer.scored_network))
+        save_best_weights(trainer, trainer.strategy.gather_weights(trainer.scored_network))
         return
     state = trainer.state
     last_step = trainer.batches.last_step
@@ -49,14 +49,14 @@ def train_loop(trainer: Trainer, build_feeder: Callable[[Trainer], BatchFeeder] 
         validate(trainer)
         trainer.save()
     feeder.start()
-    schedule = _Schedule(trainer)
+    schedule = _StepScheduler(trainer)
     trainer.model.train()
     try:
         trainer.between_steps(trainer, schedule.log_steps)
         while state.step < last_step and not (state.is_ended_early or _should_stop_early(trainer)):
             lr = trainer.learning_rate(state.step)
             micro_batches = feeder.load_next_step()
-            values, stop_requested = train_step(trainer, micro_batches, lr, trainer.stop.asked)
+            values, stop_requested = train_step(trainer, micro_batches, lr, trainer.stop.is_requested)
             schedule.finish_step(values, lr)
             schedule.validate_if_due(stop_requested)
             schedule.save_if_due(stop_requested)
@@ -91,14 +91,14 @@ class _QueuedStep(NamedTuple):
     values: StepValues
 
 
-class _Schedule:
+class _StepScheduler:
     """Counts steps and seconds, logs finished steps, and triggers validations and checkpoints when they are due."""
 
     def __init__(self, trainer: Trainer) -> None:
         self.trainer = trainer
         self.state = trainer.state
         self.last_step = trainer.batches.last_step
-        self.epoch_steps = steps_per_epoch(trainer.batches.items, trainer.batches.batch_size)
+        self.epoch_steps = count_steps_per_epoch(trainer.batches.items, trainer.batches.batch_size)
         self.validate_every = self.epoch_steps * self.trainer.train.evaluate_every
         self.started_at = time.perf_counter() - self.state.seconds  # as if the run had never been stopped
         self.saved_at_s = self.state.seconds

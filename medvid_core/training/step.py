@@ -33,7 +33,7 @@ from torch import Tensor, nn
 from torch.optim.swa_utils import get_ema_multi_avg_fn
 
 from medvid_core.cases import Batch
-from medvid_core.contract import check_logits, check_loss_parts, describe_batch_on_error, mapping_of
+from medvid_core.contract import check_logits, check_loss_terms, describe_batch_on_error, require_mapping
 from medvid_core.data.batches import drop_clips
 from medvid_core.errors import PluginError
 from medvid_core.runtime.transfers import copy_tensors, send
@@ -68,15 +68,15 @@ def train_step(trainer: Trainer, micro_batches: list[Batch], lr: float, stop: bo
     step = trainer.state.step
     _set_learning_rate(trainer, lr)
     for listener in trainer.listeners:
-        listener.announce_step(step, trainer.batches.last_step)
+        listener.call_before_step(step, trainer.batches.last_step)
     micro_batches = [_change_batch(trainer, batch, index) for index, batch in enumerate(micro_batches)]
     losses, counts, stop_requested = trainer.run_passes(partial(compute_gradients, trainer, stop=stop), micro_batches)
-    trainer.strategy.share_gradients()
+    trainer.strategy.sync_gradients()
     gradient_norm = trainer.run_update(update_weights, trainer, lr)
     values = _collect_logged_values(trainer, losses, list(counts), gradient_norm, micro_batches)
     trainer.optimizer.zero_grad()
     for listener in trainer.listeners:
-        listener.report_step(step + 1)
+        listener.call_after_step(step + 1)
     if trainer.average is not None:
         update_ema(trainer.average, trainer.network, compute_ema_decay(trainer.train.ema, step))
     return values, stop_requested
@@ -164,7 +164,7 @@ def _count_labels(trainer: Trainer, micro_batches: Sequence[MicroBatch]) -> dict
     method = f"counts(batch) of the loss {trainer.loss_name!r}"
     expected = "how many each part is averaged over, {'part': tensor []}"
     for batch, is_usable in micro_batches:
-        for term, returned in mapping_of(trainer.loss.counts(batch), method, expected).items():
+        for term, returned in require_mapping(trainer.loss.counts(batch), method, expected).items():
             count = send(returned, trainer.accelerator.device, torch.float32)
             if count.numel() != 1:
                 raise PluginError(f"{method} returned {term!r} as {list(count.shape)}; it must be a scalar.")
@@ -210,7 +210,7 @@ def prepare_pass(
     accelerator = trainer.accelerator
     seed = compute_step_seed(trainer.seed, trainer.state.step, micro_batch_index, accelerator.process_index)
     _set_seed(seed, accelerator.device)
-    is_single_survivor = len(batch["case_id"]) == 1 and trainer.batches.clips_at_once > 1
+    is_single_survivor = len(batch["case_id"]) == 1 and trainer.batches.micro_batch_size > 1
     if not is_usable or is_single_survivor:
         return freeze_batch_norms(trainer.model)
     return contextlib.nullcontext()
@@ -234,7 +234,7 @@ def _compute_loss(trainer: Trainer, batch: Batch, counts: Mapping[str, Tensor]) 
         outputs = convert_to_fp32(trainer.model(batch))
     if trainer.state.step == 0:
         check_logits(trainer.outputs, outputs)
-    return check_loss_parts(trainer.loss_name, trainer.loss(outputs, batch), counts)
+    return check_loss_terms(trainer.loss_name, trainer.loss(outputs, batch), counts)
 
 
 @contextlib.contextmanager

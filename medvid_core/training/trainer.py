@@ -1,7 +1,7 @@
 """The objects that the training loop works with.
 
 - `Trainer` holds the clips, the network, the loss, the optimiser and the scorer.
-- `State` is its progress, which checkpoints store beside the weights.
+- `TrainingState` is its progress, which checkpoints store beside the weights.
 - `Strategy` is the interface to distributed training.
 """
 
@@ -17,11 +17,11 @@ from torch import Tensor, nn
 
 from medvid_core.cases import Case
 from medvid_core.config.settings import LoopConfig
-from medvid_core.data.sampling import RankBatches
+from medvid_core.data.sampling import RankBatchSampler
 from medvid_core.data.training_clips import TrainingClips
-from medvid_core.evaluation.scoring import PlainScorer
+from medvid_core.evaluation.scoring import BaseScorer
 from medvid_core.losses.base import Loss
-from medvid_core.models.build import Base
+from medvid_core.models.build import BaseWeights
 from medvid_core.optional_methods import OptionalMethods
 from medvid_core.plugins import Observers
 from medvid_core.remarks import Note, Remark
@@ -36,7 +36,7 @@ from medvid_core.training.method import TrainingMethod
 
 
 @dataclass
-class State:
+class TrainingState:
     """The progress of a training, as a checkpoint stores it.
 
     Attributes:
@@ -80,7 +80,7 @@ class Strategy:
         """Add the gradients of one micro-batch."""
         self.accelerator.backward(loss)
 
-    def share_gradients(self) -> None:
+    def sync_gradients(self) -> None:
         """All-reduce those gradients of a step that `backward` has not synchronised."""
 
     def gather_weights(self, network: nn.Module) -> nn.Module:
@@ -114,7 +114,7 @@ class RunContext:
     run: Run
     progress: Display = field(default_factory=Display)
     stop: StopControl = field(default_factory=StopControl)
-    state: State = field(default_factory=State)
+    state: TrainingState = field(default_factory=TrainingState)
 
     def note(self, line: Note, kind: LineKind = "message") -> None:
         """Show a message and keep it in the run's record, unless it is there already."""
@@ -166,7 +166,7 @@ class Trainer(RunContext):
     seed: int
     train: LoopConfig
     dataset: TrainingClips
-    batches: RankBatches
+    batches: RankBatchSampler
     network: nn.Module
     model: nn.Module
     outputs: tuple[OutputSpec, ...]
@@ -177,7 +177,7 @@ class Trainer(RunContext):
     learning_rate: Callable[[int], float]
     strategy: Strategy
     validation_cases: Sequence[Case]
-    scorer: PlainScorer
+    scorer: BaseScorer
     higher_is_better: bool
     observers: Observers
     workers: int = 0
@@ -185,7 +185,7 @@ class Trainer(RunContext):
     listeners: Sequence[OptionalMethods] = ()
     average: nn.Module | None = None
     loss_module: nn.Module | None = None
-    base: Base | None = None
+    base: BaseWeights | None = None
     run_passes: Callable[..., Any] = operator.call
     run_accumulation: Callable[..., dict[str, Tensor]] = operator.call
     run_micro_batch: Callable[..., dict[str, Tensor]] = operator.call

@@ -7,14 +7,14 @@ from torch import nn
 
 from medvid_core.cases import Case
 from medvid_core.errors import DataError
-from medvid_core.evaluation.scoring import CaseRow, PlainScorer, score_cases
+from medvid_core.evaluation.scoring import BaseScorer, CaseRow, score_cases
 from medvid_core.models.build import save_model
 from medvid_core.runs.stored import StoredRun
 from medvid_core.training.trainer import RunContext, Trainer
 
 
 def score_and_record(
-    context: RunContext, scorer: PlainScorer, model: nn.Module, cases: Sequence[Case], title: str
+    context: RunContext, scorer: BaseScorer, model: nn.Module, cases: Sequence[Case], title: str
 ) -> list[CaseRow]:
     """Score cases under a progress bar with this ``title``, and record those that cannot be read."""
     with context.stop.waiting():
@@ -31,18 +31,18 @@ def score_and_record(
 def validate(trainer: Trainer) -> None:
     """Score the validation cases, and save the weights if they are the best. If interrupted, it runs on resumption."""
     network = trainer.strategy.gather_weights(trainer.scored_network)
-    summary = _validation_summary(trainer, network)
+    summary = _score_validation_cases(trainer, network)
     if summary is not None:
         _compare_with_best(trainer, network, summary)
     trainer.state.validation_due = False
 
 
-def _validation_summary(trainer: Trainer, network: nn.Module) -> dict[str, float] | None:
+def _score_validation_cases(trainer: Trainer, network: nn.Module) -> dict[str, float] | None:
     """Score and log the validation cases. If none can be scored, return None and fall back on the last weights."""
     state = trainer.state
     cases = trainer.validation_cases
     if not cases:
-        keep_best(trainer, network)
+        save_best_weights(trainer, network)
         return None
     try:
         rows = score_and_record(trainer, trainer.scorer, network, cases, "validation")
@@ -52,7 +52,7 @@ def _validation_summary(trainer: Trainer, network: nn.Module) -> dict[str, float
         consequence = "those of earlier steps stay the best" if has_best_weights else "the last weights are kept"
         trainer.note(f"validation is not possible, so {consequence}: {error}")
         if not has_best_weights:
-            keep_best(trainer, network)
+            save_best_weights(trainer, network)
         return None
     trainer.run.log(kind="evaluation", split="val", step=state.step, **summary)
     trainer.observers.notify(
@@ -78,7 +78,7 @@ def _compare_with_best(trainer: Trainer, network: nn.Module, summary: dict[str, 
         state.best = value
         state.best_step = state.step
         state.without_improvement = 0
-        keep_best(trainer, network)
+        save_best_weights(trainer, network)
     else:
         state.without_improvement += 1
     # The criterion differs from the reported metric if it has a penalty for cases on which the metric failed.
@@ -88,7 +88,7 @@ def _compare_with_best(trainer: Trainer, network: nn.Module, summary: dict[str, 
     trainer.progress.show_score(name, value)
 
 
-def keep_best(trainer: Trainer, network: nn.Module) -> None:
+def save_best_weights(trainer: Trainer, network: nn.Module) -> None:
     """Store the network as the best so far."""
     if trainer.run.main:
         with trainer.stop.writing():

@@ -74,7 +74,7 @@ def annotate(root):
         write_arrays(store.proposal_file, ((make_squares(frame), np.array(0.1)) for frame in range(FRAMES)))
 
     proposing.propose(project, "proposed", SimpleNamespace(propose=propose, identity="model", labels=[0, 1, 2]))
-    propagation.spread(project, "proposed")
+    propagation.propagate_video(project, "proposed")
     use(editor, 1, 1, "brush", 1, (1, 12), (6, 12))
     use(editor, 1, 2, "accept", 1)
     use(editor, 0, 0, "brush", 1, (2, 5), (8, 5))
@@ -82,7 +82,7 @@ def annotate(root):
     use(editor, 0, 3, "box", 1, (5, 2), (11, 8))
     editor.add_class("vessel")
     for name in VIDEOS:
-        propagation.spread(project, name)
+        propagation.propagate_video(project, name)
     (root / "expected.json").write_text(json.dumps(describe(Editor(project))), "utf-8")
 
 

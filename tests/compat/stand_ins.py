@@ -6,8 +6,8 @@ from unittest import mock
 
 import numpy as np
 
-from medvid_two_stream.preprocess import assessing, pose, walker
-from medvid_two_stream.preprocess.following import Trail
+from medvid_two_stream.preprocess import assessment, landmarker, planning
+from medvid_two_stream.preprocess.pose_tracking import PoseTrack
 from medvid_two_stream.preprocess.poses import Pose
 
 FPS = 30
@@ -29,17 +29,17 @@ def follow_stored_joints(detect, read, times_s):
     for time_s in times_s:
         joints = video[round(time_s * FPS)]
         poses[time_s] = Pose(joints, np.ones(len(joints)), [outline_joints(joints)], 0)
-    return [Trail(poses)]
+    return [PoseTrack(poses)]
 
 
 @contextlib.contextmanager
 def replace_pose_network():
     """Find the stored joints in every video, and download nothing."""
     with (
-        mock.patch.object(walker, "_obtain", return_value="", create=True),  # up to 0.8.0
-        mock.patch.object(walker, "_find_obstacle", return_value="", create=True),
-        mock.patch.object(walker, "find_missing_network", return_value=None, create=True),
-        mock.patch.object(pose.Landmarker, "settings", return_value={"weights": "stored joints"}),
-        mock.patch.object(assessing, "follow_people", follow_stored_joints),
+        mock.patch.object(planning, "_obtain", return_value="", create=True),  # up to 0.8.0
+        mock.patch.object(planning, "_explain_unavailability", return_value="", create=True),
+        mock.patch.object(planning, "find_missing_network", return_value=None, create=True),
+        mock.patch.object(landmarker.Landmarker, "settings", return_value={"weights": "stored joints"}),
+        mock.patch.object(assessment, "track_poses", follow_stored_joints),
     ):
         yield

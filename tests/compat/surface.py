@@ -76,7 +76,7 @@ def offered():
 def commands():
     """Return command → flag or position → whether it is required, how many values it takes, and their choices."""
     found = {}
-    for command in main.commands():
+    for command in main.find_commands():
         sub = main.build_command_parser(command)
         positions = [each for each in sub._actions if not each.option_strings]
         found[command] = {
@@ -103,9 +103,9 @@ def api_routes():
 
 def annotate_routes():
     """Return the methods of each route of the page of ``annotate``."""
-    from medvid_annotate.page.routes import application
+    from medvid_annotate.page.routes import create_app
 
-    (mount,) = application(mock.Mock(), "token").app.routes
+    (mount,) = create_app(mock.Mock(), "token").app.routes
     found = {}
     for route in mount.routes:
         found.setdefault(route.path, []).extend(sorted(route.methods))

@@ -12,8 +12,8 @@ from PIL import Image
 
 from medvid.evaluation.analysis.finished import read_finished
 from medvid.experiments.compare.grouping import group_seeds
-from medvid.experiments.continuing import restore_original_defaults
-from medvid.settings.composition import compose
+from medvid.experiments.resuming import restore_original_defaults
+from medvid.settings.composition import resolve_config
 from medvid.settings.origins import COMMAND_LINE
 from medvid_core import plugins
 from medvid_core.errors import ConfigError
@@ -36,21 +36,21 @@ def plans(checks, *more):
     """Return what the stored comparison's command asks for today."""
     words = [word for word in checks["comparison"]["words"] if "=" in word]
     return {
-        Path(f"comparison/unet/seed{seed}"): compose(
+        Path(f"comparison/unet/seed{seed}"): resolve_config(
             plugins.registry(), "unet", "data/masks", [*words, f"seed={seed}", *more]
         )
         for seed in (0, 2)
     }
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @STUDIES
 def test_other_recordings_in_the_new_place_are_refused(study, checks, refused):
     Image.fromarray(np.eye(32, dtype=np.uint8)).save("data/masks/JPEGImages/case3/0.png")
     assert "was trained on other recordings of case3" in refused(*checks[study]["words"])
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @STUDIES
 def test_other_annotations_in_the_new_place_are_refused(study, checks, refused):
     Path("data/masks/Annotations/case3/1.png").unlink()
@@ -58,7 +58,7 @@ def test_other_annotations_in_the_new_place_are_refused(study, checks, refused):
     assert "was trained on different data" in message or "The masks of 1 case(s), e.g. 'case3', are not" in message
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(("study", "metric"), [("cv", "hd95"), ("phases-cv", "phase-recall")])
 def test_a_metric_is_added_to_the_stored_weights(study, metric, checks, medvid):

@@ -10,14 +10,14 @@ import pytest
 import yaml
 
 import medvid
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.settings.parsing import read_config_file
 from medvid.settings.stored import format_config
 from medvid_core import OutputSpec, plugins
-from medvid_core.config.earlier import FORMAT, read_earlier_defaults
+from medvid_core.config.legacy_defaults import FORMAT, read_earlier_defaults
 from medvid_core.errors import CheckpointError, ConfigError
 from medvid_core.io import checkpoint
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_core.models.info import ModelInfo
 
 RELEASES = {
@@ -68,20 +68,20 @@ def test_the_table_has_no_setting_that_is_gone(todays_settings):
 
 def test_a_better_default_does_not_change_a_stored_run(stored, request):
     file = stored / "interrupted" / "config.yaml"
-    before = compose(plugins.registry(), config_file=file).settings
+    before = resolve_config(plugins.registry(), config_file=file).settings
     request.getfixturevalue("change_the_recipe")
-    assert compose(plugins.registry(), "unet", overrides=["preset=tiny"]).settings["clip.rare_share"] == 0.5
-    assert compose(plugins.registry(), config_file=file).settings == before
+    assert resolve_config(plugins.registry(), "unet", overrides=["preset=tiny"]).settings["clip.rare_share"] == 0.5
+    assert resolve_config(plugins.registry(), config_file=file).settings == before
 
 
 @pytest.mark.usefixtures("change_the_recipe")
 def test_a_file_that_is_written_by_hand_gets_todays_defaults(tmp_path):
     (tmp_path / "mine.yaml").write_text("model: unet\nclip:\n  frames: 2\n")
-    assert compose(plugins.registry(), config_file=tmp_path / "mine.yaml").settings["clip.rare_share"] == 0.5
+    assert resolve_config(plugins.registry(), config_file=tmp_path / "mine.yaml").settings["clip.rare_share"] == 0.5
 
 
 def test_a_configuration_states_its_format_and_a_later_one_is_refused(tmp_path):
-    composed = compose(plugins.registry(), "unet", overrides=["preset=tiny"])
+    composed = resolve_config(plugins.registry(), "unet", overrides=["preset=tiny"])
     file = tmp_path / "config.yaml"
     file.write_text(format_config(composed.config))
     assert yaml.safe_load(file.read_text())["format"] == FORMAT
@@ -102,7 +102,7 @@ def test_a_model_file_states_all_its_settings_and_their_format(tmp_path):
 
 
 def test_an_earlier_model_gets_the_frozen_defaults_and_keeps_the_name_that_its_predictions_know():
-    written = describe(medvid.create_model("unet", outputs=MASKS, preset="tiny")).to_dict()
+    written = get_model_info(medvid.create_model("unet", outputs=MASKS, preset="tiny")).to_dict()
     written["config"] = {"channels": [4, 8]}
     written["preprocess"] = {"name": "gait", "stride": 2}
     info = ModelInfo.from_header({"model": written})

@@ -7,7 +7,7 @@ import pytest
 import yaml
 from PIL import Image
 
-from medvid_standard.annotated import HEAD, AnnotatedFolder
+from medvid_standard.annotated import HEADER_FILE, AnnotatedFolder
 
 
 def test_unrelated_pictures_stay_one_clip_in_an_earlier_folder(tmp_path):
@@ -18,14 +18,14 @@ def test_unrelated_pictures_stay_one_clip_in_an_earlier_folder(tmp_path):
         Image.fromarray(coarse).resize((48, 48)).save(source / f"{number}.png")
     AnnotatedFolder(out, source).save()
     assert len(AnnotatedFolder.open(out).list_source().cases) == 8
-    head = json.loads((out / HEAD).read_text("utf-8"))
+    head = json.loads((out / HEADER_FILE).read_text("utf-8"))
     del head["knows_stills"]
-    (out / HEAD).write_text(json.dumps(head), "utf-8")
+    (out / HEADER_FILE).write_text(json.dumps(head), "utf-8")
     AnnotatedFolder.open(out).save()
     assert [case.frames for case in AnnotatedFolder.open(out).list_source().cases] == [8]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_an_earlier_cv_goes_on_with_its_clips(medvid, tmp_path):
     for number, coarse in enumerate(np.random.default_rng(0).integers(0, 255, (48, 4, 4), np.uint8)):
         (folder := tmp_path / "data" / "ab"[number // 24]).mkdir(parents=True, exist_ok=True)

@@ -15,8 +15,8 @@ def test_readers_of_the_program_count_as_our_own():
     """Stored fingerprints name them without their package, and they may run in any thread."""
     from medvid.media import video
     from medvid.system.background import thread_safe
-    from medvid.system.hashes import reader_name
+    from medvid.system.hashes import get_stable_reader_name
 
-    assert reader_name("medvid.testing.samples:read_video") == "read_video"
-    assert reader_name("medvid_core.testing.samples:read_video") == "read_video"
+    assert get_stable_reader_name("medvid.testing.samples:read_video") == "read_video"
+    assert get_stable_reader_name("medvid_core.testing.samples:read_video") == "read_video"
     assert thread_safe(video)

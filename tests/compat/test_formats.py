@@ -16,7 +16,7 @@ from medvid_standard.shards import layout
 READERS = {
     "checkpoint": (checkpoint, "models/unet.safetensors", lambda path: checkpoint.read(path)[1]["format"]),
     "run": (stored_runs, "interrupted", lambda path: stored_runs.StoredRun(path).record["format"]),
-    "shards": (layout, "shards", lambda path: layout.read_head(str(path)).format),
+    "shards": (layout, "shards", lambda path: layout.read_header(str(path)).format),
     "published": (bundle, "pushed", lambda path: bundle.read_manifest(path, path).format),
 }
 
@@ -57,7 +57,7 @@ def test_a_migration_changes_header_and_tensors(tmp_path, monkeypatch):
     monkeypatch.setattr(checkpoint, "FORMAT", checkpoint.FORMAT + 1)
     tensors, header = checkpoint.read(tmp_path / "file")
     assert list(tensors) == ["net.a"]
-    assert header == checkpoint.peek(tmp_path / "file") == {"format": checkpoint.FORMAT, "kind": "model"}
+    assert header == checkpoint.read_header(tmp_path / "file") == {"format": checkpoint.FORMAT, "kind": "model"}
 
 
 def test_a_run_of_a_later_version_is_not_resumed(stored, refused):

@@ -14,7 +14,7 @@ from safetensors.numpy import load_file
 
 from medvid.evaluation.analysis.finished import read_settings
 from medvid.prediction.loading import load
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.testing.parity import load_module
 from medvid_core import plugins
 from medvid_core.config.values import flatten
@@ -36,7 +36,7 @@ CAUSE_OF_DOUBT = re.compile(r"(?<=masks cannot be trusted), because [^.]+")
 
 
 def slow(name):
-    return pytest.param(name, marks=pytest.mark.slow)
+    return pytest.param(name, marks=pytest.mark.is_slow)
 
 
 def agree(then, now, column, table):
@@ -187,7 +187,7 @@ def test_the_same_joints_give_the_same_measurements_and_classes(name, checks, me
     assert_same_answers(name, checks[name]["writes"])
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_cross_validation_continues_and_its_folds_predict_together(checks, medvid):
     finished = Path("cv/fold0/run.json").read_bytes()
     medvid(*checks["cv"]["words"])
@@ -231,7 +231,7 @@ def plugin(stored, monkeypatch):
     forget()
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.usefixtures("plugin")
 def test_a_plugin_trains_with_its_data_loss_and_metric(checks, medvid):
     medvid(*checks["plugin"]["words"])
@@ -242,7 +242,7 @@ def test_a_plugin_trains_with_its_data_loss_and_metric(checks, medvid):
 def test_settings_that_are_newer_than_a_run_have_their_plain_defaults(stored):
     """No recipe, preset or data set may switch on what the run did not know."""
     run = stored / "interrupted"
-    composed = compose(plugins.registry(), config_file=run / "config.yaml")
+    composed = resolve_config(plugins.registry(), config_file=run / "config.yaml")
     place = {"dataset.root": None}  # Windows adds a drive to the stored path
     assert flatten(composed.config.to_dict()) | place == read_settings(run) | place
 

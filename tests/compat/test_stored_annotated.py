@@ -11,7 +11,7 @@ import pytest
 
 from medvid_annotate.model import Tracker
 from medvid_annotate.page.editor import Editor
-from medvid_annotate.page.pixels import stroke
+from medvid_annotate.page.pixels import rasterise_stroke
 from medvid_annotate.project import Project
 
 HERE = Path(__file__).parent
@@ -42,7 +42,7 @@ def test_the_page_and_the_data_set_show_what_they_showed(folder):
 
 def test_a_covered_class_comes_back_whole(folder):
     editor = Editor(Project(folder))
-    wall = stroke([(2, 5), (8, 5)], 1.0, (16, 24), 1)
+    wall = rasterise_stroke([(2, 5), (8, 5)], 1.0, (16, 24), 1)
     assert (editor.project.mask("followed", 0)[0] == 1).sum() < wall.sum()
     editor.delete_class(2)
     assert np.array_equal(editor.project.mask("followed", 0)[0], wall)

@@ -42,7 +42,7 @@ def assert_fingerprints_are_the_same(name):
 
 @pytest.mark.parametrize("name", SETTINGS)
 def test_they_open_whole(name, version):
-    assert json.loads(Path(name, layout.HEAD).read_text("utf-8"))["format"] == version
+    assert json.loads(Path(name, layout.HEADER_FILE).read_text("utf-8"))["format"] == version
     assert_fingerprints_are_the_same(name)
     for copy, case in zip(open_dataset(name).cases, source(name).cases, strict=True):
         assert (copy.case_id, copy.targets, copy.history) == (case.case_id, case.targets, case.history)
@@ -55,14 +55,19 @@ def test_they_open_whole(name, version):
 @pytest.mark.parametrize("name", SETTINGS)
 def test_packing_again_keeps_the_shards_and_all_that_the_files_declare(name, stopped):
     if stopped:
-        for file in (layout.HEAD, layout.INDEX, layout.shard_name(1), layout.shard_name(1, "rows.gz")):
+        for file in (
+            layout.HEADER_FILE,
+            layout.INDEX_FILE,
+            layout.format_shard_name(1),
+            layout.format_shard_name(1, "rows.gz"),
+        ):
             Path(name, file).unlink()
-    first = Path(name, layout.shard_name(0))
+    first = Path(name, layout.format_shard_name(0))
     written = first.stat().st_mtime_ns
     repack(name)
     repack(name)
     assert first.stat().st_mtime_ns == written
-    assert json.loads(Path(name, layout.HEAD).read_text("utf-8"))["format"] == layout.FORMAT
+    assert json.loads(Path(name, layout.HEADER_FILE).read_text("utf-8"))["format"] == layout.FORMAT
     if not stopped:
         assert_fingerprints_are_the_same(name)
     copies = open_dataset(name).cases

@@ -10,7 +10,7 @@ import pytest
 import medvid_core
 from medvid_core import OutputSpec
 from medvid_core.data.cases import Case
-from medvid_core.tasks import masks_of, read_last, task_named, task_of, without_masks
+from medvid_core.tasks import find_mask_output, get_task, list_non_mask_outputs, parse_previous_values, task_of
 from medvid_core.tasks.scored_case import ScoredCase
 from medvid_standard.catalogue.common import TASKS
 
@@ -50,7 +50,7 @@ def test_what_is_written_of_a_case_is_read_back(name, known):
     np.testing.assert_array_equal(found, predicted)
     np.testing.assert_array_equal(truth, true if known else np.full(true.shape, math.nan))
     assert frames is None
-    assert (read_last(output, row) is not None) == bool(last)
+    assert (parse_previous_values(output, row) is not None) == bool(last)
 
 
 @pytest.mark.parametrize("name", ["frame_classification", "anomaly", "points"])
@@ -81,7 +81,7 @@ def test_constant_answers():
     }
     for name, (known, raw) in expected.items():
         output = OutputSpec(name="x", task=name, classes=ABC)
-        np.testing.assert_allclose(task_named(name).constant(output, known), raw, atol=1e-5, err_msg=name)
+        np.testing.assert_allclose(get_task(name).constant(output, known), raw, atol=1e-5, err_msg=name)
 
 
 def test_every_task_says_what_cases_hold():
@@ -100,8 +100,10 @@ def test_every_task_says_what_cases_hold():
 
 def test_masks_are_told_from_the_rest():
     outputs = tuple(OutputSpec(name=name, task=name, classes=ABC) for name in TASKS)
-    assert masks_of(outputs) == outputs[TASKS.index("segmentation")]
-    assert [output.task for output in without_masks(outputs)] == [name for name in TASKS if name != "segmentation"]
+    assert find_mask_output(outputs) == outputs[TASKS.index("segmentation")]
+    assert [output.task for output in list_non_mask_outputs(outputs)] == [
+        name for name in TASKS if name != "segmentation"
+    ]
 
 
 FOR_CERTAIN_TASKS = (
@@ -113,7 +115,7 @@ FOR_CERTAIN_TASKS = (
     "experiments/cv/pooled.py",
     "fitting/shrinkage.py",
     "planning/rules.py",
-    "planning/survey.py",
+    "planning/dataset_statistics.py",
     "prediction/lesions/classes.py",
 )
 """These add an analysis or a rule for one of Standard's tasks, which other tasks do without."""

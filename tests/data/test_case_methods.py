@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from medvid_core.config.settings import ClipConfig
-from medvid_core.data.cases import Case, Source, Stamps
+from medvid_core.data.cases import Case, Source, TimeStamps
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.readers import read_stream
 from medvid_core.specs import ClipSpec
@@ -32,7 +32,7 @@ def test_times_are_divided_as_pytorch_divides_them():
 def test_the_stated_timing_leaves_out_the_stamps_of_a_video():
     timed = replace(CASE, fps=2.0, times_s=(0.0, 0.25, 1.0))
     assert timed.stated_timing == (2.0, (0.0, 0.25, 1.0))
-    assert replace(timed, times_s=Stamps(timed.times_s, 25.0)).stated_timing == (25.0, ())
+    assert replace(timed, times_s=TimeStamps(timed.times_s, 25.0)).stated_timing == (25.0, ())
     assert replace(timed, header_timing=(30.0, ())).stated_timing == (30.0, ())
 
 

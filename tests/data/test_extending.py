@@ -6,15 +6,15 @@ import numpy as np
 import pytest
 
 from medvid.media.fan import find_crop
-from medvid.media.formats import formats
+from medvid.media.formats import get_reader_specs
 from medvid.testing.installed import install
 from medvid_core import limits, plugins
 from medvid_core.box import Box
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.loader import ClipPlan
-from medvid_core.data.readers import each_image, portions
-from medvid_core.data.readers.formats import format_named, format_spec
+from medvid_core.data.readers import iterate_images, split_into_chunks
+from medvid_core.data.readers.formats import get_format_spec, load_format
 from medvid_core.errors import ConfigError
 from medvid_core.specs import ClipSpec
 
@@ -55,7 +55,7 @@ def frame_pixels(path):
 @pytest.fixture(autouse=True)
 def ramps(tmp_path, monkeypatch):
     def forget():
-        for cached in (plugins.registry, formats, format_spec, format_named):
+        for cached in (plugins.registry, get_reader_specs, get_format_spec, load_format):
             cached.cache_clear()
         for name in [name for name in sys.modules if name.partition(".")[0] == "ramps"]:
             del sys.modules[name]
@@ -98,13 +98,13 @@ def test_a_plan_that_cannot_find_its_crop_is_refused():
 
 def test_any_format_may_yield_single_frames(monkeypatch):
     source = Source(reader="lazy", paths=("a.lazy",))
-    assert [(places, image.max()) for places, image in each_image(source, [30, 50])] == [([1], 50), ([0], 30)]
+    assert [(places, image.max()) for places, image in iterate_images(source, [30, 50])] == [([1], 50), ([0], 30)]
     monkeypatch.setattr(limits, "FRAME_PIXELS", 128)
-    assert list(portions(source, [0, 1, 2])) == [[0, 1], [2]]
+    assert list(split_into_chunks(source, [0, 1, 2])) == [[0, 1], [2]]
 
 
 @pytest.mark.parametrize(("reader", "as_recorded"), [("whole", False), ("lazy", True)])
 def test_frames_are_read_together_if_the_format_has_no_such_function_for_them(reader, as_recorded):
-    found = list(each_image(Source(reader=reader, paths=("a",), as_recorded=as_recorded), [30, 50]))
+    found = list(iterate_images(Source(reader=reader, paths=("a",), as_recorded=as_recorded), [30, 50]))
     assert [places for places, _ in found] == [[0], [1]]
     assert np.array_equal(found[0][1][0, :, 0], np.arange(8))

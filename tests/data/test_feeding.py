@@ -12,7 +12,7 @@ from medvid.cohort.training_clips import choose_worker_count
 from medvid.media.augmenting.clips import build_augmentation
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid.system import workers
-from medvid.system.workers import Share
+from medvid.system.workers import HostResources
 from medvid.training.feeding.handover import pack_for_handover
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data import batches
@@ -50,7 +50,7 @@ def test_compact_batches_expand_to_the_usual_ones(padding, channels, augment):
 def test_normalising_gives_the_same_bits_on_every_device():
     video, spec = torch.randint(256, (2, 5, 3, 200, 200), dtype=torch.uint8), ClipSpec()
     expected = (video.float() / 255 - torch.tensor(spec.mean).view(3, 1, 1)) / torch.tensor(spec.std).view(3, 1, 1)
-    assert torch.equal(batches.normalised(video, spec), expected)
+    assert torch.equal(batches.normalise_uint8(video, spec), expected)
     assert torch.equal(batches._normalise_by_lookup(video, spec), expected)
 
 
@@ -64,18 +64,18 @@ def test_a_large_batch_is_aligned_and_can_be_handed_over():
 @pytest.mark.parametrize(
     ("share", "steps", "expected"),
     [
-        (Share(12, 64 * GIB), 10**5, 11),
-        (Share(128, 512 * GIB), 10**5, 16),
-        (Share(0.5, 64 * GIB), 10**5, 1),
-        (Share(12, 8 * GIB), 10**5, 3),
-        (Share(12, GIB / 2), 10**5, 0),
-        (Share(12, 64 * GIB, 2**26), 10**5, 2),
-        (Share(12, 64 * GIB), 50, 4),
-        (Share(12, 64 * GIB), 2, 2),
+        (HostResources(12, 64 * GIB), 10**5, 11),
+        (HostResources(128, 512 * GIB), 10**5, 16),
+        (HostResources(0.5, 64 * GIB), 10**5, 1),
+        (HostResources(12, 8 * GIB), 10**5, 3),
+        (HostResources(12, GIB / 2), 10**5, 0),
+        (HostResources(12, 64 * GIB, 2**26), 10**5, 2),
+        (HostResources(12, 64 * GIB), 50, 4),
+        (HostResources(12, 64 * GIB), 2, 2),
     ],
 )
 def test_the_scarcest_resource_decides_on_the_workers(share, steps, expected):
-    assert share.workers(2**25, steps) == expected
+    assert share.choose_num_workers(2**25, steps) == expected
     assert choose_worker_count(torch.device("cpu")) == 0
 
 
@@ -93,15 +93,15 @@ def test_a_job_gets_its_share_of_the_host(tmp_path, monkeypatch, groups, files):
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "2")
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(32), raising=False)
     monkeypatch.setattr(workers.psutil, "virtual_memory", lambda: SimpleNamespace(available=100 * GIB, total=128 * GIB))
-    assert Share.here(tmp_path) == Share(16, 50 * GIB, used_memory=14 * GIB)
+    assert HostResources.detect(tmp_path) == HostResources(16, 50 * GIB, used_memory=14 * GIB)
     for name, text in {"proc/self/cgroup": groups, **{f"sys/fs/cgroup/{k}": v for k, v in files.items()}}.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text + "\n")
-    assert Share.here(tmp_path) == Share(4, 4 * GIB, used_memory=GIB / 2)
+    assert HostResources.detect(tmp_path) == HostResources(4, 4 * GIB, used_memory=GIB / 2)
     monkeypatch.setenv("SLURM_CPUS_PER_TASK", "6")
-    assert Share.here(tmp_path).cores == 3
+    assert HostResources.detect(tmp_path).cores == 3
     monkeypatch.setenv("SLURM_CPUS_ON_NODE", "6")
     monkeypatch.setenv("SLURM_MEM_PER_CPU", "1024")
-    assert Share.here(tmp_path) == Share(3, 3 * GIB)
+    assert HostResources.detect(tmp_path) == HostResources(3, 3 * GIB)
     monkeypatch.setenv("SLURM_MEM_PER_NODE", "2048")
-    assert Share.here(tmp_path) == Share(3, GIB)
+    assert HostResources.detect(tmp_path) == HostResources(3, GIB)

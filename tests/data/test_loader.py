@@ -11,16 +11,16 @@ from PIL import Image
 from medvid.cohort.training_clips import build_training_clips
 from medvid.media.augmenting.clips import RandomChanges
 from medvid.media.augmenting.settings import AugmentConfig
-from medvid.training.epoch import training_items
+from medvid.training.epoch import list_training_items
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import UNLABELLED, Case, Source
 from medvid_core.data.loader import ClipPlan, load_sample
-from medvid_core.data.sampling import ClipKey, RankBatches, window
+from medvid_core.data.sampling import ClipKey, RankBatchSampler, get_window_indices
 from medvid_core.data.training_clips import TrainingClips, build_loader
 from medvid_core.errors import DataError, MedvidError
 from medvid_core.specs import ClipSpec, OutputSpec
-from medvid_core.training.feeder import _take
+from medvid_core.training.feeder import _take_micro_batches
 from medvid_standard.datasets.layouts.echo_phantom import index
 from medvid_standard.phantoms.echo import EchoPhantomConfig
 
@@ -77,7 +77,7 @@ def importable(monkeypatch):
 
 
 def sample(case, start=0, clip=CLIP, **more):
-    return load_sample(case, *window(start, case.frames, clip), ClipPlan(clip, ClipSpec()), **more)
+    return load_sample(case, *get_window_indices(start, case.frames, clip), ClipPlan(clip, ClipSpec()), **more)
 
 
 def test_a_sample_holds_what_the_contract_says(cases):
@@ -148,11 +148,13 @@ def test_a_batch_adds_an_axis_and_marks_absent_targets():
 
 
 def clips(cases, augment=AUGMENT) -> TrainingClips:
-    return build_training_clips(cases, training_items(cases, CLIP, OUTPUTS), ClipPlan(CLIP, ClipSpec()), augment, 5)
+    return build_training_clips(
+        cases, list_training_items(cases, CLIP, OUTPUTS), ClipPlan(CLIP, ClipSpec()), augment, 5
+    )
 
 
 def batches(dataset, workers, first=0):
-    return list(build_loader(dataset, RankBatches(5, len(dataset.items), 2, 1, 0, 1, first, 4), workers, False))
+    return list(build_loader(dataset, RankBatchSampler(5, len(dataset.items), 2, 1, 0, 1, first, 4), workers, False))
 
 
 def assert_equal(one, other):
@@ -167,7 +169,7 @@ def assert_equal(one, other):
             assert value == other[key]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_spawned_workers_make_the_same_samples_and_no_global_number_is_drawn(cases):
     """Augmented, to the bit; from any step on."""
     dataset = clips(cases)
@@ -198,7 +200,7 @@ def test_an_unforeseen_error_names_the_case():
     assert str(info.value).endswith("could not be loaded: RuntimeError: the sky fell")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_an_error_in_a_worker_is_as_clean_as_one_without(tmp_path):
     """The text of a truncated JPEG read in a spawned worker: no traceback in it, a DataError."""
     for t in range(3):
@@ -214,10 +216,10 @@ def test_an_error_in_a_worker_is_as_clean_as_one_without(tmp_path):
         targets={"sick": 1},
     )
     texts = []
-    plan = RankBatches(5, len(clips([case]).items), 2, 1, 0, 1, 0, 4)
+    plan = RankBatchSampler(5, len(clips([case]).items), 2, 1, 0, 1, 0, 4)
     for workers in (0, 1):
         with pytest.raises(DataError) as info:
-            _take(iter(build_loader(clips([case]), plan, workers, False)), 1)
+            _take_micro_batches(iter(build_loader(clips([case]), plan, workers, False)), 1)
         texts.append(str(info.value))
     assert texts[0] == texts[1]
     assert texts[0].startswith(f"The image {bad} cannot be read (")
@@ -254,5 +256,5 @@ def test_the_latest_measurements_come_first_with_their_days():
 def test_a_still_may_give_fewer_clips_than_a_video(per_still, clips_of_still):
     masks = {frames: Source(reader="frames", paths=("a.png",) * frames) for frames in (1, 9)}
     cases = [Case(case_id=f"{n}", group_id="a", frames=n, streams={"mask": own}) for n, own in masks.items()]
-    items = training_items(cases, ClipConfig(frames=1, per_case=3, per_still=per_still), OUTPUTS)
+    items = list_training_items(cases, ClipConfig(frames=1, per_case=3, per_still=per_still), OUTPUTS)
     assert [item.case for item in items] == [0] * clips_of_still + [1] * 3

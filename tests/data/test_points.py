@@ -8,14 +8,14 @@ import torch
 
 from medvid.media.augmenting.clips import RandomChanges
 from medvid.media.augmenting.settings import AugmentConfig
-from medvid.training.epoch import training_items
+from medvid.training.epoch import list_training_items
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.loader import ClipPlan, load_sample
-from medvid_core.data.sampling import window
+from medvid_core.data.sampling import get_window_indices
 from medvid_core.errors import DataError
 from medvid_core.specs import ClipSpec, OutputSpec
-from medvid_core.tasks import task_named
+from medvid_core.tasks import get_task
 from medvid_standard.datasets.manifest import index
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
 
@@ -55,7 +55,7 @@ def test_points_follow_the_picture(change, seed):
     drawn = RandomChanges(config)
     sample = load_sample(
         spot(points={"spot": PLACES}),
-        *window(0, FRAMES, clip),
+        *get_window_indices(0, FRAMES, clip),
         ClipPlan(clip, ClipSpec(mean=(0,) * 3, std=(1,) * 3)),
         (drawn, seed),
     )
@@ -78,15 +78,17 @@ def test_points_follow_the_picture(change, seed):
 
 def test_what_a_network_says_is_brought_back_to_the_recording():
     clip = ClipConfig(frames=FRAMES, size=(64, 72))
-    sample = load_sample(spot(points={"spot": PLACES}), *window(0, FRAMES, clip), ClipPlan(clip, ClipSpec()))
-    found = task_named("points").to_recording(sample["frame_targets"]["spot"], sample)
+    sample = load_sample(
+        spot(points={"spot": PLACES}), *get_window_indices(0, FRAMES, clip), ClipPlan(clip, ClipSpec())
+    )
+    found = get_task("points").to_recording(sample["frame_targets"]["spot"], sample)
     np.testing.assert_allclose(found, [PLACES[frame] for frame in range(FRAMES)], atol=1e-3)
 
 
 def test_clips_are_cut_where_points_are():
     case = spot(frames=40, points={"spot": {31: ((1.0, 2.0),)}})
     clip = ClipConfig(frames=4, size=(64, 72), sampling="all")
-    starts = [item.start for item in training_items([case], clip, [OUTPUT])]
+    starts = [item.start for item in list_training_items([case], clip, [OUTPUT])]
     assert starts == [28]
 
 
@@ -147,7 +149,7 @@ def test_a_point_with_another_name_is_refused(folder):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_landmarks_of_the_phantom_lie_on_the_outline_of_the_ventricle():
     """The apex at its top; the hinges of the valve at the ends of its lower border."""
     import medvid
@@ -165,22 +167,22 @@ def test_landmarks_of_the_phantom_lie_on_the_outline_of_the_ventricle():
 
 def test_maps_learn_where_the_point_is():
     """The error is least, the entropy of a Gaussian, where the map is one; a point outside pulls to the edge."""
-    from medvid_standard.tasks.maps import expected_points, map_errors
+    from medvid_standard.tasks.heatmaps import compute_heatmap_loss, soft_argmax
 
     places = torch.tensor([[[0.5, 0.25]]], dtype=torch.float64)
     maps = torch.zeros(1, 1, 24, 32, dtype=torch.float64, requires_grad=True)
-    assert map_errors(maps, places).item() == pytest.approx(math.log(24 * 32))
+    assert compute_heatmap_loss(maps, places).item() == pytest.approx(math.log(24 * 32))
     y, x = torch.meshgrid(torch.arange(24) + 0.5 - 6, torch.arange(32) + 0.5 - 16, indexing="ij")
     right = -(x.double() ** 2 + y**2) / 2
-    assert map_errors(right[None, None], places).item() == pytest.approx(math.log(2 * math.pi) + 1, abs=1e-5)
-    torch.testing.assert_close(expected_points(right[None, None]), places)
-    (pull,) = torch.autograd.grad(map_errors(maps, torch.tensor([[[1.5, 0.0]]])).sum(), maps)
+    assert compute_heatmap_loss(right[None, None], places).item() == pytest.approx(math.log(2 * math.pi) + 1, abs=1e-5)
+    torch.testing.assert_close(soft_argmax(right[None, None]), places)
+    (pull,) = torch.autograd.grad(compute_heatmap_loss(maps, torch.tensor([[[1.5, 0.0]]])).sum(), maps)
     assert pull.flatten().argmin() == 31
 
 
 def test_maps_speak_for_their_mean_place():
-    from medvid_standard.tasks.maps import expected_points
+    from medvid_standard.tasks.heatmaps import soft_argmax
 
     maps = torch.full((2, 1, 8, 10), -100.0)
     maps[0, 0, 2, 7] = maps[1, 0, 0, 0] = maps[1, 0, 0, 1] = 100
-    np.testing.assert_allclose(expected_points(maps), [[[0.75, 2.5 / 8]], [[0.1, 0.5 / 8]]], atol=1e-6)
+    np.testing.assert_allclose(soft_argmax(maps), [[[0.75, 2.5 / 8]], [[0.1, 0.5 / 8]]], atol=1e-6)

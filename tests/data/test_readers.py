@@ -167,7 +167,7 @@ def test_one_reformatter_a_read(tmp_path, monkeypatch):
 def test_wrong_time_stamps_fall_back_to_decoding_from_the_start(tmp_path, monkeypatch):
     path = write_video(tmp_path / "a.mp4", "mpeg4", [barcode(n) for n in range(FRAMES)])
     real = containers.list_frames(FileVersion.require(str(path), "video"))
-    shifted = containers.Listing(real.frames, tuple(stamp + 1 for stamp in real.stamps), real.keyframes)
+    shifted = containers.FrameIndex(real.frames, tuple(stamp + 1 for stamp in real.stamps), real.keyframes)
     monkeypatch.setattr(cursors, "list_frames", lambda file: shifted)
     assert numbers(video.read(str(path), [30, 3])) == [30, 3]
 
@@ -220,7 +220,7 @@ def write_grey(path: Path, picture: np.ndarray, pixels: str) -> Path:
     return path
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @needs_shared
 @pytest.mark.parametrize("name", COUNTS)
 def test_real_videos_decode_with_their_frame_counts(name):

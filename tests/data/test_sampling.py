@@ -7,20 +7,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from medvid.training.epoch import Numerosity, training_items
+from medvid.training.epoch import PatientClipLimiter, list_training_items
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.sampling import (
     ClipItem,
     ClipKey,
-    RankBatches,
-    covering_starts,
-    epoch_order,
-    last_start,
+    RankBatchSampler,
+    count_steps_per_epoch,
+    draw_random_start,
+    find_last_start,
+    get_window_indices,
+    list_covering_starts,
     make_sample_rng,
-    random_start,
-    steps_per_epoch,
-    window,
+    shuffle_epoch,
 )
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
@@ -44,21 +44,21 @@ CLIPS = st.builds(
 
 @given(st.integers(0, 2**40), st.integers(0, 1000), st.integers(1, 60), st.integers(1, 20))
 def test_an_epoch_is_a_permutation_that_covers_every_item(seed, epoch, items, batch):
-    order = epoch_order(seed, epoch, items, batch)
-    assert order.shape == (steps_per_epoch(items, batch), batch)
+    order = shuffle_epoch(seed, epoch, items, batch)
+    assert order.shape == (count_steps_per_epoch(items, batch), batch)
     flat = order.ravel()
     assert sorted(flat[:items]) == list(range(items))
     assert (flat[items:] == np.resize(flat[:items], len(flat) - items if len(flat) > items else 0)).all()
-    assert (order == epoch_order(seed, epoch, items, batch)).all()
+    assert (order == shuffle_epoch(seed, epoch, items, batch)).all()
 
 
 def test_seed_and_epoch_change_the_order():
-    orders = [epoch_order(seed, epoch, 50, 5).tobytes() for seed in (0, 1) for epoch in (0, 1)]
+    orders = [shuffle_epoch(seed, epoch, 50, 5).tobytes() for seed in (0, 1) for epoch in (0, 1)]
     assert len(set(orders)) == 4
 
 
 def batches(processes=1, accumulate=1, rank=0, first=0, last=12, items=10, batch=8) -> list[list[ClipKey]]:
-    return list(RankBatches(3, items, batch, accumulate, rank, processes, first, last))
+    return list(RankBatchSampler(3, items, batch, accumulate, rank, processes, first, last))
 
 
 @pytest.mark.parametrize("processes", [1, 2, 4])
@@ -79,7 +79,8 @@ def test_overlapping_micro_batches_are_pairs_that_hold_each_clip_twice(processes
     """Also in the last step of an epoch, for which a single clip is left."""
     size = processes * accumulate
     shares = [
-        list(RankBatches(3, size + 1, size, accumulate, rank, processes, 0, 4, overlap=1)) for rank in range(processes)
+        list(RankBatchSampler(3, size + 1, size, accumulate, rank, processes, 0, 4, overlap=1))
+        for rank in range(processes)
     ]
     for step, keys in enumerate(batches(items=size + 1, batch=size, last=4)):
         pairs = [pair for share in shares for pair in share[step * accumulate : (step + 1) * accumulate]]
@@ -93,7 +94,7 @@ def test_a_resumed_run_sees_the_tail_of_the_whole_sequence(first, processes, acc
         whole = batches(processes, accumulate, rank, items=items)
         rest = batches(processes, accumulate, rank, first=first, items=items)
         assert rest == whole[first * accumulate :]
-        assert len(RankBatches(3, items, 8, accumulate, rank, processes, first, 12)) == len(rest)
+        assert len(RankBatchSampler(3, items, 8, accumulate, rank, processes, first, 12)) == len(rest)
 
 
 def test_a_position_within_an_epoch_is_drawn_once():
@@ -114,10 +115,10 @@ def test_a_batch_that_cannot_be_divided_is_refused():
 
 def test_windows_repeat_the_nearest_frame_outside_the_video():
     clip = ClipConfig(frames=4, stride=2)
-    indices, real = window(-2, 5, clip)
+    indices, real = get_window_indices(-2, 5, clip)
     assert indices.tolist() == [0, 0, 2, 4]
     assert real.tolist() == [False, True, True, True]
-    indices, real = window(3, 5, clip)
+    indices, real = get_window_indices(3, 5, clip)
     assert indices.tolist() == [3, 4, 4, 4]
     assert real.tolist() == [True, False, False, False]
 
@@ -127,20 +128,20 @@ def test_a_random_clip_lies_in_the_video_and_holds_a_labelled_frame(frames, clip
     labelled = data.draw(st.one_of(st.none(), st.sets(st.integers(0, frames - 1), min_size=1)))
     labelled = None if labelled is None else tuple(sorted(labelled))
     one = case(frames, labelled)
-    start = random_start(one, clip, np.random.default_rng(seed))
-    indices, real = window(start, frames, clip)
+    start = draw_random_start(one, clip, np.random.default_rng(seed))
+    indices, real = get_window_indices(start, frames, clip)
     assert 0 <= start < frames
     assert real[0]
     assert any(one.is_labelled(int(frame)) for frame in indices[real])
-    assert real.all() or frames < clip.stride * clip.frames or start > last_start(frames, clip)
+    assert real.all() or frames < clip.stride * clip.frames or start > find_last_start(frames, clip)
 
 
 def test_random_clips_reach_every_frame():
     clip = ClipConfig(frames=3)
     rng = np.random.default_rng(0)
-    assert {random_start(case(8), clip, rng) for _ in range(300)} == set(range(6))
-    assert {random_start(case(8, labelled=(7,)), clip, rng) for _ in range(50)} == {5}
-    assert {random_start(case(8, labelled=(0,)), clip, rng) for _ in range(50)} == {0}
+    assert {draw_random_start(case(8), clip, rng) for _ in range(300)} == set(range(6))
+    assert {draw_random_start(case(8, labelled=(7,)), clip, rng) for _ in range(50)} == {5}
+    assert {draw_random_start(case(8, labelled=(0,)), clip, rng) for _ in range(50)} == {0}
 
 
 @pytest.mark.parametrize(("frames", "length", "stride"), [(2, 8, 2), (15, 8, 2), (5, 4, 3), (10, 4, 3), (3, 2, 4)])
@@ -149,21 +150,21 @@ def test_every_frame_of_a_short_video_is_trained_on(frames, length, stride, list
     """With end diastole and systole alone and a stride of 2, a network would never see a contracted heart."""
     clip, rng = ClipConfig(frames=length, stride=stride), np.random.default_rng(0)
     short = case(frames, tuple(range(frames)) if listed else None)
-    windows = (window(random_start(short, clip, rng), frames, clip) for _ in range(60))
+    windows = (get_window_indices(draw_random_start(short, clip, rng), frames, clip) for _ in range(60))
     assert {int(frame) for indices, real in windows for frame in indices[real]} == set(range(frames))
 
 
 def test_a_clip_with_targets_and_no_mask_frame_is_drawn_anywhere():
     """An echo with an ejection fraction and not one traced frame still trains the regression."""
     one = case(8, labelled=(), targets={"ef": 55.0})
-    assert training_items([one], ClipConfig(frames=3), EF) == [ClipItem(0, None)]
+    assert list_training_items([one], ClipConfig(frames=3), EF) == [ClipItem(0, None)]
     rng = np.random.default_rng(0)
-    assert {random_start(one, ClipConfig(frames=3), rng) for _ in range(300)} == set(range(6))
+    assert {draw_random_start(one, ClipConfig(frames=3), rng) for _ in range(300)} == set(range(6))
 
 
 @given(st.integers(1, 60), CLIPS)
 def test_covering_windows_hold_every_frame(frames, clip):
-    starts = covering_starts(frames, clip, clip.overlap)
+    starts = list_covering_starts(frames, clip, clip.overlap)
     assert starts == sorted(set(starts))  # so that frames before the next window are finished
     seen = {start + clip.stride * t for start in starts for t in range(clip.frames)}
     assert seen >= set(range(frames))
@@ -175,7 +176,7 @@ def test_covering_windows_hold_every_frame(frames, clip):
 def starts(sampling, frames=10, labelled=None, per_case=1, clip_frames=3, stride=1, mask=True):
     outputs, targets = (MASK, {}) if mask else (EF, {"ef": 55.0})
     clip = ClipConfig(frames=clip_frames, stride=stride, sampling=sampling, per_case=per_case)
-    return [item.start for item in training_items([case(frames, labelled, mask, targets=targets)], clip, outputs)]
+    return [item.start for item in list_training_items([case(frames, labelled, mask, targets=targets)], clip, outputs)]
 
 
 def test_ways_to_cut_clips():
@@ -203,14 +204,14 @@ def test_all_with_a_stride_reaches_every_frame():
 
 def test_nothing_labelled_is_refused():
     with pytest.raises(DataError) as info:
-        training_items([case(labelled=())], ClipConfig(), MASK)
+        list_training_items([case(labelled=())], ClipConfig(), MASK)
     assert str(info.value) == (
         "No training clip can be cut from the 1 training cases: they have no annotation of what is to be predicted."
     )
 
 
 def test_a_case_nobody_labelled_is_left_out_of_training():
-    items = training_items([case(labelled=()), case(labelled=(3,), name="b")], ClipConfig(frames=3), MASK)
+    items = list_training_items([case(labelled=()), case(labelled=(3,), name="b")], ClipConfig(frames=3), MASK)
     assert items == [ClipItem(1, None)]
 
 
@@ -224,16 +225,16 @@ def patients() -> tuple[list[Case], list[ClipItem]]:
     ]
     cases = [replace(one, group_id=one.case_id[0]) for one in cases]
     clip = ClipConfig(frames=1, sampling="all")
-    return cases, training_items(cases, clip, MASK)
+    return cases, list_training_items(cases, clip, MASK)
 
 
 def chosen(numerosity, epoch, first=None, processes=1, batch=2) -> list[int]:
     """The items an epoch trains on, over all processes, from a step of it on."""
-    per_epoch = steps_per_epoch(len(numerosity), batch)
+    per_epoch = count_steps_per_epoch(len(numerosity), batch)
     begin = epoch * per_epoch if first is None else first
     found = []
     for rank in range(processes):
-        share = RankBatches(
+        share = RankBatchSampler(
             5, len(numerosity), batch, 1, rank, processes, begin, (epoch + 1) * per_epoch, numerosity.items
         )
         found += [key.item for keys in share for key in keys]
@@ -243,7 +244,7 @@ def chosen(numerosity, epoch, first=None, processes=1, batch=2) -> list[int]:
 def limit(most, numerosity):
     cases, items = patients()
     return (
-        Numerosity(items, cases, ClipConfig(frames=1, max_numerosity=most, numerosity=numerosity)),
+        PatientClipLimiter(items, cases, ClipConfig(frames=1, max_numerosity=most, numerosity=numerosity)),
         cases,
         items,
     )
@@ -290,11 +291,11 @@ def test_random_clips_of_a_patient_are_drawn_anew_every_epoch():
 def test_limited_clips_survive_two_resumes_and_any_number_of_processes(kind, processes):
     """Three epochs in one go, or broken off within the first and the third: the same clips, in the same order."""
     numerosity, *_ = limit(3, kind)
-    per_epoch = steps_per_epoch(len(numerosity), 2)
+    per_epoch = count_steps_per_epoch(len(numerosity), 2)
 
     def keys(first, last) -> list[list[list[ClipKey]]]:
         return [
-            list(RankBatches(5, len(numerosity), 2, 1, rank, processes, first, last, numerosity.items))
+            list(RankBatchSampler(5, len(numerosity), 2, 1, rank, processes, first, last, numerosity.items))
             for rank in range(processes)
         ]
 
@@ -303,7 +304,7 @@ def test_limited_clips_survive_two_resumes_and_any_number_of_processes(kind, pro
     assert [[keys for part in parts for keys in part[rank]] for rank in range(processes)] == whole
     steps = zip(*whole, strict=True)
     together = [[key for share in step for key in share] for step in steps]
-    assert together == list(RankBatches(5, len(numerosity), 2, 1, 0, 1, 0, 3 * per_epoch, numerosity.items))
+    assert together == list(RankBatchSampler(5, len(numerosity), 2, 1, 0, 1, 0, 3 * per_epoch, numerosity.items))
 
 
 @pytest.mark.parametrize("most", [11, 100])

@@ -15,7 +15,7 @@ from medvid_core.config.settings import ClipConfig
 from medvid_core.data import transforms
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.loader import Clip, ClipPlan, load_sample
-from medvid_core.data.sampling import window
+from medvid_core.data.sampling import get_window_indices
 from medvid_core.errors import DataError
 from medvid_core.specs import ClipSpec
 
@@ -117,7 +117,7 @@ def made(frames=8, **more) -> Case:
 def sample(case=None, start=0, clip=None, augment=None, spec=SPEC):
     case, clip = case or made(), clip or ClipConfig(frames=4, size=SIZE)
     drawn = None if augment is None else (RandomChanges(augment), 3)
-    return load_sample(case, *window(start, case.frames, clip), ClipPlan(clip, spec), augment=drawn)
+    return load_sample(case, *get_window_indices(start, case.frames, clip), ClipPlan(clip, spec), augment=drawn)
 
 
 def test_streams_come_beside_the_video():

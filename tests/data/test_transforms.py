@@ -23,7 +23,7 @@ def plane(height, width) -> torch.Tensor:
 @given(SIZES, SIZES)
 def test_the_affine_maps_source_pixels_to_model_pixels(source, size):
     """Outer edges fall on outer edges, pixel centres are at integers."""
-    affine = geometry.resize_affine(source, size).double()
+    affine = geometry.make_resize_affine(source, size).double()
     for corner, expected in (
         ((-0.5, -0.5), (-0.5, -0.5)),
         ((source[1] - 0.5, source[0] - 0.5), (size[1] - 0.5, size[0] - 0.5)),
@@ -37,7 +37,7 @@ def test_the_resized_video_lies_where_the_affine_says(source, size):
     """Coordinates painted into a picture come out where they should, the border apart."""
     ramp = plane(*source) * (200 / max(source))
     resized = transforms.resize_images(ramp, size)
-    inverse = torch.linalg.inv(geometry.resize_affine(source, size))
+    inverse = torch.linalg.inv(geometry.make_resize_affine(source, size))
     points = torch.cat([plane(*size)[0], torch.ones(1, *size)]).flatten(1)
     expected = (inverse @ points)[:2].reshape(2, *size) * (200 / max(source))
     inner = (slice(None), slice(3, -3), slice(3, -3))
@@ -74,11 +74,11 @@ def test_unlabelled_pixels_are_not_mixed_with_classes():
 def test_to_source_by_the_general_path_equals_interpolation(source, size):
     """The inverse of any affine agrees with plain resizing where the affine is that of a resize."""
     maps = torch.rand(2, 3, *size, generator=torch.Generator().manual_seed(0))
-    affine = geometry.resize_affine(source, size)
+    affine = geometry.make_resize_affine(source, size)
     expected = F.interpolate(maps, size=source, mode="bilinear", align_corners=False)
-    assert torch.equal(geometry.to_source(maps, affine, source), expected)
+    assert torch.equal(geometry.resample_to_source(maps, affine, source), expected)
     nudge = 1e-4 * torch.tensor([[0.0, 0, 1], [0, 0, 1], [0, 0, 0]])  # enough to leave the quick path
-    general = geometry.to_source(maps, affine + nudge, source)
+    general = geometry.resample_to_source(maps, affine + nudge, source)
     assert torch.allclose(general, expected, atol=1e-3)
 
 
@@ -86,7 +86,7 @@ def test_to_source_inverts_a_shift():
     """A crop's offset is undone."""
     maps = plane(20, 20)
     affine = torch.tensor([[1.0, 0, -4], [0, 1, 3], [0, 0, 1]])
-    back = geometry.to_source(maps, affine, (12, 16))
+    back = geometry.resample_to_source(maps, affine, (12, 16))
     inner = (slice(None), slice(None), slice(0, 12), slice(4, 16))
     expected = plane(12, 16) + torch.tensor([-4.0, 3]).view(1, 2, 1, 1)
     assert torch.allclose(back[inner], expected[inner], atol=1e-4)
@@ -107,13 +107,13 @@ def boxes(height, width):
 def test_a_crop_is_told_by_its_map(data, source, size):
     """Odd sizes, crops at the border, of one pixel, of all: the affine alone says what was cut out."""
     box = data.draw(boxes(*source))
-    assert geometry.crop_box(geometry.crop_affine(box, size), size, source) == box
+    assert geometry.recover_crop_box(geometry.make_crop_affine(box, size), size, source) == box
 
 
 def test_a_crop_is_told_by_its_map_in_large_pictures():
     for box in ((0, 0, 2160, 3840), (1077, 1919, 1083, 1921), (3, 3001, 777, 601)):
-        affine = geometry.crop_affine(geometry.Box(*box), (256, 224))
-        assert geometry.crop_box(affine, (256, 224), (2160, 3840)) == box
+        affine = geometry.make_crop_affine(geometry.Box(*box), (256, 224))
+        assert geometry.recover_crop_box(affine, (256, 224), (2160, 3840)) == box
 
 
 @settings(deadline=None)
@@ -124,12 +124,12 @@ def test_a_crop_comes_back_to_its_place_exact_to_the_pixel(data, source):
     classes = torch.randint(0, 3, source, generator=torch.Generator().manual_seed(0))
     seen = F.one_hot(box.cut(classes), 3).permute(2, 0, 1)[None].float()
     size = (box.height, box.width)
-    back = geometry.to_source(seen, geometry.crop_affine(box, size), source)
+    back = geometry.resample_to_source(seen, geometry.make_crop_affine(box, size), source)
     expected = torch.zeros_like(classes)
     box.cut(expected)[:] = box.cut(classes)
     assert torch.equal(back.argmax(1)[0], expected)
     assert torch.equal(back.sum(1), torch.ones(1, *source))
-    one = geometry.to_source(torch.ones(1, 1, *size), geometry.crop_affine(box, size), source)
+    one = geometry.resample_to_source(torch.ones(1, 1, *size), geometry.make_crop_affine(box, size), source)
     assert int(one.sum()) == box.height * box.width
 
 
@@ -139,15 +139,17 @@ def test_a_resized_crop_comes_back_as_from_a_video_of_the_crop(data, source, siz
     """To crop first, or to be given the cropped video: the same inside."""
     box = data.draw(boxes(*source))
     maps = torch.rand(2, 3, *size, generator=torch.Generator().manual_seed(0))
-    back = geometry.to_source(maps, geometry.crop_affine(box, size), source)
+    back = geometry.resample_to_source(maps, geometry.make_crop_affine(box, size), source)
     alone = (box.height, box.width)
-    assert torch.equal(box.cut(back), geometry.to_source(maps, geometry.resize_affine(alone, size), alone))
+    assert torch.equal(
+        box.cut(back), geometry.resample_to_source(maps, geometry.make_resize_affine(alone, size), alone)
+    )
 
 
 @given(st.data(), SIZES, SIZES)
 def test_the_affine_of_a_crop_maps_its_corners_to_the_corners_of_the_clip(data, source, size):
     box = data.draw(boxes(*source))
-    affine = geometry.crop_affine(box, size).double()
+    affine = geometry.make_crop_affine(box, size).double()
     corners = [(box.left - 0.5, box.top - 0.5), (box.left + box.width - 0.5, box.top + box.height - 0.5)]
     for (x, y), expected in zip(corners, ((-0.5, -0.5), (size[1] - 0.5, size[0] - 0.5)), strict=True):
         found = affine @ torch.tensor([x, y, 1.0], dtype=torch.float64)

@@ -11,8 +11,8 @@ from unittest import mock
 import pytest
 
 from medvid.cli import main
-from medvid.experiments.cv.grid import points_of
-from medvid.settings.composition import compose
+from medvid.experiments.cv.grid import expand_grid
+from medvid.settings.composition import resolve_config
 from medvid.settings.parsing import parse_overrides
 from medvid.settings.plan import Plan
 from medvid.settings.run import SECTIONS
@@ -91,7 +91,7 @@ def check_settings(model: str | None, data: str | None, weights: str, settings: 
     refusals = []
     for layout in layouts:
         try:
-            config = compose(registry, spec.name, place, [*layout, *settings], None, listed, plan).config
+            config = resolve_config(registry, spec.name, place, [*layout, *settings], None, listed, plan).config
         except MedvidError as error:
             refusals.append(error)
         else:
@@ -103,7 +103,7 @@ def check_settings(model: str | None, data: str | None, weights: str, settings: 
 def check(words: list[str], in_block: bool = True) -> None:
     """Check one command line. A sentence may also just name a command, or end it with an ellipsis."""
     words = [word for word in words if word != "…"]
-    if not in_block and (" ".join(words) in ("", "COMMAND --help", "data check", *main.commands())):
+    if not in_block and (" ".join(words) in ("", "COMMAND --help", "data check", *main.find_commands())):
         return
     arguments = parsed(words)
     if arguments is None:
@@ -113,10 +113,10 @@ def check(words: list[str], in_block: bool = True) -> None:
     assert arguments.command == "compare" or settings == options.get("settings", []), "a word is no setting"
     model = "masked-autoencoder" if arguments.command == "pretrain" else options.get("model")
     model = None if arguments.command == "annotate" else model  # its --model is a run
-    same, points = points_of(settings) if arguments.command == "cv" else (settings, [])
+    same, points = expand_grid(settings) if arguments.command == "cv" else (settings, [])
     for name in (options.get("models") or model or "").split(","):
         if not name.startswith("pulse"):  # the plugin of the guide, which test_write_a_plugin.py installs
-            for more in [point.words for point in points] or [()]:
+            for more in [point.overrides for point in points] or [()]:
                 known = name if name.islower() else None  # not a placeholder such as MODEL
                 check_settings(known, options.get("data"), str(options.get("weights") or ""), [*same, *more])
 

@@ -8,7 +8,7 @@ import yaml
 from medvid import open_dataset
 from medvid.settings.run import SECTIONS, TOP_LEVEL
 from medvid_core import plugins
-from medvid_core.config.settings import CHOSEN
+from medvid_core.config.settings import COMPONENT_SECTIONS
 from medvid_core.data.cases import Batch
 from medvid_core.specs import resolve
 from medvid_standard.catalogue.common import TASKS
@@ -64,7 +64,7 @@ def test_every_key_of_core_is_documented_with_its_meaning(docs):
             assert key in page, f"{key} is not documented"
             assert kind
             assert meaning, f"the docstring of {config_class.__name__} does not say what {key} means"
-    for key in (*TOP_LEVEL, *CHOSEN, "dataset.root"):
+    for key in (*TOP_LEVEL, *COMPONENT_SECTIONS, "dataset.root"):
         assert f"| `{key}` |" in page
 
 
@@ -126,14 +126,14 @@ def test_every_key_of_a_batch_is_typed_and_documented():
 def sample_keys(case) -> set[str]:
     from medvid_core.config.settings import ClipConfig
     from medvid_core.data.loader import ClipPlan, load_sample
-    from medvid_core.data.sampling import window
+    from medvid_core.data.sampling import get_window_indices
     from medvid_core.specs import ClipSpec
 
     clip = ClipConfig(frames=2, size=(32, 32))
-    return load_sample(case, *window(0, case.frames, clip), ClipPlan(clip, ClipSpec())).keys()
+    return load_sample(case, *get_window_indices(0, case.frames, clip), ClipPlan(clip, ClipSpec())).keys()
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_site_builds_without_warning_and_fetches_nothing(docs, tmp_path):
     from mkdocs.commands.build import build
     from mkdocs.config import load_config

@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 from medvid_core import limits
-from medvid_core.config.settings import MOST_PIXELS
+from medvid_core.config.settings import MAX_CLIP_PIXELS
 from medvid_deploy.serve.limits import Limits
 from medvid_standard import limits as of_standard
 
@@ -19,6 +19,6 @@ def test_every_limit_is_stated_with_its_value():
 
 
 def test_those_of_clips_and_of_the_page_too():
-    assert f"`clip.size` | {MOST_PIXELS:,} |" in PAGE
+    assert f"`clip.size` | {MAX_CLIP_PIXELS:,} |" in PAGE
     for name, value in vars(Limits()).items():
         assert f"(`--max-{name}`) | {value:,} |" in PAGE

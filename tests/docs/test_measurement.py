@@ -13,7 +13,7 @@ from medvid_core import OutputSpec, hookimpl
 from medvid_core.errors import PluginError
 from medvid_core.io.tables import read_rows
 from medvid_core.plugins import registry
-from medvid_deploy.serve.clips import Clip
+from medvid_deploy.serve.clips import UploadedClip
 
 api = load_module(Path(__file__).parents[2] / "plugins/deploy/tests/test_serve_api.py")
 OUTPUT = OutputSpec(name="mask", task="segmentation", classes=("disc",))
@@ -68,7 +68,7 @@ def test_the_example_reaches_the_table_the_page_and_serve(example, tmp_path, wid
     answer = served().json
     (distension,) = answer["measurements"]
     assert (distension["name"], distension["value"]) == ("distension", cell and float(cell))
-    assert words in served.trial.answer(Clip("clip.mkv", api.VIDEO))
+    assert words in served.trial.answer(UploadedClip("clip.mkv", api.VIDEO))
     if cell:
         assert list(read_rows(folder / "events.csv")) == [{"label": "widest", "start_frame": "1", "end_frame": "1"}]
         assert answer["events"] == {"events": [{"label": "widest", "start_frame": 1, "end_frame": 1}]}

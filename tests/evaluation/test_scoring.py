@@ -7,17 +7,17 @@ import pytest
 import torch
 from torch import nn
 
-from medvid.evaluation.metric_choice import build_metrics, find_directions, metric_names
-from medvid.evaluation.scorer import Scorer, without_further_metrics
+from medvid.evaluation.metric_choice import build_metrics, find_directions, resolve_metric_names
+from medvid.evaluation.scorer import Scorer, drop_extra_metrics
 from medvid.evaluation.tables import write_tables
 from medvid.experiments.cv.joining import read_curves
-from medvid.runs.records import count_frames_holding
+from medvid.runs.records import count_frames_per_class
 from medvid.settings.evaluation import EvaluateConfig
 from medvid_core import Case, ClipSpec, OutputSpec, Source
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.evaluation.scoring import PlainScorer, score_cases, summarise
+from medvid_core.evaluation.scoring import BaseScorer, score_cases, summarise
 from medvid_core.metrics.base import Metric
 from medvid_core.runs.stored import StoredRun
 
@@ -132,7 +132,7 @@ def test_distances_in_mm_are_the_same_in_source_and_model_pixels():
 def test_the_plain_scorer_gives_the_rows_of_medvids_for_a_plain_network():
     cases = [case("a"), case("b", wider=4)]
     rows, scorer = score(cases, build_metrics(["dice", "hausdorff"], (OUTPUT,)))
-    plain = score_cases(Bright(), cases, PlainScorer(scorer.outputs, scorer.metrics, scorer.clips, scorer.device))
+    plain = score_cases(Bright(), cases, BaseScorer(scorer.outputs, scorer.metrics, scorer.clips, scorer.device))
     assert repr(plain) == repr(rows)
     assert [row["dice"] for row in plain] == pytest.approx([1, 0.8])
 
@@ -157,7 +157,7 @@ def test_what_lies_beside_the_table_of_cases(tmp_path):
         np.testing.assert_array_equal(curve, row.curves["threshold-max-dice/curve"])
         assert len(curve) == 256
     assert "curve" not in (tmp_path / "cases.csv").read_text("utf-8")
-    holding = count_frames_holding(StoredRun(tmp_path), ["background", "lv"])
+    holding = count_frames_per_class(StoredRun(tmp_path), ["background", "lv"])
     assert holding == [4, 4]  # two frames of each case hold background and ventricle
     (tmp_path / "none").mkdir()
     rows, _ = score([case("a")], build_metrics(["dice"], (OUTPUT,)))
@@ -172,10 +172,10 @@ def test_what_lies_beside_the_table_of_cases(tmp_path):
 def test_defaults_of_a_model_of_masks_and_classes():
     """Names that mean two things are left out; asked for by name they are refused."""
     view = OutputSpec(name="view", task="classification", classes=("2CH", "4CH"))
-    names = metric_names(("auto",), (OUTPUT, view))
+    names = resolve_metric_names(("auto",), (OUTPUT, view))
     assert {"dice", "f1", "specificity"} <= set(names)
     assert not {"precision", "recall", "mae"} & set(names)
-    assert {"precision", "recall", "mae"} <= set(metric_names(("auto",), (OUTPUT,)))
+    assert {"precision", "recall", "mae"} <= set(resolve_metric_names(("auto",), (OUTPUT,)))
     with pytest.raises(ConfigError, match="'recall' means one thing for a segmentation and another for a classificat"):
         build_metrics(["recall"], (OUTPUT, view))
 
@@ -215,9 +215,9 @@ def test_metrics_of_the_heart_through_a_whole_evaluation():
 )
 def test_auto_adds_the_cardiac_metrics_that_the_data_allow(classes, values, last):
     outputs = (OutputSpec(name="mask", task="segmentation", classes=classes),)
-    names = metric_names(("auto",), outputs, [case(**values)])
+    names = resolve_metric_names(("auto",), outputs, [case(**values)])
     assert (names[0], names[-1]) == ("dice", last)
-    assert metric_names(("dice",), outputs, [case(**values)]) == ("dice",)
+    assert resolve_metric_names(("dice",), outputs, [case(**values)]) == ("dice",)
 
 
 def test_end_diastole_and_end_systole_are_scored_apart():
@@ -234,15 +234,15 @@ def test_end_diastole_and_end_systole_are_scored_apart():
             logits[..., logits.shape[-2] // 3 :, :] = -20  # right in frame 0, eight rows short in frame 8
             return {"mask": logits}
 
-    _, scorer = score(cases[:1], build_metrics(metric_names(["auto"], (OUTPUT,), cases), (OUTPUT,)))
+    _, scorer = score(cases[:1], build_metrics(resolve_metric_names(["auto"], (OUTPUT,), cases), (OUTPUT,)))
     by_size, as_named, single = score_cases(Still(), cases, scorer)
     assert [by_size[name] for name in ("dice-ed", "dice-es", "hausdorff-ed", "hausdorff-es")] == [0.5, 1, 8, 0]
     assert [as_named[name] for name in ("dice-ed", "dice-es", "hausdorff-ed", "hausdorff-es")] == pytest.approx(
         [2 / 3, 1, 4, 0]
     )
     assert math.isnan(single["dice-ed"])
-    brief = without_further_metrics(scorer, ["auto"])
-    assert tuple(metric.name for metric in brief.metrics) == metric_names(["auto"], (OUTPUT,))
+    brief = drop_extra_metrics(scorer, ["auto"])
+    assert tuple(metric.name for metric in brief.metrics) == resolve_metric_names(["auto"], (OUTPUT,))
 
 
 def test_directions_are_under_the_names_that_tables_use():

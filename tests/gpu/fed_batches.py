@@ -22,7 +22,7 @@ from medvid.training.feeding.cuda import build_feeder
 from medvid_core.cases import Case, Source
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.loader import ClipPlan
-from medvid_core.data.sampling import ClipItem, RankBatches
+from medvid_core.data.sampling import ClipItem, RankBatchSampler
 from medvid_core.runtime.stopping import StopControl
 from medvid_core.specs import ClipSpec
 
@@ -73,7 +73,7 @@ def load_batches(dataset, device, workers):
     trainer = SimpleNamespace(
         accelerator=SimpleNamespace(device=torch.device(device)),
         dataset=dataset,
-        batches=RankBatches(3, len(dataset.items), 6, 2, 0, 1, 0, STEPS),
+        batches=RankBatchSampler(3, len(dataset.items), 6, 2, 0, 1, 0, STEPS),
         workers=workers,
         stop=StopControl(),
         run=SimpleNamespace(main=False),

@@ -21,14 +21,14 @@ import medvid
 from medvid.evaluation.metric_choice import build_metrics
 from medvid.evaluation.scorer import Scorer
 from medvid.prediction.adapting.appearance import measure_frames
-from medvid.prediction.adapting.form import summarise_form
+from medvid.prediction.adapting.form import summarise_appearances
 from medvid.prediction.arrays import as_case
 from medvid.settings.evaluation import EvaluateConfig
 from medvid.system.device_scope import on_device
 from medvid_core import Case, OutputSpec, Source
 from medvid_core.data.loader import ClipPlan
 from medvid_core.evaluation.scoring import score_cases
-from medvid_core.models.training_videos import QualityFit, VideoForm
+from medvid_core.models.training_videos import QualityFit, TrainingStatistics
 from medvid_medivista_sam.network.attention import AttentionStage
 
 HEART = OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "myo"))
@@ -85,9 +85,9 @@ def build(device, output=HEART, frames=1, has_stage=False):
     with as_case(draw(0, 4)[0]) as case:
         videos = [(case, measure_frames(draw(seed, 3)[0][..., None].repeat(3, 3))) for seed in range(3)]
     fit = QualityFit(dice=0.95, usual=(0.1, 0.1, 0), unsure=0.5, always=[1])
-    form = replace(summarise_form(videos, [output]), quality=fit, in_one_piece=(1,) if output is HEART else ())
+    form = replace(summarise_appearances(videos, [output]), quality=fit, in_one_piece=(1,) if output is HEART else ())
     clip = replace(info.clip, mean=(0.0,) * 3, std=(1.0,) * 3)
-    network.medvid = replace(info, clip=clip, size=SIZE, frames=frames, stride=1, form=VideoForm(scanner=form))
+    network.medvid = replace(info, clip=clip, size=SIZE, frames=frames, stride=1, form=TrainingStatistics(scanner=form))
     return medvid.Predictor.load(network, device=device)
 
 

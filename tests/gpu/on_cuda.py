@@ -34,7 +34,7 @@ class Observer:
         self.validations = []
         self._count_calls(patch, loop, "validate", self.validations)
         self._wrap(patch, feeder.BatchFeeder, "load_next_step", before=self._begin)
-        self._wrap(patch, loop._Schedule, "finish_step", after=self._end)
+        self._wrap(patch, loop._StepScheduler, "finish_step", after=self._end)
         # several processes hand these numbers to NCCL
         self._wrap(
             patch, step, "_sum_over_processes", before=lambda _, numbers: self.summed_on.add(numbers.device.type)

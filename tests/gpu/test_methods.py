@@ -17,14 +17,14 @@ import pytest
 import torch
 
 from medvid import StoredRun
-from medvid.settings.parsing import as_word
+from medvid.settings.parsing import format_override
 from medvid_core import plugins
 from medvid_core.specs import ModelSpec
 from medvid_two_stream.preprocess.config import DETECTORS, FLOW_NETWORKS, SEGMENTERS
-from medvid_vivim.losses.regressor import SHAPES
+from medvid_vivim.losses.regressor import WEIGHT_SHAPES
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.is_slow,
     pytest.mark.exhaustive,
     pytest.mark.skipif(sys.platform != "linux" or not torch.version.cuda, reason="needs PyTorch for CUDA on Linux"),
 ]
@@ -66,7 +66,7 @@ def list_runs():
     for model in plugins.registry().specs(ModelSpec):
         for method in model.methods:
             for name, settings in list_variants(model, method).items():
-                words = shlex.join(as_word(key, value) for key, value in settings.items())
+                words = shlex.join(format_override(key, value) for key, value in settings.items())
                 runs[f"{model.name}-{method.name}-{name}"] = f"--model {model.name} {BRIEF} {SMALL[model.name]} {words}"
     return runs
 
@@ -89,7 +89,9 @@ def write_video(path):
 
 def write_inputs(folder):
     write_video(folder / "clip.mp4")
-    torch.save({name: torch.tensor(1e-3).expand(shape) for name, shape in SHAPES.items()}, folder / "regressor.pth")
+    torch.save(
+        {name: torch.tensor(1e-3).expand(shape) for name, shape in WEIGHT_SHAPES.items()}, folder / "regressor.pth"
+    )
 
 
 def list_commands(name):

@@ -14,7 +14,7 @@ import torch
 from medvid import StoredRun
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.is_slow,
     pytest.mark.skipif(sys.platform != "linux" or not torch.version.cuda, reason="needs PyTorch for CUDA on Linux"),
 ]
 
@@ -140,10 +140,10 @@ def test_other_settings_reach_the_kernels(seen):
 
 REHEARSAL = """
 import json, sys, on_cuda, standin
-from medvid.settings.composition import compose
-from medvid.training.rehearsal import rehearse
+from medvid.settings.composition import resolve_config
+from medvid.training.benchmark import benchmark_run
 from medvid_core import plugins
-from medvid.planning.survey import survey
+from medvid.planning.dataset_statistics import compute_dataset_statistics
 
 with standin.cuda():
     composed = compose(plugins.registry(), sys.argv[1], None, sys.argv[2:])
@@ -171,7 +171,7 @@ def test_a_rehearsal_of_masks_times_a_smaller_batch_and_the_scoring(tmp_path):
 MISTAKES = """
 import json, torch, standin
 from medvid_core import send
-from medvid_standard.losses.segmentation import Weighted
+from medvid_standard.losses.segmentation import WeightedSum
 
 def waits(work):
     standin.WAITS.clear()

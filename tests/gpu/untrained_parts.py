@@ -34,15 +34,15 @@ def build_cheaply(name, build=torchvision.models.get_model, **options):
 
 def favour_people(classifier, name):
     torch.nn.init.zeros_(classifier.weight)
-    classifier.bias.data[weights.Published("person", name, ()).class_number("person")] = 20
+    classifier.bias.data[weights.TorchvisionModel("person", name, ()).get_class_index("person")] = 20
 
 
 def replace_networks(patch):
     patch.setattr(torchvision.models, "get_model", build_cheaply)
     patch.setattr(TrainingRequest, "fetch", lambda *_: Path(__file__))
-    patch.setattr(weights.Published, "find", lambda *_: Path(__file__))
+    patch.setattr(weights.TorchvisionModel, "find", lambda *_: Path(__file__))
     patch.setattr(weights, "read_state", lambda path: {})
-    patch.setattr(flow, "UPDATES", 1)
+    patch.setattr(flow, "NUM_RAFT_UPDATES", 1)
 
 
 if __name__ == "__main__":

@@ -10,22 +10,22 @@ import torch
 from PIL import Image
 
 from medvid import Predictor
-from medvid.prediction.adapting.form import assume_sectors, read_form
+from medvid.prediction.adapting.form import assume_sectors, get_scanner_form
 from medvid.prediction.cautions import _warn_of_pace
 from medvid.prediction.stages.adapting import LiveAdapter
 from medvid.prediction.stages.base import LiveFrame
 from medvid_core import ConfigError, DataError, OutputSpec, create_model, save_model
 from medvid_core.io.tables import read_rows
 from medvid_core.models.info import ModelInfo
-from medvid_core.models.training_videos import ScannerForm, Span, VideoForm
-from medvid_deploy.publish.header import public
-from medvid_standard.tools.explain import heat
+from medvid_core.models.training_videos import AppearanceStatistics, TrainingStatistics, ValueRange
+from medvid_deploy.publish.header import sanitise_model_info
+from medvid_standard.tools.explain import heat_map
 from medvid_standard.tools.explain.explain import explain
 from medvid_standard.tools.stream.stream import stream
 from medvid_standard.tools.stream.streamer import Streamer
 
 VIEW = OutputSpec(name="view", task="classification", classes=("a", "b"))
-FORM = assume_sectors(ScannerForm(is_grey=True, spans={"fps": Span(24.87, 25.13, 25.21)}))
+FORM = assume_sectors(AppearanceStatistics(is_grey=True, spans={"fps": ValueRange(24.87, 25.13, 25.21)}))
 CPU = torch.device("cpu")
 Y, X = np.mgrid[:128, :160]
 SECTOR = (np.hypot(110 - Y, X - 90) < 80) & (abs(np.arctan2(X - 90, 110 - Y)) < 0.6)
@@ -37,7 +37,7 @@ FOREIGN = (FAMILIAR * SECTOR[..., None] * (1, 0.8, 0.5)).astype(np.uint8)
 def make_model(name="cnn", output=VIEW):
     torch.manual_seed(0)
     model = create_model(name, outputs=[output], preset="tiny").eval()
-    model.medvid = replace(model.medvid, form=VideoForm(scanner=FORM))
+    model.medvid = replace(model.medvid, form=TrainingStatistics(scanner=FORM))
     return model
 
 
@@ -76,7 +76,7 @@ def test_no_frame_of_a_familiar_stream_waits_or_changes():
     streamer.begin(pytest.fail)
     for frame in streamer.admit(arrived.append(one) or one for one in live(FAMILIAR)):
         assert frame.number == arrived[-1].number
-        assert streamer.analyse(frame).seen is arrived[-1].image
+        assert streamer.analyse(frame).network_input is arrived[-1].image
     assert len(arrived) == len(FAMILIAR)
 
 
@@ -88,7 +88,10 @@ def test_a_fast_stream_that_starts_black_and_breaks_off_is_adapted(tmp_path):
     seen = []
     with pytest.raises(DataError, match="broke off"):
         stream(
-            Streamer(make_model(), CPU), frames(), tmp_path / "stream.csv", show=lambda one, _: seen.append(one.seen)
+            Streamer(make_model(), CPU),
+            frames(),
+            tmp_path / "stream.csv",
+            show=lambda one, _: seen.append(one.network_input),
         )
     assert [int(row["frame"]) for row in read_rows(tmp_path / "stream.csv")] == [0, 2, 4, 6]
     assert not np.ptp(seen[1:], axis=-1).any()  # the cautions are about grey frames
@@ -101,17 +104,17 @@ def test_places_in_a_stream_lead_back_to_its_own_pixels_even_if_its_size_changes
     next(adapter.push(LiveFrame(0, FOREIGN[0], None)))
     spot[49:52, 69:72] = 255
     (frame,) = adapter.push(LiveFrame(1, spot.repeat(zoom, 0).repeat(zoom, 1), None))
-    seen = frame.redrawn
-    affine = frame.to_redrawn
+    seen = frame.normalised_image
+    affine = frame.to_normalised
     y, x = np.unravel_index(seen[..., 0].argmax(), seen.shape[:2])
     assert (affine.inverse().numpy() @ (x, y, 1))[:2] / zoom == pytest.approx((70, 50), abs=3)
 
 
 def test_heat_lies_only_where_the_network_looked(folder, tmp_path, monkeypatch):
     drawn = []
-    monkeypatch.setattr(heat, "write_heat", lambda stem, case, found, *_: drawn.append(found))
+    monkeypatch.setattr(heat_map, "write_heat", lambda stem, case, found, *_: drawn.append(found))
     explain(make_model(), folder, tmp_path / "why")
-    (everywhere,) = replace(drawn[0], values=torch.ones_like(drawn[0].values)).at([0], SECTOR.shape)
+    (everywhere,) = replace(drawn[0], values=torch.ones_like(drawn[0].values)).resample([0], SECTOR.shape)
     assert everywhere[SECTOR].mean() > 0.95
     assert not everywhere[:, :30].any()
     assert not everywhere[95:, :65].any()  # beside the apex
@@ -119,10 +122,15 @@ def test_heat_lies_only_where_the_network_looked(folder, tmp_path, monkeypatch):
 
 def test_the_form_is_published_whole_but_without_identifiers():
     info = make_model().medvid
-    own, sent = read_form(info), read_form(ModelInfo.from_header(public(info, {}, {}).to_header()))
+    own, sent = (
+        get_scanner_form(info),
+        get_scanner_form(ModelInfo.from_header(sanitise_model_info(info, {}, {}).to_header())),
+    )
     assert sent == own
     with pytest.raises(ConfigError, match="a date"):
-        public(replace(info, form=VideoForm(scanner=replace(FORM, turns=("2021-03-04",)))), {}, {})
+        sanitise_model_info(
+            replace(info, form=TrainingStatistics(scanner=replace(FORM, turns=("2021-03-04",)))), {}, {}
+        )
 
 
 def test_a_caution_says_that_flow_is_not_adapted_to_the_frame_rate():

@@ -14,7 +14,7 @@ from PIL import Image
 from safetensors.torch import save_file
 
 from medvid.evaluation.analysis.finished import read_finished, read_pixels
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.training.setup import check_data
 from medvid_core import OutputSpec, create_model, list_models, load_model, plugins
 from medvid_core.data.cases import Case
@@ -52,7 +52,7 @@ def test_every_extra_to_install_exists():
 
 @pytest.mark.parametrize("model", list_models())
 def test_every_model_has_the_full_size_that_the_default_run_points_to(model):
-    assert compose(plugins.registry(), model, overrides=["preset=full"]).config.preset == "full"
+    assert resolve_config(plugins.registry(), model, overrides=["preset=full"]).config.preset == "full"
 
 
 @pytest.mark.parametrize(
@@ -66,15 +66,15 @@ def test_every_model_has_the_full_size_that_the_default_run_points_to(model):
 )
 def test_settings_that_do_not_fit_each_other(model, words):
     with pytest.raises(ConfigError) as error:
-        compose(plugins.registry(), model, overrides=words)
+        resolve_config(plugins.registry(), model, overrides=words)
     assert ways(str(error.value))
     for way in ways(str(error.value)):
-        compose(plugins.registry(), model, overrides=[*words, *way])
+        resolve_config(plugins.registry(), model, overrides=[*words, *way])
 
 
 def lesson(model: str, output: OutputSpec, words: list[str]) -> list[str]:
     """Return what the loss says of the model that it is to teach, on a normal case."""
-    composed = compose(plugins.registry(), model, overrides=["preset=tiny", *words])
+    composed = resolve_config(plugins.registry(), model, overrides=["preset=tiny", *words])
     network = create_model(model, outputs=(output,), preset="tiny", **asdict(composed.config.model.config))
     loss = resolve(composed.loss.build)(composed.config.loss.config, (output,))
     case = Case(case_id="a", group_id="a", frames=4, streams={}, targets={output.name: 0})
@@ -117,7 +117,7 @@ def test_models_that_predict_different_things_are_compared_in_what_both_can(refu
     text = refused("compare", "--models", "cnn,r2plus1d", "--data", table, "preset=tiny", "--out", tmp_path / "out")
     (word,) = re.findall(r"outputs=\[\w+\]", text)
     both = [
-        check_data(compose(plugins.registry(), model, str(table), ["preset=tiny", word])).outputs
+        check_data(resolve_config(plugins.registry(), model, str(table), ["preset=tiny", word])).outputs
         for model in ("cnn", "r2plus1d")
     ]
     assert both[0] == both[1]
@@ -136,7 +136,7 @@ def test_weights_that_call_a_function_are_read_once_they_are_saved_bare(tmp_path
     assert read_state(tmp_path / "bare.safetensors")["a"].tolist() == [1, 1]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_run_without_its_model_or_with_a_damaged_table_is_resumed(medvid, tiny_run, tmp_path):
     """One command mends both; it can be pasted though the folder's name holds a space."""
     run = tmp_path / "my run"
@@ -160,7 +160,7 @@ def test_a_run_without_its_model_or_with_a_damaged_table_is_resumed(medvid, tiny
     assert read_finished(run).rows == read_finished(tiny_run).rows
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_run_whose_loss_is_no_number_is_started_anew(medvid, refused, tmp_path):
     """From the best weights so far: after its first step, which is an epoch, the rate rises beyond all bounds."""
     exploding = ("schedule.final_lr=1e30", "train.batch_size=8")

@@ -19,12 +19,12 @@ from medvid.settings.training import TrainConfig
 from medvid_core.errors import CheckpointError, ConfigError
 from medvid_core.io.tables import read_rows
 from medvid_core.models.info import ModelInfo
-from medvid_core.models.training_videos import VideoForm
+from medvid_core.models.training_videos import TrainingStatistics
 from medvid_core.plugins import registry
 from medvid_core.specs import MetricSpec, OutputSpec
 from medvid_core.tasks.scored_case import ScoredCase
-from medvid_deploy.export.about import metadata
-from medvid_standard.metrics.alarms import trace_alarms
+from medvid_deploy.export.about import build_metadata
+from medvid_standard.metrics.alarms import compute_alarm_curve
 from medvid_standard.tools.stream.stream import predict_stream
 
 OUTPUT = OutputSpec(name="stall", task="anomaly", classes=("stall",))
@@ -72,7 +72,7 @@ def test_a_point_between_two_others_states_the_higher_rate():
 
 def test_the_curve_gives_the_price_of_each_further_event():
     events = [scored([height] * 4, [1] * 4) for height in (9, 3)]
-    first, second = trace_alarms([*events, scored([5] + [0] * 119)], OUTPUT)
+    first, second = compute_alarm_curve([*events, scored([5] + [0] * 119)], OUTPUT)
     assert 5 <= first[0] < 9
     assert first[1:].tolist() == [0.5, 0, 0]
     assert second[1:] == pytest.approx([1, 60, 1 / 60])
@@ -164,20 +164,20 @@ def with_rule(model, rule):
     return model
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_model_file_the_export_and_the_report_have_the_alarms(run):
     predictor = api.Predictor.load(run)
     assert predictor.info.alarms == json.loads((run / "run.json").read_text("utf-8"))["alarm_thresholds"]
     assert not AlarmRule.find(predictor.info.alarms, "stall").is_armed
-    assert metadata(predictor.model, None)["outputs"][0]["alarm"] is None
-    assert metadata(with_rule(predictor.model, RULE), None)["outputs"][0]["alarm"] == asdict(RULE)
+    assert build_metadata(predictor.model, None)["outputs"][0]["alarm"] is None
+    assert build_metadata(with_rule(predictor.model, RULE), None)["outputs"][0]["alarm"] == asdict(RULE)
     page = (run / "report.html").read_text("utf-8")
     assert all(words in page for words in ("False alarms an hour", "within videos", "Timeline of stall"))
     with pytest.raises(CheckpointError):
         ModelInfo.from_header(replace(predictor.info, alarms={"stall": {"threshold": "high"}}).to_header())
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_an_ensemble_has_alarms_if_all_its_models_do(run):
     model = api.Predictor.load(run).model
     first, second, without = (with_rule(model, rule) for rule in (RULE, AlarmRule(1.5, 20, 12), None))
@@ -187,13 +187,13 @@ def test_an_ensemble_has_alarms_if_all_its_models_do(run):
     assert "no alarms" in " ".join(api.Predictor.load(Ensemble([first, without])).notes())
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_stream_raises_the_alarms_of_a_prediction(run, tmp_path):
     (video := tmp_path / "video").mkdir()
     for number, frame in enumerate(np.random.default_rng(0).integers(0, 255, (70, 32, 32), np.uint8)):
         Image.fromarray(frame).save(video / f"{number:03}.png")
     model = api.Predictor.load(run).model
-    model.medvid = replace(model.medvid, form=VideoForm())
+    model.medvid = replace(model.medvid, form=TrainingStatistics())
     scores = np.sort(api.Predictor.load(model)(video).per_frame["stall"])
     model = with_rule(model, replace(RULE, threshold=scores[-3:-1].mean()))
     api.predict(model, video, tmp_path / "out")
@@ -204,7 +204,7 @@ def test_a_stream_raises_the_alarms_of_a_prediction(run, tmp_path):
     assert frames == [int(row["frame"]) for row in read_rows(tmp_path / "live/stream.csv") if row["alarm/stall"] == "1"]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_no_output_has_an_alarm_until_a_threshold_is_chosen(run, tmp_path):
     (video := tmp_path / "video").mkdir()
     for number, frame in enumerate(np.random.default_rng(0).integers(0, 255, (20, 32, 32), np.uint8)):
@@ -221,7 +221,7 @@ def test_no_output_has_an_alarm_until_a_threshold_is_chosen(run, tmp_path):
     assert all(words in page for words in ("1 moment", "No alarm is raised", f"score {float(moment['score']):g}"))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_another_threshold_needs_no_training_and_a_deaf_one_gets_a_caution(run, medvid, refused, tmp_path):
     medvid("calibrate", run, "--threshold", 50, "--name", "deaf")
     found = api.evaluate(run / "deaf.safetensors", split="all", out=tmp_path / "deaf")
@@ -250,7 +250,7 @@ class Remembering(torch.nn.Linear):
         self.left_out_scores = {"stall": [scored(range(120))]}
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_left_out_scores_need_no_validation_cases(tmp_path):
     api.train(Remembering, None, {"dataset": "motion-phantom", **QUICK, "split.val": 0}, out=tmp_path / "run")
     record = json.loads((tmp_path / "run/run.json").read_text("utf-8"))

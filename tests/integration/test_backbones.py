@@ -9,10 +9,10 @@ from safetensors.torch import save_file
 
 import medvid
 from medvid.cli.main import main
-from medvid.hub.published import find
+from medvid.hub.published import find_weights
 from medvid.training.request import TrainingRequest
 from medvid_core import CheckpointError, OutputSpec, create_model, import_weights
-from medvid_core.models.build import model_spec
+from medvid_core.models.build import get_model_spec
 from medvid_standard.pretrained import BACKBONES
 
 SETTINGS = {
@@ -33,10 +33,10 @@ def describe(model, weights, *settings):
 def test_every_name_of_a_listed_backbone_gives_the_same_file_in_every_model(model):
     for backbone in BACKBONES:
         for name in filter(None, (backbone.name, backbone.repository, *backbone.aliases)):
-            listed = find([model_spec(model)], Path(name)).listed
+            listed = find_weights([get_model_spec(model)], Path(name)).description
             assert (listed.name, listed.file) == (backbone.name, backbone.file)
-    assert describe(model, "dinov2-s-hub").listed.name == "dinov2-small"
-    settings = describe(model, "timm/test_vit.r160_in1k").listed.settings
+    assert describe(model, "dinov2-s-hub").description.name == "dinov2-small"
+    settings = describe(model, "timm/test_vit.r160_in1k").description.settings
     assert (settings[f"model.{SETTINGS[model]}"], settings["clip.mean"]) == ("test_vit", (0.5, 0.5, 0.5))
 
 
@@ -67,10 +67,10 @@ def test_a_wrapped_resnet_needs_no_setting_and_a_named_vit_learns_slowly(tmp_pat
     state = timm.create_model("resnet18", in_chans=1).state_dict()
     torch.save({"state_dict": {f"net.body.{key}": tensor for key, tensor in state.items()}}, tmp_path / "a.ckpt")
     found = describe("vivim", tmp_path / "a.ckpt")
-    assert (found.source, found.listed.settings) == ("timm", {"model.encoder": "resnet18"})
+    assert (found.source, found.description.settings) == ("timm", {"model.encoder": "resnet18"})
     torch.save({"net": timm.create_model("test_vit").state_dict()}, tmp_path / "b.ckpt")
     found = describe("vivim", tmp_path / "b.ckpt", "model.encoder=test_vit")
-    assert (found.source, found.listed.settings) == ("timm", {"optimizer.lr_scale": {"encoder.net": 0.05}})
+    assert (found.source, found.description.settings) == ("timm", {"optimizer.lr_scale": {"encoder.net": 0.05}})
 
 
 def test_the_list_of_weights_has_a_line_for_each_and_details_by_name(capsys):
@@ -84,7 +84,7 @@ def test_the_list_of_weights_has_a_line_for_each_and_details_by_name(capsys):
     assert all(text in details for text in ("dinov2-s-hub", "verified by checksum", *SETTINGS))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(
     ("model", "network"),
     [
@@ -116,7 +116,7 @@ def test_a_checkpoint_of_a_training_script_trains_in_each_kind_of_model(tmp_path
     assert trained.medvid.clip.mean == tuple(timm.get_pretrained_cfg(network).mean)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_a_row_has_its_own_weights_and_is_reused_with_their_normalisation(tmp_path):
     torch.save({"net": timm.create_model("test_vit").state_dict()}, tmp_path / "vit.pt")

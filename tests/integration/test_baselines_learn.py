@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from medvid import create_metric
-from medvid.testing.samples import ModelUnderTest, run, total
-from medvid.testing.subject import outputs_of
+from medvid.testing.samples import ModelUnderTest, compute_total_loss, run_without_gradients
+from medvid.testing.subject import make_test_outputs
 from medvid_core import create_model, plugins
 from medvid_core.data.cases import Batch
 from medvid_core.metrics.base import ScoredFrames
@@ -50,9 +50,9 @@ def baselines() -> list:
     for label, settings in BASELINES.items():
         name = label.split()[0]
         for number, task in enumerate(installed[name].spec.tasks if name in installed else ()):
-            for output in outputs_of(task):
+            for output in make_test_outputs(task):
                 model = ModelUnderTest(registry, installed[name], output)
-                marks = [pytest.mark.slow] if number or "trunk" in settings else []
+                marks = [pytest.mark.is_slow] if number or "trunk" in settings else []
                 found.append(pytest.param(model, settings, id=f"{label}-{task}-{len(output.classes)}", marks=marks))
     return found
 
@@ -94,7 +94,7 @@ def solved(output: OutputSpec, answer: Tensor, batch: Batch) -> bool:
     return torch.allclose(answer[known].double(), truth[known].double().view_as(answer[known]), rtol=0, atol=0.4)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(("model", "settings"), baselines())
 def test_a_baseline_learns_a_few_clips_by_heart(model, settings):
@@ -109,8 +109,8 @@ def test_a_baseline_learns_a_few_clips_by_heart(model, settings):
     optimizer = torch.optim.Adam([p for p in network.parameters() if p.requires_grad], lr)
     for step in range(1, steps + 1):
         optimizer.zero_grad()
-        torch.autograd.backward(total(loss, network.train()(batch), batch))
+        torch.autograd.backward(compute_total_loss(loss, network.train()(batch), batch))
         optimizer.step()
-        if step % EVERY == 0 and solved(output, run(network.eval(), batch)[output.name], batch):
+        if step % EVERY == 0 and solved(output, run_without_gradients(network.eval(), batch)[output.name], batch):
             return
     pytest.fail(f"after {steps} steps with the learning rate {lr:g} it still is wrong about the clips it learns")

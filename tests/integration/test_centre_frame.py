@@ -9,7 +9,7 @@ import torch
 from medvid import open_dataset
 from medvid.prediction.pipeline import segment_case
 from medvid.prediction.windows import Windows
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.settings.stored import format_config
 from medvid_core import OutputSpec, create_model, save_model
 from medvid_core.config.settings import ClipConfig
@@ -18,13 +18,13 @@ from medvid_core.data.loader import ClipPlan
 from medvid_core.plugins import registry
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_vivim_is_scored_where_it_was_taught(medvid, tmp_path):
     """Of the presets those whose loss teaches the centre alone; the evaluation of a run repeats it, or is told."""
     blends = {}
     presets = [f"preset={name}" for name in ("tiny", "small", "full")]
     for word in (*presets, "train.method=released", "train.method=paper", "train.method=ovarian"):
-        config = compose(registry(), "vivim", None, (word,)).config
+        config = resolve_config(registry(), "vivim", None, (word,)).config
         blends[word.partition("=")[2]] = config.clip.blend
         centre = getattr(config.loss.config, "frames", "all") == "centre"
         assert config.clip.blend == ("centre" if centre else "mean")
@@ -41,12 +41,12 @@ def test_vivim_is_scored_where_it_was_taught(medvid, tmp_path):
     assert (tmp_path / "mean" / "cases.csv").read_text("utf-8") != (tmp_path / "run" / "cases.csv").read_text("utf-8")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_overlap_is_judged_against_the_clips_of_the_model(medvid, refused, vtus, tmp_path):
     """Not those of the preset that its data would be trained with: longer clips, of which no centre is taken."""
     output = OutputSpec(name="mask", task="segmentation", classes=("nodule",))
     model = create_model("vivim", outputs=(output,), preset="tiny")
-    assert compose(registry(), "vivim", str(vtus())).config.clip.blend == "centre"
+    assert resolve_config(registry(), "vivim", str(vtus())).config.clip.blend == "centre"
     model.medvid = replace(model.medvid, frames=7, blend="mean")
     save_model(model, tmp_path / "m.safetensors")
     words = ("--data", tmp_path / "vtus", "--split", "test", "clip.overlap=6")
@@ -62,14 +62,14 @@ def test_a_run_that_began_before_there_was_a_choice_goes_on_with_the_mean(tmp_pa
     """What its preset would give it now is not for it; a file that is no run's leaves it to the preset."""
     file = tmp_path / "config.yaml"
     file.write_text(
-        format_config(compose(registry(), "vivim", None, ["preset=full"]).config)
+        format_config(resolve_config(registry(), "vivim", None, ["preset=full"]).config)
         .replace("  blend: centre\n", "")
         .removeprefix("format: 1\n")
     )
     assert "blend" not in file.read_text("utf-8")
-    assert compose(registry(), config_file=file).config.clip.blend == "centre"
+    assert resolve_config(registry(), config_file=file).config.clip.blend == "centre"
     (tmp_path / "run.json").write_text("{}")
-    assert compose(registry(), config_file=file).config.clip.blend == "mean"
+    assert resolve_config(registry(), config_file=file).config.clip.blend == "mean"
 
 
 def test_vivim_gives_the_centre_logit():

@@ -5,8 +5,8 @@ import pytest
 import torch
 
 import medvid
-from medvid.fitting.patients import Gain, divide_patients
-from medvid.runs.weights import weights_hash
+from medvid.fitting.patients import Gain, split_patients_into_folds
+from medvid.runs.weights import hash_weights
 from medvid_core.io import checkpoint
 from medvid_core.training import validate
 from medvid_standard.layers import NormalMemory
@@ -23,19 +23,19 @@ def train(out, settings, **options):
 
 
 def test_each_patient_is_left_out_once():
-    assert divide_patients("cabbed", 2) == [set("ace"), set("bd")]
-    assert divide_patients("aab", 5) == [{"a"}, {"b"}]
+    assert split_patients_into_folds("cabbed", 2) == [set("ace"), set("bd")]
+    assert split_patients_into_folds("aab", 5) == [{"a"}, {"b"}]
 
 
 def test_the_margins_of_the_comparison():
     assert Gain.measure(np.array([1.0, 3.0])) == pytest.approx((2, 1))
-    assert [Gain(2, 1).suffices(errors) for errors in (1, 2)] == [True, False]
-    assert [Gain(0, 0).suffices(errors) for errors in (0, 1)] == [True, False]
-    assert [Gain(-0.5, 1).suffices(allowed_loss=loss) for loss in (0.4, 0.6)] == [False, True]
-    assert not Gain.measure(np.array([9.0])).suffices(1)
+    assert [Gain(2, 1).is_sufficient(errors) for errors in (1, 2)] == [True, False]
+    assert [Gain(0, 0).is_sufficient(errors) for errors in (0, 1)] == [True, False]
+    assert [Gain(-0.5, 1).is_sufficient(allowed_loss=loss) for loss in (0.4, 0.6)] == [False, True]
+    assert not Gain.measure(np.array([9.0])).is_sufficient(1)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(
     ("task", "fit", "part"),
     [(MEMORY, "", "alarms"), ("split.val=0.3", "train.max_steps=1 train.calibrate=true", "calibration")],
@@ -46,14 +46,14 @@ def test_weights_that_learn_nothing_keep_their_parts(task, fit, part, tmp_path):
     second = medvid.Predictor.load(again)
     assert getattr(first.info, part)
     assert getattr(second.info, part) == getattr(first.info, part)
-    assert weights_hash(second.model) == weights_hash(first.model)
+    assert hash_weights(second.model) == hash_weights(first.model)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_resumed_run_keeps_what_its_weights_brought(tmp_path, monkeypatch):
     first = train(tmp_path / "first", MEMORY)
     with monkeypatch.context() as patched:
-        patched.setattr("medvid.training.finish.fit_parts", lambda *_: 1 / 0)
+        patched.setattr("medvid.training.finish.run_fitting_steps", lambda *_: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             train(tmp_path / "second", MEMORY, weights=first.path)
     assert medvid.train(resume=tmp_path / "second").record["alarm_thresholds"] == first.record["alarm_thresholds"]
@@ -62,7 +62,7 @@ def test_a_resumed_run_keeps_what_its_weights_brought(tmp_path, monkeypatch):
     assert keen.record["alarm_thresholds"]["stall"]["threshold"] == lowest
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_an_overridden_after_training_is_called_once_and_keeps_its_threshold(tmp_path, monkeypatch):
     calls = []
 
@@ -75,7 +75,7 @@ def test_an_overridden_after_training_is_called_once_and_keeps_its_threshold(tmp
     assert calls == [0]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("shrinks", [False, True])
 def test_patients_who_judge_the_network_do_not_choose_its_checkpoint(shrinks, tmp_path, monkeypatch):
     seen = {}
@@ -85,7 +85,7 @@ def test_patients_who_judge_the_network_do_not_choose_its_checkpoint(shrinks, tm
         session.scorer.metrics[0].criterion = lambda summary: summary["mae"]
         return {"mae": float(session.state.step)}
 
-    monkeypatch.setattr(validate, "_validation_summary", get_worse)
+    monkeypatch.setattr(validate, "_score_validation_cases", get_worse)
     settings = f"dataset.question=progression train.epochs=2 train.evaluate_every=1 train.shrink={shrinks}"
     run = train(tmp_path / "run", settings)
     assert len(seen) == 2

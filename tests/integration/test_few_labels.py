@@ -8,11 +8,11 @@ from PIL import Image
 
 import medvid
 from medvid.cli.main import main
-from medvid.cohort.contents import Content
+from medvid.cohort.contents import CaseContent
 from medvid.cohort.index import index_dataset
-from medvid.cohort.partial import warn_of_missing_background, warn_of_partial_classes, warn_of_scribbles
+from medvid.cohort.partial_labels import warn_of_missing_background, warn_of_partial_classes, warn_of_scribbles
 from medvid.cohort.splits import split_cases
-from medvid.faults import together
+from medvid.faults import collect_data_errors
 from medvid.planning.detail import measure_detail
 from medvid.runs.flaws import SCRIBBLES_NOTE
 from medvid.settings.split import SplitConfig
@@ -91,7 +91,7 @@ def test_scores_on_scribbles_get_a_caution_and_those_on_whole_masks_do_not(tmp_p
 )
 def test_a_class_that_most_videos_leave_out_is_named(presence, is_named):
     output = OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "la"))
-    contents = {f"v{number}": Content(frozenset(), presence=each) for number, each in enumerate(presence)}
+    contents = {f"v{number}": CaseContent(frozenset(), presence=each) for number, each in enumerate(presence)}
     named = [warning.partition(".")[0] for warning in warn_of_partial_classes([], contents, [output])]
     assert named == ["la is outlined in only 3 of 12 videos"] * is_named
 
@@ -117,7 +117,7 @@ def test_masks_on_some_frames_get_one_message(tmp_path):
 
 def test_faults_that_no_setting_mends_are_all_listed():
     def check_all():
-        with together() as checked:
+        with collect_data_errors() as checked:
             for name in "abc":
                 with checked():
                     raise DataError(f"{name} is damaged. Replace it.")
@@ -130,7 +130,7 @@ def test_faults_that_no_setting_mends_are_all_listed():
 def test_the_patients_of_earlier_test_cases_are_the_test_part(seed):
     cases = [Case(case_id=str(n), group_id=f"p{n // 2}", frames=1, streams={}) for n in range(60)]
     before = {case.case_id for case in split_cases(cases[:20:2], SplitConfig(seed=seed))["test"]}
-    after = split_cases(cases, SplitConfig(seed=seed), tested=before)
+    after = split_cases(cases, SplitConfig(seed=seed), earlier_test_ids=before)
     assert {case.group_id for case in after["test"]} == {f"p{int(name) // 2}" for name in before}
     assert len(after["test"]) == 2 * len(before)
     assert after["val"]
@@ -139,13 +139,13 @@ def test_the_patients_of_earlier_test_cases_are_the_test_part(seed):
 def test_an_earlier_test_case_is_not_kept_if_its_patient_was_learnt_from():
     cases = [Case(case_id=str(n), group_id=f"p{n}", frames=1, streams={}) for n in range(12)]
     learnt = set("01234")
-    kept = split_cases(cases, SplitConfig(), learnt=learnt, tested={"2", "7"})["test"]
+    kept = split_cases(cases, SplitConfig(), seen_ids=learnt, earlier_test_ids={"2", "7"})["test"]
     assert [case.case_id for case in kept] == ["7"]
-    drawn = split_cases(cases, SplitConfig(), learnt=learnt, tested={"2"})
-    assert drawn == split_cases(cases, SplitConfig(), learnt=learnt)
+    drawn = split_cases(cases, SplitConfig(), seen_ids=learnt, earlier_test_ids={"2"})
+    assert drawn == split_cases(cases, SplitConfig(), seen_ids=learnt)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_added_labels_keep_the_test_patients_and_can_be_compared(tmp_path):
     data = write_patients(tmp_path / "data", 8)
     first = medvid.train("unet", data, QUICK, out=tmp_path / "first")
@@ -163,7 +163,7 @@ def test_added_labels_keep_the_test_patients_and_can_be_compared(tmp_path):
         medvid.compare([first, drawn_anew], out=tmp_path / "refused")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_three_patients_are_all_trained_on_and_the_named_command_tests_each(tmp_path):
     words = ["--model", "unet", "--data", str(write_patients(tmp_path / "data", 3)), *PLANNED]
     main([*words, "split.test=0", "--out", str(tmp_path / "run")])

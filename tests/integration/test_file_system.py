@@ -15,8 +15,8 @@ import pytest
 
 import medvid
 from medvid.system.folder import make_folder
-from medvid_core.data.readers import each_image
-from medvid_core.errors import DataError, MedvidError, UnavailableError, trouble
+from medvid_core.data.readers import iterate_images
+from medvid_core.errors import DataError, MedvidError, UnavailableError, describe_system_error
 from medvid_core.io import checkpoint
 from medvid_core.io.json import read_json
 from medvid_standard.formats import placed_masks
@@ -45,7 +45,7 @@ def failures(monkeypatch):
         return real(file, *arguments, **named)
 
     monkeypatch.setattr(builtins, "open", open_or_fail)
-    monkeypatch.setattr("medvid_core.errors._PAUSES_S", (0, 0, 0))
+    monkeypatch.setattr("medvid_core.errors._RETRY_DELAYS_S", (0, 0, 0))
     return planned
 
 
@@ -55,7 +55,7 @@ def test_a_read_that_fails_for_a_moment_is_repeated(vtus, failures):
     failures[source.paths[2]] = [errno.EIO, errno.ESTALE]
     assert np.array_equal(medvid.read_images(source, range(5)), wanted)
     failures[source.paths[2]] = [errno.ENOENT]
-    assert [places for places, _ in each_image(source, range(5))] == [[n] for n in range(5)]
+    assert [places for places, _ in iterate_images(source, range(5))] == [[n] for n in range(5)]
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,10 @@ def test_nor_is_a_forbidden_record_or_model(tiny_run, monkeypatch):
 
 
 def test_only_a_full_disk_is_told_to_make_room():
-    told = {number: trouble(OSError(number, "why", "file")) for number in (errno.ENOSPC, errno.EROFS, errno.ETIMEDOUT)}
+    told = {
+        number: describe_system_error(OSError(number, "why", "file"))
+        for number in (errno.ENOSPC, errno.EROFS, errno.ETIMEDOUT)
+    }
     assert [number for number, text in told.items() if "Make room" in text] == [errno.ENOSPC]
     assert all(told.values())
 
@@ -174,7 +177,7 @@ def test_predict_expands_wildcards(tiny_run, tmp_path):
         medvid.predict(tiny_run, tmp_path / "*.mp4", tmp_path / "out")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.windows
 def test_piped_output_keeps_the_letters_of_a_path(tmp_path):
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONIOENCODING"}

@@ -11,8 +11,8 @@ import medvid
 from medvid.cli.main import main
 from medvid.evaluation.analysis.shortcuts.annotation import find_annotation_columns
 from medvid.evaluation.analysis.shortcuts.columns import read_columns
-from medvid.evaluation.metric_choice import metric_names
-from medvid.fitting.shrinkage import estimate_share
+from medvid.evaluation.metric_choice import resolve_metric_names
+from medvid.fitting.shrinkage import estimate_network_weight
 from medvid.fitting.shrinkage_forecasts import add_interval, choose_forecaster
 from medvid.statistics.forecasting import Forecaster, list_courses
 from medvid_core.data.cases import Case
@@ -48,11 +48,13 @@ def list_forecasts(folder, rows, **settings):
 def test_the_share_follows_the_evidence():
     rng, patients = np.random.default_rng(0), np.arange(40) // 4
     needed = rng.normal(size=40)
-    assert estimate_share(needed, needed, patients) == 1
-    assert estimate_share(2 * needed, needed, patients) == 0.5
-    assert estimate_share(-needed, needed, patients) == estimate_share(0 * needed, needed, patients) == 0
-    assert estimate_share(needed * (patients == 0), needed, patients) == 0
-    assert np.mean([estimate_share(rng.normal(size=40), needed, patients) > 0 for _ in range(200)]) < 0.15
+    assert estimate_network_weight(needed, needed, patients) == 1
+    assert estimate_network_weight(2 * needed, needed, patients) == 0.5
+    assert (
+        estimate_network_weight(-needed, needed, patients) == estimate_network_weight(0 * needed, needed, patients) == 0
+    )
+    assert estimate_network_weight(needed * (patients == 0), needed, patients) == 0
+    assert np.mean([estimate_network_weight(rng.normal(size=40), needed, patients) > 0 for _ in range(200)]) < 0.15
 
 
 def test_intervals_hold_on_other_patients():
@@ -132,10 +134,10 @@ def test_bad_input(tmp_path, rows, settings, message):
 )
 def test_only_an_ejection_fraction_gets_its_thresholds(name, is_fraction):
     outputs = [OutputSpec(name=name, task="regression", classes=(name,))]
-    assert ("auroc-below" in metric_names(["auto"], outputs)) == is_fraction
+    assert ("auroc-below" in resolve_metric_names(["auto"], outputs)) == is_fraction
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_planned_forecast(tmp_path):
     rows = [f"{n}.png,p{n // 3},{100 * (n % 3)},{60 - n + n * n % 5}," for n in range(48)]
     settings = {"preset": "auto", "train.max_steps": 1, "train.workers": 0, "clip.size": [32, 32]}
@@ -173,7 +175,7 @@ def test_a_planned_forecast(tmp_path):
     assert float(row["lower/next_size"]) < float(row["upper/next_size"])
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_model_file_holds_the_share(tmp_path):
     table, settings = write_table(tmp_path / "data", NUMBERS), QUICK | {"dataset.targets": ["size"]}
     with pytest.raises(ConfigError, match="one value from 0 to 1"):
@@ -190,7 +192,7 @@ def test_the_model_file_holds_the_share(tmp_path):
     assert not medvid.load_model(undone).medvid.shrinkage
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_probe_proves_itself_without_validation(tmp_path):
     settings = QUICK | {"dataset.targets": ["size"], "model.frozen": True, "model.linear_probe": True, "split.val": 0}
     run = medvid.train("cnn-gru", write_table(tmp_path / "data", NUMBERS), settings, out=tmp_path / "run")
@@ -198,7 +200,7 @@ def test_a_probe_proves_itself_without_validation(tmp_path):
     assert run.record["video_shares"][0] > 0.8
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_final_model_gets_the_mean_share_of_the_folds(tmp_path):
     table, out = write_table(tmp_path / "data", NUMBERS), tmp_path / "cv"
     words = [f"{key}={value}" for key, value in (QUICK | {"dataset.targets": "[size]", "split.val": 0.3}).items()]

@@ -12,14 +12,14 @@ from medvid import open_dataset, predict
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.pseudonyms import key_fingerprint, pseudonym
 from medvid.cohort.splits import split_cases
-from medvid.runs.weights import weights_hash
+from medvid.runs.weights import hash_weights
 from medvid.settings.split import SplitConfig
 from medvid.testing.parity import load_module
 from medvid_core.errors import DataError
 from medvid_core.io.tables import read_rows, write_rows
 from medvid_core.models.build import load_model
 from medvid_core.training import checkpoint
-from medvid_standard.datasets.layouts.unlabelled import listed
+from medvid_standard.datasets.layouts.unlabelled import list_videos_at
 from medvid_standard.formats import dicom
 from medvid_standard.prompts.read import read_prompts
 
@@ -68,7 +68,7 @@ def test_one_id_of_two_issuers_is_two_patients():
     assert len({dicom.probe(str(path)).patient for path in paths}) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_an_export_that_looks_like_class_folders_is_predicted_under_pseudonyms(capfd):
     outputs = [medvid_core.OutputSpec(name="label", task="classification", classes=("a", "b"))]
     model = medvid_core.create_model("cnn", outputs=outputs, preset="tiny")
@@ -86,7 +86,7 @@ def test_prompts_name_a_file_by_as_much_of_its_path_as_tells_it_apart():
         return Path(index.paths[case]).parts[-2:]
 
     Path("export/Doe3/3.dcm").rename("export/Doe3/2.dcm")
-    index = listed(Path("export"), nested=True)
+    index = list_videos_at(Path("export"), nested=True)
     output = medvid_core.OutputSpec(name="mask", task="segmentation", classes=("background", "lv"))
     assert pointed_at("1") == ("Doe1", "1.dcm")  # not 11 or 21
     with pytest.raises(DataError, match=r"2 videos.*Put its folder"):
@@ -110,7 +110,7 @@ predict("run", "export", "out", video=False)
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_processes_must_share_one_key(medvid, forked):
     medvid(*WORDS, "--out", "run")
     forked.run_two("-c", OWN_KEYS)
@@ -118,7 +118,7 @@ def test_processes_must_share_one_key(medvid, forked):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_evaluate_compare_and_cv_with_another_key(medvid, change_key, capsys):
     def said(*words):
         capsys.readouterr()
@@ -144,7 +144,7 @@ def test_evaluate_compare_and_cv_with_another_key(medvid, change_key, capsys):
     assert "only recordings" not in text
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_run_resumes_to_the_bit_after_all_its_ids_have_changed(medvid, refused, change_key, monkeypatch):
     def save_and_stop(*args, save=checkpoint.save_training, **more):
         save(*args, **more)
@@ -160,7 +160,7 @@ def test_a_run_resumes_to_the_bit_after_all_its_ids_have_changed(medvid, refused
     change_key()
     manifest(keyed=True)
     medvid("--resume", "stopped")
-    assert weights_hash(load_model("stopped")) == weights_hash(load_model("whole"))
+    assert hash_weights(load_model("stopped")) == hash_weights(load_model("whole"))
     assert "pseudonym key has changed" in Path("stopped/run.json").read_text("utf-8")
     medvid("evaluate", "whole", "--out", "again")
     assert len([*read_rows(Path("again/cases.csv"))]) == len([*read_rows(Path("whole/cases.csv"))])

@@ -15,14 +15,14 @@ from torch import nn
 import medvid as api
 from medvid.cohort.training_clips import build_training_clips
 from medvid.media.augmenting.settings import AugmentConfig
-from medvid.prediction.pipeline import predict_case, segment_case, thin_and_adapt
-from medvid.prediction.positions import LIMIT, measure_disagreement
+from medvid.prediction.pipeline import predict_case, segment_case, subsample_and_normalise
+from medvid.prediction.position_dependence import DISAGREEMENT_THRESHOLD, measure_disagreement
 from medvid.prediction.windows import Windows
-from medvid.runs.cautions import POSITION_CAUTION
-from medvid.settings.composition import compose
+from medvid.runs.model_warnings import POSITION_WARNING
+from medvid.settings.composition import resolve_config
 from medvid.settings.plan import Plan
 from medvid.settings.stored import format_config
-from medvid.training.epoch import training_items
+from medvid.training.epoch import list_training_items
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.batches import collate
 from medvid_core.data.cases import Case, Source
@@ -96,7 +96,7 @@ class Positional(nn.Module):
 def load_clips(kind, labelled, videos=48, **settings):
     clip = ClipConfig(frames=WINDOW, size=(SIDE, SIDE), per_case=4, **settings)
     cases = [make_case(video, kind, labelled) for video in range(videos)]
-    items = training_items(cases, clip, [OUTPUTS[kind]])
+    items = list_training_items(cases, clip, [OUTPUTS[kind]])
     clips = build_training_clips(cases, items, ClipPlan(clip, ClipSpec()), AugmentConfig(), seed=0)
     return collate([clips.load(ClipKey(0, item, item)) for item in range(len(items))])
 
@@ -123,22 +123,22 @@ def train(kind, labelled, **settings):
     return np.mean(right), measure_disagreement(network, list(cases.values()), windows)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("kind", OUTPUTS)
 @pytest.mark.parametrize("pattern", TRAINED_PATTERNS)
 def test_every_frame_is_right_wherever_the_labels_lay(kind, pattern):
     right, disagreement = train(kind, PATTERNS[pattern], balance_positions=True)
     assert right == 1
-    assert disagreement < LIMIT
+    assert disagreement < DISAGREEMENT_THRESHOLD
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("kind", OUTPUTS)
 @pytest.mark.parametrize("pattern", TRAINED_PATTERNS)
 def test_shifted_windows_catch_a_model_that_has_learnt_only_some_positions(kind, pattern):
     right, disagreement = train(kind, PATTERNS[pattern], sampling="all")
     assert right < 0.9
-    assert disagreement > LIMIT
+    assert disagreement > DISAGREEMENT_THRESHOLD
 
 
 @pytest.mark.parametrize("stride", [1, 2, 5])
@@ -160,7 +160,7 @@ def test_fixed_clips_of_few_videos_reach_all_positions(videos):
 
 def test_videos_without_labels_leave_no_position_out():
     cases = [make_case(video, "classes", () if video % 2 else (0,)) for video in range(2 * WINDOW)]
-    items = training_items(
+    items = list_training_items(
         cases, ClipConfig(frames=WINDOW, sampling="all", balance_positions=True), [OUTPUTS["classes"]]
     )
     assert [item.start for item in items] == [0, -1, -2, -3]
@@ -182,8 +182,8 @@ def test_a_video_is_adapted_once_for_all_its_places(monkeypatch):
     network = Positional([OUTPUTS["masks"]])
     network.medvid = ModelInfo("medivista-sam", "1", {}, (network.output,), ClipSpec(), WINDOW, (SIDE, SIDE))
     windows = Windows(ClipPlan(network.medvid.clip_config(), ClipSpec()), 4, torch.device("cpu"))
-    adapt = Mock(wraps=thin_and_adapt)
-    monkeypatch.setattr("medvid.prediction.positions.thin_and_adapt", adapt)
+    adapt = Mock(wraps=subsample_and_normalise)
+    monkeypatch.setattr("medvid.prediction.position_dependence.subsample_and_normalise", adapt)
     measure_disagreement(network, [make_case(video, "masks", None) for video in range(2)], windows)
     assert adapt.call_count == 2
 
@@ -212,7 +212,7 @@ def test_videos_with_a_label_on_every_frame_keep_their_clips(kind):
 def test_a_label_on_every_frame_does_not_hide_that_another_is_rare(masks, classes):
     case = replace(make_case(0, "masks", masks), frame_targets=make_case(0, "classes", classes).frame_targets)
     clip = ClipConfig(frames=WINDOW, balance_positions=True)
-    (item,) = training_items([case], clip, [OUTPUTS["masks"], OUTPUTS["classes"]])
+    (item,) = list_training_items([case], clip, [OUTPUTS["masks"], OUTPUTS["classes"]])
     assert item.is_balanced
     random = np.random.default_rng(0)
     assert {draw_balanced_start(case, clip, random) for _ in range(500)} == set(range(1 - WINDOW, FRAMES))
@@ -220,7 +220,7 @@ def test_a_label_on_every_frame_does_not_hide_that_another_is_rare(masks, classe
 
 def test_only_published_methods_and_stored_configurations_keep_their_clips(tmp_path):
     def compose_config(*words, **more):
-        return compose(registry(), "vivim", overrides=words, **more).config
+        return resolve_config(registry(), "vivim", overrides=words, **more).config
 
     stored = tmp_path / "config.yaml"
     stored.write_text(
@@ -233,7 +233,7 @@ def test_only_published_methods_and_stored_configurations_keep_their_clips(tmp_p
     assert not compose_config(config_file=stored).clip.balance_positions
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_run_its_report_and_every_use_of_its_model_say_so(tmp_path):
     rows = ["file,mask,group_id"]
     for video in range(16):
@@ -251,22 +251,22 @@ def test_the_run_its_report_and_every_use_of_its_model_say_so(tmp_path):
     settings.append("clip.balance_positions=false")
 
     run = api.train(Positional, tmp_path / "data", settings, out=tmp_path / "run")
-    assert run.printed.index(POSITION_CAUTION[:60]) < run.printed.index("test cases of")
+    assert run.printed.index(POSITION_WARNING[:60]) < run.printed.index("test cases of")
     page = run.report.read_text("utf-8")
     assert page.index("when its window is shifted") < page.index("<section>")
     video = tmp_path / "data/frames/v0"
-    assert api.Predictor.load(run, model=Positional)(video).cautions[0] == POSITION_CAUTION
+    assert api.Predictor.load(run, model=Positional)(video).cautions[0] == POSITION_WARNING
 
     tensors, header = checkpoint.read(run.model_file)
     del header["training"]["depends_on_position"]  # as in the files of earlier releases
     checkpoint.write(run.model_file, tensors, header)
     (folder,) = api.predict(run, video, tmp_path / "predicted", video=False, model=Positional)
     (row,) = csv.DictReader((folder / "prediction.csv").read_text("utf-8-sig").splitlines())
-    assert row["cautions"].startswith(POSITION_CAUTION)
+    assert row["cautions"].startswith(POSITION_WARNING)
     api.evaluate(run, out=tmp_path / "scored", model=Positional)
-    assert json.loads((tmp_path / "scored/summary.json").read_text("utf-8"))["warnings"][0] == POSITION_CAUTION
+    assert json.loads((tmp_path / "scored/summary.json").read_text("utf-8"))["warnings"][0] == POSITION_WARNING
 
     advice = ["clip.balance_positions=true", "clip.sampling=random"]
-    assert " ".join(advice) in POSITION_CAUTION
+    assert " ".join(advice) in POSITION_WARNING
     mended = api.train(Positional, tmp_path / "data", [*settings, *advice], out=tmp_path / "mended")
     assert "window is shifted" not in mended.printed

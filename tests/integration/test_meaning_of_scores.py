@@ -12,8 +12,8 @@ from torch import nn
 
 import medvid
 from medvid.evaluation.analysis.finished import read_finished
-from medvid.evaluation.findings import findings
-from medvid.fitting.calibration import Aims, with_calibration
+from medvid.evaluation.findings import list_findings
+from medvid.fitting.calibration import CalibrationGoals, add_calibration
 from medvid.own.metric_forms import MetricCall
 from medvid.prediction.calibration import correct_for_class_weights
 from medvid.prediction.ensemble import Ensemble
@@ -57,7 +57,7 @@ def test_the_ill_class_is_positive_in_either_order(ill, healthy, order):
     output = make_output(*(ill, healthy)[::order])
     cases = make_cases([(0.5, 0.5)] * 5, [output.classes.index(name) for name in (ill, *[healthy] * 4)])
     assert task_of(output).list_findings(output) == (ill,)
-    assert [finding.name for finding in findings(output, cases)] == [ill]
+    assert [finding.name for finding in list_findings(output, cases)] == [ill]
     assert medvid.create_metric("average-precision", [output]).summarise(cases)["average-precision"] == 0.2
     assert f"positive is {ill} " in task_of(output).about_positive(output)
     assert f"Positive in the ROC curve: {ill}." in task_of(output).pictures(output, cases)
@@ -65,7 +65,7 @@ def test_the_ill_class_is_positive_in_either_order(ill, healthy, order):
 
 def test_the_second_class_is_positive_if_the_names_do_not_tell():
     output = make_output("a2c", "a4c")
-    assert [finding.name for finding in findings(output, make_cases([(0.5, 0.5)], [0]))] == ["a4c"]
+    assert [finding.name for finding in list_findings(output, make_cases([(0.5, 0.5)], [0]))] == ["a4c"]
 
 
 def test_scikit_learn_takes_the_ill_class_for_positive_unless_it_is_told():
@@ -92,7 +92,7 @@ def test_calibration_and_thresholds_hold_for_corrected_probabilities(task):
     info = medvid.create_model("cnn", outputs=[output], preset="tiny").medvid
     info = replace(info, class_weights={"label": (1.0, 9.0)[-len(output.classes) :]})
     cases = make_cases(weighted.tolist(), is_ill if task == "classification" else is_ill[:, None])
-    (fit,) = with_calibration(info, cases, "made-up data", Aims()).calibration
+    (fit,) = add_calibration(info, cases, "made-up data", CalibrationGoals()).calibration
     risk = correct_for_class_weights(info, {"label": fit.apply(output, weighted)})["label"][:, -1].numpy()
     assert np.abs(risk - 1 / (1 + np.exp(-log_odds))).mean() < 0.015
     assert fit.prior[-1] == pytest.approx(risk.mean())
@@ -134,7 +134,7 @@ def write_masks(folder, shown_frames):
     return folder
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(
     ("shown_frames", "words", "first", "value"),
     [(1, [], "dice-present", 0), (4, [], "dice", 0), (1, ["metrics=[dice]"], "dice", 0.75)],
@@ -164,7 +164,7 @@ class Prior(nn.Module):
         return self.logits.expand(*video.shape[: 1 + self.per_frame], 2).clone()
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("per_frame", [False, True])
 def test_class_weights_change_the_decision_but_not_the_probability(tmp_path, per_frame):
     """A fifth is ill. With a weight of eight, the network gives that two thirds."""
@@ -218,7 +218,7 @@ def test_an_ensemble_is_corrected_once_and_decides_as_before():
     assert after.labels == before.labels
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_clips_on_rare_events_do_not_raise_their_probability(tmp_path):
     rows = [f"{cells},0-4:well;5-5:ill;6-9:well" for cells in write_videos(tmp_path / "data", 10, 10)]
     (tmp_path / "data/manifest.csv").write_text("\n".join(["file,group_id,frame_labels", *rows]))

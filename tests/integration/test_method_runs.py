@@ -17,12 +17,12 @@ from safetensors.torch import load_file
 import medvid as api
 from medvid.hub import published
 from medvid.settings.method import describe_method
-from medvid.training.planner import settle_run
+from medvid.training.planner import resolve_run
 from medvid.training.request import TrainingRequest
 from medvid_core import plugins
 from medvid_core.errors import CheckpointError
 from medvid_core.specs import Candidate, PublishedMethod
-from medvid_deploy.publish.card import Statement
+from medvid_deploy.publish.card import PublisherStatement
 from medvid_deploy.publish.pack import pack
 
 ROOT = Path(__file__).parents[2]
@@ -47,7 +47,7 @@ METHODS = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(("model", "method"), METHODS)
 def test_a_method_takes_steps_in_two_processes_resumes_and_predicts(forked, medvid, vtus, tmp_path, model, method):
     words = ("--model", model, f"train.method={method}", "--weights", "random", *SMALL[model], *BRIEF, *UNCHECKED)
@@ -72,7 +72,7 @@ def test_a_method_takes_steps_in_two_processes_resumes_and_predicts(forked, medv
     assert len((tmp_path / "predicted" / "predictions.csv").read_text("utf-8").splitlines()) > 1
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_row_may_leave_layers_out_and_further_training_keeps_the_method(medvid, tmp_path):
     rows = ("--row", "no Mamba: model.mamba_depths=[0,0,0,0]")
     words = ("train.method=ovarian", "--weights", "random", *SMALL["vivim"], *BRIEF, *UNCHECKED)
@@ -86,12 +86,12 @@ def test_a_row_may_leave_layers_out_and_further_training_keeps_the_method(medvid
     assert runs["no-Mamba"].record["origins"]["train.short_run"] == "command line"  # that of the first row
     assert "model.start=quick instead of published" in (tmp_path / "comparison.md").read_text("utf-8")
     further = TrainingRequest(weights=runs["vivim"].path, settings=["train.epochs=1"], print_config=True)
-    method = describe_method(settle_run(further)[0])
+    method = describe_method(resolve_run(further)[0])
     assert method["name"] == "ovarian"
     assert method["differences"][0] == "the initial weights are taken from a trained model instead of segformer-b3"
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform != "linux", reason="PyTorch starts several processes this way only on Linux")
 def test_the_readme_launches_two_processes_with_accelerate(vtus, tmp_path):
@@ -113,19 +113,21 @@ def offline(monkeypatch, tmp_path):
     """Let every download fail, except that of the ResNet, which is never read."""
 
     def fetch(found, agreed=False):
-        if found.listed.name != "resnet50":
-            raise CheckpointError(f"No connection to get {found.listed.name}.")
+        if found.description.name != "resnet50":
+            raise CheckpointError(f"No connection to get {found.description.name}.")
         return found.path
 
-    monkeypatch.setattr(published.Found, "fetch", fetch)
+    monkeypatch.setattr(published.WeightsFile, "fetch", fetch)
 
 
 def compose_walks(*words, weights=None):
     settings = ["dataset.patients=6", "train.measure=false", *words]
-    return settle_run(TrainingRequest(model="two-stream", data="motion-phantom", settings=settings, weights=weights))[0]
+    return resolve_run(TrainingRequest(model="two-stream", data="motion-phantom", settings=settings, weights=weights))[
+        0
+    ]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_one_error_names_all_substitutes_and_they_become_differences(offline):
     with pytest.raises(CheckpointError, match="raft_large") as refusal:
         compose_walks("train.method=paper")
@@ -137,7 +139,7 @@ def test_one_error_names_all_substitutes_and_they_become_differences(offline):
     assert "preprocess.flow=dis instead of raft_large (command line)" in differences
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_any_plugin_can_declare_a_method_and_python_can_follow_it(monkeypatch, tmp_path):
     registry = plugins.registry()
     provided = registry.find("model", "unet")
@@ -157,7 +159,7 @@ def test_any_plugin_can_declare_a_method_and_python_can_follow_it(monkeypatch, t
     }
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_folds_and_the_final_model_state_the_epochs_and_the_clips_that_they_had(medvid, tmp_path):
     words = ("train.method=paper", "--weights", "random", *SMALL["vivim"], *BRIEF, *UNCHECKED, "clip.per_case=2")
     medvid("cv", "--model", "vivim", *words, "split.val=0", "--folds", "2", "--final", "--out", tmp_path)
@@ -171,11 +173,11 @@ def test_folds_and_the_final_model_state_the_epochs_and_the_clips_that_they_had(
     assert found["final"]["epochs"] == 1
     assert api.StoredRun(tmp_path / "final").record["method"]["epochs"] == [0.6]
     (tmp_path / "card").mkdir()
-    pack(tmp_path / "final", tmp_path / "card", Statement(), [], {})
+    pack(tmp_path / "final", tmp_path / "card", PublisherStatement(), [], {})
     assert "paper for 0.6 epochs, with " in (tmp_path / "card" / "README.md").read_text("utf-8")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_derived_model_that_stops_early_says_both(tmp_path):
     ours = api.derive("vivim", name="vivim-plain", change=renew_normalisation)
     stalled = ("optimizer.lr=1e-12", "train.epochs=100", "train.patience=1", "clip.per_case=1", "train.batch_size=4")

@@ -13,9 +13,9 @@ import timm
 import torch
 import torchvision
 
-from medvid.hub.published import find
+from medvid.hub.published import find_weights
 from medvid_core import ModelSpec, OutputSpec, create_model, plugins
-from medvid_core.models.build import build_model, describe, model_spec, planned
+from medvid_core.models.build import build_model, get_model_info, get_model_spec, make_model_info
 from medvid_core.specs import resolve
 from medvid_core.weights import read_state
 from medvid_standard.pretrained import DINOV2_S, RESNET18, RESNET50
@@ -146,7 +146,7 @@ def turned(state):
 
 @torch.no_grad()
 def answer(model, size, seed=0):
-    info, generator = describe(model), torch.Generator().manual_seed(seed)
+    info, generator = get_model_info(model), torch.Generator().manual_seed(seed)
     frames = info.frames if info.clip.fixed_frames else 2
 
     def pictures(channels):
@@ -160,13 +160,13 @@ def answer(model, size, seed=0):
     }
     batch |= {"flow": torch.ones(1, frames, 2, *size), "person_mask": torch.ones(1, frames, 1, *size)}
     batch["time_s"] = torch.arange(frames)[None] / 25
-    if model_spec(info.name).prompts:
+    if get_model_spec(info.name).prompts:
         batch["prompts"] = [[{"class": 1, "frame": 0, "box": [4, 4, size[1] - 8, size[0] - 8]}]]
     return model.eval()(batch)["answer"]
 
 
 def assert_influence(model, source, state, other, size):
-    load = resolve(model_spec(describe(model).name).importers[source])
+    load = resolve(get_model_spec(get_model_info(model).name).importers[source])
     new = set(load(state, model).initialised)
     for number, (name, parameter) in enumerate(model.named_parameters()):
         if name in new and parameter.ndim == 2:  # heads start small or at 0, and grow with the first steps of training
@@ -186,10 +186,10 @@ def synthetic():
         for source in spec.importers:
             large = source == "dinov2" or spec.name == "sam2-video"
             if (spec.name, source) not in TRAINED_MEDIVISTA and not (large and spec.name in SIBLINGS):
-                yield pytest.param(spec, source, id=f"{spec.name}-{source}", marks=[pytest.mark.slow] * large)
+                yield pytest.param(spec, source, id=f"{spec.name}-{source}", marks=[pytest.mark.is_slow] * large)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(("spec", "source"), list(synthetic()))
 def test_synthetic_weights(spec, source):
@@ -199,11 +199,11 @@ def test_synthetic_weights(spec, source):
     torch.manual_seed(0)
     model = create_model(spec.name, outputs=[output_for(spec, source)], preset="tiny", **settings)
     like = make(model)
-    assert_influence(model, source, drawn(like, 1), drawn(like, 2), describe(model).size)
+    assert_influence(model, source, drawn(like, 1), drawn(like, 2), get_model_info(model).size)
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(
     ("spec", "weights"),
     [
@@ -215,22 +215,22 @@ def test_synthetic_weights(spec, source):
     ],
 )
 def test_published_weights(spec, weights):
-    state = read_state(find([spec], Path(weights.name)).fetch(agreed=True))
+    state = read_state(find_weights([spec], Path(weights.name)).fetch(agreed=True))
     settings = {"medivista-sam": SAM, "sam2-video": {"image_size": 256}}.get(spec.name, {})
     torch.manual_seed(0)
-    model = build_model(planned(spec.name, [output_for(spec, weights.source)], "full", settings, weights))
-    info = describe(model)
+    model = build_model(make_model_info(spec.name, [output_for(spec, weights.source)], "full", settings, weights))
+    info = get_model_info(model)
     assert_influence(model, weights.source, state, turned(state), info.size if info.clip.fixed_size else (224, 224))
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_wiring_that_bypasses_sams_first_layer_is_caught():
-    spec = model_spec("medivista-sam")
-    found = find([spec], Path("sam-vit-base"))
+    spec = get_model_spec("medivista-sam")
+    found = find_weights([spec], Path("sam-vit-base"))
     state = read_state(found.fetch(agreed=True))
     torch.manual_seed(0)
     settings = {"wiring": "paper", "temporal": False, "cross_frame": False}
-    model = build_model(planned(spec.name, [output_for(spec, "hf")], "full", settings, found.listed))
+    model = build_model(make_model_info(spec.name, [output_for(spec, "hf")], "full", settings, found.description))
     with pytest.raises(AssertionError, match=r"convolution.: 0\.0,"):
         assert_influence(model, "hf", state, turned(state), (128, 128))

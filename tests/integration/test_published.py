@@ -6,10 +6,10 @@ import pytest
 import torch
 
 import medvid as package
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.settings.parsing import read_config_file
-from medvid.training.inputs import model_info
-from medvid.training.planner import settle_run
+from medvid.training.inputs import build_model_info
+from medvid.training.planner import resolve_run
 from medvid.training.request import TrainingRequest
 from medvid_core import OutputSpec, create_model, load_model, plugins, save_model
 from medvid_core.errors import ConfigError
@@ -28,11 +28,11 @@ def plan(model, output, *words):
     """Return the settings of a planned command, and what its model says about itself."""
     data, size = PHANTOMS[output.task]
     request = TrainingRequest(model=model, data=data, settings=[size, *words], print_config=True)
-    composed = settle_run(request)[0]
-    return composed, model_info(composed, (output,), ()).variant
+    composed = resolve_run(request)[0]
+    return composed, build_model_info(composed, (output,), ()).variant
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(
     ("model", "output", "weights"),
     [
@@ -50,11 +50,11 @@ def test_the_command_that_a_variant_names_plans_the_published_network(model, out
 
 @pytest.mark.parametrize(("model", "output"), [("vivim", MASK), ("medivista-sam", MASK), ("two-stream", LABEL)])
 def test_the_preset_full_is_no_variant(model, output):
-    composed = compose(plugins.registry(), model, None, ("preset=full",))
-    assert model_info(composed, (output,), ()).variant == ""
+    composed = resolve_config(plugins.registry(), model, None, ("preset=full",))
+    assert build_model_info(composed, (output,), ()).variant == ""
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(
     ("model", "output", "key"),
     [
@@ -72,7 +72,7 @@ def test_a_setting_that_only_the_planned_network_has_keeps_the_plan_and_its_weig
         plan(model, output, "preset=auto", f"{key}=true", "seed=-1")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_plan_does_not_claim_the_weights_that_the_user_has_declined(medvid, capsys):
     words = ("preset=auto", "model.linear_probe=true", "--weights", "random", "--print-config")
     medvid("--model", "cnn", "dataset=motion-phantom", *words)
@@ -89,10 +89,10 @@ def test_the_removed_setting_names_the_method():
 @pytest.mark.parametrize("name", ["released", "paper", "ovarian"])
 def test_a_method_is_no_preset(name):
     with pytest.raises(ConfigError, match=rf"not a preset\. Set train\.method={name}"):
-        compose(plugins.registry(), "vivim", overrides=[f"preset={name}"])
+        resolve_config(plugins.registry(), "vivim", overrides=[f"preset={name}"])
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_cv_that_began_with_a_removed_preset_goes_on_as_the_error_says(medvid, refused, tmp_path):
     words = (
         "cv --model vivim --data echo-phantom --folds 2 --resamples 100 dataset.cases=8 dataset.size=[32,32] "
@@ -115,23 +115,23 @@ def test_a_cv_that_began_with_a_removed_preset_goes_on_as_the_error_says(medvid,
 @pytest.mark.parametrize("preset", ["auto", "ovarian"])
 def test_a_stored_run_keeps_its_settings_and_gets_no_method(preset, tmp_path):
     words = ["preset=full", "loss=focal-tversky", "clip.blend=mean", "augment.preset=medium", "optimizer.lr=0.0002"]
-    before = compose(plugins.registry(), "vivim", overrides=words)
+    before = resolve_config(plugins.registry(), "vivim", overrides=words)
     stored = {**before.config.to_dict(), "preset": preset}
     stored["train"]["published_network"] = True
     (tmp_path / "config.yaml").write_text(json.dumps(stored), "utf-8")
-    after = compose(plugins.registry(), config_file=tmp_path / "config.yaml", is_resumed=True)
+    after = resolve_config(plugins.registry(), config_file=tmp_path / "config.yaml", is_resumed=True)
     assert after.method is None
     assert after.settings == {**before.settings, "preset": "auto" if preset == "auto" else "full"}
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_published_network_takes_the_settings_of_the_user():
     words = ["dataset.cases=4", "train.method=paper", "train.minutes=600", "model.details=8"]
-    composed = settle_run(TrainingRequest(model="vivim", data="echo-phantom", settings=words, print_config=True))[0]
+    composed = resolve_run(TrainingRequest(model="vivim", data="echo-phantom", settings=words, print_config=True))[0]
     assert (composed.config.train.method, composed.config.model.config.details) == ("paper", 8)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_run_names_its_variant_and_what_a_setting_has_cost(medvid, capsys, vtus, tmp_path):
     words = ("model.encoder=test_resnet", "clip.size=[32,32]", "clip.frames=2", "train.max_steps=1", "loss=dice-ce")
     medvid(
@@ -162,7 +162,7 @@ def test_a_compiled_model_is_saved_and_loaded(tmp_path, part):
     torch.testing.assert_close(load_model(tmp_path / "model.safetensors").state_dict(), weights, rtol=0, atol=0)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_prediction_overlaps_its_windows_as_the_run_did(medvid, vtus, tmp_path):
     words = ("preset=tiny", "clip.overlap=2", "train.max_steps=1", "evaluate.overlays=0")
     medvid("--model", "vivim", "--data", (data := vtus()), *words, "--out", tmp_path / "run")
@@ -173,7 +173,7 @@ def test_prediction_overlaps_its_windows_as_the_run_did(medvid, vtus, tmp_path):
     assert json.loads((tmp_path / "scores" / "summary.json").read_text("utf-8"))["overlap"] == 2
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_planned_run_without_held_out_cases_scores_few_and_no_baselines(medvid, tmp_path):
     data = ("dataset.cases=12", "dataset.frames=2", "dataset.size=[32,32]", "split.test=0", "split.val=0")
     words = ("preset=auto", "--weights", "random", "train.max_steps=1", "clip.size=[32,32]", "evaluate.overlays=0")

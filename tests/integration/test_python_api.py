@@ -22,8 +22,8 @@ from medvid import api
 from medvid.cohort import index
 from medvid.hub import published
 from medvid.settings.parsing import parse_overrides
-from medvid.settings.wording import in_python
-from medvid.system.isolation import muted
+from medvid.settings.wording import reword_for_python
+from medvid.system.isolation import capture_output
 from medvid.system.progress import Progress
 
 TINY = {
@@ -58,7 +58,7 @@ def test_the_short_name_offers_all_public_names():
         _ = medvid.trian
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_call_trains_as_the_command_does_and_leaves_no_trace(tiny_run, tmp_path, capfd):
     capfd.readouterr()
     with torch.no_grad():
@@ -111,7 +111,7 @@ def test_python_values_arrive_as_they_are():
         "cache": Path("a b #1"),
         "split.file": "no",
     }
-    assert parse_overrides(api.to_words(given)) == {
+    assert parse_overrides(api.to_overrides(given)) == {
         "optimizer.lr": 1e-5,
         "optimizer.lr_scale": {"a.b": 0.5},
         "cache": "a b #1",
@@ -152,7 +152,7 @@ def test_a_wrong_argument_gets_a_sentence(call, said):
     ],
 )
 def test_messages_name_arguments(command, call):
-    assert in_python(command) == call
+    assert reword_for_python(command) == call
 
 
 def test_nobody_is_asked_a_question_that_is_not_shown(monkeypatch, tmp_path):
@@ -163,8 +163,8 @@ def test_nobody_is_asked_a_question_that_is_not_shown(monkeypatch, tmp_path):
     listed = medvid.Weights(
         name="theirs", source="s", file="a.pth", url="http://127.0.0.1/a.pth", terms="research only"
     )
-    found = published.Found(tmp_path / "a.pth", "s", dataclasses.replace(listed, restricted=True), named=True)
-    monkeypatch.setattr(published, "find", lambda *_: found)
+    found = published.WeightsFile(tmp_path / "a.pth", "s", dataclasses.replace(listed, restricted=True), is_named=True)
+    monkeypatch.setattr(published, "find_weights", lambda *_: found)
     monkeypatch.setattr(published, "download", lambda *_: pytest.fail("nobody has agreed"))
     monkeypatch.setattr(sys, "stdin", Keyboard("y\n"))
     with pytest.raises(medvid.CheckpointError, match=r"(?s)add accept_terms=True.*terms: research only"):
@@ -172,7 +172,7 @@ def test_nobody_is_asked_a_question_that_is_not_shown(monkeypatch, tmp_path):
 
 
 def test_muted_lines_are_logged_and_a_kept_stream_speaks_again(caplog, capsys):
-    with caplog.at_level(logging.INFO, "medvid"), muted():
+    with caplog.at_level(logging.INFO, "medvid"), capture_output():
         kept = sys.stderr
         print("a plugin's line")
         Progress().say("a note")
@@ -181,7 +181,7 @@ def test_muted_lines_are_logged_and_a_kept_stream_speaks_again(caplog, capsys):
     assert tuple(capsys.readouterr()) == ("", "later\n")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_ctrl_c_leaves_a_run_that_resumes(tiny_run, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(Progress, "show_step", lambda _, step, loss: step == 1 and signal.raise_signal(signal.SIGINT))
@@ -191,7 +191,7 @@ def test_ctrl_c_leaves_a_run_that_resumes(tiny_run, tmp_path, monkeypatch):
     assert table(medvid.train(resume=tmp_path / "run")) == table(tiny_run)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_planned_run_indexes_once_beside_the_callers_accelerator(vtus, tmp_path, monkeypatch):
     indexed, real = [], index.index_dataset
     monkeypatch.setattr(index, "index_dataset", lambda *given, **named: indexed.append(given) or real(*given, **named))
@@ -203,9 +203,9 @@ def test_a_planned_run_indexes_once_beside_the_callers_accelerator(vtus, tmp_pat
     assert theirs.mixed_precision == "no"
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_script_needs_no_main_guard(tiny_run, tmp_path):
-    settings = [*api.to_words(TINY), "train.workers=1"]
+    settings = [*api.to_overrides(TINY), "train.workers=1"]
     (tmp_path / "script.py").write_text(
         f"import medvid\nprint('begun')\nmedvid.train('unet', None, {settings}, out='run')"
     )

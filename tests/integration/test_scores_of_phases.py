@@ -8,12 +8,12 @@ import torch
 from PIL import Image
 
 from medvid import open_dataset
-from medvid.fitting.form import summarise_videos
+from medvid.fitting.training_statistics import summarise_videos
 from medvid.prediction import pipeline
-from medvid.prediction.abilities import LIVE, SINGLE_FRAMES
+from medvid.prediction.capabilities import LIVE, SINGLE_FRAMES
 from medvid.prediction.cautions import warn_of_unused
 from medvid.prediction.stages.base import LiveFrame
-from medvid.prediction.stages.judging import Watch
+from medvid.prediction.stages.judging import StreamMonitor
 from medvid_core import Answers, DataError, OutputSpec, StoredRun, create_model, read_images
 from medvid_core.config.settings import ClipConfig
 
@@ -36,7 +36,7 @@ def manifest(tmp_path_factory):
 
 
 def watch(info, image):
-    return next(Watch(info, print).push(LiveFrame(0, image, None))).cautions
+    return next(StreamMonitor(info, print).push(LiveFrame(0, image, None))).cautions
 
 
 @pytest.fixture
@@ -57,7 +57,7 @@ def predicted(monkeypatch):
     return names
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_training_and_evaluation_show_the_live_score_and_both_baselines(manifest, predicted, medvid, tmp_path, capsys):
     run, merged = StoredRun(tmp_path / "run"), StoredRun(tmp_path / "merged")
     medvid("--model", "cnn-gru", "--data", manifest, *QUICK, "--out", run)
@@ -72,7 +72,7 @@ def test_training_and_evaluation_show_the_live_score_and_both_baselines(manifest
         assert all(words in page for words in ("this model, live", "position in the video", "from single frames"))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_cross_validation_shows_them_too(manifest, predicted, medvid, tmp_path, capsys):
     cv = StoredRun(tmp_path / "cv")
     medvid("cv", "--model", "cnn-gru", "--data", manifest, *QUICK, "--folds", 2, "--resamples", 100, "--out", cv)
@@ -84,7 +84,7 @@ def test_a_cross_validation_shows_them_too(manifest, predicted, medvid, tmp_path
     assert cv.record["pooled"]["duration-error"]["value"] > 0
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_baselines_leave_out_a_video_that_the_model_could_not_read(manifest, medvid, tmp_path, monkeypatch):
     run = StoredRun(tmp_path / "run")
     answered = set()

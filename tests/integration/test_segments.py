@@ -18,16 +18,16 @@ from medvid.evaluation.analysis.finished import read_scored
 from medvid.evaluation.tables import write_tables
 from medvid.media import video as videos
 from medvid.media.remux import copy_for_browser
+from medvid.prediction.class_order import find_order, find_orders, read_orders
 from medvid.prediction.loading import Ensemble
-from medvid.prediction.order import find_order, find_orders, read_orders
 from medvid.prediction.segments import make_timelines
-from medvid.reports.render.previews import time_frames
+from medvid.reports.render.previews import compute_frame_times
 from medvid.reports.render.timeline import render_cards, render_timeline
 from medvid_core import Case
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.io.tables import read_rows, write_rows
-from medvid_core.models.training_videos import PictureSummary
+from medvid_core.models.training_videos import OodStatistics
 from medvid_standard.datasets.manifest_parts.frame_column import add_frame_labels
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
 from medvid_standard.datasets.manifest_parts.manifest_rows import Row
@@ -59,7 +59,7 @@ def make_model(labels=USUAL):
     model = medvid.create_model("cnn-tcn", outputs=[OUTPUT], preset="tiny")
     case = medvid.Case(case_id="a", group_id="a", frames=len(labels), streams={}, frame_targets={"phase": labels})
     clip = replace(model.medvid.clip, mean=(0.0,), std=(1.0,))
-    pictures = PictureSummary(class_orders=find_orders([OUTPUT], [case]))
+    pictures = OodStatistics(class_orders=find_orders([OUTPUT], [case]))
     plain = torch.nn.Linear(1, 1)
     plain.medvid = replace(model.medvid, size=(32, 32), clip=clip, pictures=pictures)
     plain.forward = lambda batch: {
@@ -110,14 +110,14 @@ def test_the_usual_order(labelled, expected):
     assert "".join(find_order("abcd", labels).classes) == expected
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_what_counts_as_an_unusual_order():
     assert not find_order("ab", [[0, 0], [1, 1]]).is_unusual("a", "b")
     order = read_orders(Ensemble([make_model([2, 1]), make_model()]))["phase"]
     assert order.classes == ("wash", "cut", "sew")
     assert [order.is_unusual(*pair) for pair in [("wash", "sew"), ("cut", "sew"), ("sew", "cut")]] == [0, 0, 1]
     old = make_model()
-    old.medvid = replace(old.medvid, pictures=PictureSummary())
+    old.medvid = replace(old.medvid, pictures=OodStatistics())
     assert read_orders(old) == {}
 
 
@@ -151,14 +151,14 @@ def test_a_flickering_answer_gives_a_small_page():
 
 
 def test_frames_are_read_back_in_parts(tmp_path, monkeypatch):
-    monkeypatch.setattr("medvid.evaluation.analysis.finished._LINES_TOGETHER", 7)
+    monkeypatch.setattr("medvid.evaluation.analysis.finished._LINES_PER_CHUNK", 7)
     row = CaseRow(case_id="a", group_id="a", fps=29.97)
     row.scored = score(np.eye(3)[USUAL], fps=29.97, true_frames={"phase": np.where(USUAL == 2, np.nan, USUAL)})
     write_tables(tmp_path, [row], [OUTPUT])
     np.testing.assert_equal(vars(read_scored(tmp_path, [OUTPUT])[0]), vars(row.scored))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("has_video", [True, False])
 def test_predict_at_a_variable_rate(tmp_path, has_video):
     video = write_video(tmp_path / "a.mp4", np.repeat([0, 1, 0], 10), stamps=[*range(10), *range(10, 110, 5)])
@@ -174,7 +174,7 @@ def test_predict_at_a_variable_rate(tmp_path, has_video):
     assert bool(list(folder.glob("*.jpg"))) == ("<video" in page) == has_video
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(("codec", "name"), [("libx264", "recording.mp4"), ("mpeg4", "overlay.webm")])
 def test_a_long_recording_is_not_drawn_on_frame_by_frame(tmp_path, codec, name):
     video = write_video(tmp_path / "a.mp4", USUAL.repeat(40), codec)
@@ -279,7 +279,7 @@ def test_corrections_without_a_rate_or_at_another(tmp_path):
         correct(tmp_path, {0: {"end_s": 2}}, fps=0.5)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_train_on_corrected_segments(tmp_path):
     (folder,) = medvid.predict(make_model(), write_video(tmp_path / "a.mp4", USUAL), tmp_path / "out", progress=False)
     first, second, third = read_rows(folder / "segments.csv")
@@ -294,7 +294,7 @@ def test_train_on_corrected_segments(tmp_path):
     assert "<glue>" not in page
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_masks_and_segments_share_one_video(tmp_path):
     model, mask = make_model(), medvid.OutputSpec(name="mask", task="segmentation", classes=("tool",))
     classify = model.forward
@@ -315,7 +315,7 @@ def test_a_users_own_segments_csv_is_no_prediction(tmp_path):
 
 def test_the_page_of_an_hour_gets_few_times():
     case = medvid.Case(case_id="a", group_id="a", frames=90_000, fps=25.0, streams={})
-    positions, times = time_frames(case, range(case.frames))
+    positions, times = compute_frame_times(case, range(case.frames))
     assert positions == times
     assert (len(times), times[0], times[-1]) == (1001, 0, 3600)
 

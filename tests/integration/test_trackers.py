@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from medvid.settings.composition import compose
-from medvid.settings.run import Chosen, RunConfig
+from medvid.settings.composition import resolve_config
+from medvid.settings.run import ComponentConfig, RunConfig
 from medvid.system.packages import install_command
 from medvid_core import plugins
 from medvid_core.config.settings import ClipConfig
@@ -23,7 +23,7 @@ from medvid_core.runs.record import Run
 from medvid_core.training import validate
 from medvid_core.training.trainer import Trainer
 from medvid_standard import trackers
-from medvid_standard.trackers import Tracker, hyperparameters
+from medvid_standard.trackers import Tracker, select_hyperparameters
 
 WORDS = (
     "--model",
@@ -113,10 +113,10 @@ def test_a_folder_of_that_name_is_no_package(monkeypatch, tmp_path):
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(Tracker, "package", "left_behind")
     with pytest.raises(ConfigError, match=r"^train.trackers: left_behind is not installed\."):
-        Tracker(compose(plugins.registry(), "unet").config)
+        Tracker(resolve_config(plugins.registry(), "unet").config)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_help_listing_and_training_import_none_that_is_not_asked_for():
     code = (
         "import sys, medvid.training.trainer\n"
@@ -157,11 +157,14 @@ def test_settings_that_may_name_patients_or_places_are_kept_back(monkeypatch, tm
         outputs=(),
         data_root="/data/ward",
         cache="prepared",
-        **{name: Chosen(f"some-plugin/{name}", AnyConfig()) for name in ("model", "dataset", "loss", "preprocess")},
+        **{
+            name: ComponentConfig(f"some-plugin/{name}", AnyConfig())
+            for name in ("model", "dataset", "loss", "preprocess")
+        },
     )
     config.split.file, config.split.fold = "folds", 1
     config.optimizer.lr_scale = {"frames.encoder": 0.1}
-    found = hyperparameters(config)
+    found = select_hyperparameters(config)
     of = {name: {k: v for k, v in found.items() if k.startswith(f"{name}.")} for name in ("model", "dataset", "split")}
     assert of["model"] == {
         "model.name": "some-plugin/model",
@@ -275,7 +278,7 @@ def test_observers_of_one_run_are_not_those_of_the_next(tmp_path):
     assert first.calls == []
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_run_outlives_its_tracker(medvid, monkeypatch, plain, tmp_path):
     class Unreachable(Tracker):
         package = "torch"
@@ -322,7 +325,7 @@ def assert_shown(run):
     assert set(shown) <= {"hp_metric"}
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_tensorboard_shows_steps_done_again_once(medvid, monkeypatch, tmp_path):
     pytest.importorskip("tensorboard")
     out = tmp_path / "run"
@@ -387,7 +390,7 @@ def test_trackio_writes_into_each_runs_directory(medvid, monkeypatch, plain, tmp
 
 def test_nothing_of_patients_or_places_is_written(medvid, vtus, monkeypatch, tmp_path):
     """Neither ids, nor the data's folder, nor what is printed of a case that is left out, nor the command line."""
-    names = [name for name in ("tensorboard", "wandb", "trackio") if trackers._installed(name)]
+    names = [name for name in ("tensorboard", "wandb", "trackio") if trackers._is_installed(name)]
     if not names:
         pytest.skip("no tracker is installed")
     monkeypatch.delenv("TRACKIO_DIR", raising=False)
@@ -398,8 +401,10 @@ def test_nothing_of_patients_or_places_is_written(medvid, vtus, monkeypatch, tmp
     (data / "Train" / "MOE-MARY").mkdir()
     out = tmp_path / "run"
     monkeypatch.setattr(sys, "argv", ["medvid-run", "--data", str(data)])
-    keep_best = validate.keep_best
-    monkeypatch.setattr(validate, "keep_best", lambda *given: (print("COE-CHRIS is blurred"), keep_best(*given)))
+    keep_best = validate.save_best_weights
+    monkeypatch.setattr(
+        validate, "save_best_weights", lambda *given: (print("COE-CHRIS is blurred"), keep_best(*given))
+    )
     medvid(
         "--model", "unet", "--data", data, *WORDS[2:3], *WORDS[6:], f"train.trackers=[{','.join(names)}]", "--out", out
     )
@@ -416,7 +421,7 @@ BRIEF = ("preset=tiny", "dataset.cases=6", "dataset.frames=3", "dataset.size=[32
 BRIEF += ("evaluate.overlays=0", "metrics=[dice]", "--resamples", "100", "--folds", "2")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_cross_validation_sends_its_folds_and_its_pooled_result(medvid, monkeypatch, tmp_path):
     accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     started = {}
@@ -445,7 +450,7 @@ def test_a_cross_validation_sends_its_folds_and_its_pooled_result(medvid, monkey
     assert not any(row["case_id"].encode() in written for row in read_rows(out / "cases.csv"))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_comparison_groups_its_rows_seeds_and_folds(wandb, medvid, monkeypatch, tmp_path):
     pytest.importorskip("trackio", reason="trackio is not installed (medvid-standard[trackio])")
     monkeypatch.delenv("TRACKIO_DIR", raising=False)

@@ -19,8 +19,8 @@ from medvid.reports.next_round import _list_annotate_commands, choose_videos
 from medvid.runs.records import read_unlabelled
 from medvid.settings.parsing import parse_overrides
 from medvid.training.loss_module import MarginalLoss
-from medvid.training.teaching.perturbing import change_tone, draw_boxes, move_clips
-from medvid.training.teaching.teacher import MeanTeacher, draw_masks
+from medvid.training.teaching.perturbing import augment_geometry, augment_intensity, sample_boxes
+from medvid.training.teaching.teacher import MeanTeacher, make_pseudo_labels
 from medvid_core import plugins
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.data.sampling import ChosenClip
@@ -54,7 +54,7 @@ def write_videos(root, labelled, unlabelled=(), first=0):
 
 def write_cine(file, patient, seed):
     cine = pydicom.Dataset()
-    cine.SOPClassUID, cine.SOPInstanceUID = pydicom.uid.UltrasoundMultiFrameImageStorage, f"1.2.{seed + 1}"
+    cine.SOPClassUID, cine.SOPInstanceUID = pydicom.make_uid.UltrasoundMultiFrameImageStorage, f"1.2.{seed + 1}"
     cine.PatientID, cine.StudyInstanceUID, cine.SeriesInstanceUID = patient, f"1.3.{seed + 1}", f"1.4.{seed + 1}"
     cine.set_pixel_data(np.random.default_rng(seed).integers(0, 255, (3, SIDE, SIDE), np.uint8), "MONOCHROME2", 8)
     file.parent.mkdir(exist_ok=True)
@@ -117,7 +117,7 @@ def test_no_frame_of_a_held_out_patient_reaches_the_network(medvid, data, tmp_pa
         with open(further / "manifest.csv", "a") as file:
             file.write(f"\nframes/copy-{name},,copy-{name},alias-{name}\nmore-{name},,more-{name},alias-{name}")
     batches = watch_batches(monkeypatch)
-    monkeypatch.setattr("medvid.planning.workload.REPEATS", 1)
+    monkeypatch.setattr("medvid.planning.workload.UNLABELLED_CLIP_REPEATS", 1)
     words = ("split.val=0.2", "train.max_steps=16", "train.epochs=16", f"train.unlabelled_data={further}")
     medvid(*QUICK, "--data", data, *words, "--out", tmp_path / "run")
     run = StoredRun(tmp_path / "run")
@@ -129,7 +129,7 @@ def test_no_frame_of_a_held_out_patient_reaches_the_network(medvid, data, tmp_pa
     assert set(trained) < seen <= {*trained, *read_unlabelled(run)}
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_each_fold_learns_only_from_the_videos_of_patients_that_it_does_not_test(medvid, data, tmp_path):
     medvid("cv", "--folds", 2, *TAUGHT, "--data", data, "train.max_steps=2", "--out", tmp_path / "cv")
     runs = StoredRun(tmp_path / "cv").runs
@@ -167,7 +167,7 @@ def assert_same_weights(one, other):
     torch.testing.assert_close(*(load_file(run / "model.safetensors") for run in (one, other)), rtol=0, atol=0)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_killed_run_ends_with_the_same_weights_even_if_videos_are_added(medvid, taught, data, tmp_path, monkeypatch):
     moved = shutil.copytree(data, tmp_path / "data")
     with monkeypatch.context() as patch:
@@ -196,7 +196,7 @@ main(sys.argv[1:])
 """
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(
     "words", [(), pytest.param(("train.shard=true", "train.batch_size=2"), marks=pytest.mark.exhaustive)]
 )
@@ -247,17 +247,17 @@ def test_the_clips_to_decode_do_not_grow_with_the_number_of_videos():
 
 def test_the_teacher_draws_the_likeliest_class_of_each_pixel():
     masks = torch.arange(2 * 3 * 5 * 7).view(2, 3, 5, 7) % 4
-    assert torch.equal(draw_masks(torch.nn.functional.one_hot(masks).movedim(-1, 2).float()), masks)
+    assert torch.equal(make_pseudo_labels(torch.nn.functional.one_hot(masks).movedim(-1, 2).float()), masks)
 
 
 def test_overflows_teach_nothing():
     logits = torch.tensor([0.1, -0.1, np.nan, np.inf]).view(1, 1, 1, 1, 4)
-    assert draw_masks(logits).flatten().tolist() == [1, 0, UNLABELLED, UNLABELLED]
+    assert make_pseudo_labels(logits).flatten().tolist() == [1, 0, UNLABELLED, UNLABELLED]
 
 
 def test_a_clip_in_two_places_is_augmented_in_two_ways_and_its_padding_teaches_nothing(medvid, tmp_path, monkeypatch):
     root, batches = write_videos(tmp_path / "data", LABELLED, OTHERS[:1]), watch_batches(monkeypatch)
-    monkeypatch.setattr("medvid.training.teaching.perturbing._PASTING", 0)
+    monkeypatch.setattr("medvid.training.teaching.perturbing._PASTE_PROBABILITY", 0)
     medvid(*TAUGHT, "--data", root, "clip.frames=4", "train.max_steps=1", "--out", tmp_path / "run")
     (batch,) = batches
     assert batch["case_id"][1::2] == ["u0a", "u0a"]
@@ -271,7 +271,7 @@ def test_masks_move_with_their_pictures_and_each_clip_in_its_own_way():
     masks[:, 0, 10:30, 14:34], masks[:, 1, 20:36, 30:50] = 1, 1
     flips = {"horizontal_flip": 0.5, "vertical_flip": 0.5}
     config = AugmentConfig(rotation_deg=10, scale=0.12, translate=0.05, wide=0.5, deform=0.5, **flips)
-    video, moved = move_clips(masks[:, :, None].expand(-1, -1, 3, -1, -1).float(), masks, config)
+    video, moved = augment_geometry(masks[:, :, None].expand(-1, -1, 3, -1, -1).float(), masks, config)
     assert ((video[:, :, 0] > 0.5) != (moved == 1)).sum() < 0.01 * masks.sum()
     assert set(moved.unique().tolist()) == {0, 1, UNLABELLED}
     assert len(moved.unique(dim=0)) == len(moved)
@@ -279,23 +279,23 @@ def test_masks_move_with_their_pictures_and_each_clip_in_its_own_way():
 
 def test_a_turned_disc_stays_round_in_an_oblong_frame():
     disc = torch.from_numpy(np.hypot(*(np.indices((32, 96)) - [[[15.5]], [[47.5]]])) < 10).long().expand(8, 1, -1, -1)
-    _, turned = move_clips(disc[:, :, None].float(), disc, AugmentConfig(rotation_deg=90))
+    _, turned = augment_geometry(disc[:, :, None].float(), disc, AugmentConfig(rotation_deg=90))
     assert ((turned == 1) != disc).sum() < 0.1 * disc.sum()
 
 
 def test_unlabelled_clips_get_only_the_changes_that_the_settings_ask_for():
     video, masks = torch.rand(4, 2, 3, 16, 16), torch.randint(3, (4, 2, 16, 16))
-    torch.testing.assert_close(move_clips(video, masks, AugmentConfig()), (video, masks))
-    torch.testing.assert_close(change_tone(video, AugmentConfig()), video)
-    mirrored = move_clips(video, masks, AugmentConfig(horizontal_flip=1))
+    torch.testing.assert_close(augment_geometry(video, masks, AugmentConfig()), (video, masks))
+    torch.testing.assert_close(augment_intensity(video, AugmentConfig()), video)
+    mirrored = augment_geometry(video, masks, AugmentConfig(horizontal_flip=1))
     torch.testing.assert_close(mirrored, (video.flip(-1), masks.flip(-1)))
-    gains = (change_tone(video / 2, AugmentConfig(brightness=0.2)) / (video / 2)).flatten(1)
+    gains = (augment_intensity(video / 2, AugmentConfig(brightness=0.2)) / (video / 2)).flatten(1)
     assert gains.std(1).max() < 0.01 < gains[:, 0].std()
 
 
 def test_half_of_the_unlabelled_clips_get_a_box_of_a_third_to_three_quarters_of_each_side():
     torch.manual_seed(0)
-    boxes = draw_boxes(200, (24, 48), torch.device("cpu"))[:, 0]
+    boxes = sample_boxes(200, (24, 48), torch.device("cpu"))[:, 0]
     boxes = boxes[boxes.flatten(1).any(1)]
     heights, widths = boxes.any(2).sum(1), boxes.any(1).sum(1)
     assert 80 < len(boxes) < 120
@@ -310,7 +310,7 @@ def test_a_rehearsal_times_the_teacher(medvid, data, tmp_path, monkeypatch):
         raise Rehearsed(batch["case_id"])
 
     monkeypatch.setattr(MeanTeacher, "_run_teacher", end_rehearsal)
-    monkeypatch.setattr("medvid.planning.measuring.probe_load", lambda device: {"host_s": 0.004})
+    monkeypatch.setattr("medvid.planning.benchmarking.probe_load", lambda device: {"host_s": 0.004})
     words = ("--weights", "random", "clip.size=[32,32]", "train.unlabelled=true", f"cache={tmp_path / 'cache'}")
     with pytest.raises(Rehearsed, match="rehearsal"):
         medvid("--model", "unet", "--data", data, *words, "--out", tmp_path / "run")
@@ -394,7 +394,7 @@ def test_evaluate_tells_patients_seen_without_labels_from_labelled_ones(medvid, 
     assert "seen_unlabelled" in summary["flaws"]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_student_of_predicted_masks_is_not_tested_on_its_teachers_patients(medvid, taught, tmp_path):
     trained = taught.run.splits["train"]
     videos = write_videos(tmp_path / "videos", [], [*trained, *OTHERS[:2], "n0a", "n1a"])
@@ -405,7 +405,7 @@ def test_a_student_of_predicted_masks_is_not_tested_on_its_teachers_patients(med
     assert (tmp_path / "student" / StoredRun.INHERITED).is_file()
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_next_round_through_annotate_keeps_the_test_patients_and_can_be_compared(
     medvid, taught, data, tmp_path, capsys
 ):
@@ -424,10 +424,10 @@ def test_the_next_round_through_annotate_keeps_the_test_patients_and_can_be_comp
 def test_folds_test_patients_seen_without_labels_rather_than_labelled_ones(taught, tmp_path):
     trained, weights = taught.run.splits["train"], taught.run.model_file
     cases = open_dataset(str(write_videos(tmp_path, [*trained, *OTHERS[:3], "n0a"]))).cases
-    lineage = Lineage.of_start(weights, str(tmp_path))
+    lineage = Lineage.from_run_inputs(weights, str(tmp_path))
     config = SimpleNamespace(data_root=str(tmp_path), split=SimpleNamespace(same_ids=None))
-    assert lineage.find_untestable(cases, config, least=1) == {*trained, *OTHERS[:3]}
-    assert lineage.find_untestable(cases, config, least=3) == set(trained)
+    assert lineage.find_untestable(cases, config, min_patients=1) == {*trained, *OTHERS[:3]}
+    assert lineage.find_untestable(cases, config, min_patients=3) == set(trained)
 
 
 def test_the_report_names_videos_to_outline_and_the_command(taught, data):
@@ -467,7 +467,7 @@ def test_a_class_that_was_not_outlined_costs_no_more_than_background():
     assert compute_loss([0.0, 0.0, 9.0], "whole") > 8
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_partial_class_is_scored_only_where_it_was_outlined(medvid, refused, tmp_path):
     both = DISC.copy()
     both[:4] = 2

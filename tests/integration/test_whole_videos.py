@@ -13,13 +13,13 @@ from medvid.fitting import stage as fitting
 from medvid_core.errors import ConfigError, StoppedError
 from medvid_core.io import checkpoint
 from medvid_core.specs import OutputSpec
-from medvid_deploy.export.golden import answers, arrays, golden_case
+from medvid_deploy.export.golden import compute_reference_outputs, make_golden_case, read_case_arrays
 from medvid_deploy.export.graph import ExportError
 from medvid_deploy.export.write import export
 from medvid_deploy.publish import pack
 from medvid_standard.layers import TemporalStage
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.is_slow
 
 SHORT = "preset=tiny clip.frames=1 model.temporal_stage=true train.max_steps=3 evaluate.overlays=0 split.val=0"
 NETWORKS = {
@@ -33,7 +33,7 @@ def test_a_run_that_is_stopped_in_its_stage_resumes_to_the_bit(model, vtus, tmp_
     data, settings = vtus(), f"{SHORT} {NETWORKS[model]} evaluate.frames_alone=1".split()
     whole = api.train(model, data, settings, out=tmp_path / "whole")
     with (
-        mock.patch.object(fitting, "draw_example", side_effect=KeyboardInterrupt),
+        mock.patch.object(fitting, "sample_example", side_effect=KeyboardInterrupt),
         pytest.raises((StoppedError, KeyboardInterrupt)),
     ):
         api.train(model, data, settings, out=tmp_path / "stopped")
@@ -45,7 +45,7 @@ def test_a_run_that_is_stopped_in_its_stage_resumes_to_the_bit(model, vtus, tmp_
     assert "this is a checkpoint" in api.Predictor.load(whole / whole.BEST).notes()[-1]
     assert "the temporal stage is kept: on 1 left-out training patient, Dice is" in whole.printed
     assert whole.record["frames_alone"]["cases"] == 1
-    assert pack._record(whole, wanted, api.load_model(whole))["results"] == whole.record["results"]
+    assert pack._find_training_record(whole, wanted, api.load_model(whole))["results"] == whole.record["results"]
 
 
 def test_a_trained_network_gets_a_causal_stage_and_streams(medvid, vtus, tmp_path):
@@ -66,7 +66,7 @@ def test_a_trained_network_gets_a_causal_stage_and_streams(medvid, vtus, tmp_pat
     ("name", "value", "note"),
     [
         ("measure_overlap", 0.5, "stays off, because the structures jump"),
-        ("judge_stage", (False, "worse"), "is dropped"),
+        ("validate_stage", (False, "worse"), "is dropped"),
     ],
 )
 def test_a_stage_that_would_do_harm_is_off(name, value, note, vtus, tmp_path):
@@ -87,14 +87,14 @@ def test_the_stage_of_an_earlier_release_is_kept_until_it_is_trained_again(vtus,
         run = api.train(settings=more.split(), weights=first, out=tmp_path / str(steps))
         model = api.load_model(run)
         assert (model.temporal_stage.strength, model.temporal_stage.revision) == (1, 1 if steps else None)
-        assert pack._record(run, model.state_dict(), model)["results"]
+        assert pack._find_training_record(run, model.state_dict(), model)["results"]
 
 
 def test_validation_patients_judge_the_stage_and_a_setting_turns_it_off(medvid, vtus, tmp_path):
     data, off = vtus(), "model.temporal_stage=false"
     run = api.train("vivim", data, f"{SHORT} {NETWORKS['vivim']} split.val=0.3".split(), out=tmp_path / "run")
     assert "the temporal stage is kept: on 1 validation patient" in run.printed
-    with mock.patch.object(TemporalStage, "_weigh", side_effect=AssertionError("the stage has run")):
+    with mock.patch.object(TemporalStage, "_compute_blend_weights", side_effect=AssertionError("the stage has run")):
         medvid("predict", run.path, data / "Test/d", off, "--no-video", "--out", tmp_path / "masks")
         medvid("evaluate", run.path, off)
         alone = api.Predictor.load(run)(data / "Test/d", settings=[off], mask_probabilities=True)
@@ -141,22 +141,24 @@ def test_the_exported_script_gives_the_masks_of_medvid_at_any_length(name, setti
     model = api.create_model(name, outputs=outputs, preset="tiny", temporal_stage=True, **settings)
     model.medvid = replace(model.medvid, frames=1)
     (model.out.weight if name == "vivim" else model.mask_decoder.class_bias).data.normal_()
-    alone = answers(model, golden_case(model.medvid, 101), 0)["mask"]
+    alone = compute_reference_outputs(model, make_golden_case(model.medvid, 101), 0)["mask"]
     model.temporal_stage.strength.data.fill_(1)
     if is_old:
         model.temporal_stage.revision = None
     export(model, tmp_path)
     script = runpy.run_path(str(tmp_path / "predict.py"))["Model"](tmp_path / "model.onnx")
-    effect = np.abs(answers(model, golden_case(model.medvid, 101), 0)["mask"] - alone).max()
-    for case in (golden_case(model.medvid, frames) for frames in (1, 33, 101)):
-        found = script.predict(arrays(case))["mask"]
-        assert np.abs(found - answers(model, case, 0)["mask"]).max() < min(1e-4, 0.05 * effect)
+    effect = np.abs(compute_reference_outputs(model, make_golden_case(model.medvid, 101), 0)["mask"] - alone).max()
+    for case in (make_golden_case(model.medvid, frames) for frames in (1, 33, 101)):
+        found = script.predict(read_case_arrays(case))["mask"]
+        assert np.abs(found - compute_reference_outputs(model, case, 0)["mask"]).max() < min(1e-4, 0.05 * effect)
 
 
 def test_a_failed_export_of_a_stage_gives_its_own_reason(tmp_path):
     outputs = [OutputSpec(name="mask", task="segmentation", classes=("disc",))]
     model = api.create_model("vivim", outputs=outputs, preset="tiny", encoder="test_resnet", temporal_stage=True)
-    failing = mock.patch("medvid_deploy.export.write.convert", side_effect=ExportError("an operator is unknown"))
+    failing = mock.patch(
+        "medvid_deploy.export.write.convert_to_onnx", side_effect=ExportError("an operator is unknown")
+    )
     with failing as convert, pytest.raises(ExportError, match="an operator is unknown"):
         export(model, tmp_path)
     assert convert.call_count == 1  # a graph of a fixed length could not follow a video

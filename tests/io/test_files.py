@@ -8,14 +8,14 @@ import time
 
 import pytest
 
-from medvid.system.folder import holder
-from medvid_core.errors import trouble
-from medvid_core.io.files import NoLocksError, atomic_write, locked
+from medvid.system.folder import describe_lock_holder
+from medvid_core.errors import describe_system_error
+from medvid_core.io.files import NoLocksError, atomic_write, hold_lock
 
 HOLDER = """
 import sys, time
 from pathlib import Path
-from medvid_core.io.files import locked
+from medvid_core.io.files import hold_lock
 with locked(Path(sys.argv[1])) as mine:
     print(mine, flush=True)
     time.sleep(600)
@@ -30,23 +30,23 @@ def named(pid):
 def test_one_at_a_time(tmp_path):
     """Who holds it can be told; the same file stays, and names nobody in the end."""
     path = tmp_path / ".lock"
-    with locked(path) as mine:
+    with hold_lock(path) as mine:
         assert mine
-        assert holder(path).startswith(named(os.getpid()))
-        with locked(path) as second:
+        assert describe_lock_holder(path).startswith(named(os.getpid()))
+        with hold_lock(path) as second:
             assert not second
         first = path.stat()
-    with locked(path) as mine:
+    with hold_lock(path) as mine:
         assert mine
     assert os.path.samestat(path.stat(), first)
-    assert holder(path) == "another process"
+    assert describe_lock_holder(path) == "another process"
 
 
 @pytest.mark.posix
 @pytest.mark.parametrize(("of_folder", "of_lock"), [(0o2775, 0o664), (0o700, 0o600)])
 def test_whoever_may_write_to_the_folder_may_take_the_lock(tmp_path, of_folder, of_lock):
     tmp_path.chmod(of_folder)
-    with locked(tmp_path / ".lock"):
+    with hold_lock(tmp_path / ".lock"):
         pass
     assert (tmp_path / ".lock").stat().st_mode & 0o777 == of_lock
 
@@ -55,13 +55,13 @@ def test_a_killed_process_blocks_nobody(tmp_path):
     path = tmp_path / ".lock"
     process = subprocess.Popen([sys.executable, "-c", HOLDER, str(path)], stdout=subprocess.PIPE, text=True)
     assert process.stdout.readline() == "True\n"
-    with locked(path) as mine:
+    with hold_lock(path) as mine:
         assert not mine
-    assert holder(path).startswith(named(process.pid))
+    assert describe_lock_holder(path).startswith(named(process.pid))
     process.kill()
     process.communicate()
     assert path.exists()
-    with locked(path) as mine:
+    with hold_lock(path) as mine:
         assert mine
 
 
@@ -73,11 +73,11 @@ def test_a_file_system_without_locks(tmp_path, monkeypatch, code):
         raise OSError(code, os.strerror(code))
 
     monkeypatch.setattr(pytest.importorskip("fcntl"), "flock", refuse)
-    with pytest.raises(NoLocksError), locked(tmp_path / ".lock"):
+    with pytest.raises(NoLocksError), hold_lock(tmp_path / ".lock"):
         pass
     assert (tmp_path / ".lock").exists()
     monkeypatch.undo()
-    with locked(tmp_path / ".lock") as mine:
+    with hold_lock(tmp_path / ".lock") as mine:
         assert mine
 
 
@@ -109,5 +109,5 @@ def test_a_file_that_somebody_reads_is_replaced_later(tmp_path, monkeypatch):
 
 def test_a_lost_connection_is_not_taken_for_a_full_disk():
     """Neither has a number: what NumPy raises on a full disk, and what libraries for the web raise."""
-    assert trouble(OSError("4096 requested and 0 written")) == "4096 requested and 0 written. Make room"
-    assert not trouble(ConnectionError("Max retries exceeded"))
+    assert describe_system_error(OSError("4096 requested and 0 written")) == "4096 requested and 0 written. Make room"
+    assert not describe_system_error(ConnectionError("Max retries exceeded"))

@@ -9,7 +9,7 @@ import pytest
 
 from medvid.system import abandoned
 from medvid.system.abandoned import remove_abandoned
-from medvid.system.folder import remove_torn
+from medvid.system.folder import remove_partial_writes
 from medvid.system.private import open_private_folder
 from medvid_core.io import files
 from medvid_core.io.files import NoLocksError, atomic_write, scratch
@@ -32,7 +32,7 @@ def test_what_a_killed_write_left_is_removed(tmp_path):
     assert set(os.listdir(tmp_path)) > users
     with atomic_write(tmp_path / "second") as new:
         new.write_text("whole")
-    remove_torn(tmp_path)
+    remove_partial_writes(tmp_path)
     assert set(os.listdir(tmp_path)) == {*users, "second"}
 
 
@@ -50,7 +50,7 @@ def test_a_write_within_a_scratch_folder_is_whole_or_absent(tmp_path):
 
 def test_a_folder_in_use_stays(tmp_path):
     with scratch(tmp_path) as first, scratch(tmp_path) as second:
-        remove_torn(tmp_path)
+        remove_partial_writes(tmp_path)
         assert first.is_dir()
         assert second.is_dir()
     assert not os.listdir(tmp_path)
@@ -97,7 +97,7 @@ def test_a_private_folder_takes_the_place_of_one_that_a_power_cut_left(tmp_path)
 def test_a_lock_whose_folder_may_be_about_to_appear_is_not_taken(tmp_path):
     lock = tmp_path / f".medvid-{files.hash_host()}-0123abcd.lock"
     lock.touch()
-    remove_abandoned(tmp_path, own=True)
+    remove_abandoned(tmp_path, is_reserved=True)
     assert lock.exists()
     os.utime(lock, (0, 0))
     remove_abandoned(tmp_path)

@@ -17,7 +17,7 @@ from medvid_core.errors import ConfigError, DataError
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import ModelSpec, PreprocessorSpec
-from medvid_core.tasks import task_named
+from medvid_core.tasks import get_task
 
 from .design import METRICS
 from .samples import merge_words
@@ -72,7 +72,7 @@ class Runner:
     def try_cell(self, cell):
         """Train a cell or, if it is refused, what the refusal advises. Return the refusals."""
         words, outputs = self.samples.select(cell.dataset, cell.task)
-        metrics = ("auto", *choose_metrics(outputs)) if cell.is_full else task_named(cell.task).metrics[:1]
+        metrics = ("auto", *choose_metrics(outputs)) if cell.is_full else get_task(cell.task).metrics[:1]
         request = Request(cell.model, (*words, f"loss={cell.loss}", f"metrics=[{','.join(metrics)}]"))
         with nullcontext() if cell.is_full else mock.patch.object(finish, "show_scored"):
             return self.follow_advice(request)

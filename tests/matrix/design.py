@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from medvid_core.plugins import registry
 from medvid_core.specs import DatasetSpec, LossSpec, MetricSpec, ModelSpec
-from medvid_core.tasks import task_named
+from medvid_core.tasks import get_task
 
 
 def list_installed(kind, spec_class):
@@ -78,7 +78,7 @@ def cover_pairs():
     trained = set()
 
     def find_run(cell):
-        return cell if cell.fits else cell._replace(loss=task_named(cell.task).loss)
+        return cell if cell.fits else cell._replace(loss=get_task(cell.task).loss)
 
     def rate(candidate):
         cell, pairs = candidate

@@ -17,7 +17,7 @@ from pydicom.uid import UltrasoundMultiFrameImageStorage
 from medvid.cli.main import main
 from medvid.cohort.index import index_dataset
 from medvid.prediction.blocks import FrameBlock
-from medvid.settings.composition import compose_data
+from medvid.settings.composition import resolve_dataset_config
 from medvid_core import OutputSpec, create_model, save_model
 from medvid_core.io.json import write_json
 from medvid_core.plugins import registry
@@ -246,9 +246,9 @@ def write_annotated(root, task):
     """Write the folder of ``annotate`` for the videos of a manifest, whose other targets it keeps."""
     write_manifest(source := root.with_name("source"))
     folder = AnnotatedFolder(root, source, list(list_settings("manifest", task)), classes=["foreground"])
-    for patient, (name, case) in enumerate(folder.place(folder.list_source().cases).items()):
-        write_frames(folder.mask_file(name, 0).parent, np.uint8(draw(patient)[1] == 1), "{:06}.png")
-        write_json(folder.record_file(name), {"recording": case.recording, "drawn": list(range(FRAMES)), "key": "0"})
+    for patient, (name, case) in enumerate(folder.assign_folders(folder.list_source().cases).items()):
+        write_frames(folder.mask_path(name, 0).parent, np.uint8(draw(patient)[1] == 1), "{:06}.png")
+        write_json(folder.record_path(name), {"recording": case.recording, "drawn": list(range(FRAMES)), "key": "0"})
     folder.save()
 
 
@@ -338,7 +338,7 @@ class Samples:
         """Return the settings with which a run predicts one task of a data set, and the outputs of that task."""
         if (dataset, task) not in self._selected:
             words = self.open(dataset, task)
-            index = index_dataset(*compose_data(registry(), None, words))
+            index = index_dataset(*resolve_dataset_config(registry(), None, words))
             outputs = tuple(output for output in index.outputs if output.task == task)
             assert outputs, f"the sample of {dataset} has no output of the task {task}, only {index.outputs}"
             names = ",".join(output.name for output in outputs)

@@ -9,7 +9,7 @@ from torch import nn
 
 import medvid_core
 from medvid import create_loss, create_metric, list_datasets, list_losses, list_metrics, open_dataset
-from medvid.settings.resolved import usable_outputs
+from medvid.settings.resolved import select_usable_outputs
 from medvid_core import (
     CheckpointError,
     ConfigError,
@@ -23,9 +23,9 @@ from medvid_core import (
     plugins,
     save_model,
 )
-from medvid_core.models.build import describe, model_spec
+from medvid_core.models.build import get_model_info, get_model_spec
 from medvid_core.models.info import ModelInfo
-from medvid_core.plugins import Provided
+from medvid_core.plugins import RegistryEntry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import ClipSpec, check_tasks
 
@@ -64,7 +64,7 @@ def test_the_baseline_keeps_the_shapes_of_the_contract(output, frames):
 
 def test_settings_win_over_the_preset():
     model = create_model("UNet", outputs=(BINARY,), preset="tiny", channels=(4, 4, 4))
-    info = describe(model)
+    info = get_model_info(model)
     assert info.name == "medvid-standard/unet"
     assert (info.config["channels"], info.frames, info.size) == ((4, 4, 4), 3, (32, 32))
     assert isinstance(create_model("medvid-core/unet", outputs=(BINARY,), preset="tiny"), nn.Module)
@@ -97,7 +97,7 @@ def test_requests_that_cannot_be_met():
 
 
 def test_a_module_of_unknown_origin_is_refused(tmp_path):
-    for call in (describe, lambda module: save_model(module, tmp_path / "m.safetensors")):
+    for call in (get_model_info, lambda module: save_model(module, tmp_path / "m.safetensors")):
         with pytest.raises(CheckpointError) as info:
             call(nn.Linear(1, 1))
         assert str(info.value) == (
@@ -108,7 +108,7 @@ def test_a_module_of_unknown_origin_is_refused(tmp_path):
 
 
 def test_a_description_survives_json():
-    info = describe(create_model("unet", outputs=(MULTI,), preset="tiny"))
+    info = get_model_info(create_model("unet", outputs=(MULTI,), preset="tiny"))
     again = ModelInfo.from_header(json.loads(json.dumps(info.to_header())))
     assert dataclasses.replace(again, config={}) == dataclasses.replace(info, config={})
     assert {
@@ -120,7 +120,7 @@ def test_a_run_directory_loads_as_its_model(tiny_run):
     """From the directory or the file; in evaluation mode; with everything needed to use it."""
     model, same = load_model(tiny_run), load_model(str(tiny_run / "model.safetensors"))
     assert not model.training
-    info = describe(model)
+    info = get_model_info(model)
     assert (info.frames, info.size, info.outputs[0].classes) == (3, (32, 32), ("background", "lv", "myocardium"))
     for one, other in zip(model.parameters(), same.parameters(), strict=True):
         assert torch.equal(one, other)
@@ -165,11 +165,11 @@ def test_losses_and_metrics_refuse_tasks_they_do_not_do():
 
 def test_the_outputs_a_model_can_use():
     """Data with masks and labels serve a model of either; data with labels alone do not serve U-Net."""
-    spec = model_spec("unet")
-    assert usable_outputs(spec, (LABEL, BINARY)) == (BINARY,)
+    spec = get_model_spec("unet")
+    assert select_usable_outputs(spec, (LABEL, BINARY)) == (BINARY,)
     for none in ((LABEL,), ()):
         with pytest.raises(ConfigError):
-            usable_outputs(spec, none)
+            select_usable_outputs(spec, none)
     check_tasks(spec, [BINARY])
 
 
@@ -177,12 +177,12 @@ def test_clip_settings_come_from_the_recipe_and_then_the_preset(monkeypatch):
     """As in training: frames, size and stride; the model's own settings as well."""
     recipe = {"clip.stride": 3, "clip.frames": 7, "clip.size": [64, 48], "model.dropout": 0.25, "train.epochs": 2}
     spec = dataclasses.replace(
-        model_spec("unet"), name="recipe-net", recipe=recipe, presets={"full": {}, "long": {"clip.frames": 9}}
+        get_model_spec("unet"), name="recipe-net", recipe=recipe, presets={"full": {}, "long": {"clip.frames": 9}}
     )
     registry = plugins.registry()
-    monkeypatch.setitem(registry.provided, "model", [*registry.provided["model"], Provided("acme", "1", spec)])
+    monkeypatch.setitem(registry.provided, "model", [*registry.provided["model"], RegistryEntry("acme", "1", spec)])
     full, long = (
-        describe(create_model("recipe-net", outputs=(BINARY,), preset=name, channels=(4, 4, 4)))
+        get_model_info(create_model("recipe-net", outputs=(BINARY,), preset=name, channels=(4, 4, 4)))
         for name in ("full", "long")
     )
     assert (full.stride, full.frames, full.size, full.config["dropout"]) == (3, 7, (64, 48), 0.25)

@@ -25,10 +25,10 @@ def installed(monkeypatch):
 
     def pretend(*names, origin=None, installer="uv"):
         files = {"INSTALLER": installer, "direct_url.json": json.dumps(origin or {})}
-        monkeypatch.setattr(packages, "read_own_metadata", files.get)
-        monkeypatch.setattr(core_installer, "read_own_metadata", files.get)
-        monkeypatch.setattr(packages, "_installed", lambda name: name in (CORE, *names))
-        points = plugins.importlib.metadata.entry_points(group=plugins.GROUP)
+        monkeypatch.setattr(packages, "read_core_metadata", files.get)
+        monkeypatch.setattr(core_installer, "read_core_metadata", files.get)
+        monkeypatch.setattr(packages, "_is_installed", lambda name: name in (CORE, *names))
+        points = plugins.importlib.metadata.entry_points(group=plugins.ENTRY_POINT_GROUP)
         registry = plugins.load_registry([point for point in points if point.dist.name in (CORE, *names)])
         monkeypatch.setattr(plugins, "registry", lambda: registry)
         monkeypatch.setattr(sys, "prefix", str(ROOT / ".venv"))

@@ -51,8 +51,8 @@ def machine(tmp_path, monkeypatch):
 )
 def test_the_reason_and_the_remedy(machine, card, cuda, found, reason, remedy):
     machine(card, cuda=cuda, found=found)
-    text = nvidia.unusable_card()
-    assert not nvidia.cuda_works()
+    text = nvidia.explain_unusable_gpu()
+    assert not nvidia.is_cuda_usable()
     assert text.startswith(f"{card.partition(',')[0]} is not used: ")
     assert reason in text
     assert remedy in text
@@ -60,45 +60,48 @@ def test_the_reason_and_the_remedy(machine, card, cuda, found, reason, remedy):
 
 def test_the_remedy_takes_a_pytorch_with_which_monai_works(machine):
     machine("RTX 4070, 581.57, 8.9", cuda=None)
-    assert nvidia.unusable_card().endswith('"torch<2.16" torchvision')
+    assert nvidia.explain_unusable_gpu().endswith('"torch<2.16" torchvision')
 
 
 def test_without_monai_the_remedy_takes_the_newest_pytorch(machine, monkeypatch):
     machine("RTX 4070, 581.57, 8.9", cuda=None)
     monkeypatch.setitem(sys.modules, "monai", None)
-    assert nvidia.unusable_card().endswith("torchvision torch torchvision")
+    assert nvidia.explain_unusable_gpu().endswith("torchvision torch torchvision")
 
 
 def test_the_newest_of_several_cards_counts(machine):
     machine("GTX 1080, 581.57, 6.1", "RTX 4070, 581.57, 8.9", cuda=None)
-    assert nvidia.unusable_card().startswith("RTX 4070 is not used")
+    assert nvidia.explain_unusable_gpu().startswith("RTX 4070 is not used")
 
 
 def test_a_driver_that_cannot_report_the_capability(machine):
     machine(script='case "$1" in *compute_cap) exit 2;; *) echo "Tesla P40, 470.256.02";; esac')
-    assert nvidia.unusable_card() == "Tesla P40 is not used: its driver, 470, is too old. Install driver 580 or later."
+    assert (
+        nvidia.explain_unusable_gpu()
+        == "Tesla P40 is not used: its driver, 470, is too old. Install driver 580 or later."
+    )
 
 
 def test_a_card_without_a_driver_is_found_on_the_bus(machine):
     machine(script="exit 9")
-    assert nvidia.unusable_card() == ""
+    assert nvidia.explain_unusable_gpu() == ""
     (device := nvidia.PCI_DEVICES / "0000:01:00.0").mkdir(parents=True)
     (device / "vendor").write_text("0x10de\n")
     (device / "class").write_text("0x030200\n")
-    assert "its driver does not answer" in nvidia.unusable_card()
+    assert "its driver does not answer" in nvidia.explain_unusable_gpu()
 
 
 @pytest.mark.parametrize("found", [(7, 5), (8, 9), (13, 0)])
 def test_nothing_is_said_of_a_card_that_works(machine, found):
     machine("A card, 580.65.06, 8.9", found=found)
-    assert nvidia.cuda_works()
-    assert nvidia.unusable_card() == ""
+    assert nvidia.is_cuda_usable()
+    assert nvidia.explain_unusable_gpu() == ""
 
 
 def test_nothing_is_said_of_a_card_hidden_on_purpose(machine, monkeypatch):
     machine("A100, 550.54.15, 8.0")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
-    assert nvidia.unusable_card() == ""
+    assert nvidia.explain_unusable_gpu() == ""
 
 
 def test_a_card_without_kernels_is_left_alone_or_refused(machine, monkeypatch, refused):
@@ -114,8 +117,8 @@ def test_the_header_and_doctor_say_it(machine, medvid, monkeypatch, capsys, tmp_
     tiny = ("preset=tiny", "dataset.cases=4", "dataset.frames=2", "dataset.size=[32,32]", "evaluate.overlays=0")
     medvid("--model", "unet", *tiny, "train.max_steps=1", "--out", tmp_path / "run")
     assert warning in "".join(capsys.readouterr())
-    monkeypatch.setattr(doctor, "pairs", list)
+    monkeypatch.setattr(doctor, "list_backend_device_pairs", list)
     medvid("doctor")
     assert warning in capsys.readouterr().out
     monkeypatch.setenv("MEDVID_DEVICE", "cpu")
-    assert nvidia.card_lines(torch.device("cpu")) == []
+    assert nvidia.format_gpu_warning(torch.device("cpu")) == []

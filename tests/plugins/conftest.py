@@ -7,7 +7,7 @@ from importlib.metadata import Distribution
 import pytest
 
 from medvid.testing.installed import install
-from medvid_core.plugins import GROUP, load_registry
+from medvid_core.plugins import ENTRY_POINT_GROUP, load_registry
 
 HEAD = """
 from medvid_core.hookspecs import hookimpl
@@ -36,7 +36,11 @@ class Site:
 
     def load(self):
         """Load these plugins alone."""
-        found = [e for d in Distribution.discover(path=[str(self.folder)]) for e in d.entry_points.select(group=GROUP)]
+        found = [
+            e
+            for d in Distribution.discover(path=[str(self.folder)])
+            for e in d.entry_points.select(group=ENTRY_POINT_GROUP)
+        ]
         return load_registry(found)
 
 

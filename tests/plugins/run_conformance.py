@@ -32,7 +32,7 @@ def run(job):
     sys.path.insert(0, job["site"])
     importlib.invalidate_caches()
     plugins.registry.cache_clear()
-    subject.heavy_after_import.cache_clear()
+    subject.find_heavy_imports.cache_clear()
     recorder = Recorder()
     options = ["-q", "-p", "no:cacheprovider", "--medvid-plugin", job["distribution"], "-k", job["select"]]
     status = pytest.main([*options, "-W", "error:training undoes"], plugins=[recorder])

@@ -38,9 +38,9 @@ UNPROMISED = {
     "medvid.formatting": "counted",
     "medvid.planning.authors": "FEW_PATIENTS HANDFUL",
     "medvid.planning.budget": "Schedule",
-    "medvid.planning.survey": "Survey",
-    "medvid.runs.weights": "normalised_as",
-    "medvid.settings.parsing": "quoted_setting",
+    "medvid.planning.dataset_statistics": "Survey",
+    "medvid.runs.weights": "record_normalisation",
+    "medvid.settings.parsing": "quote_setting",
     "medvid.system.packages": "install_command",
     "medvid_core.arrays": "Array",
     "medvid_core.errors": "did_you_mean quoted raise_if_unavailable",
@@ -162,7 +162,7 @@ def test_the_core_imports_neither_the_program_nor_its_libraries():
     assert found == set()
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_whole_core_loads_without_the_program():
     """This also sees imports through old paths. Accelerate loads huggingface_hub, so only `av` is ruled out here."""
     paths = [path.relative_to(ROOT).with_suffix("") for path in files(CORE) if path.stem != "__main__"]

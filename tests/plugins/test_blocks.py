@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 import medvid
-from medvid.prediction.abilities import find_abilities
+from medvid.prediction.capabilities import detect_capabilities
 
 PAGES = Path(__file__).parents[2] / "docs/systems"
 CLIPS, FRAMES, SIDE = 2, 3, 32
@@ -136,7 +136,7 @@ def test_a_block_needs_only_forward_and_has_the_documented_shapes(variant, block
         for argument, text in zip(arguments, takes.split("; "), strict=True):
             assert "[" not in text or fits(argument, text, sizes), text
         assert fits(result, returns, sizes)
-    find_abilities(network).is_causal  # noqa: B018 - asking must not fail
+    detect_capabilities(network).is_causal  # noqa: B018 - asking must not fail
 
 
 @pytest.mark.parametrize("variant", ["vivim published", "medivista-sam paper", "two-stream paper", "cnn-mamba causal"])
@@ -214,4 +214,4 @@ def test_a_causal_stage_streams_with_a_mixer_that_has_only_forward():
     pieces = [stage._mix_along_time(each, real[:, : len(each)], state) for each in tokens.split([1, 20, 4])]
     torch.testing.assert_close(torch.cat(pieces), stage._mix_along_time(tokens, real, {}))
     assert "temporal_stage.mixer.weight" in network.state_dict()
-    assert find_abilities(network).is_causal
+    assert detect_capabilities(network).is_causal

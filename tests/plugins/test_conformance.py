@@ -423,7 +423,7 @@ STAGE_CHECKS = {f"preprocessor.py.test_prepared_{end}" for end in ("streams_are_
 UNSOUND_CHECKS = {"plugin.py.test_speaks_the_plugin_api", "plugin.py.test_offers_something"}
 """Broken, these leave nothing to check: see the tests on usage errors."""
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.is_slow
 
 
 def plant(folder, sources):
@@ -479,7 +479,7 @@ def test_the_standard_plugin_passes(tmp_path):
 
 
 def test_sound_plugin_runs_every_check(outcomes):
-    checks = {f"{path.name}.{f.name}" for path in subject.CHECKS.glob("*.py") for f in functions(path)}
+    checks = {f"{path.name}.{f.name}" for path in subject.CONFORMANCE_FOLDER.glob("*.py") for f in functions(path)}
     assert checks == set(outcomes["sound"]) - {""}
 
 
@@ -493,11 +493,11 @@ def test_broken_promise_is_caught(outcomes, name):
 
 
 def test_every_check_has_a_mutation():
-    checks = {f"{path.name}.{f.name}" for path in subject.CHECKS.glob("*.py") for f in functions(path)}
+    checks = {f"{path.name}.{f.name}" for path in subject.CONFORMANCE_FOLDER.glob("*.py") for f in functions(path)}
     assert checks == {check for *_, check, _ in MUTATIONS.values()} | STAGE_CHECKS | UNSOUND_CHECKS
 
 
-@pytest.mark.parametrize("path", sorted(subject.CHECKS.glob("*.py")), ids=lambda path: path.name)
+@pytest.mark.parametrize("path", sorted(subject.CONFORMANCE_FOLDER.glob("*.py")), ids=lambda path: path.name)
 def test_every_check_says_what_it_promises(path):
     for function in functions(path):
         text = ast.get_docstring(function)

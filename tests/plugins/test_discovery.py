@@ -6,12 +6,12 @@ import warnings
 
 import pytest
 
-from medvid.cli.main import require_healthy
+from medvid.cli.main import require_healthy_plugins
 from medvid.own.callbacks import register_callbacks
 from medvid_core import hookspecs, plugins
 from medvid_core.config.settings import ClipConfig
 from medvid_core.errors import DataError, MedvidError, PluginError
-from medvid_core.plugins import Observers, Problem, load_registry, normalise
+from medvid_core.plugins import Observers, PluginProblem, load_registry, normalise_name
 from medvid_core.specs import ModelSpec, resolve
 
 FAULTS = {
@@ -151,7 +151,7 @@ def test_fault_is_reported_and_the_rest_stays_usable(site, good, head, name):
     site.add("a-good-one", good("first"))
     site.add("z-good-one", good("last"))
     registry = site.load()
-    assert registry.problems == [Problem(name, stage, cause)]
+    assert registry.problems == [PluginProblem(name, stage, cause)]
     assert str(registry.problems[0]) == f"Plugin {name} failed at stage '{stage}': {cause}"
     assert [spec.name for spec in registry.specs(ModelSpec)] == ["first", "last"]
     assert registry.find("model", "first").full_name == "a-good-one/first"
@@ -167,7 +167,7 @@ def test_a_plugin_with_an_unknown_hook_is_not_left_out_silently(site, good):
     with pytest.raises(PluginError, match=told):
         registry.find("model", "old")
     with pytest.raises(PluginError, match=told):
-        require_healthy(registry)
+        require_healthy_plugins(registry)
 
 
 def test_nor_is_one_with_an_unknown_argument(site, head):
@@ -255,7 +255,7 @@ def test_names_compare_without_case_and_with_either_dash(site, good):
     registry = site.load()
     for name in ("vessel-net", "vessel_net", "Vessel_Net", "good_one/vessel-net"):
         assert registry.find("model", name).spec.name == "vessel-net"
-    assert normalise("A_b-C") == "a-b-c"
+    assert normalise_name("A_b-C") == "a-b-c"
 
 
 def test_unknown_name_gets_the_closest_and_the_problems(site, good, head):
@@ -276,11 +276,11 @@ def test_unknown_name_with_nothing_installed():
 
 def test_strict_plugins(site, good):
     site.add("good-one", good("fine"))
-    require_healthy(site.load())
+    require_healthy_plugins(site.load())
     site.add("broken-one", "import no_such_library")
     message = "Plugin broken-one failed at stage 'import': ModuleNotFoundError: No module named 'no_such_library'"
     with pytest.raises(PluginError, match=f"^{re.escape(message)}$"):
-        require_healthy(site.load())
+        require_healthy_plugins(site.load())
 
 
 def test_discovery_is_repeatable(site, good):

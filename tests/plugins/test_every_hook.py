@@ -12,10 +12,10 @@ import pytest
 from PIL import Image
 
 from medvid import create_model, load_model, predict, train
-from medvid.media.formats import formats
+from medvid.media.formats import get_reader_specs
 from medvid.testing.installed import install
 from medvid_core import OutputSpec, hookspecs, plugins
-from medvid_core.data.readers.formats import format_named, format_spec
+from medvid_core.data.readers.formats import get_format_spec, load_format
 from medvid_core.io.tables import read_rows
 
 HERE = Path(__file__).parent
@@ -25,7 +25,7 @@ BLOBS = ["dataset.cases=5", "dataset.frames=3", "metrics=[acme-volume]", "clip.a
 
 
 def forget_plugins():
-    for cached in (plugins.registry, formats, format_spec, format_named):
+    for cached in (plugins.registry, get_reader_specs, get_format_spec, load_format):
         cached.cache_clear()
 
 

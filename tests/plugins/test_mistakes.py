@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from medvid.cohort.index import index_dataset
-from medvid.run import train_settled
-from medvid.settings.composition import compose
+from medvid.run import train_resolved
+from medvid.settings.composition import resolve_config
 from medvid.testing.installed import install
 from medvid.training.weights import PlanAndWeights
 from medvid_core import Case, DatasetSpec, Index, OutputSpec, Source, plugins
@@ -166,7 +166,7 @@ def test_in_what_a_function_returns(mistake, registry_with, tmp_path):
     registry = registry_with(name, right, wrong)
     settings = ["preset=tiny", "metrics=[acme-volume]", "train.max_steps=1", "dataset.cases=4", "dataset.frames=4"]
     with pytest.raises(MedvidError) as error:
-        train_settled(compose(registry, "acme-net", "acme-blobs", settings), PlanAndWeights(), tmp_path / "run")
+        train_resolved(resolve_config(registry, "acme-net", "acme-blobs", settings), PlanAndWeights(), tmp_path / "run")
     assert str(error.value) == answer
 
 
@@ -182,7 +182,7 @@ def test_an_error_inside_the_network_says_what_it_was_given(registry_with, tmp_p
     registry = registry_with("network", 'x = torch.cat([batch["video"], batch["difference"]], 2)', "x = batch.float()")
     settings = ["preset=tiny", "train.max_steps=1", "dataset.cases=4", "dataset.frames=4"]
     with pytest.raises(AttributeError) as error:
-        train_settled(compose(registry, "acme-net", "acme-blobs", settings), PlanAndWeights(), tmp_path / "run")
+        train_resolved(resolve_config(registry, "acme-net", "acme-blobs", settings), PlanAndWeights(), tmp_path / "run")
     assert "The network was given a dict: video [2, 3, 3, 16, 16], " in "".join(traceback.format_exception(error.value))
 
 
@@ -192,7 +192,9 @@ def test_a_run_that_failed_at_once_leaves_its_folder_free(registry_with, tmp_pat
     registry = registry_with("network", "{self.output_name: logits}", "logits")
     for _ in range(2):
         with pytest.raises(MedvidError, match="returned a Tensor"):
-            train_settled(compose(registry, "acme-net", "acme-blobs", settings), PlanAndWeights(), tmp_path / "run")
+            train_resolved(
+                resolve_config(registry, "acme-net", "acme-blobs", settings), PlanAndWeights(), tmp_path / "run"
+            )
 
 
 def test_probabilities_are_no_logits():

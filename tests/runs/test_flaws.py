@@ -33,7 +33,7 @@ def test_the_wording_counts_only_in_records_without_codes(code, note):
 
 
 def test_the_marks_of_new_notes_count_and_not_their_wording():
-    marked = pickle.loads(pickle.dumps(Flaw.SCRIBBLES.mark("only strokes")))
+    marked = pickle.loads(pickle.dumps(Flaw.SCRIBBLES.make_warning("only strokes")))
     notes = [marked, *(note for _, note in RELEASED_NOTES)]
     record = {"notes": notes, "flaws": collect_flaws(notes, {})}
     assert collect_flaws(["another note"], record) == {"scribbles": ["only strokes"]}
@@ -41,6 +41,6 @@ def test_the_marks_of_new_notes_count_and_not_their_wording():
 
 def test_a_resumed_run_of_an_earlier_release_keeps_its_flaws():
     code, note = RELEASED_NOTES[0]
-    notes = [note, Flaw.SCRIBBLES.mark("only strokes")]
+    notes = [note, Flaw.SCRIBBLES.make_warning("only strokes")]
     stored = json.loads(json.dumps({"notes": list(map(str, notes)), "flaws": collect_flaws(notes, {"notes": [note]})}))
     assert collect_flaws(stored["notes"], stored) == {code: [note], "scribbles": ["only strokes"]}

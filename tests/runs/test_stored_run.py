@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from medvid.runs.records import forget_after
+from medvid.runs.records import truncate_log
 from medvid_core import CheckpointError, DataError, StoredRun
 from medvid_core.runs.record import Run
 
@@ -121,7 +121,7 @@ def test_a_resumed_run_keeps_the_earlier_lines_of_its_log_as_they_are(tmp_path):
     first = (tmp_path / "metrics.jsonl").read_text("utf-8")
     folder(tmp_path, {"metrics.jsonl": first + '{"kind": "result", "step": 1}\n{"step": 2}\n{"step": 3, "lo'})
     assert [line["step"] for line in run.stored.log] == [1, 1, 2]
-    forget_after(run, 1)
+    truncate_log(run, 1)
     assert (tmp_path / "metrics.jsonl").read_text("utf-8") == first
 
 

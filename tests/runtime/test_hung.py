@@ -70,7 +70,7 @@ def contents(run):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(
     ("name", "call", "how", "said"),
     [
@@ -95,20 +95,20 @@ def test_a_hung_training_ends_and_resumes(medvid, forked, undisturbed, tmp_path,
     assert [path.name for path in (tmp_path / "run").rglob(".*")] == [".lock"]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_thread_can_train(medvid, undisturbed, tmp_path):
     with ThreadPoolExecutor() as pool:
         pool.submit(medvid, *WORDS, "--out", tmp_path / "run").result()
     assert contents(tmp_path / "run") == contents(undisturbed)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_one_process_saves_its_step_though_it_is_told_to_shard(medvid, monkeypatch, tmp_path):
     real = step._compute_loss
     monkeypatch.setattr(step, "_compute_loss", lambda *given: signal.raise_signal(signal.SIGTERM) or real(*given))
     with pytest.raises(SystemExit, match="2"):
         medvid(*WORDS, "train.shard=true", "train.evaluate_every=100", "--out", tmp_path / "run")
-    assert checkpoint.peek(tmp_path / "run/checkpoints/last.safetensors")["state"]["step"] == 1
+    assert checkpoint.read_header(tmp_path / "run/checkpoints/last.safetensors")["state"]["step"] == 1
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
@@ -156,11 +156,11 @@ main(sys.argv[1:])
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_main_process_saves_while_another_hangs(forked, tmp_path):
     words = (*WORDS, "train.batch_size=2", "train.evaluate_every=100", "--out", "run")
     forked.run_two("-c", ONE_OF_TWO, *words, cwd=tmp_path, check=False)
-    assert checkpoint.peek(tmp_path / "run/checkpoints/last.safetensors")["state"]["step"] == 2
+    assert checkpoint.read_header(tmp_path / "run/checkpoints/last.safetensors")["state"]["step"] == 2
     assert json.loads((tmp_path / "run/run.json").read_text("utf-8"))["status"] == "stopped"
 
 

@@ -10,12 +10,12 @@ import torch
 from medvid_core.cases import Case, Source
 from medvid_core.config.settings import LoopConfig
 from medvid_core.data.loader import ClipPlan
-from medvid_core.data.sampling import ClipItem, RankBatches
+from medvid_core.data.sampling import ClipItem, RankBatchSampler
 from medvid_core.data.training_clips import TrainingClips
-from medvid_core.evaluation.scoring import PlainScorer, score_cases
+from medvid_core.evaluation.scoring import BaseScorer, score_cases
 from medvid_core.hookspecs import hookimpl
 from medvid_core.metrics.base import CaseMetric
-from medvid_core.models.build import create_model, describe, load_model
+from medvid_core.models.build import create_model, get_model_info, load_model
 from medvid_core.plugins import Observers, registry
 from medvid_core.runs.record import Run
 from medvid_core.runs.stored import StoredRun
@@ -85,11 +85,11 @@ def train_and_score(folder):
     torch.manual_seed(0)
     outputs = (OutputSpec(name="level", task="brightness", classes=("level",)),)
     network = create_model("line", outputs=outputs)
-    clips = ClipPlan(describe(network).clip_config(), describe(network).clip)
+    clips = ClipPlan(get_model_info(network).clip_config(), get_model_info(network).clip)
     cases = make_cases(range(0, 256, 32))
     held_out = make_cases([50, 200])
     accelerator = Accelerator(cpu=True, mixed_precision="no")
-    scorer = PlainScorer(outputs, (AbsoluteError(outputs),), clips, accelerator.device)
+    scorer = BaseScorer(outputs, (AbsoluteError(outputs),), clips, accelerator.device)
     before = scorer.summarise(score_cases(network, held_out, scorer))
 
     trainer = Trainer(
@@ -98,7 +98,7 @@ def train_and_score(folder):
         seed=0,
         train=LoopConfig(evaluate_every=10),
         dataset=TrainingClips(cases, [ClipItem(number, 0) for number in range(len(cases))], clips, seed=0),
-        batches=RankBatches(
+        batches=RankBatchSampler(
             0, len(cases), batch_size=4, accumulate=1, rank=0, processes=1, first_step=0, last_step=100
         ),
         network=network,

@@ -16,7 +16,7 @@ from safetensors.torch import load_file
 
 from medvid.cli.main import main
 from medvid.settings import launcher
-from medvid.system import devices, groups, speaker
+from medvid.system import devices, error_reporting, groups
 from medvid_core.errors import ConfigError, MedvidError
 from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime import processes
@@ -74,7 +74,7 @@ def run_failing(forked, folder, *words):
     return forked.run_two(folder / "failing.py", *words, cwd=folder, check=False)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.skipif(sys.platform == "win32", reason="needs SIGKILL")
 @pytest.mark.parametrize(
     ("caller", "fault", "ranks", "others"),
@@ -107,7 +107,7 @@ def test_all_processes_end_and_one_says_why(forked, tmp_path, caller, fault, ran
     assert fault == "kill" or ended.returncode != -signal.SIGKILL  # the fixture kills a process that stays
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform == "win32", reason="names are always Unicode there")
 def test_an_error_may_name_a_file_that_is_not_utf_8(forked, tmp_path):
@@ -117,7 +117,7 @@ def test_an_error_may_name_a_file_that_is_not_utf_8(forked, tmp_path):
     assert "Traceback" not in ended.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_a_script_catches_an_error_in_every_process_and_goes_on(forked, tmp_path):
     ended = run_failing(forked, tmp_path, "loop", "error", "01", "waiting")
@@ -142,7 +142,7 @@ def test_nccl_is_left_only_if_all_have_finished(monkeypatch, backend, have_all_f
         monkeypatch.setattr(module, "distributed", distributed)
     monkeypatch.setattr(processes, "HOST_GROUPS", host_groups := {"world": "hosts"})
     monkeypatch.setattr(groups, "HOST_GROUPS", host_groups)
-    groups.leave_groups(have_all_finished)
+    groups.destroy_process_groups(have_all_finished)
     assert found == left
 
 
@@ -165,7 +165,7 @@ main(sys.argv[1:] if is_script else None)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(("caller", "left"), [("command", 2), ("script", 0)])
 def test_a_script_that_may_fail_after_a_command_does_not_leave_nccl(forked, tmp_path, caller, left):
     ended = forked.run_two("-c", LEAVING, "--model", "unet", caller, cwd=tmp_path)
@@ -185,7 +185,7 @@ main(["--model", "unet"])
 """
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_process_that_never_starts_is_not_awaited_for_days(forked, tmp_path):
     first = {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2", "RANK": "0", "LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": ""}
     ended = forked.run("-c", ABANDONED, cwd=tmp_path, env=first, check=False)
@@ -196,7 +196,7 @@ def test_a_process_that_never_starts_is_not_awaited_for_days(forked, tmp_path):
 @pytest.fixture
 def as_one_of_four(monkeypatch):
     """Return a function that makes this process one of four, which have not joined yet."""
-    monkeypatch.setattr(speaker, "HEAD_START_S", 0)
+    monkeypatch.setattr(error_reporting, "HEAD_START_S", 0)
 
     def become(rank):
         for name, value in {"WORLD_SIZE": 4, "LOCAL_WORLD_SIZE": 4, "RANK": rank, "LOCAL_RANK": rank}.items():
@@ -216,7 +216,7 @@ def as_one_of_four(monkeypatch):
 )
 def test_a_refusal_before_the_processes_join_is_said_once(as_one_of_four, monkeypatch, capsys, words, advice):
     monkeypatch.setenv("MEDVID_DEVICE", "auto")
-    monkeypatch.setattr(devices, "cuda_works", lambda: True)
+    monkeypatch.setattr(devices, "is_cuda_usable", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     for rank in range(4):
         as_one_of_four(rank)
@@ -243,7 +243,7 @@ def test_an_error_that_a_script_has_caught_is_freed(as_one_of_four, monkeypatch)
     monkeypatch.setattr(sys, "excepthook", sys.excepthook)
     as_one_of_four(1)
     try:
-        with speaker.said_once(is_command=False):
+        with error_reporting.report_error_once(is_command=False):
             raise ConfigError("refused")
     except ConfigError as error:
         caught = weakref.ref(error)
@@ -255,15 +255,15 @@ def test_an_error_that_a_script_has_caught_is_freed(as_one_of_four, monkeypatch)
     ("error", "last_word"),
     [
         (MedvidError("The loss is nan. Start a new run."), ""),
-        (speaker.ResumableError("The disk is full."), "Resume it."),
+        (error_reporting.ResumableError("The disk is full."), "Resume it."),
         (ZeroDivisionError(), "Resume it."),
     ],
 )
 def test_the_last_word_does_not_contradict_the_error(monkeypatch, error, last_word):
     said = []
-    monkeypatch.setattr(speaker, "speak_after_torchrun", said.append)
-    monkeypatch.setattr(speaker.Speaker, "advice", "Resume it.")
-    with pytest.raises(type(error)), speaker.said_once(is_command=True):
+    monkeypatch.setattr(error_reporting, "print_after_torchrun", said.append)
+    monkeypatch.setattr(error_reporting.ExitReport, "advice", "Resume it.")
+    with pytest.raises(type(error)), error_reporting.report_error_once(is_command=True):
         raise error
     assert said == [last_word]
 
@@ -271,7 +271,7 @@ def test_the_last_word_does_not_contradict_the_error(monkeypatch, error, last_wo
 def test_one_card_is_started_without_multi_gpu(as_one_of_four, monkeypatch):
     as_one_of_four(0)
     monkeypatch.setenv("MEDVID_DEVICE", "auto")
-    monkeypatch.setattr(devices, "cuda_works", lambda: True)
+    monkeypatch.setattr(devices, "is_cuda_usable", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
     with pytest.raises(ConfigError, match="--num_processes 1 without --multi_gpu"):
         devices.create_accelerator()
@@ -304,7 +304,7 @@ def test_the_hint_repeats_the_launcher(monkeypatch, environment, parent, program
     assert launcher.find_program(arguments) == (program or parent)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform == "win32", reason="sends SIGINT")
 def test_after_ctrl_c_the_last_line_resumes_the_run_under_torchrun(tmp_path):
@@ -343,7 +343,7 @@ main(sys.argv[1:])
 """
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform == "win32", reason="sends signals")
 def test_under_a_launcher_that_kills_soon_a_long_step_is_given_up_and_nothing_else(forked, tmp_path):
@@ -389,7 +389,7 @@ if os.environ["RANK"] == "0":
 """
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_every_command_that_shares_its_work_finishes_in_two_processes(forked, tmp_path):
     """None may leave to the main process alone something that waits for the others."""

@@ -12,7 +12,7 @@ import torch
 from medvid.training.scaling.strategies import share_buffers
 from medvid_core.io import files
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.is_slow
 
 WORDS = (
     "--model",
@@ -158,7 +158,7 @@ WATCHED = """
 import sys, traceback
 from torch import distributed
 from medvid.cli.main import main
-from medvid_standard.losses.segmentation import Weighted
+from medvid_standard.losses.segmentation import WeightedSum
 
 def watch(name):
     def watched(*given, real=getattr(distributed, name), **named):

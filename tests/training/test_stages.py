@@ -9,9 +9,9 @@ from safetensors.torch import load_file
 
 import medvid
 from medvid.testing.installed import install
-from medvid.training.loss_module import describe_loss_parameters, place_loss
-from medvid.training.pretrained import find_unchanged_parts, record_frozen_parts
-from medvid_core.optional_methods import find_methods
+from medvid.training.loss_module import describe_loss_parameters, prepare_loss_module
+from medvid.training.pretrained import find_unchanged_modules, record_initial_hashes
+from medvid_core.optional_methods import find_optional_methods
 from medvid_core.runs.record import Run
 
 PLUGIN = """
@@ -87,7 +87,7 @@ def place(tmp_path):
     return {"cwd": tmp_path, "env": {"PYTHONPATH": os.pathsep.join([str(site), os.environ.get("PYTHONPATH", "")])}}
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("processes", [pytest.param(1, marks=pytest.mark.exhaustive), 2])
 def test_stages_and_the_loss_learn_and_resume_to_the_bit(forked, place, tmp_path, processes):
     run = forked.run if processes == 1 else forked.run_two
@@ -116,10 +116,10 @@ class TwoParts(torch.nn.ModuleDict):
 def test_a_part_that_has_learnt_before_it_froze_stays_out_of_the_untrained_baseline(tmp_path):
     network = TwoParts({"early": torch.nn.Linear(1, 1), "encoder": torch.nn.Linear(1, 1).requires_grad_(False)})
     session = SimpleNamespace(network=network, run=Run(tmp_path, main=False))
-    record_frozen_parts(session)
+    record_initial_hashes(session)
     network.before_step(1, 2)
     network["early"].weight += 1
-    assert list(find_unchanged_parts(session)) == ["encoder"]
+    assert list(find_unchanged_modules(session)) == ["encoder"]
 
 
 class FreedHalfway(torch.nn.Module):
@@ -139,7 +139,7 @@ class FreedHalfway(torch.nn.Module):
         self.history[step - 1] = self.late.detach()
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_network_that_is_passed_in_python_trains_in_stages_too(tmp_path):
     settings = (*DATA, "evaluate.overlays=0", "clip.frames=2", "clip.size=[16,16]", "train.max_steps=4", "split.val=0")
     run = medvid.train(FreedHalfway, "echo-phantom", settings, out=tmp_path / "run")
@@ -153,7 +153,7 @@ class WithOwnLoop(FreedHalfway):
         raise AssertionError("only the author's own loop calls this")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_method_with_the_name_of_a_hook_and_other_arguments_is_left_alone(tmp_path):
     settings = (*DATA, "evaluate.overlays=0", "clip.frames=2", "clip.size=[16,16]", "train.max_steps=4", "split.val=0")
     with pytest.warns(UserWarning, match=r"cannot call WithOwnLoop\.before_step: too many positional arguments"):
@@ -179,7 +179,7 @@ class CountingLoss(torch.nn.Module):
         return sum(logits.square().mean() for logits in outputs.values())
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_search_for_a_batch_size_skips_no_stage_and_leaves_the_loss_alone(tmp_path):
     settings = (*DATA, "evaluate.overlays=0", "clip.frames=2", "clip.size=[16,16]", "train.max_steps=4", "split.val=0")
     search = ("train.batch_size=auto", "clip.sampling=random", "clip.per_case=8")
@@ -190,7 +190,7 @@ def test_the_search_for_a_batch_size_skips_no_stage_and_leaves_the_loss_alone(tm
 
 
 def place_alone(loss):
-    return place_loss(loss, SimpleNamespace(device=torch.device("cpu")), None, is_shared=False)
+    return prepare_loss_module(loss, SimpleNamespace(device=torch.device("cpu")), None, is_shared=False)
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
@@ -226,5 +226,5 @@ def test_a_loss_that_no_checkpoint_can_hold_is_used_as_it_is(loss, reason):
 def test_a_submodule_that_is_named_like_an_optional_method_is_none():
     names = ("place", "before_step", "after_step", "after_training")
     network = torch.nn.ModuleDict({name: torch.nn.Identity() for name in names})
-    methods = find_methods(network)
-    assert (methods.place, methods.after_training, methods.has_stages) == (None, None, False)
+    methods = find_optional_methods(network)
+    assert (methods.place, methods.after_training, methods.has_step_hooks) == (None, None, False)

@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from medvid.cohort.training_clips import build_training_clips
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.settings.training import OptimizerConfig, ScheduleConfig
-from medvid.training.optimizer import build_optimizer, learning_rate
+from medvid.training.optimizer import build_optimizer, compute_learning_rate
 from medvid_core.errors import ConfigError
 from medvid_core.io import checkpoint
 from medvid_core.plugins import registry
@@ -61,10 +61,10 @@ def test_learning_rate_is_torchs_cosine(per_epoch):
             cosine.step()
         return found
 
-    by_epoch = [learning_rate(step, total, per_epoch, optimizer, schedule) for step in range(total)]
+    by_epoch = [compute_learning_rate(step, total, per_epoch, optimizer, schedule) for step in range(total)]
     assert by_epoch == pytest.approx(np.repeat(torchs(12), per_epoch).tolist(), rel=1e-9)
     schedule = ScheduleConfig(final_lr=1e-5, unit="step")
-    by_step = [learning_rate(step, total, per_epoch, optimizer, schedule) for step in range(total)]
+    by_step = [compute_learning_rate(step, total, per_epoch, optimizer, schedule) for step in range(total)]
     assert by_step == pytest.approx(torchs(total), rel=1e-9)
 
 
@@ -88,16 +88,16 @@ def test_other_courses_are_torchs(schedule, torchs):
         expected += 3 * theirs.get_last_lr()
         sgd.step()
         theirs.step()
-    rates = [learning_rate(step, 36, 3, OptimizerConfig(lr=1e-3), schedule) for step in range(36)]
+    rates = [compute_learning_rate(step, 36, 3, OptimizerConfig(lr=1e-3), schedule) for step in range(36)]
     assert rates == pytest.approx(expected, rel=1e-9)
 
 
 def test_warm_up_rises_in_a_line_to_the_rate():
     schedule = ScheduleConfig(warmup_steps=4, name="constant")
-    rates = [learning_rate(step, 10, 5, OptimizerConfig(lr=1.0), schedule) for step in range(6)]
+    rates = [compute_learning_rate(step, 10, 5, OptimizerConfig(lr=1.0), schedule) for step in range(6)]
     assert rates == pytest.approx([0.2, 0.4, 0.6, 0.8, 1.0, 1.0])
     cosine = ScheduleConfig(warmup_steps=4, final_lr=0.0)
-    rates = [learning_rate(step, 10, 5, OptimizerConfig(lr=1.0), cosine) for step in range(10)]
+    rates = [compute_learning_rate(step, 10, 5, OptimizerConfig(lr=1.0), cosine) for step in range(10)]
     assert max(rates) == rates[4] == 1.0
     assert rates[4:] == sorted(rates[4:], reverse=True)
 
@@ -106,11 +106,11 @@ def test_warm_up_as_a_fraction_of_all_steps():
     """A tenth of 40 steps is four of them; the cosine has the rest."""
     of_steps, of_all = ScheduleConfig(warmup_steps=4), ScheduleConfig(warmup=0.1)
     for schedule in (of_steps, of_all):
-        rates = [learning_rate(step, 40, 5, OptimizerConfig(lr=1.0), schedule) for step in range(40)]
+        rates = [compute_learning_rate(step, 40, 5, OptimizerConfig(lr=1.0), schedule) for step in range(40)]
         assert rates[:5] == pytest.approx([0.2, 0.4, 0.6, 0.8, 1.0])
         assert rates[4:] == sorted(rates[4:], reverse=True)
         assert rates[-1] < 0.01
-    none = [learning_rate(step, 4, 4, OptimizerConfig(lr=1.0), of_all) for step in range(4)]
+    none = [compute_learning_rate(step, 4, 4, OptimizerConfig(lr=1.0), of_all) for step in range(4)]
     assert none[0] == 1.0  # four steps have no tenth
 
 
@@ -193,19 +193,19 @@ def plain_loop(words):
     """What the engine promises to do, in plain PyTorch."""
     from medvid import create_loss
     from medvid.cohort.index import open_data
-    from medvid.training.epoch import training_items
+    from medvid.training.epoch import list_training_items
     from medvid_core import create_model
     from medvid_core.data.batches import collate
     from medvid_core.data.loader import ClipPlan
-    from medvid_core.data.sampling import ClipKey, epoch_order, steps_per_epoch
+    from medvid_core.data.sampling import ClipKey, count_steps_per_epoch, shuffle_epoch
     from medvid_core.training.step import compute_step_seed
     from medvid_standard.datasets.layouts.echo_phantom import index
 
-    composed = compose(registry(), "unet", None, words)
+    composed = resolve_config(registry(), "unet", None, words)
     config = composed.config
     data = index(None, config.dataset.config)
     cases = open_data(composed).splits["train"]
-    items = training_items(cases, config.clip, data.outputs)
+    items = list_training_items(cases, config.clip, data.outputs)
     torch.manual_seed(config.seed)
     model = create_model("unet", outputs=data.outputs, preset="tiny", dropout=config.model.config.dropout)
     clips = build_training_clips(cases, items, ClipPlan(config.clip, model.medvid.clip), config.augment, config.seed)
@@ -225,15 +225,15 @@ def plain_loop(words):
     grouped = bool(config.optimizer.lr_scale)
     optimizer = kind(groups if grouped else model.parameters(), lr=config.optimizer.lr, weight_decay=decay)
     size, micro = config.train.batch_size, config.train.batch_size // config.train.accumulate
-    per_epoch = steps_per_epoch(len(items), size)
+    per_epoch = count_steps_per_epoch(len(items), size)
     model.train()
     losses = []
     for step in range(config.train.max_steps):
-        rate = learning_rate(step, config.train.max_steps, per_epoch, config.optimizer, config.schedule)
+        rate = compute_learning_rate(step, config.train.max_steps, per_epoch, config.optimizer, config.schedule)
         for group, factor in zip(optimizer.param_groups, (1, 1, 0.1, 0.1), strict=False):
             group["lr"] = rate * factor
         epoch, row = divmod(step, per_epoch)
-        order = epoch_order(config.seed, epoch, len(items), size)[row]
+        order = shuffle_epoch(config.seed, epoch, len(items), size)[row]
         samples = [clips[ClipKey(epoch, row * size + i, int(item))] for i, item in enumerate(order)]
         batches = [collate(samples[i : i + micro]) for i in range(0, size, micro)]
         counts = {key: sum(loss.counts(batch)[key] for batch in batches).float() for key in loss.counts(batches[0])}
@@ -295,7 +295,7 @@ def test_the_loop_is_plain_pytorch_to_the_bit(trained, words):
         assert torch.equal(tensors[f"model/{name}"], expected), name
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_accumulation_changes_nothing(trained):
     """1, 2 or 4 parts: the same losses and gradients, and weights as close as Adam leaves rounding errors."""
     words = ("train.max_steps=4", "train.batch_size=4", "optimizer.clip_norm=100", "optimizer.lr=1e-3")
@@ -312,7 +312,7 @@ def test_accumulation_changes_nothing(trained):
                 assert torch.allclose(tensor, tensors[name], atol=1e-6), name
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_loading_workers_change_nothing(trained):
     """0 and 1 loading processes: the same weights to the bit."""
     words = ("train.max_steps=3", "augment.noise=0.1")
@@ -396,7 +396,7 @@ def test_bfloat16_trains(trained):
     assert all(tensor.dtype == torch.float32 for name, tensor in tensors.items() if name.startswith("model/"))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_starting_from_weights(trained, medvid, tmp_path, refused):
     """--weights FILE: the first loss is that of the given weights."""
     trained("train.max_steps=4", "optimizer.lr=1e-2", name="first")

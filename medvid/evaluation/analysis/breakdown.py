@@ -4,9 +4,9 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from medvid.evaluation.analysis.contrast import Metrics, RunsCase, Scores, gaps_of
+from medvid.evaluation.analysis.contrast import CaseResults, Metrics, Scores, estimate_subgroup_gaps
 from medvid.evaluation.best_threshold import at_best_thresholds
-from medvid.evaluation.findings import FEWEST_PATIENTS, findings, has_findings
+from medvid.evaluation.findings import MIN_PATIENTS, has_findings, list_findings
 from medvid.evaluation.results import Results, Row, Value
 from medvid.evaluation.scorer import list_unseen_classes
 from medvid.evaluation.subgroups import UNKNOWN
@@ -18,12 +18,12 @@ from medvid_core.specs import OutputSpec
 
 ALL = "(all)"
 _SMALL_TEST_SET_WARNING = (
-    f"a test set of fewer than {FEWEST_PATIENTS} patients: its score says little about other patients"
+    f"a test set of fewer than {MIN_PATIENTS} patients: its score says little about other patients"
 )
 
 
 @dataclass(frozen=True, kw_only=True)
-class Part(Row):
+class Subgroup(Row):
     """The results on the cases whose value in the column is `label`. Values with too few patients are omitted.
 
     Attributes:
@@ -47,13 +47,13 @@ class Part(Row):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Breakdown(Results[Part]):
+class Breakdown(Results[Subgroup]):
     """Results by the values of ``column``: first all cases, then the subgroups by rising gap in the headline metric."""
 
     column: str
 
 
-def break_down(
+def analyse_subgroups(
     column: str,
     values: Sequence[str],
     rows: Sequence[CaseRow],
@@ -80,28 +80,32 @@ def break_down(
     scored = [(value, row) for value, row in zip(values, rows, strict=True) if row["scored_frames"]]
     columns = list(dict.fromkeys(name for _, row in scored for name, cell in row.items() if isinstance(cell, float)))
 
-    def list_cases(case_rows: Sequence[CaseRow]) -> list[RunsCase]:
+    def list_cases(case_rows: Sequence[CaseRow]) -> list[CaseResults]:
         scores = [{name: row.get(name, math.nan) for name in columns} for row in case_rows]
         # Each subgroup gets its own best threshold.
         scores = at_best_thresholds(metrics, scores, [row.curves for row in case_rows])
         pairs = zip(case_rows, scores, strict=True)
-        return [RunsCase(row["case_id"], row["group_id"], (case_scores,), (row.scored,)) for row, case_scores in pairs]
+        return [
+            CaseResults(row["case_id"], row["group_id"], (case_scores,), (row.scored,)) for row, case_scores in pairs
+        ]
 
-    def score_subgroup(label: str) -> Part:
+    def score_subgroup(label: str) -> Subgroup:
         inside = [row for value, row in scored if value == label]
         outside = [row for value, row in scored if value != label]
         is_test_set = label in test_sets
-        if _count_patients(inside) < (1 if is_test_set else FEWEST_PATIENTS):
-            return Part(label, {}, cases=inside)
+        if _count_patients(inside) < (1 if is_test_set else MIN_PATIENTS):
+            return Subgroup(label, {}, cases=inside)
         cases = list_cases(inside)
         scores = Scores(cases, metrics, higher_is_better, resamples).estimate_values()
         reliable = _drop_rare_findings(scores, inside, metrics)
         subgroup = _make_subgroup(label, inside, scores if is_test_set else reliable, outputs)
-        if subgroup.patients < FEWEST_PATIENTS:
+        if subgroup.patients < MIN_PATIENTS:
             return replace(subgroup, caution=_SMALL_TEST_SET_WARNING)
-        if not reliable or _count_patients(outside) < FEWEST_PATIENTS:
+        if not reliable or _count_patients(outside) < MIN_PATIENTS:
             return subgroup
-        gaps = _drop_rare_findings(gaps_of(cases, list_cases(outside), metrics, resamples), outside, metrics)
+        gaps = _drop_rare_findings(
+            estimate_subgroup_gaps(cases, list_cases(outside), metrics, resamples), outside, metrics
+        )
         return replace(subgroup, gaps={name: gap for name, gap in gaps.items() if name in reliable})
 
     all_rows = [row for _, row in scored]
@@ -133,14 +137,14 @@ def _measure_gap(gap: Interval | None) -> float:
 
 def _make_subgroup(
     value: str, rows: Sequence[CaseRow], values: Mapping[str, Value], outputs: Sequence[OutputSpec]
-) -> Part:
+) -> Subgroup:
     positive = {
-        f"{output.name}/{finding.name}": int(finding.y.sum()) if finding.enough or value == ALL else None
+        f"{output.name}/{finding.name}": int(finding.y.sum()) if finding.has_enough_patients or value == ALL else None
         for output in filter(has_findings, outputs)
-        for finding in findings(output, [row.scored for row in rows if row.scored])
+        for finding in list_findings(output, [row.scored for row in rows if row.scored])
     }
     unseen = list_unseen_classes(rows, outputs) if values else ()
-    return Part(value, values, cases=rows, unseen=unseen, positive=positive)
+    return Subgroup(value, values, cases=rows, unseen=unseen, positive=positive)
 
 
 def _drop_rare_findings[T](values: Mapping[str, T], rows: Sequence[CaseRow], metrics: Metrics) -> dict[str, T]:
@@ -148,8 +152,8 @@ def _drop_rare_findings[T](values: Mapping[str, T], rows: Sequence[CaseRow], met
     reliable = dict(values)
     for metric in (metric for metric in metrics if isinstance(metric, CaseMetric)):
         for output in filter(has_findings, metric.outputs):
-            output_findings = findings(output, [row.scored for row in rows if row.scored])
-            rare_suffixes = tuple(f"/{finding.name}" for finding in output_findings if not finding.enough)
+            output_findings = list_findings(output, [row.scored for row in rows if row.scored])
+            rare_suffixes = tuple(f"/{finding.name}" for finding in output_findings if not finding.has_enough_patients)
             for name in (name for name in values if f"{name}/".startswith(f"{metric.column(output)}/")):
                 if len(rare_suffixes) == len(output_findings) or name.endswith(rare_suffixes):
                     del reliable[name]

@@ -11,38 +11,38 @@ from typing import Any
 import numpy as np
 import torch
 
-from medvid.evaluation.findings import Finding, findings, has_findings
-from medvid.evaluation.gather import together
+from medvid.evaluation.findings import Finding, has_findings, list_findings
+from medvid.evaluation.gather import stack_predictions
 from medvid.evaluation.scored import Scored
-from medvid.prediction.pooling.bags import are_shares
+from medvid.prediction.pooling.bags import is_distribution
 from medvid.statistics import decisions
-from medvid.statistics.calibration import adaptive_ece, bins_of, brier, ece, ece_by_chance, intercept, slope
+from medvid.statistics.calibration import adaptive_ece, assign_bins, brier, ece, ece_by_chance, intercept, slope
 from medvid.statistics.curves import auroc
-from medvid.statistics.intervals import bootstrap_places, bound_share, find_wilson_ends
+from medvid.statistics.intervals import bootstrap_indices, compute_wilson_interval, fall_back_to_wilson
 from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.metrics import ScoredCase
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_core.models.info import Calibration
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
-Plain = dict[str, Any]
+JsonDict = dict[str, Any]
 
 RESAMPLES = 1000
 MEASURES = (ece, adaptive_ece, brier, intercept, slope, auroc)
 RISK_THRESHOLDS = np.arange(1, 100) / 100
 """The thresholds of a decision curve."""
-NO_FIT = "not calibrated"
+NOT_CALIBRATED = "not calibrated"
 """The ``method`` of an output for which the model holds no calibration."""
 _MAX_UNDEFINED_FRACTION = 0.05
 """A value gets no interval if it is undefined in more than this fraction of the bootstrap resamples."""
 
 
-def assess(scored: Scored) -> list[Plain]:
+def assess_probabilities(scored: Scored) -> list[JsonDict]:
     """Return an entry for every finding of every output that has probabilities for whole cases."""
     cases = [row.scored for row in scored.rows if row["scored_frames"] and row.scored]
     outputs = filter(has_findings, scored.scorer.outputs)
-    output_findings = [(output, finding) for output in outputs for finding in findings(output, cases)]
+    output_findings = [(output, finding) for output in outputs for finding in list_findings(output, cases)]
     if not output_findings:
         return []
     with scored.progress:
@@ -69,11 +69,11 @@ class _ValidationFit:
 
 def _find_validation_fit(scored: Scored, output: OutputSpec, column: int) -> _ValidationFit:
     """Return the fit of a scored probability. A class mapping may have renamed, reordered or merged the model's."""
-    info = describe(scored.model)
+    info = get_model_info(scored.model)
     matching = scored.scorer.matching
     fit = next((fit for fit in info.calibration if fit.output == output.name), None)
     if fit is None:
-        return _ValidationFit(NO_FIT)
+        return _ValidationFit(NOT_CALIBRATED)
 
     def map_classes(values: Floats) -> Floats:
         return matching.convert({output.name: torch.tensor(values)})[output.name].numpy() if matching else values
@@ -84,7 +84,7 @@ def _find_validation_fit(scored: Scored, output: OutputSpec, column: int) -> _Va
     prior = None if label in fit.unfitted else map_classes(np.array(fit.prior))
     if not merged:
         return _ValidationFit(describe_calibration(fit, model_output, source), prior, fit.thresholds.get(label, {}))
-    if are_shares(model_output):
+    if is_distribution(model_output):
         return _ValidationFit(
             f"{describe_calibration(fit, model_output, source)}; merged classes have no threshold from validation",
             prior,
@@ -92,23 +92,28 @@ def _find_validation_fit(scored: Scored, output: OutputSpec, column: int) -> _Va
     return _ValidationFit("not calibrated: it is the largest probability of several merged labels")
 
 
-def _assess_finding(scored: Scored, output: OutputSpec, finding: Finding, cases: Sequence[ScoredCase]) -> Plain:
+def _assess_finding(scored: Scored, output: OutputSpec, finding: Finding, cases: Sequence[ScoredCase]) -> JsonDict:
     counts = {"cases": len(finding.y), "patients": len(set(finding.patients)), "positive": int(finding.y.sum())}
-    entry: Plain = {"output": output.name, "finding": finding.name, **counts, "too_few": not finding.enough}
-    if not finding.enough:
+    entry: JsonDict = {
+        "output": output.name,
+        "finding": finding.name,
+        **counts,
+        "too_few": not finding.has_enough_patients,
+    }
+    if not finding.has_enough_patients:
         return entry
     settings = scored.scorer.settings
     validation_fit = _find_validation_fit(scored, output, finding.column)
     entry["method"] = validation_fit.method
-    entry["operating_points"] = operating_points(finding, validation_fit.thresholds, settings.prevalence)
+    entry["operating_points"] = compute_operating_points(finding, validation_fit.thresholds, settings.prevalence)
     if validation_fit.prior is None:
         return entry | {"uncalibrated": compute_reliability(finding)}
     uncalibrated_cases = [replace(case, predicted=case.uncalibrated) for case in cases]
     entry["uncalibrated"] = compute_reliability(
-        findings(output, uncalibrated_cases, keep_normal_class=True)[finding.column]
+        list_findings(output, uncalibrated_cases, keep_normal_class=True)[finding.column]
     )
     entry["calibrated"] = compute_reliability(finding)
-    class_probabilities = together(cases, output)[0] if are_shares(output) else None
+    class_probabilities = stack_predictions(cases, output)[0] if is_distribution(output) else None
     entry["prevalence"] = _estimate_prevalence(finding, validation_fit.prior, class_probabilities)
     if settings.consecutive:
         entry["decision_curve"] = {
@@ -121,16 +126,16 @@ def _assess_finding(scored: Scored, output: OutputSpec, finding: Finding, cases:
 
 def _bootstrap_measures(
     finding: Finding, measure: Callable[[Floats, Bools], Mapping[str, float]], **denominators: Bools
-) -> Plain:
+) -> JsonDict:
     """Return ``[value, low, high]`` of each measure, bootstrapped over patients.
 
     ``denominators`` gives, for each measure that is a proportion, a mask [N] of the cases that it is computed from.
     """
-    intervals = bootstrap_places(
+    intervals = bootstrap_indices(
         finding.patients, lambda indices: measure(finding.p[indices], finding.y[indices]), RESAMPLES
     )
     for name, is_counted in denominators.items():
-        intervals[name] = bound_share(intervals[name], len(set(finding.patients[is_counted])))
+        intervals[name] = fall_back_to_wilson(intervals[name], len(set(finding.patients[is_counted])))
     estimates = {}
     for name, interval in intervals.items():
         if interval.undefined <= _MAX_UNDEFINED_FRACTION:
@@ -140,14 +145,14 @@ def _bootstrap_measures(
     return estimates
 
 
-def compute_reliability(finding: Finding) -> Plain:
+def compute_reliability(finding: Finding) -> JsonDict:
     """Return the `MEASURES`, and the occupied ``bins`` of a reliability diagram, with Wilson's intervals over cases."""
-    bins = bins_of(finding.p)
+    bins = assign_bins(finding.p)
     occupied_bins = []
     for bin_index in np.unique(bins).tolist():
         p = finding.p[bins == bin_index]
         y = finding.y[bins == bin_index]
-        observed = [float(y.mean()), *find_wilson_ends(float(y.mean()), len(y))]
+        observed = [float(y.mean()), *compute_wilson_interval(float(y.mean()), len(y))]
         occupied_bins.append({"bin": bin_index, "cases": len(p), "predicted": float(p.mean()), "observed": observed})
     measures = _bootstrap_measures(finding, lambda p, y: {measure.__name__: measure(p, y) for measure in MEASURES})
     return measures | {"ece_by_chance": ece_by_chance(finding.p, _group_by_truth(finding)), "bins": occupied_bins}
@@ -166,7 +171,9 @@ def _group_by_truth(finding: Finding) -> Integers | None:
     return patients if mixed_count < mixed_if_independent / 2 else None
 
 
-def operating_points(finding: Finding, thresholds: Mapping[str, float], prevalence: float | None) -> list[Plain]:
+def compute_operating_points(
+    finding: Finding, thresholds: Mapping[str, float], prevalence: float | None
+) -> list[JsonDict]:
     """Return sensitivity, specificity, PPV and NPV at each threshold chosen on the validation cases.
 
     The last entry, without intervals, uses the best threshold for the scored cases themselves (Youden's index).
@@ -174,19 +181,19 @@ def operating_points(finding: Finding, thresholds: Mapping[str, float], prevalen
     assumed_prevalences = {f"@{prevalence:g}": prevalence} if prevalence else {}
 
     def compute_rates(p: Floats, y: Bools, threshold: float) -> dict[str, float]:
-        rates = decisions.rates(p, y, threshold)
+        rates = decisions.compute_sensitivity_specificity(p, y, threshold)
         metrics = dict(zip(("sensitivity", "specificity"), rates, strict=True))
         for suffix, positive_fraction in {"": float(y.mean()), **assumed_prevalences}.items():
             metrics[f"ppv{suffix}"], metrics[f"npv{suffix}"] = decisions.predictive_values(*rates, positive_fraction)
         return metrics
 
-    def evaluate_rule(rule: str, threshold: float) -> Plain:
+    def evaluate_rule(rule: str, threshold: float) -> JsonDict:
         is_positive = finding.p >= threshold
         denominators = {"sensitivity": finding.y, "specificity": ~finding.y, "ppv": is_positive, "npv": ~is_positive}
         values = _bootstrap_measures(finding, lambda p, y: compute_rates(p, y, threshold), **denominators)
         return {"rule": rule, "chosen_on": "validation", "threshold": threshold, "values": values}
 
-    best_threshold = decisions.youden(finding.p, finding.y)
+    best_threshold = decisions.find_youden_threshold(finding.p, finding.y)
     values = {
         name: [value, math.nan, math.nan] for name, value in compute_rates(finding.p, finding.y, best_threshold).items()
     }
@@ -194,7 +201,7 @@ def operating_points(finding: Finding, thresholds: Mapping[str, float], prevalen
     return [*(evaluate_rule(rule, threshold) for rule, threshold in thresholds.items()), best_point]
 
 
-def _estimate_prevalence(finding: Finding, prior: Floats, probabilities: Floats | None) -> Plain:
+def _estimate_prevalence(finding: Finding, prior: Floats, probabilities: Floats | None) -> JsonDict:
     """Estimate the prevalence without the ground truth. ``probabilities`` [N,K] is None for independent labels."""
     column = finding.column
     if probabilities is None:
@@ -202,7 +209,7 @@ def _estimate_prevalence(finding: Finding, prior: Floats, probabilities: Floats 
         prior = np.array([1 - prior[column], prior[column]])
         column = 1
     estimate = decisions.estimate_prevalence(probabilities, prior)
-    shifted_brier = brier(decisions.shifted(probabilities, prior, estimate)[:, column], finding.y)
+    shifted_brier = brier(decisions.shift_prior(probabilities, prior, estimate)[:, column], finding.y)
     return {"assumed": float(prior[column]), "estimated": float(estimate[column]), "brier_if_shifted": shifted_brier}
 
 

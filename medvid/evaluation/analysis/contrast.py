@@ -16,24 +16,24 @@ from typing import Any
 import numpy as np
 
 from medvid.evaluation.analysis.finished import FinishedRun
-from medvid.evaluation.gather import Drawn, together
+from medvid.evaluation.gather import ResampledCases, stack_predictions
 from medvid.evaluation.metric_choice import build_metrics
-from medvid.evaluation.results import Difference, Value, metric_of
+from medvid.evaluation.results import Difference, Value, get_metric_name
 from medvid.statistics.intervals import (
-    SHARES,
+    PROPORTION_METRICS,
     UNDEFINED_HERE,
+    BootstrapDistribution,
     Interval,
-    Resampled,
-    bootstrap_places,
-    bound_share,
-    bounds_of,
-    by_group,
-    cut,
-    defined_values,
-    deviation,
+    bootstrap_indices,
+    clip_interval,
+    drop_nan_values,
+    fall_back_to_wilson,
+    find_value_range,
+    group_by_patient,
     mean_interval,
-    paired,
+    pair_by_patient,
     resample,
+    sample_std,
 )
 from medvid.statistics.permutation import sign_flip_test, swap_test
 from medvid_core.arrays import Floats, Integers
@@ -46,7 +46,7 @@ Metrics = Sequence[Metric | CaseMetric]
 
 
 @dataclass(frozen=True)
-class RunsCase:
+class CaseResults:
     """The results of all runs of one model for a case.
 
     Attributes:
@@ -62,14 +62,14 @@ class RunsCase:
     scored: tuple[ScoredCase | None, ...]
 
 
-def cases_of(runs: Sequence[FinishedRun], metrics: Metrics) -> list[RunsCase]:
+def collect_case_results(runs: Sequence[FinishedRun], metrics: Metrics) -> list[CaseResults]:
     """Return the scored cases with the results of each run of a model, in the order of their ids."""
     metric_names = {metric.name for metric in metrics}
     first_run = runs[0]
-    columns = [name for name in dict.fromkeys(chain(*first_run.rows.values())) if metric_of(name) in metric_names]
+    columns = [name for name in dict.fromkeys(chain(*first_run.rows.values())) if get_metric_name(name) in metric_names]
     has_case_metrics = any(isinstance(metric, CaseMetric) for metric in metrics)
     return [
-        RunsCase(
+        CaseResults(
             case_id=case_id,
             group_id=first_run.rows[case_id]["group_id"],
             rows=tuple({name: run.number(case_id, name) for name in columns} for run in runs),
@@ -82,15 +82,17 @@ def cases_of(runs: Sequence[FinishedRun], metrics: Metrics) -> list[RunsCase]:
 class _MetricStatistic:
     """The statistic that is bootstrapped: every metric over the cases at some indices, averaged over the runs.
 
-    Resampling indices instead of cases lets `Drawn` stack the predictions only once.
+    Resampling indices instead of cases lets `ResampledCases` stack the predictions only once.
     """
 
-    def __init__(self, cases: Sequence[RunsCase], metrics: Metrics) -> None:
+    def __init__(self, cases: Sequence[CaseResults], metrics: Metrics) -> None:
         self.metrics = metrics
         self.has_masks = any(isinstance(metric, Metric) for metric in metrics)
         self.rows = list(zip(*(case.rows for case in cases), strict=True))
         cases_by_run = zip(*(case.scored for case in cases), strict=True)
-        self.predictions = [Drawn(list(filter(None, run))) for run in cases_by_run]  # empty if only masks are predicted
+        self.predictions = [
+            ResampledCases(list(filter(None, run))) for run in cases_by_run
+        ]  # empty if only masks are predicted
 
     def __call__(self, indices: Sequence[int]) -> dict[str, float]:
         """Return the mean over the runs."""
@@ -101,7 +103,7 @@ class _MetricStatistic:
         """Yield every metric of each run."""
         for rows, predictions in zip(self.rows, self.predictions, strict=True):
             sampled_rows = [rows[index] for index in indices] if self.has_masks else []
-            sampled_cases = predictions.draw(indices) if predictions else predictions
+            sampled_cases = predictions.resample(indices) if predictions else predictions
             values: dict[str, float] = {}
             for metric in self.metrics:
                 if isinstance(metric, Metric):
@@ -121,13 +123,13 @@ class Scores:
     """
 
     def __init__(
-        self, cases: Sequence[RunsCase], metrics: Metrics, higher_is_better: Mapping[str, bool], resamples: int
+        self, cases: Sequence[CaseResults], metrics: Metrics, higher_is_better: Mapping[str, bool], resamples: int
     ) -> None:
         self.cases = cases
         self.metrics = metrics
         self.higher_is_better = higher_is_better
         self.resamples = resamples
-        self._resampled: dict[Hashable, dict[str, Resampled]] = {}
+        self._resampled: dict[Hashable, dict[str, BootstrapDistribution]] = {}
         runs = list(_MetricStatistic(cases, metrics).score_runs(range(len(cases))))
         self.of_seeds = {name: tuple(run[name] for run in runs) for name in runs[0]}
         self.case_values = {
@@ -137,7 +139,7 @@ class Scores:
         index_by_id = {case.case_id: index for index, case in enumerate(cases)}
         self.indices_by_patient = {
             patient: [index_by_id[case.case_id] for case in patient_cases]
-            for patient, patient_cases in by_group(cases).items()
+            for patient, patient_cases in group_by_patient(cases).items()
         }
 
     def estimate_values(self) -> dict[str, Value]:
@@ -150,9 +152,10 @@ class Scores:
             intervals[name] = _estimate_mean(self._group_by_patient(values), self._find_bounds(name))
         for metric in _choose_metrics(self.metrics, [name for name in intervals if math.isnan(intervals[name].low)]):
             patients = count_patients(
-                metric, (_list_results(patient_cases, metric) for patient_cases in by_group(self.cases).values())
+                metric,
+                (_list_results(patient_cases, metric) for patient_cases in group_by_patient(self.cases).values()),
             )
-            intervals = {name: bound_share(interval, patients[name]) for name, interval in intervals.items()}
+            intervals = {name: fall_back_to_wilson(interval, patients[name]) for name, interval in intervals.items()}
         return {name: _as_value(intervals[name], of_seeds) for name, of_seeds in self.of_seeds.items()}
 
     def estimate_differences(self, reference: Scores) -> dict[str, Difference]:
@@ -173,7 +176,7 @@ class Scores:
 
     def _resample_differences(self, reference: Scores, metrics: Metrics) -> dict[str, Difference]:
         """Return the differences in metrics that only exist for all cases together."""
-        paired(self.cases, reference.cases)  # raises if the patients of the cases differ
+        pair_by_patient(self.cases, reference.cases)  # raises if the patients of the cases differ
         resampled = self._resample(metrics, self.indices_by_patient)
         # Our order of patients is used for both: with another pseudonym key, the reference would sort them otherwise.
         reference_resampled = reference._resample(metrics, self.indices_by_patient)
@@ -195,7 +198,9 @@ class Scores:
             for name, test in tests.items()
         }
 
-    def _resample(self, metrics: Metrics, indices_by_patient: Mapping[str, Sequence[int]]) -> dict[str, Resampled]:
+    def _resample(
+        self, metrics: Metrics, indices_by_patient: Mapping[str, Sequence[int]]
+    ) -> dict[str, BootstrapDistribution]:
         """Bootstrap over patients. The result is cached, for the model's intervals and for all its differences."""
         if not metrics:
             return {}
@@ -219,16 +224,16 @@ class Scores:
     def _find_bounds(self, name: str) -> tuple[float, float]:
         """Return the lowest and highest possible value of a mean over cases."""
         values = (row[name] for case in self.cases for row in case.rows)
-        return bounds_of(values, self.higher_is_better.get(metric_of(name), True))
+        return find_value_range(values, self.higher_is_better.get(get_metric_name(name), True))
 
 
 def _choose_metrics(metrics: Metrics, names: Iterable[str]) -> Metrics:
     """Return the metrics that give the named values."""
-    wanted = set(map(metric_of, names))
+    wanted = set(map(get_metric_name, names))
     return [metric for metric in metrics if metric.name in wanted]
 
 
-def _list_results(cases: Sequence[RunsCase], metric: Metric | CaseMetric) -> list[Any]:
+def _list_results(cases: Sequence[CaseResults], metric: Metric | CaseMetric) -> list[Any]:
     """Return the inputs of ``metric.summarise`` for some cases, from all runs."""
     return [result for case in cases for result in (case.rows if isinstance(metric, Metric) else case.scored) if result]
 
@@ -241,7 +246,7 @@ def count_patients(metric: Metric | CaseMetric, patients: Iterable[Sequence[Any]
 
     ``patients`` holds the rows or scored cases of each patient.
     """
-    if metric.name not in SHARES:
+    if metric.name not in PROPORTION_METRICS:
         return Counter()
     if isinstance(metric, CaseMetric) and metric.name in _PER_CLASS_PROPORTIONS:
         return Counter(name for cases in patients for name in _list_classes(metric, cases))
@@ -256,7 +261,7 @@ def _list_classes(metric: CaseMetric, cases: Sequence[ScoredCase]) -> Iterator[s
     The mean over classes is not a proportion, so its column is not yielded.
     """
     for output in metric.outputs:
-        predicted, true = together(cases, output, weighted=True)
+        predicted, true = stack_predictions(cases, output, weighted=True)
         classes = task_of(output).decide(predicted) if metric.name == "precision" else true
         if output.task != "multilabel":
             yield from {metric.column(output, output.classes[int(index)]) for index in classes}
@@ -273,20 +278,20 @@ def _as_value(interval: Interval, seeds: tuple[float, ...]) -> Value:
         interval.groups,
         seeds,
         interval.method,
-        deviation(seeds),
+        sample_std(seeds),
         doubts=interval.doubts,
     )
 
 
 def _estimate_mean(values: Mapping[str, Sequence[float]], bounds: tuple[float, float]) -> Interval:
     """Return the mean of patients' values with its interval, clipped to the bounds."""
-    if not defined_values(values):
+    if not drop_nan_values(values):
         return Interval(value=math.nan, groups=len(values), method="", doubts=(UNDEFINED_HERE,))
-    return cut(mean_interval(values), bounds)
+    return clip_interval(mean_interval(values), bounds)
 
 
-def gaps_of(
-    subgroup: Sequence[RunsCase], others: Sequence[RunsCase], metrics: Metrics, resamples: int
+def estimate_subgroup_gaps(
+    subgroup: Sequence[CaseResults], others: Sequence[CaseResults], metrics: Metrics, resamples: int
 ) -> dict[str, Interval]:
     """Return every metric of a subgroup minus that of the other cases, bootstrapped over the patients of both."""
     cases = [*subgroup, *others]
@@ -304,7 +309,7 @@ def gaps_of(
             name: subgroup_values.get(name, math.nan) - other_values.get(name, math.nan) for name in scores.of_seeds
         }
 
-    return bootstrap_places([case.group_id for case in cases], compute_gap, resamples)
+    return bootstrap_indices([case.group_id for case in cases], compute_gap, resamples)
 
 
 def _as_difference(interval: Interval, p_value: float, discordant: int, test_warnings: Sequence[Remark]) -> Difference:
@@ -314,7 +319,7 @@ def _as_difference(interval: Interval, p_value: float, discordant: int, test_war
     )
 
 
-def common_metrics(runs: Sequence[FinishedRun]) -> list[Metric | CaseMetric]:
+def build_common_metrics(runs: Sequence[FinishedRun]) -> list[Metric | CaseMetric]:
     """Return the metrics that all runs were scored with.
 
     Raises:

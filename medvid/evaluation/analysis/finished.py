@@ -16,20 +16,20 @@ import numpy.typing as npt
 from medvid.evaluation.metric_choice import find_directions
 from medvid.formatting import as_float
 from medvid.own.specs import shorten_name
-from medvid.own.stored_fingerprints import OF_TRAINING, have_same_code
+from medvid.own.stored_fingerprints import TRAINING_COMPONENTS, have_same_code
 from medvid.runs.flaws import Flaw, read_flaws
 from medvid.runs.records import IS_SCORING, VALIDATED_WITH, read_validation_metric
-from medvid.settings.defaults import default_settings
+from medvid.settings.defaults import list_default_settings
 from medvid.settings.parsing import read_config_file
 from medvid_core.errors import CheckpointError, DataError
 from medvid_core.io import checkpoint
-from medvid_core.metrics import WEIGHTED, ScoredCase
+from medvid_core.metrics import WEIGHTED_SUFFIX, ScoredCase
 from medvid_core.models.info import ModelInfo
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import Cells, number, numbers, read_last, task_of, without_masks
+from medvid_core.tasks import Cells, list_non_mask_outputs, parse_number, parse_numbers, parse_previous_values, task_of
 
-_LINES_TOGETHER = 5000
+_LINES_PER_CHUNK = 5000
 
 
 @dataclass(frozen=True)
@@ -133,7 +133,7 @@ class FinishedRun:
         """The name of its model, without that of the distribution, and without a checksum."""
         return shorten_name(self.info.name)
 
-    def has_code_of(self, other: FinishedRun, kinds: Sequence[str] = OF_TRAINING) -> bool:
+    def has_code_of(self, other: FinishedRun, kinds: Sequence[str] = TRAINING_COMPONENTS) -> bool:
         """Return whether the code of these kinds of components equals that of another run, as far as is recorded."""
         return have_same_code(self.trainings[0].record, other.trainings[0].record, kinds)
 
@@ -193,13 +193,13 @@ class FinishedRun:
 
     def number(self, case_id: str, column: str) -> float:
         """Return a number of a case's row; NaN where undefined."""
-        return number(self.rows[case_id].get(column, ""))
+        return parse_number(self.rows[case_id].get(column, ""))
 
 
 def read_settings(directory: Path) -> dict[str, Any]:
     """Return a run's ``config.yaml`` by dotted key. Settings that are newer than the run have their plain defaults."""
     stored = read_config_file(directory / StoredRun.CONFIG)
-    return default_settings(stored) | stored
+    return list_default_settings(stored) | stored
 
 
 def read_finished(directory: Path) -> FinishedRun:
@@ -244,7 +244,7 @@ def read_scored(directory: Path, outputs: Sequence[OutputSpec]) -> list[ScoredCa
         DataError: a table is missing or damaged, or lacks a column.
     """
     run = StoredRun(directory)
-    others = without_masks(outputs)
+    others = list_non_mask_outputs(outputs)
     if not others:
         return []
     frame_outputs = [output.name for output in others if task_of(output).belongs_to == "frame"]
@@ -256,7 +256,7 @@ def read_scored(directory: Path, outputs: Sequence[OutputSpec]) -> list[ScoredCa
             if case_id not in rows:
                 continue
             # Long videos are parsed in chunks, so that their text is never in memory at once.
-            while chunk_lines := list(itertools.islice(lines, _LINES_TOGETHER)):
+            while chunk_lines := list(itertools.islice(lines, _LINES_PER_CHUNK)):
                 frame_indices = np.array(list(map(_get_frame_index, chunk_lines)))
                 chunk = _read_case(rows[case_id], chunk_lines, others)
                 chunks.setdefault(case_id, []).append((frame_indices, chunk))
@@ -305,7 +305,7 @@ def _join_chunks(
     frames, cases = zip(*chunks, strict=True)
     order = np.concatenate(frames).argsort(kind="stable")
     first_chunk = chunks[0][1]
-    keys = [key for key in first_chunk.predicted if key.removesuffix(WEIGHTED) in frame_outputs]
+    keys = [key for key in first_chunk.predicted if key.removesuffix(WEIGHTED_SUFFIX) in frame_outputs]
     predicted = {name: np.concatenate([case.predicted[name] for case in cases])[order] for name in keys}
     true = {name: np.concatenate([case.true_frames[name] for case in cases])[order] for name in first_chunk.true_frames}
     times_s = None if first_chunk.times_s is None else np.concatenate([case.times_s for case in cases])[order]
@@ -330,8 +330,8 @@ def _read_case(row: Cells, frames: Sequence[Cells], outputs: Sequence[OutputSpec
         predicted[name], target, frame_targets = task_of(output).read(output, row, frames)
         lines = [row] if frame_targets is None else frames
         if lines and lines[0].get(f"weighted/{name}/{output.classes[0]}"):
-            weighted = [numbers(line, f"weighted/{name}", output.classes) for line in lines]
-            predicted[name + WEIGHTED] = np.reshape(weighted, predicted[name].shape)
+            weighted = [parse_numbers(line, f"weighted/{name}", output.classes) for line in lines]
+            predicted[name + WEIGHTED_SUFFIX] = np.reshape(weighted, predicted[name].shape)
         if not np.isnan(target).all():
             true[name] = target
         if frame_targets is not None and frame_targets.size:
@@ -342,10 +342,12 @@ def _read_case(row: Cells, frames: Sequence[Cells], outputs: Sequence[OutputSpec
         predicted=predicted,
         true=true,
         true_frames=true_frames,
-        fps=number(row.get("fps", "")),
-        times_s=np.array([number(line["time_s"]) for line in frames]) if frames and frames[0].get("time_s") else None,
-        spacing=(number(row.get("mm/row", "")), number(row.get("mm/column", ""))),
-        last={output.name: values for output in outputs if (values := read_last(output, row)) is not None},
+        fps=parse_number(row.get("fps", "")),
+        times_s=np.array([parse_number(line["time_s"]) for line in frames])
+        if frames and frames[0].get("time_s")
+        else None,
+        spacing=(parse_number(row.get("mm/row", "")), parse_number(row.get("mm/column", ""))),
+        last={output.name: values for output in outputs if (values := parse_previous_values(output, row)) is not None},
     )
 
 

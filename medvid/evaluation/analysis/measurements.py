@@ -14,16 +14,16 @@ from scipy import special
 
 from medvid.formatting import as_float
 from medvid.measuring.reasons import BY_CAMUS
-from medvid.statistics.agreement import slope, varies
-from medvid.statistics.intervals import LEVEL, has_width
-from medvid.statistics.permutation import SIGNIFICANT
+from medvid.statistics.agreement import has_variation, slope
+from medvid.statistics.intervals import CONFIDENCE_LEVEL, has_width
+from medvid.statistics.permutation import SIGNIFICANCE_LEVEL
 from medvid_core.arrays import Floats, Integers
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
 MIN_PATIENTS_FOR_SLOPE = 5
 """With fewer patients, a slope gets no confidence interval."""
-FLAT = 0.9
+FLAT_SLOPE = 0.9
 """A slope gets a warning if it is below this, and significantly below 1."""
 _ROUNDING = 1e-6
 _MIN_CASES_FOR_THIRDS = 9
@@ -33,8 +33,8 @@ Distortion = Literal["", "flat", "pulled", "reversed"]
 """What is wrong with a slope that gets a warning.
 
 It is ``reversed`` if it is significantly below 0. Extremes are ``pulled`` if the predictions for the lowest and the
-highest range lie nearer to the true mean, within `FLAT` times the true distance. Any other slope is just ``flat``: with
-a bias, one end may well move away from the mean.
+highest range lie nearer to the true mean, within `FLAT_SLOPE` times the true distance. Any other slope is just
+``flat``: with a bias, one end may well move away from the mean.
 """
 
 
@@ -83,14 +83,14 @@ def is_minor(name: str, from_masks: bool) -> bool:
     return from_masks and (name.endswith(("/edv", "/esv")) or name.startswith(BY_CAMUS))
 
 
-def measurements_of(rows: Sequence[Mapping[str, Any]], outputs: Sequence[OutputSpec]) -> list[Measurement]:
+def analyse_measurements(rows: Sequence[Mapping[str, Any]], outputs: Sequence[OutputSpec]) -> list[Measurement]:
     """Analyse every quantity in the rows of ``cases.csv`` (as text or parsed) whose true values vary."""
     numbers = []
     patients = np.unique([str(row.get("group_id") or row.get("case_id")) for row in rows], return_inverse=True)[1]
     for name, from_masks, *columns in _find_numeric_columns(rows, outputs):
         true, predicted = (np.array([as_float(row.get(column)) for row in rows]) for column in columns)
         is_known = np.isfinite(true) & np.isfinite(predicted)
-        if varies(true[is_known]):
+        if has_variation(true[is_known]):
             numbers.append((name, true[is_known], predicted[is_known], patients[is_known], from_masks))
     num_tests = max(1, sum(not is_minor(name, from_masks) for name, *_, from_masks in numbers))
     return [analyse_measurement(*number, tests=num_tests) for number in numbers]
@@ -121,9 +121,9 @@ def analyse_measurement(
     fitted_slope = slope(predicted, true)
     standard_error = _estimate_standard_error(true, predicted, patients)
     degrees_of_freedom = len(np.unique(patients)) - 1
-    tail = (1 - LEVEL) / 2
+    tail = (1 - CONFIDENCE_LEVEL) / 2
     half_width = standard_error * float(special.stdtrit(degrees_of_freedom, 1 - tail))
-    alpha = min(tail, SIGNIFICANT / tests)  # never laxer than the interval that is shown
+    alpha = min(tail, SIGNIFICANCE_LEVEL / tests)  # never laxer than the interval that is shown
     effective_freedom = min(degrees_of_freedom, _count_effective_patients(true, patients))
     highest_slope = fitted_slope + standard_error * float(special.stdtrit(effective_freedom, 1 - alpha))
 
@@ -159,11 +159,11 @@ def _divide_into_ranges(true: Floats, predicted: Floats) -> tuple[Range, ...]:
 
 
 def _find_distortion(fitted_slope: float, highest_slope: float, mean: float, ranges: Sequence[Range]) -> Distortion:
-    if not (fitted_slope < FLAT and highest_slope < 1):
+    if not (fitted_slope < FLAT_SLOPE and highest_slope < 1):
         return ""
     if highest_slope < -_ROUNDING:
         return "reversed"
-    if ranges and all(abs(end.predicted - mean) < FLAT * abs(end.true - mean) for end in (ranges[0], ranges[-1])):
+    if ranges and all(abs(end.predicted - mean) < FLAT_SLOPE * abs(end.true - mean) for end in (ranges[0], ranges[-1])):
         return "pulled"
     return "flat"
 

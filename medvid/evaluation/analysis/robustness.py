@@ -17,22 +17,22 @@ from typing import Any
 
 import numpy as np
 
-from medvid.evaluation.alarms import set_alarms
-from medvid.evaluation.analysis.estimate import check_estimate
+from medvid.evaluation.alarms import set_alarm_thresholds
+from medvid.evaluation.analysis.quality_estimate import evaluate_quality_estimate
 from medvid.evaluation.analysis.score_loss import is_large_loss
 from medvid.evaluation.analysis.withheld import has_failed
 from medvid.evaluation.scored import Scored
 from medvid.formatting import as_float
-from medvid.prediction.adapting.changes import CHANGES, change_case
-from medvid.prediction.adapting.form import read_form
+from medvid.prediction.adapting.changes import PERTURBATIONS, perturb_case
+from medvid.prediction.adapting.form import get_scanner_form
 from medvid.prediction.adapting.reading import harmonise_all
-from medvid.statistics.jackknife import find_p_of_gain
+from medvid.statistics.jackknife import compute_gain_p_value
 from medvid.system.private import open_private_folder
 from medvid_core.arrays import Integers
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.evaluation.scoring import CaseRow, score_cases
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_core.tasks import task_of
 
 _LONG_CASE_FACTOR = 5
@@ -88,7 +88,7 @@ def _compare_changes(scored: Scored) -> dict[str, Any]:
     dice_metrics = [other for other in others if other.name == "dice"]  # needed to check the quality estimate
     scorer = replace(scored.scorer, metrics=(first, *dice_metrics))
     scored = replace(scored, scorer=scorer)
-    info = describe(scored.model)
+    info = get_model_info(scored.model)
     cases = choose_cases(scored, scorer.settings.changed_cases)
     unchanged_rows = _score_by_id(scored, cases, scorer.clips.cache)
     cases = [case for case in cases if case.case_id in unchanged_rows]
@@ -102,7 +102,7 @@ def _compare_changes(scored: Scored) -> dict[str, Any]:
 
     changes = {}
     all_rows = list[CaseRow]()
-    names = [name for name in CHANGES if name != "mirrored" or not read_form(info).is_sided]
+    names = [name for name in PERTURBATIONS if name != "mirrored" or not get_scanner_form(info).is_sided]
     for name in scored.progress.track(names, "changes"):
         rows = _score_perturbed(scored, harmonise_all(info, cases), name)
         all_rows += rows.values()
@@ -117,7 +117,7 @@ def _compare_changes(scored: Scored) -> dict[str, Any]:
         "unchanged": results[metric],
         "changes": changes,
         "after_preparation": bool(scored.record.get("preprocess")) and scored.prepare_again is None,
-        "quality_estimate": check_estimate(all_rows),
+        "quality_estimate": evaluate_quality_estimate(all_rows),
     }
 
 
@@ -136,7 +136,7 @@ def _compare_rows(
 
     entry = {"changed": summarise(changed), "unchanged": summarise(unchanged)}
     if is_large_loss(entry["unchanged"], entry["changed"], is_higher_better):
-        entry["p_value"] = find_p_of_gain([row["group_id"] for row in changed], measure_drop)
+        entry["p_value"] = compute_gain_p_value([row["group_id"] for row in changed], measure_drop)
     return entry
 
 
@@ -146,7 +146,7 @@ def _score_perturbed(scored: Scored, cases: Sequence[Case], name: str) -> dict[s
         changed = []
         scratch = str(folder)
         for seed, case in enumerate(cases):
-            change = partial(change_case, name=name, seed=seed)
+            change = partial(perturb_case, name=name, seed=seed)
             with suppress(DataError):  # the case counts as unanswered
                 changed.append(scored.prepare_again(case, change, scratch) if scored.prepare_again else change(case))
         return _score_by_id(scored, changed, scratch)
@@ -156,5 +156,5 @@ def _score_by_id(scored: Scored, cases: Sequence[Case], cache: str) -> dict[str,
     """Return the rows of the cases that got a prediction, by case id."""
     scorer = replace(scored.scorer, clips=replace(scored.scorer.clips, cache=cache, frame_cache=None))
     rows = score_cases(scored.model, cases, scorer) if cases else []
-    set_alarms(rows, scored.record.get("alarm_thresholds") or {})
+    set_alarm_thresholds(rows, scored.record.get("alarm_thresholds") or {})
     return {row["case_id"]: row for row in rows if row["scored_frames"] and not has_failed(row, scorer.metrics[0].name)}

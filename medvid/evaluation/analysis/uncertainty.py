@@ -7,10 +7,10 @@ from typing import Any
 
 import numpy as np
 
-from medvid.evaluation.analysis.contrast import RunsCase, Scores
+from medvid.evaluation.analysis.contrast import CaseResults, Scores
 from medvid.evaluation.scored import Scored
 from medvid.formatting import as_float
-from medvid.statistics.intervals import bootstrap_places
+from medvid.statistics.intervals import bootstrap_indices
 from medvid_core.arrays import Integers
 from medvid_core.evaluation.scoring import CaseRow, summarise
 from medvid_core.metrics import CaseMetric, Metric
@@ -18,7 +18,7 @@ from medvid_core.metrics import CaseMetric, Metric
 RESAMPLES = 500
 """Resamples of patients, for metrics that exist only for all cases together."""
 
-OF_CLASSES = ("recall", "auroc", "frame-f1")
+PER_CLASS_METRICS = ("recall", "auroc", "frame-f1")
 """Metrics of how well each class is detected. Reports show them beside the first metric."""
 
 MIN_PATIENTS = 3
@@ -27,12 +27,12 @@ MAX_VALUES = 200_000
 
 
 def estimate_intervals(scored: Scored) -> dict[str, tuple[float, float]]:
-    """Return intervals for the metrics that have a value in each case, for the first one, and for `OF_CLASSES`."""
+    """Return intervals for the metrics that have a value in each case, for the first one, and for `PER_CLASS_METRICS`."""
     rows = [row for row in scored.rows if row["scored_frames"]]
     num_values = sum(prediction.size for row in rows if row.scored for prediction in row.scored.predicted.values())
     if len({row["group_id"] for row in rows}) < MIN_PATIENTS or num_values > MAX_VALUES:
         return {}
-    wanted_names = {next(iter(scored.metrics)), *OF_CLASSES, *(name.split("/")[0] for name in rows[0])}
+    wanted_names = {next(iter(scored.metrics)), *PER_CLASS_METRICS, *(name.split("/")[0] for name in rows[0])}
     metrics = [metric for metric in scored.scorer.metrics if metric.name in wanted_names]
     cases = list_cases(rows, {metric.name for metric in metrics})
     estimates = Scores(cases, metrics, scored.metrics, RESAMPLES).estimate_values()
@@ -49,15 +49,17 @@ def _estimate_mean_of_outputs(rows: Sequence[CaseRow], metric: Metric | CaseMetr
     def score(indices: Integers) -> dict[str, float]:
         return {metric.name: summarise([rows[index] for index in indices], [metric]).get(metric.name, math.nan)}
 
-    interval = bootstrap_places([row["group_id"] for row in rows], score, RESAMPLES)[metric.name]
+    interval = bootstrap_indices([row["group_id"] for row in rows], score, RESAMPLES)[metric.name]
     return interval.low, interval.high
 
 
-def list_cases(rows: Sequence[CaseRow], metrics: Collection[str]) -> list[RunsCase]:
-    """Convert result rows to `RunsCase` objects of a single run, keeping the columns of the named metrics."""
+def list_cases(rows: Sequence[CaseRow], metrics: Collection[str]) -> list[CaseResults]:
+    """Convert result rows to `CaseResults` objects of a single run, keeping the columns of the named metrics."""
     columns = [name for name in dict.fromkeys(name for row in rows for name in row) if name.split("/")[0] in metrics]
     return [
-        RunsCase(row["case_id"], row["group_id"], ({name: as_float(row.get(name)) for name in columns},), (row.scored,))
+        CaseResults(
+            row["case_id"], row["group_id"], ({name: as_float(row.get(name)) for name in columns},), (row.scored,)
+        )
         for row in rows
     ]
 

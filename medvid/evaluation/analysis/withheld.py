@@ -7,13 +7,13 @@ from typing import Any
 
 from medvid.formatting import as_float, counted, metric_name
 from medvid.measuring.reasons import BY_CAMUS, SPECKS, SWAPPED, WITHHELD, Reason
-from medvid_core.errors import few
+from medvid_core.errors import join_truncated
 
 _ORDINARY_REASONS = (Reason.NO_SCALE, Reason.ONE_FRAME)
 """Reasons that are common even in good data. They get no warning and appear only in ``cases.csv``."""
 
 
-def reasons_of(row: Mapping[str, Any]) -> dict[str, str]:
+def read_withheld_reasons(row: Mapping[str, Any]) -> dict[str, str]:
     """Return metric → the reason why its value of a case was withheld, apart from the ordinary reasons."""
     return {
         column.removeprefix(WITHHELD): cell
@@ -24,7 +24,7 @@ def reasons_of(row: Mapping[str, Any]) -> dict[str, str]:
 
 def has_failed(row: Mapping[str, Any], metric: str) -> bool:
     """Whether a case has no value of a metric because the prediction could not be measured."""
-    return metric in reasons_of(row) and _lacks_prediction(row, metric)
+    return metric in read_withheld_reasons(row) and _lacks_prediction(row, metric)
 
 
 def _lacks_prediction(row: Mapping[str, Any], value: str) -> bool:
@@ -38,12 +38,12 @@ def _has_pair(row: Mapping[str, Any], value: str) -> bool:
     return not any(math.isnan(as_float(row.get(f"{value}/{side}"))) for side in ("true", "predicted"))
 
 
-def withheld_warnings(rows: Iterable[Mapping[str, Any]]) -> list[str]:
+def list_withheld_warnings(rows: Iterable[Mapping[str, Any]]) -> list[str]:
     """Return warnings on withheld values, exchanged frames and specks, given the scored rows of ``cases.csv``."""
     cases = list(rows)
     reasons_by_metric: dict[str, Counter[str]] = {}
     for row in cases:
-        for metric, reason in reasons_of(row).items():
+        for metric, reason in read_withheld_reasons(row).items():
             reasons_by_metric.setdefault(metric, Counter())[reason] += 1
     if "ejection-fraction" in reasons_by_metric:  # the same cases would be named twice
         reasons_by_metric.pop(BY_CAMUS, None)
@@ -51,7 +51,7 @@ def withheld_warnings(rows: Iterable[Mapping[str, Any]]) -> list[str]:
     for metric, reasons in reasons_by_metric.items():
         details = "; ".join(f"{reason} ({count})" for reason, count in reasons.most_common())
         values = (metric, f"{metric}/edv")
-        withheld = [row for row in cases if metric in reasons_of(row)]
+        withheld = [row for row in cases if metric in read_withheld_reasons(row)]
         is_model_failure = any(_lacks_prediction(row, value) for row in withheld for value in values)
         has_mean = any(_has_pair(row, value) for row in cases for value in values)
         is_optimistic = has_mean and is_model_failure
@@ -62,14 +62,14 @@ def withheld_warnings(rows: Iterable[Mapping[str, Any]]) -> list[str]:
         )
     if swapped_ids := [str(row.get("case_id", "")) for row in cases if _is_swapped(row)]:
         lines.append(
-            f"In {counted(len(swapped_ids), 'case')} ({few(swapped_ids)}), the annotated ventricle is larger in "
-            "the frame "
+            f"In {counted(len(swapped_ids), 'case')} ({join_truncated(swapped_ids)}), "
+            "the annotated ventricle is larger in the frame "
             "named end systole than in the one named end diastole, so the two were exchanged. Check the data."
         )
     if speckled_ids := [str(row.get("case_id", "")) for row in cases if as_float(row.get(SPECKS)) > 0]:
         lines.append(
-            f"The drawn masks of {counted(len(speckled_ids), 'case')} ({few(speckled_ids)}) have specks of a "
-            f"few stray pixels. These are not counted as lesions; the column {SPECKS} gives their number."
+            f"The drawn masks of {counted(len(speckled_ids), 'case')} ({join_truncated(speckled_ids)}) have "
+            f"specks of a few stray pixels. These are not counted as lesions; the column {SPECKS} gives their number."
         )
     return lines
 

@@ -13,14 +13,14 @@ from torch import Tensor
 
 from medvid.evaluation.mapping.pairs import ClassGroup, OutputMapping
 from medvid.evaluation.mapping.rules import DATA, MODEL
-from medvid.evaluation.mapping.units import Values, conversion, read_unit
+from medvid.evaluation.mapping.units import NumberValues, find_unit_conversion, read_unit
 from medvid.formatting import counted
 from medvid.measuring.names import number_key, term_key
-from medvid.measuring.quantities import spelt
+from medvid.measuring.quantities import normalise_unit
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Case, Source
 from medvid_core.data.readers import image_size, read_masks
-from medvid_core.errors import ConfigError, few
+from medvid_core.errors import ConfigError, join_truncated
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
@@ -50,7 +50,7 @@ class MaskMapping(OutputMapping):
     def map_ground_truth(self, case: Case) -> Mapping[str, Any]:
         """Return masks that are renumbered as they are read."""
         table = {index + 1: label for label, group in enumerate(self.common, 1) for index in group.data}
-        return {"streams": renumbered(case, table)}
+        return {"streams": renumber_masks(case, table)}
 
     def list_extra_metrics(self) -> Sequence[str]:
         """Return the metric with the bias of the volumes, if the left ventricle is outlined differently."""
@@ -59,7 +59,7 @@ class MaskMapping(OutputMapping):
         ]
 
 
-def renumbered(case: Case, table: Mapping[int, int]) -> Mapping[str, Source]:
+def renumber_masks(case: Case, table: Mapping[int, int]) -> Mapping[str, Source]:
     """Return a case's streams with mask labels mapped by ``table``. Labels not in the table become background."""
     if "mask" not in case.streams:
         return case.streams
@@ -74,7 +74,7 @@ def renumbered(case: Case, table: Mapping[int, int]) -> Mapping[str, Source]:
 
 
 def read_renumbered(source: Source, frames: Sequence[int]) -> Array:
-    """Read the masks of `renumbered`, uint8 [T,H,W]; unlabelled pixels stay so. DataError: as `read_masks`."""
+    """Read the masks of `renumber_masks`, uint8 [T,H,W]; unlabelled pixels stay so. DataError: as `read_masks`."""
     masks, video, pairs = source.options
     table = np.zeros(UNLABELLED + 1, np.uint8)
     for old, new in (*pairs, (UNLABELLED, UNLABELLED)):
@@ -145,8 +145,8 @@ class ClassMapping(OutputMapping):
         yield from super().describe_differences()
         if count := sum(self.left_out.values()):
             noun = "video" if task_of(self.model_output).of_cases else "frame"
-            details = few([f"{name}: {number}" for name, number in self.left_out.items() if number], 20)
-            common_names = few([group.name for group in self.common], 20)
+            details = join_truncated([f"{name}: {number}" for name, number in self.left_out.items() if number], 20)
+            common_names = join_truncated([group.name for group in self.common], 20)
             yield (
                 f"{counted(count, noun)} left out ({details}); the result holds among {noun}s with one of "
                 f"{common_names}"
@@ -174,7 +174,7 @@ class GradeMapping(ClassMapping):
             raise ConfigError(f"evaluate.map: only neighbouring grades of {name} can be merged: {' < '.join(grades)}.")
         if unknown_grades := self.list_unmatched(DATA):
             raise ConfigError(
-                f"The model grades {name} as {', '.join(grades)}; the data also have {few(unknown_grades)}. "
+                f"The model grades {name} as {', '.join(grades)}; the data also have {join_truncated(unknown_grades)}. "
                 "Merge grades to the cuts that both have, with rules such as a+b:c, or leave those cases out: "
                 + self.rules.format_with_rule(f"data/{'+'.join(unknown_grades)}:-")
             )
@@ -222,18 +222,20 @@ class NumberMapping(OutputMapping):
         model_name = self.names[MODEL][model_index]
         data_name = self.names[DATA][data_index]
         mean = self.model_output.center[model_index] if self.model_output.center else math.nan
-        model = Values(
+        model = NumberValues(
             MODEL,
             model_name,
-            {"": (mean, spelt(self.rules.find_rule(MODEL, self.model_output, model_name, unit=True).unit))},
+            {"": (mean, normalise_unit(self.rules.find_rule(MODEL, self.model_output, model_name, unit=True).unit))},
         )
-        unit = spelt(self.rules.find_rule(DATA, self._output_by_data_index[data_index], data_name, unit=True).unit)
+        unit = normalise_unit(
+            self.rules.find_rule(DATA, self._output_by_data_index[data_index], data_name, unit=True).unit
+        )
         data_values = {
             case.case_id: (value, unit or read_unit(case, data_name, len(self._output_by_data_index) == 1))
             for case in self.cases
             if not math.isnan(value := self.read_true_values(case)[data_index])
         }
-        return conversion(model, Values(DATA, data_name, data_values), self.rules.format_with_rule)
+        return find_unit_conversion(model, NumberValues(DATA, data_name, data_values), self.rules.format_with_rule)
 
     @property
     def output(self) -> OutputSpec:
@@ -264,7 +266,7 @@ class NumberMapping(OutputMapping):
         yield from self.describe_renamed()
         yield from (line for _, lines in self._conversions for line in lines)
         if names := [*self.list_unmatched(MODEL), *self.list_unmatched(MODEL, dropped=True)]:
-            yield f"{few(names, 20)}: {self.model_only_note}"
+            yield f"{join_truncated(names, 20)}: {self.model_only_note}"
         if any(map(self.is_approximate, self.common)):
             yield "the result is the agreement with the data's method; bland-altman gives bias and limits"
 

@@ -14,20 +14,20 @@ from medvid.evaluation.mapping.kinds import (
     NumberMapping,
     are_comparable,
     get_mapping_class,
-    renumbered,
+    renumber_masks,
 )
 from medvid.evaluation.mapping.pairs import OutputMapping
 from medvid.evaluation.mapping.rules import DATA, DROP, MODEL, Rules, create_rule_error, list_members
-from medvid.evaluation.metric_choice import build_metrics, metric_names
+from medvid.evaluation.metric_choice import build_metrics, resolve_metric_names
 from medvid.formatting import counted
 from medvid.measuring.names import term_key
 from medvid.settings.origins import COMMAND_LINE
 from medvid.settings.resolved import ResolvedConfig
 from medvid_core.data.cases import Case, Index, drop_masks
-from medvid_core.errors import ConfigError, DataError, did_you_mean, few
+from medvid_core.errors import ConfigError, DataError, did_you_mean, join_truncated
 from medvid_core.evaluation.scoring import CaseRow
-from medvid_core.inference.running import INTERVAL
-from medvid_core.metrics import WEIGHTED
+from medvid_core.inference.running import INTERVAL_SUFFIX
+from medvid_core.metrics import WEIGHTED_SUFFIX
 from medvid_core.specs import OutputSpec, PoolingSpec
 from medvid_core.tasks import has_target, task_of
 
@@ -120,7 +120,10 @@ def _check_rules_are_used(rules: Rules, pairs: Sequence[OutputMapping], outputs:
 
 
 def _describe_outputs(outputs: Sequence[OutputSpec]) -> str:
-    return " and ".join(f"{output.name} ({output.task}: {few(output.classes, 20)})" for output in outputs) or "nothing"
+    return (
+        " and ".join(f"{output.name} ({output.task}: {join_truncated(output.classes, 20)})" for output in outputs)
+        or "nothing"
+    )
 
 
 def _create_no_match_error(
@@ -235,11 +238,11 @@ class DatasetMapping:
             except ConfigError:
                 return False
 
-        names = metric_names(composed.config.metrics, self.outputs, self.cases)
+        names = resolve_metric_names(composed.config.metrics, self.outputs, self.cases)
         inapplicable = []
         if composed.origins.get("metrics") != COMMAND_LINE:
             inapplicable = [name for name in names if not is_applicable(name)]
-        applicable = [name for name in names if name not in inapplicable] or metric_names(
+        applicable = [name for name in names if name not in inapplicable] or resolve_metric_names(
             ["auto"], self.outputs, self.cases
         )
         extra_names = [name for pair in self.pairs for name in pair.list_extra_metrics() if is_applicable(name)]
@@ -250,8 +253,8 @@ class DatasetMapping:
         pairs = {pair.model_output.name: pair for pair in self.pairs}
         converted = {}
         for name, value in predicted.items():
-            pair = pairs.get(name) or pairs.get(name.rpartition(":")[0].removesuffix(WEIGHTED))
-            if pair and name.endswith(INTERVAL):
+            pair = pairs.get(name) or pairs.get(name.rpartition(":")[0].removesuffix(WEIGHTED_SUFFIX))
+            if pair and name.endswith(INTERVAL_SUFFIX):
                 converted[name] = value
             elif pair:
                 convert = pair.convert_weights if name.endswith(PoolingSpec.OF_WEIGHTS) else pair.convert
@@ -263,7 +266,7 @@ class DatasetMapping:
         if self._masks is None:
             return case
         table = {number: group.model[0] + 1 for number, group in enumerate(self._masks.common, 1)}
-        return replace(case, streams=renumbered(case, table))
+        return replace(case, streams=renumber_masks(case, table))
 
     def record(self, rows: Sequence[CaseRow] = ()) -> dict[str, Any]:
         """Return the classes by output, the ids of the excluded cases, and the lines to show (key ``said``)."""
@@ -282,7 +285,9 @@ class DatasetMapping:
             if class_lines := [
                 f"{name} in {class_counts[f'{output.name}: {name}']}" for name in task_of(output).classes(output)
             ]:
-                lines.append(f"{output.name}: of {counted(len(scored), 'scored case')}, {few(class_lines, 20)}")
+                lines.append(
+                    f"{output.name}: of {counted(len(scored), 'scored case')}, {join_truncated(class_lines, 20)}"
+                )
         if self._masks is not None:
             pixels = np.array([row.pixels for row in scored])
             for number, group in enumerate(self._masks.common, 1):

@@ -12,9 +12,9 @@ from torch import Tensor
 
 from medvid.evaluation.mapping.rules import DATA, DROP, MODEL, Rule, Rules, list_members
 from medvid.measuring.names import build_key, term_key
-from medvid.measuring.vocabulary import folded
+from medvid.measuring.vocabulary import fold_name
 from medvid_core.data.cases import Case
-from medvid_core.errors import ConfigError, few
+from medvid_core.errors import ConfigError, join_truncated
 from medvid_core.specs import OutputSpec
 
 _APPROXIMATE_ALIASES = {"epicardium", "pah"}
@@ -157,7 +157,7 @@ class OutputMapping:
 
     def is_approximate(self, group: ClassGroup) -> bool:
         """Whether the two sides define a class differently."""
-        model_names, data_names = (set(map(folded, names)) for names in self.get_original_names(group).values())
+        model_names, data_names = (set(map(fold_name, names)) for names in self.get_original_names(group).values())
         return any(rule.is_approximate for rule in group.rules) or bool(
             (model_names ^ data_names) & _APPROXIMATE_ALIASES
         )
@@ -170,16 +170,16 @@ class OutputMapping:
     def describe_differences(self) -> Iterator[str]:
         """Yield a line for each way in which this differs from a plain comparison."""
         if len(self.common) < len(self.groups):
-            yield f"scored on {few([group.name for group in self.common], 20)} only"
+            yield f"scored on {join_truncated([group.name for group in self.common], 20)} only"
             if numbered := [group.name for group in self.common if re.fullmatch(r"(class)?\d+", group.name)]:
-                yield f"{few(numbered)}: matched by number alone; check that both sides mean the same"
+                yield f"{join_truncated(numbered)}: matched by number alone; check that both sides mean the same"
         yield from self.describe_renamed()
         if (data_order := [group.data[0] for group in self.common]) != sorted(data_order):
             yield "the data's classes are in another order; they are matched by name"
         for side, note in ((MODEL, self.model_only_note), (DATA, self.data_only_note)):
             for dropped, reason in ((False, f"only in the {side}"), (True, f"dropped from the {side}")):
                 if names := self.list_unmatched(side, dropped):
-                    yield f"{few(names, 20)} ({reason}): {note}"
+                    yield f"{join_truncated(names, 20)} ({reason}): {note}"
 
     def describe_renamed(self) -> Iterator[str]:
         """Yield a line for each class that was renamed, merged or marked."""

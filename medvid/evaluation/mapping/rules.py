@@ -9,8 +9,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from medvid.measuring.names import term_key
-from medvid.settings.parsing import quoted_setting
-from medvid_core.errors import ConfigError, did_you_mean, few
+from medvid.settings.parsing import quote_setting
+from medvid_core.errors import ConfigError, did_you_mean, join_truncated
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
@@ -68,7 +68,7 @@ class Rules:
 
     def format_with_rule(self, text: str) -> str:
         """Return the ``evaluate.map`` setting with these rules and one more, for advice in error messages."""
-        return quoted_setting("evaluate.map", [*(rule.text for rule in self.all), text])
+        return quote_setting("evaluate.map", [*(rule.text for rule in self.all), text])
 
 
 def create_rule_error(text: str, reason: str) -> ConfigError:
@@ -104,7 +104,7 @@ def _parse(text: str, sides: Mapping[str, Sequence[OutputSpec]]) -> Rule:
             text, "write a:b to rename, a+b:c to merge, a:- to drop, or ~a for what is defined differently."
         )
     if "+" in right.rstrip("+") and not _find_occurrences(right, all_outputs):
-        merged = quoted_setting("evaluate.map", [f"{right}:{left}"])
+        merged = quote_setting("evaluate.map", [f"{right}:{left}"])
         raise create_rule_error(text, f"one class cannot become two. Merge the two instead: {merged}")
     return Rule(text, _parse_sources(left, scope, text), right, is_approximate)
 
@@ -123,7 +123,8 @@ def _parse_sources(left: str, scope: Sequence[tuple[str, OutputSpec]], text: str
             )
             name = tokens[0].strip()
             raise create_rule_error(
-                text, f"{name!r} is unknown.{did_you_mean(name, known_names)} Known here: {few(known_names, 40)}."
+                text,
+                f"{name!r} is unknown.{did_you_mean(name, known_names)} Known here: {join_truncated(known_names, 40)}.",
             )
         sources |= occurrences
         tokens = tokens[count:]

@@ -11,12 +11,26 @@ from dataclasses import dataclass
 import numpy as np
 
 from medvid.formatting import counted
-from medvid.measuring.quantities import LENGTH, SHARE, VOLUME, quantity, spelt, split_unit
+from medvid.measuring.quantities import (
+    LENGTH_UNITS,
+    RATIO_UNITS,
+    VOLUME_UNITS,
+    find_quantity,
+    normalise_unit,
+    split_unit,
+)
 from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError
 
 _UNIT_FAMILIES = (
-    *(LENGTH, VOLUME, SHARE, {"mm2": 0.01, "cm2": 1.0}, {"cm/s": 1.0, "m/s": 100.0}, {"ms": 1.0, "s": 1000.0}),
+    *(
+        LENGTH_UNITS,
+        VOLUME_UNITS,
+        RATIO_UNITS,
+        {"mm2": 0.01, "cm2": 1.0},
+        {"cm/s": 1.0, "m/s": 100.0},
+        {"ms": 1.0, "s": 1000.0},
+    ),
     *({"g": 1.0, "kg": 1000.0}, {"mmhg": 1.0, "kpa": 7.50062}),
 )
 """Families of units that convert into one another, each with its relative size."""
@@ -26,15 +40,15 @@ _OUTLIER_FRACTION = 0.05
 
 def read_unit(case: Case, name: str, is_only_number: bool) -> str:
     """Return a number's unit from the column ``<name>_unit`` or, for the data's only number, ``unit``; or nothing."""
-    general_unit = spelt(case.metadata.get("unit", ""))
+    general_unit = normalise_unit(case.metadata.get("unit", ""))
     is_usable = is_only_number and any(
         general_unit in sizes for sizes in _UNIT_FAMILIES
     )  # "unit" may mean a hospital ward
-    return spelt(case.metadata.get(f"{name}_unit".lower(), "")) or (general_unit if is_usable else "")
+    return normalise_unit(case.metadata.get(f"{name}_unit".lower(), "")) or (general_unit if is_usable else "")
 
 
 @dataclass(frozen=True)
-class Values:
+class NumberValues:
     """The values of one numeric target, in the model or in the data.
 
     Attributes:
@@ -65,7 +79,7 @@ class Values:
 
 def _find_plausible_units(names: Sequence[str], values: np.ndarray) -> list[str]:
     """Return the units in which all values are plausible; if there is none, those in which many are."""
-    known_quantity = next((match for name in names if (match := quantity(split_unit(name)[0]))), None)
+    known_quantity = next((match for name in names if (match := find_quantity(split_unit(name)[0]))), None)
     if known_quantity is None or not len(values):
         return []
     sizes = known_quantity.sizes
@@ -78,15 +92,17 @@ def _find_plausible_units(names: Sequence[str], values: np.ndarray) -> list[str]
     return [unit for unit, fraction in plausible_fractions.items() if fraction > _OUTLIER_FRACTION]
 
 
-def unit_by_range(name: str, value: float) -> tuple[str, float]:
+def infer_unit_from_range(name: str, value: float) -> tuple[str, float]:
     """Return the only unit in which a well-known number is plausible, and its size in cm, ml or %; else ``"", 1``."""
     candidate_units = _find_plausible_units([name], np.array([value]))
     if len(candidate_units) != 1:
         return "", 1.0
-    return candidate_units[0], (LENGTH | VOLUME | SHARE)[candidate_units[0]]
+    return candidate_units[0], (LENGTH_UNITS | VOLUME_UNITS | RATIO_UNITS)[candidate_units[0]]
 
 
-def conversion(model: Values, data: Values, advise: Callable[[str], str]) -> tuple[dict[str, float], list[str]]:
+def find_unit_conversion(
+    model: NumberValues, data: NumberValues, advise: Callable[[str], str]
+) -> tuple[dict[str, float], list[str]]:
     """Return the factors (other than 1) that convert the data to the model's unit, by case id, and notes for the user.
 
     Args:
@@ -133,7 +149,7 @@ def conversion(model: Values, data: Values, advise: Callable[[str], str]) -> tup
     ]
 
 
-def _describe_unit_assumptions(model: Values, data: Values, unit: str) -> list[str]:
+def _describe_unit_assumptions(model: NumberValues, data: NumberValues, unit: str) -> list[str]:
     """Return a note that nothing is converted, if only one side has a unit or the means differ more than fivefold."""
     ((mean, _),) = model.known.values()
     values = [value for value, _ in data.known.values()]

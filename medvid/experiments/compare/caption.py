@@ -3,8 +3,8 @@
 from collections.abc import Iterable, Iterator
 
 from medvid.evaluation.analysis.finished import FinishedRun
-from medvid.experiments.compare.compare import Comparison, Entry
-from medvid.experiments.showing import merge_row_notes
+from medvid.experiments.compare.compare import Comparison, ComparisonRow
+from medvid.experiments.presentation import merge_row_notes
 from medvid.formatting import counted, joined
 from medvid.reports.result_tables import describe_cases
 
@@ -55,7 +55,7 @@ def list_caption_sentences(comparison: Comparison) -> Iterator[str]:
         yield f"Operations and speed are those of a whole video ({machine})."
 
 
-def format_paper_label(entry: Entry) -> str:
+def format_paper_label(entry: ComparisonRow) -> str:
     """Return the label of a row, with a suffix if its training deviates from the published method."""
     if _is_short_run(entry.trained):
         return f"{entry.label} (short run)"

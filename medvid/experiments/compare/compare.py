@@ -12,14 +12,22 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from medvid.cohort.folds import Folds
-from medvid.evaluation.alarms import own_alarms
-from medvid.evaluation.analysis.contrast import Metrics, Scores, cases_of, common_metrics
+from medvid.evaluation.alarms import describe_in_sample_thresholds
+from medvid.evaluation.analysis.contrast import Metrics, Scores, build_common_metrics, collect_case_results
 from medvid.evaluation.analysis.finished import FinishedRun, describe_flaws
-from medvid.evaluation.analysis.withheld import withheld_warnings
-from medvid.evaluation.results import OF_THE_MODEL, Difference, Results, Row, is_better, read_baselines, read_results
+from medvid.evaluation.analysis.withheld import list_withheld_warnings
+from medvid.evaluation.results import (
+    MODEL_DEPENDENT_BASELINES,
+    Difference,
+    Results,
+    Row,
+    is_better,
+    read_baselines,
+    read_results,
+)
 from medvid.experiments.compare.cost import Cost
 from medvid.experiments.compare.differing import find_differing_settings
-from medvid.experiments.showing import merge_row_notes
+from medvid.experiments.presentation import merge_row_notes
 from medvid.formatting import counted, metric_name, number
 from medvid.runs.flaws import Flaw
 from medvid.runs.records import read_omitted
@@ -45,7 +53,7 @@ class UnbeatenBaseline:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Entry(Row):
+class ComparisonRow(Row):
     """A row of a comparison: a model, with one run for each seed.
 
     Attributes:
@@ -70,7 +78,7 @@ class Entry(Row):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Comparison(Results[Entry]):
+class Comparison(Results[ComparisonRow]):
     """The results of several models on the same cases, beside the baselines that ignore the video.
 
     Attributes:
@@ -99,7 +107,7 @@ class Comparison(Results[Entry]):
 def compare(
     groups: Mapping[str, Sequence[FinishedRun]],
     resamples: int = RESAMPLES,
-    say: Callable[[str], None] = lambda line: None,
+    log: Callable[[str], None] = lambda line: None,
     original_runs: Mapping[str, Sequence[FinishedRun]] | None = None,
 ) -> Comparison:
     """Compute the metrics of each row with confidence intervals, and test each row against the first.
@@ -112,17 +120,20 @@ def compare(
     """
     original_runs = original_runs or groups
     runs = [run for group in groups.values() for run in group]
-    metrics = common_metrics(runs)
+    metrics = build_common_metrics(runs)
     directions = {metric.name: runs[0].metrics[metric.name] for metric in metrics}
-    scores = {name: Scores(cases_of(group, metrics), metrics, directions, resamples) for name, group in groups.items()}
+    scores = {
+        name: Scores(collect_case_results(group, metrics), metrics, directions, resamples)
+        for name, group in groups.items()
+    }
     unbeaten_baselines = {name: _find_unbeaten_baseline(group) for name, group in original_runs.items()}
     reference = next(iter(groups))
-    say("resampling the test cases")
+    log("resampling the test cases")
     differences = _correct_p_values(
         {name: scores[name].estimate_differences(scores[reference]) for name in groups if name != reference}
     )
     entries = [
-        Entry(
+        ComparisonRow(
             label=f"{name} (no result)" if unbeaten_baselines[name] else name,
             values=scores[name].estimate_values(),
             differences=differences.get(name, {}),
@@ -136,7 +147,9 @@ def compare(
     ]
     comparison = Comparison(
         rows=entries,
-        baselines={name: row for name, row in read_baselines(runs[0].record).items() if name not in OF_THE_MODEL},
+        baselines={
+            name: row for name, row in read_baselines(runs[0].record).items() if name not in MODEL_DEPENDENT_BASELINES
+        },
         metrics=directions,
         outputs=runs[0].info.outputs,
         cases=len(runs[0].rows),
@@ -169,7 +182,7 @@ def _find_unbeaten_baseline(group: Sequence[FinishedRun]) -> UnbeatenBaseline | 
         return None
     result = statistics.fmean(results)
     for kind, baseline in first_results.baselines.items():
-        is_trivial = kind not in OF_THE_MODEL or (kind == "untrained" and group[0].trainings[0].steps)
+        is_trivial = kind not in MODEL_DEPENDENT_BASELINES or (kind == "untrained" and group[0].trainings[0].steps)
         value = baseline[name].value
         if (
             is_trivial
@@ -195,18 +208,20 @@ def _list_warnings(comparison: Comparison, metrics: Metrics) -> Iterator[str]:
     )
 
 
-def _list_row_warnings(comparison: Comparison, entry: Entry, metrics: Metrics, split: str) -> Iterator[str]:
+def _list_row_warnings(comparison: Comparison, entry: ComparisonRow, metrics: Metrics, split: str) -> Iterator[str]:
     """Yield the warnings about one row: no clear lead over a baseline, alarm thresholds, and withheld values."""
     if unbeaten := entry.defeat:
         baseline_text = f"{unbeaten.baseline} ({metric_name(unbeaten.metric)} {number(unbeaten.baseline_value)})"
         yield f"no result: the {baseline_text} is at least as good in the run's own test"
-    elif (baseline := comparison.strongest_baseline) and (warning := comparison.doubt_lead(entry, baseline)):
+    elif (baseline := comparison.strongest_baseline) and (warning := comparison.describe_weak_lead(entry, baseline)):
         yield f"{warning} the {baseline.label} ({number(baseline[comparison.headline].value)})"
     for run in entry.runs:
         for fold in run.trainings:
-            if remark := own_alarms(metrics, run.info.outputs, fold.record.get("alarm_thresholds") or {}, split):
+            if remark := describe_in_sample_thresholds(
+                metrics, run.info.outputs, fold.record.get("alarm_thresholds") or {}, split
+            ):
                 yield remark
-        yield from withheld_warnings(run.rows.values())
+        yield from list_withheld_warnings(run.rows.values())
 
 
 def _describe_folds(comparison: Comparison, original_runs: Mapping[str, Sequence[FinishedRun]]) -> Iterator[str]:

@@ -21,7 +21,7 @@ from torch import nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 
 from medvid.cohort.preparation import plan_clip_steps, plan_preparation
-from medvid.evaluation.pointing import pointing_of
+from medvid.evaluation.prompting import load_prompt_module
 from medvid.experiments.compare.energy import Energy, measure_energy
 from medvid.experiments.compare.operations import Operations, count_operations
 from medvid.experiments.compare.whole_video import VideoBenchmark, load_first_test_case
@@ -30,10 +30,10 @@ from medvid.prediction.predictor import Predictor
 from medvid.system.devices import create_accelerator
 from medvid.system.environment import describe_device
 from medvid.system.gpu_errors import is_out_of_memory
-from medvid.system.memory import peak_bytes
+from medvid.system.memory import measure_peak_bytes
 from medvid.system.progress import Progress
-from medvid.system.reuse import indexed_once
-from medvid.system.workers import Share
+from medvid.system.reuse import cache_indexing
+from medvid.system.workers import HostResources
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import Batch, Sample, drop_masks
 from medvid_core.data.loader import ClipPlan
@@ -175,7 +175,7 @@ class Cost:
         return self.load_average is not None and self.load_average > _MAX_IDLE_LOAD
 
 
-@indexed_once()
+@cache_indexing()
 def measure_cost(directory: Path, device: torch.device, settings: CostSettings, load_average: float | None) -> Cost:
     """Measure the inference cost of a finished run's model on the run's data set.
 
@@ -271,7 +271,7 @@ def load_first_test_clip(directory: Path, accelerator: Accelerator | None = None
         case = prepared.cases[case.case_id]
     clips = ClipPlan(clip, spec, steps, find_crop=find_crop)
     sample = clips.read(case, *clips.window(case), masks=False)
-    if pointing := pointing_of(resolved.model, evaluate):
+    if pointing := load_prompt_module(resolved.model, evaluate):
         annotated: Any = pointing.annotated(case, evaluate.prompt)
         # Every prompt is placed on the first frame, since its frame does not affect the cost.
         prompts = () if annotated is None else annotated.prompts
@@ -355,7 +355,7 @@ def _get_free_mib(device: torch.device) -> float:
     """Return the free memory of a GPU, or the host memory available to this process, in MiB."""
     if device.type == "cuda":
         return torch.cuda.mem_get_info(device)[0] / MIB
-    return Share.here().memory / MIB
+    return HostResources.detect().memory / MIB
 
 
 def measure_memory_mib(model: nn.Module, work: Callable[[], object], device: torch.device) -> float:
@@ -367,6 +367,6 @@ def measure_memory_mib(model: nn.Module, work: Callable[[], object], device: tor
     # Weak references: a network that the work loads and frees again is already counted among its allocations.
     modules = weakref.WeakSet([model])
     with register_module_forward_pre_hook(lambda module, inputs: modules.add(module)):
-        allocated_bytes = peak_bytes(work, device)
+        allocated_bytes = measure_peak_bytes(work, device)
     weights = {tensor for module in modules for tensor in (*module.parameters(), *module.buffers())}
     return (sum(tensor.nbytes for tensor in weights) + allocated_bytes) / MIB

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.experiments.compare.grouping import NON_RECIPE_KEYS, hide_folders
 from medvid.formatting import UNDEFINED, joined
-from medvid.own.specs import is_own
+from medvid.own.specs import is_custom_name
 from medvid.reports.render.tables import Table
 from medvid.settings.parsing import format_value
 
@@ -25,7 +25,7 @@ def find_differing_settings(groups: Mapping[str, Sequence[FinishedRun]]) -> dict
         same_name_runs = [other for other in runs if other.model_name == run.model_name]
         if number := _find_code_version(run, same_name_runs, "network"):
             settings["model"] = f"{run.model_name} (code {number})"
-        elif not is_own(run.info.name) and len({other.info.name for other in same_name_runs}) > 1:
+        elif not is_custom_name(run.info.name) and len({other.info.name for other in same_name_runs}) > 1:
             settings["model"] = run.info.name
         loss = run.settings.get("loss.name")
         if number := _find_code_version(

@@ -8,22 +8,22 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from medvid.evaluation.analysis.contrast import common_metrics
+from medvid.evaluation.analysis.contrast import build_common_metrics
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.evaluator import prepare_scoring
 from medvid.evaluation.plan import plan_evaluation
-from medvid.experiments.compare.compare import Comparison, Entry
-from medvid.experiments.compare.elsewhere import ExternalTestData
+from medvid.experiments.compare.compare import Comparison, ComparisonRow
+from medvid.experiments.compare.external_test import ExternalTestData
 from medvid.formatting import metric_name, number
-from medvid.prediction.colours import foreground, palette
+from medvid.prediction.colours import name_foreground_classes, palette
 from medvid.prediction.drawing import Bytes
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.prompts import Prompts
 from medvid.reports.overlay import draw_still, iterate_shown_frames
 from medvid.reports.render.plots import escape_legend_label, open_paper_figure, wrap
 from medvid.settings.evaluation import VALIDATION_KEYS
-from medvid.settings.parsing import as_word
-from medvid.system.reuse import indexed_once
+from medvid.settings.parsing import format_override
+from medvid.system.reuse import cache_indexing
 from medvid_core.data.cases import UNLABELLED, Case
 from medvid_core.data.readers import image_size, read_case_masks
 from medvid_core.errors import DataError
@@ -72,7 +72,7 @@ def draw_examples(
     renderer = _OverlayRenderer(device, external_data)
     # The first row that is rendered chooses the frame, which must not be one that serves as a prompt.
     prompted_first = sorted(comparison.rows, key=lambda entry: entry.runs[0].settings["evaluate.prompt"] == "none")
-    with indexed_once():
+    with cache_indexing():
         overlays = {entry.name: renderer.render_row(entry, list(roles)) for entry in prompted_first}
 
     headings = ["Frame", "Truth", *(entry.label for entry in comparison.rows)]
@@ -80,7 +80,7 @@ def draw_examples(
     headings = [wrap(heading, column_width) for heading in headings]
     frames = [renderer.originals[case_id][0] for case_id in roles]
     aspect_ratios = [min(_MAX_ASPECT_RATIO, frame.shape[0] / frame.shape[1]) for frame in frames]
-    classes = foreground(renderer.classes)
+    classes = name_foreground_classes(renderer.classes)
     legend_columns = max(1, 90 // (max(map(len, classes.values())) + 8))  # 90 characters a line, 8 for a colour patch
     header_height = 0.18 * max(len(heading.splitlines()) for heading in headings)
     band_heights = [column_width * ratio + 0.5 for ratio in aspect_ratios]  # one band per case, with room for its text
@@ -111,11 +111,11 @@ def draw_examples(
         legend.legend(handles=patches, loc="center", ncols=legend_columns, borderpad=0)
 
 
-def _subtract_cases(comparison: Comparison, entry: Entry) -> tuple[str, dict[str, float]]:
+def _subtract_cases(comparison: Comparison, entry: ComparisonRow) -> tuple[str, dict[str, float]]:
     """Return the first segmentation metric that is defined per case, and each case's difference from the reference."""
     run = entry.runs[0]
     reference_run = comparison.rows[0].runs[0]
-    mask_metrics = {metric.name for metric in common_metrics([run, reference_run]) if isinstance(metric, Metric)}
+    mask_metrics = {metric.name for metric in build_common_metrics([run, reference_run]) if isinstance(metric, Metric)}
     for name in (name for name in comparison.main if name in mask_metrics):
         differences = {case_id: run.number(case_id, name) - reference_run.number(case_id, name) for case_id in run.rows}
         if finite_differences := {case_id: value for case_id, value in differences.items() if math.isfinite(value)}:
@@ -139,7 +139,7 @@ class _OverlayRenderer:
         self.frames: dict[str, int] = {}
         self.originals: dict[str, tuple[Bytes, Bytes]] = {}
 
-    def render_row(self, entry: Entry, case_ids: Sequence[str]) -> dict[str, Bytes]:
+    def render_row(self, entry: ComparisonRow, case_ids: Sequence[str]) -> dict[str, Bytes]:
         """Return the overlay of each case, from the run that tested it."""
         by_run: dict[Path, list[str]] = {}
         for case_id in case_ids:
@@ -161,7 +161,9 @@ class _OverlayRenderer:
             plan = plan_evaluation(predictor.stored, self.external_data.location, None, self.external_data.settings, ())
         else:
             is_rescored = scored_run.trainings[0].evaluation is not None
-            settings = [as_word(key, scored_run.settings[key]) for key in VALIDATION_KEYS] if is_rescored else []
+            settings = (
+                [format_override(key, scored_run.settings[key]) for key in VALIDATION_KEYS] if is_rescored else []
+            )
             plan = plan_evaluation(predictor.stored, None, str(scored_run.record.get("split")), settings, ())
         plan = replace(plan, cases=[case for case in plan.cases if case.case_id in case_ids])
         scorer, cases, _ = prepare_scoring(plan, predictor)

@@ -8,8 +8,8 @@ import torch
 
 from medvid.experiments.compare.compare import Comparison, compare
 from medvid.experiments.compare.cost import CostSettings, measure_cost
-from medvid.experiments.compare.cross_validating import check_same_design, cross_validate_rows
-from medvid.experiments.compare.elsewhere import FOLDER, ExternalTestData, read_evaluations
+from medvid.experiments.compare.cross_validation import check_same_design, cross_validate_rows
+from medvid.experiments.compare.external_test import FOLDER, ExternalTestData, read_evaluations
 from medvid.experiments.compare.figures import write_figures
 from medvid.experiments.compare.grouping import check_metrics_unchanged, read_groups
 from medvid.experiments.compare.page import log_comparison, write_comparison
@@ -18,14 +18,20 @@ from medvid.experiments.compare.rows import find_table, list_contenders, parse_r
 from medvid.experiments.compare.untrained import compare_untrained
 from medvid.experiments.cv.options import CvOptions
 from medvid.experiments.cv.tracking import track_result
-from medvid.experiments.showing import merge_row_notes
-from medvid.experiments.train_many import check_folders, check_resamples, compose_first, runs_of, train_rows
+from medvid.experiments.presentation import merge_row_notes
+from medvid.experiments.train_many import (
+    check_folders,
+    check_resamples,
+    get_row_folder,
+    resolve_first_config,
+    train_rows,
+)
 from medvid.runs.experiment import group_runs
 from medvid.settings.evaluation import SCORING_KEYS
 from medvid.settings.parsing import parse_overrides
 from medvid.statistics.intervals import RESAMPLES
 from medvid.system.devices import create_accelerator
-from medvid.system.folder import reserved
+from medvid.system.folder import reserve_folder
 from medvid.system.progress import Progress
 from medvid.training.request import TrainingRequest
 from medvid_core.errors import ConfigError, MedvidError
@@ -81,8 +87,8 @@ def train_and_compare(request: TrainingRequest, options: CompareOptions, out: Pa
         raise ConfigError(
             "This table only measures costs. Run it in one process, without --folds, --test-data or --no-cost."
         )
-    row_names = {runs_of(out, row.name): row.name for row in table.rows}
-    with reserved(accelerator, out) as folder, group_runs(folder, row_names):
+    row_names = {get_row_folder(out, row.name): row.name for row in table.rows}
+    with reserve_folder(accelerator, out) as folder, group_runs(folder, row_names):
         check_folders(folder, [row.name for row in table.rows])
         if table.costs_only:
             rows = list_contenders(table, models, request.settings)
@@ -93,7 +99,7 @@ def train_and_compare(request: TrainingRequest, options: CompareOptions, out: Pa
         if options.models:
             check_same_design(folder, options.folds)
             rows = plan_contenders(table, models, request, folder, options.folds or 0)
-            trackers = compose_first(rows, request.data).config.train.trackers
+            trackers = resolve_first_config(rows, request.data).config.train.trackers
             check_model = external_data.check_before_training if external_data else lambda info, resolved: None
             if options.folds:
                 cv_options = CvOptions(folds=options.folds, resamples=options.resamples)
@@ -118,7 +124,7 @@ def train_and_compare(request: TrainingRequest, options: CompareOptions, out: Pa
                 )
                 _write_report(external_comparison, folder / FOLDER, accelerator.device, progress, external_data)
             for entry in comparison.rows:
-                track_result(trackers, runs_of(folder, entry.name), entry, entry.runs)
+                track_result(trackers, get_row_folder(folder, entry.name), entry, entry.runs)
     return folder
 
 

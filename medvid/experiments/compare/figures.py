@@ -11,20 +11,20 @@ import torch
 
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.results import Difference
-from medvid.experiments.compare.compare import Comparison, Entry
-from medvid.experiments.compare.elsewhere import ExternalTestData
+from medvid.experiments.compare.compare import Comparison, ComparisonRow
 from medvid.experiments.compare.examples import draw_examples
-from medvid.formatting import in_brackets, metric_name
+from medvid.experiments.compare.external_test import ExternalTestData
+from medvid.formatting import format_with_interval, metric_name
 from medvid.reports.render.draw import data_uri
 from medvid.reports.render.plots import ACCENT, INK, Axes, collect_plots, open_paper_figure, wrap
 from medvid.reports.result_tables import describe_cases
-from medvid.statistics.intervals import defined_values
-from medvid.system.file_names import safe_names
+from medvid.statistics.intervals import drop_nan_values
+from medvid.system.file_names import make_safe_names
 from medvid_core.arrays import Floats
 from medvid_core.errors import DataError
 from medvid_core.metrics import mean
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import masks_of, task_of, without_masks
+from medvid_core.tasks import find_mask_output, list_non_mask_outputs, task_of
 
 _THREE_COLUMN_SCALE = 0.82
 """Three plots side by side are scaled by this factor, so that their text stays legible at the width of a page."""
@@ -74,10 +74,10 @@ def write_figures(
 
     out.mkdir(parents=True, exist_ok=True)
     figures = [write("differences", "Each patient's difference", partial(_draw_differences, comparison))]
-    if masks_of(comparison.outputs):
+    if find_mask_output(comparison.outputs):
         figures.append(write("cases", "Cases side by side", partial(draw_examples, comparison, device, external_data)))
-    outputs = without_masks(comparison.outputs)
-    for name, output in zip(safe_names([output.name for output in outputs]), outputs, strict=True):
+    outputs = list_non_mask_outputs(comparison.outputs)
+    for name, output in zip(make_safe_names([output.name for output in outputs]), outputs, strict=True):
         draw = partial(_draw_predictions, comparison, output)
         figures.append(write(f"predictions-{name}", f"Predictions of {output.name}", draw))
     return figures
@@ -88,7 +88,7 @@ def _find_fitted_output(comparison: Comparison) -> OutputSpec | None:
 
     Alarm scores are not comparable, because each model has its own scale for them.
     """
-    outputs = without_masks(comparison.outputs)
+    outputs = list_non_mask_outputs(comparison.outputs)
     return outputs[0] if outputs and not task_of(outputs[0]).alarms else None
 
 
@@ -103,7 +103,7 @@ def _choose_patient_metric(comparison: Comparison) -> str:
     return next((name for name in candidates if any(math.isfinite(run.number(case, name)) for case in run.rows)), "")
 
 
-def subtract_by_patient(comparison: Comparison, entry: Entry, name: str) -> list[float]:
+def subtract_by_patient(comparison: Comparison, entry: ComparisonRow, name: str) -> list[float]:
     """Return each patient's difference from the reference in the metric ``name``, averaged over cases and seeds.
 
     An empty ``name`` stands for `Task.fit`; see `_choose_patient_metric`.
@@ -120,7 +120,7 @@ def subtract_by_patient(comparison: Comparison, entry: Entry, name: str) -> list
         row_score = mean([score(run, case_id) for run in entry.runs])
         reference_score = mean([score(run, case_id) for run in comparison.rows[0].runs])
         by_patient.setdefault(cells["group_id"], []).append(row_score - reference_score)
-    return list(map(mean, defined_values(by_patient)))
+    return list(map(mean, drop_nan_values(by_patient)))
 
 
 def _draw_differences(comparison: Comparison, pdf: Path) -> None:
@@ -171,7 +171,7 @@ def _format_gain_counts(gains: Floats) -> str:
 
 def _name_axis(comparison: Comparison, name: str) -> str:
     if not name:
-        output = without_masks(comparison.outputs)[0]
+        output = list_non_mask_outputs(comparison.outputs)[0]
         return f"gain, judged by {task_of(output).fit_meaning} (right is better)"
     return f"difference in {metric_name(name)} ({'right' if comparison.is_higher_better(name) else 'left'} is better)"
 
@@ -182,7 +182,7 @@ def _draw_intervals(axes: Axes, differences: Sequence[Difference]) -> None:
         axes.plot([difference.low, difference.high], [row_index - 0.2] * 2, color=INK)
         axes.plot(difference.difference, row_index - 0.2, "D", color=INK)
     texts = [
-        in_brackets(difference.difference, difference.low, difference.high).replace(" (", "\n(")
+        format_with_interval(difference.difference, difference.low, difference.high).replace(" (", "\n(")
         for difference in differences
     ]
     axes.secondary_yaxis("right").set_yticks(range(len(differences)), texts)

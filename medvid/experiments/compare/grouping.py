@@ -15,9 +15,9 @@ from medvid.own.fingerprints import find_changed_metrics
 from medvid.own.specs import shorten_name
 from medvid.own.stored_fingerprints import list_differing_metrics
 from medvid.runs.flaws import Flaw, read_flaws
-from medvid.settings.parsing import quoted_setting
+from medvid.settings.parsing import quote_setting
 from medvid.system.abandoned import LOCK, is_empty
-from medvid_core.errors import ConfigError, DataError, few
+from medvid_core.errors import ConfigError, DataError, join_truncated
 from medvid_core.tasks import task_of
 
 _MAX_LABEL_LENGTH = 60
@@ -62,7 +62,8 @@ def read_groups(
         runs_by_model = group_seeds(group)
         if name and len(runs_by_model) > 1:
             raise DataError(
-                f"The runs of {name} differ in more than their seed: {few(list(runs_by_model))}. Give each a row."
+                f"The runs of {name} differ in more than their seed: {join_truncated(list(runs_by_model))}. "
+                "Give each a row."
             )
         for label, repetitions in runs_by_model.items():
             if (name or label) in rows:
@@ -112,7 +113,7 @@ def _describe_fold_mismatch(first: FinishedRun, second: FinishedRun) -> str:
     cv_runs = [run for run in (first, second) if run.stored.kind == "cv"]
     if not cv_runs:
         return ""
-    same_folds = quoted_setting("split.file", str(cv_runs[0].stored.folds_file))
+    same_folds = quote_setting("split.file", str(cv_runs[0].stored.folds_file))
     if len(cv_runs) == 1:
         return f"only {cv_runs[0].directory} is a cross-validation. Cross-validate the other model with {same_folds}."
     test_folds = [[set(names) for names in Folds.read(run.stored.folds_file).test] for run in cv_runs]

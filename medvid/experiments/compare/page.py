@@ -8,7 +8,7 @@ from medvid.experiments.compare.compare import Comparison
 from medvid.experiments.compare.differing import summarise_settings
 from medvid.experiments.compare.figures import PaperFigure
 from medvid.experiments.compare.tables import list_csv_lines, list_tables, serialise_comparison, tabulate_headline
-from medvid.experiments.showing import log_warnings, merge_row_notes, plot_intervals, say_table
+from medvid.experiments.presentation import log_table, log_warnings, merge_row_notes, plot_intervals
 from medvid.formatting import counted, metric_name
 from medvid.prediction.colours import palette, to_hex
 from medvid.reports.render.latex import as_latex
@@ -62,7 +62,7 @@ def _add_warnings(table: Table, comparison: Comparison) -> Table:
 
 def log_comparison(progress: Progress, comparison: Comparison, out: Path) -> None:
     """Log the headline metric of every row, the settings that differ, the warnings, and the path of the page."""
-    say_table(progress, tabulate_headline(comparison))
+    log_table(progress, tabulate_headline(comparison))
     if len(comparison.rows) > 1:
         progress.say(f"differ   {summarise_settings(comparison.differing_settings)}")
     log_warnings(progress, comparison.notes)

@@ -8,22 +8,22 @@ from medvid.cohort.fingerprints import fingerprint_test_annotations
 from medvid.cohort.index import index_data
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.evaluator import score_model
-from medvid.evaluation.metric_choice import find_directions, metric_names
-from medvid.evaluation.staleness import CurrentData, Inputs
-from medvid.experiments.compare.elsewhere import choose_evaluation_folder, name_evaluation
+from medvid.evaluation.metric_choice import find_directions, resolve_metric_names
+from medvid.evaluation.staleness import CurrentData, ResultInputs
+from medvid.experiments.compare.external_test import choose_evaluation_folder, name_evaluation
 from medvid.experiments.cv.joining import JoinedFolds, replace_folds
-from medvid.own.specs import DISTRIBUTION, find_successor, get_brought_names, is_own
+from medvid.own.specs import DISTRIBUTION, find_plugin_successor, get_registered_objects, is_custom_name
 from medvid.reports.show import show_scored
-from medvid.settings.composition import compose
-from medvid.settings.parsing import as_word, format_value, parse_overrides
+from medvid.settings.composition import resolve_config
+from medvid.settings.parsing import format_override, format_value, parse_overrides
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.devices import create_accelerator
-from medvid.system.folder import from_main
+from medvid.system.folder import broadcast_from_main
 from medvid_core.data.cases import Index
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.plugins import registry
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import without_masks
+from medvid_core.tasks import list_non_mask_outputs
 
 FOLDER = "scores"
 """The subfolder of a comparison that holds these evaluations."""
@@ -56,7 +56,7 @@ class Rescoring:
         """Evaluate one training run again, unless it has the requested scores or an earlier evaluation has them."""
         overrides = parse_overrides(self.settings)
         metric_setting = overrides.pop("metrics", ())
-        requested_metrics = metric_names(
+        requested_metrics = resolve_metric_names(
             metric_setting if isinstance(metric_setting, list | tuple) else [metric_setting], run.info.outputs
         )
         changed_settings = {
@@ -67,19 +67,25 @@ class Rescoring:
         ]
         if not missing_metrics and not changed_settings:
             return run
-        available_metrics = [name for name in run.metrics if not is_own(name) or name in get_brought_names("metric")]
+        available_metrics = [
+            name for name in run.metrics if not is_custom_name(name) or name in get_registered_objects("metric")
+        ]
         metrics = [*available_metrics, *missing_metrics] or ["auto"]
-        arguments = [as_word(key, value) for key, value in {"metrics": metrics, **changed_settings}.items()]
+        arguments = [format_override(key, value) for key, value in {"metrics": metrics, **changed_settings}.items()]
         split = str(run.record.get("split"))
         resolved = _load_run_config(run)
         index = index_data(resolved)
         _require_same_annotations(run, index, resolved.outputs(index.outputs))
         test_ids = set(run.splits[split])
         index = replace(index, cases=tuple(case for case in index.cases if case.case_id in test_ids))
-        data = CurrentData(index, without_masks(index.outputs))  # masks are compared by their files
-        inputs = Inputs(data=data, metrics=metric_names(metrics, run.info.outputs), outputs=run.info.outputs)
+        data = CurrentData(index, list_non_mask_outputs(index.outputs))  # masks are compared by their files
+        inputs = ResultInputs(
+            data=data, metrics=resolve_metric_names(metrics, run.info.outputs), outputs=run.info.outputs
+        )
         default_folder = self.out / FOLDER / name_evaluation(run, arguments)
-        folder, is_reused = from_main(create_accelerator(), lambda: choose_evaluation_folder(default_folder, inputs))
+        folder, is_reused = broadcast_from_main(
+            create_accelerator(), lambda: choose_evaluation_folder(default_folder, inputs)
+        )
         if is_reused:
             self.log(f"kept     the scores of {run.directory}: {folder}")
         else:
@@ -111,9 +117,9 @@ def _load_run_config(run: FinishedRun) -> ResolvedConfig:
     Raises:
         ConfigError: its network was defined in a user's script, whose code is not stored with the run.
     """
-    if run.info.name.startswith(DISTRIBUTION) and not find_successor(run.info.name):
+    if run.info.name.startswith(DISTRIBUTION) and not find_plugin_successor(run.info.name):
         raise ConfigError(
             f"{run.directory} must be scored again, but its network is code of your own. Repeat the cross_validate or "
             "compare that trained it with these metrics and settings, which trains nothing."
         )
-    return compose(registry(), config_file=run.stored.config_file, is_resumed=True)
+    return resolve_config(registry(), config_file=run.stored.config_file, is_resumed=True)

@@ -9,16 +9,16 @@ from collections.abc import Sequence, Set
 from dataclasses import replace
 from pathlib import Path
 
-from medvid.experiments.train_many import Contender, runs_of
-from medvid.own.specs import is_own, shorten_name
+from medvid.experiments.train_many import TrainingRow, get_row_folder
+from medvid.own.specs import is_custom_name, shorten_name
 from medvid.planning.request import Relative
 from medvid.settings.added import list_added_keys
-from medvid.settings.parsing import as_word, parse_overrides
+from medvid.settings.parsing import format_override, parse_overrides
 from medvid.settings.plan import Plan
 from medvid.training.planner import Planner, read_plan
 from medvid.training.request import TrainingRequest
 from medvid.training.weights import PlanAndWeights
-from medvid_core.errors import ConfigError, did_you_mean, quoted
+from medvid_core.errors import ConfigError, did_you_mean, shell_quote
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import ModelSpec, Row, Settings, Table
@@ -56,7 +56,7 @@ def tabulate_models(models: Sequence[Row], out: Path) -> Table:
 def find_table(models: Sequence[Row], name: str) -> Table:
     """Return the plugin's table of this name. Exactly one model, which defines the table, must be given."""
     if len(models) != 1 or models[0].name:
-        raise ConfigError(f"A table belongs to one model. Name it: --models MODEL --table {quoted(name)}.")
+        raise ConfigError(f"A table belongs to one model. Name it: --models MODEL --table {shell_quote(name)}.")
     model = models[0].model
     tables = registry().get(ModelSpec, model).tables
     if name not in tables:
@@ -69,7 +69,9 @@ def find_table(models: Sequence[Row], name: str) -> Table:
 def _name_row(row: Row, rows: Sequence[Row], out: Path) -> str:
     """Name a row after its model. Different networks of one name, such as two lambdas, are numbered."""
     model = _name_model(row.model)
-    if not is_own(model) or runs_of(out, model).is_dir():  # up to 0.8.0, the name of a row held the checksum
+    if (
+        not is_custom_name(model) or get_row_folder(out, model).is_dir()
+    ):  # up to 0.8.0, the name of a row held the checksum
         return model
     name = shorten_name(model)
     same_name_models = list(dict.fromkeys(other.model for other in rows if shorten_name(other.model) == name))
@@ -86,7 +88,7 @@ def parse_row(text: str) -> Row:
     return Row(name.strip(), settings, model)
 
 
-def list_contenders(table: Table, models: Sequence[str], settings: Sequence[str]) -> list[Contender]:
+def list_contenders(table: Table, models: Sequence[str], settings: Sequence[str]) -> list[TrainingRow]:
     """Return the rows with all their overrides, by increasing priority: the table's, the user's, and the row's."""
     base_models = [_find_base(model) for model in models]
     if "train.method" in parse_overrides(settings):  # a baseline has no method
@@ -114,7 +116,7 @@ def list_contenders(table: Table, models: Sequence[str], settings: Sequence[str]
             )
         overrides = shared_overrides if _find_base(model) in base_models else general_overrides
         _, overrides = _partition_overrides(overrides, added_keys - list_added_keys(spec))
-        contenders.append(Contender(row.name, model, [*overrides, *_format_overrides(row.settings)]))
+        contenders.append(TrainingRow(row.name, model, [*overrides, *_format_overrides(row.settings)]))
     return contenders
 
 
@@ -126,7 +128,7 @@ def _partition_overrides(overrides: Sequence[str], keys: Set[str]) -> tuple[list
 
 def plan_contenders(
     table: Table, models: Sequence[str], request: TrainingRequest, out: Path, folds: int = 0
-) -> list[Contender]:
+) -> list[TrainingRow]:
     """Return the rows with their weights and, if the comparison is planned, with plans for the same time budget.
 
     A model and those derived from it share one plan. Once any of them has started training, its plan is kept.
@@ -147,12 +149,14 @@ def plan_contenders(
             requests[index] = replace(requests[index], weights=Path(str(row_weights)).expanduser(), source=None)
     table = replace(table, rows=tuple(map(_drop_weights, table.rows)))
     pattern = "seed*/fold*" if folds else "seed*"
-    started_runs = [next((run.path for run in StoredRun.find(runs_of(out, row.name), pattern)), None) for row in rows]
+    started_runs = [
+        next((run.path for run in StoredRun.find(get_row_folder(out, row.name), pattern)), None) for row in rows
+    ]
     if not _is_planned(table, requests, started_runs):
-        if any(item.given.get("train.batch_size") == "auto" and item.model_spec.base for item in requests):
+        if any(item.fixed_settings.get("train.batch_size") == "auto" and item.model_spec.base for item in requests):
             raise ConfigError("train.batch_size=auto would give a derived model another batch. Give a number.")
         return [
-            replace(row, plan_and_weights=Planner(row_request).settle_without_planning())
+            replace(row, plan_and_weights=Planner(row_request).resolve_without_planning())
             for row, row_request in zip(rows, requests, strict=True)
         ]
     planning_requests = list(map(_drop_plan_independent_settings, requests, table.rows, strict=True))
@@ -164,8 +168,8 @@ def _drop_weights(row: Row) -> Row:
 
 
 def _share_plans(
-    rows: Sequence[Contender], requests: Sequence[TrainingRequest], started_runs: Sequence[Path | None], folds: int
-) -> list[Contender]:
+    rows: Sequence[TrainingRow], requests: Sequence[TrainingRequest], started_runs: Sequence[Path | None], folds: int
+) -> list[TrainingRow]:
     """Plan the rows, with one plan for all that have the same base model, initial weights and requested settings.
 
     All rows with the same base model and training method (a family) also get the same clips. A row that has started
@@ -186,7 +190,7 @@ def _share_plans(
         row = rows[index]
         plan_key = plan_keys[index]
         request = requests[index]
-        family = (_find_base(row.model), request.given.get("train.method") or "")
+        family = (_find_base(row.model), request.fixed_settings.get("train.method") or "")
         if started_runs[index] or plan_key not in plans:
             overrides = ["preset=auto"] if request.weights or not request.wants_plan() else []
             overrides += [
@@ -196,7 +200,7 @@ def _share_plans(
             model = _choose_planned_model(relatives)
             relatives = [relative for relative in relatives if relative != Relative(model)]
             planning_request = replace(request, model=model, settings=[*overrides, *request.settings])
-            plan_and_weights = Planner(planning_request, started_runs[index], folds, relatives).settle(searches=True)
+            plan_and_weights = Planner(planning_request, started_runs[index], folds, relatives).resolve(searches=True)
             plans.setdefault(plan_key, (overrides, plan_and_weights))
             clips_by_family.setdefault(family, _list_inherited_overrides(plan_and_weights.plan))
         else:
@@ -217,8 +221,8 @@ def _express_as_base_model(request: TrainingRequest) -> TrainingRequest:
     added_keys = list_added_keys(request.model_spec)
     recipe = {
         key: value
-        for key, value in request.given.items()
-        if key not in request.user.values and not key.startswith(_PLAN_INDEPENDENT_KEYS)
+        for key, value in request.fixed_settings.items()
+        if key not in request.user_layers.values and not key.startswith(_PLAN_INDEPENDENT_KEYS)
     }
     _, overrides = _partition_overrides(request.settings, added_keys)
     return replace(request, settings=[*_format_overrides(recipe), *overrides])
@@ -256,9 +260,9 @@ def _is_planned(table: Table, requests: Sequence[TrainingRequest], started_runs:
     A published method requires a plan, and the settings of a single row never prevent planning.
     """
     records = [StoredRun(run).training_record for run in started_runs if run is not None]
-    if "preset" not in requests[0].given and any(record and not record.get("plan") for record in records):
+    if "preset" not in requests[0].fixed_settings and any(record and not record.get("plan") for record in records):
         return False
-    if any(request.given.get("train.method") and request.wants_plan() for request in requests):
+    if any(request.fixed_settings.get("train.method") and request.wants_plan() for request in requests):
         return True
     return all(
         replace(request, settings=_list_shared_settings(request, row)).wants_plan()
@@ -276,4 +280,4 @@ def _name_model(model: str) -> str:
 
 
 def _format_overrides(settings: Settings) -> list[str]:
-    return [as_word(key, value) for key, value in settings.items()]
+    return [format_override(key, value) for key, value in settings.items()]

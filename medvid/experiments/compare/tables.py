@@ -11,15 +11,15 @@ from decimal import Decimal
 from typing import Any
 
 from medvid.evaluation.analysis.finished import FinishedRun
-from medvid.evaluation.analysis.uncertainty import OF_CLASSES
-from medvid.evaluation.results import Row, metric_of, read_baselines
+from medvid.evaluation.analysis.uncertainty import PER_CLASS_METRICS
+from medvid.evaluation.results import Row, get_metric_name, read_baselines
 from medvid.experiments.compare.caption import format_paper_label, list_caption_sentences
-from medvid.experiments.compare.compare import Comparison, Entry
+from medvid.experiments.compare.compare import Comparison, ComparisonRow
 from medvid.experiments.compare.cost import Cost
 from medvid.experiments.compare.differing import tabulate_settings
 from medvid.experiments.compare.operations import ENERGY_CAVEAT
-from medvid.experiments.showing import describe_data, merge_row_notes
-from medvid.formatting import UNDEFINED, counted, in_brackets, metric_name, number
+from medvid.experiments.presentation import describe_data, merge_row_notes
+from medvid.formatting import UNDEFINED, counted, format_with_interval, metric_name, number
 from medvid.reports.render.tables import Table
 from medvid.reports.result_tables import (
     describe_cases,
@@ -140,7 +140,7 @@ def _list_headline_columns(comparison: Comparison) -> dict[str, list[str]]:
     }
     if any(differences):
         columns["difference"] = [
-            in_brackets(difference.difference, difference.low, difference.high) if difference else ""
+            format_with_interval(difference.difference, difference.low, difference.high) if difference else ""
             for difference in differences
         ]
         columns["p"] = [format_p_value(difference.p_holm) if difference else "" for difference in differences]
@@ -151,9 +151,11 @@ def _tabulate_summary(comparison: Comparison) -> Table:
     """Return the table for a paper: the headline metric with its difference and per-class values, and the cost."""
     columns = _list_headline_columns(comparison)
     columns["model"][: len(comparison.rows)] = map(format_paper_label, comparison.rows)
-    output_metrics = [name for name in comparison.main[1:] if metric_of(name) == metric_of(comparison.headline)]
+    output_metrics = [
+        name for name in comparison.main[1:] if get_metric_name(name) == get_metric_name(comparison.headline)
+    ]
     # Per-class values of the headline metric or, if it has none, of the first metric that has.
-    class_metrics = next(filter(None, map(comparison.list_class_parts, (comparison.headline, *OF_CLASSES))), {})
+    class_metrics = next(filter(None, map(comparison.list_class_values, (comparison.headline, *PER_CLASS_METRICS))), {})
     titles = {name: _name_class_column(comparison, name, label) for label, name in class_metrics.items()}
     for name in (*titles, *output_metrics):
         heading = name_with_arrow(comparison, name, titles.get(name, ""))
@@ -176,10 +178,12 @@ def _name_class_column(comparison: Comparison, name: str, label: str) -> str:
     is_exclusive = any(
         task_of(output).exclusive for output in comparison.first_run.info.outputs if label in output.classes
     )
-    return f"Sensitivity, {label}" if is_exclusive and metric_of(name) == "balanced-accuracy" else metric_name(name)
+    return (
+        f"Sensitivity, {label}" if is_exclusive and get_metric_name(name) == "balanced-accuracy" else metric_name(name)
+    )
 
 
-def _summarise_cost(entry: Entry) -> dict[str, float | None]:
+def _summarise_cost(entry: ComparisonRow) -> dict[str, float | None]:
     """Return the costs that papers usually report. If none was measured, return only the parameter count."""
     parameters = entry.cost.parameters if entry.cost else entry.trained.record.get("model", {}).get("parameters")
     video_costs = (
@@ -283,7 +287,7 @@ def list_csv_lines(comparison: Comparison) -> list[dict[str, Any]]:
     return [*(_flatten_entry(comparison, entry) for entry in comparison.rows), *baselines]
 
 
-def _flatten_entry(comparison: Comparison, entry: Entry) -> dict[str, Any]:
+def _flatten_entry(comparison: Comparison, entry: ComparisonRow) -> dict[str, Any]:
     training = _describe_training(entry.trained)
     line: dict[str, Any] = {
         "model": entry.name,
@@ -319,7 +323,7 @@ def _get_defined_values(comparison: Comparison, baseline: Row) -> dict[str, floa
     return {name: baseline[name].value for name in comparison.names if baseline[name].is_defined}
 
 
-def _read_untrained(comparison: Comparison, entry: Entry) -> dict[str, float]:
+def _read_untrained(comparison: Comparison, entry: ComparisonRow) -> dict[str, float]:
     """Return the metrics of the row's network before training, if they were recorded."""
     untrained = read_baselines(entry.runs[0].record).get("untrained")
     return _get_defined_values(comparison, untrained) if untrained else {}
@@ -342,7 +346,7 @@ def serialise_comparison(comparison: Comparison) -> dict[str, Any]:
     }
 
 
-def _serialise_entry(comparison: Comparison, entry: Entry) -> dict[str, Any]:
+def _serialise_entry(comparison: Comparison, entry: ComparisonRow) -> dict[str, Any]:
     trained = entry.trained
     return {
         "label": entry.name,

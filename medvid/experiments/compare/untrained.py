@@ -13,20 +13,20 @@ import torch
 
 from medvid.experiments.compare.cost import MIB, make_inference_call, time_calls
 from medvid.experiments.compare.tables import format_quantity
-from medvid.experiments.showing import say_table
-from medvid.experiments.train_many import Contender
+from medvid.experiments.presentation import log_table
+from medvid.experiments.train_many import TrainingRow
 from medvid.reports.render.tables import Table, as_markdown
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.system.environment import describe_device
 from medvid.system.gpu_errors import is_out_of_memory
-from medvid.system.hashes import hash_of
-from medvid.system.memory import peak_bytes
+from medvid.system.hashes import hash_value
+from medvid.system.memory import measure_peak_bytes
 from medvid.system.progress import Progress
-from medvid.training.rehearsal import TrialStep
+from medvid.training.benchmark import TrialStep
 from medvid.training.weights import PlanAndWeights
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.sampling import ClipKey
-from medvid_core.errors import trouble
+from medvid_core.errors import describe_system_error
 from medvid_core.io.files import write_text
 from medvid_core.io.json import read_json, write_json
 from medvid_core.io.tables import write_rows
@@ -40,12 +40,14 @@ _LEAD = (
 )
 
 
-def compare_untrained(rows: Sequence[Contender], data: str | None, summary: str, out: Path, progress: Progress) -> None:
+def compare_untrained(
+    rows: Sequence[TrainingRow], data: str | None, summary: str, out: Path, progress: Progress
+) -> None:
     """Measure the rows that ``out`` does not hold yet, and write ``comparison.md`` and ``.csv``."""
-    configs = [compose(registry(), row.model, data, row.settings) for row in rows]
+    configs = [resolve_config(registry(), row.model, data, row.settings) for row in rows]
     lines = []
     for row, resolved in zip(rows, configs, strict=True):
-        file = out / f"cost-{hash_of(dict(resolved.settings))[:8]}.json"
+        file = out / f"cost-{hash_value(dict(resolved.settings))[:8]}.json"
         if not read_json(file).get("ended"):
             progress.say(f"measuring {row.name}")
             _measure_in_subprocess(row, data, file)
@@ -57,26 +59,26 @@ def compare_untrained(rows: Sequence[Contender], data: str | None, summary: str,
     table = Table("Cost, measured", list(lines[0]), cells, _LEAD)
     write_rows(out / "comparison.csv", lines)
     write_text(out / "comparison.md", as_markdown(summary, (), [table]))
-    say_table(progress, table)
+    log_table(progress, table)
     progress.say(f"wrote    {out / 'comparison.md'}")
 
 
-def _measure_in_subprocess(row: Contender, data: str | None, file: Path) -> None:
+def _measure_in_subprocess(row: TrainingRow, data: str | None, file: Path) -> None:
     """Measure a row in another process. If its memory runs out, the file keeps what it has measured by then."""
     try:
         with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
             pool.submit(_measure, row, data, file).result()
     except (RuntimeError, MemoryError) as error:
         # A process that dies after it has written its file was most likely killed for lack of memory.
-        is_memory_failure = file.exists() if isinstance(error, BrokenProcessPool) else trouble(error)
+        is_memory_failure = file.exists() if isinstance(error, BrokenProcessPool) else describe_system_error(error)
         if not (is_memory_failure or is_out_of_memory(error)):
             raise
     write_json(file, read_json(file) | {"ended": True})
 
 
-def _measure(row: Contender, data: str | None, file: Path) -> None:
+def _measure(row: TrainingRow, data: str | None, file: Path) -> None:
     """Write the costs of a row to a file, those of inference first."""
-    session = PlanAndWeights().dry_session(compose(registry(), row.model, data, row.settings))
+    session = PlanAndWeights().build_dry_session(resolve_config(registry(), row.model, data, row.settings))
     device = session.accelerator.device
     measurements: dict[str, Any] = {"device": f"{describe_device(device)}, threads: {torch.get_num_threads()}"}
     write_json(file, measurements)
@@ -84,10 +86,12 @@ def _measure(row: Contender, data: str | None, file: Path) -> None:
     batch = to_device(collate([session.build_dataset()[ClipKey(0, 0, 0)]]), device)
     infer = make_inference_call(network, batch, device)
     weight_bytes = sum(parameter.nbytes for parameter in network.parameters())
-    measurements["inference, MiB"] = (weight_bytes + peak_bytes(infer, device)) / MIB
+    measurements["inference, MiB"] = (weight_bytes + measure_peak_bytes(infer, device)) / MIB
     measurements["inference, ms"] = 1e3 * min(time_calls(infer, calls=10, seconds=2.0))
     write_json(file, measurements)
     network.train()
     step = TrialStep(session)
-    measurements["training, MiB"] = (step.held_bytes + peak_bytes(lambda: step.compute_gradients(batch), device)) / MIB
+    measurements["training, MiB"] = (
+        step.held_bytes + measure_peak_bytes(lambda: step.compute_gradients(batch), device)
+    ) / MIB
     write_json(file, measurements)

@@ -8,23 +8,23 @@ from pathlib import Path
 import torch
 
 from medvid.cohort.index import index_data
-from medvid.evaluation.pointing import pointing_of
+from medvid.evaluation.prompting import load_prompt_module
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.stages.adapting import choose_adaptation
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.open_files import release_files
 from medvid.system.private import open_private_folder
 from medvid_core.data.cases import Case, drop_masks
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
-from medvid_core.tasks import masks_of
+from medvid_core.tasks import find_mask_output
 
 
 def load_first_test_case(directory: Path) -> tuple[ResolvedConfig, Case]:
     """Return the resolved config of a run and its first test case, or else the first case of its data set."""
     run = StoredRun(directory)
-    resolved = compose(registry(), config_file=run / run.CONFIG)
+    resolved = resolve_config(registry(), config_file=run / run.CONFIG)
     cases = index_data(resolved).cases
     test_ids = run.splits.get(run.training_record.get("split", "test")) or [cases[0].case_id]
     return resolved, next((case for case in cases if case.case_id == test_ids[0]), cases[0])
@@ -43,7 +43,7 @@ class VideoBenchmark:
 
     def __init__(self, predictor: Predictor, directory: Path) -> None:
         resolved, case = load_first_test_case(directory)
-        pointing = pointing_of(resolved.model, resolved.config.evaluate)
+        pointing = load_prompt_module(resolved.model, resolved.config.evaluate)
         self.frames = case.frames
         self.preparing_s = 0.0
         self._cache = resolved.config.cache
@@ -58,7 +58,7 @@ class VideoBenchmark:
             start_time = time.perf_counter()
             (case,) = videos
             self.preparing_s = time.perf_counter() - start_time
-            if masks_of(videos.predictor.info.outputs):
+            if find_mask_output(videos.predictor.info.outputs):
                 adaptation = choose_adaptation(videos.predictor.info, case, windows, preview=None)
                 deque(videos.predictor.masks(case, windows.with_adaptation(adaptation), self._prompts), maxlen=0)
             videos.predictor.answers(case, windows)

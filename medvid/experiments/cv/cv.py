@@ -11,14 +11,14 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from medvid.evaluation.analysis.finished import FinishedRun, read_finished, read_settings
-from medvid.evaluation.staleness import Inputs, check_result, check_video_files
-from medvid.experiments.continuing import add_metrics, list_inputs, restore_original_defaults
+from medvid.evaluation.staleness import ResultInputs, check_result, check_video_files
 from medvid.experiments.cv.folds import FoldedData, load_or_create_folds, require_test_result
 from medvid.experiments.cv.grid import GridPoint, choose_point, score_point
 from medvid.experiments.cv.options import CvOptions, GridSearch, get_default_cv_folder, resolve_grid_search
 from medvid.experiments.cv.page import log_cv_result, write_cv
 from medvid.experiments.cv.pooled import CrossValidation, FinalModel, pool_folds
 from medvid.experiments.cv.tracking import track_result
+from medvid.experiments.resuming import add_metrics, list_inputs, restore_original_defaults
 from medvid.experiments.train_many import LogFunction, log_reused_runs, train_or_resume
 from medvid.formatting import counted
 from medvid.runs.experiment import group_runs
@@ -26,10 +26,10 @@ from medvid.runs.records import VALIDATED_WITH, require_resumable
 from medvid.settings.evaluation import VALIDATION_KEYS
 from medvid.settings.explanation import explain_settings
 from medvid.settings.origins import COMMAND_LINE
-from medvid.settings.parsing import as_word, quoted_setting, read_config_file
+from medvid.settings.parsing import format_override, quote_setting, read_config_file
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.devices import create_accelerator
-from medvid.system.folder import reserved
+from medvid.system.folder import reserve_folder
 from medvid.system.progress import Progress
 from medvid.training.request import TrainingRequest
 from medvid.training.setup import check_data
@@ -67,12 +67,12 @@ class _FoldTrainer:
     def compose(self, point: GridPoint, *overrides: str) -> ResolvedConfig:
         """Return the configuration of a run on these folds."""
         return self.search.compose(
-            point, *overrides, as_word("split.file", str(StoredRun(self.out).folds_file.resolve()))
+            point, *overrides, format_override("split.file", str(StoredRun(self.out).folds_file.resolve()))
         )
 
     def check(self, directory: Path, resolved: ResolvedConfig, fold: int | None) -> bool:
         """Return `check_result` of the run of a fold, or with None, of the final model."""
-        splits = self.cv_data.folds.ids(fold)
+        splits = self.cv_data.folds.get_split_ids(fold)
         inputs = list_inputs(directory, resolved, self.search.plan_and_weights, self.cv_data.data, splits)
         is_ranked = len(self.search.points) > 1 and fold is not None
         has_valid_scores = check_result(directory, replace(inputs, is_ranked=is_ranked))
@@ -81,7 +81,7 @@ class _FoldTrainer:
 
     def check_cases(self, directory: Path, fold: int | None) -> None:
         """Raise a `DataError` if a stored run has other cases than its fold, or no test result."""
-        check_result(directory, Inputs(data=self.cv_data.data, splits=self.cv_data.folds.ids(fold)))
+        check_result(directory, ResultInputs(data=self.cv_data.data, splits=self.cv_data.folds.get_split_ids(fold)))
         require_test_result(directory, self.cv_data, fold)
 
     def train(
@@ -109,7 +109,7 @@ def cross_validate(request: TrainingRequest, options: CvOptions) -> Path:
     accelerator = create_accelerator()
     progress = Progress(accelerator.is_main_process)
     folder = request.out or get_default_cv_folder(configs[0].model.name, configs[0].dataset.name)
-    with reserved(accelerator, folder) as out, group_runs(out):
+    with reserve_folder(accelerator, folder) as out, group_runs(out):
         if result := train_and_pool(search, options, out, progress):
             log_cv_result(progress, result, out)
             track_result(configs[0].config.train.trackers, out, result.pooled, [result.joined])
@@ -181,7 +181,7 @@ def _list_stored_reading_overrides(out: Path, resolved: ResolvedConfig) -> list[
     """
     runs = [require_resumable(run) for run in StoredRun.find(out)]
     stored = read_config_file(runs[-1] / StoredRun.CONFIG) if runs else {}
-    return [as_word(key, stored[key]) for key in _READING_KEYS if key in stored and key in resolved.settings]
+    return [format_override(key, stored[key]) for key in _READING_KEYS if key in stored and key in resolved.settings]
 
 
 def _train_folds(trainer: _FoldTrainer) -> dict[GridPoint, list[FinishedRun]]:
@@ -229,7 +229,7 @@ def _check_same_validation(configs: Mapping[Path, ResolvedConfig]) -> None:
         validated_with = read_settings(run.path) | run.record.get(VALIDATED_WITH, {})
         for key in VALIDATION_KEYS:
             if validated_with[key] != configs[run.path].settings[key]:
-                setting = quoted_setting(key, validated_with[key])
+                setting = quote_setting(key, validated_with[key])
                 raise ConfigError(
                     f"{run} was validated with {setting}, and validation chooses among the "
                     f"points. Finish the grid with that setting, and change {key} afterwards."

@@ -9,29 +9,29 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from medvid.cohort.folds import Folds
-from medvid.evaluation.analysis.breakdown import Breakdown, break_down
+from medvid.evaluation.analysis.breakdown import Breakdown, analyse_subgroups
 from medvid.evaluation.analysis.finished import FinishedRun, read_finished
 from medvid.evaluation.cache import FOLDER as UNFINISHED
-from medvid.evaluation.cache import forget
+from medvid.evaluation.cache import remove_row_cache
 from medvid.evaluation.evaluator import find_free_folder, require_free, score_model
 from medvid.evaluation.metric_choice import build_metrics
 from medvid.evaluation.plan import check_settings
-from medvid.evaluation.selection import OwnCasesError
+from medvid.evaluation.selection import NoUnseenCasesError
 from medvid.evaluation.staleness import CurrentData
 from medvid.experiments.cv.folds import FoldedData
 from medvid.experiments.cv.page import log_cv_result, write_cv
 from medvid.experiments.cv.pooled import pool_folds
-from medvid.reports.breakdown import in_lines, looked_at, write_breakdowns
+from medvid.reports.breakdown import describe_multiple_comparisons, format_breakdown, write_breakdowns
 from medvid.reports.show import show_scored
 from medvid.statistics.intervals import RESAMPLES
 from medvid.system.console import open_console
 from medvid.system.devices import create_accelerator
-from medvid.system.folder import from_main, reserved
+from medvid.system.folder import broadcast_from_main, reserve_folder
 from medvid.system.progress import Progress
-from medvid.system.reuse import indexed_once
+from medvid.system.reuse import cache_indexing
 from medvid_core.data.cases import Case, Index
 from medvid_core.evaluation.scoring import CaseRow
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_core.remarks import make_remarks
 from medvid_core.runs.stored import StoredRun
 
@@ -71,7 +71,7 @@ def evaluate_stored(request: EvaluationRequest) -> Path:
     if not can_pool or request.data is not None:
         try:
             return score_model(**vars(request), show=show_scored).folder
-        except OwnCasesError:
+        except NoUnseenCasesError:
             if not can_pool:
                 raise
     return _evaluate_folds(stored, request)
@@ -87,11 +87,11 @@ def _evaluate_folds(cv: StoredRun, request: EvaluationRequest) -> Path:
     if request.out:
         folder = request.out
     elif request.numbered:
-        folder = from_main(accelerator, lambda: find_free_folder(default_folder))
+        folder = broadcast_from_main(accelerator, lambda: find_free_folder(default_folder))
     else:
         folder = default_folder
-    with reserved(accelerator, folder, check=require_free) as out, indexed_once():
-        from_main(accelerator, lambda: _mark_unfinished(out))
+    with reserve_folder(accelerator, folder, check=require_free) as out, cache_indexing():
+        broadcast_from_main(accelerator, lambda: _mark_unfinished(out))
         folds = []
         try:
             for fold_index, run in enumerate(runs):
@@ -99,11 +99,11 @@ def _evaluate_folds(cv: StoredRun, request: EvaluationRequest) -> Path:
                 folds.append(_score_fold(run, out / f"fold{fold_index}", request))
         finally:
             if accelerator.is_main_process and not any(out.glob("fold*")):  # it failed before anything was scored
-                forget(out)
+                remove_row_cache(out)
         if accelerator.is_main_process:
             _write_pooled(cv, folds, out, progress)
             for finished_folder in (out, *(fold.run.tables.path for fold in folds)):
-                forget(finished_folder)
+                remove_row_cache(finished_folder)
         accelerator.wait_for_everyone()
     return out
 
@@ -122,7 +122,9 @@ def _score_fold(run: FinishedRun, out: Path, request: EvaluationRequest) -> _Sco
     scored = score_model(**vars(fold_request), show=show_scored, is_step=True)
     create_accelerator().wait_for_everyone()  # the main process writes the tables
     evaluated_run = run.with_scores(out)
-    evaluated_run = replace(evaluated_run, info=replace(evaluated_run.info, pooling=describe(scored.model).pooling))
+    evaluated_run = replace(
+        evaluated_run, info=replace(evaluated_run.info, pooling=get_model_info(scored.model).pooling)
+    )
     assert scored.index is not None
     mapping_notes = scored.scorer.matching.record()["said"] if scored.scorer.matching else []
     return _ScoredFold(evaluated_run, scored.index, scored.cases, scored.rows, dict(scored.columns), mapping_notes)
@@ -137,16 +139,22 @@ def _write_pooled(cv: StoredRun, folds: Sequence[_ScoredFold], out: Path, progre
     pooled = pool_folds(runs, FoldedData(Folds.read(cv.folds_file), data=data), out, RESAMPLES, folds[0].index)
     breakdowns = [_break_down_folds(column, folds, pooled.joined) for column in folds[0].columns]
     mapping_notes = dict.fromkeys(f"{note}." for fold in folds for note in fold.mapping_notes)
-    notes = [*make_remarks("note", list(mapping_notes)), *pooled.notes, *make_remarks("note", looked_at(breakdowns))]
+    notes = [
+        *make_remarks("note", list(mapping_notes)),
+        *pooled.notes,
+        *make_remarks("note", describe_multiple_comparisons(breakdowns)),
+    ]
     pooled = replace(pooled, breakdowns=breakdowns, notes=notes)
     write_breakdowns(out, breakdowns)
     write_cv(pooled)
     for breakdown in breakdowns:
-        progress.say("\n".join(["", *in_lines(breakdown)]), stdout=True)
+        progress.say("\n".join(["", *format_breakdown(breakdown)]), stdout=True)
     log_cv_result(progress, pooled, cv.path)
 
 
 def _break_down_folds(column: str, folds: Sequence[_ScoredFold], joined: FinishedRun) -> Breakdown:
     values = [value for fold in folds for value in fold.columns[column]]
     rows = [row for fold in folds for row in fold.rows]
-    return break_down(column, values, rows, build_metrics(list(joined.metrics), joined.info.outputs), joined.metrics)
+    return analyse_subgroups(
+        column, values, rows, build_metrics(list(joined.metrics), joined.info.outputs), joined.metrics
+    )

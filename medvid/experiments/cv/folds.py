@@ -4,18 +4,18 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from medvid.cohort.contents import Content
+from medvid.cohort.contents import CaseContent
 from medvid.cohort.folds import Folds
 from medvid.cohort.index import check_processes_have_same_data, find_damaged_masks, index_data
 from medvid.cohort.lineage import Lineage
 from medvid.cohort.preparation import plan_preparation, prepare_index
 from medvid.cohort.pseudonyms import write_paths
-from medvid.cohort.splits import fixes_parts
-from medvid.evaluation.staleness import CurrentData, can_score_new_annotations, list_learnt_cases
-from medvid.experiments.cv.make_folds import check_classes, get_fold_settings, lacking, make_folds
+from medvid.cohort.splits import has_predefined_splits
+from medvid.evaluation.staleness import CurrentData, can_score_new_annotations, list_train_and_val_ids
+from medvid.experiments.cv.make_folds import check_classes, find_missing_classes, get_fold_settings, make_folds
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.devices import create_accelerator
-from medvid.system.folder import from_main
+from medvid.system.folder import broadcast_from_main
 from medvid.system.progress import Progress
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import ConfigError, DataError
@@ -23,11 +23,11 @@ from medvid_core.io.json import read_json, write_json
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import has_target, masks_of, without_masks
+from medvid_core.tasks import find_mask_output, has_target, list_non_mask_outputs
 
 DEFAULT_FOLDS = 5
 CONTENTS = "contents.json"
-"""The file next to the folds that caches the `Content` of every case. A case is read again if its files change."""
+"""The file next to the folds that caches the `CaseContent` of every case. A case is read again if its files change."""
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,7 @@ class FoldedData:
     """
 
     folds: Folds
-    contents: Mapping[str, Content] = field(default_factory=dict)
+    contents: Mapping[str, CaseContent] = field(default_factory=dict)
     skipped_classes: Mapping[str, frozenset[str]] = field(default_factory=dict)
     data: CurrentData = field(default_factory=lambda: CurrentData(Index(cases=(), outputs=()), ()))
 
@@ -75,9 +75,11 @@ def load_or_create_folds(out: Path, resolved: ResolvedConfig, num_folds: int | N
     if preparation := plan_preparation(registry(), resolved.config.preprocess, resolved.input_spec.streams):
         index, prepared = prepare_index(index, resolved, preparation, accelerator, progress)
         prepared.check_classes(index.cases, resolved.outputs(index.outputs))
-        cases = prepared.of(index.cases)
-    cv_data = from_main(accelerator, lambda: _load_or_create_on_main(out, resolved, index, cases, num_folds, progress))
-    Content.remember(cv_data.contents.values())
+        cases = prepared.select(index.cases)
+    cv_data = broadcast_from_main(
+        accelerator, lambda: _load_or_create_on_main(out, resolved, index, cases, num_folds, progress)
+    )
+    CaseContent.add_to_cache(cv_data.contents.values())
     return cv_data
 
 
@@ -107,31 +109,33 @@ def _load_or_create_on_main(
         folds.check([case for case in index.cases if case.case_id in expected_ids], str(source))
         if folds.lacks_validation:
             usable = [case for case in cases if case.case_id in contents]
-            folds = folds.draw_validation(
+            folds = folds.sample_validation(
                 usable, outputs, contents, resolved.config.split, resolved.config.evaluate.model_labelled
             )
             folds = replace(folds, made_with=get_fold_settings(resolved.config.split))
-    check_classes(folds, contents, str(source), Content.list_optional_classes(outputs))
+    check_classes(folds, contents, str(source), CaseContent.list_optional_classes(outputs))
     if source != path:
         _write_folds(path, folds)
     if index.paths:
         progress.say(write_paths(out, index.paths))
     _log_folds(progress, folds, contents, path)
     unusable = [case for case in index.cases if case.case_id not in contents]
-    skipped_classes = {case.case_id: Content.of(case, without_masks(outputs)).classes for case in unusable}
+    skipped_classes = {
+        case.case_id: CaseContent.from_case(case, list_non_mask_outputs(outputs)).classes for case in unusable
+    }
     return FoldedData(folds, contents, skipped_classes, CurrentData(index, outputs))
 
 
 def _create_folds(
-    resolved: ResolvedConfig, index: Index, cases: Sequence[Case], contents: Mapping[str, Content], num_folds: int
+    resolved: ResolvedConfig, index: Index, cases: Sequence[Case], contents: Mapping[str, CaseContent], num_folds: int
 ) -> Folds:
     """Assign the usable cases, which are those in ``contents``, to folds."""
     config = resolved.config
     usable = [case for case in cases if case.case_id in contents]
     held_out, fold_cases = _hold_out_test_set(usable)
     has_manual_masks = any(case.drop_model_labels().mask_count for case in usable)
-    lineage = Lineage.of_start(resolved.weights_file, config.data_root)
-    lineage.refuse_namesakes(index.cases, usable, config)
+    lineage = Lineage.from_run_inputs(resolved.weights_file, config.data_root)
+    lineage.reject_namesakes(index.cases, usable, config)
     seen_ids = lineage.find_untestable(index.cases, config, num_folds)
     scores_model_labels = config.evaluate.model_labelled or not has_manual_masks
     fold_contents = [contents[case.case_id] for case in fold_cases]
@@ -148,12 +152,12 @@ def _create_folds(
     return replace(folds, held_out=tuple(held_out), left_out=excluded_ids)
 
 
-def _log_folds(progress: Progress, folds: Folds, contents: Mapping[str, Content], path: Path) -> None:
+def _log_folds(progress: Progress, folds: Folds, contents: Mapping[str, CaseContent], path: Path) -> None:
     sizes = " + ".join(str(len(names)) for names in folds.test)
     held_out = f"; {len(folds.held_out)} held out" if folds.held_out else ""
     training_only = f"; {len(folds.training_only)} are only trained on" if folds.training_only else ""
     progress.say(f"folds    {sizes} test cases: {path}{held_out}{training_only}")
-    for fold, names in lacking(folds, contents, "test").items():
+    for fold, names in find_missing_classes(folds, contents, "test").items():
         progress.note(f"no test case of fold {fold} holds {', '.join(names)}")
 
 
@@ -164,22 +168,22 @@ def _write_folds(path: Path, folds: Folds) -> None:
 
 def _read_contents(
     out: Path, cases: Sequence[Case], outputs: Sequence[OutputSpec], progress: Progress
-) -> dict[str, Content]:
+) -> dict[str, CaseContent]:
     """Return the contents of each case, except those with unusable masks; only files changed since are read again.
 
     Raises:
         DataError: masks differ from those with which models in the folder were trained, or none can be used.
     """
-    if masks_of(outputs) is None:
-        return {case.case_id: Content.of(case, outputs) for case in cases}
+    if find_mask_output(outputs) is None:
+        return {case.case_id: CaseContent.from_case(case, outputs) for case in cases}
     path = out / CONTENTS
     try:
-        cached = {name: Content.from_dict(data) for name, data in read_json(path).items()}
+        cached = {name: CaseContent.from_dict(data) for name, data in read_json(path).items()}
     except (AttributeError, KeyError, TypeError) as error:
         raise DataError(f"{path} is damaged: {error!r}. Remove it to go on without it.") from error
-    Content.remember(cached.values())
+    CaseContent.add_to_cache(cached.values())
     progress.say(f"looking  at the contents of {len(cases)} cases", "once")
-    pairs = zip(progress.track(cases, "cases"), Content.of_each(cases, outputs), strict=True)
+    pairs = zip(progress.track(cases, "cases"), CaseContent.scan_cases(cases, outputs), strict=True)
     contents = {case.case_id: content for case, content in pairs}
     if edited := [
         name for name, content in contents.items() if name in cached and cached[name].digest != content.digest
@@ -195,7 +199,7 @@ def _read_contents(
 def _reject_edited_training_masks(out: Path, edited: Sequence[str]) -> None:
     """Raise a `DataError` if a run in the folder was trained on one of the cases whose masks were edited."""
     for run in (*find_fold_runs(out), *StoredRun.find(out, "final")):
-        trained_ids = list_learnt_cases(run) if can_score_new_annotations(run) else set(edited)
+        trained_ids = list_train_and_val_ids(run) if can_score_new_annotations(run) else set(edited)
         if changed := [name for name in edited if name in trained_ids]:
             raise DataError(
                 f"The masks of {len(changed)} case(s), e.g. {changed[0]!r}, are not those on which {run} was trained, "
@@ -206,7 +210,7 @@ def _reject_edited_training_masks(out: Path, edited: Sequence[str]) -> None:
 
 def _hold_out_test_set(cases: Sequence[Case]) -> tuple[list[str], list[Case]]:
     """Return the ids of the test cases fixed by the data set, and all other cases."""
-    if not fixes_parts(cases):
+    if not has_predefined_splits(cases):
         return [], list(cases)
     test_ids = [case.case_id for case in cases if case.split == "test"]
     return test_ids, [case for case in cases if case.split != "test"]

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.settings.resolved import ResolvedConfig
-from medvid.system.file_names import safe_names
+from medvid.system.file_names import make_safe_names
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.limits import GRID_POINTS
 
@@ -39,11 +39,11 @@ class GridPoint:
 
     Attributes:
         name: usable as a folder name; empty without a grid.
-        words: the ``key=value`` overrides of the settings that are searched over.
+        overrides: the ``key=value`` overrides of the settings that are searched over.
     """
 
     name: str
-    words: tuple[str, ...]
+    overrides: tuple[str, ...]
 
 
 @dataclass(frozen=True)
@@ -58,7 +58,7 @@ class PointScore:
     validation: float
 
 
-def points_of(settings: Sequence[str]) -> tuple[list[str], list[GridPoint]]:
+def expand_grid(settings: Sequence[str]) -> tuple[list[str], list[GridPoint]]:
     """Return the settings common to all points, and the points of the grid; without a grid, a single point.
 
     Commas outside brackets and quotes separate several values: ``[64,64]`` is one, ``[64,64],[96,96]`` are two.
@@ -91,7 +91,9 @@ def points_of(settings: Sequence[str]) -> tuple[list[str], list[GridPoint]]:
     if num_points > GRID_POINTS:
         raise ConfigError(f"The grid has {num_points:,} points; the limit is {GRID_POINTS:,}. Give fewer values.")
     points = [tuple(zip(axes, combination, strict=True)) for combination in itertools.product(*axes.values())]
-    names = safe_names(["_".join(f"{_shorten_key(key, axes)}={value}" for key, value in pairs) for pairs in points])
+    names = make_safe_names(
+        ["_".join(f"{_shorten_key(key, axes)}={value}" for key, value in pairs) for pairs in points]
+    )
     overrides = [tuple(f"{key}={value}" for key, value in pairs) for pairs in points]
     return shared, list(map(GridPoint, names, overrides, strict=True))
 
@@ -123,7 +125,7 @@ def score_point(point: GridPoint, folds: Sequence[FinishedRun]) -> PointScore:
     """Return the result of a point on the validation cases of its folds."""
     metric, is_higher_better = next(iter(folds[0].metrics.items()))
     scores = tuple(run.best_validation for run in folds)
-    return PointScore(point.name, point.words, metric, is_higher_better, scores, statistics.fmean(scores))
+    return PointScore(point.name, point.overrides, metric, is_higher_better, scores, statistics.fmean(scores))
 
 
 def choose_point(scores: Mapping[GridPoint, PointScore]) -> GridPoint:

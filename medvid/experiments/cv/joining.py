@@ -10,10 +10,10 @@ from typing import Any
 
 import numpy as np
 
-from medvid.evaluation.analysis.contrast import Scores, cases_of, common_metrics
+from medvid.evaluation.analysis.contrast import Scores, build_common_metrics, collect_case_results
 from medvid.evaluation.analysis.finished import FinishedRun, read_finished
 from medvid.evaluation.best_threshold import BestOfCurve, at_best_thresholds
-from medvid.evaluation.results import average_rows, metric_of, read_baselines
+from medvid.evaluation.results import average_rows, get_metric_name, read_baselines
 from medvid.runs.flaws import Flaw, read_flaws
 from medvid.settings.evaluation import SCORING_KEYS
 from medvid.settings.method import summarise_method
@@ -116,8 +116,8 @@ def read_run_or_folds(directory: Path) -> FinishedRun:
 def replace_folds(joined: JoinedFolds, folds: Sequence[FinishedRun]) -> JoinedFolds:
     """Return a cross-validation from `read_run_or_folds` with re-evaluated folds, and new pooled results."""
     pooled = join_folds(folds, joined.directory)
-    metrics = common_metrics([pooled, *folds])
-    values = Scores(cases_of([pooled], metrics), metrics, pooled.metrics, RESAMPLES).estimate_values()
+    metrics = build_common_metrics([pooled, *folds])
+    values = Scores(collect_case_results([pooled], metrics), metrics, pooled.metrics, RESAMPLES).estimate_values()
     return _join_with_results(folds, joined.directory, {name: value.value for name, value in values.items()})
 
 
@@ -149,7 +149,7 @@ def _average_output(outputs: Sequence[OutputSpec]) -> OutputSpec:
 
 def _score_at_one_threshold(folds: Sequence[FinishedRun]) -> dict[str, dict[str, float]]:
     """Return each case's `BestOfCurve` metrics at the threshold that is best for the cases of all folds."""
-    metrics = {metric.name: metric for metric in common_metrics(folds) if isinstance(metric, BestOfCurve)}
+    metrics = {metric.name: metric for metric in build_common_metrics(folds) if isinstance(metric, BestOfCurve)}
     if not metrics:
         return {}
     scores = {}
@@ -160,7 +160,7 @@ def _score_at_one_threshold(folds: Sequence[FinishedRun]) -> dict[str, dict[str,
             if case_id not in stored:
                 table = run.tables / StoredRun.CURVES
                 raise DataError(f"{table} lacks the case {case_id!r}. {run.stored.how_to_rescore}")
-            scores[case_id] = {name: run.number(case_id, name) for name in row if metric_of(name) in metrics}
+            scores[case_id] = {name: run.number(case_id, name) for name in row if get_metric_name(name) in metrics}
             curves.append(stored[case_id])
     return dict(zip(scores, at_best_thresholds(list(metrics.values()), list(scores.values()), curves), strict=True))
 

@@ -11,13 +11,13 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from medvid.cohort.contents import Content
-from medvid.cohort.folds import Folds, draw_validation_ids, require_groups
-from medvid.cohort.strata import PatientPool, groups_of
+from medvid.cohort.contents import CaseContent
+from medvid.cohort.folds import Folds, require_groups, sample_validation_ids
+from medvid.cohort.strata import PatientPool, list_group_ids
 from medvid.settings.split import SplitConfig
 from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.data.cases import Case
-from medvid_core.errors import ConfigError, DataError, few
+from medvid_core.errors import ConfigError, DataError, join_truncated
 from medvid_core.specs import OutputSpec
 
 _ANNOTATION_ADVICE = (
@@ -71,7 +71,7 @@ def stratified_folds(
 def make_folds(
     cases: Sequence[Case],
     outputs: Sequence[OutputSpec],
-    contents: Sequence[Content],
+    contents: Sequence[CaseContent],
     num_folds: int,
     config: SplitConfig,
     model_labelled: bool = False,
@@ -81,12 +81,12 @@ def make_folds(
 
     ``config.attempts`` shuffles are tried, with seeds from ``config.seed`` on; with 0 attempts, groups are not
     shuffled. The best has the fewest classes missing from training splits, then from test splits, and then the lowest
-    `imbalance`. Validation cases are sampled as in `PatientPool.draw_part`.
+    `imbalance`. Validation cases are sampled as in `PatientPool.sample_split`.
 
     Args:
         cases: the cases to divide.
         outputs: the outputs to predict.
-        contents: contents of each case, see `Content.of`.
+        contents: contents of each case, see `CaseContent.from_case`.
         num_folds: number of folds.
         config: seed, fraction of validation groups, grouping, attempts.
         model_labelled: whether masks made by a model (pseudo-labels) are scored. If not, groups that have only such
@@ -100,11 +100,11 @@ def make_folds(
     """
     if num_folds < 2:
         raise ConfigError(f"--folds {num_folds} cannot be used: it must be at least 2.")
-    is_training_only = PatientPool.training_only(cases, config) & (not model_labelled)
+    is_training_only = PatientPool.find_training_only(cases, config) & (not model_labelled)
     is_untestable = is_training_only | np.array([case.case_id in seen_ids for case in cases], bool)
-    if seen_ids and len(set(compress(groups_of(cases, config), ~is_untestable))) >= num_folds:
+    if seen_ids and len(set(compress(list_group_ids(cases, config), ~is_untestable))) >= num_folds:
         is_training_only = is_untestable
-    elif seen_ids and not config.allows_shared:
+    elif seen_ids and not config.allows_shared_patients:
         raise DataError(
             f"Fewer than {num_folds} patients can be tested: --weights, or the model that made the masks, has learnt "
             "from the others. Add new patients, choose fewer --folds, or test on all anyway (split.keep_shared=true), "
@@ -115,18 +115,19 @@ def make_folds(
     contents = list(compress(contents, ~is_training_only))
     if not cases and training_only:
         raise DataError(f"Only cases that are held out have drawn masks. {_ANNOTATION_ADVICE}")
-    pool = PatientPool.of(cases, outputs, contents, config)
+    pool = PatientPool.from_cases(cases, outputs, contents, config)
     require_groups(pool.groups, num_folds, config, _ANNOTATION_ADVICE if training_only else "")
     seeds: list[int | None] = [config.seed + attempt for attempt in range(config.attempts)]
     candidates = [stratified_folds(pool.groups, pool.labels, num_folds, seed, pool.weights) for seed in seeds or [None]]
     assignment = min(
-        candidates, key=lambda candidate: (*_count_missing_classes(candidate, pool.holds), pool.imbalance(candidate))
+        candidates,
+        key=lambda candidate: (*_count_missing_classes(candidate, pool.has_class), pool.imbalance(candidate)),
     )
     ids = np.array([case.case_id for case in cases])
     test_masks = [assignment == fold for fold in range(num_folds)]
     return Folds(
         test=tuple(tuple(ids[is_tested].tolist()) for is_tested in test_masks),
-        val=draw_validation_ids(pool, cases, test_masks),
+        val=sample_validation_ids(pool, cases, test_masks),
         made_with={"folds": num_folds, **get_fold_settings(config)},
         imbalance=pool.imbalance(assignment),
         training_only=training_only,
@@ -154,14 +155,14 @@ def _count_missing_classes(assignment: Integers, has_class: Bools) -> tuple[int,
 
 
 def check_classes(
-    folds: Folds, contents: Mapping[str, Content], source: str, exempt: frozenset[str] = frozenset()
+    folds: Folds, contents: Mapping[str, CaseContent], source: str, exempt: frozenset[str] = frozenset()
 ) -> None:
     """Check that the training split of every fold has every class of the data, except the ``exempt`` ones.
 
     Raises:
         DataError: naming fold and class.
     """
-    for fold, missing in lacking(folds, contents, "train").items():
+    for fold, missing in find_missing_classes(folds, contents, "train").items():
         if exempt.issuperset(missing):
             continue
         label = next(name for name in missing if name not in exempt)
@@ -174,11 +175,11 @@ def check_classes(
         )
         raise DataError(
             f"{source}: no training case of fold {fold} holds {label} (cases that do: "
-            f"{few(cases_with_class)}). {advice} patients who have it, or leave the class out."
+            f"{join_truncated(cases_with_class)}). {advice} patients who have it, or leave the class out."
         )
 
 
-def lacking(folds: Folds, contents: Mapping[str, Content], split: str) -> dict[int, list[str]]:
+def find_missing_classes(folds: Folds, contents: Mapping[str, CaseContent], split: str) -> dict[int, list[str]]:
     """Return, for each fold whose ``split`` lacks classes of the data, the names of these classes."""
 
     def collect_classes(case_ids: Iterable[str]) -> frozenset[str]:
@@ -187,6 +188,6 @@ def lacking(folds: Folds, contents: Mapping[str, Content], split: str) -> dict[i
     all_classes = collect_classes(case_id for test_ids in folds.test for case_id in test_ids)
     missing_by_fold = {}
     for fold in range(len(folds.test)):
-        if missing := sorted(all_classes - collect_classes(folds.ids(fold)[split])):
+        if missing := sorted(all_classes - collect_classes(folds.get_split_ids(fold)[split])):
             missing_by_fold[fold] = missing
     return missing_by_fold

@@ -3,15 +3,15 @@
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
-from medvid.evaluation.alarms import own_alarms
+from medvid.evaluation.alarms import describe_in_sample_thresholds
 from medvid.evaluation.analysis.contrast import Metrics
 from medvid.evaluation.analysis.finished import FinishedRun, describe_flaws
 from medvid.experiments.cv.folds import FoldedData
-from medvid.experiments.cv.make_folds import lacking
-from medvid.experiments.showing import merge_row_notes
+from medvid.experiments.cv.make_folds import find_missing_classes
+from medvid.experiments.presentation import merge_row_notes
 from medvid.formatting import as_float
-from medvid.runs.cautions import POSITION_CAUTION
 from medvid.runs.flaws import Flaw, read_flaws
+from medvid.runs.model_warnings import POSITION_WARNING
 from medvid_core.remarks import Remark, make_remarks
 from medvid_core.tasks import task_of
 
@@ -31,7 +31,7 @@ def list_notes(
         excluded_outputs: why some outputs have no result per patient; None if every patient has one case.
     """
     folds = {f"Fold {number}": run for number, run in enumerate(runs)}
-    warnings = [POSITION_CAUTION] if any(run.info.depends_on_position for run in runs) else []
+    warnings = [POSITION_WARNING] if any(run.info.depends_on_position for run in runs) else []
     warnings += describe_flaws(runs, _LEAKS)
     warnings += merge_row_notes({name: _list_fold_warnings(run, metrics) for name, run in folds.items()}, "All folds")
     if any(task_of(output).alarms for output in runs[0].info.outputs):
@@ -43,7 +43,7 @@ def list_notes(
     if excluded_outputs is None:
         notes.append("Every patient has one case, as far as is known: results per case and per patient are the same.")
     notes += [f"{name} has no result per patient: {reason}." for name, reason in (excluded_outputs or {}).items()]
-    missing_classes = lacking(cv_data.folds, cv_data.contents, "test")
+    missing_classes = find_missing_classes(cv_data.folds, cv_data.contents, "test")
     fold_notes = {
         name: _list_fold_notes(run, missing_classes.get(fold, [])) for fold, (name, run) in enumerate(folds.items())
     }
@@ -54,7 +54,9 @@ def list_notes(
 
 
 def _list_fold_warnings(run: FinishedRun, metrics: Metrics) -> Iterator[str]:
-    if remark := own_alarms(metrics, run.info.outputs, run.record.get("alarm_thresholds") or {}, "test"):
+    if remark := describe_in_sample_thresholds(
+        metrics, run.info.outputs, run.record.get("alarm_thresholds") or {}, "test"
+    ):
         yield remark
     if as_float((run.record.get("results") or {}).get("events-found")) < 0.5:
         yield "its threshold finds fewer than half of the events. See its report"

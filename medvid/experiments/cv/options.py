@@ -6,9 +6,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from medvid.experiments.cv.folds import DEFAULT_FOLDS, find_fold_runs
-from medvid.experiments.cv.grid import GridPoint, check_points_comparable, points_of
+from medvid.experiments.cv.grid import GridPoint, check_points_comparable, expand_grid
 from medvid.experiments.train_many import check_resamples
-from medvid.settings.composition import compose_data
+from medvid.settings.composition import resolve_dataset_config
 from medvid.settings.parsing import read_config_file
 from medvid.settings.resolved import ResolvedConfig
 from medvid.statistics.intervals import RESAMPLES
@@ -64,7 +64,7 @@ class GridSearch:
 
     def compose(self, point: GridPoint, *overrides: str) -> ResolvedConfig:
         """Return the config of a grid point, with further ``key=value`` overrides."""
-        return self.compose_with(*point.words, *overrides)
+        return self.compose_with(*point.overrides, *overrides)
 
 
 def resolve_grid_search(request: TrainingRequest, options: CvOptions) -> GridSearch:
@@ -74,17 +74,17 @@ def resolve_grid_search(request: TrainingRequest, options: CvOptions) -> GridSea
         ConfigError: settings that cannot be used, or points that cannot be compared.
     """
     request = _complete_request(request)
-    shared_overrides, points = points_of(request.settings)
-    if any("preset=auto" in point.words for point in points):
+    shared_overrides, points = expand_grid(request.settings)
+    if any("preset=auto" in point.overrides for point in points):
         raise ConfigError("preset=auto brings weights of its own, so it cannot be one of several. Run it by itself.")
-    overrides = [*shared_overrides, *points[0].words]
+    overrides = [*shared_overrides, *points[0].overrides]
     out = request.out
     if out is None and request.data:
         model = replace(request, settings=overrides).model_spec
-        out = get_default_cv_folder(model.name, compose_data(registry(), request.data, overrides)[0].name)
+        out = get_default_cv_folder(model.name, resolve_dataset_config(registry(), request.data, overrides)[0].name)
     started_run = next((run.path for run in find_fold_runs(out)), None) if out else None
     planner = Planner(replace(request, settings=overrides, out=out), started_run, options.folds or DEFAULT_FOLDS)
-    plan_and_weights = planner.settle(len(points) > 1)
+    plan_and_weights = planner.resolve(len(points) > 1)
 
     def compose_with(*extra_overrides: str) -> ResolvedConfig:
         return replace(request, settings=[*shared_overrides, *extra_overrides]).compose(

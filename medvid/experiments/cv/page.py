@@ -4,10 +4,10 @@ from pathlib import Path
 
 from markupsafe import Markup
 
-from medvid.evaluation.analysis.uncertainty import OF_CLASSES
+from medvid.evaluation.analysis.uncertainty import PER_CLASS_METRICS
 from medvid.experiments.cv import tables
 from medvid.experiments.cv.pooled import CrossValidation
-from medvid.experiments.showing import log_warnings, plot_intervals, say_table
+from medvid.experiments.presentation import log_table, log_warnings, plot_intervals
 from medvid.formatting import metric_name, number
 from medvid.reports.measurements import write_measurements
 from medvid.reports.overview import MAX_CLASS_ROWS
@@ -16,10 +16,10 @@ from medvid.reports.render.pages import render
 from medvid.reports.render.plots import ACCENT, INK, make_standalone_svg
 from medvid.reports.render.tables import as_markdown
 from medvid.reports.result_tables import describe_cases, tabulate_overview
-from medvid.system.file_names import safe_names
+from medvid.system.file_names import make_safe_names
 from medvid.system.progress import Progress
-from medvid_core.errors import quoted
-from medvid_core.inference.answers import case_columns
+from medvid_core.errors import shell_quote
+from medvid_core.inference.scored_cases import make_case_columns
 from medvid_core.io.files import write_text
 from medvid_core.io.json import write_json
 from medvid_core.io.tables import write_rows
@@ -36,7 +36,7 @@ def write_cv(result: CrossValidation) -> None:
     patients = result.patient_predictions
     outputs = [output for output in result.outputs if patients and output.name in patients[0].predicted]
     if outputs:
-        patient_rows = [{"group_id": patient.group_id, **case_columns(patient, outputs)} for patient in patients]
+        patient_rows = [{"group_id": patient.group_id, **make_case_columns(patient, outputs)} for patient in patients]
         write_rows(out / "patients.csv", patient_rows)
     write_measurements(out, result.measurements)
     _write_confusions(result)
@@ -72,7 +72,7 @@ def _write_confusions(result: CrossValidation) -> None:
     """Write each confusion matrix as counts, normalised by true class, and as an SVG plot of both."""
     out = result.joined.directory
     outputs = list(dict.fromkeys(confusion.output.name for confusion in result.confusions))
-    file_names = dict(zip(outputs, safe_names(outputs), strict=True))
+    file_names = dict(zip(outputs, make_safe_names(outputs), strict=True))
     for confusion in result.confusions:
         if confusion.counts is None:
             continue
@@ -94,9 +94,9 @@ def _list_runs(result: CrossValidation) -> list[tuple[str, str]]:
 def log_cv_result(progress: Progress, result: CrossValidation, models: Path) -> None:
     """Log the headline metric with its per-class values, the warnings, and the command to predict with ``models``."""
     headline = result.headline
-    class_metrics = next(filter(None, map(result.list_class_parts, (headline, *OF_CLASSES))), {})
+    class_metrics = next(filter(None, map(result.list_class_values, (headline, *PER_CLASS_METRICS))), {})
     names = [headline, *list(class_metrics.values())[:MAX_CLASS_ROWS]]
-    say_table(progress, tabulate_overview(result, {name: metric_name(name) for name in names}))
+    log_table(progress, tabulate_overview(result, {name: metric_name(name) for name in names}))
     strongest = result.strongest_baseline
     for row in result.rows_and_baselines:
         if (
@@ -104,10 +104,10 @@ def log_cv_result(progress: Progress, result: CrossValidation, models: Path) -> 
             and row[headline].is_defined
         ):
             progress.say(f"also     {row.label}: {metric_name(headline)} {number(row[headline].value)}")
-    weak_lead = strongest and result.doubt_lead(result.pooled, strongest)
+    weak_lead = strongest and result.describe_weak_lead(result.pooled, strongest)
     warnings = [f"the model {weak_lead} this baseline"] if weak_lead else []
     warnings += [result.pooled[headline].note, *tables.list_warnings(result), tables.describe_unbeaten_rivals(result)]
     log_warnings(progress, [*result.notes, *make_remarks("caution", warnings)])
     out = result.joined.directory
     progress.say(f"wrote    {out / 'cv.html'}")
-    progress.say(f"predict  medvid-run predict {quoted(models)} VIDEO")
+    progress.say(f"predict  medvid-run predict {shell_quote(models)} VIDEO")

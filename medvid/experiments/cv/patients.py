@@ -10,10 +10,10 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from medvid.evaluation.analysis.contrast import Metrics, RunsCase
-from medvid.evaluation.results import metric_of
-from medvid.statistics.intervals import by_group
-from medvid_core.metrics import WEIGHTED, CaseMetric, Metric, ScoredCase, mean
+from medvid.evaluation.analysis.contrast import CaseResults, Metrics
+from medvid.evaluation.results import get_metric_name
+from medvid.statistics.intervals import group_by_patient
+from medvid_core.metrics import WEIGHTED_SUFFIX, CaseMetric, Metric, ScoredCase, mean
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
@@ -31,7 +31,7 @@ def average_by_patient(
         One case per patient, whose id is both ``case_id`` and ``group_id``; and the reason for each excluded output,
         by name. Excluded are per-frame outputs, and classes that differ between the cases of a patient.
     """
-    groups = by_group(cases)
+    groups = group_by_patient(cases)
     excluded = {
         output.name: "it is predicted frame by frame" for output in outputs if task_of(output).belongs_to == "frame"
     }
@@ -57,8 +57,8 @@ def _average_cases(group: str, cases: Sequence[ScoredCase], names: Sequence[str]
     true = {name: [case.true[name] for case in cases if name in case.true] for name in names}
     predicted = {name: np.mean([case.predicted[name] for case in cases], axis=0) for name in names}
     for name in names:
-        if any(name + WEIGHTED in case.predicted for case in cases):
-            predicted[name + WEIGHTED] = np.mean([case.get_weighted(name) for case in cases], axis=0)
+        if any(name + WEIGHTED_SUFFIX in case.predicted for case in cases):
+            predicted[name + WEIGHTED_SUFFIX] = np.mean([case.get_weighted(name) for case in cases], axis=0)
     return ScoredCase(
         case_id=group,
         group_id=group,
@@ -84,18 +84,18 @@ def select_patient_metrics(
     return patient_metrics
 
 
-def join_cases(cases: Sequence[RunsCase], patients: Sequence[ScoredCase], metrics: Metrics) -> list[RunsCase]:
+def join_cases(cases: Sequence[CaseResults], patients: Sequence[ScoredCase], metrics: Metrics) -> list[CaseResults]:
     """Return one case per patient, with the mean of its mask scores and the scores of its averaged predictions."""
     mask_metric_names = {metric.name for metric in metrics if isinstance(metric, Metric)}
     case_metrics = [metric for metric in metrics if isinstance(metric, CaseMetric)]
     predictions = {patient.group_id: patient for patient in patients}
     rows = {}
-    for patient, patient_cases in by_group(cases).items():
-        names = [name for name in patient_cases[0].rows[0] if metric_of(name) in mask_metric_names]
+    for patient, patient_cases in group_by_patient(cases).items():
+        names = [name for name in patient_cases[0].rows[0] if get_metric_name(name) in mask_metric_names]
         rows[patient] = {name: mean([case.rows[0][name] for case in patient_cases]) for name in names}
         for metric in case_metrics:
             rows[patient] |= metric.per_case(predictions[patient])
     undefined = {name: math.nan for row in rows.values() for name in row}
     return [
-        RunsCase(patient, patient, (undefined | row,), (predictions.get(patient),)) for patient, row in rows.items()
+        CaseResults(patient, patient, (undefined | row,), (predictions.get(patient),)) for patient, row in rows.items()
     ]

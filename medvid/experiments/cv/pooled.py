@@ -14,12 +14,17 @@ import numpy as np
 
 from medvid.cohort.folds import Folds
 from medvid.evaluation.analysis.breakdown import Breakdown
-from medvid.evaluation.analysis.contrast import Scores, cases_of, common_metrics
+from medvid.evaluation.analysis.contrast import Scores, build_common_metrics, collect_case_results
 from medvid.evaluation.analysis.finished import FinishedRun, read_pixels
-from medvid.evaluation.analysis.measurements import Measurement, measurements_of
-from medvid.evaluation.analysis.shortcuts.baselines import Rival, rivals
+from medvid.evaluation.analysis.measurements import Measurement, analyse_measurements
+from medvid.evaluation.analysis.shortcuts.baselines import ShortcutComparison, compare_with_shortcuts
 from medvid.evaluation.analysis.shortcuts.find import Shortcut, find_shortcuts
-from medvid.evaluation.decisions import ClassResult, class_results, confusion_of, ranked_results
+from medvid.evaluation.decisions import (
+    ClassResult,
+    compute_class_results,
+    compute_class_results_with_auroc,
+    count_class_confusions,
+)
 from medvid.evaluation.results import BASELINES, Results, Row, average_rows, read_baselines, read_row
 from medvid.experiments.cv.folds import FoldedData
 from medvid.experiments.cv.grid import PointScore
@@ -28,7 +33,7 @@ from medvid.experiments.cv.notes import list_notes
 from medvid.experiments.cv.patients import average_by_patient, join_cases, select_patient_metrics
 from medvid.prediction.studies import merge_into_studies
 from medvid.reports.render.figures import confusion_plot
-from medvid.runs.records import count_frames_holding
+from medvid.runs.records import count_frames_per_class
 from medvid_core.arrays import Integers
 from medvid_core.data.cases import Index
 from medvid_core.metrics import ScoredCase
@@ -120,7 +125,7 @@ class CrossValidation(Results[Row]):
     confusions: Sequence[Confusion]
     measurements: Sequence[Measurement]
     shortcuts: Sequence[Shortcut]
-    rivals: Sequence[Rival]
+    rivals: Sequence[ShortcutComparison]
     notes: Sequence[Remark]
     resamples: int
     grid: Sequence[PointScore] = ()
@@ -143,9 +148,9 @@ def pool_folds(
     """
     joined = join_folds(runs, out)
     outputs = joined.info.outputs
-    metrics = common_metrics([joined, *runs])
+    metrics = build_common_metrics([joined, *runs])
     directions = {metric.name: joined.metrics[metric.name] for metric in metrics}
-    cases = cases_of([joined], metrics)
+    cases = collect_case_results([joined], metrics)
     pooled = Row("pooled", Scores(cases, metrics, directions, resamples).estimate_values())
 
     has_repeats = joined.patients < len(cases)
@@ -161,7 +166,7 @@ def pool_folds(
     folds = [  # a metric that chooses a threshold does so on the cases of this fold alone
         FoldResult(
             f"fold {number}",
-            Scores(cases_of([run], metrics), metrics, directions, resamples).estimate_values(),
+            Scores(collect_case_results([run], metrics), metrics, directions, resamples).estimate_values(),
             run=run,
         )
         for number, run in enumerate(runs)
@@ -189,9 +194,9 @@ def pool_folds(
         over_folds=over_folds,
         patient_predictions=patient_predictions,
         confusions=list(count_confusions(joined, patient_predictions)),
-        measurements=measurements_of(list(joined.rows.values()), outputs),
+        measurements=analyse_measurements(list(joined.rows.values()), outputs),
         shortcuts=shortcuts,
-        rivals=rivals(shortcuts, studies, predictions, outputs, metrics, resamples),
+        rivals=compare_with_shortcuts(shortcuts, studies, predictions, outputs, metrics, resamples),
         notes=list_notes(runs, cv_data, metrics, excluded_outputs if has_repeats else None),
         resamples=resamples,
     )
@@ -219,11 +224,11 @@ def count_confusions(joined: FinishedRun, patient_predictions: Sequence[ScoredCa
                 matrix for run in joined.trainings for matrix in read_pixels(run.tables.path, output).values()
             ]
             counts = np.sum(case_counts, 0)
-            frames = np.sum([count_frames_holding(run.tables, output.mask_classes) for run in joined.trainings], 0)
-            yield Confusion(output, "pixels", counts, class_results(counts, output.mask_classes, frames))
+            frames = np.sum([count_frames_per_class(run.tables, output.mask_classes) for run in joined.trainings], 0)
+            yield Confusion(output, "pixels", counts, compute_class_results(counts, output.mask_classes, frames))
         elif task.belongs_to == "frame" and task.exclusive:
-            counts = confusion_of(output, cases)
-            yield Confusion(output, "frames", counts, class_results(counts, output.classes))
+            counts = count_class_confusions(output, cases)
+            yield Confusion(output, "frames", counts, compute_class_results(counts, output.classes))
         elif task.belongs_to == "clip" and task.classes(output):
             yield _count_clips(output, "cases", cases)
             if patient_predictions and output.name in patient_predictions[0].predicted:
@@ -231,8 +236,8 @@ def count_confusions(joined: FinishedRun, patient_predictions: Sequence[ScoredCa
 
 
 def _count_clips(output: OutputSpec, unit: str, cases: Sequence[ScoredCase]) -> Confusion:
-    counts = confusion_of(output, cases) if task_of(output).exclusive else None
+    counts = count_class_confusions(output, cases) if task_of(output).exclusive else None
     # Ordinal grades have no probability per class, so they get no AUROC.
     if counts is not None and task_of(output).labels(output) != output.classes:
-        return Confusion(output, unit, counts, class_results(counts, output.classes))
-    return Confusion(output, unit, counts, ranked_results(output, cases))
+        return Confusion(output, unit, counts, compute_class_results(counts, output.classes))
+    return Confusion(output, unit, counts, compute_class_results_with_auroc(output, cases))

@@ -6,13 +6,13 @@ from dataclasses import asdict
 from typing import Any
 
 from medvid.evaluation.analysis.finished import FinishedRun
-from medvid.evaluation.analysis.shortcuts.find import shortcut_warnings
-from medvid.evaluation.analysis.withheld import withheld_warnings
+from medvid.evaluation.analysis.shortcuts.find import list_shortcut_warnings
+from medvid.evaluation.analysis.withheld import list_withheld_warnings
 from medvid.evaluation.decisions import ClassResult
 from medvid.evaluation.results import read_baselines, read_row
 from medvid.experiments.cv.pooled import FOLD_BASELINES, Confusion, CrossValidation, FoldResult
-from medvid.experiments.showing import describe_data
-from medvid.formatting import UNDEFINED, in_brackets, metric_name, number, with_deviation
+from medvid.experiments.presentation import describe_data
+from medvid.formatting import UNDEFINED, format_with_deviation, format_with_interval, metric_name, number
 from medvid.prediction.loading import combine_initial_weights
 from medvid.reports.breakdown import tabulate_breakdown
 from medvid.reports.measurements import measurement_tables, measurement_warnings
@@ -26,23 +26,23 @@ from medvid.reports.result_tables import (
     tabulate_rows,
 )
 from medvid.runs.records import read_validation_metric
-from medvid.runs.weights import initial_weights
-from medvid.statistics.intervals import deviation
+from medvid.runs.weights import read_initial_weights
+from medvid.statistics.intervals import sample_std
 from medvid_core.tasks import task_of
 
 
 def list_warnings(result: CrossValidation) -> list[str]:
     """Return the warnings about shortcuts in the metadata, withheld predictions, and biased measurements."""
     return [
-        *shortcut_warnings(result.shortcuts),
-        *withheld_warnings(result.joined.rows.values()),
+        *list_shortcut_warnings(result.shortcuts),
+        *list_withheld_warnings(result.joined.rows.values()),
         *measurement_warnings(result.measurements),
     ]
 
 
 def name_weights(result: CrossValidation) -> str:
     """Return the name of the weights that the folds started from."""
-    fold_weights = [initial_weights(run.info.weights, run.record) for run in result.joined.folds]
+    fold_weights = [read_initial_weights(run.info.weights, run.record) for run in result.joined.folds]
     return str(combine_initial_weights(fold_weights)["name"])
 
 
@@ -105,9 +105,9 @@ def _tabulate_rivals(result: CrossValidation) -> Table:
         [
             rival.column,
             name_with_arrow(result, rival.metric),
-            in_brackets(rival.value.value, rival.value.low, rival.value.high),
+            format_with_interval(rival.value.value, rival.value.low, rival.value.high),
             number(result.pooled[rival.metric].value),
-            in_brackets(rival.lead.value, rival.lead.low, rival.lead.high),
+            format_with_interval(rival.lead.value, rival.lead.low, rival.lead.high),
         ]
         for rival in result.rivals
     ]
@@ -164,7 +164,7 @@ def _tabulate_grid(result: CrossValidation) -> Table:
     rows = [
         [
             " ".join(point.settings) + (" (chosen)" if point.name == result.chosen else ""),
-            with_deviation(point.validation, deviation(point.of_folds)),
+            format_with_deviation(point.validation, sample_std(point.of_folds)),
             *map(number, point.of_folds),
         ]
         for point in result.grid

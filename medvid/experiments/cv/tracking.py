@@ -9,8 +9,8 @@ from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.results import Row
 from medvid.experiments.cv.pooled import count_confusions
 from medvid.runs.experiment import describe_experiment
-from medvid.settings.composition import compose
-from medvid.settings.parsing import as_word
+from medvid.settings.composition import resolve_config
+from medvid.settings.parsing import format_override
 from medvid.training.trainer import build_trackers
 from medvid_core.plugins import Observers, registry
 from medvid_core.runs.record import Run
@@ -22,8 +22,8 @@ def track_result(trackers: Sequence[str], folder: Path, result: Row, runs: Seque
     if not trackers:
         return
     first = runs[0].trainings[0]
-    overrides = [as_word("train.trackers", list(trackers))]
-    config = compose(registry(), overrides=overrides, config_file=first.directory / StoredRun.CONFIG).config
+    overrides = [format_override("train.trackers", list(trackers))]
+    config = resolve_config(registry(), overrides=overrides, config_file=first.directory / StoredRun.CONFIG).config
     observers = Observers(None, build_trackers(config))
     directory = folder / "pooled"
     directory.mkdir(exist_ok=True)

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from medvid.media.augmenting import anatomy, colours, drawing, movements
+from medvid.media.augmenting import anatomy, colours, movements, sampling
 from medvid.media.augmenting.changes import Pixels, Random
 from medvid.media.augmenting.on_host import apply_change
 from medvid.media.augmenting.settings import AugmentConfig
@@ -70,7 +70,7 @@ class RandomChanges:
         """Apply the same random changes to the video, the mask, the other streams and the points."""
         if self.transform is not None:
             self.transform(clip, seed)
-        random = drawing.make_generator(seed)
+        random = sampling.make_generator(seed)
         if not self.patch:
             _augment(clip, self.config, random)
             return
@@ -94,14 +94,14 @@ def _augment(clip: Clip, config: AugmentConfig, random: Random) -> None:
     """Sample the augmentations, and apply them in place. Other image streams get the photometric ones too."""
     if not config.changes_clips:
         return
-    clip.video = drawing.drop_equal_channels(clip.video)
+    clip.video = sampling.drop_equal_channels(clip.video)
     image_names = [name for name, kind in clip.kinds.items() if kind == "image"]
     sector = None
 
     def list_labels() -> list[int]:
         return anatomy.list_labels(clip.mask.numpy())
 
-    for change in drawing.draw_changes(clip.video.shape, list_labels, config, random):
+    for change in sampling.sample_changes(clip.video.shape, list_labels, config, random):
         if isinstance(change, anatomy.Deformation | anatomy.Contraction) and (clip.streams or clip.points):
             raise ConfigError("augment.deform cannot move points or other streams with the video. Set it to 0.")
         if isinstance(change, movements.Mirroring | movements.Enlargement | movements.Warp):

@@ -11,11 +11,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from medvid.media.augmenting import drawing
+from medvid.media.augmenting import sampling
 from medvid.media.augmenting.changes import Change, choose_dtype, pad_shape
 from medvid_core.arrays import Array
 
-GROUP_PIXELS = 2**21
+MAX_GROUP_PIXELS = 2**21
 """A group has at most this many pixels, or a single clip. That limits the memory of its intermediate results."""
 
 _NUM_GROUP_SIZES = 8
@@ -113,11 +113,11 @@ def pack_clips(
 
 def _divide_into_groups(changes: Sequence[Sequence[Change]], clip_pixels: int) -> Iterator[list[tuple[int, Change]]]:
     """Yield the (clip index, change) rows of each group. Padding repeats the last row, which gives the same result."""
-    by_kind: dict[type[Change], list[tuple[int, Change]]] = {kind: [] for kind in drawing.ORDER}
+    by_kind: dict[type[Change], list[tuple[int, Change]]] = {kind: [] for kind in sampling.ORDER}
     for index, clip_changes in enumerate(changes):
         for change in clip_changes:
             by_kind[type(change)].append((index, change))
-    max_group_size = min(len(changes), max(1, GROUP_PIXELS // clip_pixels))
+    max_group_size = min(len(changes), max(1, MAX_GROUP_PIXELS // clip_pixels))
     step = math.ceil(max_group_size / _NUM_GROUP_SIZES)
     for all_rows in by_kind.values():
         for first in range(0, len(all_rows), max_group_size):

@@ -42,7 +42,7 @@ class Clutter(NamedTuple):
     grain: Values
 
     @staticmethod
-    def draw(shape: Shape, random: Random) -> Clutter:
+    def sample(shape: Shape, random: Random) -> Clutter:
         """Sample the parameters. The grain is upsampled here: its grid varies in size, and so cannot be stacked."""
         num_frames, _, height, width = shape
         haze = random.uniform(0, 0.4)
@@ -74,7 +74,7 @@ class Smoothing(NamedTuple):
     amount: Values
 
     @staticmethod
-    def draw(shape: Shape, random: Random) -> Smoothing:
+    def sample(shape: Shape, random: Random) -> Smoothing:
         """Sample the parameters."""
         side = max(shape[-2:])
         kernel = make_blur_kernel(random.uniform(*_SIGMA_RANGE) * side, _SIGMA_RANGE[1] * side)
@@ -96,7 +96,7 @@ class Gain(NamedTuple):
     gamma: Values
 
     @staticmethod
-    def draw(shape: Shape, random: Random) -> Gain:
+    def sample(shape: Shape, random: Random) -> Gain:
         """Sample the parameters."""
         return Gain(
             log_gain=random.uniform(-0.4, 0.3),
@@ -121,7 +121,7 @@ class Tint(NamedTuple):
     saturation: Values
 
     @staticmethod
-    def draw(shape: Shape, random: Random) -> Tint | None:
+    def sample(shape: Shape, random: Random) -> Tint | None:
         """Sample the parameters; None for grey frames, which stay grey."""
         if shape[1] == 1:
             return None
@@ -141,7 +141,7 @@ class Marks(NamedTuple):
     opacity: Values
 
     @staticmethod
-    def draw(shape: Shape, random: Random) -> Marks | None:
+    def sample(shape: Shape, random: Random) -> Marks | None:
         """Sample the marks; None if there are none."""
         height, width = (2 * side for side in shape[-2:])  # render at twice the size: screens are finer than clips
         ink = np.zeros((height, width), np.uint8)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from medvid_core.config.settings import check_setting, require_choice
 from medvid_core.specs import Settings
 
-WIDE = 3
+WIDE_RANGE_FACTOR = 3
 """The factor by which ``augment.wide`` widens the ranges of a movement."""
 
 AUGMENT_PRESETS: Mapping[str, Settings] = {

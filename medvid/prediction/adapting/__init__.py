@@ -1,7 +1,7 @@
 """Test-time normalisation and label-free quality estimation, for videos from other scanners than those of training.
 
-- After training, ``fitting`` stores the appearance statistics of the training videos as a `ScannerForm` (``form``).
-  ``appearance`` measures them for one video.
+- After training, ``fitting`` stores the appearance statistics of the training videos as a `AppearanceStatistics`
+  (``form``). ``appearance`` measures them for one video.
 - Before the network, ``timeline`` cuts a video into temporal segments (``stretches``), and ``matching`` normalises each
   to those statistics with a `Warp` (``warp``). If the network's confidence is low, ``choosing`` also tries the segment
   unchanged, flipped and rotated.

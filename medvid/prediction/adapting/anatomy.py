@@ -8,7 +8,7 @@ from typing import NamedTuple
 import cv2
 import numpy as np
 
-from medvid.measuring.vocabulary import term
+from medvid.measuring.vocabulary import find_term
 from medvid.media.sizes import frame_size
 from medvid_core.arrays import Array, Bools
 from medvid_core.data.cases import Case
@@ -62,14 +62,14 @@ class _Region(NamedTuple):
     left_fraction: float = 0.0
 
 
-def survey_anatomy(videos: Sequence[Case], output: OutputSpec) -> Anatomy:
+def measure_anatomy(videos: Sequence[Case], output: OutputSpec) -> Anatomy:
     """Measure the first, middle and last mask of each video that has any."""
     regions: dict[int, list[_Region]] = {}
     for video, mask in _sample_masks(videos):
         for label in range(1, len(output.mask_classes)):
             regions.setdefault(label, []).append(_measure_region(video, mask == label))
 
-    anatomical_labels = [label for label in regions if term(output.mask_classes[label], "structure")]
+    anatomical_labels = [label for label in regions if find_term(output.mask_classes[label], "structure")]
     # For classes that the vocabulary does not know, only their position can show that they have a side.
     other_regions = [regions[label] for label in regions if label not in anatomical_labels]
     has_pair = any(_are_paired(first, second) for first, second in itertools.combinations(other_regions, 2))

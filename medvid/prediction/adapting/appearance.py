@@ -6,13 +6,13 @@ from dataclasses import dataclass, replace
 import cv2
 import numpy as np
 
-from medvid.measuring.sector import Picture, find_picture
+from medvid.measuring.sector import ImagingArea, find_imaging_area
 from medvid.media.fan import find_crop
 from medvid_core.arrays import Array, Floats
 from medvid_core.box import Box
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case
-from medvid_core.data.readers import each_image
+from medvid_core.data.readers import iterate_images
 
 _THUMBNAIL_SIDE = 192
 """The longer side, in pixels, to which frames are reduced."""
@@ -41,7 +41,7 @@ class Appearance:
 
     size: tuple[int, int]
     frame: Box
-    picture: Picture
+    picture: ImagingArea
     outline: Floats
     is_grey: bool
     tone: tuple[float, float]
@@ -60,7 +60,7 @@ class Appearance:
         return not self.moves and self.tone[1] - self.tone[0] < 1 / 255
 
 
-def spread_frames(video: Case, count: int, segment: range | None = None) -> list[int]:
+def choose_spread_frames(video: Case, count: int, segment: range | None = None) -> list[int]:
     """Return up to ``count`` frames of a video or a segment. Uneven steps avoid hitting one phase of each heartbeat."""
     frames = segment or range(video.frames)
     return sorted({frames[int(len(frames) * ((index + 0.5) / count) ** 1.15)] for index in range(count)})
@@ -69,7 +69,7 @@ def spread_frames(video: Case, count: int, segment: range | None = None) -> list
 def measure_video(video: Case, frames: Sequence[int], clip: ClipConfig) -> Appearance:
     """Measure frames of a video, cropped and blacked out as in ``clip``. Raises `DataError` if they are unreadable."""
     source = video.streams["video"] if clip.black_out else replace(video.streams["video"], as_recorded=True)
-    return measure_frames((image for _, image in each_image(source, frames)), find_crop(video, clip))
+    return measure_frames((image for _, image in iterate_images(source, frames)), find_crop(video, clip))
 
 
 def measure_frames(frames: Iterable[Array], crop: Box | None = None) -> Appearance:
@@ -88,7 +88,7 @@ def measure_frames(frames: Iterable[Array], crop: Box | None = None) -> Appearan
     thumbnails = [thumbnail for thumbnail, level in zip(thumbnails, levels, strict=True) if level >= min_level]
 
     grey = np.stack([cv2.cvtColor(thumbnail, cv2.COLOR_RGB2GRAY) for thumbnail in thumbnails])
-    image_area = find_picture(grey)
+    image_area = find_imaging_area(grey)
     surroundings = grey[0][~image_area.inside]
     has_plain_background = bool(surroundings.size and np.median(abs(surroundings - np.median(surroundings))) < 1)
     # Without a plain background, the detected area may be a lesion in dark tissue, so the whole frame is measured.

@@ -57,7 +57,7 @@ def _smooth(frame: Array, seed: int) -> Array:
 
 def _add_clutter(frame: Array, seed: int) -> Array:
     video = frame.transpose(2, 0, 1)[None]
-    cluttered = apply_change(Clutter.draw(video.shape, np.random.default_rng(seed)), Pixels(video[None]))
+    cluttered = apply_change(Clutter.sample(video.shape, np.random.default_rng(seed)), Pixels(video[None]))
     return np.asarray(cluttered.frames[0, 0].transpose(1, 2, 0))
 
 
@@ -65,7 +65,7 @@ def _tint(frame: Array, seed: int) -> Array:
     return np.asarray(frame * np.array([1.0, 0.85, 0.65], np.float32), np.uint8)
 
 
-CHANGES: Mapping[str, Perturbation] = {
+PERTURBATIONS: Mapping[str, Perturbation] = {
     "on a whole screen": Perturbation(canvas=(1.3, 1.5), paint=_burn_in_text),
     "smaller": Perturbation(zoom=(0.7, 0.7)),
     "tilted": Perturbation(tilt_deg=20),
@@ -78,15 +78,15 @@ CHANGES: Mapping[str, Perturbation] = {
 }
 
 
-def change_case(case: Case, name: str, seed: int) -> Case:
+def perturb_case(case: Case, name: str, seed: int) -> Case:
     """Return a video or study whose frames are perturbed as they are read. Raises `DataError` if it is unreadable."""
     if case.clips:
         clips = list(case.clips)
         for index, video in enumerate(case.clips):
             with suppress(DataError):  # a study is scored without the videos that cannot be opened
-                clips[index] = change_case(video, name, seed)
+                clips[index] = perturb_case(video, name, seed)
         return replace(case, clips=tuple(clips), streams=clips[0].streams)
-    perturbation = CHANGES[name]
+    perturbation = PERTURBATIONS[name]
     warp = _build_warp(perturbation, frame_size(case), seed)
     moved = warp.move_case(replace(case, streams={key: stream for key, stream in case.streams.items() if key != "fan"}))
     source = moved.streams["video"]
@@ -126,5 +126,5 @@ def read_painted(source: Source, frames: Sequence[int]) -> Array:
     moved, name, seed = source.options
     images = read_images(replace(moved, as_recorded=source.as_recorded), frames)
     for image in images:
-        image[:] = CHANGES[name].paint(image, seed)
+        image[:] = PERTURBATIONS[name].paint(image, seed)
     return images

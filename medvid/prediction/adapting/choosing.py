@@ -21,7 +21,7 @@ from medvid_core.data.cases import Case
 from medvid_core.models.info import ModelInfo
 from medvid_core.tasks import task_of
 
-CLEAR_GAIN = 0.02
+MIN_DICE_GAIN = 0.02
 """Another candidate must raise the estimated Dice by at least this. It must also meet one of the next two limits."""
 
 _USUAL_DICE_TOLERANCE = 0.06
@@ -78,7 +78,7 @@ def _adapt_segment(info: ModelInfo, video: Case, preview: Preview | None, segmen
     default = complete(match)  # the preview recognises it by identity, so it must be built only once
     if preview is None or match.appearance.is_blank:
         return default
-    if not segment and _estimate([preview.segment_start(default)], match) >= match.form.quality.unsure:
+    if not segment and _estimate_match_dice([preview.segment_start(default)], match) >= match.form.quality.unsure:
         return default
 
     def predict_masks(candidate: Match) -> list[FrameBlock]:
@@ -95,7 +95,7 @@ def _find_tilt(match: Match) -> float:
     return 0.0 if direction is None or training_direction is None else wrap_angle(direction - training_direction)
 
 
-def _estimate(blocks: Sequence[FrameBlock], match: Match) -> float:
+def _estimate_match_dice(blocks: Sequence[FrameBlock], match: Match) -> float:
     """Return the estimated Dice. Empty masks get 0, since otherwise any candidate that hides a lesion would win."""
     fit = match.form.quality
     shows_something = any(frame.classes.any() for block in blocks for frame in block.summary)
@@ -105,7 +105,7 @@ def _estimate(blocks: Sequence[FrameBlock], match: Match) -> float:
 def _choose_best_match(match: Match, predict_masks: Callable[[Match], Sequence[FrameBlock]]) -> Match:
     """Return the default match, unless its estimated Dice is low and another candidate is clearly better."""
     fit = match.form.quality
-    dice = _estimate(predict_masks(match), match)
+    dice = _estimate_match_dice(predict_masks(match), match)
     if dice >= fit.unsure:
         return match
     expects_anatomy = any(label in fit.always for label in match.form.in_one_piece)
@@ -115,20 +115,20 @@ def _choose_best_match(match: Match, predict_masks: Callable[[Match], Sequence[F
     if plain.adaptation != match.adaptation:
         candidates.append(plain)
     if candidates:
-        scored = [(_estimate(predict_masks(candidate), candidate), candidate) for candidate in candidates]
+        scored = [(_estimate_match_dice(predict_masks(candidate), candidate), candidate) for candidate in candidates]
         ranked = sorted(scored, key=lambda pair: -pair[0])
         best_dice, best = ranked[0]
         runner_up_dice = max([dice, *(other_dice for other_dice, _ in ranked[1:])])
         # Among many candidates for a hard image, one looks good by chance. The right one reaches the usual Dice, or
         # stands out from all others.
         is_convincing = best_dice > fit.dice - _USUAL_DICE_TOLERANCE or best_dice > runner_up_dice + _LARGE_DICE_GAIN
-        if best_dice > max(dice + CLEAR_GAIN, fit.limit) and is_convincing:
+        if best_dice > max(dice + MIN_DICE_GAIN, fit.limit) and is_convincing:
             return best
     may_be_zoomed = match.form.sector_deg is not None and fit.always  # a class that may be absent could shrink away
     if dice >= fit.limit or may_be_healthy or not may_be_zoomed:
         return match
     smaller = replace(match, padding=_PADDING)
-    return smaller if _estimate(predict_masks(smaller), smaller) > dice + _LARGE_DICE_GAIN else match
+    return smaller if _estimate_match_dice(predict_masks(smaller), smaller) > dice + _LARGE_DICE_GAIN else match
 
 
 def _list_orientations(match: Match) -> list[Match]:
@@ -183,7 +183,7 @@ class Preview:
         }
         return list(self._segment(replace(windows, only=tuple(sorted(spread_starts)))))
 
-    def take_begun(self, adaptation: Adaptation) -> Iterator[FrameBlock] | None:
+    def take_started(self, adaptation: Adaptation) -> Iterator[FrameBlock] | None:
         """Return all mask blocks if `segment_start` began them with this adaptation. Other runs are discarded."""
         runs = (itertools.chain(iter([first]), rest) for tried, first, rest in self._started if tried is adaptation)
         blocks = next(runs, None)

@@ -1,4 +1,6 @@
-"""Fit the appearance statistics of a model's training videos (`ScannerForm`), the target of test-time normalisation."""
+"""Fit the appearance statistics of a model's training videos (`AppearanceStatistics`), the target of test-time
+normalisation.
+"""
 
 import math
 from collections.abc import Sequence
@@ -6,15 +8,15 @@ from dataclasses import replace
 
 import numpy as np
 
-from medvid.measuring.vocabulary import names_sides
+from medvid.measuring.vocabulary import has_laterality
 from medvid.prediction.adapting.appearance import Appearance
 from medvid_core.data.cases import Case
 from medvid_core.models.info import ModelInfo
-from medvid_core.models.training_videos import ScannerForm, Span
+from medvid_core.models.training_videos import AppearanceStatistics, ValueRange
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import without_masks
+from medvid_core.tasks import list_non_mask_outputs
 
-# Keys of `ScannerForm.spans`.
+# Keys of `AppearanceStatistics.spans`.
 EDGES = ("left", "top", "right", "bottom")
 """The edges of the image area, as fractions of the frame."""
 
@@ -25,25 +27,28 @@ FIELDS = ("width_mm", "height_mm")
 """The field of view."""
 
 
-def read_form(info: ModelInfo) -> ScannerForm:
+def get_scanner_form(info: ModelInfo) -> AppearanceStatistics:
     """Return a model's appearance statistics. If its file has none, they are approximated from its other fields."""
     if info.form.scanner:
         return info.form.scanner
     colour = info.pictures.statistics.get("colour")
     is_grey = colour is not None and colour.mean[-1] < 0.01
-    rates = {"fps": Span(info.fps[0], math.sqrt(info.fps[0] * info.fps[-1]), info.fps[-1])} if info.fps else {}
-    return ScannerForm(is_grey=is_grey, is_sided=names_sides(info.outputs), spans=rates)
+    rates = {"fps": ValueRange(info.fps[0], math.sqrt(info.fps[0] * info.fps[-1]), info.fps[-1])} if info.fps else {}
+    return AppearanceStatistics(is_grey=is_grey, is_sided=has_laterality(info.outputs), spans=rates)
 
 
-def assume_sectors(form: ScannerForm) -> ScannerForm:
+def assume_sectors(form: AppearanceStatistics) -> AppearanceStatistics:
     """Return statistics that assume upright sectors which fill their frames, as those of public data sets do."""
     spans = {
-        name: Span(value, value, value) for name, value in zip((*EDGES, "lettering"), (0, 0, 1, 1, 0), strict=True)
+        name: ValueRange(value, value, value)
+        for name, value in zip((*EDGES, "lettering"), (0, 0, 1, 1, 0), strict=True)
     }
-    return replace(form, sector_deg=0.0, spans={**spans, "aspect": Span(1.0, 1.2, 1.5), **form.spans})
+    return replace(form, sector_deg=0.0, spans={**spans, "aspect": ValueRange(1.0, 1.2, 1.5), **form.spans})
 
 
-def summarise_form(videos: Sequence[tuple[Case, Appearance]], outputs: Sequence[OutputSpec]) -> ScannerForm:
+def summarise_appearances(
+    videos: Sequence[tuple[Case, Appearance]], outputs: Sequence[OutputSpec]
+) -> AppearanceStatistics:
     """Return the appearance statistics of at least one video, except those that depend on the network."""
     appearances = [appearance for _, appearance in videos]
     max_exceptions = len(videos) // 20  # 5 %
@@ -51,22 +56,24 @@ def summarise_form(videos: Sequence[tuple[Case, Appearance]], outputs: Sequence[
     rows = [_list_measurements(video, appearance, sector_deg) for video, appearance in videos]
     columns = {name: [row[name] for row in rows if name in row] for name in sorted(set().union(*rows))}
     num_coloured = sum(not appearance.is_grey for appearance in appearances)
-    max_coloured = 0 if without_masks(outputs) else max_exceptions  # a label may depend on even a rare colour
+    max_coloured = 0 if list_non_mask_outputs(outputs) else max_exceptions  # a label may depend on even a rare colour
     num_frozen = sum(not appearance.moves for video, appearance in videos if video.frames > 2)
-    return ScannerForm(
+    return AppearanceStatistics(
         sector_deg=sector_deg,
         is_grey=num_coloured <= max_coloured,
         moves=num_frozen <= max_exceptions,
-        is_sided=names_sides(outputs),
+        is_sided=has_laterality(outputs),
         spans={
-            name: find_span(values) for name, values in columns.items() if 2 * len(values) > len(rows) or name == "tilt"
+            name: compute_span(values)
+            for name, values in columns.items()
+            if 2 * len(values) > len(rows) or name == "tilt"
         },
     )
 
 
-def find_span(values: Sequence[float]) -> Span:
+def compute_span(values: Sequence[float]) -> ValueRange:
     """Return the 1st, 50th and 99th percentile, to two digits: a published exact value could identify a recording."""
-    return Span(*(float(f"{quantile:.2g}") for quantile in np.quantile(values, (0.01, 0.5, 0.99)).round(4)))
+    return ValueRange(*(float(f"{quantile:.2g}") for quantile in np.quantile(values, (0.01, 0.5, 0.99)).round(4)))
 
 
 def find_sector_direction(appearances: Sequence[Appearance]) -> float | None:
@@ -89,7 +96,7 @@ def wrap_angle(degrees: float) -> float:
 
 
 def _list_measurements(video: Case, appearance: Appearance, sector_deg: float | None) -> dict[str, float]:
-    """Return one video's value for each key of `ScannerForm.spans` that applies to it."""
+    """Return one video's value for each key of `AppearanceStatistics.spans` that applies to it."""
     picture = appearance.picture
     frame = appearance.frame
     row = dict(zip((*EDGES, *TONES), (*appearance.edges, *appearance.tone), strict=True))

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 import numpy as np
 
 from medvid.measuring.mask_quality import Estimate, Quality
-from medvid.measuring.vocabulary import term
-from medvid.prediction.adapting.appearance import measure_video, spread_frames
-from medvid.prediction.adapting.form import read_form
+from medvid.measuring.vocabulary import find_term
+from medvid.prediction.adapting.appearance import choose_spread_frames, measure_video
+from medvid.prediction.adapting.form import get_scanner_form
 from medvid.prediction.adapting.levels import scale_video
 from medvid.prediction.adapting.quality import Symptoms, apply_penalties, remove_strays, weigh_symptoms
 from medvid.prediction.adapting.timeline import FLOW_REASON, ShotTimeline, find_timeline
@@ -21,8 +21,8 @@ from medvid.prediction.blocks import FrameBlock
 from medvid_core.arrays import Array, Bools, Floats
 from medvid_core.data.cases import Case
 from medvid_core.models.info import ModelInfo
-from medvid_core.models.training_videos import Span
-from medvid_core.tasks import masks_of
+from medvid_core.models.training_videos import ValueRange
+from medvid_core.tasks import find_mask_output
 
 _UNSURE = "the model is unsure of the outlines"
 _POOR = "the model's masks are poor even in videos like those of its training"
@@ -54,7 +54,7 @@ _MIN_AREA_FRACTION = 0.05
 _IMPOSSIBLE_MASK_PENALTY = 2.0
 """The penalty of a mask that cannot be right, however confident the network is."""
 
-_UNKNOWN_AREA = Span(0.0, 0.0, 0.8)
+_UNKNOWN_AREA = ValueRange(0.0, 0.0, 0.8)
 """The fraction of the frame that a class is assumed to cover in training, if the model file does not record it."""
 
 
@@ -84,13 +84,13 @@ class MaskJudge:
     def __init__(self, info: ModelInfo, video: Case) -> None:
         self._info = info
         self._video = video
-        self._form = read_form(info)
+        self._form = get_scanner_form(info)
         self._fit = self._form.quality
         self._dice_limit = self._fit.limit if self._fit.patients else min(self._fit.limit, _UNFITTED_LIMIT)
         # For a poor model, the usual errors alone give a warning. A symptom is named only if its penalty exceeds them.
         self._min_named_penalty = -math.log(max(self._fit.dice, 0.1)) if self._fit.dice < _FAILED_DICE else -math.inf
         self._symptoms = Symptoms()
-        output = masks_of(info.outputs)
+        output = find_mask_output(info.outputs)
         self._class_names = output.mask_classes[1:] if output else ()
         self._labels = np.arange(len(self._class_names)) + 1
 
@@ -139,7 +139,7 @@ class MaskJudge:
         areas = self._symptoms.areas
         marked_area = areas.sum(1, keepdims=True)
         is_marked = marked_area > 0
-        is_anatomy = np.array([term(name, "structure") is not None for name in self._class_names])
+        is_anatomy = np.array([find_term(name, "structure") is not None for name in self._class_names])
         is_in_view = ~_find_out_of_view(~is_marked[:, 0], timeline)
         is_expected = is_in_view[:, None] & is_anatomy & np.isin(self._labels, self._fit.always)
 
@@ -181,7 +181,7 @@ class MaskJudge:
         if self._video.frames <= 2 or timeline.moves:
             return ""
         video = scale_video(self._video, stretches=False)
-        appearance = measure_video(video, spread_frames(video, 8), self._info.clip_config())
+        appearance = measure_video(video, choose_spread_frames(video, 8), self._info.clip_config())
         if appearance.is_blank:
             return _BLANK
         return _FROZEN if self._form.moves and not appearance.moves else ""

@@ -10,17 +10,17 @@ from functools import cached_property
 
 import numpy as np
 
-from medvid.measuring.quantities import quantity
+from medvid.measuring.quantities import find_quantity
 from medvid.prediction.adaptation import Adaptation
-from medvid.prediction.adapting.appearance import Appearance, measure_video, spread_frames
-from medvid.prediction.adapting.form import EDGES, FIELDS, TONES, assume_sectors, read_form, wrap_angle
+from medvid.prediction.adapting.appearance import Appearance, choose_spread_frames, measure_video
+from medvid.prediction.adapting.form import EDGES, FIELDS, TONES, assume_sectors, get_scanner_form, wrap_angle
 from medvid.prediction.adapting.warp import Warp, to_rows
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import Case
 from medvid_core.models.info import ModelInfo
-from medvid_core.models.training_videos import ScannerForm
+from medvid_core.models.training_videos import AppearanceStatistics
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import task_of, without_masks
+from medvid_core.tasks import list_non_mask_outputs, task_of
 
 STRIDE_STEP = "read at the pace of the training videos"
 
@@ -57,13 +57,13 @@ def match_video(info: ModelInfo, video: Case, segment: range | None = None) -> M
     if len(first_frames) == len(frames) or not (match.adaptation.streams or match.appearance.is_blank):
         return match
     return Match(
-        info, video, measure_video(video, spread_frames(video, _NUM_SPREAD_FRAMES, frames), info.clip_config())
+        info, video, measure_video(video, choose_spread_frames(video, _NUM_SPREAD_FRAMES, frames), info.clip_config())
     )
 
 
 def match_stride(info: ModelInfo, fps: float) -> int:
     """Return the stride at which a clip spans the time that it did in training, as nearly as whole frames allow."""
-    rates = read_form(info).spans.get("fps")
+    rates = get_scanner_form(info).spans.get("fps")
     # A model with ``clip.rate`` is subsampled to that rate already.
     if info.rate or info.frames == 1 or not rates or rates.holds(fps, _SCALE_FACTOR):
         return info.stride
@@ -91,9 +91,9 @@ class Match:
     is_plain: bool = False
 
     @cached_property
-    def form(self) -> ScannerForm:
+    def form(self) -> AppearanceStatistics:
         """The model's appearance statistics. If its file has none, a video with a sector is assumed to suit it."""
-        form = read_form(self.info)
+        form = get_scanner_form(self.info)
         return form if self.info.form.scanner or self.appearance.picture.direction_deg is None else assume_sectors(form)
 
     @cached_property
@@ -286,7 +286,7 @@ class Match:
         info = self.info
         # An operator sets the depth of a sector so that the organ fills it, whatever its size in millimetres.
         factors = self._field_ratio if self.form.sector_deg is None else np.ones(2)
-        if (factors == 1).all() or info.clip.fixed_size or info.spec.framing or without_masks(info.outputs):
+        if (factors == 1).all() or info.clip.fixed_size or info.spec.framing or list_non_mask_outputs(info.outputs):
             return info.size
         step = math.lcm(16, info.clip.multiple)
         height, width = step * np.rint(factors[::-1].clip(0.5, 2.5) * info.size / step).clip(2)
@@ -300,7 +300,7 @@ class Match:
         them. So the smaller of the two corrections is applied.
         """
         spans = self.form.spans
-        outputs = without_masks(self.info.outputs)
+        outputs = list_non_mask_outputs(self.info.outputs)
         if TONES[0] not in spans or not self.form.is_grey or not all(task_of(output).located for output in outputs):
             return ()
         tones = [(spans[name], value) for name, value in zip(TONES, self.appearance.tone, strict=True)]
@@ -322,7 +322,7 @@ class Match:
 
 def _depends_on_size(output: OutputSpec) -> bool:
     """Return whether an output has a number that is not known to be a ratio, and so may depend on the scale."""
-    quantities = (quantity(name) or quantity(output.name) for name in output.classes)
+    quantities = (find_quantity(name) or find_quantity(output.name) for name in output.classes)
     return task_of(output).numeric and any(entry is None or entry.unit != "%" for entry in quantities)
 
 

@@ -20,9 +20,9 @@ from medvid.prediction.adapting.flicker import FlickerMeter
 from medvid.prediction.batching.masks import read_pixels, write_pixels
 from medvid.prediction.batching.summary import is_on_gpu
 from medvid.prediction.blocks import FrameBlock
-from medvid.system.helpers import map_on_cores
+from medvid.system.helper_threads import map_on_cores
 from medvid_core.arrays import Array, Bools, Floats
-from medvid_core.metrics import likeliest
+from medvid_core.metrics import argmax_classes
 from medvid_core.models.training_videos import QualityFit
 
 _MAX_USUAL_FLICKER = 0.1
@@ -79,7 +79,7 @@ def remove_strays(block: FrameBlock, labels: Sequence[int]) -> FrameBlock:
         else:
             values = _erase_class(np.asarray(maps)[frames, :, rows, columns], label)
             np.asarray(maps)[frames, :, rows, columns] = values
-        for index, new_classes in zip(strays, np.split(likeliest(values.T), np.cumsum(counts)[:-1]), strict=True):
+        for index, new_classes in zip(strays, np.split(argmax_classes(values.T), np.cumsum(counts)[:-1]), strict=True):
             classes[index].flat[strays[index]] = new_classes
     return replace(block, probabilities=maps)
 

@@ -1,7 +1,8 @@
 """Harmonise the intensity range and orientation of files, so that format, orientation and dtype do not matter.
 
-The rules are stored in a model as its `Reading`. Unlike its other appearance statistics, they are determined before
-training, and also apply to the training videos. A *turn* is one of the eight flips and quarter rotations of a frame.
+The rules are stored in a model as its `StorageStatistics`. Unlike its other appearance statistics, they are determined
+before training, and also apply to the training videos. A *turn* is one of the eight flips and quarter rotations of a
+frame.
 
 *Deep* values are those of NIfTI, NRRD and MR DICOM that are not bytes. Bytes that were saved as another type (from 0 to
 1, 255 or 65,535) still count as bytes. Scaling clips values that lie beyond the central 99 % by more than a quarter of
@@ -31,7 +32,7 @@ from medvid_core.cases import Case
 from medvid_core.data.readers import image_size
 from medvid_core.errors import DataError
 from medvid_core.models.info import ModelInfo
-from medvid_core.models.training_videos import Reading, VideoForm
+from medvid_core.models.training_videos import StorageStatistics, TrainingStatistics
 
 _TURNS = np.array([np.diag([x, y])[::order] for order in (1, -1) for y in (1.0, -1.0) for x in (1.0, -1.0)])
 """The eight orientations of a frame, as maps of (x, y). The first changes nothing."""
@@ -54,12 +55,12 @@ STANDARD_PLANES = (((1, 0, 0), (0, 1, 0)), ((1, 0, 0), (0, 0, -1)), ((0, 1, 0), 
 _TURNED_STEP = "turned into the orientation of the training videos"
 
 
-def get_reading(info: ModelInfo) -> Reading:
+def get_reading(info: ModelInfo) -> StorageStatistics:
     """Return a model's rules for reading files."""
-    return info.form.reading or Reading()
+    return info.form.reading or StorageStatistics()
 
 
-def propose_turn(reading: Reading, pose: Pose) -> Floats | None:
+def propose_turn(reading: StorageStatistics, pose: Pose) -> Floats | None:
     """Return the turn [2,2] that best aligns a pose with the training orientation; None if aligned or unknown."""
     if not reading.planes:
         return None
@@ -72,15 +73,17 @@ def propose_turn(reading: Reading, pose: Pose) -> Floats | None:
     return None
 
 
-def find_turn(reading: Reading, pose: Pose | None) -> Floats | None:
+def find_turn(reading: StorageStatistics, pose: Pose | None) -> Floats | None:
     """Return the proposed turn, unless the video's or the model's orientation is only a placeholder."""
     if pose is None or pose.is_placeholder or (reading.is_made_up and not pose.is_made_up):
         return None
     return propose_turn(reading, pose)
 
 
-def survey_files(info: ModelInfo, videos: Sequence[Case]) -> VideoForm:
-    """Derive the `Reading` from the training files. The result is empty for plain videos, or with a preprocessor."""
+def fit_reading(info: ModelInfo, videos: Sequence[Case]) -> TrainingStatistics:
+    """Derive the `StorageStatistics` from the training files. The result is empty for plain videos, or with a
+    preprocessor.
+    """
     sampled = () if info.preprocess else videos[:: 1 + len(videos) // _MAX_HEADERS]
     deep_videos = []
     poses = []
@@ -104,8 +107,8 @@ def survey_files(info: ModelInfo, videos: Sequence[Case]) -> VideoForm:
         if pose.is_placeholder == is_made_up:  # placeholders count only if there is nothing better
             turn = find_turn(get_reading(info), pose) if can_turn(info) else None  # fine-tuning keeps its orientation
             directions.append(pose.directions if turn is None else turn @ pose.directions)
-    reading = Reading(stretches, _find_planes(np.array(directions)), is_made_up)
-    return VideoForm(reading if deep_videos or poses else None)
+    reading = StorageStatistics(stretches, _find_planes(np.array(directions)), is_made_up)
+    return TrainingStatistics(reading if deep_videos or poses else None)
 
 
 def _find_planes(directions: Floats) -> tuple[Any, ...]:

@@ -20,10 +20,10 @@ import numpy as np
 
 from medvid.media.held import read_in_order
 from medvid.prediction.adaptation import Adaptation
-from medvid.prediction.adapting.form import read_form
+from medvid.prediction.adapting.form import get_scanner_form
 from medvid.prediction.adapting.levels import scale_video
 from medvid.prediction.adapting.reading import get_reading
-from medvid.system.helpers import map_on_cores
+from medvid.system.helper_threads import map_on_cores
 from medvid_core.arrays import Array, Bools
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.readers import read_images, read_stream
@@ -205,7 +205,7 @@ _timelines: dict[tuple[int, bool, bool, bool], ShotTimeline] = {}
 def find_timeline(info: ModelInfo, video: Case) -> ShotTimeline:
     """Return the timeline of a video, as a model reads it. Raises `DataError` if the video cannot be read."""
     scales_robustly = get_reading(info).stretches
-    is_grey = read_form(info).is_grey
+    is_grey = get_scanner_form(info).is_grey
     key = (id(video), scales_robustly, is_grey, info.black_out)
     if key not in _timelines:
         source = scale_video(video, scales_robustly).streams["video"]

@@ -5,18 +5,18 @@ from collections.abc import Iterator
 import numpy as np
 
 from medvid.audience import for_commands
-from medvid.measuring.vocabulary import names_sides
+from medvid.measuring.vocabulary import has_laterality
 from medvid.media.recorded import find_pose, is_volume
-from medvid.prediction.adapting.appearance import spread_frames
-from medvid.prediction.adapting.form import read_form
+from medvid.prediction.adapting.appearance import choose_spread_frames
+from medvid.prediction.adapting.form import get_scanner_form
 from medvid.prediction.adapting.levels import scale_video
 from medvid.prediction.adapting.reading import STANDARD_PLANES, can_turn, find_turn, get_reading, propose_turn
 from medvid.prediction.adapting.timeline import FLOW_WARNING, find_timeline, shows_flow
 from medvid_core.data.cases import Case
-from medvid_core.data.readers import each_image, image_size, read_images
+from medvid_core.data.readers import image_size, iterate_images, read_images
 from medvid_core.models.info import ModelInfo
-from medvid_core.models.training_videos import Reading
-from medvid_core.tasks import without_masks
+from medvid_core.models.training_videos import StorageStatistics
+from medvid_core.tasks import list_non_mask_outputs
 
 _NUM_CHECKED_FRAMES = 12
 
@@ -27,13 +27,17 @@ _MAX_SCALING_DIFFERENCE = 25
 """Two ways to scale a frame disagree if 1 % of its pixels differ by more than this many grey levels."""
 
 
-def list_cautions(info: ModelInfo, video: Case, adapts: bool) -> Iterator[str]:
+def list_input_warnings(info: ModelInfo, video: Case, adapts: bool) -> Iterator[str]:
     """Yield the warnings for a video, given whether it is normalised. Raises `DataError` if it cannot be read."""
     reading = get_reading(info)
     adapts = adapts and not info.preprocess
-    is_judged = info.form and not without_masks(info.outputs)  # the estimate of quality then covers single frames
+    is_judged = info.form and not list_non_mask_outputs(
+        info.outputs
+    )  # the estimate of quality then covers single frames
     if not is_judged or find_timeline(info, video).is_empty.all():
-        yield from _check_frames(scale_video(video, reading.stretches), bool(info.form) and read_form(info).is_grey)
+        yield from _check_frames(
+            scale_video(video, reading.stretches), bool(info.form) and get_scanner_form(info).is_grey
+        )
     yield from _check_axes(info, video)
     if not adapts and is_volume(video):
         yield from _check_scaling(video, scale_video(video, reading.stretches))
@@ -44,7 +48,7 @@ def _check_frames(video: Case, is_grey: bool) -> Iterator[str]:
     """Warn of black frames, and of colour flow if the model was trained on grey videos."""
     black = []
     flow = []
-    for _, image in each_image(video.streams["video"], spread_frames(video, _NUM_CHECKED_FRAMES)):
+    for _, image in iterate_images(video.streams["video"], choose_spread_frames(video, _NUM_CHECKED_FRAMES)):
         black.append(image.max() <= _MAX_BLACK_LEVEL)
         flow.append(is_grey and shows_flow(image))
     if any(flow):
@@ -63,7 +67,7 @@ def _check_axes(info: ModelInfo, video: Case) -> Iterator[str]:
     if not is_volume(video) and (source.paths or source.url):
         return
     height, width = image_size(source)
-    aspects = read_form(info).spans.get("aspect")
+    aspects = get_scanner_form(info).spans.get("aspect")
     if aspects and (aspects.holds(width * video.shown_aspect / height, 1.2) or aspects.holds(height / width, 1.05)):
         return
     fits_otherwise = aspects and any(aspects.holds((height / video.frames) ** power, 1.02) for power in (1, -1))
@@ -92,7 +96,7 @@ def _check_scaling(video: Case, scaled: Case) -> Iterator[str]:
         )
 
 
-def _check_orientation(info: ModelInfo, video: Case, reading: Reading, turns: bool) -> Iterator[str]:
+def _check_orientation(info: ModelInfo, video: Case, reading: StorageStatistics, turns: bool) -> Iterator[str]:
     """Warn if left and right may be exchanged, because the file's orientation differs from training or is unknown."""
     pose = find_pose(video)
     if pose is None:
@@ -104,11 +108,11 @@ def _check_orientation(info: ModelInfo, video: Case, reading: Reading, turns: bo
     if reading.planes:
         may_be_flipped = propose_turn(reading, pose) is not None
     elif is_volume(video) and not pose.is_placeholder:
-        is_unusual = propose_turn(Reading(planes=STANDARD_PLANES), pose) is not None
-        may_be_flipped = is_unusual or (not info.form and names_sides(info.outputs))
+        is_unusual = propose_turn(StorageStatistics(planes=STANDARD_PLANES), pose) is not None
+        may_be_flipped = is_unusual or (not info.form and has_laterality(info.outputs))
     else:
         may_be_flipped = False
-    if may_be_flipped and read_form(info).sector_deg is None:  # the shape of a sector shows its orientation
+    if may_be_flipped and get_scanner_form(info).sector_deg is None:  # the shape of a sector shows its orientation
         yield (
             f"The {'header' if pose.is_placeholder else 'model'} records no position in the patient, so the file is "
             "read as it is stored: if the training videos had another orientation, left and right may be exchanged."

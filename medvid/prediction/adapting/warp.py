@@ -7,10 +7,10 @@ from dataclasses import dataclass, replace
 import cv2
 import numpy as np
 
-from medvid.system.helpers import map_on_cores
+from medvid.system.helper_threads import map_on_cores
 from medvid_core.arrays import Array, Floats
 from medvid_core.data.cases import UNLABELLED, Case, Point, Source
-from medvid_core.data.readers import each_image, read_masks, read_stream
+from medvid_core.data.readers import iterate_images, read_masks, read_stream
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -121,7 +121,7 @@ def read_warped(source: Source, frames: Sequence[int]) -> Array:
             indices, image = indexed_image
             images[indices] = warp.transform_frame(image)
 
-        list(map_on_cores(transform, each_image(original, frames)))
+        list(map_on_cores(transform, iterate_images(original, frames)))
         return images
     stream = read_stream(original, frames)
     if source.kind == "points":

@@ -14,8 +14,8 @@ from functools import partial
 from typing import Any
 
 from medvid.prediction.batching.running import NetworkCall, NetworkResult
-from medvid.system.background import TICK_S
-from medvid.system.helpers import count_helpers, start_helpers
+from medvid.system.background import POLL_INTERVAL_S
+from medvid.system.helper_threads import count_helpers, start_helpers
 
 MAX_GROUP_SIZE = 32
 """The largest number of videos in a group. Each needs a thread, and memory for its masks."""
@@ -88,7 +88,7 @@ class _Group:
             while True:
                 with self._condition:
                     while len(self._requests) < self._num_unfinished:
-                        self._condition.wait(TICK_S)
+                        self._condition.wait(POLL_INTERVAL_S)
                     if not self._num_unfinished:
                         return
                 indices = sorted(self._requests)

@@ -8,11 +8,11 @@ from torch import Tensor
 
 from medvid.system.gpu_errors import is_out_of_memory
 from medvid_core.arrays import Array, Integers
-from medvid_core.data.geometry import to_source
+from medvid_core.data.geometry import resample_to_source
 from medvid_core.inference.mask_block import MaskBlock
 from medvid_core.runtime.transfers import PendingCopy, send
 
-VALUES_AT_ONCE = 2**26
+MAX_UPSAMPLED_VALUES = 2**26
 """The number of probabilities that are upsampled together (256 MB), unless a single frame has more."""
 
 PixelIndices = tuple[Array, Array, Array]
@@ -63,13 +63,13 @@ def write_pixels(maps: Tensor, pixels: PixelIndices, values: Array) -> None:
     maps[frames, :, rows, columns] = send(torch.from_numpy(values), maps.device)
 
 
-def enlarge_masks(block: MaskBlock) -> Iterator[tuple[Array, Integers]]:
+def upsample_masks(block: MaskBlock) -> Iterator[tuple[Array, Integers]]:
     """Yield label maps at source resolution, uint8 [n,H,W], and class pixel counts [n,K], a few frames at a time."""
     channels = block.probabilities.shape[1]
-    frames_per_chunk = max(1, VALUES_AT_ONCE // (channels * math.prod(block.source_size)))
+    frames_per_chunk = max(1, MAX_UPSAMPLED_VALUES // (channels * math.prod(block.source_size)))
 
     def upsample(maps: Tensor) -> tuple[Array, Integers]:
-        classes = decide_classes(to_source(maps, block.affine, block.source_size))
+        classes = decide_classes(resample_to_source(maps, block.affine, block.source_size))
         pixels = torch.stack([(classes == label).sum((1, 2)) for label in range(max(2, channels))], 1)
         classes_copy = PendingCopy(classes)
         pixels_copy = PendingCopy(pixels)

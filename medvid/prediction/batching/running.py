@@ -10,13 +10,13 @@ import torch
 from accelerate.utils import recursively_apply
 from torch import Tensor, nn
 
-from medvid.prediction.batching.sizes import BatchLimit, count_filling_windows, round_up_batch
+from medvid.prediction.batching.sizes import BatchLimit, choose_gpu_batch_size, round_up_batch
 from medvid.system.gpu_errors import is_out_of_memory
 from medvid_core.contract import describe_batch_on_error
 from medvid_core.data.batches import collate, expand_batch, to_device
 from medvid_core.data.cases import Batch, Sample
 from medvid_core.data.loader import ClipPlan
-from medvid_core.inference.cutting import Keep, PlainWindows
+from medvid_core.inference.sliding_windows import OutputSelector, SlidingWindows
 
 NetworkResult = tuple[Tensor, Mapping[str, Tensor]]
 """The normalised frames of some windows, and what is kept of the network's outputs. Both are on the device."""
@@ -34,12 +34,12 @@ def upload(samples: Sequence[Sample], clips: ClipPlan, device: torch.device) -> 
 
 @dataclass(frozen=True, eq=False)
 class NetworkCall:
-    """A request to run a network on some windows of one video; see `PlainWindows.run`."""
+    """A request to run a network on some windows of one video; see `SlidingWindows.run`."""
 
     model: nn.Module
-    windows: PlainWindows
+    windows: SlidingWindows
     samples: Sequence[Sample]
-    keep: Keep
+    keep: OutputSelector
 
     @cached_property
     def kind(self) -> Hashable:
@@ -50,7 +50,7 @@ class NetworkCall:
     @property
     def capacity(self) -> float:
         """The largest number of windows in a batch of such calls."""
-        return min(count_filling_windows(self.windows.clip, self.windows.device), self._limit.windows)
+        return min(choose_gpu_batch_size(self.windows.clip, self.windows.device), self._limit.windows)
 
     @property
     def _limit(self) -> BatchLimit:

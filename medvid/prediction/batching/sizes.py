@@ -19,7 +19,7 @@ _MAX_WINDOWS = 128
 _BATCHES_UNTIL_RETRY = 16
 
 
-def count_filling_windows(clip: ClipConfig, device: torch.device) -> int:
+def choose_gpu_batch_size(clip: ClipConfig, device: torch.device) -> int:
     """Return the number of windows that fill a CUDA GPU, which is a power of two; 1 for any other device."""
     if device.type != "cuda":
         return 1

@@ -9,7 +9,7 @@ import cv2
 import numpy as np
 
 from medvid_core.arrays import Array
-from medvid_core.metrics import likeliest
+from medvid_core.metrics import argmax_classes
 
 _FLICKER_GRID_SIDE = 24
 """To find flicker, masks are shrunk to this size and blurred, so that a thin one that moves does not jump."""
@@ -46,7 +46,7 @@ def reduce_maps(maps: Array) -> tuple[Array, Array]:
     These are the sum of its probabilities within its mask, their sum over the frame, and the highest of them.
     """
     maps = maps if np.isfinite(maps).all() else np.full_like(maps, 0.5)  # an empty mask with the highest uncertainty
-    classes = likeliest(maps)
+    classes = argmax_classes(maps)
     foreground = enumerate(maps[1:] if len(maps) > 1 else maps, 1)
     return classes, np.array([(plane[classes == label].sum(), plane.sum(), plane.max()) for label, plane in foreground])
 

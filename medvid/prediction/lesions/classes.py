@@ -8,8 +8,8 @@ from contextlib import suppress
 import cv2
 import numpy as np
 
-from medvid.cohort.contents import Content
-from medvid.measuring.vocabulary import names_lesion, names_no_lesion, names_organ
+from medvid.cohort.contents import CaseContent
+from medvid.measuring.vocabulary import is_lesion_name, is_non_lesion_name, is_organ_name
 from medvid.media.sizes import frame_size
 from medvid_core.arrays import Array, Bools
 from medvid_core.data.cases import Case
@@ -47,15 +47,15 @@ def find_lesion_classes(output: OutputSpec, videos: Sequence[Case]) -> tuple[str
         return ()
     values = {name: value for value, name in enumerate(output.mask_classes) if value}
     patients = _choose_patients(videos)
-    named_values = [value for name, value in values.items() if names_lesion(name)]
+    named_values = [value for name, value in values.items() if is_lesion_name(name)]
     if named_values:
-        candidates = {name: value for name, value in values.items() if not names_no_lesion(name)}
+        candidates = {name: value for name, value in values.items() if not is_non_lesion_name(name)}
         return tuple(
             name
             for name, value in candidates.items()
             if value in named_values or _is_other_lesion_type(value, named_values, patients)
         )
-    if any(map(names_organ, values)) or not patients:
+    if any(map(is_organ_name, values)) or not patients:
         return ()
     shapes = [_measure_largest(patient_videos, [*values.values()]) for patient_videos in patients]
     areas, compactness, leaves_view = np.transpose(shapes)
@@ -90,7 +90,7 @@ def _is_other_lesion_type(value: int, named_values: Sequence[int], patients: Seq
     return bool(votes) and sum(votes) >= 0.75 * len(votes)
 
 
-def has_empty_frames(output: OutputSpec, contents: Iterable[Content]) -> bool:
+def has_empty_frames(output: OutputSpec, contents: Iterable[CaseContent]) -> bool:
     """Return whether any annotated frame is certain to show no lesion."""
     is_lesion = np.isin(output.mask_classes[1:], output.lesions)
     annotated = (content for content in contents if content.annotated and content.presence)

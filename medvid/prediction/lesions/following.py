@@ -84,7 +84,7 @@ class Track:
         return self.total / max(1, self.sightings)
 
 
-def find_pieces(mask: Array, bridges: Array | bool = False) -> tuple[Array, Array]:
+def find_components(mask: Array, bridges: Array | bool = False) -> tuple[Array, Array]:
     """Label the connected components of a mask, keeping only the `MAX_COMPONENTS` largest.
 
     Regions of the mask that are connected by the pixels of ``bridges`` form one component.
@@ -103,14 +103,14 @@ def find_pieces(mask: Array, bridges: Array | bool = False) -> tuple[Array, Arra
     return components, cells.reshape(-1, GRID**2)
 
 
-class Pieces:
+class Components:
     """The N connected lesion components in the probabilities [K,h,w] of a frame, given the lesions' mask values.
 
     Attributes:
         probability: of all lesion classes together, [h,w].
-        numbers: the id of each pixel's component, from 1.
+        ids: the id of each pixel's component, from 1.
         bridges: the low-probability pixels that connect fragments.
-        cells: see `find_pieces`.
+        cells: see `find_components`.
         peaks: the highest probability in each component, [N].
     """
 
@@ -118,8 +118,8 @@ class Pieces:
         self.probability = maps[0] if len(maps) == 1 else maps[classes].sum(0)
         mask = maps[0] > 0.5 if len(maps) == 1 else np.isin(maps.argmax(0), classes)
         self.bridges = (self.probability > _BRIDGE_PROBABILITY) & ~mask
-        self.numbers, self.cells = find_pieces(mask, self.bridges)
-        peaks = [self.probability[self.numbers == index + 1].max() for index in range(len(self.cells))]
+        self.ids, self.cells = find_components(mask, self.bridges)
+        peaks = [self.probability[self.ids == index + 1].max() for index in range(len(self.cells))]
         self.peaks = np.array(peaks, np.float64)
 
 
@@ -128,7 +128,7 @@ def measure_gap(times_s: Array) -> float:
     return float(np.median(np.diff(times_s))) if len(times_s) > 2 else np.inf
 
 
-class Linker:
+class TrackLinker:
     """Data association: assigns each component to a track that was last seen nearby, or to a new one."""
 
     def __init__(self) -> None:
@@ -136,7 +136,7 @@ class Linker:
         self._previous: list[Track] = []
 
     def link(self, cells: Array, time_s: float) -> list[Track]:
-        """Return the track of each component of the next frame, given the cells from `find_pieces`.
+        """Return the track of each component of the next frame, given the cells from `find_components`.
 
         The fragments of a lesion that splits share one track, as long as they stay close to each other.
         """
@@ -196,7 +196,7 @@ class _PendingFrame:
     number: int
     maps: Array
     affine: Array | None
-    components: Pieces
+    components: Components
     tracks: list[Track]
     ranks: dict[Track, tuple[float, ...]]
 
@@ -224,7 +224,7 @@ class LesionFollower:
         self.level = level
         self.kept: list[Track] = []
         self._delay = delay
-        self._linker = Linker()
+        self._linker = TrackLinker()
         self._waiting = deque[_PendingFrame]()
 
     def push(self, number: int, time_s: float, maps: Array, affine: Array | None) -> list[tuple[Array, Array]]:
@@ -245,9 +245,9 @@ class LesionFollower:
 
     def observe(self, number: int, time_s: float, maps: Array, affine: Array | None = None) -> _PendingFrame:
         """Link the components in the next frame's probabilities [K,h,w], and update the peaks of their tracks."""
-        components = Pieces(maps, self.classes)
+        components = Components(maps, self.classes)
         clear_areas = np.bincount(
-            components.numbers[components.probability >= self.threshold], minlength=MAX_COMPONENTS + 1
+            components.ids[components.probability >= self.threshold], minlength=MAX_COMPONENTS + 1
         )[1:]
         tracks = self._linker.link(components.cells, time_s)
         hidden = [track for track in self._linker.tracks if track not in tracks and track.peak >= self.threshold]
@@ -277,8 +277,8 @@ class LesionFollower:
                 for other_track, score in zip(frame.tracks, scores, strict=True)
             ]
             if any(is_kept):
-                self._add_sighting(track, frame, np.array([False, *is_kept])[components.numbers], rank)
-        score_map = np.append(0.0, scores)[components.numbers]
+                self._add_sighting(track, frame, np.array([False, *is_kept])[components.ids], rank)
+        score_map = np.append(0.0, scores)[components.ids]
         score_map[components.bridges] = -1
         maps = self._erase(frame.maps, score_map) if self.threshold else frame.maps
         return maps, score_map

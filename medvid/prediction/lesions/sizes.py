@@ -54,7 +54,7 @@ def _list_lesions(masks: PredictedMasks, tracks: Sequence[Track]) -> list[Lesion
     quality = masks.quality
     adaptation = masks.adaptation or Adaptation()
     clock = FrameClock.from_case(masks.case)
-    changes = [cut for estimate in (quality.classes if quality else ()) for cut in gate.list_changes(estimate)]
+    changes = [cut for estimate in (quality.classes if quality else ()) for cut in gate.list_scale_changes(estimate)]
     unscaled = replace(masks.case, spacing=None, regions=(), pixel_aspect=masks.case.shown_aspect)
     lesions: list[Lesion] = []
     for track in tracks:
@@ -94,7 +94,7 @@ def measure_lesion(
     if not area:
         return None
     counts = np.bincount(mask[inside], minlength=len(output.mask_classes))
-    spacing = gate.scale_of(case, [inside])[0] if case else None
+    spacing = gate.find_pixel_spacing(case, [inside])[0] if case else None
     aspect = case.shown_aspect if case else 1.0
     pixel_size = np.array(spacing[::-1] if spacing else (aspect, 1.0))  # width and height
     contour = np.concatenate(cv2.findContours(inside.view(np.uint8), cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_NONE)[0])

@@ -9,7 +9,7 @@ from numpy.typing import ArrayLike
 
 from medvid.prediction.colours import palette, to_hex
 from medvid.prediction.forecasts import Forecast
-from medvid.statistics.segments import segments
+from medvid.statistics.segments import find_segments
 from medvid_core.arrays import Floats
 
 MAX_NAMED_CLASSES = 12
@@ -65,7 +65,7 @@ def make_frame_chart(
     label: str,
     curves: Mapping[str, Floats],
     beats: Sequence[tuple[int, int]],
-    doubtful: Sequence[int],
+    unreliable_frames: Sequence[int],
     cuts: Sequence[int],
 ) -> Chart:
     """Return curves over the frames, with both ends of each beat, the unreliable frames, and the cuts in the video."""
@@ -79,7 +79,7 @@ def make_frame_chart(
         lines += [_mark_frames("end diastole", diastoles, "dashed"), _mark_frames("end systole", systoles, "dotted")]
     if cuts:
         lines.append(Line("the picture changes", "grey", np.subtract(cuts, 0.5), width=2))
-    _, starts, ends = segments(np.bincount(np.array(doubtful, int)), left_out=0)
+    _, starts, ends = find_segments(np.bincount(np.array(unreliable_frames, int)), excluded_class=0)
     spans = list(zip(starts - 0.5, ends - 0.5, strict=True))
     return Chart("frame", label, lines, {"doubtful": spans} if spans else {})
 

@@ -8,12 +8,12 @@ import torch
 from torch import Tensor, nn
 
 from medvid.measuring.vocabulary import find_normal
-from medvid.prediction.abilities import find_abilities
+from medvid.prediction.capabilities import detect_capabilities
 from medvid.prediction.pipeline import predict_case
 from medvid.prediction.windows import Windows
 from medvid_core.data.cases import Batch, Case
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_core.specs import OutputSpec, PoolingSpec
 from medvid_core.tasks import task_of
 
@@ -44,7 +44,7 @@ def read_bag(
         DataError: none can be read.
         ConfigError: the model does not run that layer.
     """
-    capabilities = find_abilities(model)
+    capabilities = detect_capabilities(model)
     predictions = {}
     features = []
     last_error = ""
@@ -99,7 +99,7 @@ def _capture_features(model: nn.Module, layer: str | None) -> Iterator[list[Tens
         yield window_features
 
 
-def are_shares(output: OutputSpec) -> bool:
+def is_distribution(output: OutputSpec) -> bool:
     """Return whether the values of an output add up to 1, as the probabilities of exclusive classes do."""
     return task_of(output).exclusive and task_of(output).labels(output) == output.classes
 
@@ -111,7 +111,7 @@ def pooled(bag: Bag, outputs: Sequence[OutputSpec], weigh: Callable[[OutputSpec]
         clip_values = bag.answers[output.name]
         weights = weigh(output).to(clip_values).expand_as(clip_values)
         study_value = (weights * clip_values).sum(0)
-        if are_shares(output):  # medians of several classes do not add up to 1, and may all be 0
+        if is_distribution(output):  # medians of several classes do not add up to 1, and may all be 0
             study_value = (study_value + 1e-12) / (study_value + 1e-12).sum()
         results[output.name] = study_value
         for suffix, values in ((PoolingSpec.OF_CLIPS, clip_values), (PoolingSpec.OF_WEIGHTS, weights)):
@@ -142,10 +142,10 @@ def median(model: nn.Module, outputs: Sequence[OutputSpec], study: Case, windows
 def top(model: nn.Module, outputs: Sequence[OutputSpec], study: Case, windows: Windows) -> dict[str, Tensor]:
     """The mean of the ``study.top`` highest values; for classes, of the videos least like the normal class."""
     bag = read_bag(model, outputs, study, windows)
-    highest = slice(describe(model).pooling["top"])
+    highest = slice(get_model_info(model).pooling["top"])
 
     def weigh(output: OutputSpec) -> Tensor:
         values = bag.answers[output.name]
-        return weigh_by_rank(-values[:, [find_normal(output.classes)]] if are_shares(output) else values, highest)
+        return weigh_by_rank(-values[:, [find_normal(output.classes)]] if is_distribution(output) else values, highest)
 
     return pooled(bag, outputs, weigh)

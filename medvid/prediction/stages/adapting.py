@@ -10,12 +10,12 @@ import torch
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.adapting.choosing import Preview, adapt_video
 from medvid.prediction.adapting.timeline import MIN_CUT_FRAMES, CutFinder
-from medvid.prediction.stages.base import LiveFrame, Recording, Say, Stage
+from medvid.prediction.stages.base import LiveFrame, Recording, RemarkCallback, Stage
 from medvid.prediction.stages.network import MaskRunner
 from medvid.prediction.windows import Windows
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.geometry import resize_affine
+from medvid_core.data.geometry import make_resize_affine
 from medvid_core.data.readers import read_images
 from medvid_core.data.transforms import resize_frames
 from medvid_core.models.info import ModelInfo
@@ -32,7 +32,7 @@ def choose_adaptation(
     info: ModelInfo | None, video: Case, windows: Windows, preview: Preview | None = None
 ) -> Adaptation:
     """Return the normalisation that is already set in the windows, or else choose one for the video."""
-    if windows.adaptation is None and info and info.adapts(windows.clip.adapt):
+    if windows.adaptation is None and info and info.uses_test_time_normalisation(windows.clip.adapt):
         return adapt_video(info, video, preview)
     return windows.adaptation or Adaptation()
 
@@ -61,11 +61,11 @@ class RecordingAdapter(Stage[Recording]):
             adaptation = replace(adaptation, stretches=())
         thinning = frames.thinning
         for segment in adaptation.stretches or [adaptation]:
-            started_masks = preview.take_begun(segment) if preview else None
+            started_masks = preview.take_started(segment) if preview else None
             segment_video = segment.shorten(video)
             if thinning and not thinning.keeps_all:
                 segment_video = thinning.apply(segment_video)
-                segment = replace(segment, streams=thinning.thin_streams(segment.streams))
+                segment = replace(segment, streams=thinning.subsample_streams(segment.streams))
             yield replace(
                 frames,
                 video=segment_video,
@@ -75,7 +75,7 @@ class RecordingAdapter(Stage[Recording]):
             )
 
 
-class FirstFrames(Stage[LiveFrame]):
+class WarmupBuffer(Stage[LiveFrame]):
     """Buffers the first frames of a stream, from which its normalisation is chosen.
 
     Blank frames at the start pass through. If the first other frame needs no normalisation, nothing is delayed.
@@ -107,7 +107,7 @@ class FirstFrames(Stage[LiveFrame]):
 class LiveAdapter(Stage[LiveFrame]):
     """Normalises a stream. The normalisation is chosen from the first frames, and again after each lasting cut."""
 
-    def __init__(self, info: ModelInfo, adapts: bool, report: Say) -> None:
+    def __init__(self, info: ModelInfo, adapts: bool, report: RemarkCallback) -> None:
         self._info = info
         self._adapts = adapts
         self._report = report
@@ -162,8 +162,8 @@ class _FrameNormaliser:
         return replace(
             frame,
             adaptation=replace(self.adaptation, outline=outline, stretches=()),
-            redrawn=read_images(self.adaptation.streams["video"], [0])[0],
-            to_redrawn=matrix @ resize_affine((height, width), self.size),
+            normalised_image=read_images(self.adaptation.streams["video"], [0])[0],
+            to_normalised=matrix @ make_resize_affine((height, width), self.size),
         )
 
 

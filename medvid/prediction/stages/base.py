@@ -6,19 +6,19 @@ from typing import Any
 
 from torch import Tensor
 
-from medvid.media.thinning import Thinning
+from medvid.media.subsampling import FrameSubsampling
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.blocks import FrameBlock
-from medvid.prediction.gate import Withheld
 from medvid.prediction.lesion_list import Lesion
 from medvid.prediction.windows import Windows
+from medvid.prediction.withholding import Withheld
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
 from medvid_core.inference.running import Values
-from medvid_core.models.info import USUAL_FPS
+from medvid_core.models.info import DEFAULT_FPS
 from medvid_core.remarks import Remark
 
-Say = Callable[[Remark], object]
+RemarkCallback = Callable[[Remark], object]
 """A callback that reports a warning or note about a stream as soon as it arises."""
 
 
@@ -50,7 +50,7 @@ class Recording(PipelineItem):
 
     video: Case
     windows: Windows
-    thinning: Thinning | None = None
+    thinning: FrameSubsampling | None = None
     started_masks: Iterator[FrameBlock] | None = None
 
 
@@ -67,9 +67,9 @@ class LiveFrame(PipelineItem):
         first_images: the stream's first frames, if they were buffered to choose its normalisation.
         pass_number: which of the interleaved passes of the model's stride it belongs to.
         begins_segment: whether it starts a new segment, after a lasting change of the image (a cut).
-        redrawn: the normalised image; None if the image is used unchanged.
-        to_redrawn: the affine map [3,3] from the pixels of the image to those of the normalised image.
-        is_unlike: whether the latest frames are out of distribution.
+        normalised_image: the normalised image; None if the image is used unchanged.
+        to_normalised: the affine map [3,3] from the pixels of the image to those of the normalised image.
+        is_out_of_distribution: whether the latest frames are out of distribution.
         cautions: the warnings for this frame as one text; None if the model can have no warnings.
         withheld: why some of its predictions are NaN.
         lesions: those that were seen within the last second, each as measured in its best frame so far.
@@ -83,22 +83,22 @@ class LiveFrame(PipelineItem):
     first_images: Sequence[Array] = ()
     pass_number: int = 0
     begins_segment: bool = False
-    redrawn: Array | None = None
-    to_redrawn: Tensor | None = None
-    is_unlike: bool = False
+    normalised_image: Array | None = None
+    to_normalised: Tensor | None = None
+    is_out_of_distribution: bool = False
     cautions: str | None = None
     withheld: Withheld = field(default_factory=Withheld)
     lesions: Sequence[Lesion] = ()
 
     @property
-    def seen(self) -> Array:
+    def network_input(self) -> Array:
         """The image that the network gets."""
-        return self.image if self.redrawn is None else self.redrawn
+        return self.image if self.normalised_image is None else self.normalised_image
 
     @property
     def assumed_time_s(self) -> float:
         """Its time, or else that at the usual frame rate."""
-        return self.number / USUAL_FPS if self.time_s is None else self.time_s
+        return self.number / DEFAULT_FPS if self.time_s is None else self.time_s
 
 
 class Stage[P: PipelineItem]:

@@ -10,25 +10,25 @@ import torch
 from torch import Tensor
 
 from medvid.measuring.reasons import Reason
-from medvid.prediction.abilities import Abilities
-from medvid.prediction.adapting.form import read_form
+from medvid.prediction.adapting.form import get_scanner_form
 from medvid.prediction.adapting.judging import MaskJudge
 from medvid.prediction.adapting.timeline import FLOW_WARNING, shows_flow
 from medvid.prediction.alarm_rule import AlarmRule
-from medvid.prediction.cautions import Unlikeness
-from medvid.prediction.gate import Withheld
-from medvid.prediction.resemblance import differing, make_thumbnail, statistics
-from medvid.prediction.stages.base import LiveFrame, Recording, Say, Stage
-from medvid.runs.cautions import list_model_remarks
+from medvid.prediction.capabilities import Capabilities
+from medvid.prediction.cautions import DistributionShift
+from medvid.prediction.out_of_distribution import compute_image_statistics, find_differing_aspects, make_thumbnail
+from medvid.prediction.stages.base import LiveFrame, Recording, RemarkCallback, Stage
+from medvid.prediction.withholding import Withheld
+from medvid.runs.model_warnings import list_model_remarks
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
 from medvid_core.metrics import ScoredCase
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_core.models.info import ModelInfo
 from medvid_core.remarks import Remark
 from medvid_core.tasks import task_of
 
-SO_FAR = "the frames so far"
+STREAM_SUBJECT = "the frames so far"
 """How messages describe what a stream's predictions refer to."""
 
 ALARM = ":alarm"
@@ -56,14 +56,16 @@ class QualityEstimator(Stage[Recording]):
         yield replace(frames, masks=block)
 
 
-class Watch(Stage[LiveFrame]):
+class StreamMonitor(Stage[LiveFrame]):
     """Monitors a stream for colour flow and distribution shift, and reports each warning when it begins."""
 
-    def __init__(self, info: ModelInfo, report: Say) -> None:
+    def __init__(self, info: ModelInfo, report: RemarkCallback) -> None:
         self._training_summary = info.pictures
         self._report = report
-        self._model_warnings = [remark.text for remark in list_model_remarks(info, SO_FAR) if remark.needs_action]
-        self._is_grey = bool(info.form) and read_form(info).is_grey
+        self._model_warnings = [
+            remark.text for remark in list_model_remarks(info, STREAM_SUBJECT) if remark.needs_action
+        ]
+        self._is_grey = bool(info.form) and get_scanner_form(info).is_grey
         self._has_seen_flow = False
         self._thumbnails = deque[Array](maxlen=3)
         self._frame_count = 0
@@ -76,26 +78,28 @@ class Watch(Stage[LiveFrame]):
             self._has_seen_flow = True
             self._report(Remark("caution", FLOW_WARNING))
         if self._training_summary and self._frame_count % OOD_CHECK_INTERVAL == 0:
-            ood_warning = Unlikeness(self._find_ood_aspects(frames.seen)).caution
+            ood_warning = DistributionShift(self._find_ood_aspects(frames.network_input)).caution
             if ood_warning and not self._ood_warning:
                 self._report(Remark("caution", ood_warning))
             self._ood_warning = ood_warning
         self._frame_count += 1
         if self._training_summary or self._model_warnings or self._is_grey:
             cautions = [*self._model_warnings, self._ood_warning, FLOW_WARNING if has_flow else ""]
-            frames = replace(frames, is_unlike=bool(self._ood_warning), cautions=" ".join(filter(None, cautions)))
+            frames = replace(
+                frames, is_out_of_distribution=bool(self._ood_warning), cautions=" ".join(filter(None, cautions))
+            )
         yield frames
 
     def _find_ood_aspects(self, image: Array) -> list[str]:
         """Add a frame to the latest ones, and return the aspects in which they are out of distribution."""
         self._thumbnails.append(make_thumbnail(image))
-        aspects = differing(self._training_summary, statistics(self._thumbnails))
+        aspects = find_differing_aspects(self._training_summary, compute_image_statistics(self._thumbnails))
         if not aspects:
             return []
         latest = self._thumbnails[-1]
         # Also compare with single training frames, since one phase may differ from every whole video.
         summaries = filter(None, (self._training_summary, self._training_summary.frames))
-        if all(differing(summary, statistics([latest])) for summary in summaries):
+        if all(find_differing_aspects(summary, compute_image_statistics([latest])) for summary in summaries):
             return aspects
         self._thumbnails = deque([latest], maxlen=3)  # only earlier frames differed, such as a black start
         return []
@@ -104,8 +108,8 @@ class Watch(Stage[LiveFrame]):
 class LiveGate(Stage[LiveFrame]):
     """Withholds the predictions of a stream that are known to be wrong, and raises its alarms."""
 
-    def __init__(self, capabilities: Abilities) -> None:
-        info = describe(capabilities.model)
+    def __init__(self, capabilities: Capabilities) -> None:
+        info = get_model_info(capabilities.model)
         self._video_outputs = [output for output in info.outputs if task_of(output).belongs_to == "clip"]
         self._constants = Withheld.for_model(capabilities.model)
         self._rules = {name: rule for name in info.alarms if (rule := AlarmRule.find(info.alarms, name))}
@@ -115,7 +119,7 @@ class LiveGate(Stage[LiveFrame]):
         """Yield the frame with NaN for what is `LiveFrame.withheld`, and with an `ALARM` for each armed rule."""
         predicted = {output.name: frames.answers[output.name].numpy() for output in self._video_outputs}
         scored = ScoredCase(case_id="", group_id="", predicted=predicted, true={})
-        unreliable_reason = Reason.UNLIKE if frames.is_unlike else ""
+        unreliable_reason = Reason.UNLIKE if frames.is_out_of_distribution else ""
         withheld = Withheld(Withheld.for_video(scored, self._video_outputs, unreliable_reason) | self._constants)
         remaining = withheld.erase_predictions(scored, self._video_outputs).predicted
         predictions = frames.answers | {name: torch.as_tensor(value) for name, value in remaining.items()}

@@ -14,7 +14,7 @@ from statistics import median_low
 import numpy as np
 import torch
 
-from medvid.media.thinning import find_seconds
+from medvid.media.subsampling import get_frame_times_s
 from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.lesion_list import Lesion
 from medvid.prediction.lesions.classes import list_lesion_values
@@ -23,7 +23,7 @@ from medvid.prediction.lesions.sizes import measure_lesion
 from medvid.prediction.stages.base import LiveFrame, PipelineItem, Stage
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
-from medvid_core.models.info import USUAL_FPS
+from medvid_core.models.info import DEFAULT_FPS
 from medvid_core.runtime.transfers import send
 from medvid_core.specs import OutputSpec
 
@@ -39,7 +39,7 @@ class LesionFilter(Stage[PipelineItem]):
     """
 
     def __init__(self, output: OutputSpec, thresholds: Mapping[str, float], recording: Case | None) -> None:
-        self._times_s = find_seconds(recording, np.arange(recording.frames if recording else 0))
+        self._times_s = get_frame_times_s(recording, np.arange(recording.frames if recording else 0))
         self._recent_times_s = deque[float](maxlen=10)
         self._waiting = deque[PipelineItem]()
         self._device = torch.device("cpu")
@@ -77,7 +77,7 @@ class LesionFilter(Stage[PipelineItem]):
     def _update_frame_interval(self, frame: LiveFrame) -> float:
         """Return the time of a stream's frame, and set the tracker's frame interval to the median of recent ones."""
         self._recent_times_s.append(frame.assumed_time_s)
-        self.follower.gap_s = median_low(np.diff(self._recent_times_s).tolist() or [1 / (frame.fps or USUAL_FPS)])
+        self.follower.gap_s = median_low(np.diff(self._recent_times_s).tolist() or [1 / (frame.fps or DEFAULT_FPS)])
         return frame.assumed_time_s
 
     def _release(self) -> Iterator[PipelineItem]:

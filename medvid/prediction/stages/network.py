@@ -9,27 +9,27 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from medvid.prediction.abilities import Abilities
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.adapting.choosing import Preview
 from medvid.prediction.blocks import FrameBlock
-from medvid.prediction.calibration import add_calibrated, calibrated, correct_for_class_weights
+from medvid.prediction.calibration import add_calibrated, apply_calibration, correct_for_class_weights
+from medvid.prediction.capabilities import Capabilities
 from medvid.prediction.ensemble import average_predictions
 from medvid.prediction.prompts import Prompts, track_frames
 from medvid.prediction.stages.base import LiveFrame, Recording, Stage
 from medvid.prediction.stages.states import PassStates, predict_steps, read_step, step_through
 from medvid.prediction.windows import Windows
-from medvid_core.data.batches import normalised, to_device
+from medvid_core.data.batches import normalise_uint8, to_device
 from medvid_core.data.cases import Batch, Case
-from medvid_core.data.geometry import resize_affine
+from medvid_core.data.geometry import make_resize_affine
 from medvid_core.data.transforms import normalise, resize_frames
 from medvid_core.inference.blending import blend_masks, predict_windows
-from medvid_core.inference.cutting import Chunk, WindowBatch
 from medvid_core.inference.running import Values, activate_masks, run_windows
-from medvid_core.models.build import describe
+from medvid_core.inference.sliding_windows import Chunk, WindowBatch
+from medvid_core.models.build import get_model_info
 from medvid_core.runtime.transfers import look_ahead, send
 from medvid_core.specs import ClipSpec, OutputSpec
-from medvid_core.tasks import masks_of, task_of, without_masks
+from medvid_core.tasks import find_mask_output, list_non_mask_outputs, task_of
 
 
 class MaskRunner(Stage[Recording]):
@@ -40,7 +40,7 @@ class MaskRunner(Stage[Recording]):
         is_judged: whether the next step estimates quality, and so reads the `FrameBlock.summary` of each block.
     """
 
-    def __init__(self, capabilities: Abilities, output: OutputSpec, prompts: Prompts | None) -> None:
+    def __init__(self, capabilities: Capabilities, output: OutputSpec, prompts: Prompts | None) -> None:
         self._members = capabilities.members
         self._first = self._members[0]
         self.is_local = prompts is None and not capabilities.is_tracker
@@ -90,7 +90,7 @@ class MaskRunner(Stage[Recording]):
             yield FrameBlock(frames, probabilities, block.affine, block.source_size)
 
     def _run(
-        self, capabilities: Abilities, video: Case, windows: Windows, chunks: Iterator[Chunk]
+        self, capabilities: Capabilities, video: Case, windows: Windows, chunks: Iterator[Chunk]
     ) -> Iterator[WindowBatch]:
         """Return one network's window probabilities. With prompts, a tracker or a state, ``chunks`` is not used."""
         network = capabilities.network
@@ -111,10 +111,10 @@ class MaskRunner(Stage[Recording]):
     def _read(self, video: Case, windows: Windows) -> list[Iterator[Chunk]]:
         """Return a lazy iterator of windows for each network. If all take the same windows, they are read only once."""
 
-        def read_alone(member: Abilities) -> Iterator[Chunk]:
+        def read_alone(member: Capabilities) -> Iterator[Chunk]:
             yield from replace(windows, clips=windows.clips.adapt_to(member.network)).batches(video)
 
-        def can_share(member: Abilities) -> bool:
+        def can_share(member: Capabilities) -> bool:
             has_state = member.carries_state(windows) and not member.uses_temporal_stage(windows)
             return not (has_state or member.is_tracker) and windows.clips.adapt_to(member.network) == windows.clips
 
@@ -144,7 +144,7 @@ def _tee_chunks(chunks: Iterator[Chunk], count: int) -> list[Iterator[Chunk]]:
 class NonMaskRunner(Stage[Recording]):
     """Predicts the outputs other than masks for a recording. They are small, so they are yielded all at once."""
 
-    capabilities: Abilities
+    capabilities: Capabilities
     outputs: Sequence[OutputSpec]
 
     def push(self, frames: Recording) -> Iterator[Recording]:
@@ -155,7 +155,7 @@ class NonMaskRunner(Stage[Recording]):
         ]
         yield replace(frames, answers=average_predictions(predictions))
 
-    def _run(self, capabilities: Abilities, video: Case, windows: Windows) -> Values:
+    def _run(self, capabilities: Capabilities, video: Case, windows: Windows) -> Values:
         frame_outputs = [output for output in self.outputs if task_of(output).belongs_to == "frame"]
         if not (frame_outputs and capabilities.carries_state(windows)):
             return predict_windows(capabilities.network, self.outputs, video, windows)
@@ -167,9 +167,9 @@ class NonMaskRunner(Stage[Recording]):
 class LiveRunner(Stage[LiveFrame]):
     """Computes all outputs for the next frame of a stream. A segmenter that is not causal sees each frame alone."""
 
-    def __init__(self, capabilities: Abilities, windows: Windows) -> None:
+    def __init__(self, capabilities: Capabilities, windows: Windows) -> None:
         self._capabilities = capabilities
-        self._info = describe(capabilities.model)
+        self._info = get_model_info(capabilities.model)
         self._device = windows.device
         self.passes = PassStates(capabilities.network, windows.device)
 
@@ -179,10 +179,10 @@ class LiveRunner(Stage[LiveFrame]):
         network = self._capabilities.network
         if frames.begins_segment and all(map(_is_spatial, info.outputs)):
             self.passes.states.clear()
-        pixels = _normalise_on(self._device, resize_frames(frames.seen[None], info.size), info.clip)
-        affine = resize_affine(frames.seen.shape[:2], info.size)
-        if frames.to_redrawn is not None:
-            affine = affine @ frames.to_redrawn
+        pixels = _normalise_on(self._device, resize_frames(frames.network_input[None], info.size), info.clip)
+        affine = make_resize_affine(frames.network_input.shape[:2], info.size)
+        if frames.to_normalised is not None:
+            affine = affine @ frames.to_normalised
         time_s = torch.tensor([[math.nan if frames.time_s is None else frames.time_s]], dtype=torch.float64)
         batch: Batch = {"video": pixels[None], "time_s": time_s, "frame_real": torch.ones(1, 1, dtype=torch.bool)}
         if self._capabilities.is_causal:
@@ -192,20 +192,20 @@ class LiveRunner(Stage[LiveFrame]):
                 raw = network(to_device(batch, self._device))
 
         video_output_names = {output.name for output in info.outputs if task_of(output).belongs_to == "clip"}
-        values = read_step(network, without_masks(info.outputs), raw, {"video": pixels, "affine": affine})
+        values = read_step(network, list_non_mask_outputs(info.outputs), raw, {"video": pixels, "affine": affine})
         predictions = {name: value if name in video_output_names else value[0] for name, value in values.items()}
         block = None
-        if masks := masks_of(info.outputs):
+        if masks := find_mask_output(info.outputs):
             probabilities = task_of(masks).activate(raw[masks.name].float())[0]
             probabilities = probabilities if probabilities.is_cuda else probabilities.cpu()
             block = FrameBlock([frames.number], probabilities, affine, frames.image.shape[:2])
-        calibrated_predictions = predictions | calibrated(info, predictions)
+        calibrated_predictions = predictions | apply_calibration(info, predictions)
         yield replace(frames, masks=block, answers=correct_for_class_weights(info, calibrated_predictions))
 
 
 def _normalise_on(device: torch.device, video: Tensor, spec: ClipSpec) -> Tensor:
     """Return frames [T,3,H,W] normalised for the network. RGB frames go to the device as uint8, which is less data."""
-    return normalised(send(video, device), spec) if spec.channels == 3 else normalise(video, spec)
+    return normalise_uint8(send(video, device), spec) if spec.channels == 3 else normalise(video, spec)
 
 
 def _is_spatial(output: OutputSpec) -> bool:

@@ -7,13 +7,13 @@ from statistics import median_low
 
 import numpy as np
 
-from medvid.media.thinning import Thinning, count_ticks
-from medvid.prediction.abilities import Abilities
+from medvid.media.subsampling import FrameSubsampling, count_ticks
 from medvid.prediction.adapting.matching import STRIDE_STEP, match_stride
+from medvid.prediction.capabilities import Capabilities
 from medvid.prediction.stages.adapting import note_adapted_stream
-from medvid.prediction.stages.base import LiveFrame, Recording, Say, Stage
-from medvid_core.models.build import describe
-from medvid_core.models.info import USUAL_FPS, ModelInfo
+from medvid.prediction.stages.base import LiveFrame, Recording, RemarkCallback, Stage
+from medvid_core.models.build import get_model_info
+from medvid_core.models.info import DEFAULT_FPS, ModelInfo
 from medvid_core.remarks import Remark
 from medvid_core.tasks import task_of
 
@@ -29,11 +29,11 @@ class Subsampler(Stage[Recording]):
 
     def push(self, frames: Recording) -> Iterator[Recording]:
         """Yield the recording with its `Recording.thinning`."""
-        assumed_fps = self.info.assumed_fps if self.info else USUAL_FPS
-        yield replace(frames, thinning=Thinning.choose(frames.video, frames.windows.clip.rate, assumed_fps))
+        assumed_fps = self.info.assumed_fps if self.info else DEFAULT_FPS
+        yield replace(frames, thinning=FrameSubsampling.choose(frames.video, frames.windows.clip.rate, assumed_fps))
 
 
-class Pacer(Stage[LiveFrame]):
+class LiveSubsampler(Stage[LiveFrame]):
     """Subsamples a stream, and assigns its frames to passes. With a stride s, pass p has the frames p, p + s, ….
 
     Attributes:
@@ -42,8 +42,8 @@ class Pacer(Stage[LiveFrame]):
         skipped: the number of frames that were not passed on.
     """
 
-    def __init__(self, capabilities: Abilities, adapts: bool, report: Say) -> None:
-        info = describe(capabilities.model)
+    def __init__(self, capabilities: Capabilities, adapts: bool, report: RemarkCallback) -> None:
+        info = get_model_info(capabilities.model)
         self._info = info
         self._report = report
         self._matches_stride = adapts and not info.form.is_unfinished and capabilities.temporal_stage is None
@@ -54,7 +54,7 @@ class Pacer(Stage[LiveFrame]):
         self._kept_count = 0
         self.stride = info.stride if capabilities.temporal_stage is None else 1
         is_of_whole_video = all(task_of(output).belongs_to == "clip" for output in info.outputs)
-        self.makes_one_pass = bool(info.rate) or is_of_whole_video or capabilities.revises_answers
+        self.makes_one_pass = bool(info.rate) or is_of_whole_video or capabilities.revises_predictions
         self.skipped = 0
 
     def push(self, frames: LiveFrame) -> Iterator[LiveFrame]:
@@ -85,7 +85,7 @@ class Pacer(Stage[LiveFrame]):
         return round(float(1 / steps_s[is_regular].mean()), 6)
 
     def _assign_kept_index(self, frame: LiveFrame) -> int | None:
-        """Return the frame's index among those that `Thinning` keeps; None if it is dropped.
+        """Return the frame's index among those that `FrameSubsampling` keeps; None if it is dropped.
 
         A tick is one period of the model's frame rate, and the first frame of each tick is kept.
         """

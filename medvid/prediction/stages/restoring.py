@@ -10,14 +10,14 @@ import torch.nn.functional as F
 from PIL import Image, ImageDraw
 from torch import Tensor
 
-from medvid.media.thinning import Thinning
-from medvid.prediction.abilities import LIVE
+from medvid.media.subsampling import FrameSubsampling
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.blocks import FrameBlock
+from medvid.prediction.capabilities import LIVE
 from medvid.prediction.stages.base import PipelineItem, Recording, Stage
 from medvid_core.box import Box
 from medvid_core.data.cases import Point
-from medvid_core.data.geometry import crop_affine, make_grid
+from medvid_core.data.geometry import make_crop_affine, make_grid
 from medvid_core.models.info import ModelInfo
 from medvid_core.runtime.transfers import send
 from medvid_core.specs import OutputSpec
@@ -70,7 +70,7 @@ def _plan_restoring(
     restored_size = (
         np.rint(extent * np.linalg.norm(np.array(affine_rows)[:2, 1::-1], axis=0)).clip(1).astype(int).tolist()
     )
-    affine = crop_affine(Box(*corners.min(0).tolist(), *extent.tolist()), restored_size)
+    affine = make_crop_affine(Box(*corners.min(0).tolist(), *extent.tolist()), restored_size)
     grid = make_grid(torch.tensor(affine_rows) @ affine.inverse(), restored_size, size)
     is_covered = (grid.abs() <= 1).all(-1) & _fill_outline(outline, affine, restored_size)
     return affine, send(grid, device), send(is_covered, device)
@@ -126,7 +126,9 @@ def _blend_passes(probabilities: Tensor, stride: int, follows_stream: bool = Fal
     means = padded.unfold(0, stride, 1).mean(-1)
     smoothed = means if stride % 2 else (means[:-1] + means[1:]) / 2
     if follows_stream:
-        smoothed = Thinning(np.arange(float(frames)), np.arange(0, frames, stride)).restore(probabilities[::stride])
+        smoothed = FrameSubsampling(np.arange(float(frames)), np.arange(0, frames, stride)).restore(
+            probabilities[::stride]
+        )
     class_changes = F.pad(probabilities.argmax(1).diff() != 0, (stride, stride))
     is_flickering = class_changes.unfold(0, 2 * stride, 1).sum(1, keepdim=True) > 1
     return torch.where(is_flickering, smoothed, probabilities)

@@ -10,16 +10,16 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from medvid.prediction.abilities import LIVE, Abilities
+from medvid.prediction.capabilities import LIVE, Capabilities
 from medvid.prediction.windows import Windows
-from medvid_core.contract import Outputs, describe_batch_on_error, require
+from medvid_core.contract import OutputHook, describe_batch_on_error, require_type
 from medvid_core.data.batches import to_device
 from medvid_core.data.cases import Batch, Case, Sample
-from medvid_core.data.sampling import window
+from medvid_core.data.sampling import get_window_indices
 from medvid_core.inference.blending import FrameMeans
-from medvid_core.inference.cutting import WindowBatch
-from medvid_core.inference.running import Values, activate_outputs, take_window
-from medvid_core.models.build import describe
+from medvid_core.inference.running import Values, activate_outputs, select_window
+from medvid_core.inference.sliding_windows import WindowBatch
+from medvid_core.models.build import get_model_info
 from medvid_core.specs import OutputSpec
 
 
@@ -28,11 +28,11 @@ def stream_step(network: Any, batch: Batch, state: Any) -> tuple[dict[str, Tenso
     """Return outputs and next state of a streaming model (`ModelSpec.streaming`) for the next frames of a video."""
     with describe_batch_on_error(batch):
         returned = network.step(batch, state)
-    info = describe(network)
-    raw, next_state = require(
+    info = get_model_info(network)
+    raw, next_state = require_type(
         returned, tuple | list, f"step of {info.name}", "a pair: a dict of outputs, and the state"
     )
-    return Outputs(info.name, info.outputs)(network, (batch,), raw), next_state
+    return OutputHook(info.name, info.outputs)(network, (batch,), raw), next_state
 
 
 class PassStates:
@@ -50,11 +50,13 @@ class PassStates:
         return raw
 
 
-def step_through(capabilities: Abilities, video: Case, windows: Windows, rising: bool = False) -> Iterator[WindowBatch]:
+def step_through(
+    capabilities: Capabilities, video: Case, windows: Windows, rising: bool = False
+) -> Iterator[WindowBatch]:
     """Run a causal network over `Windows.steps`. Frames are finished in order only with ``rising``."""
     clip = windows.clip
     plan = windows.clips.adapt_to(capabilities.network)
-    windows = replace(windows, clips=plan if capabilities.revises_answers else replace(plan, pixels=True))
+    windows = replace(windows, clips=plan if capabilities.revises_predictions else replace(plan, pixels=True))
     passes = PassStates(capabilities.network, windows.device)
     for (start,), samples in windows.steps(video, rising):
         pass_index = start % clip.stride
@@ -63,16 +65,16 @@ def step_through(capabilities: Abilities, video: Case, windows: Windows, rising:
         yield WindowBatch([start], samples, raw, min(next_start, video.frames))
 
 
-def predict_steps(capabilities: Abilities, outputs: Sequence[OutputSpec], video: Case, windows: Windows) -> Values:
+def predict_steps(capabilities: Capabilities, outputs: Sequence[OutputSpec], video: Case, windows: Windows) -> Values:
     """Return the frame values of causal passes through the video, which the network may then revise."""
     frame_means = FrameMeans(video.frames)
-    revision_prefixes = tuple(f"{output.name}:" for output in outputs if capabilities.revises_answers)
+    revision_prefixes = tuple(f"{output.name}:" for output in outputs if capabilities.revises_predictions)
     for batch in step_through(capabilities, video, windows):
-        indices, real = map(torch.from_numpy, window(batch.starts[0], video.frames, windows.clip))
+        indices, real = map(torch.from_numpy, get_window_indices(batch.starts[0], video.frames, windows.clip))
         values = read_step(capabilities.network, outputs, batch.outputs, batch.samples[0])
         values |= {name: value[0].cpu() for name, value in batch.outputs.items() if name.startswith(revision_prefixes)}
         frame_means.add(indices[real], values, real[real].float())
-    if not capabilities.revises_answers:
+    if not capabilities.revises_predictions:
         return frame_means.compute()
     return _revise_passes(capabilities.network, frame_means.compute(), video.frames, windows.clip.stride)
 
@@ -95,4 +97,4 @@ def _revise_passes(network: Any, values: Values, count: int, stride: int) -> Val
 def read_step(network: nn.Module, outputs: Sequence[OutputSpec], raw: Mapping[str, Tensor], sample: Sample) -> Values:
     """Turn one step's raw outputs, other than masks, into predictions on the CPU, without a batch axis."""
     values = {name: value.cpu() for name, value in activate_outputs(network, outputs, raw).items()}
-    return take_window(outputs, values, 0, sample)
+    return select_window(outputs, values, 0, sample)

@@ -112,7 +112,7 @@ class LiveReport:
         """Write the page, update the notebook's output, and schedule the next update."""
         start_time = perf_counter()
         run = RunData(self.stored.path, self.session.run.record)
-        time_left = self.session.progress.time_left.text()
+        time_left = self.session.progress.time_left.format_estimate()
         status = render("medvid/reports/live/status.html", session=self.session, time_left=time_left, now=round(time()))
         page = render(
             "medvid/reports/live/page.html",

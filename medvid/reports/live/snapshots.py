@@ -10,16 +10,16 @@ from PIL import Image, ImageDraw
 
 from medvid.fitting.session import Session
 from medvid.formatting import as_float, metric_name, number
-from medvid.media.text import Text, hide_text, read_shown
+from medvid.media.text import BurnedInText, hide_text, read_redacted_frame
 from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.colours import palette
-from medvid.prediction.drawing import Bytes, resize_image, with_prediction
+from medvid.prediction.drawing import Bytes, overlay_prediction, resize_image
 from medvid.reports.embed import CaptionedImage
 from medvid.reports.overlay import draw_still, iterate_shown_frames, name_phases
-from medvid.reports.render.captions import list_caption_lines, marked
-from medvid.reports.render.draw import as_webp, data_uri, fitted_size
-from medvid.reports.render.figures import few
-from medvid.reports.studies import leading
+from medvid.reports.render.captions import draw_marks, list_caption_lines
+from medvid.reports.render.draw import as_webp, compute_display_size, data_uri
+from medvid.reports.render.figures import subsample_indices
+from medvid.reports.studies import choose_leading_video
 from medvid_core.cases import UNLABELLED, Case, Sample
 from medvid_core.data.sampling import ClipKey
 from medvid_core.errors import DataError
@@ -54,7 +54,7 @@ class TrainingSnapshots:
         dataset.skip_encoder = 0
         cases = list(dataset.cases)
         dataset.cases = cases
-        for item in few(len(dataset.items), _NUM_CLIPS).tolist():
+        for item in subsample_indices(len(dataset.items), _NUM_CLIPS).tolist():
             with suppress(DataError):  # training reports a clip that cannot be read
                 case_index = dataset.items[item].case
                 is_composed = plan.framing is not None and ":" in cases[case_index].streams["video"].reader
@@ -74,13 +74,13 @@ class TrainingSnapshots:
         intensities = sample["video"][frame].permute(1, 2, 0).numpy() * spec.std + spec.mean
         image = np.rint(intensities.clip(0, 1) * np.full(3, 255)).astype(np.uint8)
         if self.session.clips.framing is not None:
-            image = Text.find([image]).black_out(image)
-        image = resize_image(image, fitted_size(image.shape[0], image.shape[1], _SIDE, _SIDE))
+            image = BurnedInText.find([image]).black_out(image)
+        image = resize_image(image, compute_display_size(image.shape[0], image.shape[1], _SIDE, _SIDE))
         index = int(sample["frame_index"][frame])
         caption = [phases.get(index, f"frame {index}")]
         if masks is not None:
             mask = sample["mask"][frame].numpy().astype(np.uint8)
-            image = with_prediction(image, np.where(mask == UNLABELLED, 0, mask), len(masks.classes))
+            image = overlay_prediction(image, np.where(mask == UNLABELLED, 0, mask), len(masks.classes))
             if not sample["mask_labelled"][frame]:
                 caption.append("not annotated")
         for output in self.session.scorer.others:
@@ -109,7 +109,7 @@ class ValidationSnapshots:
         self.file = session.run.directory / "overlays" / "validation.json"
         shard = session.list_cases_to_score("val")[:: session.accelerator.num_processes]  # what this process scores
         count = _NUM_CASES if session.config.evaluate.overlays else 0
-        self.cases = {shard[index].case_id: shard[index] for index in few(len(shard), count)}
+        self.cases = {shard[index].case_id: shard[index] for index in subsample_indices(len(shard), count)}
         self.blocks: dict[str, FrameBlock] = {}
         self.waiting: list[tuple[int, CaseRow]] = []
         self.history: dict[str, dict[str, CaptionedImage]] = {}
@@ -158,11 +158,11 @@ class ValidationSnapshots:
             image = draw_still(shown, len(scorer.masks.classes), case.shown_aspect, side=_SIDE).overlay
         else:
             assert row.scored is not None
-            case = leading(case, row.scored)
+            case = choose_leading_video(case, row.scored)
             frame = _choose_frame(case)
-            image = read_shown(case, frame)
-            size = fitted_size(image.shape[0], image.shape[1], _SIDE, _SIDE, case.shown_aspect)
-            image = np.asarray(marked(image, frame, row.scored, scorer.others, size))
+            image = read_redacted_frame(case, frame)
+            size = compute_display_size(image.shape[0], image.shape[1], _SIDE, _SIDE, case.shown_aspect)
+            image = np.asarray(draw_marks(image, frame, row.scored, scorer.others, size))
         return _encode(image), " · ".join([f"step {step}", *caption])
 
 
@@ -176,7 +176,7 @@ def _choose_frames(sample: Sample) -> list[int]:
     label_masks = [sample["mask_labelled"], *sample["frame_targets_present"].values()]
     real = np.flatnonzero(sample["frame_real"]).tolist()
     labelled = [frame for frame in real if any(label_mask[frame].any() for label_mask in label_masks)]
-    candidates = [frames[index] for frames in (labelled, real) for index in few(len(frames), _NUM_FRAMES)]
+    candidates = [frames[index] for frames in (labelled, real) for index in subsample_indices(len(frames), _NUM_FRAMES)]
     return sorted(list(dict.fromkeys(candidates))[:_NUM_FRAMES])
 
 

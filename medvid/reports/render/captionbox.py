@@ -73,7 +73,8 @@ def truncate_text(text: str, width: int, size: int = _TEXT_SIZE) -> str:
 
 
 class Captions:
-    """The text and the tracks (per-frame predictions) of a case, drawn once. `at` adds the cursor for each frame.
+    """The text and the tracks (per-frame predictions) of a case, drawn once. `render_at` adds the cursor for each
+    frame.
 
     Args:
         text_lines: lines of text; long ones are wrapped.
@@ -109,7 +110,7 @@ class Captions:
             top = bottom + 2 * self._scale(_GAP)
         self.image = canvas.crop((0, 0, width, top + self._scale(_MARGIN)))
 
-    def at(self, frame: int) -> Image.Image:
+    def render_at(self, frame: int) -> Image.Image:
         """Return the panel with a cursor at a frame."""
         image = self.image.copy()
         pen = ImageDraw.Draw(image)

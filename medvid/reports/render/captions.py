@@ -5,11 +5,18 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 from PIL import Image, ImageDraw
 
-from medvid.media.text import iterate_shown
+from medvid.media.text import iterate_redacted_frames
+from medvid.prediction.class_order import has_segments
 from medvid.prediction.drawing import Bytes, resize_image
-from medvid.prediction.order import has_segments
 from medvid.reports.render.captionbox import Captions
-from medvid.reports.render.draw import NUM_STILLS, STILL_LONGEST, STILL_SIDE, draw_frame_row, fitted_size, font
+from medvid.reports.render.draw import (
+    MAX_STILL_SIDE,
+    MIN_STILL_SIDE,
+    NUM_STILLS,
+    compute_display_size,
+    draw_frame_row,
+    font,
+)
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
 from medvid_core.metrics import ScoredCase
@@ -20,7 +27,7 @@ _MIN_WIDTH = 256  # pixels: captions need some width, even if the video is narro
 _STILL_SCALE = 1.5  # of the captions below a strip of stills, which a page shows reduced
 
 
-def tracks(case: ScoredCase, outputs: Sequence[OutputSpec]) -> list[Track]:
+def list_tracks(case: ScoredCase, outputs: Sequence[OutputSpec]) -> list[Track]:
     """Return the per-frame predictions of a case, for the outputs that have any."""
     candidates = [task_of(output).track(output, case) for output in outputs]
     return [track for track in candidates if track is not None]
@@ -28,7 +35,7 @@ def tracks(case: ScoredCase, outputs: Sequence[OutputSpec]) -> list[Track]:
 
 def _list_curves(case: ScoredCase, outputs: Sequence[OutputSpec]) -> list[Track]:
     """Return the tracks that no timeline shows."""
-    return tracks(case, [output for output in outputs if not has_segments(output)])
+    return list_tracks(case, [output for output in outputs if not has_segments(output)])
 
 
 def list_caption_lines(case: ScoredCase, outputs: Sequence[OutputSpec]) -> list[str]:
@@ -36,7 +43,7 @@ def list_caption_lines(case: ScoredCase, outputs: Sequence[OutputSpec]) -> list[
     return [line for output in outputs for line in task_of(output).words(output, case)]
 
 
-def marked(
+def draw_marks(
     image: Bytes, frame: int, case: ScoredCase, outputs: Sequence[OutputSpec], size: tuple[int, int]
 ) -> Image.Image:
     """Return a frame [H,W,3] at another size (height, width), with its class and its points drawn on it."""
@@ -54,12 +61,12 @@ def marked(
     return canvas
 
 
-def captions_for(text_lines: Sequence[str], tracks: Sequence[Track], size: tuple[int, int]) -> Captions:
+def make_captions(text_lines: Sequence[str], tracks: Sequence[Track], size: tuple[int, int]) -> Captions:
     """Return the captions and curves to go above an image of this size (height, width) in pixels."""
     return Captions(text_lines, tracks, max(size[1], _MIN_WIDTH))
 
 
-def stacked(above: Image.Image, below: Image.Image) -> Image.Image:
+def stack_images(above: Image.Image, below: Image.Image) -> Image.Image:
     """Return two images one above the other, each centred, on black."""
     width = max(above.width, below.width)
     sheet = Image.new("RGB", (width, above.height + below.height))
@@ -68,10 +75,10 @@ def stacked(above: Image.Image, below: Image.Image) -> Image.Image:
     return sheet
 
 
-def with_words(row: Image.Image, text_lines: Sequence[str], tracks: Sequence[Track]) -> Image.Image:
+def add_captions(row: Image.Image, text_lines: Sequence[str], tracks: Sequence[Track]) -> Image.Image:
     """Return a row of stills with captions and curves below, legible even when a page shows it reduced."""
     scale = _STILL_SCALE if row.width > 2 * _MIN_WIDTH else 1.0
-    return stacked(row, Captions(text_lines, tracks, max(row.width, _MIN_WIDTH), scale).image)
+    return stack_images(row, Captions(text_lines, tracks, max(row.width, _MIN_WIDTH), scale).image)
 
 
 def draw_captioned_strip(
@@ -85,11 +92,11 @@ def draw_captioned_strip(
     frame_indices = [
         frames[round(position)] for position in np.linspace(0, len(frames) - 1, min(NUM_STILLS, len(frames)))
     ]
-    size = fitted_size(*image_size(case.streams["video"]), STILL_SIDE, STILL_LONGEST, case.shown_aspect)
-    pairs = zip(iterate_shown(case, frame_indices), frame_indices, strict=True)
-    shown = [np.asarray(marked(image, number, scored, outputs, size)) for image, number in pairs]
+    size = compute_display_size(*image_size(case.streams["video"]), MIN_STILL_SIDE, MAX_STILL_SIDE, case.shown_aspect)
+    pairs = zip(iterate_redacted_frames(case, frame_indices), frame_indices, strict=True)
+    shown = [np.asarray(draw_marks(image, number, scored, outputs, size)) for image, number in pairs]
     row = draw_frame_row(shown, [f"frame {number}" for number in frame_indices])
-    return with_words(row, list_caption_lines(scored, outputs), _list_curves(scored, outputs))
+    return add_captions(row, list_caption_lines(scored, outputs), _list_curves(scored, outputs))
 
 
 def draw_captioned(
@@ -107,7 +114,7 @@ def draw_captioned(
     Raises:
         DataError: a frame cannot be read.
     """
-    size = fitted_size(*image_size(case.streams["video"]), _MIN_WIDTH, max_side, case.shown_aspect)
-    captions = captions_for([*list_caption_lines(scored, outputs), *extra_lines], _list_curves(scored, outputs), size)
-    for number, image in zip(shown, iterate_shown(case, shown), strict=True):
-        yield np.asarray(stacked(captions.at(number), marked(image, number, scored, outputs, size)))
+    size = compute_display_size(*image_size(case.streams["video"]), _MIN_WIDTH, max_side, case.shown_aspect)
+    captions = make_captions([*list_caption_lines(scored, outputs), *extra_lines], _list_curves(scored, outputs), size)
+    for number, image in zip(shown, iterate_redacted_frames(case, shown), strict=True):
+        yield np.asarray(stack_images(captions.render_at(number), draw_marks(image, number, scored, outputs, size)))

@@ -19,18 +19,18 @@ _BLACK = (0, 0, 0)
 _WHITE = (255, 255, 255)
 _STILL_QUALITY = 80  # of WebP
 
-LARGEST = 2048
+MAX_VIDEO_SIDE = 2048
 """Longer side of a whole video that is written, in pixels: the encoder takes about 120 bytes for each pixel."""
 
-SHORTEST = 256
+MIN_VIDEO_SIDE = 256
 """Smaller frames are enlarged until their shorter side has so many pixels."""
 
 NUM_STILLS = 5  # frames in a strip
-STILL_SIDE = 200  # pixels that their shorter side has at least
-STILL_LONGEST = 320  # pixels that their longer side has at most
+MIN_STILL_SIDE = 200  # pixels that their shorter side has at least
+MAX_STILL_SIDE = 320  # pixels that their longer side has at most
 
 
-def fitted_size(
+def compute_display_size(
     height: int, width: int, min_side: int, max_side: int | None = None, aspect: float = 1.0
 ) -> tuple[int, int]:
     """Return height and width to show an image at.
@@ -43,7 +43,7 @@ def fitted_size(
     stretched_width = round(width * max(1, aspect))
     factor = float(max(1, math.ceil(min_side / min(stretched_height, stretched_width))))
     if max_side is not None or aspect != 1:
-        limit = max_side or max(LARGEST, height, width)
+        limit = max_side or max(MAX_VIDEO_SIDE, height, width)
         factor = min(factor, limit / max(stretched_height, stretched_width))
     return max(1, round(stretched_height * factor)), max(1, round(stretched_width * factor))
 
@@ -87,7 +87,7 @@ def draw_frame_row(images: Sequence[Bytes], labels: Sequence[str]) -> Image.Imag
     return sheet
 
 
-def strip(stills: Sequence[Still]) -> Image.Image:
+def draw_strip(stills: Sequence[Still]) -> Image.Image:
     """Return the stills side by side, label over image over overlay, on black."""
     gap = np.zeros((_GAP, *stills[0].image.shape[1:]), np.uint8)
     columns = [np.concatenate([still.image, gap, still.overlay]) for still in stills]

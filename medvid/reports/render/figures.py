@@ -9,18 +9,18 @@ import numpy as np
 import numpy.typing as npt
 from markupsafe import Markup
 
-from medvid.formatting import counted, number, shortened
+from medvid.formatting import counted, number, truncate_text
 from medvid.prediction.colours import palette, to_hex
 from medvid.reports.render.pages import render
 from medvid.reports.render.plots import ACCENT, INK, Axes, draw_points, escape_legend_label, plot, wrap
 from medvid.reports.render.tables import Table
-from medvid.statistics.agreement import bias_and_half_width, slope
+from medvid.statistics.agreement import compute_bland_altman, slope
 from medvid.statistics.curves import auroc
 from medvid_core.arrays import Bools, Floats, Integers
 
 MAX_POINTS = 2000
 """Maximum number of points in a scatter plot and of corners in a curve: keeps the page small."""
-MOST_CURVES = 10
+MAX_CURVES = 10
 _MAX_ANNOTATED_CLASSES = 12
 _MAX_NAME_LENGTH = 48
 _LINE_STYLES = ("-", "--", "-.", ":")
@@ -59,7 +59,7 @@ def render_agreement(name: str, true: Floats, predicted: Floats) -> Markup:
     """Return a caption, a scatter plot and a Bland-Altman plot for the true and predicted values [N] of a quantity."""
     if not len(true):
         return render_figures([f"No case with a known {name}."])
-    bias, half_width = bias_and_half_width(predicted, true)
+    bias, half_width = compute_bland_altman(predicted, true)
     limits = "no limits of agreement from a single case"
     if math.isfinite(half_width):
         limits = f"95 % limits of agreement {number(bias - half_width, 2)} to {number(bias + half_width, 2)}"
@@ -87,7 +87,7 @@ def roc_points(scores: Floats, positive: Bools) -> tuple[Floats, Floats]:
     return false_positive_rate, true_positive_rate
 
 
-def few(count: int, max_count: int = MAX_POINTS) -> Integers:
+def subsample_indices(count: int, max_count: int = MAX_POINTS) -> Integers:
     """Return at most ``max_count`` evenly spaced indices into ``count`` items, including the first and the last."""
     return np.unique(np.linspace(0, count - 1, min(count, max_count)).round().astype(np.int64))
 
@@ -95,12 +95,14 @@ def few(count: int, max_count: int = MAX_POINTS) -> Integers:
 def roc_plot(curves: Sequence[Curve], title: str, alt: str) -> str:
     """Return the ROC curves that are defined, with their areas; empty if none is."""
     defined = [curve for curve in curves if not math.isnan(curve.area)]
-    plotted = defined[:MOST_CURVES]
+    plotted = defined[:MAX_CURVES]
     if not plotted:
         return ""
     if len(defined) > len(plotted):
         title += f", {len(plotted)} of {len(defined)} curves"
-    labels = [f"{wrap(shortened(curve.name, _MAX_NAME_LENGTH), 2.7)} (AUROC {number(curve.area)})" for curve in plotted]
+    labels = [
+        f"{wrap(truncate_text(curve.name, _MAX_NAME_LENGTH), 2.7)} (AUROC {number(curve.area)})" for curve in plotted
+    ]
 
     def draw(axes: Axes) -> None:
         from matplotlib.transforms import ScaledTranslation
@@ -108,7 +110,7 @@ def roc_plot(curves: Sequence[Curve], title: str, alt: str) -> str:
         axes.plot([0, 1], [0, 1], color=INK, linewidth=0.8, linestyle=(0, (1, 3)), label="chance")
         for i, curve in enumerate(plotted):
             x, y = roc_points(curve.scores, curve.positive)
-            indices = few(len(x))
+            indices = subsample_indices(len(x))
             axes.plot(
                 x[indices],
                 y[indices],
@@ -150,7 +152,7 @@ def confusion_plot(counts: Integers, classes: Sequence[str], title: str, alt: st
     cells, unit = format_counts(counts)
     size = len(classes)
     has_cell_text = size <= _MAX_ANNOTATED_CLASSES
-    names = [shortened(name, _MAX_NAME_LENGTH) for name in classes]
+    names = [truncate_text(name, _MAX_NAME_LENGTH) for name in classes]
 
     def draw(axes: Axes) -> None:
         from matplotlib.patches import Rectangle
@@ -199,7 +201,7 @@ def normalise_rows(counts: npt.NDArray[Any]) -> Floats:
 
 def scatter_plot(true: Floats, predicted: Floats, title: str, alt: str, quantity: str = "") -> str:
     """Return a scatter plot of predicted against true values [N], with the identity line and the regression line."""
-    indices = few(len(true))
+    indices = subsample_indices(len(true))
     fitted_slope = slope(predicted, true)
     all_values = np.concatenate([true, predicted])
     margin = 0.05 * (all_values.max() - all_values.min()) or 1.0
@@ -211,7 +213,9 @@ def scatter_plot(true: Floats, predicted: Floats, title: str, alt: str, quantity
             line = predicted.mean() + fitted_slope * (np.array(limits) - true.mean())
             axes.plot(limits, line, color=ACCENT, linewidth=1.2, label=f"slope {fitted_slope:.2f}")
         axes.plot(true[indices], predicted[indices], "o", ms=5.5, color=ACCENT, alpha=0.75, mec="none")
-        axes.set(xlim=limits, ylim=limits, title=title, xlabel=f"true\n{shortened(quantity, 50)}", ylabel="predicted")
+        axes.set(
+            xlim=limits, ylim=limits, title=title, xlabel=f"true\n{truncate_text(quantity, 50)}", ylabel="predicted"
+        )
         axes.set_box_aspect(1)
         axes.legend(loc="upper left")
 
@@ -220,10 +224,10 @@ def scatter_plot(true: Floats, predicted: Floats, title: str, alt: str, quantity
 
 def bland_altman_plot(true: Floats, predicted: Floats, title: str, alt: str, quantity: str = "") -> str:
     """Return differences predicted - true over means [N], with bias and limits (Bland & Altman, Lancet 1986)."""
-    indices = few(len(true))
+    indices = subsample_indices(len(true))
     difference = predicted - true
     mean = (predicted + true) / 2
-    bias, half_width = bias_and_half_width(predicted, true)
+    bias, half_width = compute_bland_altman(predicted, true)
 
     def draw(axes: Axes) -> None:
         axes.plot(mean[indices], difference[indices], "o", ms=5.5, color=ACCENT, alpha=0.75, mec="none")
@@ -241,7 +245,7 @@ def bland_altman_plot(true: Floats, predicted: Floats, title: str, alt: str, qua
                 )
         axes.margins(y=0.15)
         axes.set(
-            title=title, xlabel=f"mean of predicted and true\n{shortened(quantity, 50)}", ylabel="predicted − true"
+            title=title, xlabel=f"mean of predicted and true\n{truncate_text(quantity, 50)}", ylabel="predicted − true"
         )
 
     return plot(draw, alt, width=4.6, height=4.1)
@@ -255,8 +259,8 @@ def distance_plot(distances_by_point: Mapping[str, tuple[Floats, str]], unit: st
             sorted_distances = np.sort(distances[~np.isnan(distances)])
             if not len(sorted_distances):
                 continue
-            indices = few(len(sorted_distances))
-            label = f"{shortened(name, 28)} (median {number(float(np.median(sorted_distances)))} {unit})"
+            indices = subsample_indices(len(sorted_distances))
+            label = f"{truncate_text(name, 28)} (median {number(float(np.median(sorted_distances)))} {unit})"
             axes.plot(
                 sorted_distances[indices],
                 (indices + 1) / len(sorted_distances),
@@ -294,13 +298,13 @@ def breakdown_plot(
         jitter = np.random.default_rng(0)
         for row, (values, (value, low, high)) in enumerate(zip(cases, intervals, strict=True)):
             defined = values[~np.isnan(values)]
-            defined = defined[few(len(defined))]
+            defined = defined[subsample_indices(len(defined))]
             heights = row + jitter.uniform(-0.16, 0.16, len(defined))
             axes.plot(defined, heights, "o", ms=4.5, color=ACCENT, alpha=0.5, mec="none")
             axes.plot([low, high], [row, row], color=INK, linewidth=1.8)
             axes.plot([value], [row], "D", ms=5.5, color=INK)
         axes.axvline(overall_value, color=INK, linewidth=0.8, linestyle=(0, (1, 3)))
-        labels = [f"{shortened(name, 24)} (n = {len(values)})" for name, values in zip(names, cases, strict=True)]
+        labels = [f"{truncate_text(name, 24)} (n = {len(values)})" for name, values in zip(names, cases, strict=True)]
         axes.set_yticks(range(len(names)), labels)
         axes.set(ylim=(len(names) - 0.5, -0.5), title=title)
         axes.grid(axis="y", visible=False)
@@ -348,7 +352,7 @@ def score_points(scores: Floats, abnormal: Bools, title: str, alt: str) -> str:
         kinds = ((False, "normal", _NORMAL_COLOUR), (True, "abnormal", _ABNORMAL_COLOUR))
         for row, (positive, _, colour) in enumerate(kinds):
             group_scores = scores[abnormal == positive]
-            draw_points(axes, row, group_scores[few(len(group_scores))].tolist(), colour, jitter)
+            draw_points(axes, row, group_scores[subsample_indices(len(group_scores))].tolist(), colour, jitter)
         counts = [int((abnormal == positive).sum()) for positive in (False, True)]
         axes.set_yticks([0, 1], [f"normal\n(n = {counts[0]})", f"abnormal\n(n = {counts[1]})"])
         axes.set(title=title, xlabel="score", ylim=(1.6, -0.6))

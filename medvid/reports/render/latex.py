@@ -8,7 +8,7 @@ import unicodedata
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from medvid.formatting import printable
+from medvid.formatting import escape_control_characters
 from medvid.reports.render.tables import Table
 
 _PAGE_CHARACTERS = 125
@@ -129,7 +129,9 @@ _LATIN_LOOKALIKES = dict(zip("ΑΒΕΖΗΙΚΜΝΟΡΤΧο", "ABEZHIKMNOPTXo", s
 
 def escape_tex(text: str) -> str:
     """Return text escaped for LaTeX. The sign of a negative number becomes a minus."""
-    text = re.sub(r"(?<![^\s(])-(?=\d)", "\N{MINUS SIGN}", unicodedata.normalize("NFC", printable(text)))
+    text = re.sub(
+        r"(?<![^\s(])-(?=\d)", "\N{MINUS SIGN}", unicodedata.normalize("NFC", escape_control_characters(text))
+    )
     escaped = re.sub("-(?=-)", "-\0", text)  # two hyphens would become a dash
     escaped = "".join(map(_escape_character, escaped)).replace("\0", "{}").replace(r"95 \%", r"95~\%")
     # After the line break of the previous row, LaTeX would read a leading "[" or "*" as its argument.

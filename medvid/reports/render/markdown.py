@@ -3,7 +3,7 @@
 import re
 from collections.abc import Sequence
 
-from medvid.formatting import printable
+from medvid.formatting import escape_control_characters
 
 _MARKUP = re.compile(
     r"""
@@ -24,7 +24,7 @@ _ENTITIES = {"<": "&lt;", "&": "&amp;"}  # not every renderer takes a backslash 
 def escape(text: str) -> str:
     """Return a text on one line, which CommonMark and GitHub's extensions show as it is, wherever it stands."""
     line = " ".join(line_text.strip(" ") for line_text in re.split(r"\r?\n", text.replace("\t", " ")))
-    line = _MARKUP.sub(lambda match: _ENTITIES.get(match[0], f"\\{match[0]}"), printable(line).strip())
+    line = _MARKUP.sub(lambda match: _ENTITIES.get(match[0], f"\\{match[0]}"), escape_control_characters(line).strip())
     return _NUMBERED.sub(r"\1\\\2", line)
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from markupsafe import Markup
 
-from medvid.formatting import UNDEFINED, counted, duration, joined, metric_name, number, printable
+from medvid.formatting import UNDEFINED, counted, duration, escape_control_characters, joined, metric_name, number
 
 if TYPE_CHECKING:
     from jinja2 import Environment
@@ -53,7 +53,7 @@ def read_resource(path: str) -> str:
 
 
 def _escape_control_characters(value: object) -> str:
-    return value if isinstance(value, Markup) else printable(value)
+    return value if isinstance(value, Markup) else escape_control_characters(value)
 
 
 def _hash_script(script: str) -> str:

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from markupsafe import Markup, escape
 
-from medvid.formatting import printable
+from medvid.formatting import escape_control_characters
 from medvid_core.io.files import atomic_write
 
 Axes = Any
@@ -141,7 +141,7 @@ def open_paper_figure(pdf: Path, title: str, note: str, width: float, height: fl
 
 def wrap(text: str, inches: float, points: float = 10.5) -> str:
     """Break a text into lines of about this width, in a font of this size."""
-    return textwrap.fill(printable(text), int(inches * 110 / points))
+    return textwrap.fill(escape_control_characters(text), int(inches * 110 / points))
 
 
 def escape_legend_label(name: str) -> str:
@@ -158,7 +158,7 @@ def inline_svg(text: str, alt: str) -> Markup:
     prefix = re.sub(r"[^A-Za-z0-9]", "", alt)[:24] + hashlib.sha256(alt.encode("utf-8", "replace")).hexdigest()[:6]
     rest = re.sub(r"<style.*?</style>", "", rest, flags=re.DOTALL)  # it would apply to the whole page
     rest = _ELEMENT.sub(lambda match: _adapt_tag_to_page(match[0], prefix), rest)
-    return Markup(f'{opening} role="img" aria-label="{escape(printable(alt))}">{rest}')
+    return Markup(f'{opening} role="img" aria-label="{escape(escape_control_characters(alt))}">{rest}')
 
 
 def _adapt_tag_to_page(element: str, prefix: str) -> str:

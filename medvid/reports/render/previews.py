@@ -8,13 +8,13 @@ from collections.abc import Sequence
 import numpy as np
 from PIL import Image, ImageDraw
 
-from medvid.media.text import read_shown
+from medvid.media.text import read_redacted_frame
 from medvid.media.video import list_keyframes
 from medvid.prediction.drawing import resize_image
 from medvid.prediction.segments import FrameClock, Segment, Timeline
-from medvid.reports.render.draw import fitted_size
+from medvid.reports.render.draw import compute_display_size
 from medvid.reports.render.timeline import choose_cards
-from medvid.reports.render.video import shown_fps, shown_times
+from medvid.reports.render.video import choose_display_fps, compute_timestamps_ms
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
@@ -38,7 +38,7 @@ def choose_preview_frames(case: Case, timelines: Sequence[Timeline], count: int)
     return frames if len(frames) < case.frames else range(case.frames)
 
 
-def time_frames(
+def compute_frame_times(
     case: Case, frames: Sequence[int], video_times_s: Sequence[float] = ()
 ) -> tuple[list[float], list[float]]:
     """Return the timeline positions of some frames and of the end, and the times at which a video shows them.
@@ -48,15 +48,15 @@ def time_frames(
     """
     fps = TIME_LAPSE_FPS
     if len(frames) == case.frames:
-        fps = shown_fps(case.fps)
-        video_times_s = video_times_s or [stamp / 1000 for stamp in shown_times(case.times_s, case.fps)]
+        fps = choose_display_fps(case.fps)
+        video_times_s = video_times_s or [stamp / 1000 for stamp in compute_timestamps_ms(case.times_s, case.fps)]
     times = np.array(video_times_s) if video_times_s else np.arange(len(frames)) / fps
     indices = np.linspace(0, len(frames) - 1, min(len(frames), _MAX_TIMESTAMPS)).round().astype(int)
     positions = FrameClock.from_case(case).positions[[*np.take(frames, indices), case.frames]]
     return positions.round(3).tolist(), np.append(times[indices], times[-1] + 1 / fps).round(3).tolist()
 
 
-def draw_segment_pictures(case: Case, timeline: Timeline) -> tuple[bytes, float]:
+def draw_segment_thumbnails(case: Case, timeline: Timeline) -> tuple[bytes, float]:
     """Return a JPEG sprite sheet with one thumbnail per segment card, and the aspect ratio of a thumbnail.
 
     These are the ``sheet`` and the ``shape`` of `render_cards`.
@@ -67,7 +67,7 @@ def draw_segment_pictures(case: Case, timeline: Timeline) -> tuple[bytes, float]
     source = case.streams["video"]
     keyframes = _list_keyframes(case)
     side = _LESION_THUMBNAIL_SIDE if timeline.lesions else _THUMBNAIL_SIDE
-    size = fitted_size(*image_size(source), side, side, case.shown_aspect)
+    size = compute_display_size(*image_size(source), side, side, case.shown_aspect)
     thumbnails = []
     for segment in choose_cards(timeline):
         # Show the middle frame, or the keyframe before it unless that lies before the segment's second quarter.
@@ -79,7 +79,7 @@ def draw_segment_pictures(case: Case, timeline: Timeline) -> tuple[bytes, float]
             frame = bisect.bisect_left(case.source_frames or range(case.frames), segment.peak[0])
         if lesion := timeline.lesions.get(segment.label):
             frame = bisect.bisect_left(case.source_frames or range(case.frames), lesion.best_frame)
-        image = Image.fromarray(resize_image(read_shown(case, frame), size))
+        image = Image.fromarray(resize_image(read_redacted_frame(case, frame), size))
         if segment.peak:
             centre = np.multiply(segment.peak[1:], image.size) / image_size(source)[::-1]
             radius = min(size) / 6

@@ -8,7 +8,7 @@ import rich.console
 import rich.table
 import rich.text
 
-from medvid.formatting import UNDEFINED, printable
+from medvid.formatting import UNDEFINED, escape_control_characters
 from medvid.reports.render.markdown import escape, markdown_table
 
 
@@ -53,7 +53,7 @@ def as_plain_text(table: Table, width: int) -> str:
 
 
 def _as_cell(text: str) -> rich.text.Text:
-    return rich.text.Text("-" if text == UNDEFINED else printable(text))
+    return rich.text.Text("-" if text == UNDEFINED else escape_control_characters(text))
 
 
 def as_markdown(heading: str, notes: Sequence[str], tables: Sequence[Table]) -> str:

@@ -15,7 +15,7 @@ from medvid.measuring.vocabulary import find_background
 from medvid.prediction.colours import palette, to_hex
 from medvid.prediction.segments import Segment, Timeline
 from medvid.reports.render.pages import render
-from medvid.statistics.segments import segments as find_runs
+from medvid.statistics.segments import find_segments as find_runs
 
 MAX_CARDS = 60
 _MAX_LANES = 12

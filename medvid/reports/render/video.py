@@ -41,17 +41,17 @@ _TO_CHROMA = np.array([[-0.148, -0.291, 0.439, 128], [0.439, -0.368, -0.071, 128
 """From RGB to U and V, by BT.601. OpenCV is fastest with a third row."""
 
 
-def shown_fps(fps: float | None) -> float:
+def choose_display_fps(fps: float | None) -> float:
     """Return the frame rate at which to play a clip: its true rate, clamped to a range that is watchable."""
     if fps is None or not math.isfinite(fps) or fps <= 0:
         return DEFAULT_FPS
     return min(max(fps, MIN_FPS), MAX_FPS)
 
 
-def shown_times(times_s: Sequence[float], fps: float | None) -> list[int]:
-    """Return strictly increasing timestamps in milliseconds for unevenly spaced frames, played at `shown_fps`."""
+def compute_timestamps_ms(times_s: Sequence[float], fps: float | None) -> list[int]:
+    """Return strictly increasing timestamps in milliseconds for unevenly spaced frames, played at `choose_display_fps`."""
     steps = np.diff(times_s)
-    display_fps = shown_fps(fps)
+    display_fps = choose_display_fps(fps)
     steps = np.where(steps < _MAX_PAUSE_S, steps * (fps or display_fps) / display_fps, 1 / display_fps)
     stamps = np.append(0, np.cumsum(np.maximum(1000 * steps, 1)))
     return [int(stamp + 0.5) for stamp in stamps] if len(times_s) else []
@@ -92,9 +92,9 @@ class VideoWriter(ExitStack):
     def __init__(self, path: Path, fps: float | None = None, *, times_s: Sequence[float] = ()) -> None:
         super().__init__()
         self.path = path
-        self.fps = shown_fps(fps)
+        self.fps = choose_display_fps(fps)
         self.frames = 0
-        self._stamps = shown_times(times_s, fps)
+        self._stamps = compute_timestamps_ms(times_s, fps)
         self._encode: Callable[[av.VideoFrame], None] | None = None
 
     def append(self, image: Bytes) -> None:

@@ -12,7 +12,7 @@ from medvid.testing.worker import RunInSubprocess
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import UNLABELLED, Case, Index, Sample
 from medvid_core.data.loader import ClipPlan, load_sample
-from medvid_core.data.sampling import window
+from medvid_core.data.sampling import get_window_indices
 from medvid_core.specs import ClipSpec, DatasetSpec, resolve
 
 NUM_TESTED_CASES = 2
@@ -47,7 +47,7 @@ def index(spec: DatasetSpec, request: pytest.FixtureRequest) -> Index:
 
 def _load_first_clip(case: Case) -> Sample:
     clip = ClipConfig(frames=3, size=(32, 32))
-    return load_sample(case, *window(0, case.frames, clip), ClipPlan(clip, ClipSpec()))
+    return load_sample(case, *get_window_indices(0, case.frames, clip), ClipPlan(clip, ClipSpec()))
 
 
 def _list_differing_tensors(left: Sample, right: Sample) -> list[str]:

@@ -18,16 +18,16 @@ from torch import Tensor
 from medvid.testing.losses import RepeatableLoss, make_repeatable, select_supervised
 from medvid.testing.samples import (
     ModelUnderTest,
+    compute_total_loss,
+    make_random_outputs,
     make_sample,
-    random_outputs,
     select_batch_clips,
-    total,
     with_all_frames_labelled,
     with_other_padding,
     with_unlabelled_pixels,
     without_labels,
 )
-from medvid.testing.subject import get_plugin_under_test, outputs_of
+from medvid.testing.subject import get_plugin_under_test, make_test_outputs
 from medvid.testing.worker import RunInSubprocess
 from medvid_core.data.batches import collate
 from medvid_core.data.cases import UNLABELLED, Batch
@@ -59,7 +59,7 @@ class LossUnderTest:
             pytest.skip(f"refuses this output: {error}")
         batch = self.batch()
         network = self.model.build() if self.model else None
-        loss = make_repeatable(raw_loss, random_outputs(self.output, batch), batch, network)
+        loss = make_repeatable(raw_loss, make_random_outputs(self.output, batch), batch, network)
         if loss is None:
             pytest.skip("it reads further outputs: to have it tried, name it in the recipe of a model that gives them")
         return loss
@@ -89,7 +89,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         for entry in subject.of_kind("loss")
         if isinstance(entry.spec, LossSpec)
         for task in entry.spec.tasks
-        for output in outputs_of(task)
+        for output in make_test_outputs(task)
     ]
     ids = [f"{loss.spec.name}-{loss.output.task}-{len(loss.output.classes)}" for loss in losses]
     metafunc.parametrize("under_test", losses, ids=ids)
@@ -108,7 +108,7 @@ def test_parts_are_scalars_with_counts(under_test: LossUnderTest) -> None:
     loss = under_test.loss
     batch = under_test.batch()
     counts = loss.counts(batch)
-    sums = loss(random_outputs(under_test.output, batch), batch)
+    sums = loss(make_random_outputs(under_test.output, batch), batch)
     assert counts.keys() >= sums.keys(), f"counts has {sorted(counts)}, the sums {sorted(sums)}"
     for name in sums:
         assert sums[name].shape == counts[name].shape == (), f"part {name!r} is not a scalar"
@@ -121,7 +121,7 @@ def test_batch_and_outputs_are_left_alone(under_test: LossUnderTest) -> None:
     """Computing the loss changes neither batch nor outputs, and counts stay the same."""
     loss = under_test.loss
     batch = under_test.batch()
-    outputs = random_outputs(under_test.output, batch)
+    outputs = make_random_outputs(under_test.output, batch)
     before: Mapping[str, Any] = copy.deepcopy(batch)
     after: Mapping[str, Any] = batch
     outputs_before = {name: value.detach().clone() for name, value in outputs.items()}
@@ -139,7 +139,7 @@ def test_sums_and_counts_add_up(under_test: LossUnderTest) -> None:
     """A term is a sum with a count, not a mean. One that compares the clips of a batch only gets a warning."""
     loss = under_test.loss
     batch = under_test.batch()
-    outputs = random_outputs(under_test.output, batch)
+    outputs = make_random_outputs(under_test.output, batch)
 
     def accumulate(*micro_batches: list[int]) -> dict[str, Tensor]:
         """Return each term as training computes it from micro-batches, given as lists of clip indices."""
@@ -169,7 +169,7 @@ def test_nothing_annotated_costs_nothing(under_test: LossUnderTest) -> None:
     """A term whose count is zero is zero, with finite gradients: no division by zero."""
     loss = under_test.loss
     batch = without_labels(under_test.batch())
-    outputs = random_outputs(under_test.output, batch)
+    outputs = make_random_outputs(under_test.output, batch)
     counts = loss.counts(batch)
     sums = loss(outputs, batch)
     for name, value in sums.items():
@@ -185,8 +185,8 @@ def test_gradients_are_finite(under_test: LossUnderTest, scale: float) -> None:
     """Loss and gradients are finite, even for very confident predictions."""
     loss = under_test.loss
     batch = under_test.batch()
-    outputs = random_outputs(under_test.output, batch, scale=scale)
-    value = total(loss, outputs, batch)
+    outputs = make_random_outputs(under_test.output, batch, scale=scale)
+    value = compute_total_loss(loss, outputs, batch)
     torch.autograd.backward(value)
     gradient = outputs[under_test.output.name].grad
     assert value.isfinite(), f"the loss is {value.item()}"
@@ -198,7 +198,7 @@ def test_padding_does_not_count(under_test: LossUnderTest) -> None:
     """Image, mask and prediction of padding frames do not matter."""
     loss = under_test.loss
     batch = with_all_frames_labelled(under_test.batch(present=FRAMES - 1))
-    outputs = random_outputs(under_test.output, batch)
+    outputs = make_random_outputs(under_test.output, batch)
     other_batch = with_other_padding(batch)
     other_outputs = dict(outputs)
     if task_of(under_test.output).belongs_to != "clip":
@@ -217,7 +217,7 @@ def test_frames_without_annotation_do_not_count(under_test: LossUnderTest) -> No
     batch = under_test.batch()
     name = under_test.output.name
     batch["mask_labelled"][:, 1::2] = False
-    outputs = random_outputs(under_test.output, batch)
+    outputs = make_random_outputs(under_test.output, batch)
     other_batch = copy.deepcopy(batch)
     other_logits = outputs[name].detach().clone()
     other_batch["mask"][~batch["mask_labelled"]] = 0
@@ -239,7 +239,7 @@ def test_unlabelled_pixels_do_not_count(under_test: LossUnderTest) -> None:
     loss = under_test.loss
     batch = with_unlabelled_pixels(under_test.batch())
     name = under_test.output.name
-    outputs = random_outputs(under_test.output, batch)
+    outputs = make_random_outputs(under_test.output, batch)
     is_unlabelled = (batch["mask"] == UNLABELLED).unsqueeze(2)
     other_logits = torch.where(is_unlabelled, -outputs[name], outputs[name])
     before = select_supervised(loss, loss(outputs, batch), batch)
@@ -258,8 +258,8 @@ def test_right_costs_less_than_wrong(under_test: LossUnderTest) -> None:
     mask = batch["mask"].unsqueeze(2)
     one_hot = mask == (1 if classes == 1 else torch.arange(classes).view(-1, 1, 1))
     logits = torch.where(one_hot, 8.0, -8.0)
-    right_loss = total(loss, {name: logits}, batch)
-    wrong_loss = total(loss, {name: -logits}, batch)
+    right_loss = compute_total_loss(loss, {name: logits}, batch)
+    wrong_loss = compute_total_loss(loss, {name: -logits}, batch)
     assert right_loss < wrong_loss, (
         f"a right prediction costs {right_loss.item():.4f}, a wrong one {wrong_loss.item():.4f}"
     )

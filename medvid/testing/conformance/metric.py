@@ -12,9 +12,15 @@ import torch
 from torch import Tensor
 
 from medvid.components import build_metric
-from medvid.testing.predictions import chance, described, make_wrong_cases, perfect, unknown
+from medvid.testing.predictions import (
+    make_perfect_cases,
+    make_random_cases,
+    make_unannotated_cases,
+    make_wrong_cases,
+    with_target_statistics,
+)
 from medvid.testing.samples import DiscScene
-from medvid.testing.subject import get_plugin_under_test, outputs_of
+from medvid.testing.subject import get_plugin_under_test, make_test_outputs
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.errors import ConfigError
 from medvid_core.metrics.base import CaseMetric, Floats, ScoredFrames
@@ -165,7 +171,7 @@ class MetricOfCases(MetricUnderTest):
 
     def make_perfect_cases(self) -> list[ScoredCase]:
         """Return perfectly predicted cases."""
-        return perfect(self.output)
+        return make_perfect_cases(self.output)
 
     def make_wrong_cases(self) -> list[ScoredCase]:
         """Return the same cases, wrong everywhere."""
@@ -173,7 +179,7 @@ class MetricOfCases(MetricUnderTest):
 
     def make_random_cases(self, seed: int) -> list[ScoredCase]:
         """Return the same cases, predicted at random."""
-        return chance(self.output, seed)
+        return make_random_cases(self.output, seed)
 
     def make_blank_cases(self) -> list[ScoredCase]:
         """Return the same cases, with every score at zero."""
@@ -182,7 +188,7 @@ class MetricOfCases(MetricUnderTest):
 
     def make_varied_cases(self) -> list[ScoredCase]:
         """Return cases, some predicted better than others."""
-        return chance(self.output, 7)
+        return make_random_cases(self.output, 7)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -196,7 +202,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         for task in entry.spec.tasks:
             wrapper = MetricOfMasks if task == "segmentation" else MetricOfCases
             if issubclass(wrapper, kinds[fixture_name]):
-                metrics += [wrapper(entry.spec, described(output)) for output in outputs_of(task)]
+                metrics += [wrapper(entry.spec, with_target_statistics(output)) for output in make_test_outputs(task)]
     ids = [f"{metric.spec.name}-{metric.output.task}-{len(metric.output.classes)}" for metric in metrics]
     metafunc.parametrize(fixture_name, metrics, ids=ids)
 
@@ -319,7 +325,7 @@ def test_unlabelled_pixels_do_not_count(of_masks: MetricOfMasks) -> None:
 def test_unknown_targets_spoil_nothing(of_cases: MetricOfCases) -> None:
     """For no case, one case or cases without target the value is a number or NaN; the latter change nothing."""
     cases = of_cases.make_varied_cases()
-    unannotated = unknown(of_cases.output)
+    unannotated = make_unannotated_cases(of_cases.output)
     for subset in ([], cases[:1], cases[1:2], unannotated):
         for name, value in of_cases.score_cases(subset).items():
             assert not math.isinf(value), f"{name} of {len(subset)} case(s) is {value}"

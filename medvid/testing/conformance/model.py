@@ -12,28 +12,28 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
 from medvid.own.stepping import has_exact_steps
-from medvid.prediction.abilities import find_abilities
+from medvid.prediction.capabilities import detect_capabilities
 from medvid.prediction.stages.states import stream_step
 from medvid.testing.losses import TOTAL_STEPS, make_repeatable, select_supervised
 from medvid.testing.samples import (
     ModelUnderTest,
-    random_outputs,
-    run,
+    make_random_outputs,
+    run_without_gradients,
     select_batch_clips,
     with_all_frames_labelled,
     with_other_padding,
 )
-from medvid.testing.subject import get_plugin_under_test, outputs_of
+from medvid.testing.subject import get_plugin_under_test, make_test_outputs
 from medvid.testing.worker import RunInSubprocess
 from medvid.training.optimizer import freeze
 from medvid_core.config.model import get_preset_settings
 from medvid_core.contract import check_logits
 from medvid_core.data.cases import Batch
-from medvid_core.errors import ConfigError, few
+from medvid_core.errors import ConfigError, join_truncated
 from medvid_core.losses.base import Loss
-from medvid_core.models.build import build_model, create_model, describe, load_model, save_model
+from medvid_core.models.build import build_model, create_model, get_model_info, load_model, save_model
 from medvid_core.models.info import ModelInfo
-from medvid_core.optional_methods import find_methods
+from medvid_core.optional_methods import find_optional_methods
 from medvid_core.specs import ModelSpec, OutputSpec
 from medvid_core.tasks import task_of
 
@@ -52,7 +52,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         for entry in subject.of_kind("model")
         if isinstance(entry.spec, ModelSpec)
         for task in entry.spec.tasks
-        for output in outputs_of(task)
+        for output in make_test_outputs(task)
     ]
     ids = [f"{model.spec.name}-{model.output.task}-{len(model.output.classes)}" for model in models]
     metafunc.parametrize("model", models, ids=ids)
@@ -77,8 +77,8 @@ def _assert_close(left: dict[str, Tensor], right: dict[str, Tensor], what: str) 
 
 def _predict(network: nn.Module, batch: Batch) -> dict[str, Tensor]:
     """Return the outputs that are scored, without those that only the loss reads."""
-    outputs = run(network, batch)
-    return {output.name: outputs[output.name] for output in describe(network).outputs}
+    outputs = run_without_gradients(network, batch)
+    return {output.name: outputs[output.name] for output in get_model_info(network).outputs}
 
 
 def _assert_valid_output(model: ModelUnderTest, batch: Batch) -> None:
@@ -138,7 +138,7 @@ def test_gradients_arrive(model: ModelUnderTest) -> None:
         0,
         TOTAL_STEPS // 2,
     ):  # training phases, dropped paths and layers differ between steps
-        find_methods(network).announce_step(step, TOTAL_STEPS)
+        find_optional_methods(network).call_before_step(step, TOTAL_STEPS)
         torch.manual_seed(step)
         trained |= {name for name, parameter in parameters.items() if parameter.requires_grad}
         outputs = [value for value in tree_leaves(network(batch)) if torch.is_tensor(value) and value.requires_grad]
@@ -151,8 +151,8 @@ def test_gradients_arrive(model: ModelUnderTest) -> None:
         if not without_gradient:
             break
     else:
-        problem = f"no gradient reaches {few(without_gradient)}: use them or name them unused_parameters"
-        assert find_methods(network).has_stages, problem
+        problem = f"no gradient reaches {join_truncated(without_gradient)}: use them or name them unused_parameters"
+        assert find_optional_methods(network).has_step_hooks, problem
         warnings.warn(problem, stacklevel=1)  # they may belong to a training phase that was not tried
     non_finite = [
         name for name, weight in parameters.items() if weight.grad is not None and not weight.grad.isfinite().all()
@@ -175,10 +175,12 @@ def test_frozen_parts_keep_their_mode(model: ModelUnderTest) -> None:
     ran_in_training: dict[nn.Module, bool] = {}
     for layer in frozen:
         layer.register_forward_pre_hook(lambda called, _: ran_in_training.update({called: called.training}))
-    find_methods(network.train()).announce_step(0, TOTAL_STEPS)
+    find_optional_methods(network.train()).call_before_step(0, TOTAL_STEPS)
     network(model.batch())
     if switched := [name for name, layer in network.named_modules() if ran_in_training.get(layer)]:
-        problem = f"training undoes the eval() of the frozen {few(switched)}: call eval() in every before_step"
+        problem = (
+            f"training undoes the eval() of the frozen {join_truncated(switched)}: call eval() in every before_step"
+        )
         warnings.warn(problem, stacklevel=1)  # some methods want a noisy teacher
 
 
@@ -191,7 +193,7 @@ def _depends_on_mode(layer: nn.Module) -> bool:
 def test_declared_parts_exist(model: ModelUnderTest) -> None:
     """The layer for Grad-CAM exists, and the choices of train.trainable name parameters that exist."""
     network = model.build()
-    for layer in find_abilities(network).attribution_layers.values():
+    for layer in detect_capabilities(network).attribution_layers.values():
         assert layer in dict(network.named_modules()), f"attribution_layer names {layer!r}, which does not exist"
     counts = []
     for choice in model.spec.trainable:  # one may be meant for another preset
@@ -273,7 +275,7 @@ def test_padding_does_not_change_the_loss(model: ModelUnderTest) -> None:
     """Padding frames change neither counts nor sums of the recipe's loss."""
     frames = max(2, model.frames)
     batch = with_all_frames_labelled(model.batch(frames=frames, present=frames - 1))
-    outputs = random_outputs(model.output, batch)
+    outputs = make_random_outputs(model.output, batch)
     loss = make_repeatable(_build_loss(model), outputs, batch, model.build())
     other = with_other_padding(batch)
     assert loss is not None
@@ -288,7 +290,7 @@ def _rebuild(spec: ModelSpec, info: ModelInfo, batch: Batch) -> list[str]:
 def test_reaches_a_spawned_worker(model: ModelUnderTest, spawned: RunInSubprocess) -> None:
     """Spec, configuration and samples can be sent to a spawned process, which builds the same model."""
     network = model.build()
-    assert spawned(_rebuild, model.spec, describe(network), model.batch()) == list(network.state_dict())
+    assert spawned(_rebuild, model.spec, get_model_info(network), model.batch()) == list(network.state_dict())
 
 
 def _assert_logits(output: OutputSpec, outputs: Mapping[str, Tensor]) -> None:
@@ -315,7 +317,7 @@ def test_overfits_two_clips(model: ModelUnderTest) -> None:
     target_fraction = 0.6 if model.output.task == "instants" else 0.5
     for step in range(OVERFIT_STEPS + 1):
         for component in (network, loss):
-            find_methods(component).announce_step(step, OVERFIT_STEPS + 1)
+            find_optional_methods(component).call_before_step(step, OVERFIT_STEPS + 1)
         counts = loss.counts(batch)
         outputs = network(batch)
         terms = {name: value / max(1, float(counts[name])) for name, value in loss(outputs, batch).items()}
@@ -333,5 +335,5 @@ def test_overfits_two_clips(model: ModelUnderTest) -> None:
         torch.autograd.backward(total_loss)
         optimizer.step()
         for component in (network, loss):
-            find_methods(component).report_step(step + 1)
+            find_optional_methods(component).call_after_step(step + 1)
     pytest.fail(f"the loss fell from {losses[0]:.4f} to {min(losses):.4f} only, with lr={lr} (the tiny preset's)")

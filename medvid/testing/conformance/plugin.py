@@ -7,18 +7,18 @@ import re
 
 import pytest
 
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.settings.plan import Plan
 from medvid.testing.subject import (
     PluginUnderTest,
+    find_heavy_imports,
     get_plugin_under_test,
-    heavy_after_import,
     iterate_references,
     list_required_references,
 )
 from medvid_core.config.settings import PRESETS
 from medvid_core.plan import Choice
-from medvid_core.plugins import Provided, registry
+from medvid_core.plugins import RegistryEntry, registry
 from medvid_core.specs import PLUGIN_API, CommandSpec, ModelSpec, TaskSpec, resolve
 
 _NAME_PATTERN = re.compile(r"[a-z0-9]+(-[a-z0-9]+)*")
@@ -48,7 +48,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 def test_import_is_light(module_name: str) -> None:
     """Importing the plugin module imports no torch, nor anything else that takes seconds."""
-    heavy = heavy_after_import((module_name,))
+    heavy = find_heavy_imports((module_name,))
     assert not heavy, f"importing {module_name} imports {', '.join(heavy)}: name heavy parts as 'module:attribute'"
 
 
@@ -70,7 +70,7 @@ def test_offers_something(subject: PluginUnderTest) -> None:
     assert subject.provided, f"{subject.distribution} offers nothing"
 
 
-def test_name_is_legal(provided: Provided) -> None:
+def test_name_is_legal(provided: RegistryEntry) -> None:
     """Names hold lower-case letters, digits and single dashes between them."""
     name = provided.spec.name
     if isinstance(provided.spec, TaskSpec):  # core's own are older than this rule
@@ -80,7 +80,7 @@ def test_name_is_legal(provided: Provided) -> None:
     assert _NAME_PATTERN.fullmatch(name), f"{name!r} must be lower case: letters and digits, joined by '-'"
 
 
-def test_tasks_are_known(provided: Provided) -> None:
+def test_tasks_are_known(provided: RegistryEntry) -> None:
     """Tasks are those that medvid knows, and at least one if this kind of component has tasks."""
     tasks = getattr(provided.spec, "tasks", None)
     if tasks is None:
@@ -92,7 +92,7 @@ def test_tasks_are_known(provided: Provided) -> None:
     )
 
 
-def test_references_resolve(provided: Provided) -> None:
+def test_references_resolve(provided: RegistryEntry) -> None:
     """Every 'module:attribute' of the spec can be imported, and is callable."""
     reference_by_field = dict(iterate_references(provided.spec))
     missing = [name for name in list_required_references(provided.spec) if name not in reference_by_field]
@@ -101,7 +101,7 @@ def test_references_resolve(provided: Provided) -> None:
         assert callable(resolve(reference)), f"{name}: {reference} is not callable"
 
 
-def test_config_has_defaults(configured: Provided) -> None:
+def test_config_has_defaults(configured: RegistryEntry) -> None:
     """The configuration is a described dataclass whose every field has a default."""
     config = resolve(dict(iterate_references(configured.spec))["config"])
     assert isinstance(config, type), f"{config} is not a class"
@@ -114,21 +114,21 @@ def test_config_has_defaults(configured: Provided) -> None:
     config()
 
 
-def test_config_is_torch_free(configured: Provided) -> None:
+def test_config_is_torch_free(configured: RegistryEntry) -> None:
     """Importing the configuration (and what judges a folder by its file names) imports no torch."""
     modules = _list_torch_free_modules(configured)
-    heavy = [name for name in heavy_after_import(modules) if name not in ("av", "cv2")]
+    heavy = [name for name in find_heavy_imports(modules) if name not in ("av", "cv2")]
     assert not heavy, f"importing {', '.join(modules)} imports {', '.join(heavy)}"
 
 
-def _list_torch_free_modules(entry: Provided) -> tuple[str, ...]:
+def _list_torch_free_modules(entry: RegistryEntry) -> tuple[str, ...]:
     torch_free_references = {
         name: text for name, text in iterate_references(entry.spec) if name in ("config", "can_read")
     }
     return tuple(sorted({reference.partition(":")[0] for reference in torch_free_references.values()}))
 
 
-def test_card_is_filled(provided: Provided) -> None:
+def test_card_is_filled(provided: RegistryEntry) -> None:
     """The card has a one-line summary; the card or the distribution names the licence of the code."""
     card = provided.spec.card
     metadata = importlib.metadata.metadata(provided.distribution)
@@ -139,10 +139,10 @@ def test_card_is_filled(provided: Provided) -> None:
     )
 
 
-def test_preset_composes(model: Provided, preset: str) -> None:
+def test_preset_composes(model: RegistryEntry, preset: str) -> None:
     """The presets tiny, small and full make a valid configuration."""
     assert isinstance(model.spec, ModelSpec)
-    composed = compose(registry(), model.full_name, overrides=[f"preset={preset}"])
+    composed = resolve_config(registry(), model.full_name, overrides=[f"preset={preset}"])
     multiple = model.spec.clip.multiple
     size = composed.config.clip.size
     assert not any(side % multiple for side in size), f"clip.size={size} is not a multiple of {multiple}"
@@ -165,7 +165,7 @@ def test_candidates_compose(subject: PluginUnderTest) -> None:
             for sides in (candidate.sides, candidate.patches):
                 assert list(sides) == sorted(sides), f"{label} must list {sides} in rising order"
             plan = Plan((Choice(label, candidate.summary, {**candidate.settings, **candidate.if_still}),))
-            compose(subject.registry, model.full_name, weights=weights_by_name.get(candidate.weights), plan=plan)
+            resolve_config(subject.registry, model.full_name, weights=weights_by_name.get(candidate.weights), plan=plan)
         if spec.candidates and not spec.needs_weights:
             assert not all(candidate.weights for candidate in spec.candidates), (
                 f"give {spec.name} a candidate without weights"

@@ -13,7 +13,7 @@ from medvid.cohort.steps import plan_steps
 from medvid.system.devices import create_accelerator
 from medvid.system.progress import Progress
 from medvid.testing.samples import make_sample, make_walk
-from medvid.testing.subject import get_plugin_under_test, outputs_of
+from medvid.testing.subject import get_plugin_under_test, make_test_outputs
 from medvid.testing.worker import RunInSubprocess
 from medvid_core.config.sections import build_section
 from medvid_core.data.cases import Case, Sample
@@ -33,7 +33,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 def _make_input(spec: PreprocessorSpec, frames: int) -> Sample:
     steps = plan_steps(registry(), spec.requires)
-    return make_sample(0, outputs_of("segmentation")[0], frames, (32, 40), steps=steps)
+    return make_sample(0, make_test_outputs("segmentation")[0], frames, (32, 40), steps=steps)
 
 
 def _apply_preprocessor(spec: PreprocessorSpec, sample: Sample) -> Sample:

@@ -13,7 +13,7 @@ from torch import Tensor
 from medvid.media.augmenting import on_device
 from medvid.media.augmenting.changes import Pixels
 from medvid.media.augmenting.packing import Group, Layout
-from medvid.system.sharing import collector_paused
+from medvid.system.sharing import pause_gc
 
 
 class _GroupReplay(NamedTuple):
@@ -31,9 +31,9 @@ class BatchAugmenter:
         use_graphs: whether to replay CUDA graphs.
     """
 
-    def __init__(self, device: torch.device, captures: bool) -> None:
+    def __init__(self, device: torch.device, use_graphs: bool) -> None:
         self.device = device
-        self._pool = torch.cuda.graph_pool_handle() if captures else None
+        self._pool = torch.cuda.graph_pool_handle() if use_graphs else None
         self._pixels: dict[tuple[int, ...], Pixels] = {}
         self._replays: dict[tuple[object, ...], _GroupReplay] = {}
 
@@ -89,7 +89,7 @@ class BatchAugmenter:
         """Capture a function as a CUDA graph. It synchronises, since capturing resets state that other graphs use."""
         graph = torch.cuda.CUDAGraph()
         torch.cuda.synchronize(self.device)
-        with collector_paused():  # freeing an unreachable graph would break the capture
+        with pause_gc():  # freeing an unreachable graph would break the capture
             graph.capture_begin(self._pool, capture_error_mode="thread_local")
             try:
                 run()

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 GB = 10**9
-RESERVE = 5 * GB
+RESERVED_BYTES = 5 * GB
 """Bytes that stay free on the disk, for checkpoints and for other programs."""
 NUM_QUOTAS = 1024
 _DISK_BLOCK_BYTES = 4096
@@ -67,8 +67,10 @@ class Budget:
             size // _DISK_BLOCK_BYTES + 2
         ) * _DISK_BLOCK_BYTES  # rounded up to whole blocks, plus one in case a new folder is needed
         with account.lock:
-            if not account.is_closed and shutil.disk_usage(self.folder).free - size < RESERVE:
-                self.close(f"only {RESERVE / GB:g} GB are left on its disk. Make room, or choose another: cache=DIR")
+            if not account.is_closed and shutil.disk_usage(self.folder).free - size < RESERVED_BYTES:
+                self.close(
+                    f"only {RESERVED_BYTES / GB:g} GB are left on its disk. Make room, or choose another: cache=DIR"
+                )
             while account.unspent_bytes < size and not account.is_closed:
                 if account.next_quota == NUM_QUOTAS:
                     self.close("it is full. For more room, raise train.cache_gb")

@@ -16,14 +16,14 @@ import numpy as np
 from medvid.media.fan import fan_box
 from medvid.media.files import FileVersion
 from medvid.system.background import reads_by_frame
-from medvid.system.clocks import filling_a_cache
-from medvid.system.hashes import hash_of
+from medvid.system.clocks import time_cache_filling
+from medvid.system.hashes import hash_value
 from medvid.training.feeding import chunks
 from medvid.training.feeding.budget import Budget, create_exclusively
 from medvid_core.arrays import Bools, Integers
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.loader import ClipPlan, Decoded
-from medvid_core.data.readers import unwrap_thinned
+from medvid_core.data.loader import ClipPlan, DecodedClip
+from medvid_core.data.readers import unwrap_subsampled
 from medvid_core.errors import ConfigError, DataError
 
 _MAX_SOURCE_FILES = 1000
@@ -57,12 +57,12 @@ class DiskCache:
         """Return the warning that the cache has stopped growing, once."""
         return self.budget.remark()
 
-    def decode(self, plan: ClipPlan, case: Case, indices: Integers, real: Bools) -> Decoded:
+    def decode(self, plan: ClipPlan, case: Case, indices: Integers, real: Bools) -> DecodedClip:
         """Return the same as `ClipPlan.decode`, from the cache where possible."""
         if not is_stored(case):
             return plan.decode(case, indices, real)
         is_framed_by_frame = plan.framing is None or getattr(plan.framing, "by_frame", False)
-        by_frame = is_framed_by_frame and all(map(reads_by_frame, _readers(case)))
+        by_frame = is_framed_by_frame and all(map(reads_by_frame, _list_readers(case)))
         if not self._is_worth_caching(plan, case, by_frame):
             return plan.decode(case, indices, real)
         frame_indices: list[int] = indices.tolist() if by_frame else list(range(len(indices)))
@@ -108,8 +108,8 @@ class DiskCache:
 
     def _decode_and_store(
         self, plan: ClipPlan, case: Case, indices: Integers, real: Bools, video_path: Path, stamps: dict[int, int]
-    ) -> Decoded:
-        with filling_a_cache() if self.budget.has_room else nullcontext():
+    ) -> DecodedClip:
+        with time_cache_filling() if self.budget.has_room else nullcontext():
             decoded = plan.decode(case, indices, real)
             try:
                 if self.budget.has_room:
@@ -147,10 +147,10 @@ class DiskCache:
         return has_cached
 
 
-def _readers(case: Case) -> Iterator[str]:
+def _list_readers(case: Case) -> Iterator[str]:
     """Yield the readers of video and mask, including those behind a subsampled video or a patient's joined visits."""
     for outer in _list_sources(case, by_frame=True):
-        source, _ = unwrap_thinned(outer, ())
+        source, _ = unwrap_subsampled(outer, ())
         if source.reader.endswith(".formats.joined:read_joined"):
             yield from (visit.reader for visit in source.options)
         else:
@@ -180,7 +180,7 @@ def _compute_cache_key(plan: ClipPlan, case: Case, window: tuple[object, ...]) -
     video = case.streams["video"]
     mask = case.streams.get("mask") if case.labelled != () else None
     decoding = (plan.config.size, plan.config.fan_crop, box, window)
-    return hash_of([case.case_id, case.frames, video, video.paths[:1], video.url, mask, decoding])[:32]
+    return hash_value([case.case_id, case.frames, video, video.paths[:1], video.url, mask, decoding])[:32]
 
 
 def _compute_stamps(case: Case, indices: Sequence[int], by_frame: bool) -> dict[int, int]:

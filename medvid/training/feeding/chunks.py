@@ -19,7 +19,7 @@ import torch
 from medvid.training.feeding.budget import Budget
 from medvid_core.box import Box
 from medvid_core.data.cases import UNLABELLED
-from medvid_core.data.loader import Decoded
+from medvid_core.data.loader import DecodedClip
 
 BLOCK_FRAMES = 64
 SEGMENT_FRAMES = 8 * BLOCK_FRAMES
@@ -42,7 +42,7 @@ def get_segment_folder(video_path: Path, frame: int) -> Path:
     return video_path.with_name(f"{video_path.name}-{frame // SEGMENT_FRAMES}")
 
 
-def write(video_path: Path, stamps: Mapping[int, int], decoded: Decoded, budget: Budget) -> None:
+def write(video_path: Path, stamps: Mapping[int, int], decoded: DecodedClip, budget: Budget) -> None:
     """Write frames into the cache, as far as there is space.
 
     Args:
@@ -141,7 +141,7 @@ class ClipAssembler:
             mask[:] = UNLABELLED
         return bool(bytes_read == (colour_planes + mask_planes) * mask.size)
 
-    def complete(self, decoded: Decoded) -> None:
+    def complete(self, decoded: DecodedClip) -> None:
         """Fill in all missing frames from the decoder's output."""
         positions = list(self.missing.values())
         self.video[positions] = decoded.video.numpy()
@@ -150,10 +150,10 @@ class ClipAssembler:
         self.geometries.add((*decoded.source_size, *decoded.box))
         self.missing = {}
 
-    def clip(self, indices: Sequence[int]) -> Decoded:
+    def clip(self, indices: Sequence[int]) -> DecodedClip:
         """Return the frames with these indices, which may be in any order, and may repeat."""
         positions = slice(None) if list(self.stamps) == indices else np.searchsorted(list(self.stamps), indices)
         ((height, width, *box),) = self.geometries
         video = torch.from_numpy(self.video[positions])
         mask = torch.from_numpy(self.mask[positions])
-        return Decoded(video, mask, self.real[positions], Box(*box), (height, width))
+        return DecodedClip(video, mask, self.real[positions], Box(*box), (height, width))

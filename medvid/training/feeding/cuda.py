@@ -14,8 +14,8 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader
 
-from medvid.system.cards import is_experimental_enabled
 from medvid.system.clocks import read_steady_clock
+from medvid.system.current_gpu import is_experimental_enabled
 from medvid.training.feeding.augmenter import BatchAugmenter
 from medvid.training.feeding.deferred import DeferredClips, can_defer
 from medvid.training.feeding.handover import HostFeeder
@@ -23,9 +23,9 @@ from medvid.training.feeding.parcels import PARCEL, BatchPacker, PackedBatch
 from medvid.training.feeding.processes import make_worker_setup, prepare_workers
 from medvid_core.cases import Batch, Sample
 from medvid_core.data.batches import collate, to_device
-from medvid_core.data.sampling import RankBatches
+from medvid_core.data.sampling import RankBatchSampler
 from medvid_core.data.training_clips import TrainingClips
-from medvid_core.runtime.transfers import keep_original
+from medvid_core.runtime.transfers import attach_host_copy
 from medvid_core.training.feeder import BatchFeeder
 from medvid_core.training.trainer import Trainer
 
@@ -65,7 +65,7 @@ class CudaFeeder(HostFeeder):
         self.augmenter: BatchAugmenter | None = None
         if can_defer(self.dataset):
             self.dataset = DeferredClips(self.dataset)
-            self.augmenter = BatchAugmenter(self.device, captures=_can_capture())
+            self.augmenter = BatchAugmenter(self.device, use_graphs=_can_capture())
 
     def build_loader(self, workers: int, pin: bool) -> DataLoader[Sample]:
         """Return the loader of the remaining steps."""
@@ -75,7 +75,7 @@ class CudaFeeder(HostFeeder):
             loader.worker_init_fn = make_worker_setup()
         if self.augmenter is not None:
             config = self.clip_plan.config
-            pixels = self.trainer.batches.clips_at_once * config.frames * math.prod(config.size)
+            pixels = self.trainer.batches.micro_batch_size * config.frames * math.prod(config.size)
             slots = 1 + (loader.prefetch_factor or 0)
             loader.collate_fn = BatchPacker(workers, slots, _SLOT_BYTES_PER_PIXEL * pixels + _SLOT_OVERHEAD_BYTES)
         return loader
@@ -97,7 +97,7 @@ class CudaFeeder(HostFeeder):
             moved["video"] = moved["video"].expand(-1, -1, 3, -1, -1)
             moved["mask"] = moved["mask"].long()
             if not parcel.layout.groups:
-                keep_original(moved["mask"], parcel.layout.masks.view_tensor(parcel.open())[:, :, 0])
+                attach_host_copy(moved["mask"], parcel.layout.masks.view_tensor(parcel.open())[:, :, 0])
         return moved
 
 
@@ -110,7 +110,7 @@ def _can_capture() -> bool:
     return not torch.are_deterministic_algorithms_enabled()
 
 
-def time_loading(dataset: TrainingClips, batches: RankBatches, seconds: float) -> float:
+def time_loading(dataset: TrainingClips, batches: RankBatchSampler, seconds: float) -> float:
     """Return the seconds that one worker of a CUDA GPU takes for a clip whose frames are in the caches."""
     is_deferred = can_defer(dataset)
     samples = DeferredClips(dataset) if is_deferred else dataset

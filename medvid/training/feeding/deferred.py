@@ -5,10 +5,10 @@ import math
 import time
 from dataclasses import dataclass
 
-from medvid.media.augmenting import anatomy, drawing
+from medvid.media.augmenting import anatomy, sampling
 from medvid.media.augmenting.changes import Change
 from medvid.media.augmenting.clips import RandomChanges
-from medvid.media.augmenting.packing import GROUP_PIXELS
+from medvid.media.augmenting.packing import MAX_GROUP_PIXELS
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid.training.feeding.cache import is_stored
 from medvid_core.arrays import Bools, Integers
@@ -25,7 +25,7 @@ MEMORY_CACHE_BYTES = 2**28
 LIFETIME_S = 60.0
 """After this time the memory cache is cleared, so that a changed or deleted file is noticed."""
 
-_MAX_CLIP_PIXELS = 2 * GROUP_PIXELS
+_MAX_CLIP_PIXELS = 2 * MAX_GROUP_PIXELS
 """The pixels of the largest clip that a GPU augments. More would take too much of its memory from the network."""
 
 _ENTRY_BYTES = 2**13
@@ -50,7 +50,7 @@ def can_defer(dataset: TrainingClips) -> bool:
 
 
 @dataclass
-class _PlainClip:
+class _UnaugmentedClip:
     """A sample before augmentation, with the properties of its pixels that sampling an augmentation needs."""
 
     case: Case
@@ -64,9 +64,9 @@ class _PlainClip:
     def region(self) -> anatomy.MarkRegion:
         return anatomy.MarkRegion.find(self.sample["video"].numpy())
 
-    def draw_changes(self, config: AugmentConfig, seed: int) -> list[Change]:
-        rng = drawing.make_generator(seed)
-        changes = list(drawing.draw_changes(self.sample["video"].shape, lambda: self.labels, config, rng))
+    def sample_augmentations(self, config: AugmentConfig, seed: int) -> list[Change]:
+        rng = sampling.make_generator(seed)
+        changes = list(sampling.sample_changes(self.sample["video"].shape, lambda: self.labels, config, rng))
         return [self.region, *changes] if anatomy.FindSector in map(type, changes) else changes
 
 
@@ -81,7 +81,7 @@ class DeferredClips(TrainingClips):
         self._clear_cache()
 
     def _clear_cache(self) -> None:
-        self._plain_clips: dict[tuple[str, bytes, bytes], _PlainClip] = {}
+        self._plain_clips: dict[tuple[str, bytes, bytes], _UnaugmentedClip] = {}
         self._free_bytes = 0 if self.clips.frame_cache is None else MEMORY_CACHE_BYTES
         self._expires_at = time.monotonic() + LIFETIME_S
 
@@ -95,8 +95,8 @@ class DeferredClips(TrainingClips):
         # A training method may supply a different video with the same id.
         if plain is None or not (plain.case is case or _is_same_case(plain.case, case)):
             sample = super()._read(case, indices, real, clips, None)
-            sample["video"] = drawing.drop_equal_channels(sample["video"]).clone()
-            plain = _PlainClip(case, sample)
+            sample["video"] = sampling.drop_equal_channels(sample["video"]).clone()
+            plain = _UnaugmentedClip(case, sample)
             if self._free_bytes > 0 and is_stored(case):
                 self._plain_clips[key] = plain
                 self._free_bytes -= sample["video"].nbytes + sample["mask"].nbytes + sample["mask"][0].nbytes
@@ -105,7 +105,7 @@ class DeferredClips(TrainingClips):
             return plain.sample | {CHANGES: []}
         augmentation, seed = augment
         assert isinstance(augmentation, RandomChanges)
-        return plain.sample | {CHANGES: plain.draw_changes(augmentation.config, seed)}
+        return plain.sample | {CHANGES: plain.sample_augmentations(augmentation.config, seed)}
 
 
 def _is_same_case(case: Case, other: Case) -> bool:

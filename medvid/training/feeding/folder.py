@@ -17,7 +17,7 @@ from torch import nn
 from medvid.evaluation.output_cache import OutputCache
 from medvid.settings.run import RunConfig
 from medvid.system.private import open_private_folder, remove_after_exit
-from medvid.training.feeding.budget import GB, RESERVE, Budget
+from medvid.training.feeding.budget import GB, RESERVED_BYTES, Budget
 from medvid.training.feeding.cache import DiskCache, is_stored
 from medvid_core.cases import Case
 from medvid_core.runtime.display import Display
@@ -111,8 +111,8 @@ def _make_folder(config: RunConfig, exit_stack: ExitStack) -> tuple[Path, int]:
         requested_bytes = min(free_bytes / 2, _measure_wsl_free_bytes(outer) / 2, MAX_DEFAULT_BYTES)
     else:
         requested_bytes = config.train.cache_gb * GB
-    size = int(min(free_bytes - RESERVE, requested_bytes))
-    if free_bytes <= RESERVE:
+    size = int(min(free_bytes - RESERVED_BYTES, requested_bytes))
+    if free_bytes <= RESERVED_BYTES:
         raise OSError(f"{parent} has only {free_bytes / GB:.1f} GB free")
     closed_last.enter_context(remove_after_exit(outer))
     folder = outer / "frames"

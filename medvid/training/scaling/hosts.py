@@ -18,9 +18,9 @@ from accelerate import Accelerator
 
 from medvid.formatting import counted
 from medvid.system.devices import create_accelerator
-from medvid.system.folder import from_main
+from medvid.system.folder import broadcast_from_main
 from medvid.system.progress import Progress
-from medvid_core.errors import ConfigError, few
+from medvid_core.errors import ConfigError, join_truncated
 from medvid_core.plugins import registry
 
 MAX_VISIBILITY_DELAY_S = 10.0
@@ -93,7 +93,7 @@ def _describe_hosts(members: Sequence[ProcessInfo]) -> str:
     if not is_multi_host():
         return f"{len(members)} processes on 1 host"
     host_counts = [f"{count} on {host}" for host, count in Counter(member.host for member in members).items()]
-    return f"{len(members)} processes on {counted(len(host_counts), 'host')}: {few(host_counts)}"
+    return f"{len(members)} processes on {counted(len(host_counts), 'host')}: {join_truncated(host_counts)}"
 
 
 def _require_matching_hosts(members: Sequence[ProcessInfo]) -> None:
@@ -130,7 +130,7 @@ def require_shared(accelerator: Accelerator, folder: Path, option: str) -> None:
     """
     if not is_multi_host() or accelerator.num_processes == 1:
         return
-    marker = from_main(accelerator, lambda: _create_marker(folder))
+    marker = broadcast_from_main(accelerator, lambda: _create_marker(folder))
     if marker is None:
         return
     deadline = time.monotonic() + MAX_VISIBILITY_DELAY_S
@@ -142,8 +142,8 @@ def require_shared(accelerator: Accelerator, folder: Path, option: str) -> None:
         marker.unlink()
     if hosts_without_marker:
         raise ConfigError(
-            f"{folder} is another folder on {few(hosts_without_marker)} than on the main host. Choose one that all "
-            f"hosts share: {option}."
+            f"{folder} is another folder on {join_truncated(hosts_without_marker)} than on the main host. "
+            f"Choose one that all hosts share: {option}."
         )
 
 

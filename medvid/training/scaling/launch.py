@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 from medvid.system.console import Printer
-from medvid.system.gpu_errors import FREE_MEMORY, explain_gpu_error
-from medvid.system.speaker import is_one_of_several
+from medvid.system.error_reporting import is_distributed_launch
+from medvid.system.gpu_errors import FREE_MEMORY_ADVICE, explain_gpu_error
 from medvid.system.workers import limit_threads
 from medvid_core.errors import MedvidError
 
@@ -21,8 +21,8 @@ _SINGLE_PROCESS_COMMANDS = (
 )
 
 _SAVE_MEMORY = (
-    f"{FREE_MEMORY} In training, you can also raise train.accumulate, or use train.checkpointing=true or a smaller "
-    "clip.size."
+    f"{FREE_MEMORY_ADVICE} In training, you can also raise train.accumulate, "
+    "or use train.checkpointing=true or a smaller clip.size."
 )
 
 # Parameters of glibc's allocator; see mallopt(3).
@@ -31,7 +31,7 @@ _M_MMAP_THRESHOLD = -3
 
 
 @contextmanager
-def surround_command(arguments: Namespace, printer: Printer) -> Iterator[None]:
+def command_context(arguments: Namespace, printer: Printer) -> Iterator[None]:
     """Set up threads, the allocator and the process group. Several processes monitor one another, and end together.
 
     Raises:
@@ -46,16 +46,16 @@ def surround_command(arguments: Namespace, printer: Printer) -> Iterator[None]:
             reuse_freed_memory()
         _check_launcher(getattr(arguments, "command", ""))
         try:
-            if not is_one_of_several():
+            if not is_distributed_launch():
                 yield
                 return
             from medvid.system.devices import create_accelerator
-            from medvid.system.peers import Watch
+            from medvid.system.peers import PeerMonitor
             from medvid.training.scaling.hosts import join_processes
 
             join_processes(arguments)
             accelerator = create_accelerator()
-            with Watch(accelerator, printer):
+            with PeerMonitor(accelerator, printer):
                 yield
                 accelerator.wait_for_everyone()  # the main process may still fail while it writes the results
         except RuntimeError as error:

@@ -16,7 +16,7 @@ from medvid.fitting.session import Session
 from medvid.own.changes import get_changes
 from medvid.training.buffers import broadcast_buffers
 from medvid_core.errors import ConfigError
-from medvid_core.optional_methods import find_methods
+from medvid_core.optional_methods import find_optional_methods
 from medvid_core.remarks import Note, Remark
 from medvid_core.runtime.processes import Accelerator
 from medvid_core.training.trainer import Strategy
@@ -74,7 +74,7 @@ class DataParallel(Strategy):
         self.accelerator.wait_for_everyone()
         self._set_trainable_flags(self.first_phase)
         model, optimizer = self.distribute()
-        if find_methods(network).has_stages:
+        if find_optional_methods(network).has_step_hooks:
             self.late_parameters = [weight for weight in network.parameters() if not weight.requires_grad]
             self._set_trainable_flags(current_phase)
         if self.accelerator.num_processes > 1:
@@ -91,7 +91,8 @@ class DataParallel(Strategy):
     def distribute(self) -> tuple[nn.Module, torch.optim.Optimizer]:
         """Return the network and the optimiser, wrapped for the processes."""
         may_have_unused = (
-            bool(self.unused or self.session.composed.model.change) or find_methods(self.session.network).has_stages
+            bool(self.unused or self.session.composed.model.change)
+            or find_optional_methods(self.session.network).has_step_hooks
         )
         self.accelerator.ddp_handler = DistributedDataParallelKwargs(find_unused_parameters=may_have_unused)
         model, optimizer = self.accelerator.prepare(self.session.network, self.session.optimizer)
@@ -116,7 +117,7 @@ class DataParallel(Strategy):
         with preserve_buffers([buffer for block in self.recomputed_blocks for buffer in block.buffers()]):
             super().backward(loss)
 
-    def share_gradients(self) -> None:
+    def sync_gradients(self) -> None:
         """Average the gradients that DDP does not cover: those of the loss, and of weights that began frozen."""
         accelerator = self.accelerator
         if accelerator.num_processes == 1:

@@ -29,7 +29,7 @@ from medvid.own.loss_sum import is_divisible
 from medvid.own.network import AUXILIARY
 from medvid.training.buffers import BufferBackup
 from medvid_core.cases import Batch
-from medvid_core.contract import check_loss_parts
+from medvid_core.contract import check_loss_terms
 from medvid_core.data.batches import collate
 from medvid_core.errors import ConfigError
 from medvid_core.losses.base import Loss
@@ -168,7 +168,7 @@ class _CachingLoss:
         predictions = [prediction for process_predictions in by_process for prediction in process_predictions]
         outputs, batch = _concatenate(predictions, copies=1 + trainer.batches.overlap)
         counts = trainer.loss.counts(batch)
-        sums = check_loss_parts(trainer.loss_name, trainer.loss(outputs, batch), counts)
+        sums = check_loss_terms(trainer.loss_name, trainer.loss(outputs, batch), counts)
         means = {term: value / torch.as_tensor(counts[term]).clamp(min=1).reshape(()) for term, value in sums.items()}
         return {term: mean * self._counts[term] / num_contributors for term, mean in means.items()}
 

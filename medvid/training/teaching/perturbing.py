@@ -11,7 +11,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from medvid.media.augmenting.settings import WIDE, AugmentConfig
+from medvid.media.augmenting.settings import WIDE_RANGE_FACTOR, AugmentConfig
 from medvid_core import send
 from medvid_core.data.cases import UNLABELLED
 
@@ -21,14 +21,14 @@ _DEFORMATION_STD = 0.06
 _LOG_GAIN_STD = 0.25
 """The standard deviation of the logarithm of the gain field, which varies smoothly across the frame."""
 
-_PASTING = 0.5
+_PASTE_PROBABILITY = 0.5
 """The probability that an unlabelled clip gets a box from a labelled one."""
 
 _BOX_SIDES = (1 / 3, 3 / 4)
 """The shortest and the longest side of that box, as fractions of the clip's."""
 
 
-def move_clips(video: Tensor, masks: Tensor, config: AugmentConfig) -> tuple[Tensor, Tensor]:
+def augment_geometry(video: Tensor, masks: Tensor, config: AugmentConfig) -> tuple[Tensor, Tensor]:
     """Flip, rotate, zoom, shift and deform clips [N,T,C,H,W] with their masks [N,T,H,W]. New pixels are unlabelled."""
     count = len(video)
     height, width = video.shape[-2:]
@@ -45,7 +45,7 @@ def move_clips(video: Tensor, masks: Tensor, config: AugmentConfig) -> tuple[Ten
 
 def _sample_affine_maps(count: int, aspect: float, config: AugmentConfig) -> Tensor:
     """Return affine maps [N,2,3] from coordinates in the augmented frame to those in the original, both in [-1, 1]."""
-    strength = _sample_flags(count, config.affine) * (1 + (WIDE - 1) * _sample_flags(count, config.wide))
+    strength = _sample_flags(count, config.affine) * (1 + (WIDE_RANGE_FACTOR - 1) * _sample_flags(count, config.wide))
     rotation_factor, zoom, *shifts = strength * torch.empty(4, count).uniform_(-1, 1)
     angle = math.radians(config.rotation_deg) * rotation_factor
     rotation = torch.stack([angle.cos(), -angle.sin() / aspect, angle.sin() * aspect, angle.cos()], 1).view(-1, 2, 2)
@@ -54,7 +54,7 @@ def _sample_affine_maps(count: int, aspect: float, config: AugmentConfig) -> Ten
     return torch.cat([rotation * factors[:, None], 2 * config.translate * torch.stack(shifts, 1)[..., None]], 2)
 
 
-def change_tone(pixels: Tensor, config: AugmentConfig) -> Tensor:
+def augment_intensity(pixels: Tensor, config: AugmentConfig) -> Tensor:
     """Change the sharpness, gain, contrast and gamma of clips [N,T,C,H,W] with values from 0 to 1."""
     count = len(pixels)
     brightness, contrast = torch.empty(2, count).uniform_(-1, 1)
@@ -71,9 +71,9 @@ def change_tone(pixels: Tensor, config: AugmentConfig) -> Tensor:
     return torch.pow((mean + contrast * (pixels - mean)).clamp(0, 1), gamma)
 
 
-def draw_boxes(count: int, size: tuple[int, ...], device: torch.device) -> Tensor:
+def sample_boxes(count: int, size: tuple[int, ...], device: torch.device) -> Tensor:
     """Return masks [N,1,H,W] of the random box that each clip gets from another, as in CutMix. Some are empty."""
-    sides = torch.empty(2, count, 1).uniform_(*_BOX_SIDES) * _sample_flags(count, _PASTING)[:, None]
+    sides = torch.empty(2, count, 1).uniform_(*_BOX_SIDES) * _sample_flags(count, _PASTE_PROBABILITY)[:, None]
     starts = torch.rand(2, count, 1) * (1 - sides)
     inside = []
     for length, start, side in zip(size, starts, sides, strict=True):

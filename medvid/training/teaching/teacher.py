@@ -5,7 +5,7 @@ pasted into it. It thereby learns to find in a hard view what the teacher has fo
 serves labelled and unlabelled clips alike. See Tarvainen and Valpola (NeurIPS 2017), UniMatch (Yang et al., CVPR 2023)
 and BCP (Bai et al., CVPR 2023).
 
-The teachers of all processes have the same batch-norm statistics, which `DataParallel.share_gradients` broadcasts.
+The teachers of all processes have the same batch-norm statistics, which `DataParallel.sync_gradients` broadcasts.
 """
 
 from collections.abc import Mapping
@@ -18,15 +18,15 @@ from torch import Tensor
 from medvid.fitting.layers.temporal_stage.cues import add_background
 from medvid.fitting.session import Session
 from medvid.own.network import set_to_evaluation
-from medvid.planning.workload import REPEATS, WARM_UP
+from medvid.planning.workload import TEACHER_WARM_UP_FRACTION, UNLABELLED_CLIP_REPEATS
 from medvid.prediction.adapting.reading import harmonise_all
-from medvid.training.teaching.perturbing import change_tone, draw_boxes, move_clips
+from medvid.training.teaching.perturbing import augment_geometry, augment_intensity, sample_boxes
 from medvid_core import send
 from medvid_core.cases import UNLABELLED, Batch, Case
 from medvid_core.data.batches import select_clips
 from medvid_core.data.sampling import ChosenClip
 from medvid_core.errors import ConfigError
-from medvid_core.tasks import masks_of
+from medvid_core.tasks import find_mask_output
 from medvid_core.training import TrainingMethod
 
 # The spawn keys of the teacher's random streams, which make them independent of the data loader's.
@@ -50,13 +50,15 @@ class MeanTeacher(TrainingMethod):
             raise ConfigError(_explain_refusal("trains on the cached features of a frozen encoder"))
         if session.abilities.is_tracker:
             raise ConfigError(_explain_refusal("needs a prompt for each video"))
-        output = masks_of(session.info.outputs)
+        output = find_mask_output(session.info.outputs)
         assert output is not None
         self.session = session
         self.output = output.name
-        self.first_step = round(WARM_UP * session.batches.last_step)
+        self.first_step = round(TEACHER_WARM_UP_FRACTION * session.batches.last_step)
         num_samples = (session.batches.last_step - self.first_step) * session.batches.batch_size // 2
-        self.clip_count = max(1, num_samples // REPEATS)  # distinct unlabelled clips; each is used about REPEATS times
+        self.clip_count = max(
+            1, num_samples // UNLABELLED_CLIP_REPEATS
+        )  # distinct unlabelled clips; each is used about REPEATS times
         self.order = self._create_generator(_ORDER_KEY, 0).permutation(len(session.data.unlabelled))
         self.unlabelled = {case.case_id for case in session.data.unlabelled}
         self.fully_labelled = {case.case_id for case in session.data.splits["train"] if not case.unknown_classes}
@@ -99,7 +101,7 @@ class MeanTeacher(TrainingMethod):
                 self._run_teacher(select_clips(batch, [0]))
             return batch
         unlabelled = select_clips(batch, positions)
-        video, masks = self._augment(unlabelled["video"], draw_masks(self._run_teacher(unlabelled)))
+        video, masks = self._augment(unlabelled["video"], make_pseudo_labels(self._run_teacher(unlabelled)))
         if labelled := [position for position, case_id in readable.items() if case_id in self.fully_labelled]:
             sources = [labelled[index] for index in torch.randint(len(labelled), [len(positions)]).tolist()]
             video, masks = _paste_boxes(video, masks, select_clips(batch, sources))
@@ -126,11 +128,11 @@ class MeanTeacher(TrainingMethod):
         config = self.session.config.augment
         mean = send(spec.mean, video.device).view(-1, 1, 1)
         std = send(spec.std, video.device).view(-1, 1, 1)
-        pixels, masks = move_clips(video * std + mean, masks, config)
-        return (change_tone(pixels, config) - mean) / std, masks
+        pixels, masks = augment_geometry(video * std + mean, masks, config)
+        return (augment_intensity(pixels, config) - mean) / std, masks
 
 
-def draw_masks(logits: Tensor) -> Tensor:
+def make_pseudo_labels(logits: Tensor) -> Tensor:
     """Return the likeliest classes [N,T,H,W] of logits [N,T,K,H,W]. Pixels whose logits overflowed are unlabelled."""
     highest, classes = add_background(logits.flatten(0, 1)).max(1)
     return torch.unflatten(classes.masked_fill(~highest.isfinite(), UNLABELLED), 0, logits.shape[:2])
@@ -138,7 +140,7 @@ def draw_masks(logits: Tensor) -> Tensor:
 
 def _paste_boxes(video: Tensor, masks: Tensor, sources: Batch) -> tuple[Tensor, Tensor]:
     """Paste a box from a labelled clip into some of the clips [N,T,C,H,W] and their masks [N,T,H,W]."""
-    boxes = draw_boxes(len(video), masks.shape[2:], video.device)
+    boxes = sample_boxes(len(video), masks.shape[2:], video.device)
     has_mask = sources["mask_labelled"][..., None, None]  # padding repeats a mask, which must not be pasted
     pasted_masks = sources["mask"].masked_fill(~has_mask, UNLABELLED)
     return torch.where(boxes[:, None], sources["video"], video), torch.where(boxes, pasted_masks, masks)

@@ -21,31 +21,31 @@ from medvid_core import limits
 from medvid_core.arrays import Array, Bools
 from medvid_core.cases import UNLABELLED, Case, Reader, Source
 from medvid_core.data.readers import masks
-from medvid_core.data.readers.formats import format_named, format_spec
-from medvid_core.data.readers.info import places_of, stacked
-from medvid_core.errors import DataError, UnavailableError, few, retry_reads, wait_for_retry
+from medvid_core.data.readers.formats import get_format_spec, load_format
+from medvid_core.data.readers.info import group_positions_by_frame, stack_images
+from medvid_core.errors import DataError, UnavailableError, join_truncated, retry_reads, wait_for_retry
 from medvid_core.specs import resolve
 
 _XY_STREAM_LAYOUTS = {"vector": (4, 1, "[T,2,H,W]"), "points": (3, 2, "[T,K,2]")}
 """For each kind of stream that holds (x, y) pairs: its number of axes, the axis of the pairs, and its shape as text."""
 
-THINNED = "medvid_core.data.readers:read_thinned"
+SUBSAMPLED_READER = "medvid_core.data.readers:read_thinned"
 """The reader of a temporally subsampled source. Its options are the original source and the indices of the frames."""
 
 
-def unwrap_thinned(source: Source, frames: Sequence[int]) -> tuple[Source, Sequence[int]]:
+def unwrap_subsampled(source: Source, frames: Sequence[int]) -> tuple[Source, Sequence[int]]:
     """Return the original of a subsampled source, and these frames' indices in it. Other sources are unchanged."""
-    if source.reader != THINNED:
+    if source.reader != SUBSAMPLED_READER:
         return source, frames
     original, original_indices = source.options
     return replace(original, as_recorded=source.as_recorded), [original_indices[frame] for frame in frames]
 
 
 def read_thinned(source: Source, frames: Sequence[int]) -> Array:
-    """Read a temporally subsampled source; see `THINNED`."""
+    """Read a temporally subsampled source; see `SUBSAMPLED_READER`."""
     if source.kind == "image":
-        return read_images(*unwrap_thinned(source, frames))
-    values = read_stream(*unwrap_thinned(source, frames))
+        return read_images(*unwrap_subsampled(source, frames))
+    values = read_stream(*unwrap_subsampled(source, frames))
     return values[:, 0] if source.kind == "mask" else values
 
 
@@ -66,16 +66,16 @@ def read_images(source: Source, frames: Sequence[int]) -> Array:
     """
     if source.reader == "frames":
         _check_range(source, frames)
-        return stacked(_read_each_file(source.paths, frames), len(frames))
+        return stack_images(_read_each_file(source.paths, frames), len(frames))
     if _is_single_file(source):
-        module = format_named(source.reader)
+        module = load_format(source.reader)
         read = getattr(module, "read_as_recorded", module.read) if source.as_recorded else module.read
         return read(_get_only_path(source), frames)
     images = read_generated(source, frames)
     return images if images.ndim == 4 else np.stack([images] * 3, axis=-1)
 
 
-def each_image(source: Source, frames: Sequence[int]) -> Iterator[tuple[list[int], Array]]:
+def iterate_images(source: Source, frames: Sequence[int]) -> Iterator[tuple[list[int], Array]]:
     """Yield the frames of `read_images` one by one in any order: their positions in ``frames``, and uint8 [H,W,3].
 
     Folders, and formats with ``read_each``, are decoded as they are consumed, so that only one frame of the source's
@@ -84,21 +84,21 @@ def each_image(source: Source, frames: Sequence[int]) -> Iterator[tuple[list[int
     Raises:
         DataError: see `read_images`.
     """
-    source, frames = unwrap_thinned(source, frames)
+    source, frames = unwrap_subsampled(source, frames)
     if source.reader == "frames":
         _check_range(source, frames)
         return _iterate_with_retries(lambda: _read_each_file(source.paths, frames))
     read_each = _find_optional_function(source, "read_each")
-    if read_each and not (source.as_recorded and hasattr(format_named(source.reader), "read_as_recorded")):
+    if read_each and not (source.as_recorded and hasattr(load_format(source.reader), "read_as_recorded")):
         return _iterate_with_retries(lambda: read_each(_get_only_path(source), frames))
     return (([position], image) for position, image in enumerate(read_images(source, frames)))
 
 
 def _read_each_file(paths: Sequence[str], frames: Sequence[int]) -> Iterator[tuple[list[int], Array]]:
-    """Like `each_image`, for a source with one file per frame."""
+    """Like `iterate_images`, for a source with one file per frame."""
     first_extent = ""
-    for frame, positions in places_of(frames).items():
-        image = format_named("frames").read(paths[frame], [0])[0]
+    for frame, positions in group_positions_by_frame(frames).items():
+        image = load_format("frames").read(paths[frame], [0])[0]
         extent = f"{image.shape[1]}x{image.shape[0]}"
         first_extent = first_extent or extent
         if extent != first_extent:
@@ -124,7 +124,7 @@ def _iterate_with_retries(start: Callable[[], Iterator[tuple[list[int], Array]]]
 
 def _find_optional_function(source: Source, name: str) -> Callable[..., Any] | None:
     """Return ``read_each`` or ``frame_pixels`` of the source's `Format`, or None if it offers no such function."""
-    return getattr(format_named(source.reader), name, None) if _is_single_file(source) else None
+    return getattr(load_format(source.reader), name, None) if _is_single_file(source) else None
 
 
 @retry_reads
@@ -133,7 +133,7 @@ def _count_frames_per_chunk(source: Source) -> int:
 
     This matters for videos and images, of which a tiny file may hold huge frames.
     """
-    source, _ = unwrap_thinned(source, ())
+    source, _ = unwrap_subsampled(source, ())
     pixels = 1
     if frame_pixels := _find_optional_function(source, "frame_pixels"):
         pixels = frame_pixels(_get_only_path(source))
@@ -143,7 +143,7 @@ def _count_frames_per_chunk(source: Source) -> int:
     return max(1, limits.FRAME_PIXELS // max(1, pixels))
 
 
-def portions(source: Source, frames: Sequence[int], max_frames: int | None = None) -> Iterator[Sequence[int]]:
+def split_into_chunks(source: Source, frames: Sequence[int], max_frames: int | None = None) -> Iterator[Sequence[int]]:
     """Yield the frame indices in chunks to read together: up to ``max_frames``, and fewer if the frames are huge.
 
     Raises:
@@ -180,12 +180,12 @@ def read_masks(source: Source, frames: Sequence[int], size: tuple[int, int] | No
     def convert_mask(frame: int, name: str, raw: Array | None) -> Array:
         if raw is None:
             return np.full(size or (0, 0), UNLABELLED, np.uint8)
-        return masks.fit(masks.to_classes(raw, source, name), size, source, name, frame)
+        return masks.fit_mask_to_frame(masks.to_classes(raw, source, name), size, source, name, frame)
 
     converted = (
         ([position], convert_mask(*stored)) for position, stored in enumerate(_iterate_raw_masks(source, frames))
     )
-    return stacked(converted, len(frames))
+    return stack_images(converted, len(frames))
 
 
 def read_case_masks(case: Case, indices: Sequence[int], size: tuple[int, int]) -> tuple[Array, Bools]:
@@ -205,16 +205,16 @@ def _iterate_raw_masks(source: Source, frames: Sequence[int]) -> Iterator[tuple[
     if source.reader == "frames":
         for frame in frames:
             path = source.paths[frame]
-            yield frame, path, format_named("frames").read_raw(path, [0])[0] if path else None
+            yield frame, path, load_format("frames").read_raw(path, [0])[0] if path else None
         return
     if _is_single_file(source):  # a second path is that of the clip, see `Format`
-        origin, *clip = source.paths if format_spec(source.reader).located else (_get_only_path(source),)
-        stored = format_named(source.reader).read_raw(origin, frames, *clip)
+        origin, *clip = source.paths if get_format_spec(source.reader).located else (_get_only_path(source),)
+        stored = load_format(source.reader).read_raw(origin, frames, *clip)
     else:
-        origin = few([path for path in source.paths if path], 2) or source.reader
+        origin = join_truncated([path for path in source.paths if path], 2) or source.reader
         stored = read_generated(source, frames)
     for frame, raw in zip(frames, stored, strict=True):
-        yield frame, f"{origin} (frame {frame})", masks.grey_if_equal(raw)
+        yield frame, f"{origin} (frame {frame})", masks.reduce_to_grey(raw)
 
 
 def read_stream(source: Source, frames: Sequence[int]) -> Array:
@@ -268,14 +268,14 @@ def image_size(source: Source) -> tuple[int, int]:
     Raises:
         DataError: if it cannot be read.
     """
-    source, _ = unwrap_thinned(source, ())
+    source, _ = unwrap_subsampled(source, ())
     if source.reader == "frames":
         first = next((path for path in source.paths if path), None)
         if first is None:
             raise DataError("A source without any file has no image size.")
-        return format_named("frames").size(first)
+        return load_format("frames").size(first)
     if _is_single_file(source):
-        return format_named(source.reader).size(_get_only_path(source))
+        return load_format(source.reader).size(_get_only_path(source))
     shape = read_generated(source, [0]).shape
     return shape[1], shape[2]
 
@@ -312,5 +312,7 @@ def _check_range(source: Source, frames: Sequence[int]) -> None:
 def _get_only_path(source: Source) -> str:
     """Return the path of the one file of a source."""
     if len(source.paths) != 1:
-        raise DataError(f"A {source.reader} source must name one file, not {len(source.paths)}: {few(source.paths)}.")
+        raise DataError(
+            f"A {source.reader} source must name one file, not {len(source.paths)}: {join_truncated(source.paths)}."
+        )
     return source.paths[0]

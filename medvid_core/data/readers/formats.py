@@ -45,7 +45,7 @@ class Format(Protocol):
 
 
 @functools.cache
-def format_spec(name: str) -> ReaderSpec:
+def get_format_spec(name: str) -> ReaderSpec:
     """Return the format of a name.
 
     Raises:
@@ -55,10 +55,10 @@ def format_spec(name: str) -> ReaderSpec:
 
 
 @functools.cache
-def format_named(name: str) -> Format:
+def load_format(name: str) -> Format:
     """Import and return the module that reads a format.
 
     Raises:
         PluginError: no plugin offers it, or its module cannot be imported.
     """
-    return cast(Format, load_module(format_spec(name).module))
+    return cast(Format, load_module(get_format_spec(name).module))

@@ -86,7 +86,7 @@ class CineInfo:
         return Case(**{**fields, **resolved, "notes": (*notes, *fields.get("notes", ()))})
 
 
-def places_of(frames: Sequence[int]) -> dict[int, list[int]]:
+def group_positions_by_frame(frames: Sequence[int]) -> dict[int, list[int]]:
     """Return the positions at which each frame index occurs in a sequence that may repeat some."""
     positions: dict[int, list[int]] = {}
     for position, frame in enumerate(frames):
@@ -94,7 +94,7 @@ def places_of(frames: Sequence[int]) -> dict[int, list[int]]:
     return positions
 
 
-def stacked(images: Iterable[tuple[list[int], Array]], count: int) -> Array:
+def stack_images(images: Iterable[tuple[list[int], Array]], count: int) -> Array:
     """Stack images of one shape into an array of length ``count``. Each comes with its positions in that array."""
     stack: Array | None = None
     for positions, image in images:

@@ -25,7 +25,7 @@ _MAX_FEW_CLASSES = 12
 """Up to this many classes are mapped by comparison. More distinct greys than this are not taken for classes."""
 _MIN_BORDER_GREY = 8
 """The darkest grey that counts as an image border. Darker greys may be class indices wherever they lie."""
-LEAST_WHITE = 32
+MIN_WHITE = 32
 """The darkest value that counts as a white object. Lower values are class indices or nearly black."""
 
 
@@ -45,17 +45,17 @@ def to_classes(raw: Array, source: Source, name: str) -> Array:
     """
     if raw.ndim == 3:
         if not source.nonzero:
-            raise colour_error(name, source.configured)
+            raise make_colour_error(name, source.configured)
         raw = np.maximum(np.maximum(raw[..., 0], raw[..., 1]), raw[..., 2])
     if not source.values and not source.nonzero:
         hint = "Set dataset.mask_values=[…], one for each class" if source.configured else "Its data set must say them"
         raise DataError(f"No mask values are declared for {name}. {hint}.")
-    white = int(raw.max(initial=0)) if source.nonzero else white_of(source.values)
-    if source.nonzero and white < LEAST_WHITE and _find_darkest_corner(raw) >= _MIN_BORDER_GREY:
+    white = int(raw.max(initial=0)) if source.nonzero else get_white_value(source.values)
+    if source.nonzero and white < MIN_WHITE and _find_darkest_corner(raw) >= _MIN_BORDER_GREY:
         white = 255  # the mask holds nothing but a border
     if raw.dtype == np.bool_:
         raw = raw * np.uint16(white or 255)
-    elif source.ignore < 0 and white >= LEAST_WHITE:
+    elif source.ignore < 0 and white >= MIN_WHITE:
         raw = _binarise_grey_edges(raw, source, white)
     classes_by_comparison = _map_by_comparison(raw, source)
     if classes_by_comparison is not None:
@@ -92,7 +92,7 @@ def _map_by_comparison(raw: Array, source: Source) -> Array | None:
     return classes if source.nonzero or num_matched == raw.size else None
 
 
-def white_of(values: tuple[int, ...]) -> int:
+def get_white_value(values: tuple[int, ...]) -> int:
     """Return the value of the objects in a binary mask with these class values; 0 if the mask is not binary."""
     return max(values) if len(values) == 2 and min(values) == 0 else 0
 
@@ -130,7 +130,7 @@ def _find_area_values(raw: Array, selection: Array) -> tuple[Array, Array]:
     A value fills areas if more than half of its pixels lie in flat 2×2 blocks.
     """
     values, pixel_counts = np.unique(raw[selection], return_counts=True)
-    flat_value_indices = np.searchsorted(values, raw[1:, 1:][squares(raw) & selection[1:, 1:]])
+    flat_value_indices = np.searchsorted(values, raw[1:, 1:][find_flat_blocks(raw) & selection[1:, 1:]])
     return values, 2 * np.bincount(flat_value_indices, minlength=len(values)) > pixel_counts
 
 
@@ -150,7 +150,7 @@ def _has_class_indices(raw: Array, greys: Array, max_dark: int) -> bool:
     if np.array_equal(is_faint, greys) and (not num_bright or np.ptp(raw[is_faint]) < 2):
         # Without smoothed edges, even thin lines are classes, if they have 8 pixels for each value.
         return bool(is_faint.sum() >= 8 * len(np.unique(raw[is_faint])))
-    return bool(2 * (squares(raw) & is_faint[1:, 1:]).sum() > is_faint.sum())  # most of them lie in flat areas
+    return bool(2 * (find_flat_blocks(raw) & is_faint[1:, 1:]).sum() > is_faint.sum())  # most of them lie in flat areas
 
 
 def _threshold_objects(raw: Array, white: int) -> tuple[Array, bool]:
@@ -166,7 +166,7 @@ def _threshold_objects(raw: Array, white: int) -> tuple[Array, bool]:
     labels, _ = ndimage.label(raw > white // 8, np.ones((3, 3)))
     for label, box in enumerate(ndimage.find_objects(labels), 1):
         component = np.where(labels[box] == label, raw[box], 0)
-        flat_values = component[1:, 1:][squares(component, white // 16)].astype(np.int64)
+        flat_values = component[1:, 1:][find_flat_blocks(component, white // 16)].astype(np.int64)
         # Bin the greys in sixteenths of white. A wide edge spreads over all bins, an area over one or two. So a grey
         # fills an area if two neighbouring bins hold more than a fifth of the component.
         histogram = np.bincount(16 * flat_values // white, minlength=17)
@@ -179,7 +179,7 @@ def _threshold_objects(raw: Array, white: int) -> tuple[Array, bool]:
     return foreground, has_grey_areas
 
 
-def squares(raw: Array, tolerance: int = 0) -> Array:
+def find_flat_blocks(raw: Array, tolerance: int = 0) -> Array:
     """Return which 2×2 blocks of a mask [H,W] vary by no more than ``tolerance``, bool [H-1,W-1]."""
     upper = np.maximum(raw[1:], raw[:-1])
     lower = np.minimum(raw[1:], raw[:-1])
@@ -188,7 +188,7 @@ def squares(raw: Array, tolerance: int = 0) -> Array:
     return is_flat
 
 
-def colour_error(name: str, configured: bool = True) -> DataError:
+def make_colour_error(name: str, configured: bool = True) -> DataError:
     """Return the error for a mask whose colour channels differ; for ``configured``, see `Source`."""
     setting = ", or set dataset.mask_nonzero=true if every pixel that is not black is the one class"
     return DataError(
@@ -214,7 +214,7 @@ def _make_unknown_value_error(raw: Array, is_unknown: Array, source: Source, nam
     shown = ", ".join(map(str, values[:8])) + (f" and {len(values) - 8} more" if len(values) > 8 else "")
     ignored = f" ({source.ignore} is unlabelled)" if source.ignore >= 0 else ""
     has_close_values = len(values) > 3 and np.diff(values).min() < 4
-    if values[-1] >= LEAST_WHITE and fills_areas.mean() < 0.5 and (len(values) > 8 or has_close_values):
+    if values[-1] >= MIN_WHITE and fills_areas.mean() < 0.5 and (len(values) > 8 or has_close_values):
         remedy = "Such greys come from smoothing, or a lossy format such as JPEG: export the masks again as PNG"
     elif source.configured and values[0] <= len(source.values) <= values[-1]:  # they look like numbers of classes
         remedy = "Set dataset.classes=[background,…] with a name for each number from 0, or dataset.mask_values=[…]"
@@ -222,7 +222,7 @@ def _make_unknown_value_error(raw: Array, is_unknown: Array, source: Source, nam
         remedy = "Set dataset.mask_values=[…], one value for each class in order"
     else:
         remedy = "Correct the mask, or the values that its data set allows"
-    if source.configured and len(source.values) == 2 and not values[-1] < LEAST_WHITE <= raw.max():
+    if source.configured and len(source.values) == 2 and not values[-1] < MIN_WHITE <= raw.max():
         remedy += ", or dataset.mask_nonzero=true if every non-zero pixel is the one class"
     return DataError(
         f"The mask {name} holds the values {shown}, which belong to no class; allowed are "
@@ -230,7 +230,7 @@ def _make_unknown_value_error(raw: Array, is_unknown: Array, source: Source, nam
     )
 
 
-def fit(mask: Array, size: tuple[int, int] | None, source: Source, name: str, frame: int) -> Array:
+def fit_mask_to_frame(mask: Array, size: tuple[int, int] | None, source: Source, name: str, frame: int) -> Array:
     """Return the mask [H,W] at ``size``: resized by nearest neighbour if ``source.options == "resize"``.
 
     Raises:
@@ -264,7 +264,7 @@ def _is_rotated(mask_size: tuple[int, ...], frame_size: tuple[int, int]) -> bool
     return abs(mask_log_aspect + frame_log_aspect) + 0.05 < abs(mask_log_aspect - frame_log_aspect)
 
 
-def grey_if_equal(mask: Array, tint: int = 0) -> Array:
+def reduce_to_grey(mask: Array, tint: int = 0) -> Array:
     """Reduce a mask [...,3] whose channels differ by at most ``tint`` to [...]; leave any other unchanged."""
     if mask.ndim < 3 or mask.shape[-1] != 3:
         return mask

@@ -17,7 +17,7 @@ from medvid_annotate.store import MaskRecord
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.errors import DataError
-from medvid_standard.annotated import HEAD, AnnotatedFolder
+from medvid_standard.annotated import HEADER_FILE, AnnotatedFolder
 
 if TYPE_CHECKING:
     from medvid_annotate.project import Project
@@ -79,7 +79,7 @@ def rename_class(project: Project, label: int, name: str) -> None:
         old_name = _require_editable_class(project, label, "rename", "give it the new name here too")
         other_label = folder.find_label(name)
         if other_label not in (0, label):
-            if folder.classes[other_label - 1] not in folder.named:
+            if folder.classes[other_label - 1] not in folder.source_class_names:
                 raise DataError(f"There is already a class {name}. Choose another name.")
             delete_class(project, label, into=other_label)
             return
@@ -114,7 +114,7 @@ def delete_class(project: Project, label: int, into: int = 0) -> Path:
             project.adopt_edits(video)
         backup = next(path for n in count(1) if not (path := project.out / f"before-deleting-{n}").exists())
         staged = _stage_drawings(project, backup / "new", label_mapping)
-        shutil.copyfile(project.out / HEAD, backup / HEAD)
+        shutil.copyfile(project.out / HEADER_FILE, backup / HEADER_FILE)
 
         annotated_videos = {video for video in project.videos if project.keyframes(video)}
         records = {
@@ -165,7 +165,7 @@ def _require_editable_class(project: Project, label: int, verb: str, afterwards:
     if not 1 <= label <= len(project.classes):
         raise DataError(f"There is no class {label}, as there are {len(project.classes)}.")
     name = project.classes[label - 1]
-    if name in project.folder.named:
+    if name in project.folder.source_class_names:
         raise DataError(
             f"The class {name} comes from your own files, which annotate never changes. To {verb} it, do so there and "
             f"start annotate again. Then {afterwards}."

@@ -234,7 +234,7 @@ class Drawing:
         layers = Layers.from_stack((), self.list_stack(self.covered[0].shape)).renumber(label_mapping)
         if self.mask is None:
             return drawing.with_layers(layers, drawing.find_outlined(UNLABELLED - 1))
-        return replace(drawing, mask=layers.picture, covered=layers.stack[1:])
+        return replace(drawing, mask=layers.label_map, covered=layers.stack[1:])
 
     def merge_over(self, other: Drawing) -> Drawing:
         """Merge this drawing over another, which supplies the marks of the objects that this one does not annotate.

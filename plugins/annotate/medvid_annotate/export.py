@@ -5,8 +5,8 @@ from itertools import count
 from pathlib import Path
 
 from medvid.prediction.outcome import Prediction
-from medvid.prediction.results import Predicted, Request
-from medvid.system.hashes import hash_of
+from medvid.prediction.results import Predicted, PredictRequest
+from medvid.system.hashes import hash_value
 from medvid.system.progress import Progress
 from medvid_annotate.model import MODEL
 from medvid_annotate.project import Project
@@ -43,15 +43,15 @@ def export(project: Project, spec: WriterSpec, progress: Progress) -> Path:
         frames=1,
         size=(size[0], size[1]),
     )
-    weights = hash_of([project.tracker.identity["weights"], *proposers])
+    weights = hash_value([project.tracker.identity["weights"], *proposers])
     provenance = {"model": {"name": model.name, "version": model.version, "weights": weights}, "settings": {}}
     _back_up_if_changed(out, progress)
     out.mkdir(exist_ok=True)
-    request = Request(out=out, cases=cases, model=model, made=provenance, prepared=False, progress=progress)
+    request = PredictRequest(out=out, cases=cases, model=model, made=provenance, prepared=False, progress=progress)
     try:
         writer = resolve(spec.build)(request)
         for video, (case, folder) in zip(videos, cases, strict=True):
-            masks = [project.folder.mask_file(video.name, frame) for frame in range(video.frames)]
+            masks = [project.folder.mask_path(video.name, frame) for frame in range(video.frames)]
             folder.mkdir(exist_ok=True)
             writer.write(Predicted(folder=folder, prediction=Prediction(case=case, outputs=outputs), masks=masks))
         writer.finish()

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 import numpy as np
 
 from medvid_annotate.layers import Layers, Size
-from medvid_annotate.plan import Plan, TrackStart
+from medvid_annotate.plan import PropagationPlan, TrackStart
 from medvid_annotate.review import REASONS, combine_uncertainties
-from medvid_annotate.tracking import Found
+from medvid_annotate.tracking import TrackingResult
 from medvid_core.arrays import Array
 
 
@@ -38,7 +38,9 @@ class Fusion:
         load_result: returns the tracking result for a keyframe, a direction and a distance in frames.
     """
 
-    def __init__(self, plan: Plan, size: Size, load_result: Callable[[int, int, int], Found]) -> None:
+    def __init__(
+        self, plan: PropagationPlan, size: Size, load_result: Callable[[int, int, int], TrackingResult]
+    ) -> None:
         self.plan = plan
         self.size = size
         self.load_result = load_result

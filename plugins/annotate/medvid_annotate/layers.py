@@ -38,7 +38,7 @@ class Layers:
         )
 
     @property
-    def picture(self) -> Array:
+    def label_map(self) -> Array:
         """The visible class of each pixel, uint8 [H,W]."""
         return self.stack[0]
 
@@ -58,7 +58,7 @@ class Layers:
 
     def select_in_order(self, labels: Collection[int]) -> Layers:
         """Return only these classes. Where another class covers one of them, it stays as a placeholder."""
-        covers_selected = np.zeros(self.picture.shape, bool)
+        covers_selected = np.zeros(self.label_map.shape, bool)
         stack: list[Array] = []
         for layer in reversed(self.stack):
             covers_selected |= _find_labels(layer, labels)

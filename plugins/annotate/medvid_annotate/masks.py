@@ -70,15 +70,15 @@ class ClassCoverage:
         for label in layers.labels & self.absent:  # the marks that it was propagated from have been deleted
             layers = layers.erase(label)
         if drawing is not None:
-            manual_layers = drawing.to_layers(predicted.picture.shape, settled)
+            manual_layers = drawing.to_layers(predicted.label_map.shape, settled)
             layers = manual_layers if drawing.is_complete else manual_layers.merge_over(layers)
         origin: MaskOrigin = "unlabelled"
         if is_drawn:
             origin = "drawn"
         elif self.known & predicted.labels and self.known <= settled | predicted.labels:
             origin = "model-labelled"
-        label_map = layers.select(self.known).picture
-        shows_all = len(predicted.stack) == 1 and np.array_equal(label_map, predicted.picture)
+        label_map = layers.select(self.known).label_map
+        shows_all = len(predicted.stack) == 1 and np.array_equal(label_map, predicted.label_map)
         is_plain = drawing is None and predicted.labels == self.known and shows_all
         return FrameMask(layers, label_map, origin, predicted, is_plain)
 

@@ -4,7 +4,7 @@ import threading
 from pathlib import Path
 from typing import Any
 
-from medvid.hub.published import find
+from medvid.hub.published import find_weights
 from medvid.system.devices import create_accelerator
 from medvid_core import create_model, import_weights, load_model
 from medvid_core.errors import CheckpointError, ConfigError
@@ -15,8 +15,8 @@ from medvid_standard.annotated import AnnotatedFolder
 
 MODEL = "sam2-video"
 """The model's name in the registry. The package medvid_medivista_sam provides it."""
-WEIGHTS = "sam2.1-hiera-tiny"
-IMAGE_SIZE = 512
+DEFAULT_WEIGHTS = "sam2.1-hiera-tiny"
+DEFAULT_IMAGE_SIZE = 512
 _OUTPUTS = (OutputSpec(name="mask", task="segmentation", classes=("object",)),)
 
 
@@ -50,9 +50,9 @@ class Tracker:
             ConfigError: the size cannot be used. CheckpointError: there are no such weights.
         """
         if weights and not Path(weights).exists():  # a misspelt name must not be remembered
-            find([registry().get(ModelSpec, MODEL)], Path(weights))
-        weights = weights or str(folder.model.get("weights", WEIGHTS))
-        tracker = cls(weights, image_size or int(folder.model.get("image_size", IMAGE_SIZE)), agreed)
+            find_weights([registry().get(ModelSpec, MODEL)], Path(weights))
+        weights = weights or str(folder.model.get("weights", DEFAULT_WEIGHTS))
+        tracker = cls(weights, image_size or int(folder.model.get("image_size", DEFAULT_IMAGE_SIZE)), agreed)
         folder.model = {"weights": tracker.weights, "image_size": tracker.image_size}
         return tracker
 
@@ -70,8 +70,8 @@ class Tracker:
     def _build(self) -> Any:
         if Path(self.weights).is_dir():
             return create_model(MODEL, outputs=_OUTPUTS, weights=self.weights, image_size=self.image_size)
-        weights_entry = find([registry().get(ModelSpec, MODEL)], Path(self.weights))
-        variant = weights_entry.listed.settings.get("model.variant") if weights_entry.listed else None
+        weights_entry = find_weights([registry().get(ModelSpec, MODEL)], Path(self.weights))
+        variant = weights_entry.description.settings.get("model.variant") if weights_entry.description else None
         if not variant:
             raise CheckpointError(f"{self.weights} holds no SAM 2.1. For the names, see: medvid-run plugins weights")
         file = weights_entry.fetch(self._agreed)

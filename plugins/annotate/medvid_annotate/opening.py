@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from medvid.settings.datasets import check_words
-from medvid_core.errors import ConfigError, DataError, quoted
-from medvid_core.remedies import for_path
+from medvid.settings.datasets import require_dataset_overrides
+from medvid_core.errors import ConfigError, DataError, shell_quote
+from medvid_core.remedies import advise_on_path
 from medvid_standard.annotated import AnnotatedFolder
 
 
@@ -16,18 +16,20 @@ def open_folder(source: Path, out: Path | None, settings: Sequence[str], prompts
         DataError: the videos do not exist.
         ConfigError: the output folder lies inside the source, or holds something else.
     """
-    check_words(settings)
+    require_dataset_overrides(settings)
     folder = AnnotatedFolder.open(source) if out is None else None
     if folder is None:
         if not source.exists():
-            raise DataError(f"There is no file or folder {source} to annotate. {for_path(source, 'Check the path.')}")
+            raise DataError(
+                f"There is no file or folder {source} to annotate. {advise_on_path(source, 'Check the path.')}"
+            )
         source = source.resolve()
         name = source.name if source.is_dir() else source.stem
         folder = _open_output_folder(source, (out or source.with_name(f"{name}-annotated")).resolve())
     elif not folder.source.exists():
         raise DataError(
             f"The videos of {source} were at {folder.source}, which does not exist. Say where they are now: "
-            f"medvid-run annotate VIDEOS --out {quoted(source)}"
+            f"medvid-run annotate VIDEOS --out {shell_quote(source)}"
         )
     folder.settings = list(settings) or folder.settings
     folder.prompts = prompts.resolve() if prompts else folder.prompts

@@ -12,7 +12,7 @@ from itertools import combinations
 
 import numpy as np
 
-from medvid.system.hashes import hash_of
+from medvid.system.hashes import hash_value
 from medvid_annotate.drawings import Drawing, Mark, Track, tracks_may_match
 from medvid_core.data.cases import UNLABELLED
 
@@ -44,7 +44,7 @@ class Keyframe:
     occlusions: frozenset[tuple[int, int]]
 
     @classmethod
-    def of(cls, frame: int, drawing: Drawing, settled: Collection[int]) -> Keyframe:
+    def from_drawing(cls, frame: int, drawing: Drawing, settled: Collection[int]) -> Keyframe:
         """Summarise a drawing. ``settled`` are the classes that need no prediction on its frame."""
         marks = drawing.list_whole_marks()
         prompts = [mark for mark in marks if mark.is_present]
@@ -57,7 +57,7 @@ class Keyframe:
             absent={mark.track: mark.stays_away for mark in marks if mark.track not in present},
             hinted=frozenset(mark.track for mark in marks if mark.is_prompt),
             settled=frozenset(settled),
-            prompt_digest=hash_of([[present.index(mark.track), hash_prompt(mark)] for mark in prompts]),
+            prompt_digest=hash_value([[present.index(mark.track), hash_prompt(mark)] for mark in prompts]),
             occlusions=_find_occlusions(drawing, prompts),
         )
 
@@ -96,7 +96,7 @@ def _find_occlusions(drawing: Drawing, marks: Sequence[Mark]) -> frozenset[tuple
 
 def hash_prompt(mark: Mark) -> str:
     """Return a hash of a mark's prompt for SAM 2, which does not depend on its class."""
-    return hash_of([bool(mark.object), mark.mask, mark.box, mark.points, mark.positive, mark.corrects])
+    return hash_value([bool(mark.object), mark.mask, mark.box, mark.points, mark.positive, mark.corrects])
 
 
 def hash_drawing(drawing: Drawing | None) -> str:
@@ -105,7 +105,7 @@ def hash_drawing(drawing: Drawing | None) -> str:
         return ""
     marks = [[mark.track, mark.mask, mark.box, mark.points, mark.positive, mark.stays_away] for mark in drawing.marks]
     optional = (*(mark.corrects for mark in drawing.marks), drawing.ignored, *drawing.covered)
-    return hash_of([marks, drawing.mask, *(array for array in optional if array is not None)])
+    return hash_value([marks, drawing.mask, *(array for array in optional if array is not None)])
 
 
 @dataclass(frozen=True)
@@ -123,7 +123,7 @@ class TrackStart:
     sources: tuple[Track, ...]
 
 
-class Plan:
+class PropagationPlan:
     """The keyframes of a video, and how far each is tracked in each direction.
 
     Args:

@@ -6,18 +6,18 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from medvid.cohort.concealing import conceal_ids
+from medvid.cohort.pseudonymisation import pseudonymise_index
 from medvid.cohort.pseudonyms import pseudonym, write_paths
 from medvid.cohort.recordings import CaseFiles
 from medvid.system.abandoned import remove_abandoned
-from medvid.system.hashes import hash_of
+from medvid.system.hashes import hash_value
 from medvid_annotate.classes import mark_new_classes_unknown
 from medvid_annotate.drawings import Drawing
 from medvid_annotate.layers import Layers, Size
 from medvid_annotate.masks import ClassCoverage, FrameMask, MaskOrigin
 from medvid_annotate.model import Tracker
 from medvid_annotate.opening import open_folder
-from medvid_annotate.plan import Keyframe, Plan, hash_drawing
+from medvid_annotate.plan import Keyframe, PropagationPlan, hash_drawing
 from medvid_annotate.proposals import Proposal
 from medvid_annotate.review import VIDEOS_TABLE, RankedVideo, Review, UncertainFrame, write_table
 from medvid_annotate.sources import Keyframes, read_sources
@@ -26,7 +26,7 @@ from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, drop_masks
 from medvid_core.data.readers import image_size
 from medvid_core.errors import DataError, did_you_mean
-from medvid_core.io.files import NoLocksError, locked
+from medvid_core.io.files import NoLocksError, hold_lock
 from medvid_core.io.json import read_json
 
 
@@ -107,12 +107,12 @@ class Project:
         num_old_classes = len(self.classes)
         sources = read_sources(self.folder, index, skipped)
         original_ids = [case.case_id for case in index.cases]
-        index = conceal_ids(replace(index, skipped={**index.skipped, **skipped}))
+        index = pseudonymise_index(replace(index, skipped={**index.skipped, **skipped}))
         sources = {
             case.case_id: sources[name] for name, case in zip(original_ids, index.cases, strict=True) if name in sources
         }
         skipped.clear()
-        for name, case in self.folder.place([case for case in index.cases if case.case_id in sources]).items():
+        for name, case in self.folder.assign_folders([case for case in index.cases if case.case_id in sources]).items():
             try:
                 self.videos[name] = Video(name, case, image_size(case.streams["video"]))
                 self._sources[name] = sources[case.case_id]
@@ -157,7 +157,7 @@ class Project:
         mask = self.derive_mask(video, frame, plan, self.find_coverage(video, plan))
         return None if mask.origin == "unlabelled" else mask.label_map, mask.origin
 
-    def origins(self, video: str, plan: Plan | None = None) -> list[MaskOrigin]:
+    def origins(self, video: str, plan: PropagationPlan | None = None) -> list[MaskOrigin]:
         """Return the origin of each frame's mask: drawn, model-labelled or unlabelled."""
         plan = plan or self.plan(video)
         store = self.store(video)
@@ -192,7 +192,7 @@ class Project:
             return project_drawing
         if project_drawing is not None and hash_drawing(source) != source_digest:
             project_drawing = project_drawing.merge_outlines(source)
-        unknown = set(self.folder.added) - self.folder.named
+        unknown = set(self.folder.added) - self.folder.source_class_names
         limited = source.limit_to(label for label, name in enumerate(self.classes, 1) if name not in unknown)
         merged = limited if project_drawing is None else project_drawing.merge_over(limited)
         if merged is limited:
@@ -209,11 +209,11 @@ class Project:
         if source and not source.is_complete:  # its outlines may lack an object
             stored = self.store(video).read_drawing(frame)
             settled &= stored[0].find_outlined(len(self.classes)) if stored else set()
-        return Keyframe.of(frame, drawing, settled)
+        return Keyframe.from_drawing(frame, drawing, settled)
 
-    def find_unknown(self, video: str, plan: Plan) -> list[int]:
+    def find_unknown(self, video: str, plan: PropagationPlan) -> list[int]:
         """Return the classes that no drawing, source file or proposal annotates in a video."""
-        source_class_names = self.folder.named if self._sources[video] else ()
+        source_class_names = self.folder.source_class_names if self._sources[video] else ()
         annotated_labels = plan.annotated_labels
         return [
             label
@@ -221,29 +221,29 @@ class Project:
             if label not in annotated_labels and name not in source_class_names
         ]
 
-    def find_coverage(self, video: str, plan: Plan, record: MaskRecord | None = None) -> ClassCoverage:
+    def find_coverage(self, video: str, plan: PropagationPlan, record: MaskRecord | None = None) -> ClassCoverage:
         """Return which classes a video's masks hold now. A class that they lack is added by the next propagation."""
         record = record or self.store(video).record()
         if record.model_labelled.difference(plan.keyframes):
             return self._build_coverage(plan, record.unknown)
         return self.find_planned_coverage(video, plan)
 
-    def find_planned_coverage(self, video: str, plan: Plan) -> ClassCoverage:
+    def find_planned_coverage(self, video: str, plan: PropagationPlan) -> ClassCoverage:
         """Return which classes a video's masks will hold once all of them are recomputed."""
         return self._build_coverage(plan, self.find_unknown(video, plan))
 
-    def _build_coverage(self, plan: Plan, unknown: Iterable[int]) -> ClassCoverage:
+    def _build_coverage(self, plan: PropagationPlan, unknown: Iterable[int]) -> ClassCoverage:
         absent = plan.annotated_labels - plan.proposed - {label for label, _ in plan.tracks}
         return ClassCoverage(frozenset(range(1, len(self.classes) + 1)), frozenset(unknown), frozenset(absent))
 
-    def read_predicted(self, video: str, frame: int, plan: Plan, record: MaskRecord | None = None) -> Layers:
+    def read_predicted(self, video: str, frame: int, plan: PropagationPlan, record: MaskRecord | None = None) -> Layers:
         """Return a frame's predicted masks from the last propagation, including their hidden pixels."""
         store = self.store(video, frame)
         settled = plan.keyframes[frame].settled if frame in plan.keyframes else ()
         return store.read_predicted(frame, record or store.record(), settled)
 
     def derive_mask(
-        self, video: str, frame: int, plan: Plan, coverage: ClassCoverage, predicted: Layers | None = None
+        self, video: str, frame: int, plan: PropagationPlan, coverage: ClassCoverage, predicted: Layers | None = None
     ) -> FrameMask:
         """Return a frame's final mask from its drawing and the predicted masks, by default the stored ones."""
         keyframe = plan.keyframes.get(frame)
@@ -265,14 +265,14 @@ class Project:
                 drawing = drawing.merge_over(self._read_edit(video, frame, plan, edit))
             self._draw(video, frame, drawing, plan)
 
-    def _draw(self, video: str, frame: int, drawing: Drawing | None, old_plan: Plan) -> Plan:
+    def _draw(self, video: str, frame: int, drawing: Drawing | None, old_plan: PropagationPlan) -> PropagationPlan:
         """Store a drawing, derive the masks that it changes at once, and return the new plan."""
         store = self.store(video)
         record = store.record()
         predicted = self.read_predicted(video, frame, old_plan, record)
         store.write_drawing(frame, drawing, hash_drawing(self.read_source_drawing(video, frame)))
         keyframes = old_plan.keyframes | {frame: self._summarise_keyframe(video, frame)}
-        plan = Plan(list(filter(None, keyframes.values())), self.videos[video].frames, old_plan.proposed)
+        plan = PropagationPlan(list(filter(None, keyframes.values())), self.videos[video].frames, old_plan.proposed)
         coverage = self.find_coverage(video, plan, record)
         mask = self.derive_mask(video, frame, plan, coverage, predicted)
         masks = [(frame, mask)]
@@ -290,7 +290,7 @@ class Project:
         return record.recording or self.videos[video].case.recording
 
     def _derive_keyframes(
-        self, video: str, plan: Plan, coverage: ClassCoverage, frames: Iterable[int]
+        self, video: str, plan: PropagationPlan, coverage: ClassCoverage, frames: Iterable[int]
     ) -> Iterator[tuple[int, FrameMask]]:
         """Yield the masks of some keyframes, but not of one whose file someone has edited."""
         store = self.store(video)
@@ -300,7 +300,7 @@ class Project:
                 predicted = self.read_predicted(video, frame, plan, record)
                 yield frame, self.derive_mask(video, frame, plan, coverage, predicted)
 
-    def update_keyframes(self, video: str, plan: Plan) -> None:
+    def update_keyframes(self, video: str, plan: PropagationPlan) -> None:
         """Derive the masks of the keyframes of a video again. Its other masks then count as out of date."""
         store = self.store(video)
         coverage = self.find_coverage(video, plan)
@@ -321,7 +321,7 @@ class Project:
                     adopted.append(frame)
         return adopted
 
-    def _read_edit(self, video: str, frame: int, plan: Plan, edit: Array) -> Drawing:
+    def _read_edit(self, video: str, frame: int, plan: PropagationPlan, edit: Array) -> Drawing:
         """Convert the edited mask file of a frame to a drawing."""
         coverage = self.find_coverage(video, plan)
         old_drawing, _ = self.store(video).read_drawing(frame) or (None, "")
@@ -341,11 +341,13 @@ class Project:
                 frames.append(frame)
         return frames
 
-    def plan(self, video: str) -> Plan:
+    def plan(self, video: str) -> PropagationPlan:
         """Return a video's propagation plan: which objects are tracked from which keyframes."""
         keyframes = filter(None, (self._summarise_keyframe(video, frame) for frame in self.keyframes(video)))
         proposal = self.proposal(video)
-        return Plan(list(keyframes), self.videos[video].frames, filter(None, proposal.labels) if proposal else ())
+        return PropagationPlan(
+            list(keyframes), self.videos[video].frames, filter(None, proposal.labels) if proposal else ()
+        )
 
     def proposal(self, video: str) -> Proposal | None:
         """Return what a trained model has proposed for a video, if anything."""
@@ -355,14 +357,14 @@ class Project:
 
     def hash_inputs(self, video: str, *inputs: object) -> str:
         """Return a cache key from the video's recording, the tracker and further inputs."""
-        return hash_of([self.videos[video].case.recording, self.tracker.identity, *inputs])[:32]
+        return hash_value([self.videos[video].case.recording, self.tracker.identity, *inputs])[:32]
 
-    def hash_plan(self, video: str, plan: Plan) -> str:
+    def hash_plan(self, video: str, plan: PropagationPlan) -> str:
         """Return a hash of what the masks of a video depend on."""
         digests = {frame: keyframe.digest for frame, keyframe in plan.keyframes.items()}
         return self.hash_inputs(video, digests, *([self.store(video).record().proposal] if plan.proposed else []))
 
-    def is_current(self, video: str, plan: Plan | None = None) -> bool:
+    def is_current(self, video: str, plan: PropagationPlan | None = None) -> bool:
         """Return whether a video's masks are up to date with its drawings."""
         plan = plan or self.plan(video)
         store = self.store(video)
@@ -400,7 +402,7 @@ class Project:
         remove_abandoned(work)
         with ExitStack() as stack:
             with suppress(NoLocksError):
-                if not stack.enter_context(locked(work / ".lock")):
+                if not stack.enter_context(hold_lock(work / ".lock")):
                     raise DataError(f"{video} is being spread by another process. Wait for it, or stop it.")
             yield
 

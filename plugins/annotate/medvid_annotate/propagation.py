@@ -12,9 +12,16 @@ from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.fusion import Fusion
 from medvid_annotate.layers import Layers
 from medvid_annotate.masks import FrameMask
-from medvid_annotate.plan import Plan, hash_drawing
+from medvid_annotate.plan import PropagationPlan, hash_drawing
 from medvid_annotate.project import Project
-from medvid_annotate.tracking import BufferedFrameReader, Found, PassReader, follow, pass_length, write_pass
+from medvid_annotate.tracking import (
+    BufferedFrameReader,
+    PassReader,
+    TrackingResult,
+    count_pass_frames,
+    track_objects,
+    write_pass,
+)
 from medvid_core.arrays import Array
 from medvid_core.errors import StoppedError
 
@@ -26,7 +33,7 @@ class _EditedError(Exception):
     """Someone has edited a mask while the masks of its video were being replaced."""
 
 
-def spread(
+def propagate_video(
     project: Project,
     video: str,
     progress: Callable[[int, int], object] = lambda done, total: None,
@@ -74,7 +81,7 @@ def update_masks(project: Project, video: str) -> None:
         if list_pending_passes(project, video, plan) or project.has_other_frames(video):
             project.update_keyframes(video, plan)
         else:
-            spread(project, video)
+            propagate_video(project, video)
 
 
 def preview_mask(project: Project, video: str, frame: int, mark: Mark) -> Array:
@@ -87,19 +94,19 @@ def preview_mask(project: Project, video: str, frame: int, mark: Mark) -> Array:
     drawing = Drawing((mark,))
     frames = range(frame, frame + 1)
     drawing.check(size, len(project.classes), f"{video}, frame {frame}")
-    (result,) = follow(
+    (result,) = track_objects(
         project.tracker.load(), BufferedFrameReader(project.videos[video].case, size, frames), frames, drawing
     )
     return result.masks([mark.track], size)[mark.label]
 
 
-def list_pending_passes(project: Project, video: str, plan: Plan) -> list[range]:
+def list_pending_passes(project: Project, video: str, plan: PropagationPlan) -> list[range]:
     """Return the frame range of each pass whose results are not cached yet."""
-    lengths = {start: pass_length(_find_pass_file(project, video, plan, *start)) for start in plan.passes}
+    lengths = {start: count_pass_frames(_find_pass_file(project, video, plan, *start)) for start in plan.passes}
     return [frames for start, frames in plan.passes.items() if lengths[start] < len(frames)]
 
 
-def _find_pass_file(project: Project, video: str, plan: Plan, frame: int, direction: int) -> Path:
+def _find_pass_file(project: Project, video: str, plan: PropagationPlan, frame: int, direction: int) -> Path:
     """Return the cache file of a pass. Its name is a hash of the pass's inputs."""
     keyframe = plan.keyframes[frame]
     work = project.store(video).work
@@ -112,7 +119,7 @@ def _find_pass_file(project: Project, video: str, plan: Plan, frame: int, direct
 def _run_passes(
     project: Project,
     video: str,
-    plan: Plan,
+    plan: PropagationPlan,
     passes: Sequence[range],
     progress: Callable[[int, int], object],
     cancelled: Callable[[], bool],
@@ -124,7 +131,7 @@ def _run_passes(
     total_frames = sum(map(len, passes))
     done = 0
 
-    def report_steps(results: Iterator[Found], frames: range) -> Iterator[Found]:
+    def report_steps(results: Iterator[TrackingResult], frames: range) -> Iterator[TrackingResult]:
         nonlocal done
         for step, result in enumerate(results):
             if watch:
@@ -141,11 +148,11 @@ def _run_passes(
         if drawing is None or hash_drawing(drawing) != plan.keyframes[frames.start].digest:
             return
         images = BufferedFrameReader(project.videos[video].case, size, frames)
-        results = report_steps(follow(model, images, frames, drawing), frames)
+        results = report_steps(track_objects(model, images, frames, drawing), frames)
         write_pass(_find_pass_file(project, video, plan, frames.start, frames.step), results)
 
 
-def _write_masks(project: Project, video: str, plan: Plan) -> None:
+def _write_masks(project: Project, video: str, plan: PropagationPlan) -> None:
     """Rewrite all masks of a video from its cached passes. It stops at a file that has just been edited by hand."""
     store = project.store(video)
     case = project.videos[video].case

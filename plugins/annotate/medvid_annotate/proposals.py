@@ -9,17 +9,17 @@ import numpy as np
 
 from medvid.measuring.mask_quality import Quality
 from medvid.measuring.names import match_names
-from medvid.prediction.colours import foreground
+from medvid.prediction.colours import name_foreground_classes
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.windows import Windows
-from medvid.runs.weights import weights_hash
+from medvid.runs.weights import hash_weights
 from medvid_annotate.review import estimate_loss
 from medvid_annotate.store import VideoStore
 from medvid_annotate.tracking import read_arrays, write_arrays
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, drop_masks
-from medvid_core.errors import ConfigError, DataError, few, raise_if_unavailable
-from medvid_core.tasks import masks_of
+from medvid_core.errors import ConfigError, DataError, join_truncated, raise_if_unavailable
+from medvid_core.tasks import find_mask_output
 from medvid_standard.annotated import AnnotatedFolder
 
 
@@ -76,13 +76,13 @@ class Proposer:
 
     def __init__(self, run: Path | str, folder: AnnotatedFolder, earlier_proposals: Sequence[Proposal] = ()) -> None:
         self._predictor = Predictor.load(run)
-        output = masks_of(self._predictor.info.outputs)
+        output = find_mask_output(self._predictor.info.outputs)
         if output is None:
             raise ConfigError(f"{run} predicts no masks. Give --model the run of a segmentation model.")
         self.quality: Quality | None = None
         self.normalisation_summary = ""
-        self.identity = weights_hash(self._predictor.model)
-        names = list(foreground(output.classes).values())
+        self.identity = hash_weights(self._predictor.model)
+        names = list(name_foreground_classes(output.classes).values())
         if not folder.classes:
             folder.classes = list(names)
             folder.added = list(names)
@@ -96,14 +96,15 @@ class Proposer:
             self.notes.append(f"the model's only class, {names[0]}, is taken for {folder.classes[0]}")
         if not any(self.labels):
             raise ConfigError(
-                f"{run} predicts {few(names)}, but the classes here are {few(folder.classes)}. Rename the classes, or "
-                "give a new folder as --out."
+                f"{run} predicts {join_truncated(names)}, "
+                f"but the classes here are {join_truncated(folder.classes)}. Rename the classes, "
+                "or give a new folder as --out."
             )
-        self._predictor.leave_lineage(folder.path)
+        self._predictor.write_lineage(folder.path)
         if extra_classes := [name for name, label in zip(names, self.labels[1:], strict=True) if not label]:
-            self.notes.append(f"{few(extra_classes)} of the model is no class here, and is left out")
+            self.notes.append(f"{join_truncated(extra_classes)} of the model is no class here, and is left out")
         if missing := [name for label, name in enumerate(folder.classes, 1) if label not in self.labels]:
-            self.notes.append(f"the model does not know {few(missing)}, which its masks therefore lack")
+            self.notes.append(f"the model does not know {join_truncated(missing)}, which its masks therefore lack")
 
     def is_unfamiliar(self, case: Case) -> bool:
         """Return whether a video is out of the model's training distribution."""

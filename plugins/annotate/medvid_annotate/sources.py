@@ -7,13 +7,13 @@ from typing import Any
 
 import numpy as np
 
-from medvid.prediction.colours import foreground
+from medvid.prediction.colours import name_foreground_classes
 from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.layers import Size
 from medvid_core.data.cases import UNLABELLED, Case, Index, Point
 from medvid_core.data.readers import image_size, read_masks
 from medvid_core.errors import DataError
-from medvid_core.tasks import masks_of
+from medvid_core.tasks import find_mask_output
 from medvid_standard.annotated import AnnotatedFolder
 from medvid_standard.annotations import AnnotatedVideo, Box, Clicks, Shape
 
@@ -36,9 +36,9 @@ def read_sources(folder: AnnotatedFolder, index: Index, skipped: dict[str, str])
     for video in videos or ():
         labels = _register_classes(folder, video.drawing.classes)
         keyframes[video.case.case_id] = _list_annotated_keyframes(video, labels)
-    output = masks_of(index.outputs)
+    output = find_mask_output(index.outputs)
     if output is not None:
-        names = foreground(output.classes)
+        names = name_foreground_classes(output.classes)
         labels = _register_classes(folder, list(names.values()))
         label_mapping = np.arange(256, dtype=np.uint8)
         label_mapping[list(names)] = [labels[name] for name in names.values()]
@@ -48,7 +48,7 @@ def read_sources(folder: AnnotatedFolder, index: Index, skipped: dict[str, str])
                 frame: partial(_load_mask_drawing, case, frame, label_mapping) for frame in frames
             }
     for name, prompts in folder.read_prompts([case for case in index.cases if case.case_id in keyframes]).items():
-        folder.named |= {folder.classes[prompt.label - 1] for prompt in prompts}
+        folder.source_class_names |= {folder.classes[prompt.label - 1] for prompt in prompts}
         for frame in {prompt.frame for prompt in prompts}:
             frame_prompts = [prompt for prompt in prompts if prompt.frame == frame]
             keyframes[name][frame] = partial(
@@ -64,7 +64,7 @@ def _register_classes(folder: AnnotatedFolder, names: Sequence[str]) -> dict[str
         name: spellings[name] for name in spellings if name not in folder.classes and spellings[name] not in names
     }
     folder.classes += [name for name in names if name not in (*aliases, *folder.classes)]
-    folder.named |= {aliases.get(name, name) for name in names}
+    folder.source_class_names |= {aliases.get(name, name) for name in names}
     if len(folder.classes) >= UNLABELLED:
         raise DataError(f"Masks hold {UNLABELLED - 1} classes at most. Choose some with dataset.classes=[…].")
     return {name: folder.classes.index(aliases.get(name, name)) + 1 for name in names}

@@ -18,7 +18,7 @@ from medvid_annotate.project import Project
 from medvid_annotate.proposals import Proposer
 from medvid_annotate.review import VIDEOS_TABLE
 from medvid_core.data.cases import Case
-from medvid_core.errors import DataError, StoppedError, few, quoted
+from medvid_core.errors import DataError, StoppedError, join_truncated, shell_quote
 from medvid_core.plugins import registry
 from medvid_core.specs import WriterSpec
 
@@ -47,7 +47,7 @@ def propose_all(project: Project, run: Path) -> None:
                 try:
                     if proposing.needs_proposal(project, name, proposer):
                         proposing.propose(project, name, proposer)
-                        propagation.spread(project, name)
+                        propagation.propagate_video(project, name)
                         num_proposed += 1
                         for warning in _list_warnings(proposer, project.videos[name].case):
                             videos_by_warning.setdefault(warning, []).append(name)
@@ -57,7 +57,7 @@ def propose_all(project: Project, run: Path) -> None:
         raise StoppedError("Stopped. To resume, repeat the command.") from None
     progress.say(f"proposed masks for {counted(num_proposed, 'more video')}, by {run}")
     for warning, names in videos_by_warning.items():
-        progress.say(f"{warning}: {few(names)}")
+        progress.say(f"{warning}: {join_truncated(names)}")
     _raise_failures(failed, "got no masks from the model")
 
 
@@ -96,16 +96,16 @@ def propagate_all(project: Project, format_name: str = "") -> None:
         with progress:
             for name in progress.track(list(pending_frames), "videos"):
                 try:
-                    propagation.spread(project, name, report_progress)
+                    propagation.propagate_video(project, name, report_progress)
                 except DataError as error:
                     failed[name] = str(error)
     except KeyboardInterrupt:
-        raise StoppedError(f"Stopped. To resume, type: medvid-run annotate {quoted(project.out)}") from None
+        raise StoppedError(f"Stopped. To resume, type: medvid-run annotate {shell_quote(project.out)}") from None
     _report_summary(project, progress, [name for name in project.videos if name not in failed])
     _raise_failures(failed, "could not be spread")
     if writer is not None:
         progress.say(f"export   {export(project, writer, progress)}")
-    progress.say(f"next     medvid-run --model vivim --data {quoted(project.out)}")
+    progress.say(f"next     medvid-run --model vivim --data {shell_quote(project.out)}")
 
 
 def _find_pending_work(project: Project, progress: Progress, failed: dict[str, str]) -> dict[str, int]:
@@ -117,11 +117,12 @@ def _find_pending_work(project: Project, progress: Progress, failed: dict[str, s
     for name in project.videos:
         try:
             if edited := project.adopt_edits(name):
-                progress.say(f"edited   {name}, frame {few(list(map(str, edited)))}: now counted as drawn")
+                progress.say(f"edited   {name}, frame {join_truncated(list(map(str, edited)))}: now counted as drawn")
             if conflicts := project.list_conflicts(name):
                 progress.note(
-                    f"{name}, frame {few(list(map(str, conflicts)))}: drawn both in your files and here. What was "
-                    f"drawn here counts, until you delete its file in {project.out / 'drawn' / name}"
+                    f"{name}, frame {join_truncated(list(map(str, conflicts)))}: "
+                    "drawn both in your files and here. What was drawn here counts, "
+                    f"until you delete its file in {project.out / 'drawn' / name}"
                 )
             plan = project.plan(name)
             if plan.is_empty:  # earlier masks stay: their annotation file may only be missing
@@ -136,7 +137,7 @@ def _find_pending_work(project: Project, progress: Progress, failed: dict[str, s
             "exported beside them, give --prompts FILE or --model RUN, or draw in your browser with --page."
         )
     if unannotated:
-        progress.note(f"nothing was drawn on {counted(len(unannotated), 'video')}: {few(unannotated)}")
+        progress.note(f"nothing was drawn on {counted(len(unannotated), 'video')}: {join_truncated(unannotated)}")
     num_up_to_date = len(project.videos) - len(pending_frames) - len(unannotated) - len(failed)
     progress.say(f"videos   {len(pending_frames)} to spread, {num_up_to_date} up to date")
     return pending_frames

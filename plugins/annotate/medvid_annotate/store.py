@@ -35,7 +35,7 @@ _WHITE = 0xFFFFFF
 
 
 class MaskRecord(msgspec.Struct):
-    """The stored state of a video's masks. `AnnotatedFolder.record_file` explains the first six fields.
+    """The stored state of a video's masks. `AnnotatedFolder.record_path` explains the first six fields.
 
     Attributes:
         key_before_edits: the ``key`` from before edits cleared it. It is valid again if they are all undone.
@@ -86,7 +86,7 @@ class VideoStore:
     @property
     def record_file(self) -> Path:
         """The file of its `MaskRecord`, which also records the source files and the model of the masks."""
-        return self.folder.record_file(self.name)
+        return self.folder.record_path(self.name)
 
     def record(self) -> MaskRecord:
         """Return the record, which is blank if there are no masks yet. DataError: it is damaged."""
@@ -110,7 +110,7 @@ class VideoStore:
 
     def list_masked_frames(self) -> list[int]:
         """Return the frames that have a file with a mask."""
-        return _list_frames(self.folder.mask_file(self.name, 0).parent, "png")
+        return _list_frames(self.folder.mask_path(self.name, 0).parent, "png")
 
     def read_mask(self, frame: int, num_classes: int = 0) -> tuple[Array, str] | None:
         """Return the label map [H,W] in a frame's file, and the checksum stored in it; None if there is no file.
@@ -121,7 +121,7 @@ class VideoStore:
         Raises:
             DataError: it is damaged, has another size, or has a colour of no class.
         """
-        path = self.folder.mask_file(self.name, frame)
+        path = self.folder.mask_path(self.name, frame)
         num_classes = num_classes or len(self.folder.classes)
         location = f"{path}, the mask of frame {frame},"
         height, width = self.size
@@ -168,7 +168,7 @@ class VideoStore:
         stored = None if record.has_old_labels else self.read_mask(frame, num_classes)
         if stored is None:
             return empty_layers
-        path = self.folder.mask_file(self.name, frame)
+        path = self.folder.mask_path(self.name, frame)
         labels = set(range(1, (num_classes or len(self.folder.classes)) + 1))
         try:
             with Image.open(path) as image:
@@ -191,7 +191,7 @@ class VideoStore:
 
     def write_mask(self, frame: int, mask: FrameMask) -> str:
         """Write a frame's label map as a PNG file, with the predicted layers in its text. Return the map's checksum."""
-        path = self.folder.mask_file(self.name, frame)
+        path = self.folder.mask_path(self.name, frame)
         info = PngImagePlugin.PngInfo()
         info.add_text(_CHECKSUM_KEY, compute_checksum(mask.label_map))
         info.add_text(_FRAME_KEY, str(frame))
@@ -219,7 +219,7 @@ class VideoStore:
             record.model_labelled.discard(frame)
             record.checksums.pop(frame, None)
             if mask.origin == "unlabelled" and not mask.predicted.labels:
-                self.folder.mask_file(self.name, frame).unlink(missing_ok=True)
+                self.folder.mask_path(self.name, frame).unlink(missing_ok=True)
                 continue
             record.checksums[frame] = self.write_mask(frame, mask)
             if mask.origin == "drawn":

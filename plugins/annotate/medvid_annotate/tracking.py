@@ -15,13 +15,13 @@ import torch
 from scipy import ndimage
 
 from medvid.system.abandoned import remove_abandoned
-from medvid.system.cards import use_card
+from medvid.system.current_gpu import use_gpu
 from medvid_annotate.drawings import Drawing, Mark, Track
 from medvid_annotate.layers import Size
 from medvid_annotate.refining import refine
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
-from medvid_core.data.readers import portions, read_images
+from medvid_core.data.readers import read_images, split_into_chunks
 from medvid_core.errors import DataError, raise_if_unavailable
 from medvid_core.io.files import atomic_write
 
@@ -51,7 +51,7 @@ class VagueClickError(DataError):
 
 
 @dataclass(frozen=True)
-class Found:
+class TrackingResult:
     """SAM 2's output for one frame, for each of the N tracks that the keyframe shows.
 
     Attributes:
@@ -90,12 +90,14 @@ class BufferedFrameReader:
         if frame not in self.block:
             upcoming = self.frames[self.frames.index(frame) :][: self.block_length if self.frames.step < 0 else 8]
             self.block = {}
-            for chunk in portions(self.source, sorted(upcoming)):
+            for chunk in split_into_chunks(self.source, sorted(upcoming)):
                 self.block.update(zip(chunk, read_images(self.source, chunk), strict=True))
         return torch.tensor(self.block[frame])
 
 
-def follow(model: Any, read_frame: Callable[[int], torch.Tensor], frames: range, drawing: Drawing) -> Iterator[Found]:
+def track_objects(
+    model: Any, read_frame: Callable[[int], torch.Tensor], frames: range, drawing: Drawing
+) -> Iterator[TrackingResult]:
     """Track the objects of a drawing on the first of ``frames``, and yield the result for each frame.
 
     A track may need several prompts, one for each connected component. Their logits are merged by their maximum.
@@ -123,14 +125,14 @@ def follow(model: Any, read_frame: Callable[[int], torch.Tensor], frames: range,
         for indices in prompt_indices.values():
             visible = [index for index in indices if present[index] > 0.5] or indices
             scores.append([float(present[indices].max()), float(quality[visible].min())])
-        yield Found(quantised.to(torch.int8).numpy(), np.array(scores, np.float32))
+        yield TrackingResult(quantised.to(torch.int8).numpy(), np.array(scores, np.float32))
 
 
 @contextmanager
-def _take_turn(model: Any) -> Iterator[None]:
+def _lock_network(model: Any) -> Iterator[None]:
     """Wait until no other thread uses the network, and select its GPU."""
     device = next(model.parameters()).device if isinstance(model, torch.nn.Module) else None
-    with _NETWORK_LOCK, use_card(device):
+    with _NETWORK_LOCK, use_gpu(device):
         yield
 
 
@@ -143,11 +145,11 @@ def _run_tracker(
         VagueClickError: some clicks select most of the image.
     """
     numbered = [{"class": number, "frame": frames[0], **prompt} for number, prompt in enumerate(prompts, 1)]
-    with _take_turn(model):
+    with _lock_network(model):
         steps = model.follow(read_frame, frames, numbered)
     clicked = [number for number, prompt in enumerate(prompts) if "points" in prompt and "box" not in prompt]
     for frame in frames:
-        with _take_turn(model):
+        with _lock_network(model):
             output = next(steps)
             tensors = [tensor.float().cpu() for tensor in (output.logits, output.present.sigmoid(), output.quality)]
         if frame == frames[0] and any(
@@ -201,7 +203,7 @@ def _build_prompts(mark: Mark) -> list[dict[str, Any]]:
     return [{"mask": torch.tensor(components == number)} for number in large_components]
 
 
-def write_pass(path: Path, results: Iterable[Found]) -> None:
+def write_pass(path: Path, results: Iterable[TrackingResult]) -> None:
     """Write the results of a pass to its cache file as they are computed."""
     write_arrays(path, ((result.logits, result.scores) for result in results))
 
@@ -218,7 +220,7 @@ def write_arrays(path: Path, frames: Iterable[tuple[Array, Array]]) -> None:
             archive.writestr(str(index), content.getvalue())
 
 
-def pass_length(path: Path) -> int:
+def count_pass_frames(path: Path) -> int:
     """Return the number of frames in the cache file of a pass; 0 if it is missing or truncated."""
     try:
         with zipfile.ZipFile(path) as archive:
@@ -241,7 +243,7 @@ class PassReader:
         self._files = files
         self._archives: dict[tuple[int, int], zipfile.ZipFile] = {}
 
-    def read(self, frame: int, direction: int, step: int) -> Found:
+    def read(self, frame: int, direction: int, step: int) -> TrackingResult:
         """Return the result ``step`` frames from a keyframe, in a direction. Errors: as in `read_step`."""
         if (frame, direction) not in self._archives:
             self._archives[frame, direction] = zipfile.ZipFile(self._files[frame, direction])
@@ -257,14 +259,14 @@ class PassReader:
         self.release(lambda _: False)
 
 
-def read_step(archive: zipfile.ZipFile, step: int) -> Found:
+def read_step(archive: zipfile.ZipFile, step: int) -> TrackingResult:
     """Return the result ``step`` frames from the keyframe.
 
     Raises:
         DataError: the file is damaged.
     """
     try:
-        return Found(*read_arrays(archive, str(step)))
+        return TrackingResult(*read_arrays(archive, str(step)))
     except Exception as error:  # of zipfile, zlib and NumPy
         raise_if_unavailable(error, str(archive.filename))
         raise DataError(f"{archive.filename} is damaged. Delete it, and repeat the command.") from error

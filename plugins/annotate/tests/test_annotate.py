@@ -132,18 +132,18 @@ def test_a_stop_at_any_moment_changes_no_result(data, stand_in, tmp_path, monkey
     whole = contents(annotate(data, *SETTINGS) / "masks" / "a")
     project = Project(data, tmp_path / "out", settings=SETTINGS)
     stand_in.seen.clear()
-    assert not propagation.spread(project, "a", cancelled=lambda: len(stand_in.seen) > 7)
+    assert not propagation.propagate_video(project, "a", cancelled=lambda: len(stand_in.seen) > 7)
     write = VideoStore.write_mask
     with monkeypatch.context() as patch:
         patch.setattr(
             VideoStore, "write_mask", lambda self, frame, mask: write(self, frame, mask) if frame < 6 else 1 / 0
         )
         with pytest.raises(ZeroDivisionError):
-            propagation.spread(project, "a")
+            propagation.propagate_video(project, "a")
     with pytest.raises(DataError, match="not finished"):
         medvid.open_dataset(tmp_path / "out")
     stand_in.seen.clear()
-    assert propagation.spread(Project(tmp_path / "out"), "a")
+    assert propagation.propagate_video(Project(tmp_path / "out"), "a")
     assert stand_in.seen == []
     assert contents(tmp_path / "out" / "masks" / "a") == whole
 
@@ -156,7 +156,7 @@ def test_clicks_boxes_and_absence(tmp_path, stand_in):
     assert np.array_equal(sum(propagation.preview_mask(project, "a", 2, mark) for mark in clicks.marks), truth(2) == 1)
     project.draw("a", 2, clicks)
     project.draw("a", 9, Drawing(mask=np.zeros(SIZE, np.uint8)))
-    assert propagation.spread(project, "a")
+    assert propagation.propagate_video(project, "a")
     assert [frame for frame, origin in enumerate(project.origins("a")) if origin == "drawn"] == [9]
     for frame in range(FRAMES):
         assert np.array_equal(project.mask("a", frame)[0], (truth(frame) == 1) & (frame < 9))
@@ -165,7 +165,7 @@ def test_clicks_boxes_and_absence(tmp_path, stand_in):
         project.draw("a", 3, Drawing(mask=truth(3)))
     for frame in (2, 9):
         project.draw("a", frame, None)
-    assert propagation.spread(project, "a")
+    assert propagation.propagate_video(project, "a")
     assert set(project.origins("a")) == {"unlabelled"}
 
 
@@ -241,10 +241,10 @@ def test_a_click_on_the_page_gives_way_to_a_later_outline(tmp_path, stand_in, to
     editor.add_class("cyst")
     for tool in tools:
         editor.edit(Edit(tool, 1, [point]), 0, 3)
-    assert propagation.spread(editor.project, "a")
+    assert propagation.propagate_video(editor.project, "a")
     (tmp_path / "videos" / "a.xml").write_text(cvat(square(3, 6)))
     project = Project(tmp_path / "videos")
-    assert propagation.spread(project, "a")
+    assert propagation.propagate_video(project, "a")
     mask, found = project.mask("a", 3)
     assert (found, mask[14, 25]) == (origin, origin != "drawn")
     assert mask[2:8, 6:12].all()
@@ -259,7 +259,7 @@ def test_clicks_start_again_where_an_outline_was_taken_away(tmp_path, stand_in):
     editor.add_class("vein")
     for tool in ("nothing", "inside"):
         editor.edit(Edit(tool, 1, [(8, 4)]), 0, 3)
-    assert propagation.spread(editor.project, "a")
+    assert propagation.propagate_video(editor.project, "a")
     assert np.array_equal(editor.project.mask("a", 3)[0][:10], truth(3)[:10])
 
 
@@ -376,14 +376,14 @@ def test_the_review_list_has_one_frame_for_each_stretch():
     assert [(each.frame, each.first, each.last) for each in found] == [(20, 10, 39), (70, 65, 75)]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_real_weights_follow_a_square_and_the_result_trains(data, tmp_path):
-    from medvid.hub.published import find
-    from medvid_annotate.model import WEIGHTS
-    from medvid_core.models.build import model_spec
+    from medvid.hub.published import find_weights
+    from medvid_annotate.model import DEFAULT_WEIGHTS
+    from medvid_core.models.build import get_model_spec
 
-    if not find([model_spec("sam2-video")], type(data)(WEIGHTS)).present:
-        pytest.skip(f"{WEIGHTS} has not been downloaded")
+    if not find_weights([get_model_spec("sam2-video")], type(data)(DEFAULT_WEIGHTS)).is_available:
+        pytest.skip(f"{DEFAULT_WEIGHTS} has not been downloaded")
     out = annotate(data, *SETTINGS, "--image-size", "128")
     found, true = masks(out)[1][3:6] == 2, np.array([truth(frame) == 2 for frame in range(3, 6)])
     assert 2 * (found & true).sum() / (found.sum() + true.sum()) > 0.7
@@ -417,7 +417,7 @@ def test_only_the_table_of_paths_names_the_patient_of_a_cine(stand_in, tmp_path)
     (data := tmp_path / "data").mkdir()
     cine = pydicom.Dataset()
     cine.set_pixel_data(np.array([truth(frame) > 0 for frame in range(FRAMES)], np.uint8) * 200, "MONOCHROME2", 8)
-    cine.SOPClassUID, cine.Modality = pydicom.uid.UltrasoundMultiFrameImageStorage, "US"
+    cine.SOPClassUID, cine.Modality = pydicom.make_uid.UltrasoundMultiFrameImageStorage, "US"
     cine.PatientName, cine.PatientID = "Quillfeather^Ada", "90817263"
     cine.save_as(data / "Quillfeather.dcm", enforce_file_format=True)
     prompts = tmp_path / "prompts.json"

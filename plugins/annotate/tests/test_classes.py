@@ -59,7 +59,7 @@ def test_a_new_class_is_unknown_on_earlier_frames(videos, drawn_in):
     project = Project(videos)
     if drawn_in == "the page":
         project.draw("a", 0, Drawing(mask=paint(left=add_class(project, "left"))))
-    propagation.spread(project, "a")
+    propagation.propagate_video(project, "a")
     assert open_dataset(project.out).cases[0].model_labelled == (1, 2, 3, 4)
 
     assert add_class(project, "right") == 2
@@ -72,7 +72,7 @@ def test_a_new_class_is_unknown_on_earlier_frames(videos, drawn_in):
     (case,) = open_dataset(project.out).cases
     assert (case.unknown_classes, case.labelled) == ((2,), None)  # it joins the masks once it is followed
     assert np.array_equal(read_masks(case.streams["mask"], [4])[0], paint(left=1))
-    propagation.spread(project, "a")
+    propagation.propagate_video(project, "a")
     (case,) = open_dataset(project.out).cases
     assert (case.unknown_classes, case.model_labelled) == ((), (0, 1, 2, 3))
     mask, origin = project.mask("a", 0)
@@ -87,22 +87,22 @@ def test_a_new_class_is_unknown_on_earlier_frames(videos, drawn_in):
 def test_a_class_that_is_marked_in_no_frame_is_unknown_until_it_is_said_to_be_absent(project):
     add_class(project, "right")
     project.draw("a", 0, Drawing((Mark(1, box=(2, 2, 7, 7)),)))
-    propagation.spread(project, "a")
+    propagation.propagate_video(project, "a")
     assert open_dataset(project.out).cases[0].unknown_classes == (2,)
     project.draw("a", 3, Drawing((Mark(2),)))
-    propagation.spread(project, "a")
+    propagation.propagate_video(project, "a")
     assert open_dataset(project.out).cases[0].unknown_classes == ()
 
 
 def test_masks_that_do_not_record_their_unknown_classes_are_written_again(project, stand_in):
     add_class(project, "right")
     project.draw("a", 0, Drawing((Mark(1, box=(2, 2, 7, 7)),)))
-    propagation.spread(project, "a")
-    stored = json.loads(project.folder.record_file("a").read_text())
+    propagation.propagate_video(project, "a")
+    stored = json.loads(project.folder.record_path("a").read_text())
     record = {key: value for key, value in stored.items() if not key.startswith("unknown")}
-    project.folder.record_file("a").write_text(json.dumps(record))
+    project.folder.record_path("a").write_text(json.dumps(record))
     stand_in.seen.clear()
-    propagation.spread(Project(project.out), "a")
+    propagation.propagate_video(Project(project.out), "a")
     assert (open_dataset(project.out).cases[0].unknown_classes, stand_in.seen) == ((2,), [])
 
 
@@ -112,7 +112,7 @@ def test_a_new_class_brings_no_object_onto_a_frame_that_was_drawn_without_it(pro
     project.draw("a", 2, Drawing((left,), paint(left=1)))
     add_class(project, "vessel")
     project.draw("a", 4, Drawing((Mark(2),)))
-    propagation.spread(project, "a")
+    propagation.propagate_video(project, "a")
     assert np.array_equal(project.mask("a", 2)[0], paint(left=1))
 
 
@@ -155,7 +155,7 @@ def test_the_order_of_two_outlines_is_followed_with_them(project):
     editor.add_class("inner")
     editor.edit(Edit("brush", 1, [(5, 5)], radius=2, revision=1), 0, 0)
     editor.edit(Edit("brush", 2, [(5, 5)], radius=1, revision=1), 0, 0)
-    propagation.spread(project, "a")
+    propagation.propagate_video(project, "a")
     assert np.array_equal(project.mask("a", 3)[0], paint(left=2))
     delete_class(project, 2)
     assert np.array_equal(project.mask("a", 3)[0], paint(left=1))
@@ -164,7 +164,7 @@ def test_the_order_of_two_outlines_is_followed_with_them(project):
 def test_correcting_a_class_leaves_it_under_the_models_mask_of_another(project):
     add_class(project, "inner")
     project.draw("a", 0, Drawing(mask=paint(left=2), covered=(paint(left=1),)))
-    propagation.spread(project, "a")
+    propagation.propagate_video(project, "a")
     editor = Editor(project)
     seen = {label: layer["whole"] for label, layer in enumerate(editor.frame(0, 3)["layers"], 1)}
     editor.edit(Edit("brush", 1, [(20.5, 1.5)], radius=0.5, seen=seen), 0, 3)
@@ -172,15 +172,15 @@ def test_correcting_a_class_leaves_it_under_the_models_mask_of_another(project):
     wanted[1, 20] = 1
     for _ in range(2):
         assert np.array_equal(project.mask("a", 3)[0], wanted)
-        propagation.spread(project, "a")
+        propagation.propagate_video(project, "a")
 
 
 def test_a_painted_file_says_nothing_of_a_class_that_nobody_has_looked_for(project):
     project.draw("a", 0, Drawing(mask=paint(left=1)))
-    propagation.spread(project, "a")
+    propagation.propagate_video(project, "a")
     add_class(project, "right")
-    Image.fromarray(paint(right=1)).save(project.folder.mask_file("a", 3))
-    propagation.spread(project, "a")
+    Image.fromarray(paint(right=1)).save(project.folder.mask_path("a", 3))
+    propagation.propagate_video(project, "a")
     (case,) = open_dataset(project.out).cases
     assert (case.unknown_classes, case.model_labelled) == ((2,), (1, 2, 4))
 
@@ -188,7 +188,7 @@ def test_a_painted_file_says_nothing_of_a_class_that_nobody_has_looked_for(proje
 def test_a_painted_file_keeps_what_its_picture_covers(project):
     add_class(project, "inner")
     project.draw("a", 0, Drawing(mask=paint(left=2), covered=(paint(left=1),)))
-    Image.fromarray(paint(left=2, right=1)).save(project.folder.mask_file("a", 0))
+    Image.fromarray(paint(left=2, right=1)).save(project.folder.mask_path("a", 0))
     delete_class(project, 2)
     assert np.array_equal(project.mask("a", 0)[0], paint(left=1, right=1))
 
@@ -196,7 +196,7 @@ def test_a_painted_file_keeps_what_its_picture_covers(project):
 def test_nothing_here_for_a_new_class_leaves_the_drawn_frames_drawn(project, stand_in):
     for frame in (0, 3):
         project.draw("a", frame, Drawing(mask=paint(left=1)))
-    propagation.spread(project, "a")
+    propagation.propagate_video(project, "a")
     stand_in.seen.clear()
     editor = Editor(project)
     editor.add_class("right")
@@ -225,7 +225,7 @@ def test_removing_a_correction_leaves_the_frame_as_the_users_file_has_drawn_it(v
     assert (mask.tolist(), origin) == (paint(left=1, right=2).tolist(), "drawn")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_new_class_is_learnt_and_scored_only_where_someone_has_looked(tmp_path, stand_in, capsys):
     rows = ["case_id,file,group_id,split"]
     for number, part in enumerate(["train"] * 5 + ["val", "test", "test"]):
@@ -260,7 +260,7 @@ def test_later_classes_move_up_and_the_old_drawings_are_kept(project):
     add_class(project, "right")
     project.draw("a", 0, Drawing(mask=paint(left=1, right=2)))
     project.draw("a", 2, Drawing((Mark(1, points=((4, 4),), positive=(True,)),)))
-    propagation.spread(project, "a")
+    propagation.propagate_video(project, "a")
     before = (project.out / "drawn" / "a" / "000000.json").read_bytes()
     backup = delete_class(project, 1)
     assert (backup / "drawn" / "a" / "000000.json").read_bytes() == before
@@ -272,7 +272,7 @@ def test_later_classes_move_up_and_the_old_drawings_are_kept(project):
 def test_deleting_the_only_marks_of_a_video_leaves_no_empty_masks(project):
     add_class(project, "right")
     project.draw("a", 0, Drawing((Mark(1, mask=paint(left=1) > 0),)))
-    propagation.spread(project, "a")
+    propagation.propagate_video(project, "a")
     delete_class(project, 1)
     assert project.origins("a") == ["unlabelled"] * 5
 
@@ -280,7 +280,7 @@ def test_deleting_the_only_marks_of_a_video_leaves_no_empty_masks(project):
 def test_an_interrupted_deletion_is_finished_by_spreading(project, monkeypatch):
     add_class(project, "right")
     project.draw("a", 0, Drawing(mask=paint(left=1, right=2)))
-    propagation.spread(project, "a")
+    propagation.propagate_video(project, "a")
     with monkeypatch.context() as patch:
         patch.setattr(VideoStore, "write_mask", lambda *_: 1 / 0)
         with pytest.raises(ZeroDivisionError):
@@ -289,13 +289,13 @@ def test_an_interrupted_deletion_is_finished_by_spreading(project, monkeypatch):
         open_dataset(project.out)
     again = Project(project.out)
     assert again.mask("a", 3) == (None, "unlabelled")  # its file has the deleted class under the label of the other
-    propagation.spread(again, "a")
+    propagation.propagate_video(again, "a")
     assert all(np.array_equal(again.mask("a", frame)[0], paint(right=1)) for frame in range(5))
 
 
 def test_renaming_changes_only_the_name(project):
     project.draw("a", 0, Drawing(mask=paint(left=1)))
-    propagation.spread(project, "a")
+    propagation.propagate_video(project, "a")
     rename_class(project, 1, "nodule")
     assert Project(project.out).is_current("a")
     assert open_dataset(project.out).outputs[0].classes == ("nodule",)
@@ -331,9 +331,9 @@ def test_corrections_follow_a_class_that_is_renamed_in_the_users_file(videos):
 def test_ignored_pixels_and_edited_files_outlast_a_new_class(project):
     project.draw("a", 0, Drawing(mask=paint(left=1, right=255)))
     project.draw("a", 3, Drawing(mask=paint(left=1)))
-    Image.fromarray(paint(right=1)).save(project.folder.mask_file("a", 3))
+    Image.fromarray(paint(right=1)).save(project.folder.mask_path("a", 3))
     add_class(project, "vessel")
-    propagation.spread(project, "a")
+    propagation.propagate_video(project, "a")
     assert [frame for frame, origin in enumerate(project.origins("a")) if origin == "drawn"] == [0, 3]
     assert np.array_equal(project.mask("a", 0)[0], paint(left=1, right=255))
     delete_class(project, 2)

@@ -12,7 +12,7 @@ from PIL import Image
 from medvid_annotate import propagation, proposing
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
-from medvid_annotate.page.pixels import from_runs, stroke
+from medvid_annotate.page.pixels import from_runs, rasterise_stroke
 from medvid_annotate.project import Project
 from medvid_annotate.tracking import write_arrays
 from medvid_core.data.readers import read_masks
@@ -56,7 +56,7 @@ class Session:
             write_arrays(store.proposal_file, ((np.roll(mask, frame, 0), np.array(0.1)) for frame in range(FRAMES)))
 
         proposing.propose(self.editor.project, "a", SimpleNamespace(propose=write, identity="model", labels=[0, 1, 2]))
-        propagation.spread(self.editor.project, "a")
+        propagation.propagate_video(self.editor.project, "a")
         self.editor = Editor(self.editor.project)
 
     def load(self, frame):
@@ -120,7 +120,7 @@ class Session:
     def paint(self):
         name, frame, path = self.random.choice(self.classes), self.random.randrange(FRAMES), self.choose_path()
         tool = self.random.choice(["brush", "brush", "brush", "eraser", "nothing"])
-        touched = np.ones(SIZE, bool) if tool == "nothing" else stroke(path, RADIUS, SIZE, 1)
+        touched = np.ones(SIZE, bool) if tool == "nothing" else rasterise_stroke(path, RADIUS, SIZE, 1)
         before = self.look()
         self.use(tool, name, frame, path)
         after = self.look()
@@ -257,7 +257,7 @@ STEPS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("start", ["nothing", "a file", "a model"])
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(1, 8))])
 def test_taking_a_class_away_changes_no_other_and_a_restart_nothing(tmp_path, stand_in, start, seed):

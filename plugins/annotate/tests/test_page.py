@@ -24,7 +24,7 @@ from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.model import Tracker
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
-from medvid_annotate.page.pixels import from_runs, stroke, to_runs
+from medvid_annotate.page.pixels import from_runs, rasterise_stroke, to_runs
 from medvid_annotate.project import Project
 from medvid_core.data.readers import read_images, read_masks
 from medvid_core.errors import ConfigError, DataError
@@ -143,10 +143,10 @@ def test_runs_lose_nothing():
 
 
 def test_the_brush_is_round_on_the_screen():
-    rows, columns = np.nonzero(stroke([(10.5, 10.5)], 4, SIZE, 2))
+    rows, columns = np.nonzero(rasterise_stroke([(10.5, 10.5)], 4, SIZE, 2))
     assert (rows.min(), rows.max(), columns.min(), columns.max()) == (6, 14, 8, 12)
-    assert np.argwhere(stroke([(-9, 3.5), (2.5, 3.5)], 0.5, SIZE, 1)).tolist() == [[3, 0], [3, 1], [3, 2]]
-    assert np.argwhere(stroke([(5.01, 7.01)], 0.5, SIZE, 1)).tolist() == [[7, 5]]
+    assert np.argwhere(rasterise_stroke([(-9, 3.5), (2.5, 3.5)], 0.5, SIZE, 1)).tolist() == [[3, 0], [3, 1], [3, 2]]
+    assert np.argwhere(rasterise_stroke([(5.01, 7.01)], 0.5, SIZE, 1)).tolist() == [[7, 5]]
 
 
 def test_clicks_are_stored_before_the_model_answers(editor, tmp_path):
@@ -250,7 +250,7 @@ def test_accepting_says_nothing_of_a_class_that_the_tab_has_not_seen(editor):
 def test_a_click_that_selects_most_of_the_picture_gives_no_mask(editor):
     use(editor, "inside", (40, 30))
     with pytest.raises(DataError, match="Drag a box"):
-        propagation.spread(editor.project, "clip0")
+        propagation.propagate_video(editor.project, "clip0")
     with pytest.raises(DataError, match=r"was not kept\. Drag a box"):
         editor.segment(0, 0)
     assert (editor.state("", 0)["origins"], editor.state("", 0)["undo"]) == ("u" * 8, False)
@@ -292,7 +292,7 @@ def test_a_small_sector_on_a_large_screen_is_most_of_the_picture(margin, side, i
     model = SimpleNamespace(follow=lambda *_: iter([answer]))
     click = Drawing((Mark(1, points=((15, 15),), positive=(True,)),))
     with pytest.raises(DataError, match="Drag a box") if is_refused else nullcontext():
-        next(tracking.follow(model, lambda _: image, range(1), click))
+        next(tracking.track_objects(model, lambda _: image, range(1), click))
 
 
 def test_corrections_and_undo(editor):
@@ -362,7 +362,7 @@ def test_a_tab_does_not_replace_what_it_has_not_seen(editor):
 
 def test_a_mask_that_was_edited_in_another_program_is_kept(editor):
     followed(editor)
-    path = editor.project.folder.mask_file("clip0", 4)
+    path = editor.project.folder.mask_path("clip0", 4)
     with Image.open(path) as image:
         image.putpixel((60, 40), 1)
         image.save(path)
@@ -376,9 +376,9 @@ def test_only_the_page_itself_is_answered(editor):
         pytest.importorskip(name)
     from starlette.testclient import TestClient
 
-    from medvid_annotate.page.routes import application
+    from medvid_annotate.page.routes import create_app
 
-    client = TestClient(application(editor, "secret"), "http://127.0.0.1:7861")
+    client = TestClient(create_app(editor, "secret"), "http://127.0.0.1:7861")
     for path in ("/", "/api/state", "/secre/", "/secret2/api/state", "/é/"):
         assert client.get(path).status_code == 403
     for headers in ({"host": "rebound.example"}, {"origin": "http://127.0.0.1:8000"}):

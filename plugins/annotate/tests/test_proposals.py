@@ -92,13 +92,13 @@ def test_a_correction_changes_only_its_frame_until_the_proposal_is_discarded(vid
     assert set(stand_in.seen) == {2}
 
     project.draw("clear", 0, None)
-    propagation.spread(project, "clear")
+    propagation.propagate_video(project, "clear")
     assert np.array_equal(project.mask("clear", 0)[0], square(0))
     editor = Editor(project)
     assert editor.state("", 0)["proposed"]
     editor.discard_proposal(0)
     assert (editor.state("", 0)["proposed"], editor.state("", 0)["origins"]) == (False, "uup")
-    propagation.spread(project, "clear")
+    propagation.propagate_video(project, "clear")
     assert set(stand_in.seen) == {0, 1, 2}
 
 

@@ -10,7 +10,7 @@ from PIL import Image
 
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
-from medvid_annotate.page.pixels import from_runs, stroke
+from medvid_annotate.page.pixels import from_runs, rasterise_stroke
 from medvid_annotate.project import Project
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import DataError
@@ -78,7 +78,7 @@ class Session:
             name = self.classes.pop(label - 1)
             self.sheets = [sheet.forget(name) for sheet in self.sheets]
             for key, steps in self.steps.items():
-                left = [(frame, one.forget(name), other.forget(name)) for frame, one, other in steps]
+                left = [(frame, one.invalidate(name), other.invalidate(name)) for frame, one, other in steps]
                 self.steps[key] = [step for step in left if step[1] != step[2]]
 
     def follow(self):
@@ -100,7 +100,7 @@ class Session:
             if seen[number] if tool == "accept" else number == label:
                 sheet = sheet.adopt(name, from_runs(seen[number], SIZE))
         name = self.classes[label - 1]
-        touched = np.ones(SIZE, bool) if tool == "nothing" else stroke(path, 1.5, SIZE, 1)
+        touched = np.ones(SIZE, bool) if tool == "nothing" else rasterise_stroke(path, 1.5, SIZE, 1)
         if tool == "clear":
             sheet = sheet.forget(name)
         elif tool != "accept":
@@ -156,7 +156,7 @@ class Session:
             assert set(known.values()) == set().union(*(sheet.settled for sheet in self.sheets))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("seed", range(3))
 def test_no_sequence_of_steps_loses_or_invents_a_drawing(tmp_path, stand_in, seed):
     (folder := tmp_path / "videos" / "a").mkdir(parents=True)

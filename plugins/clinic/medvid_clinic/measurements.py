@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from medvid.measuring.vocabulary import folded, term
+from medvid.measuring.vocabulary import find_term, fold_name
 
 
 @dataclass(frozen=True)
@@ -67,8 +67,8 @@ METHOD_CODES = {
 def find_quantity(name: str) -> Quantity | None:
     """Return the quantity with this name or alias, or None. Its unit may follow the name, as in ``EDV (mL)``."""
     for quantity in QUANTITIES:
-        name_without_unit = folded(re.sub(r"\W", "", name)).removesuffix(quantity.unit.lower())
-        known_term = term(name_without_unit, "number")
-        if folded(quantity.name) == folded(known_term.name if known_term else name_without_unit):
+        name_without_unit = fold_name(re.sub(r"\W", "", name)).removesuffix(quantity.unit.lower())
+        known_term = find_term(name_without_unit, "number")
+        if fold_name(quantity.name) == fold_name(known_term.name if known_term else name_without_unit):
             return quantity
     return None

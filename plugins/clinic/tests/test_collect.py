@@ -16,7 +16,7 @@ from pydicom.uid import ExplicitVRLittleEndian, ImplicitVRLittleEndian, Ultrasou
 from medvid import open_dataset
 from medvid.cli.main import main
 from medvid.system.progress import Progress
-from medvid.testing.subject import heavy_after_import
+from medvid.testing.subject import find_heavy_imports
 from medvid_clinic.collect import kinds, scan
 from medvid_clinic.collect.records import read_record
 from medvid_core.data.readers import read_images
@@ -90,7 +90,7 @@ def code(value, scheme="DCM"):
     return [item(CodeValue=value, CodingSchemeDesignator=scheme)]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_every_file_is_what_its_maker_says(hospital, capsys):
     rows, files = collect(root=hospital / "export")
     truth = list(read_rows(hospital / "truth.csv"))
@@ -177,7 +177,7 @@ def test_files_with_one_fault_have_one_reason_whatever_their_sizes():
     (reason,) = {read_record(path).against[""] for path in paths}
     assert reason.startswith("The DICOM file declares more frames than it holds")
     with pytest.raises(DataError, match=f"The DICOM file of {paths[0].stat().st_size:,} bytes declares"):
-        Media("dicom", (paths[0],)).measure()
+        Media("dicom", (paths[0],)).read_header()
 
 
 def test_copies():
@@ -380,7 +380,7 @@ def test_only_changed_files_are_read_again(monkeypatch, change_key):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_several_processes_without_a_cache_find_the_same(monkeypatch, capsys):
     names = [write(f"{k}", 1 + k % 9).name for k in range(40)]
     alone = scan.scan(Path("export"), names, Progress())
@@ -426,7 +426,7 @@ def test_folders_of_patients_are_not_taken_for_classes(refusal):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("name", ["EF", "label"])
 def test_the_printed_commands_work(name, capsys):
     def printed(*starts):
@@ -445,9 +445,9 @@ def test_the_printed_commands_work(name, capsys):
     assert len([path for path in Path("predictions").iterdir() if path.is_dir()]) == 7
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_processes_that_read_files_import_no_torch():
-    assert "torch" not in heavy_after_import(("medvid_clinic.collect.records",))
+    assert "torch" not in find_heavy_imports(("medvid_clinic.collect.records",))
 
 
 def test_slices_of_cardiac_mr_read_back_as_they_were_listed(capsys):

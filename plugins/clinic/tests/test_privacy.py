@@ -25,18 +25,18 @@ from pydicom.misc import is_dicom
 from safetensors.numpy import load_file
 
 from medvid import open_dataset
-from medvid.cli.main import commands, main
-from medvid.cohort.concealing import conceal_id
-from medvid.cohort.pseudonyms import key_file
+from medvid.cli.main import find_commands, main
+from medvid.cohort.pseudonymisation import pseudonymise_id
+from medvid.cohort.pseudonyms import get_key_path
 from medvid.evaluation.findings import Finding
 from medvid.media import text as text_search
 from medvid_core import load_model
 from medvid_core.data.cases import Source
 from medvid_core.data.readers import read_images
 from medvid_core.io.tables import read_rows, write_rows
-from medvid_deploy.serve.clips import Clip
+from medvid_deploy.serve.clips import UploadedClip
 from medvid_deploy.serve.limits import Limits
-from medvid_deploy.serve.trial import Trial
+from medvid_deploy.serve.service import InferenceService
 from medvid_standard.datasets.layouts import unlabelled
 from medvid_standard.formats import dicom, stored
 from medvid_standard.formats.marks import Marks
@@ -112,8 +112,8 @@ def quick_reports():
 
 def test_every_command_is_run_or_exempt():
     lines = [COLLECT, *PICTURES, *OTHERS]
-    ran = {max((name for name in commands() if line.startswith(f"{name} ")), key=len) for line in lines}
-    assert sorted([*ran, *EXEMPT]) == sorted(commands())
+    ran = {max((name for name in find_commands() if line.startswith(f"{name} ")), key=len) for line in lines}
+    assert sorted([*ran, *EXEMPT]) == sorted(find_commands())
 
 
 def identifiers(export: Path) -> set[str]:
@@ -127,7 +127,7 @@ def identifiers(export: Path) -> set[str]:
             if value and element.VR == "DA":
                 year, month, day = value[:4], value[4:6], value[6:]
                 found |= {f"{year}-{month}-{day}", f"{day}.{month}.{year}", f"{month}/{day}/{year}"}
-    return {*found, "FAKE", "ANNA", "BERT", "CLARA", key_file().read_text("utf-8").strip()}
+    return {*found, "FAKE", "ANNA", "BERT", "CLARA", get_key_path().read_text("utf-8").strip()}
 
 
 EMBEDDED = re.compile(rb"data:(\w+)/[\w+]+;base64,([A-Za-z0-9+/=\s]+)")
@@ -257,9 +257,9 @@ def run(hospital, tmp_path, monkeypatch, capfd):
     (tmp_path / "out" / "lists").mkdir(parents=True)
     monkeypatch.chdir(tmp_path / "out")
     monkeypatch.setenv("XDG_CACHE_HOME", os.path.abspath("cache"))
-    monkeypatch.setattr(Finding, "enough", True)  # the export has three patients, and nobody who walks
+    monkeypatch.setattr(Finding, "has_enough_patients", True)  # the export has three patients, and nobody who walks
     stage = Stage(name="whole", provides=("video",), requires=("video",), run=whole_frames)
-    monkeypatch.setattr("medvid_two_stream.preprocess.stages.stages", lambda config: [stage])
+    monkeypatch.setattr("medvid_two_stream.preprocess.stages.list_steps", lambda config: [stage])
     run({COLLECT: 0})
     annotate(tmp_path)
     yield run
@@ -281,11 +281,13 @@ def annotate(root: Path) -> None:
 def write_page(root: Path) -> None:
     """Write what the page of ``serve`` shows of the named cine."""
     Path("page").mkdir()
-    shown = Trial(load_model("unet"), Path("page"), Limits()).answer(Clip("clip", (root / NAMED).read_bytes()))
+    shown = InferenceService(load_model("unet"), Path("page"), Limits()).answer(
+        UploadedClip("clip", (root / NAMED).read_bytes())
+    )
     Path("page/result.html").write_text(shown, "utf-8")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_no_output_identifies_anyone_and_no_picture_leaves_the_cache(temporary_users, run, tmp_path, caplog, recwarn):
     run(PICTURES | OTHERS)
     assert '"changes"' in Path("prepared/run.json").read_text("utf-8")
@@ -305,11 +307,11 @@ def test_no_output_identifies_anyone_and_no_picture_leaves_the_cache(temporary_u
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_control_without_the_protection_leaks_are_found(run, tmp_path, monkeypatch):
     bare = hashlib.sha256(b"FAKE-0001").hexdigest()
     monkeypatch.setattr(Marks, "black_out", lambda self, images: images)
-    monkeypatch.setattr(text_search, "_find_in_video", lambda *arguments: text_search.Text())
+    monkeypatch.setattr(text_search, "_find_in_video", lambda *arguments: text_search.BurnedInText())
     monkeypatch.setattr(unlabelled, "pseudonym", lambda domain, text: text)
     run(PICTURES | {"predict cnn ../export/Later --out later": 2})
     write_page(tmp_path)
@@ -332,19 +334,19 @@ def test_control_without_the_protection_leaks_are_found(run, tmp_path, monkeypat
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_ids_that_name_a_patient_are_packed_as_pseudonyms(run, tmp_path):
     rows = [{**row, "group_id": "FAKE-0001", "split": ""} for row in read_rows(tmp_path / "masks.csv")]
     write_rows(tmp_path / "named.csv", rows)
     run({"data pack ../named.csv --out packed": 0})
     index = open_dataset("packed")
-    assert {case.group_id for case in index.cases} == {conceal_id("FAKE-0001")}
+    assert {case.group_id for case in index.cases} == {pseudonymise_id("FAKE-0001")}
     with pytest.warns(UserWarning, match="burned-in text blacked out"):
         read_images(replace(index.cases[0].streams["video"], as_recorded=True), [0])
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_cached_features_do_not_depend_on_the_name(run, tmp_path):
     """They cannot be searched, so they are made again from the same cine without its text."""
 

@@ -13,15 +13,15 @@ from medvid import open_dataset
 from medvid.cli.main import main
 from medvid.cohort.index import index_data
 from medvid.prediction.videos import find_videos
-from medvid.settings.composition import compose
-from medvid.settings.datasets import datasets_for
+from medvid.settings.composition import resolve_config
+from medvid.settings.datasets import find_matching_datasets
 from medvid_clinic.datasets import operations
 from medvid_clinic.datasets.cholec80 import PHASE, PHASES
 from medvid_core.data.readers import read_images
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.io.tables import read_rows
-from medvid_core.models.build import planned
+from medvid_core.models.build import make_model_info
 from medvid_core.plugins import registry
 
 QUICK = ("preset=tiny", "train.max_steps=2", "train.workers=0", "evaluate.overlays=1")
@@ -33,7 +33,7 @@ def run(*words):
 
 
 def opened(root, *settings):
-    index = index_data(compose(registry(), "cnn", str(root), settings))
+    index = index_data(resolve_config(registry(), "cnn", str(root), settings))
     return index, {case.case_id: case for case in index.cases}
 
 
@@ -136,7 +136,7 @@ def copied(made, tmp_path):
 
 @pytest.mark.parametrize("name", MAKERS)
 def test_no_other_layout_claims_the_folder(made, name):
-    assert [spec.name for spec in datasets_for(registry(), made / name)] == [name]
+    assert [spec.name for spec in find_matching_datasets(registry(), made / name)] == [name]
 
 
 def test_lines_are_points_of_the_resized_video_and_centimetres(made):
@@ -194,7 +194,7 @@ def test_each_second_has_its_own_frame_and_label(made, name):
 
 @pytest.mark.parametrize("name", ["cholec80", "cholect50", "autolaparo"])
 def test_new_videos_are_read_by_the_second(made, name):
-    info, videos = planned("cnn", [PHASE], "tiny", {}), made / "cholec80/videos"
+    info, videos = make_model_info("cnn", [PHASE], "tiny", {}), made / "cholec80/videos"
     for path, count in ((made / name, 4), (videos, 4), (videos / "video01.mp4", 1)):
         assert [case.frames for case in find_videos(info, path, [f"dataset={name}"], None).cases] == [SECONDS] * count
 
@@ -254,12 +254,12 @@ def test_wrong_parts_are_refused(made, setting, said):
         opened(made / "cholect50", f"dataset.test={setting}")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(
     ("learnt", "other", "left"),
     [
         ("cholec80", "cholect50", ["VID41", "VID92"]),
-        pytest.param("cholect50", "cholec80", ["video02", "video41"], marks=pytest.mark.slow),
+        pytest.param("cholect50", "cholec80", ["video02", "video41"], marks=pytest.mark.is_slow),
     ],
 )
 def test_operations_learnt_in_one_data_set_are_not_scored_in_the_other(
@@ -281,7 +281,7 @@ def test_operations_learnt_in_one_data_set_are_not_scored_in_the_other(
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(("name", "settings"), [("autolaparo", ()), ("cholec80", ("dataset.tools=true",))])
 def test_a_new_operation_is_predicted_at_one_frame_a_second(made, tmp_path, name, settings, capsys):
     run("--model", "cnn", "--data", made / name, *QUICK, *settings, "--out", tmp_path / "run")
@@ -296,7 +296,7 @@ def test_a_new_operation_is_predicted_at_one_frame_a_second(made, tmp_path, name
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(("model", "metric", "per_cm"), [("unet-points", "length-error", 10), ("cnn", "mae", 1)])
 def test_thickness_is_scored_from_points_and_from_numbers(made, tmp_path, model, metric, per_cm):
     run("--model", model, "--data", made / "echonet-lvh", *QUICK, "--out", tmp_path / "run")
@@ -308,7 +308,7 @@ def test_thickness_is_scored_from_points_and_from_numbers(made, tmp_path, model,
     )
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_children_are_scored_by_study(made, tmp_path):
     run("--model", "cnn", "--data", made / "echonet-pediatric", *QUICK, "--out", tmp_path / "run")
     assert [row["case_id"] for row in read_rows(tmp_path / "run/cases.csv")] == ["CR0-CRs0", "CR1-CRs1"]
@@ -323,7 +323,7 @@ def test_children_are_scored_by_study(made, tmp_path):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("name", MAKERS)
 def test_conformance(made, tmp_path, name, forked):
     words = ["-m", "pytest", "--medvid-plugin=medvid-clinic", f"--medvid-data={made / name}", "-k", name]

@@ -11,9 +11,9 @@ import pytest
 from medvid.apply import predict
 from medvid.prediction.agreement import find_biases
 from medvid.prediction.ensemble import Ensemble
-from medvid.prediction.gate import Withheld
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.segments import FrameClock
+from medvid.prediction.withholding import Withheld
 from medvid.testing.parity import load_module
 from medvid_core import create_model
 from medvid_core.io.tables import read_rows
@@ -75,7 +75,7 @@ def test_a_playback_rate_gives_no_seconds(tmp_path, keyword):
     assert predictor(tmp_path / "a.dcm", fps=50).frame_rows[1]["time_s"] == 0.02
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_explain_gives_no_number_that_predict_withholds(tmp_path, capsys):
     model = create_model("cnn", outputs=(SIZES,), preset="tiny").eval()
     made.cine(tmp_path / "a.dcm", ImageType=["ORIGINAL", "PRIMARY", "", "0002"])

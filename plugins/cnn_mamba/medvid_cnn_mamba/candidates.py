@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from medvid.planning.authors import FEW_PATIENTS, HANDFUL, SpecialCandidate
+from medvid.planning.authors import FEW_PATIENTS, MIN_VALIDATION_PATIENTS, SpecialCandidate
 from medvid_cnn_mamba.config import NO_ENCODER
 from medvid_core.specs import Settings
 from medvid_standard.pretrained import BACKBONES, DINOV2_S, RESNET18, RESNET50
@@ -245,7 +245,7 @@ def _list_single_frame_candidates(frozen_candidates: Sequence[CnnCandidate]) -> 
         frames=1,
         cost=13.0,
         least_steps=1000,
-        least_patients=HANDFUL,
+        least_patients=MIN_VALIDATION_PATIENTS,
         memory=1.7,
         segments="long",
     )

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from medvid.formatting import counted
-from medvid.planning.authors import HANDFUL, Demand, Outline
+from medvid.planning.authors import MIN_VALIDATION_PATIENTS, Demand, Outline
 from medvid_cnn_mamba.candidates import CnnCandidate
 from medvid_core.plan import Choice
 from medvid_core.specs import Candidate
@@ -100,7 +100,9 @@ def prepare_decoder(outline: Outline) -> Iterator[Choice]:
     settings = outline.settings
     needs_steps = settings["model.motion"] or settings["model.layers"] or not settings["model.frozen"]
     num_val_patients = round(data.val * data.patients)
-    min_val_patients = HANDFUL if settings["model.motion"] else 2  # fewer patients are more useful in training
+    min_val_patients = (
+        MIN_VALIDATION_PATIENTS if settings["model.motion"] else 2
+    )  # fewer patients are more useful in training
     if not (needs_steps or outline.fixed & {"train.epochs", "train.max_steps"}):
         yield Choice("probe", "it is solved exactly, so no steps are needed", {"train.max_steps": 0})
         yield _NO_VALIDATION
@@ -120,7 +122,7 @@ def choose_validation(outline: Outline) -> Iterator[Choice]:
         return
     patients_text = counted(num_val_patients, "validation patient")
     reason = f"appearance and motion are both trained, and then weighed on about {patients_text}"
-    if num_val_patients < HANDFUL and not settings["train.calibrate"]:
+    if num_val_patients < MIN_VALIDATION_PATIENTS and not settings["train.calibrate"]:
         reason += ". Afterwards, the linear probe also learns from them"
         yield Choice("validation", reason, {"train.refit_probe": True})
     else:

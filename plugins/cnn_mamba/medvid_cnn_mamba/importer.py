@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor, nn
 
-from medvid.runs.weights import normalised_as
+from medvid.runs.weights import record_normalisation
 from medvid_cnn_mamba.network.r2plus1d import R2Plus1D
 from medvid_core.errors import CheckpointError
 from medvid_core.specs import OutputSpec
@@ -58,7 +58,7 @@ def import_kinetics(state: Mapping[str, Tensor], model: nn.Module) -> ImportRepo
         fresh=["heads.*", BATCH_COUNTER_KEYS],
         hint=hint,
     )
-    normalised_as(model, *KINETICS_NORMALISATION)
+    record_normalisation(model, *KINETICS_NORMALISATION)
     return report
 
 
@@ -88,7 +88,7 @@ def import_echonet(state: Mapping[str, Tensor], model: nn.Module) -> ImportRepor
     report = load_strictly(
         model, unprefixed_state, source="EchoNet-Dynamic", dead={}, fresh=[BATCH_COUNTER_KEYS], hint=hint
     )
-    normalised_as(model, *ECHONET_NORMALISATION)
+    record_normalisation(model, *ECHONET_NORMALISATION)
     return report
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from medvid.planning.budget import Schedule
-from medvid.planning.survey import Survey
+from medvid.planning.dataset_statistics import DatasetStatistics
 from medvid_cnn_mamba.candidates import CnnCandidate
 from medvid_core.specs import Candidate, Settings
 
@@ -21,7 +21,7 @@ class CnnSchedule(Schedule):
     candidate: CnnCandidate
 
     @classmethod
-    def is_paced(cls, data: Survey, candidate: Candidate) -> bool:
+    def is_paced(cls, data: DatasetStatistics, candidate: Candidate) -> bool:
         """Return whether to cap the frame rate at what shows motion: if candidate and data both have segments."""
         return isinstance(candidate, CnnCandidate) and bool(candidate.segments and data.segments_s)
 
@@ -57,7 +57,7 @@ class CnnSchedule(Schedule):
         return super().encoder_reading_s / stride
 
     @property
-    def encoder_share(self) -> float:
+    def max_encoder_fraction(self) -> float:
         """The largest fraction of the budget that may be spent on the frozen encoder."""
         return self.candidate.encoder_share or super().encoder_share
 
@@ -69,7 +69,7 @@ class CnnSchedule(Schedule):
         min_steps = self.candidate.least_steps
         steps_for_passes = self.candidate.least_passes * self.epoch_steps
         steps = min(2 * min_steps, max(min_steps, steps_for_passes))
-        return (self.other_s + steps * self.step_s) / 60
+        return (self.non_training_s + steps * self.step_s) / 60
 
     @property
     def may_overrun(self) -> bool:
@@ -80,12 +80,12 @@ class CnnSchedule(Schedule):
         """Return a schedule that scores all windows if that is affordable, else the candidate's ``least_windows``."""
         if not self.candidate.least_windows:
             return super().limit_windows()
-        return self if self.affordable else replace(self, most_windows=self.candidate.least_windows)
+        return self if self.affordable else replace(self, max_windows=self.candidate.least_windows)
 
     @property
     def is_reduced(self) -> bool:
         """Whether the number of windows has been reduced to the candidate's minimum."""
-        return self.most_windows == self.candidate.least_windows
+        return self.max_windows == self.candidate.least_windows
 
     def is_outdone_by(self, other: Schedule) -> bool:
         """Return whether ``other`` trains the same network on more videos, by encoding fewer frames of each."""
@@ -109,12 +109,12 @@ class MemorySchedule(CnnSchedule):
         return False
 
     @classmethod
-    def read_labels(cls, data: Survey, fixed: Settings) -> Survey:
+    def read_labels(cls, data: DatasetStatistics, fixed: Settings) -> DatasetStatistics:
         """Return the dataset statistics with frame labels treated as video labels, which are all that a bank uses."""
         return replace(data, anomaly_labels="videos") if data.anomaly_labels == "frames" else data
 
     @classmethod
-    def is_paced(cls, data: Survey, candidate: Candidate) -> bool:
+    def is_paced(cls, data: DatasetStatistics, candidate: Candidate) -> bool:
         """Return True: a memory bank always samples frames at a rate that shows motion."""
         return True
 
@@ -129,7 +129,7 @@ class MemorySchedule(CnnSchedule):
         return False
 
     @cached_property
-    def encoding_gain(self) -> float:
+    def encoding_speedup(self) -> float:
         """No speed-up from half precision: the features are compared with a threshold, so they stay in float32."""
         return 1.0
 

@@ -12,8 +12,8 @@ from medvid_cnn_mamba.network import build_cnn, build_cnn_gru, build_cnn_mamba, 
 from medvid_cnn_mamba.network.encoder import FrameEncoder, MotionBranch
 from medvid_cnn_mamba.network.frames import FrameEmbedding
 from medvid_cnn_mamba.network.video import _split_into_visits
-from medvid_core.cases import LATEST
-from medvid_core.contract import Outputs
+from medvid_core.cases import HISTORY_LENGTH
+from medvid_core.contract import OutputHook
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import OutputSpec
 from medvid_standard.layers.heads import Ordinal, Pool
@@ -326,7 +326,7 @@ def test_history_starts_from_the_last_value_and_sees_every_visit_alone():
     """The latest comes first; of two clips, the second has fewer measurements than visits."""
     torch.manual_seed(0)
     model = next_number().eval()
-    known = torch.full((2, LATEST, 2), torch.nan)
+    known = torch.full((2, HISTORY_LENGTH, 2), torch.nan)
     known[0, :3] = torch.tensor([[70.0, 100], [40, 300], [50, 500]])
     known[1, 0] = torch.tensor([30.0, 50])
     first, second = visits(500, 300, 100), visits(400, 200, 50)
@@ -350,7 +350,7 @@ def test_a_clip_that_lacks_visits_is_forecast_from_what_was_measured():
     torch.manual_seed(0)
     model = next_number().eval()
     nn.init.normal_(model.history.correct[-1].weight)
-    known = torch.full((1, LATEST, 2), torch.nan)
+    known = torch.full((1, HISTORY_LENGTH, 2), torch.nan)
     known[0, :2] = torch.tensor([[70.0, 100], [40, 100.25]])  # before and after, on the same day
     batch = visits(100.25, 100) | {"history": {"next": known}}
     one, other = (batch | {"time_s": batch["time_s"] - 1e9, "video": torch.randn(1, 6, 3, 32, 32)} for _ in range(2))
@@ -366,9 +366,9 @@ def test_a_clip_that_lacks_visits_is_forecast_from_what_was_measured():
 
 def test_what_is_seen_at_each_visit_is_learnt_from_what_was_measured_there():
     output = OutputSpec(name="next", task="regression", classes=("next",), center=(50.0,), scale=(10.0,))
-    known = torch.full((2, LATEST, 2), torch.nan)
+    known = torch.full((2, HISTORY_LENGTH, 2), torch.nan)
     known[0, :2] = torch.tensor([[70.0, 100], [40, 300]])
-    seen = torch.full((2, LATEST), torch.nan)
+    seen = torch.full((2, HISTORY_LENGTH), torch.nan)
     seen[0, 1] = 1.0  # the clip lacks the latest visit
     seen[1, 0] = 7.0  # never measured
     batch = batch_of(clips=2) | {"history": {"next": known}, "targets": {"next": torch.tensor([50.0, 60])}}
@@ -408,7 +408,7 @@ def test_forecast_leaves_its_encoder_alone():
     assert all(torch.equal(x, before[name]) for name, x in model.frames.encoder.state_dict().items())
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_forecast_learns_what_is_usual():
     """A pattern that alternates: the frame that breaks it scores higher than any other."""
     model = forecaster(motion=False)
@@ -442,11 +442,11 @@ def test_grades_start_in_order():
     assert grade.thresholds.tolist() == [1.0, 0.0, -1.0]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("name", ["cnn-mamba", pytest.param("cnn-transformer", marks=pytest.mark.exhaustive)])
 def test_heads_learn_eight_clips(name):
     model = ALL[name]()
-    model.register_forward_hook(Outputs(name, TASKS))
+    model.register_forward_hook(OutputHook(name, TASKS))
     g = torch.Generator().manual_seed(3)
     batch = batch_of(clips=8, frames=4, size=16)
     targets = {

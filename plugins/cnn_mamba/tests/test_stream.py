@@ -14,10 +14,10 @@ from PIL import Image
 
 from medvid.cli.main import main
 from medvid.prediction.stages.base import LiveFrame
-from medvid.prediction.stages.judging import Watch
+from medvid.prediction.stages.judging import StreamMonitor
 from medvid_core import ConfigError, DataError, OutputSpec, create_model, save_model
-from medvid_standard.tools.stream.figures import Latency
-from medvid_standard.tools.stream.live import live_frames
+from medvid_standard.tools.stream.latency import LatencyHistogram
+from medvid_standard.tools.stream.live import iterate_live_frames
 from medvid_standard.tools.stream.stream import stream
 from medvid_standard.tools.stream.streamer import Streamer
 
@@ -79,9 +79,9 @@ def test_a_stream_withholds_a_constant_and_the_numbers_of_strange_frames(images,
     assert streamer.push(images[0])["size"].isnan().tolist() == [True, False]
 
     def push(self, frame):
-        yield replace(frame, is_unlike=frame.number == 1)
+        yield replace(frame, is_out_of_distribution=frame.number == 1)
 
-    monkeypatch.setattr(Watch, "push", push)
+    monkeypatch.setattr(StreamMonitor, "push", push)
     stream(streamer, frames_of(images[:3]), tmp_path / "stream.csv")
     assert all(row["size/a"] == "nan" and "training mean" in row["withheld/size/a"] for row in rows(tmp_path))
     found = [(row["size/b"] == "nan", "unlike" in row["withheld/size/b"]) for row in rows(tmp_path)]
@@ -93,7 +93,9 @@ def test_push_withholds_the_numbers_of_strange_frames(images, monkeypatch):
     model = create_model("cnn-mamba", outputs=(output,), preset="tiny").eval()
     streamer = Streamer(model, torch.device("cpu"))
     assert streamer.push(images[0])["size"].isfinite().all()
-    monkeypatch.setattr(Watch, "push", lambda self, frame: [replace(frame, is_unlike=frame.number == 1)])
+    monkeypatch.setattr(
+        StreamMonitor, "push", lambda self, frame: [replace(frame, is_out_of_distribution=frame.number == 1)]
+    )
     assert streamer.push(images[1])["size"].isnan().all()
     assert "unlike" in streamer.withheld["size"]
     streamer.reset()
@@ -192,7 +194,7 @@ def test_a_folder_that_is_being_written(model, images, tmp_path):
 
     writer = threading.Thread(target=write)
     writer.start()
-    found = list(live_frames(str(folder), idle_s=0.6))
+    found = list(iterate_live_frames(str(folder), idle_s=0.6))
     writer.join()
     assert [frame.number for frame in found] == list(range(FRAMES))
     assert all(np.array_equal(frame.image, image) for frame, image in zip(found, images, strict=True))
@@ -201,7 +203,7 @@ def test_a_folder_that_is_being_written(model, images, tmp_path):
 def test_a_half_written_frame_is_waited_for_and_then_refused(images, tmp_path):
     Image.fromarray(images[0]).save(tmp_path / "0.png")
     (tmp_path / "1.png").write_bytes((tmp_path / "0.png").read_bytes()[:200])
-    found = live_frames(str(tmp_path), idle_s=0.2)
+    found = iterate_live_frames(str(tmp_path), idle_s=0.2)
     next(found)
     with pytest.raises(DataError, match=r"1\.png cannot be read"):
         next(found)
@@ -209,11 +211,11 @@ def test_a_half_written_frame_is_waited_for_and_then_refused(images, tmp_path):
 
 def test_an_empty_folder_and_a_missing_file(tmp_path):
     with pytest.raises(DataError, match="holds no image"):
-        list(live_frames(str(tmp_path), idle_s=0.1))
+        list(iterate_live_frames(str(tmp_path), idle_s=0.1))
     with pytest.raises(DataError, match=r"none\.mp4 cannot be opened"):
-        list(live_frames(str(tmp_path / "none.mp4")))
+        list(iterate_live_frames(str(tmp_path / "none.mp4")))
     with pytest.raises(DataError, match="cannot be opened"):
-        list(live_frames("nothing", "no-such-device"))
+        list(iterate_live_frames("nothing", "no-such-device"))
 
 
 class Slow(Streamer):
@@ -227,9 +229,9 @@ class Slow(Streamer):
 def test_back_pressure_keeps_every_frame_or_drops_the_oldest(model, tmp_path):
     slow = Slow(model, torch.device("cpu"))
     dark = np.zeros((30, 4, 4, 3), np.uint8)
-    kept = stream(slow, frames_of(dark), tmp_path / "kept.csv", waiting=2)
+    kept = stream(slow, frames_of(dark), tmp_path / "kept.csv", queue_size=2)
     assert (kept.frames, kept.predicted, kept.dropped) == (30, 30, 0)
-    dropped = stream(slow, frames_of(dark), tmp_path / "dropped.csv", waiting=2, drop=True)
+    dropped = stream(slow, frames_of(dark), tmp_path / "dropped.csv", queue_size=2, drop=True)
     assert dropped.dropped > 0
     assert dropped.predicted + dropped.dropped == dropped.frames == 30
     with open(tmp_path / "dropped.csv", newline="") as file:
@@ -259,7 +261,9 @@ def test_models_that_cannot_stream_say_so():
 
 
 def test_a_missing_scan_backend_is_replaced_only_on_request(images, monkeypatch):
-    monkeypatch.setattr("medvid_scan.backends.absence", dict.fromkeys(["cpu", "triton"], "it is not installed").get)
+    monkeypatch.setattr(
+        "medvid_scan.backends.explain_unavailability", dict.fromkeys(["cpu", "triton"], "it is not installed").get
+    )
     model = create_model("cnn-mamba", outputs=OUTPUTS, preset="tiny", scan_backend="triton")
     with pytest.raises(ConfigError, match="'triton' cannot be used here"):
         Streamer(model, torch.device("cpu"))
@@ -278,7 +282,7 @@ def test_models_of_cropped_clips_cannot_stream(model):
 
 
 def test_the_histogram_holds_its_quantiles():
-    latency = Latency()
+    latency = LatencyHistogram()
     for number in range(1, 1001):
         latency.add(number / 1000)
     assert latency.quantile_s(0.5) == pytest.approx(0.5, rel=0.06)

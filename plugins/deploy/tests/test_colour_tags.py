@@ -12,7 +12,7 @@ from medvid_standard.tools.stream import live
 ROUTES = {
     "read": lambda path: video.read(str(path), range(3)),
     "iterate": lambda path: np.stack([image for image, _ in video.iterate(str(path))]),
-    "live": lambda path: np.stack([frame.image for frame in live._decoded(str(path), None)]),
+    "live": lambda path: np.stack([frame.image for frame in live._decode_live_source(str(path), None)]),
     "exported": lambda path: predict.read_video(path)["video"],
 }
 UNSPECIFIED = 2

@@ -13,7 +13,7 @@ from medvid_core import OutputSpec, create_model
 from medvid_core.models.info import Calibration
 from medvid_core.tasks import task_of
 from medvid_deploy.export import predict
-from medvid_deploy.export.graph import convert
+from medvid_deploy.export.graph import convert_to_onnx
 from medvid_deploy.export.write import export
 from medvid_standard.tools import Streamer
 
@@ -38,12 +38,14 @@ class Formulas(torch.nn.Module):
         self.register_buffer("small", torch.tensor(1e-10))
 
     def forward(self, batch):
-        return [formula(batch["video"], self.small) for formula in FORMULAS.values()]
+        return [formula(batch["video"], self.read_downscaled) for formula in FORMULAS.values()]
 
 
 def test_any_network_keeps_its_tiny_constants_and_probabilities():
     module, x = Formulas().eval(), torch.tensor([[-300.0, -30, -16, 0, 16, 300]])
-    session = onnxruntime.InferenceSession(convert(module, {"video": x}, {"video": ()}).model_proto.SerializeToString())
+    session = onnxruntime.InferenceSession(
+        convert_to_onnx(module, {"video": x}, {"video": ()}).model_proto.SerializeToString()
+    )
     for name, found, wanted in zip(
         FORMULAS, session.run(None, {"video": x.numpy()}), module({"video": x}), strict=True
     ):
@@ -122,7 +124,7 @@ def exhaustive(*values):
     return pytest.param(*values, marks=pytest.mark.exhaustive)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("name", ["cnn", exhaustive("cnn-mamba")])
 def test_classes_findings_grades_numbers_instants_and_scores(name, tmp_path):
     calibrated = {"classification": 3, "multilabel": 3, "ordinal": 2}
@@ -136,7 +138,7 @@ def test_classes_findings_grades_numbers_instants_and_scores(name, tmp_path):
     assert assert_same_values(model, tmp_path)["frame_classification"].min() < 1e-9
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_all_routes_correct_for_class_weights_and_keep_the_decisions(tmp_path):
     tasks = ["classification", "multilabel", "frame_classification"]
     model = build("cnn", tasks)
@@ -149,7 +151,7 @@ def test_all_routes_correct_for_class_weights_and_keep_the_decisions(tmp_path):
     assert after["classification"] == pytest.approx(odds / odds.sum())
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("share_of_mamba", [0.0, exhaustive(0.5)])
 def test_phases_with_a_decoder(share_of_mamba, tmp_path):
     model = build("cnn-mamba", ["frame_classification"], decoder=True, frozen=True, layers=0, motion=False)
@@ -163,7 +165,7 @@ def test_phases_with_a_decoder(share_of_mamba, tmp_path):
     assert assert_same_values(model, tmp_path)["frame_classification"].min() < 1e-9
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", ["memory", "forecast"])
 def test_anomalies(kind, tmp_path):
@@ -175,7 +177,7 @@ def test_anomalies(kind, tmp_path):
     assert np.ptp(assert_same_values(model, tmp_path)["anomaly"]) > 0
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_points(tmp_path):
     model = build("unet-points", ["points"])
     model.medvid = replace(model.medvid, locates_peaks=True)
@@ -183,7 +185,7 @@ def test_points(tmp_path):
     assert np.ptp(assert_same_values(model, tmp_path)["points"], axis=0).max() > 8
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(
     ("name", "classes"),
     [

@@ -17,20 +17,20 @@ import torch
 
 import medvid
 from medvid.cli.main import main
-from medvid.media.thinning import thin_videos
+from medvid.media.subsampling import subsample_videos
 from medvid.prediction.ensemble import Ensemble
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.stages.restoring import _blend_passes
 from medvid_core import OutputSpec, create_model, load_model, save_model
 from medvid_core.io.tables import read_rows
 from medvid_deploy.export import predict
-from medvid_deploy.export.about import metadata
-from medvid_deploy.export.golden import golden_case
+from medvid_deploy.export.about import build_metadata
+from medvid_deploy.export.golden import make_golden_case
 from medvid_deploy.export.write import export
 from medvid_deploy.serve import view
-from medvid_deploy.serve.clips import Clip
+from medvid_deploy.serve.clips import UploadedClip
 from medvid_deploy.serve.limits import FRAMES_AT_RATE, Limits
-from medvid_deploy.serve.trial import Trial
+from medvid_deploy.serve.service import InferenceService
 from medvid_standard.tools.checklist.facts import preprocessing
 
 PHASE = OutputSpec(name="phase", task="frame_classification", classes=("a", "b", "c"))
@@ -84,7 +84,7 @@ MODELS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("kind", MODELS)
 def test_the_script_agrees_with_predict(kind, tmp_path):
     model, out = MODELS[kind](), tmp_path / "export"
@@ -121,28 +121,28 @@ def test_passes_are_blended_as_in_medvid(stride):
 
 def test_an_export_assumes_the_same_frame_rate_as_its_model():
     model = build({}, fps=(25.0, 29.97))
-    assert metadata(model, None)["clip"]["assumed_fps"] == model.medvid.assumed_fps == 30
+    assert build_metadata(model, None)["clip"]["assumed_fps"] == model.medvid.assumed_fps == 30
 
 
 def test_the_golden_video_is_short_at_a_low_rate():
     info = build({}, rate=0.3).medvid
-    case = golden_case(info)
-    assert info.frames < thin_videos(info, [case])[0].frames < case.frames < 10
+    case = make_golden_case(info)
+    assert info.frames < subsample_videos(info, [case])[0].frames < case.frames < 10
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_server_answers_for_all_frames_and_plays_some_at_their_times(tmp_path, monkeypatch):
     model, video = MODELS["decoder"](), write_video(tmp_path / "clip.mkv", STEADY_MS)
-    trial = Trial(model, tmp_path, Limits())
+    trial = InferenceService(model, tmp_path, Limits())
     wanted = Predictor.load(model, device="cpu")(video).scored.predicted["phase"]
     torch.testing.assert_close(trial.predict(video, ()).scored.predicted["phase"], wanted)
     monkeypatch.setattr(view, "_MAX_SHOWN_FRAMES", 3)
-    page = trial.answer(Clip("clip.mkv", video.read_bytes()))
+    page = trial.answer(UploadedClip("clip.mkv", video.read_bytes()))
     with av.open(io.BytesIO(base64.b64decode(re.search(r'webm;base64,([^"]+)', page)[1]))) as container:
         assert [frame.time for frame in container.decode(video=0)] == pytest.approx([0, 1.24, 2.48])
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(
     ("rate", "options", "frames"), [(1.0, [], FRAMES_AT_RATE), (0.0, [], 1000), (1.0, ["--max-frames", "1000"], 1000)]
 )
@@ -152,7 +152,7 @@ def test_the_server_takes_long_recordings_for_a_model_with_a_rate(rate, options,
 
     served = []
     monkeypatch.setattr(os, "environ", dict(os.environ))
-    monkeypatch.setattr(server, "on_stop", lambda *_: None)
+    monkeypatch.setattr(server, "set_stop_handler", lambda *_: None)
     monkeypatch.setattr(server, "create_page", lambda trial, *_: served.append(trial.limits.frames))
     monkeypatch.setattr(server, "run_server", lambda *_: None)
     save_model(build(DECODER, rate=rate), tmp_path / "model.safetensors")
@@ -160,7 +160,7 @@ def test_the_server_takes_long_recordings_for_a_model_with_a_rate(rate, options,
     assert served == [frames]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_trained_decoder_keeps_its_answers_when_published_and_streamed(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("medvid_deploy.publish.card.MIN_PATIENTS", 1)

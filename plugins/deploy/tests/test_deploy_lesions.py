@@ -13,9 +13,9 @@ from medvid import Predictor, create_model
 from medvid.testing.parity import load_module
 from medvid_core import OutputSpec
 from medvid_deploy.export import predict
-from medvid_deploy.export.about import metadata
+from medvid_deploy.export.about import build_metadata
 from medvid_deploy.export.write import export
-from medvid_deploy.serve.clips import Clip
+from medvid_deploy.serve.clips import UploadedClip
 
 api = load_module(Path(__file__).with_name("test_serve_api.py"))
 OUTPUT = OutputSpec(name="mask", task="segmentation", classes=("background", "polyp"), lesions=("polyp",))
@@ -34,7 +34,7 @@ def test_serve_lists_lesions(tmp_path, threshold, count):
     model.out.weight.data.zero_()
     model.out.bias.data = torch.tensor([0.0, 2.0])
     served = api.Served(tmp_path / "private", model)
-    answer, page = served().json, served.trial.answer(Clip("clip.mkv", api.VIDEO))
+    answer, page = served().json, served.trial.answer(UploadedClip("clip.mkv", api.VIDEO))
     assert [each["box"] for each in answer["lesions"]] == [
         [0, 0, answer["clip"]["width"], answer["clip"]["height"]]
     ] * count
@@ -43,11 +43,11 @@ def test_serve_lists_lesions(tmp_path, threshold, count):
 
 
 def test_the_script_follows_lesions_only_if_they_have_a_threshold():
-    rules = [metadata(build(threshold), None)["outputs"][0]["lesions"] for threshold in (0, 0.9)]
+    rules = [build_metadata(build(threshold), None)["outputs"][0]["lesions"] for threshold in (0, 0.9)]
     assert rules == [None, {"classes": [1], "threshold": 0.9}]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_script_gives_the_masks_of_predict(tmp_path, monkeypatch):
     model = build(0.9, "vivim", encoder="test_resnet", temporal_stage=True, mamba_depths=(0, 0, 0, 0))
     model.temporal_stage.strength.data.fill_(1)

@@ -16,17 +16,17 @@ import torch
 
 from medvid.cli.main import main
 from medvid.media import video
-from medvid.prediction import resemblance as pictures
-from medvid.prediction.cautions import Unlikeness
-from medvid.runs.cautions import SYNTHETIC
+from medvid.prediction import out_of_distribution as pictures
+from medvid.prediction.cautions import DistributionShift
+from medvid.runs.model_warnings import SYNTHETIC_WARNING
 from medvid.testing.installed import install
 from medvid_core import plugins
 from medvid_core.models.build import create_model, save_model
 from medvid_core.models.info import Calibration
-from medvid_core.models.training_videos import Distribution, PictureSummary
+from medvid_core.models.training_videos import FeatureDistribution, OodStatistics
 from medvid_core.specs import OutputSpec
 from medvid_deploy.export import predict, write
-from medvid_deploy.export.about import metadata
+from medvid_deploy.export.about import build_metadata
 from medvid_deploy.export.graph import ExportError
 from medvid_deploy.export.write import export
 
@@ -161,7 +161,7 @@ def script(folder, monkeypatch, tmp_path, capsys):
     return run
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_file_is_valid_and_describes_the_model(folder):
     assert [path.name for path in folder.parent.iterdir()] == ["out"]
     assert sorted(path.name for path in folder.iterdir()) == ["golden.npz", "model.onnx", "predict.py"]
@@ -281,19 +281,19 @@ def test_a_video_file_needs_pyav_and_other_files_are_refused(script, monkeypatch
 def test_the_script_decides_and_cautions_as_medvid_does(odd, script, monkeypatch):
     grey = np.random.default_rng(0).integers(0, 255, (8, 7, 90, 70), np.uint8)
     colours = np.stack([grey[0], grey[1] // 4, grey[2] // 2], -1)
-    ours = pictures.statistics(colours[[1, 3, 5]])
+    ours = pictures.compute_image_statistics(colours[[1, 3, 5]])
     for aspect, values in predict.statistics(colours).items():
         np.testing.assert_allclose(values, ours[aspect], atol=0.005)
-    described = [pictures.statistics(clip[..., None].repeat(3, -1)[[1, 3, 5]]) for clip in grey]
+    described = [pictures.compute_image_statistics(clip[..., None].repeat(3, -1)[[1, 3, 5]]) for clip in grey]
     cuts, ones = {"a": {"low": 0.001, "high": 0.999}}, (1.0,) * 3
     fit = Calibration(
         output="view", slope=ones, intercept=ones, prior=ones, cases="", answers="single videos", thresholds=cuts
     )
-    model = odd(synthetic=True, calibration=(fit,), pictures=pictures.summary_of(described, list("abcdefgh")))
-    about = json.loads(json.dumps(metadata(model, None)))
+    model = odd(synthetic=True, calibration=(fit,), pictures=pictures.fit_summary(described, list("abcdefgh")))
+    about = json.loads(json.dumps(build_metadata(model, None)))
     monkeypatch.setattr(predict, "json", SimpleNamespace(loads=lambda _: about))
-    unlike = Unlikeness(pictures.differing(model.medvid.pictures, ours)).caution
-    for frames, cautions in ((grey[0], [SYNTHETIC]), (colours, [SYNTHETIC, unlike])):
+    unlike = DistributionShift(pictures.find_differing_aspects(model.medvid.pictures, ours)).caution
+    for frames, cautions in ((grey[0], [SYNTHETIC_WARNING]), (colours, [SYNTHETIC_WARNING, unlike])):
         np.save("frames.npy", frames)
         assert "view/a/low: positive at the threshold 0.001" in script("frames.npy")[1]
         with np.load("answers.npz") as found:
@@ -306,7 +306,7 @@ def test_classes_that_ignore_the_video_get_neither_probabilities_nor_decisions(o
     cuts = {"a": {"low": 0.001}}
     fit = Calibration(output="view", slope=ones, intercept=ones, prior=ones, cases="", answers="", thresholds=cuts)
     model = odd(calibration=(fit,), constants=("view",), class_weights={"view": (1.0, 2.0, 3.0)})
-    about = json.loads(json.dumps(metadata(model, None)))
+    about = json.loads(json.dumps(build_metadata(model, None)))
     monkeypatch.setattr(predict, "json", SimpleNamespace(loads=lambda _: about))
     np.save("frames.npy", np.full((5, 20, 20), 90, np.uint8))
     assert script("frames.npy")[1].count("view is withheld") == 1
@@ -318,9 +318,10 @@ def test_classes_that_ignore_the_video_get_neither_probabilities_nor_decisions(o
 def test_of_frames_cropped_for_an_encoder_only_the_colour_is_compared():
     probe = create_model("probe", outputs=[VIEW], preset="tiny", tuning="frozen")
     probe.medvid = replace(
-        probe.medvid, pictures=PictureSummary({"colour": Distribution((), (), 2), "layout": Distribution((), (), 3)})
+        probe.medvid,
+        pictures=OodStatistics({"colour": FeatureDistribution((), (), 2), "layout": FeatureDistribution((), (), 3)}),
     )
-    assert metadata(probe, None)["pictures"] == {"colour": {"mean": (), "whitening": (), "limit": 2}}
+    assert build_metadata(probe, None)["pictures"] == {"colour": {"mean": (), "whitening": (), "limit": 2}}
 
 
 def test_the_place_of_the_answers_is_checked_first_and_named(script, folder, monkeypatch):
@@ -348,7 +349,7 @@ def test_a_folder_in_use_is_left_alone(folder, capsys):
 
 
 def slow(*values):
-    return pytest.param(*values, marks=pytest.mark.slow)
+    return pytest.param(*values, marks=pytest.mark.is_slow)
 
 
 @pytest.mark.parametrize(
@@ -376,7 +377,7 @@ def test_a_refusal_is_one_line_and_leaves_nothing(odd, way, words, tmp_path, cap
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(
     ("way", "shape", "words"), [("len", "1, 4", "batch size is fixed"), ("even", "batch, 4", "clip length is fixed")]
 )
@@ -390,7 +391,7 @@ def test_an_axis_that_cannot_vary_is_fixed_and_named(odd, way, shape, words, tmp
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_tolerance_can_be_chosen(odd, tmp_path, capsys):
     save_model(odd("wrong"), tmp_path / "model.safetensors")
     words = ["export", str(tmp_path / "model.safetensors"), "--out", str(tmp_path / "out"), "--tolerance"]
@@ -402,7 +403,7 @@ def test_the_tolerance_can_be_chosen(odd, tmp_path, capsys):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_large_weights_lie_beside_the_graph_and_covariates_are_inputs(odd, tmp_path, monkeypatch):
     monkeypatch.setattr(write, "MAX_EMBEDDED_WEIGHT_BYTES", 1000)
     assert export(odd("age"), tmp_path / "out").about["streams"] == {"video": "image", "age": "numbers"}
@@ -411,7 +412,7 @@ def test_large_weights_lie_beside_the_graph_and_covariates_are_inputs(odd, tmp_p
     assert predict.Model(moved / "model.onnx").check(moved / "golden.npz") < 1e-5
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_shrunk_number_is_exported_and_a_forecast_is_refused(tmp_path):
     output = OutputSpec(name="x", task="regression", classes=("a", "b"), center=(50.0, 5.0), scale=(9.0, 2.0))
     model = create_model("cnn", outputs=[output], preset="tiny")
@@ -422,7 +423,7 @@ def test_a_shrunk_number_is_exported_and_a_forecast_is_refused(tmp_path):
         export(model, tmp_path / "forecast")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(
     ("name", "task", "settings", "words"),
     [

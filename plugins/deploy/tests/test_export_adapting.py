@@ -13,19 +13,19 @@ import pytest
 import torch
 
 from medvid import Predictor, create_model
-from medvid.prediction import resemblance as pictures
+from medvid.prediction import out_of_distribution as pictures
 from medvid.prediction.adapting.appearance import measure_frames
-from medvid.prediction.adapting.changes import CHANGES, _build_warp
-from medvid.prediction.adapting.form import summarise_form
+from medvid.prediction.adapting.changes import PERTURBATIONS, _build_warp
+from medvid.prediction.adapting.form import summarise_appearances
 from medvid.prediction.arrays import as_case
 from medvid.testing.parity import load_module
 from medvid_core import OutputSpec
-from medvid_core.models.training_videos import QualityFit, Reading, VideoForm
+from medvid_core.models.training_videos import QualityFit, StorageStatistics, TrainingStatistics
 from medvid_deploy.export import predict
 from medvid_deploy.export.graph import ExportError
 from medvid_deploy.export.write import export
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.is_slow
 ALONE = load_module(Path(__file__).with_name("test_export_script.py")).ALONE.replace('"numpy"', '"numpy", "cv2"')
 MASK = OutputSpec(name="mask", task="segmentation", classes=("lv",))
 TIP = OutputSpec(name="tip", task="points", classes=("apex",))
@@ -46,8 +46,8 @@ def film(seed, count=20):
 
 
 def change(frames, name, seed=0):
-    warp = _build_warp(CHANGES[name], frames.shape[1:3], seed)
-    return np.stack([CHANGES[name].paint(warp.move(frame), seed) for frame in frames])
+    warp = _build_warp(PERTURBATIONS[name], frames.shape[1:3], seed)
+    return np.stack([PERTURBATIONS[name].paint(warp.move(frame), seed) for frame in frames])
 
 
 VARIATIONS = {
@@ -57,7 +57,7 @@ VARIATIONS = {
     "switched": lambda frames: np.concatenate([frames[:10], change(frames[10:], "smaller") // 2]),
     "one picture": lambda frames: frames[:1] // 2,
     "black": lambda frames: 0 * frames,
-    **{name: lambda frames, name=name: change(frames, name) for name in CHANGES},
+    **{name: lambda frames, name=name: change(frames, name) for name in PERTURBATIONS},
 }
 
 
@@ -93,9 +93,17 @@ def build(outputs, **changes):
         with as_case(frames) as case:
             looks.append((replace(case, fps=25), measure_frames(frames[:4])))
     quality = QualityFit(dice=0.95, usual=(0.02, 0.1, 0), unsure=0.9, always=(1,), patients=8)
-    form = replace(summarise_form(looks, outputs), quality=quality, in_one_piece=(1,), turns=("mirror",))
-    summary = pictures.summary_of([pictures.statistics(frames[[3, 10, 16]]) for frames in videos], list("abcdefgh"))
-    settings = {"size": (48, 48), "frames": 2, "form": VideoForm(scanner=form), "pictures": summary, "fps": (25, 25)}
+    form = replace(summarise_appearances(looks, outputs), quality=quality, in_one_piece=(1,), turns=("mirror",))
+    summary = pictures.fit_summary(
+        [pictures.compute_image_statistics(frames[[3, 10, 16]]) for frames in videos], list("abcdefgh")
+    )
+    settings = {
+        "size": (48, 48),
+        "frames": 2,
+        "form": TrainingStatistics(scanner=form),
+        "pictures": summary,
+        "fps": (25, 25),
+    }
     model = Network(outputs)
     info = create_model("unet", outputs=[MASK], preset="tiny").medvid
     model.medvid = replace(info, outputs=tuple(outputs), **settings | changes)
@@ -217,7 +225,7 @@ def test_a_model_with_a_rate_is_adapted_by_frames_that_it_does_not_analyse(tmp_p
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("changes", [{}, {"form": VideoForm()}], ids=["adapting", "plain"])
+@pytest.mark.parametrize("changes", [{}, {"form": TrainingStatistics()}], ids=["adapting", "plain"])
 def test_a_model_with_a_rate_withholds_by_the_frames_that_predict_compares(tmp_path, changes):
     predictor, model = export_both(tmp_path, [NUMBERS], rate=5.0, **changes)
     for odd_frames, is_withheld in (([6, 33], True), ([5, 30], False)):  # every fifth frame is analysed
@@ -241,7 +249,7 @@ def test_the_sector_is_cropped_and_a_fan_mask_is_refused(tmp_path):
 
 @pytest.mark.exhaustive
 def test_videos_are_stretched_from_black_to_white_if_the_training_videos_were(tmp_path):
-    form = replace(build([MASK]).medvid.form, reading=Reading(stretches=True))
+    form = replace(build([MASK]).medvid.form, reading=StorageStatistics(stretches=True))
     assert compare(export_both(tmp_path, [MASK], form=form), 60 + film(0) // 4).masks.any()
 
 

@@ -13,8 +13,8 @@ from medvid_deploy.export.shipping import write_archive
 
 LEFT_OUT = {
     "adaptation.py": {"replace_fields", "torch"},
-    "blocks.py": {"begin_reducing", "classes_at_source", "enlarge_masks"},
-    "fan.py": {"frame_files", "stem", "unwrap_thinned"},
+    "blocks.py": {"begin_reducing", "classes_at_source", "upsample_masks"},
+    "fan.py": {"frame_files", "stem", "unwrap_subsampled"},
     "files.py": {"limits", "raise_if_unavailable"},
     "levels.py": {"read_values"},
     "quality.py": {"read_pixels", "write_pixels"},

@@ -26,8 +26,8 @@ from medvid_core.errors import ConfigError
 from medvid_core.io import checkpoint
 from medvid_core.io.files import sha256
 from medvid_core.io.tables import read_rows, write_rows
-from medvid_core.models.build import Base, model_spec, planned
-from medvid_core.models.info import ModelInfo, terms_of
+from medvid_core.models.build import BaseWeights, get_model_spec, make_model_info
+from medvid_core.models.info import ModelInfo, describe_weights
 from medvid_deploy.publish import header, results
 from medvid_deploy.publish.bundle import create_folder_atomically
 from medvid_deploy.serve.page import SYNTHETIC_WARNING, render_heading
@@ -64,7 +64,7 @@ def trained(tmp_path_factory) -> Path:
     write_rows(home / "data.csv", rows)
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(home)
-        patch.setattr(Finding, "enough", True)
+        patch.setattr(Finding, "has_enough_patients", True)
         run(f"--model cnn --data data.csv {TINY} --out run")
         run("calibrate run --name calibrated")
     return home
@@ -94,7 +94,7 @@ def amend(file: str, **changes) -> None:
     Path(file).write_text(json.dumps(json.loads(Path(file).read_text("utf-8")) | changes))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_pulled_model_predicts_evaluates_and_trains_on(capsys):
     run("push run/calibrated.safetensors shared --intended-use 'Teaching.'")
     Path("shared/setup.py").write_text("raise SystemExit")
@@ -141,7 +141,7 @@ def test_the_card_holds_the_recorded_numbers_and_invents_nothing(capsys):
     assert "according to the publisher: internal use" in card("stated")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_numbers_belong_to_these_weights_and_to_enough_cases(refused):
     run("evaluate run --data data.csv --split all --out scored")
     run("push run shared --evaluation scored")
@@ -272,36 +272,38 @@ def test_a_dry_run_shows_what_a_push_writes(capsys):
     run("push run/calibrated.safetensors shared")
     assert card() in shown
     assert sha256(Path("shared/model.safetensors")) in shown
-    for key, value in checkpoint.peek(Path("shared/model.safetensors"))["model"].items():
+    for key, value in checkpoint.read_header(Path("shared/model.safetensors"))["model"].items():
         assert f"\n{key}: {json.dumps(value)}\n" in shown
 
 
 def described(name: str = "unet", **changes) -> ModelInfo:
-    return replace(planned(name, [MASK], "tiny", {}), **changes)
+    return replace(make_model_info(name, [MASK], "tiny", {}), **changes)
 
 
 @pytest.mark.parametrize("path", ["C:\\Zyxwell", "~Zyxwell", "models/Zyxwell", "Zyxwell.pth", "run"])
 def test_a_path_in_a_setting_is_refused_until_it_is_replaced(path):
     info = described("sam3-video", config={"weights": path})
     with pytest.raises(ConfigError, match=r"add model\.weights=NAME"):
-        header.public(info, {}, {})
-    assert header.public(info, {"model.weights": "theirs"}, {}).config == {"weights": "theirs"}
+        header.sanitise_model_info(info, {}, {})
+    assert header.sanitise_model_info(info, {"model.weights": "theirs"}, {}).config == {"weights": "theirs"}
     with pytest.raises(ConfigError, match=r"Did you mean 'model\.weights'"):
-        header.public(info, {"model.weigts": "theirs"}, {})
+        header.sanitise_model_info(info, {"model.weigts": "theirs"}, {})
     gait = described(preprocess={"name": "medvid-two-stream/gait", "person": path})
     with pytest.raises(ConfigError, match=r"add preprocess\.person=NAME"):
-        header.public(gait, {}, {})
+        header.sanitise_model_info(gait, {}, {})
     with pytest.raises(ConfigError, match="cannot be used"):
-        header.public(gait, {"preprocess.person": "people.pth"}, {})
+        header.sanitise_model_info(gait, {"preprocess.person": "people.pth"}, {})
 
 
 def test_no_other_setting_can_be_changed(refused):
     assert "model.pooling=mean is no path" in refused("push run shared model.pooling=max")
     with pytest.raises(ConfigError, match="is no path"):
-        header.public(described(preprocess={"name": "medvid-two-stream/gait", "size": 48}), {"preprocess.size": 64}, {})
+        header.sanitise_model_info(
+            described(preprocess={"name": "medvid-two-stream/gait", "size": 48}), {"preprocess.size": 64}, {}
+        )
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_advice_for_a_path_works(refused):
     medvid_core.create_model("sam2-video", outputs=[MASK], preset="tiny").net.save_pretrained("Zyxwell")
     model = medvid_core.create_model("sam2-video", outputs=[MASK], preset="tiny", weights="Zyxwell")
@@ -329,14 +331,14 @@ def test_names_that_look_like_identifiers_are_refused(name):
 
     for changes in ({"outputs": (replace(MASK, classes=(name,)),)}, {"pooling": fitted(name)}):
         with pytest.raises(ConfigError, match="Rename that class, column or view"):
-            header.public(described(**changes), {}, {})
-    assert header.public(described(pooling=fitted("a4c")), {}, {}).pooling == fitted("a4c")
+            header.sanitise_model_info(described(**changes), {}, {})
+    assert header.sanitise_model_info(described(pooling=fitted("a4c")), {}, {}).pooling == fitted("a4c")
 
 
 def test_a_new_field_of_the_core_does_not_leave_unseen():
     later = dataclasses.make_dataclass("Later", [("site", str, "St Zyxwell's")], bases=(ModelInfo,), frozen=True)
     with pytest.raises(ConfigError, match="'site'"):
-        header.public(later(**vars(described())), {}, {})
+        header.sanitise_model_info(later(**vars(described())), {}, {})
 
 
 @pytest.fixture
@@ -345,9 +347,9 @@ def listed(monkeypatch):
     weights = medvid_core.Weights(
         name="heart", source="timm", file="heart.pth", page="example.org", terms="research only", restricted=True
     )
-    spec = model_spec("cnn")
+    spec = get_model_spec("cnn")
     monkeypatch.setattr(ModelInfo, "spec", replace(spec, card=replace(spec.card, weights=(weights,))))
-    rewrite("run/model.safetensors", weights=terms_of(weights))
+    rewrite("run/model.safetensors", weights=describe_weights(weights))
     amend("run/run.json", begun_from={"file": "Zyxwell.pth", "source": "timm"})
 
 
@@ -384,7 +386,7 @@ def test_frozen_weights_stay_out_only_if_the_receiver_can_get_them(listed, monke
     monkeypatch.setattr(
         "medvid_core.models.build.import_weights", lambda to, file, _: to.load_state_dict(torch.load(file))
     )
-    base = Base("Zyxwell.pth", sha256(Path("run/Zyxwell.pth")), "timm", tuple(whole)[:3])
+    base = BaseWeights("Zyxwell.pth", sha256(Path("run/Zyxwell.pth")), "timm", tuple(whole)[:3])
     medvid_core.save_model(model, "run/model.safetensors", base=base)
     run("push run shared")
     assert len(checkpoint.read(Path("shared/model.safetensors"))[0]) == len(whole) - 3

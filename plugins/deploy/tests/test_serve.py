@@ -28,20 +28,20 @@ from pydicom import uid
 import medvid
 import medvid_core
 from medvid.cli.main import main
-from medvid.media.formats import clip_suffixes
-from medvid.media.text import iterate_shown
+from medvid.media.formats import list_clip_suffixes
+from medvid.media.text import iterate_redacted_frames
 from medvid.prediction.colours import palette
 from medvid.testing.parity import load_module
 from medvid_core import Task
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.plugins import registry
 from medvid_deploy.serve import command, server, workspace
-from medvid_deploy.serve.clips import Clip
+from medvid_deploy.serve.clips import UploadedClip
 from medvid_deploy.serve.guard import Guard
 from medvid_deploy.serve.limits import Limits
 from medvid_deploy.serve.page import add_gesture, read_gestures, render_heading
 from medvid_deploy.serve.page_routes import RESULT, STATUS, create_page
-from medvid_deploy.serve.trial import Trial
+from medvid_deploy.serve.service import InferenceService
 from medvid_standard.formats import nifti
 
 ROOT = Path(__file__).parents[3]
@@ -107,9 +107,9 @@ def frames_of(page: str) -> np.ndarray:
 def answer(tmp_path):
     """Answer a clip; whatever happens, no file may stay."""
 
-    def answer(model, clip: Clip, **limits) -> str:
+    def answer(model, clip: UploadedClip, **limits) -> str:
         try:
-            return Trial(model, tmp_path, Limits(**limits)).answer(clip)
+            return InferenceService(model, tmp_path, Limits(**limits)).answer(clip)
         finally:
             assert os.listdir(tmp_path) == []
 
@@ -140,15 +140,17 @@ def test_no_clip_stays_open(answer, held, tmp_path, monkeypatch, name):
     monkeypatch.setattr("medvid_deploy.serve.view.MIN_SIDE_PX", 128)
     volume = as_nifti(cine())
     made = {".mkv": as_video(), ".nii": volume, ".gz": gzip.compress(volume), ".dcm": as_dicom(tmp_path)}
-    answer(finder(), Clip(name, made[Path(name).suffix]))
+    answer(finder(), UploadedClip(name, made[Path(name).suffix]))
     assert held == [[]]
-    assert nifti._volume.cache_info().currsize == 0
+    assert nifti._open_volume.cache_info().currsize == 0
 
 
 def test_nor_after_an_error_in_its_reader(answer, held, monkeypatch):
-    monkeypatch.setattr("medvid_deploy.serve.view.iterate_shown", lambda case, _: iterate_shown(case, [99]))
+    monkeypatch.setattr(
+        "medvid_deploy.serve.view.iterate_redacted_frames", lambda case, _: iterate_redacted_frames(case, [99])
+    )
     with pytest.raises(DataError):
-        answer(finder(), Clip("clip.nii", as_nifti(cine())))
+        answer(finder(), UploadedClip("clip.nii", as_nifti(cine())))
     assert held == [[]]
 
 
@@ -166,7 +168,7 @@ def test_an_ejection_fraction_needs_a_beat(answer, tmp_path_factory, monkeypatch
     monkeypatch.setattr("medvid_deploy.serve.view.MIN_SIDE_PX", 128)
     timing = {"FrameTime": milliseconds} if milliseconds else {}
     file = write_dicom(tmp_path_factory.mktemp("beat") / "cine", cine(widths), Modality="US", **timing)
-    text = words(answer(finder(), Clip("clip", file.read_bytes())))
+    text = words(answer(finder(), UploadedClip("clip", file.read_bytes())))
     assert reason in text
     assert ("% Ejection fraction" in text) == (not reason)
 
@@ -185,12 +187,12 @@ def test_what_unpacks_to_much_is_refused_before_it_is_read(answer, tmp_path, mon
         ("clip.dcm", padded[132:], "deflated"),  # without a preamble
     ]:
         with pytest.raises(DataError, match=sentence):
-            answer(model, Clip(name, content), megabytes=1)
+            answer(model, UploadedClip(name, content), megabytes=1)
 
 
 def test_a_dicom_cine_gets_overlay_and_measurements_in_units_and_loses_its_name(answer, tmp_path):
     beat = (16, 16, 15, 13, 12, 14, 15)
-    page = answer(finder(), Clip("clip", as_dicom(tmp_path, beat, PixelSpacing=[1.5, 1.0])))
+    page = answer(finder(), UploadedClip("clip", as_dicom(tmp_path, beat, PixelSpacing=[1.5, 1.0])))
     text, first = words(page), frames_of(page)[0]
     assert f"Area of lv {ellipse(12).sum() * 1.5:,.0f} to {ellipse(16).sum() * 1.5:,.0f} mm²" in text
     fraction, largest = re.search(r"(\d+) % Ejection fraction (\d+) ml End-diastolic volume", text).groups()
@@ -206,13 +208,16 @@ def test_a_dicom_cine_gets_overlay_and_measurements_in_units_and_loses_its_name(
 
 
 def test_without_a_scale_there_are_no_units_and_names_are_only_text(answer):
-    page = answer(finder(), Clip("clip.mkv", as_video()))
+    page = answer(finder(), UploadedClip("clip.mkv", as_video()))
     assert f"lv {ellipse(12).sum():,} to {ellipse(16).sum():,} pixels" in words(page)
     assert not re.search(r"[cm]m²|\bml\b|\bmm\b", words(page))
     assert cine()[0, :10, :45].max() > 100  # the name
     assert frames_of(page)[0, :60, :180].max() < 40
     model = finder("<img src=x>")
-    for page in (answer(model, Clip("clip.mkv", as_video())), render_heading(model.medvid, "<img src=x>", False)):
+    for page in (
+        answer(model, UploadedClip("clip.mkv", as_video())),
+        render_heading(model.medvid, "<img src=x>", False),
+    ):
         assert "<img" not in page
         assert "ejection" not in page
 
@@ -252,7 +257,7 @@ def test_every_task_is_shown(answer, monkeypatch, task, classes, raw, shown):
     model.medvid = replace(model.medvid, outputs=(output,), frames=4)
     model.forward = lambda batch: {"it": torch.tensor(raw)}
     monkeypatch.setattr("medvid_deploy.serve.view.MIN_SIDE_PX", 128)
-    page = answer(model, Clip("clip.mkv", as_video()))
+    page = answer(model, UploadedClip("clip.mkv", as_video()))
     assert shown in (page if shown == "-cursor" else words(page))
     assert (np.ptp(frames_of(page)[0, 64, 64]) > 60) == (task == "points")
 
@@ -280,15 +285,19 @@ def test_what_cannot_be_used_gets_a_sentence(answer, tmp_path, tmp_path_factory)
         ("clip.dcm", as_dicom(tmp_path, SliceVector=[1, 2] * (len(WIDTHS) // 2)), {}, "holds 2 slices"),
     ]:
         with pytest.raises(DataError, match=sentence) as refusal:
-            answer(model, Clip(name, content), **limits)
+            answer(model, UploadedClip(name, content), **limits)
         assert str(tmp_path) not in str(refusal.value)
-    assert "4 frames" in answer(model, Clip("clip.mkv", as_video()), frames=4, side=128)
+    assert "4 frames" in answer(model, UploadedClip("clip.mkv", as_video()), frames=4, side=128)
 
 
 def test_a_long_video_is_refused_before_it_is_decoded(answer, monkeypatch):
     monkeypatch.setattr("medvid_deploy.serve.clips.find_loose_videos", lambda path: pytest.fail("It was read."))
     with pytest.raises(DataError, match="more than 5 frames"):
-        answer(finder(), Clip("clip.ts", as_video("mpegts", "mpeg2video", np.zeros((40, 16, 16), np.uint8))), frames=5)
+        answer(
+            finder(),
+            UploadedClip("clip.ts", as_video("mpegts", "mpeg2video", np.zeros((40, 16, 16), np.uint8))),
+            frames=5,
+        )
 
 
 def test_reasons_are_in_words_for_one_clip(answer, tmp_path):
@@ -308,19 +317,19 @@ def test_reasons_are_in_words_for_one_clip(answer, tmp_path):
         ("clip.nii", bytes(999), {}, f"cannot be read: it is truncated, damaged or not a NIfTI file. {copy}"),
         ("clip.mkv", as_video(), {"frames": 3}, "The clip has more than 3 frames. Shorten it."),
         ("clip.mkv", as_video(), {"side": 99}, "the server takes 99 a side. Scale it down."),
-        ("clip", b"%PDF-1.7", {}, " ".join(clip_suffixes())),
+        ("clip", b"%PDF-1.7", {}, " ".join(list_clip_suffixes())),
     ]:
         with pytest.raises(DataError) as refusal:
-            answer(model, Clip(name, content), **limits)
+            answer(model, UploadedClip(name, content), **limits)
         assert str(refusal.value).endswith(ending)
         assert "clip." not in str(refusal.value)
 
 
 def test_a_program_gets_the_advice_that_a_visitor_does_not(tmp_path):
-    trial = Trial(finder(), tmp_path, Limits(frames=3))
+    trial = InferenceService(finder(), tmp_path, Limits(frames=3))
     with pytest.raises(DataError, match=r"Shorten it\.$"):
-        trial.answer(Clip("clip.mkv", as_video()))
-    with pytest.raises(DataError, match="raise --max-frames"), trial.turn(threading.Event()):
+        trial.answer(UploadedClip("clip.mkv", as_video()))
+    with pytest.raises(DataError, match="raise --max-frames"), trial.acquire_model(threading.Event()):
         trial.limits.check(4, 8, 8)
 
 
@@ -328,13 +337,13 @@ def test_remarks_are_in_words_for_one_clip(answer, monkeypatch):
     monkeypatch.setattr("medvid_deploy.serve.view.MIN_SIDE_PX", 128)
     model = finder()
     model.medvid = replace(model.medvid, fps=(1.0,))
-    text = words(answer(model, Clip("clip.mkv", as_video(frames=0 * cine()))))
+    text = words(answer(model, UploadedClip("clip.mkv", as_video(frames=0 * cine()))))
     assert "far from the rate of this clip (25): its answers may be wrong." in text
     assert "The frames are black, so the answer means nothing." in text
     assert not re.search("dataset=|data set|255", text)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_prepared_videos_and_features_are_not_kept(answer, held, tmp_path_factory, monkeypatch):
     cache = tmp_path_factory.mktemp("cache")
     monkeypatch.setenv("XDG_CACHE_HOME", str(cache))
@@ -348,7 +357,7 @@ def test_prepared_videos_and_features_are_not_kept(answer, held, tmp_path_factor
     file = tmp_path_factory.mktemp("clip") / "clip.mkv"
     file.write_bytes(as_video(frames=frames))
     for model in (probe, walker):
-        assert "<meter" in answer(model, Clip("clip.mkv", file.read_bytes()))
+        assert "<meter" in answer(model, UploadedClip("clip.mkv", file.read_bytes()))
         assert not list(cache.glob("medvid/prepared"))
         medvid.predict(model, file, tmp_path_factory.mktemp("out"), video=False)
         shutil.rmtree(cache / "medvid/prepared")  # the control: predict itself keeps them
@@ -356,10 +365,13 @@ def test_prepared_videos_and_features_are_not_kept(answer, held, tmp_path_factor
     assert not any(held)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_model_that_needs_prompts_shows_the_clip_to_point_at(answer):
     output = medvid_core.OutputSpec(name="mask", task="segmentation", classes=("lv",))
-    model, clip = medvid_core.create_model("sam2-video", outputs=[output], preset="tiny"), Clip("clip.mkv", as_video())
+    model, clip = (
+        medvid_core.create_model("sam2-video", outputs=[output], preset="tiny"),
+        UploadedClip("clip.mkv", as_video()),
+    )
     page = answer(model, clip)
     assert "pointable" in page
     assert "No result yet" in page
@@ -400,10 +412,10 @@ def test_a_stop_ends_the_running_prediction_and_waits_for_its_files(tmp_path):
 
     def visitor():
         with pytest.raises(DataError, match="stopped") as error:
-            trial.answer(Clip("clip.mkv", as_video()))
+            trial.answer(UploadedClip("clip.mkv", as_video()))
         failed.append(error)
 
-    model.forward, trial = for_ever, Trial(model, tmp_path, Limits())
+    model.forward, trial = for_ever, InferenceService(model, tmp_path, Limits())
     thread = threading.Thread(target=visitor, daemon=True)
     thread.start()
     assert running.wait(300)
@@ -438,7 +450,7 @@ def test_a_killed_server_leaves_no_file(tmp_path):
 @pytest.fixture
 def ask(tmp_path):
     """Send a request through the guard to the page's routes, and return the status; no file may stay."""
-    trial = Trial(finder(), tmp_path, Limits(megabytes=1))
+    trial = InferenceService(finder(), tmp_path, Limits(megabytes=1))
     page, fingerprint = create_page(trial, ""), trial.fingerprint_model()
 
     def ask(path: str, body=None, password="", loopback=True, token="", model=fingerprint, **headers) -> int:

@@ -27,7 +27,7 @@ import medvid
 import medvid_core
 from medvid import Predictor
 from medvid.measuring.reasons import Reason
-from medvid.runs.cautions import SYNTHETIC
+from medvid.runs.model_warnings import SYNTHETIC_WARNING
 from medvid.testing.parity import load_module
 from medvid_core.errors import DataError
 from medvid_core.io.tables import read_rows
@@ -37,7 +37,7 @@ from medvid_deploy.serve import workspace
 from medvid_deploy.serve.api import masks, routes, schema
 from medvid_deploy.serve.guard import Guard
 from medvid_deploy.serve.limits import Limits
-from medvid_deploy.serve.trial import Trial
+from medvid_deploy.serve.service import InferenceService
 
 made = load_module(Path(__file__).with_name("test_serve.py"))
 VIDEO = made.as_video()
@@ -54,7 +54,7 @@ class Served:
 
     def __init__(self, folder, model, password="", adapt=None, **limits):
         folder.mkdir()
-        self.folder, self.trial = folder, Trial(model, folder, Limits(**limits), adapt=adapt)
+        self.folder, self.trial = folder, InferenceService(model, folder, Limits(**limits), adapt=adapt)
         api = routes.create_api(self.trial, "Research on adults.", password=bool(password))
         self.app = Guard(None, api, True, password)
         self.document = api.openapi()
@@ -214,7 +214,7 @@ def test_decisions_cautions_and_the_description_of_the_model(served):
     model = api(None, routes.MODEL).json
     (decision,) = answer["decisions"]
     assert (decision["threshold"], round(decision["probability"], 3), decision["positive"]) == (0.8, 0.731, False)
-    assert answer["cautions"] == model["cautions"] == [SYNTHETIC]
+    assert answer["cautions"] == model["cautions"] == [SYNTHETIC_WARNING]
     assert answer["notes"] == ["it was calibrated on 9 cases"]
     (output,) = model["outputs"]
     assert (output["task"], output["classes"], output["thresholds"]) == ("classification", ["a", "b"], cuts)

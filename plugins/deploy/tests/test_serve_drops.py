@@ -17,10 +17,10 @@ from medvid_deploy.serve.guard import Guard
 from medvid_deploy.serve.limits import Limits
 from medvid_deploy.serve.page import render_heading
 from medvid_deploy.serve.page_routes import RESULT, create_page
-from medvid_deploy.serve.trial import Trial
+from medvid_deploy.serve.service import InferenceService
 from medvid_standard.hosting import listen
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.is_slow
 pages = load_module(Path(__file__).with_name("test_serve_page.py"))
 made, browser, eventually = pages.made, pages.browser, pages.eventually
 READY, PREDICTING, QUEUED = "Ready", "With the model …", "Waiting for its turn …"
@@ -60,7 +60,7 @@ class Server:
     def start(self, token="token", password="", **limits):
         import uvicorn
 
-        self.trial = Trial(self.model, self.folder, Limits(**limits))
+        self.trial = InferenceService(self.model, self.folder, Limits(**limits))
         self.app = Guard(
             create_page(self.trial, render_heading(self.trial.info, "", False)), None, True, password, token
         )

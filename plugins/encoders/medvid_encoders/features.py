@@ -116,6 +116,6 @@ class CachedFeatures(prepare.CachedFeatures):
         }
         super().__init__(encoder, model.encode, clips, settings, encoder.window, config.cache)
 
-    def _absent(self, video: Tensor) -> Tensor:
+    def _make_zero_features(self, video: Tensor) -> Tensor:
         model = self.model
         return torch.zeros(len(video) // model.step, model.grid[0] * model.grid[1], model.width)

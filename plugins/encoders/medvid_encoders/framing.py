@@ -13,7 +13,7 @@ from medvid_core.arrays import Array
 from medvid_core.box import Box
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.readers import portions, read_images
+from medvid_core.data.readers import read_images, split_into_chunks
 from medvid_core.data.transforms import resize_frames
 from medvid_core.errors import ConfigError, DataError
 from medvid_encoders.catalogue import Design
@@ -40,7 +40,7 @@ class Framing:
         has_sector = self.design.sector and is_dicom(source)
         files = tuple(map(FileVersion.of, source.paths)) if has_sector else ()
         chunks = []
-        for chunk_indices in portions(source, indices.tolist()):
+        for chunk_indices in split_into_chunks(source, indices.tolist()):
             images = read_images(source, chunk_indices)
             if has_sector:
                 images = images * _find_video_sector(source, case.frames, files)[..., None]

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from medvid_core.errors import CheckpointError, few
+from medvid_core.errors import CheckpointError, join_truncated
 from medvid_core.weights import ImportReport, load_strictly
 from medvid_encoders.backbones import Encoder, StateDict, add_key_prefix, build_encoder, rename_keys
 from medvid_encoders.catalogue import GENERIC_TIMM_BACKBONE
@@ -30,7 +30,7 @@ def import_encoder(state: StateDict, model: Any) -> ImportReport:
         key.replace(".base_layer.", "."): key for key in model.state_dict()
     }  # peft wraps the layers
     mismatch_error = CheckpointError(
-        f"The file does not hold the encoder {name}: its keys are {few(list(state))}. {_ADVICE}"
+        f"The file does not hold the encoder {name}: its keys are {join_truncated(list(state))}. {_ADVICE}"
     )
     if any(".lora_" in key for key in state) and not any(".lora_" in key for key in model_key_by_plain_key):
         raise CheckpointError("The file's encoder has low-rank adapters, which would be lost. Set model.tuning=lora.")

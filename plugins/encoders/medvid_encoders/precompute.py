@@ -10,11 +10,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from medvid.cli.options import add_options
-from medvid.faults import report_failed
+from medvid.faults import raise_if_cases_failed
 from medvid.fitting.session import Session
-from medvid.prediction.pipeline import thin_and_adapt
-from medvid.prediction.positions import depends_on_position
-from medvid.settings.composition import compose
+from medvid.prediction.pipeline import subsample_and_normalise
+from medvid.prediction.position_dependence import depends_on_position
+from medvid.settings.composition import resolve_config
 from medvid.training.epoch import plan_batches
 from medvid.training.request import TrainingRequest
 from medvid.training.scaling.hosts import require_shared
@@ -38,11 +38,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> None:
     """Run the ``features`` command."""
     registry = plugins.registry()
-    initial_weights = TrainingRequest.of(arguments).initial_weights()
-    config = compose(
+    initial_weights = TrainingRequest.from_arguments(arguments).fetch_initial_weights()
+    config = resolve_config(
         registry, arguments.model, arguments.data, arguments.settings, arguments.config, initial_weights.listed
     )
-    fill_cache(initial_weights.dry_session(config))
+    fill_cache(initial_weights.build_dry_session(config))
 
 
 def fill_cache(session: Session) -> None:
@@ -85,7 +85,7 @@ def fill_cache(session: Session) -> None:
                     failures[sample["case_id"]] = sample["problem"]
         for case in progress.track(evaluation_cases[rank::num_processes], "scored cases"):
             try:
-                prepared = thin_and_adapt(session.info, case, windows)
+                prepared = subsample_and_normalise(session.info, case, windows)
                 for whole_clip in whole_clip_modes:
                     for _chunk in replace(prepared.windows, whole_clip=whole_clip).batches(prepared.video):
                         pass
@@ -95,7 +95,7 @@ def fill_cache(session: Session) -> None:
             depends_on_position(session.network, session.list_cases_to_score(session.reported_split), windows)
     failures = gather_results(failures, num_processes, group)
     progress.say(f"kept in  {features.cache.root}")
-    report_failed(failures)
+    raise_if_cases_failed(failures)
 
 
 def _list_clip_keys_of_process(session: Session) -> list[list[ClipKey]]:

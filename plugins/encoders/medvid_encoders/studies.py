@@ -11,12 +11,12 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from medvid.cohort.identity import identify
+from medvid.cohort.identity import identify_patients
 from medvid_core.arrays import Array
 from medvid_core.config.settings import check_setting
 from medvid_core.data.cases import Case, Index, Source
 from medvid_core.data.readers import read_images
-from medvid_core.errors import ConfigError, DataError, did_you_mean, few, quoted
+from medvid_core.errors import ConfigError, DataError, did_you_mean, join_truncated, shell_quote
 from medvid_core.tasks import task_of
 from medvid_standard.datasets import ManifestConfig, manifest
 
@@ -100,15 +100,17 @@ def _group_into_studies(videos: Index, config: StudiesConfig, table: Path | None
     """Turn an index of single videos into an index of studies, after validating the requested views."""
     without_study = [case.case_id for case in videos.cases if not case.study_id]
     if without_study:
-        raise DataError(f"The column study_id is empty for {few(without_study)}. Name the study of every video.")
+        raise DataError(
+            f"The column study_id is empty for {join_truncated(without_study)}. Name the study of every video."
+        )
     counts = Counter(case.view for case in videos.cases)
     requirement = f"a list of views in the table's column view: {', '.join(filter(None, counts)) or 'it has none'}"
     views = tuple(counts if config.views is None else config.views)
     if not views and any(counts):
-        all_views = quoted(f"model.views=[{','.join(filter(None, counts))}]")
+        all_views = shell_quote(f"model.views=[{','.join(filter(None, counts))}]")
         raise ConfigError(
             f"No views of the studies are named. To read a study as one case, give --model probe {all_views}. Any "
-            f"model can read each video as a case: dataset=manifest {quoted(f'dataset.root={table}')}"
+            f"model can read each video as a case: dataset=manifest {shell_quote(f'dataset.root={table}')}"
         )
     check_setting(any(view in counts for view in views), "model.views", list(views), requirement)
     absent_views = [view for view in views if view not in counts]
@@ -125,7 +127,7 @@ def _group_into_studies(videos: Index, config: StudiesConfig, table: Path | None
     grouped = (
         replace(case, group_id=case.study_id) if case.group_id == case.case_id else case for case in videos.cases
     )
-    videos = identify(replace(videos, cases=tuple(grouped)))
+    videos = identify_patients(replace(videos, cases=tuple(grouped)))
     by_study: dict[str, list[Case]] = {}
     for case in videos.cases:
         by_study.setdefault(case.study_id, []).append(case)
@@ -160,7 +162,8 @@ def _build_study_case(name: str, videos: Sequence[Case], views: tuple[str, ...],
     conflicting = [key for key, values in values_by_column.items() if len(values) > 1]
     if conflicting:
         raise DataError(
-            f"The rows of study {name} differ in {few(conflicting)}. Give all rows of a study the same value."
+            f"The rows of study {name} differ in {join_truncated(conflicting)}. "
+            "Give all rows of a study the same value."
         )
     slots: list[Slot | None] = []
     for view in views:

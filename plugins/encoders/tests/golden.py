@@ -11,11 +11,11 @@ import torch
 import torch.nn.functional as F
 from PIL import Image
 
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.testing.parity import compare, fixture_file, part, print_table, read_tensors, read_values, stream
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.loader import ClipPlan, load_sample
-from medvid_core.data.sampling import window
+from medvid_core.data.sampling import get_window_indices
 from medvid_core.plugins import registry
 from medvid_core.weights import read_state
 from medvid_encoders import answers
@@ -242,7 +242,7 @@ def echonet_rows():
 
 def as_in_a_run(images, *words):
     """What the encoder gets of a video's first clip, [3,T,H,W], and the same in 8 bits, [T,H,W,3]."""
-    composed = compose(registry(), "probe", overrides=words)
+    composed = resolve_config(registry(), "probe", overrides=words)
     config, design = composed.config, composed.config.model.config.design
     with tempfile.TemporaryDirectory() as folder:
         paths = tuple(f"{folder}/{number}.png" for number in range(len(images)))
@@ -252,7 +252,7 @@ def as_in_a_run(images, *words):
             case_id="a", group_id="a", frames=len(images), streams={"video": Source(reader="frames", paths=paths)}
         )
         plan = ClipPlan(config.clip, composed.input_spec, framing=of_probe(config.model.config))
-        video = load_sample(case, *window(0, len(images), config.clip), plan)["video"]
+        video = load_sample(case, *get_window_indices(0, len(images), config.clip), plan)["video"]
     video = video.flip(1) if design.bgr else video
     return video.transpose(0, 1), (
         255 * (video.movedim(1, 3) * torch.tensor(design.std) + torch.tensor(design.mean))

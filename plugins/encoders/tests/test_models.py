@@ -17,7 +17,7 @@ from medvid.system import clocks as estimate
 from medvid_core import Case, ConfigError, OutputSpec, Source, create_model
 from medvid_core.data.batches import collate
 from medvid_core.data.loader import load_sample
-from medvid_core.data.sampling import window
+from medvid_core.data.sampling import get_window_indices
 from medvid_encoders.attentive import ViewClipEmbedding
 from medvid_encoders.backbones import build_encoder, import_library
 from medvid_encoders.catalogue import ENCODERS, make_vjepa2_design
@@ -75,7 +75,7 @@ def probe(encoder, output=LABEL, **settings):
 def answer(model, case, cache=None, start=0, **changes):
     clip = model.medvid.clip_config(**changes)
     plan, _ = plan_clips(model.medvid, clip, [case], str(cache))
-    sample = load_sample(case, *window(start, case.frames, clip), plan.adapt_to(model) if cache else plan)
+    sample = load_sample(case, *get_window_indices(start, case.frames, clip), plan.adapt_to(model) if cache else plan)
     return next(iter(model(collate([sample])).values()))
 
 
@@ -106,9 +106,9 @@ def test_computing_features_is_not_taken_for_the_pace_of_training(case, tmp_path
     model, left = probe("videomae-tiny"), estimate.TimeLeft(steps=600, done=0, per_epoch=6)
     for step in range(1, 7):
         answer(model, case, tmp_path, step)
-        left.stepped(step)
+        left.record_step(step)
     assert len(encoded) >= 6
-    assert left.text() == "about 1 s left"
+    assert left.format_estimate() == "about 1 s left"
 
 
 def test_whatever_changes_the_features_changes_the_key(case, tmp_path, encoded):
@@ -198,7 +198,7 @@ def test_a_broken_torchaudio_is_named(tmp_path, monkeypatch):
         import_library("needs_audio")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_transformers_and_spikingjelly_work_in_one_environment():
     pytest.importorskip("spikingjelly")

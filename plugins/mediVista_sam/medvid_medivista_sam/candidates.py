@@ -6,7 +6,7 @@ resolution of the masks. `Candidate` explains the fields. This module does not i
 
 from dataclasses import replace
 
-from medvid.planning.authors import FEW_PATIENTS, HANDFUL, SpecialCandidate
+from medvid.planning.authors import FEW_PATIENTS, MIN_VALIDATION_PATIENTS, SpecialCandidate
 from medvid_core.specs import Candidate, Settings
 
 _INTACT_SAM: Settings = {
@@ -77,7 +77,7 @@ _ADAPTED_ON_GPU = replace(
     settings=_TRAIN_ADAPTERS,
     cost=43.0,
     memory=8.0,
-    least_patients=HANDFUL,
+    least_patients=MIN_VALIDATION_PATIENTS,
     needs_gpu=True,
 )
 
@@ -89,7 +89,7 @@ _ADAPTED_FULL_RESOLUTION = replace(
     frames=_FROZEN_FULL_RESOLUTION.frames,
     cost=65.0,
     output_stride=1,
-    least_patients=HANDFUL,
+    least_patients=MIN_VALIDATION_PATIENTS,
     if_still=_FROZEN_FULL_RESOLUTION.if_still,
     needs_gpu=True,
 )

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from medvid.planning.authors import HANDFUL, Outline, choose_temporal_stage
+from medvid.planning.authors import MIN_VALIDATION_PATIENTS, Outline, choose_temporal_stage
 from medvid_core.plan import Choice
 
 
@@ -12,7 +12,7 @@ def choose_settings(outline: Outline) -> Iterator[Choice]:
     # The tint of an ultrasound sector is a setting of the scanner.
     if outline.data.has_colour and not outline.data.shows_sectors and settings["model.wiring"] == "sam":
         yield Choice("colour", "the network reads RGB frames, since the videos are in colour", {"model.colour": True})
-    if outline.patients < HANDFUL and settings["augment.skip_encoder"]:
+    if outline.patients < MIN_VALIDATION_PATIENTS and settings["augment.skip_encoder"]:
         reason = "steps take single frames, and no variants are cached: the branch learns more from fresh changes"
         yield Choice("patients", reason, {"augment.variants": 0, "clip.frames": 1})
     # The temporal refinement stage works on downsampled masks, which are too coarse to show thin structures.

@@ -9,7 +9,7 @@ from torch import nn
 
 from medvid_core.errors import CheckpointError
 from medvid_core.specs import Weights
-from medvid_core.weights import downloads, read_state
+from medvid_core.weights import get_download_folder, read_state
 from medvid_medivista_sam import wrapping
 from medvid_medivista_sam.plugin import SAM2_WEIGHTS
 from medvid_medivista_sam.sam2_config import HIERA_SIZES, RANDOM_WEIGHTS, HieraSize, SAM2Config
@@ -51,17 +51,17 @@ def _load_published(weights: Weights, side: int | None) -> Network:
     equivalents = [
         other for other in SAM2_WEIGHTS if other.name.replace("hiera-", "") == weights.name.replace("hiera-", "")
     ]
-    downloaded = [other for other in (weights, *equivalents) if (downloads() / other.file).is_file()]
+    downloaded = [other for other in (weights, *equivalents) if (get_download_folder() / other.file).is_file()]
     if not downloaded:
         raise CheckpointError(
-            f"model.weights={weights.name} has not been downloaded to {downloads()}. Use --weights {weights.name} "
-            "instead, which downloads it."
+            f"model.weights={weights.name} has not been downloaded to {get_download_folder()}. "
+            f"Use --weights {weights.name} instead, which downloads it."
         )
     side = side or weights.settings.get("model.image_size", SAM2Config.image_size)
     net = _build_untrained(HIERA_SIZES[weights.settings["model.variant"]], side)
     if torch.get_default_device().type != "meta":
         load = import_hf if downloaded[0].source == "hf" else import_meta
-        load(read_state(downloads() / downloaded[0].file), nn.ModuleDict({"net": net}))
+        load(read_state(get_download_folder() / downloaded[0].file), nn.ModuleDict({"net": net}))
     return net
 
 

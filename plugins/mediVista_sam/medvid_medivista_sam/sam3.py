@@ -12,7 +12,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid.settings.parsing import quoted_setting
+from medvid.settings.parsing import quote_setting
 from medvid_core.data.cases import Batch
 from medvid_core.errors import CheckpointError, ConfigError
 from medvid_core.specs import OutputSpec
@@ -159,7 +159,7 @@ def _resolve_phrases(configured_phrases: Sequence[str], classes: Sequence[str]) 
     if len(phrases) != len(classes) or len(set(phrases) - {""}) != len(phrases):
         raise ConfigError(
             f"model.words needs a different phrase for each of these classes, in this order: {', '.join(classes)}. "
-            f"For example: {quoted_setting('model.words', names)}"
+            f"For example: {quote_setting('model.words', names)}"
         )
     return phrases
 

@@ -14,14 +14,14 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 from medvid.cli.main import main
-from medvid.hub.published import find
-from medvid.settings.composition import compose
+from medvid.hub.published import find_weights
+from medvid.settings.composition import resolve_config
 from medvid.settings.plan import Plan
 from medvid.settings.stored import format_config
 from medvid.testing.conformance import model as conformance
 from medvid.testing.samples import ModelUnderTest
 from medvid_core import OutputSpec, create_model, import_weights, load_model, plugins
-from medvid_core.models.build import model_spec
+from medvid_core.models.build import get_model_spec
 from medvid_medivista_sam import plugin
 from medvid_medivista_sam.importer import import_hf, import_meta
 from medvid_medivista_sam.network.encoder import SAM_MEAN, SAM_STD, SamEncoder
@@ -33,7 +33,7 @@ assert _SPEC.loader is not None
 layouts = importlib.util.module_from_spec(_SPEC)
 _SPEC.loader.exec_module(layouts)
 
-SPEC = model_spec("medivista-sam")
+SPEC = get_model_spec("medivista-sam")
 WEIGHTS = {weights.name: weights for weights in SPEC.card.weights}
 
 
@@ -79,12 +79,12 @@ def test_a_new_network_gives_the_masks_of_transformers(classes, config):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 @torch.no_grad()
 def test_a_box_gives_the_mask_of_the_real_sam():
     pytest.importorskip("transformers")
     library = importlib.import_module("transformers.models.sam.modeling_sam")
-    path = find([SPEC], Path("sam-vit-base")).fetch(agreed=True)
+    path = find_weights([SPEC], Path("sam-vit-base")).fetch(agreed=True)
     y, x = torch.meshgrid(torch.arange(1024.0), torch.arange(1024.0), indexing="ij")
     inside = ((x - 450) / 200) ** 2 + ((y - 560) / 300) ** 2 < 1
     frame = (0.6 - 0.4 * inside + 0.2 * torch.rand(1024, 1024, generator=torch.Generator().manual_seed(0)))[None]
@@ -137,17 +137,20 @@ def test_the_published_wirings_say_what_they_do_to_sam(wiring):
     ],
 )
 def test_which_wiring_a_command_gets(weights, words, wiring, tmp_path):
-    config = compose(plugins.registry(), "medivista-sam", None, words, None, WEIGHTS.get(weights)).config
+    config = resolve_config(plugins.registry(), "medivista-sam", None, words, None, WEIGHTS.get(weights)).config
     assert config.model.config.wiring == wiring
     assert config.train.trainable == ("adapters" if wiring == "sam" else "all")
     (tmp_path / "config.yaml").write_text(format_config(config))
-    again = compose(plugins.registry(), None, None, (), tmp_path / "config.yaml", WEIGHTS.get(weights))
+    again = resolve_config(plugins.registry(), None, None, (), tmp_path / "config.yaml", WEIGHTS.get(weights))
     assert again.config.model.config == config.model.config
 
 
 def test_a_plan_takes_the_switches_of_its_wiring():
     words = ("preset=auto", "model.cross_branch=false")
-    assert compose(plugins.registry(), "medivista-sam", None, words, plan=Plan()).config.model.config.wiring == "sam"
+    assert (
+        resolve_config(plugins.registry(), "medivista-sam", None, words, plan=Plan()).config.model.config.wiring
+        == "sam"
+    )
 
 
 @pytest.mark.parametrize(
@@ -159,8 +162,8 @@ def test_a_plan_takes_the_switches_of_its_wiring():
 )
 def test_the_size_follows_from_a_file(keys, source, variant, tmp_path):
     save_file({key: torch.zeros(rows, 1) for key, rows in keys.items()}, tmp_path / "mine.safetensors")
-    found = find([SPEC], tmp_path / "mine.safetensors")
-    assert (found.source, found.listed.settings["model.variant"]) == (source, variant)
+    found = find_weights([SPEC], tmp_path / "mine.safetensors")
+    assert (found.source, found.description.settings["model.variant"]) == (source, variant)
 
 
 @pytest.mark.parametrize(("words", "wiring"), [((), "sam"), (("--preset", "tiny"), "paper")])
@@ -187,7 +190,7 @@ def test_jitter_moves_frames_and_features_alike_and_logits_back():
     torch.testing.assert_close(jitter.invert(frames, x.shape)[middle], ramps[:, :1][middle], rtol=0, atol=1e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_frozen_encoder_sees_each_frame_once(tmp_path, monkeypatch):
     torch.save(layouts.meta_file(), tmp_path / "sam.pth")
     seen, levels = [], SamEncoder.compute_levels
@@ -233,7 +236,7 @@ def test_the_path_at_full_resolution_starts_silent_and_reads_other_frames_only_b
         assert torch.allclose(model(batch)["mask"][0, 0], first, atol=1e-5) != matters
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_a_planned_run_tells_structures_apart_by_colour_alone(tmp_path):
     rng, equally_bright = np.random.default_rng(0), np.uint8([[60, 131, 60], [200, 60, 60]])

@@ -11,10 +11,10 @@ import torch
 from safetensors.torch import save_file
 
 from medvid.cli.main import main
-from medvid.hub.published import find
-from medvid.settings.composition import compose
+from medvid.hub.published import find_weights
+from medvid.settings.composition import resolve_config
 from medvid_core import CheckpointError, ConfigError, OutputSpec, create_model, load_model
-from medvid_core.models.build import model_spec
+from medvid_core.models.build import get_model_spec
 from medvid_core.plugins import registry
 from medvid_medivista_sam.sam2_config import SAM2Config
 from medvid_medivista_sam.sam2_importer import import_hf, import_meta
@@ -78,14 +78,14 @@ def test_an_incomplete_file_is_refused(state, model, key):
 )
 def test_the_file_name_decides_size_and_terms(state, tmp_path, file, side, restricted):
     torch.save({"model": state}, tmp_path / file)
-    found = find([model_spec("sam2-video"), model_spec("medivista-sam")], tmp_path / file).listed
+    found = find_weights([get_model_spec("sam2-video"), get_model_spec("medivista-sam")], tmp_path / file).description
     assert (found.settings.get("model.image_size", 1024), found.restricted) == (side, restricted)
 
 
 def test_a_renamed_file_is_not_guessed(state, tmp_path):
     torch.save({"model": state}, tmp_path / "mine.pt")
     with pytest.raises(ConfigError, match=r"medsam2 or medsam2-us-heart or sam2.1-tiny:"):
-        find([model_spec("sam2-video")], tmp_path / "mine.pt")
+        find_weights([get_model_spec("sam2-video")], tmp_path / "mine.pt")
 
 
 @pytest.mark.parametrize(
@@ -123,8 +123,8 @@ def test_settings_are_checked(settings, message):
     ],
 )
 def test_the_size_of_network_and_frames(words, command, sides):
-    weights = find([model_spec("sam2-video")], Path("sam2.1-tiny")).listed
-    config = compose(registry(), "sam2-video", None, words, weights=weights, command=command).config
+    weights = find_weights([get_model_spec("sam2-video")], Path("sam2.1-tiny")).description
+    config = resolve_config(registry(), "sam2-video", None, words, weights=weights, command=command).config
     assert (config.model.config.image_size, config.clip.size[0]) == sides
 
 
@@ -136,8 +136,8 @@ def test_a_file_of_transformers_tells_its_size(tmp_path):
         tmp_path / "model.safetensors",
     )
     for given in (tmp_path, tmp_path / "model.safetensors"):
-        found = find([model_spec("sam2-video")], given)
-        assert (found.source, found.listed.settings["model.variant"]) == ("hf", "base_plus")
+        found = find_weights([get_model_spec("sam2-video")], given)
+        assert (found.source, found.description.settings["model.variant"]) == ("hf", "base_plus")
 
 
 @pytest.mark.parametrize(
@@ -151,7 +151,7 @@ def test_unknown_weights_are_not_called_missing(tmp_path, capsys, name, advice):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_run_from_medsam2_needs_the_file_no_more(state, tmp_path):
     file, out = tmp_path / "MedSAM2_latest.pt", tmp_path / "run"
     torch.save({"model": state}, file)

@@ -6,7 +6,7 @@ import pytest
 
 import medvid
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.is_slow
 
 
 @pytest.mark.exhaustive

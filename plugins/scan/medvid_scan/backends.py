@@ -106,7 +106,7 @@ def is_fusing_enabled() -> bool:
 
 
 @functools.cache
-def absence(name: str) -> str | None:
+def explain_unavailability(name: str) -> str | None:
     """Return why a backend cannot be used on this machine, or None if it can."""
     module = BACKENDS[name].module
     if not BACKENDS[name].is_installed:
@@ -128,8 +128,10 @@ def absence(name: str) -> str | None:
 
 
 def has_cpu_kernels() -> bool:
-    """Whether backend ``cpu`` can be used. ``torch.compile`` takes this as a constant, but would trace `absence`."""
-    return absence("cpu") is None
+    """Whether backend ``cpu`` can be used. ``torch.compile`` takes this as a constant, but would trace
+    `explain_unavailability`.
+    """
+    return explain_unavailability("cpu") is None
 
 
 def explain_incompatibility(name: str, device: torch.device, dtype: torch.dtype) -> str | None:
@@ -158,7 +160,7 @@ def choose_backend(name: str, device: torch.device | str, dtype: torch.dtype = t
     if name == "auto":
         rejections: list[str] = []
         for candidate in PREFERRED_BACKENDS:
-            reason = explain_incompatibility(candidate, device, dtype) or absence(candidate)
+            reason = explain_incompatibility(candidate, device, dtype) or explain_unavailability(candidate)
             if reason is None:
                 explanation = "; ".join(["preferred on this device", *rejections])
                 return Choice(candidate, explanation, is_routine=not rejections)
@@ -169,7 +171,7 @@ def choose_backend(name: str, device: torch.device | str, dtype: torch.dtype = t
         close_matches = difflib.get_close_matches(name, valid_names, n=1)
         suggestion = f" Did you mean {close_matches[0]!r}?" if close_matches else ""
         raise ScanError(f"No scan backend {name!r}; known: {', '.join(valid_names)}.{suggestion}")
-    unavailability = absence(name)
+    unavailability = explain_unavailability(name)
     if unavailability is not None:
         advice = "." if BACKENDS[name].is_installed else f", or install it: {BACKENDS[name].install_here}"
         raise ScanError(f"Scan backend {name!r} cannot be used here: {unavailability}. Choose auto{advice}")
@@ -197,7 +199,7 @@ def reject_forward_mode(*tensors: Tensor | None) -> None:
         raise NotImplementedError("No forward-mode derivative (torch.func.jvp) here: use scan backend 'reference'.")
 
 
-def kernels_compiled() -> bool:
+def has_cached_kernels() -> bool:
     """Whether compiled kernels of backend ``cpu`` are cached on this machine; if not, the first call compiles them."""
     from medvid_scan.lanes import get_cache_folder
 

@@ -13,7 +13,13 @@ import torch
 from torch import Tensor
 
 from medvid_scan import conv
-from medvid_scan.backends import BACKENDS, absence, explain_incompatibility, is_fusing_enabled, is_triton_interpreted
+from medvid_scan.backends import (
+    BACKENDS,
+    explain_incompatibility,
+    explain_unavailability,
+    is_fusing_enabled,
+    is_triton_interpreted,
+)
 from medvid_scan.depthwise import depthwise_conv
 from medvid_scan.mamba import SpatioTemporalMixer
 from medvid_scan.scan import grouped_scan
@@ -123,12 +129,12 @@ def describe_devices() -> dict[str, str]:
     return descriptions
 
 
-def pairs() -> list[tuple[str, str]]:
+def list_backend_device_pairs() -> list[tuple[str, str]]:
     """Return every available backend with every device it runs on."""
     return [
         (name, device)
         for name in BACKENDS
-        if absence(name) is None
+        if explain_unavailability(name) is None
         for device in describe_devices()
         if explain_incompatibility(name, torch.device(device), torch.float32) is None
     ]

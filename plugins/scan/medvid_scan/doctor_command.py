@@ -67,17 +67,17 @@ def check_backends() -> dict[str, Any]:
     """Check every backend on every device, report progress, and return all findings as plain data."""
     import torch
 
-    from medvid.system.nvidia import unusable_card
+    from medvid.system.nvidia import explain_unusable_gpu
     from medvid_scan import doctor
-    from medvid_scan.backends import BACKENDS, absence, choose_backend
+    from medvid_scan.backends import BACKENDS, choose_backend, explain_unavailability
 
     checks: dict[str, list[dict[str, Any]]] = {name: [] for name in BACKENDS}
-    for name, device in doctor.pairs():
+    for name, device in doctor.list_backend_device_pairs():
         print(f"checking {name} on {device}", file=sys.stderr)
         checks[name].append(doctor.check_backend(name, device))
     backend_results = []
     for name, backend in BACKENDS.items():
-        unavailability = absence(name)
+        unavailability = explain_unavailability(name)
         backend_results.append(
             {
                 "name": name,
@@ -97,7 +97,7 @@ def check_backends() -> dict[str, Any]:
             {"device": device, "name": name, "auto": {"backend": choice.name, "reason": choice.reason}}
             for (device, name), choice in zip(doctor.describe_devices().items(), choices.values(), strict=True)
         ],
-        "unusable_card": unusable_card() or None,
+        "unusable_card": explain_unusable_gpu() or None,
         "backends": backend_results,
     }
 

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 
 from medvid import clips, create_loss
-from medvid.settings.composition import compose
-from medvid.settings.parsing import as_word
+from medvid.settings.composition import resolve_config
+from medvid.settings.parsing import format_override
 from medvid.system.devices import choose_backends
 from medvid.system.environment import measure_process_peak_mib
 from medvid.training.optimizer import build_optimizer, freeze
@@ -28,7 +28,7 @@ NUM_PATIENTS = 8
 
 def benchmark_training_step(model: str, preset: str, device: str, dtype: str) -> list[BenchmarkRow]:
     """Time forward pass, loss, backward pass and optimiser. The recipe's batch size is halved until it fits."""
-    composition = compose(registry(), model, None, [f"preset={preset}"])
+    composition = resolve_config(registry(), model, None, [f"preset={preset}"])
     config = composition.config
     size_overrides = [
         f"dataset.{key}={NUM_PATIENTS}" for key in ("cases", "patients") if hasattr(config.dataset.config, key)
@@ -38,7 +38,7 @@ def benchmark_training_step(model: str, preset: str, device: str, dtype: str) ->
         planned_batch_size = max(1, int(config.train.batch_size) // config.train.accumulate)
     with tempfile.TemporaryDirectory() as cache:
         data = clips(
-            model=model, settings=[f"preset={preset}", as_word("cache", cache), *size_overrides], augment=False
+            model=model, settings=[f"preset={preset}", format_override("cache", cache), *size_overrides], augment=False
         )
         samples = [data[index % len(data)] for index in range(planned_batch_size)]
     torch.manual_seed(0)

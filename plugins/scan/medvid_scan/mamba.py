@@ -13,11 +13,11 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid_scan.backends import BACKENDS, Choice, choose_backend, is_fusing_enabled, kernels_compiled
+from medvid_scan.backends import BACKENDS, Choice, choose_backend, has_cached_kernels, is_fusing_enabled
 from medvid_scan.conv import grouped_causal_conv
 from medvid_scan.errors import ScanError
 from medvid_scan.mixer_op import MAX_RANK, MAX_STATES, run_fused_mixer
-from medvid_scan.orders import Order
+from medvid_scan.orders import ScanOrder
 from medvid_scan.scan import grouped_scan
 from medvid_scan.scan_op import scan_flops
 
@@ -48,7 +48,7 @@ class ScanMixer(nn.Module):
     """
 
     branches: tuple[str, ...] = ("",)
-    orders: tuple[Order, ...] = (Order.FORWARD,)
+    orders: tuple[ScanOrder, ...] = (ScanOrder.FORWARD,)
 
     def __init__(
         self,
@@ -91,7 +91,7 @@ class ScanMixer(nn.Module):
             reason = f"{fallback.reason}; trained with {self.scan_backend}, which cannot be used here"
             choice = Choice(fallback.name, reason)
             self.scan_backend = "auto"
-        if choice.name == "cpu" and not kernels_compiled():
+        if choice.name == "cpu" and not has_cached_kernels():
             return choice.name, f"{choice.reason}; first its kernels are compiled, and kept: up to half a minute", False
         return choice.name, choice.reason, choice.is_routine
 
@@ -188,7 +188,7 @@ class ScanMixer(nn.Module):
             gated, _ = run_fused_mixer(xz, self._list_branch_parameters(), self.orders, chunks, valid_mask)
             return cast(Tensor, self.out_proj(gated))
         x, z = _split_input_and_gate(xz, valid_mask)
-        if self.orders == (Order.FORWARD,):
+        if self.orders == (ScanOrder.FORWARD,):
             y, _ = self._scan(self._convolve(x), valid_mask=valid_mask, gate=z[:, None])
             return cast(Tensor, self.out_proj(y[:, 0].transpose(1, 2)))
         order = self._list_positions(x, chunks)
@@ -277,7 +277,7 @@ class BidirectionalMixer(ScanMixer):
     """
 
     branches = ("", "_b")
-    orders = (Order.FORWARD, Order.REVERSED)
+    orders = (ScanOrder.FORWARD, ScanOrder.REVERSED)
 
     def forward(self, tokens: Tensor, real: Tensor | None = None) -> Tensor:
         """Tokens [B,L,C] -> [B,L,C], meaningless where padded; `real` [B,L] (bool) is False for padding."""
@@ -307,7 +307,7 @@ class SpatioTemporalMixer(ScanMixer):
     """
 
     branches: tuple[str, ...] = ("", "_b", "_s")
-    orders: tuple[Order, ...] = (Order.FORWARD, Order.REVERSED, Order.INTERLEAVED)
+    orders: tuple[ScanOrder, ...] = (ScanOrder.FORWARD, ScanOrder.REVERSED, ScanOrder.INTERLEAVED)
     SCANS = ("forward", "backward", "spatial")
 
     def __init__(

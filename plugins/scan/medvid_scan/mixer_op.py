@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 
 from medvid_scan.mixer_layout import MixerLayout
-from medvid_scan.orders import Order
+from medvid_scan.orders import ScanOrder
 from medvid_scan.scan_op import register_flops, scan_flops
 
 MAX_STATES = 32
@@ -24,7 +24,7 @@ MAX_RANK = 64
 def run_fused_mixer(
     xz: Tensor,
     parameters: Sequence[Tensor],
-    orders: Sequence[Order],
+    orders: Sequence[ScanOrder],
     chunks: int = 1,
     valid_mask: Tensor | None = None,
     hidden: Tensor | None = None,
@@ -51,8 +51,8 @@ def run_fused_mixer(
         rank=dt_weight.shape[1],
         states=A_log.shape[1],
         width=width,
-        reversed_bits=sum(1 << branch for branch, order in enumerate(orders) if order is Order.REVERSED),
-        interleaved_bits=sum(1 << branch for branch, order in enumerate(orders) if order is Order.INTERLEAVED),
+        reversed_bits=sum(1 << branch for branch, order in enumerate(orders) if order is ScanOrder.REVERSED),
+        interleaved_bits=sum(1 << branch for branch, order in enumerate(orders) if order is ScanOrder.INTERLEAVED),
         chunks=chunks,
         context=0 if hidden is None else width - 1,
     )

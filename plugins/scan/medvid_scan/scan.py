@@ -23,7 +23,7 @@ from torch import Tensor
 from medvid_scan import scan_op
 from medvid_scan.backends import choose_backend, reject_forward_mode
 from medvid_scan.errors import ScanError
-from medvid_scan.scan_op import Scan
+from medvid_scan.scan_op import ScanInputs
 from medvid_scan.scan_torch import chunked_scan
 
 Recurrence = Callable[[Tensor, Tensor, Tensor, Tensor, Tensor, Tensor], tuple[Tensor, Tensor]]
@@ -147,7 +147,7 @@ def grouped_scan(
         ValueError: a shape or device does not fit (the message names the argument), or an order is not a permutation
             (checked by backend ``cpu`` only). ScanError: as `selective_scan`.
     """
-    _check_grouped_inputs(Scan(u, delta, A, B, C, D, z, delta_bias, initial_state, order, delta_softplus))
+    _check_grouped_inputs(ScanInputs(u, delta, A, B, C, D, z, delta_bias, initial_state, order, delta_softplus))
     dtype = u.dtype
     name = choose_backend(backend, u.device, dtype).name
     if name == "mamba_ssm" and backend == "auto" and initial_state is not None:
@@ -162,7 +162,7 @@ def grouped_scan(
     if name != "triton":  # its kernels read half precision directly
         u, delta, B, C, z = (cast(x) for x in (u, delta, B, C, z))
     A, D, delta_bias, initial_state = (cast(x) for x in (A, D, delta_bias, initial_state))
-    inputs = Scan(u, delta, A, B, C, D, z, delta_bias, initial_state, order, delta_softplus)
+    inputs = ScanInputs(u, delta, A, B, C, D, z, delta_bias, initial_state, order, delta_softplus)
     if name in scan_op.MODULES:
         tensors = (x for x in inputs if isinstance(x, Tensor))
         saves_states = torch.is_grad_enabled() and any(x.requires_grad for x in tensors)
@@ -178,7 +178,7 @@ def grouped_scan(
 RECURRENCES: dict[str, Recurrence] = {"reference": reference_scan, "torch": chunked_scan}
 
 
-def _scan_with_recurrence(recurrence: Recurrence, inputs: Scan) -> tuple[Tensor, Tensor]:
+def _scan_with_recurrence(recurrence: Recurrence, inputs: ScanInputs) -> tuple[Tensor, Tensor]:
     """Run a bare recurrence, adding the delta bias, softplus, skip connection and gate in plain PyTorch."""
     u, delta, A, B, C, D, z, delta_bias, initial_state, _, softplus = inputs
     if delta_bias is not None:
@@ -195,7 +195,7 @@ def _scan_with_recurrence(recurrence: Recurrence, inputs: Scan) -> tuple[Tensor,
     return (y if z is None else y * F.silu(z)), last_state
 
 
-def _scan_with_mamba_ssm(inputs: Scan) -> tuple[Tensor, Tensor]:
+def _scan_with_mamba_ssm(inputs: ScanInputs) -> tuple[Tensor, Tensor]:
     from mamba_ssm.ops.selective_scan_interface import selective_scan_fn
 
     if inputs.initial_state is not None:
@@ -220,7 +220,7 @@ class _RejectGradient(torch.autograd.Function):
         raise ScanError("Scan backend 'mamba_ssm' gives no gradient through the last state. Choose triton or torch.")
 
 
-def _scan_in_order(run: Callable[[Scan], tuple[Tensor, Tensor]], inputs: Scan) -> tuple[Tensor, Tensor]:
+def _scan_in_order(run: Callable[[ScanInputs], tuple[Tensor, Tensor]], inputs: ScanInputs) -> tuple[Tensor, Tensor]:
     """Permute the sequences into scan order and the output back, for backends that only scan forward."""
     if inputs.order is None:
         return run(inputs)
@@ -234,7 +234,7 @@ def _scan_in_order(run: Callable[[Scan], tuple[Tensor, Tensor]], inputs: Scan) -
     return torch.take_along_dim(y, positions.argsort(-1), -1), last_state
 
 
-def _check_grouped_inputs(inputs: Scan) -> None:
+def _check_grouped_inputs(inputs: ScanInputs) -> None:
     """Reject inconsistent inputs, since the kernels take all sizes from u and A."""
     batch, groups, channels, length = inputs.u.shape
     states = inputs.A.shape[-1]
@@ -252,7 +252,7 @@ def _check_grouped_inputs(inputs: Scan) -> None:
     }
     if inputs.order is not None and tuple(inputs.order.shape) != (groups, length):
         raise ValueError(f"order must hold a permutation of 0 … {length - 1} for each of {groups} groups, as int32.")
-    for name, x in zip(Scan._fields[:-1], inputs[:-1], strict=True):
+    for name, x in zip(ScanInputs._fields[:-1], inputs[:-1], strict=True):
         _check_tensor(name, x, shapes[name], inputs.u.device)
 
 

@@ -39,7 +39,7 @@ from medvid_scan.lanes import (
     store,
     totals,
 )
-from medvid_scan.scan_op import CHUNK, LANES, Gradients, Scan
+from medvid_scan.scan_op import CHUNK, LANES, ScanGradients, ScanInputs
 from medvid_scan.tiles import (
     StridedTensor,
     columns,
@@ -58,7 +58,7 @@ TILE_SIZE = CHUNK * LANES
 """The number of elements in a tile that holds one chunk of a sequence."""
 
 
-def forward(inputs: Scan, y: Tensor, last: Tensor, states: Tensor) -> None:
+def forward(inputs: ScanInputs, y: Tensor, last: Tensor, states: Tensor) -> None:
     """Fill y, last and, unless it is empty, states; see `scan_op.scan`."""
     require_order(inputs.order, inputs.u.shape[1], inputs.u.shape[3])
     kernel_inputs = _KernelInputs(inputs)
@@ -71,7 +71,9 @@ def forward(inputs: Scan, y: Tensor, last: Tensor, states: Tensor) -> None:
     run_in_parallel(run, kernel_inputs.tiles, kernel_inputs.work)
 
 
-def backward(grad_y: Tensor, grad_last: Tensor | None, states: Tensor, inputs: Scan, grads: Gradients) -> None:
+def backward(
+    grad_y: Tensor, grad_last: Tensor | None, states: Tensor, inputs: ScanInputs, grads: ScanGradients
+) -> None:
     """Fill the gradients; see `scan_op.scan_backward`."""
     kernel_inputs = _KernelInputs(inputs)
     batch, groups, channels, length = inputs.u.shape
@@ -111,7 +113,7 @@ def backward(grad_y: Tensor, grad_last: Tensor | None, states: Tensor, inputs: S
 class _KernelInputs:
     """The inputs as kernel arguments. It keeps alive the tensors whose addresses it passes."""
 
-    def __init__(self, inputs: Scan) -> None:
+    def __init__(self, inputs: ScanInputs) -> None:
         batch, groups, channels, length = inputs.u.shape
         self.states = inputs.A.shape[-1]
         self.tiles = batch * groups * -(-channels // LANES)

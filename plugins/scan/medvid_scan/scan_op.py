@@ -41,7 +41,7 @@ def _import_backend(backend: str) -> ModuleType:
     return importlib.import_module(MODULES[backend])
 
 
-class Scan(NamedTuple):
+class ScanInputs(NamedTuple):
     """The inputs of a scan, in the shapes above. If `softplus` is set, it is applied to delta + delta_bias."""
 
     u: Tensor
@@ -57,7 +57,7 @@ class Scan(NamedTuple):
     softplus: bool
 
 
-class Gradients(NamedTuple):
+class ScanGradients(NamedTuple):
     """Tensors for the gradients, each of its input's type; empty for an absent input."""
 
     u: Tensor
@@ -84,14 +84,14 @@ def scan(*arguments: Any) -> tuple[Tensor, Tensor, Tensor]:
     """Run the scan with one backend.
 
     Args:
-        arguments: the fields of `Scan`; a key of `MODULES`; whether to keep states for the backward pass.
+        arguments: the fields of `ScanInputs`; a key of `MODULES`; whether to keep states for the backward pass.
 
     Returns:
         y [B,G,R,L], of the type and strides of u; the last state [B,G,R,N] float32; the states entering each chunk,
         [B, G, ceil(L/CHUNK), N, R padded to a multiple of LANES] float32, or none of them.
     """
     *inputs, backend, saves_states = arguments
-    scan_inputs = Scan(*inputs)
+    scan_inputs = ScanInputs(*inputs)
     y, last, states = _allocate_outputs(scan_inputs.u, scan_inputs.A, saves_states)
     _import_backend(backend).forward(scan_inputs, y, last, states)
     return y, last, states
@@ -116,21 +116,23 @@ def _(u: Tensor, delta: Tensor, A: Tensor, *rest: Any) -> tuple[Tensor, Tensor, 
     schema=f"(Tensor? grad_y, Tensor? grad_last, Tensor states, {_SCHEMA}) -> Tensor[]",
 )
 def scan_backward(grad_y: Tensor | None, grad_last: Tensor | None, states: Tensor, *arguments: Any) -> list[Tensor]:
-    """Return the fields of `Gradients`. ``arguments`` are the fields of `Scan`, followed by a key of `MODULES`."""
+    """Return the fields of `ScanGradients`. ``arguments`` are the fields of `ScanInputs`, followed by a key of
+    `MODULES`.
+    """
     *inputs, backend = arguments
-    scan_inputs = Scan(*inputs)
+    scan_inputs = ScanInputs(*inputs)
     if grad_y is None:
         grad_y = torch.zeros_like(scan_inputs.u)
     if states.shape[2] == 0:  # exported without gradients, but differentiated now
         y, last, states = _allocate_outputs(scan_inputs.u, scan_inputs.A, True)
         _import_backend(backend).forward(scan_inputs, y, last, states)
     grads = _allocate_gradients(inputs)
-    _import_backend(backend).backward(grad_y, grad_last, states, scan_inputs, Gradients(*grads))
+    _import_backend(backend).backward(grad_y, grad_last, states, scan_inputs, ScanGradients(*grads))
     return grads
 
 
 def _allocate_gradients(inputs: Sequence[Any]) -> list[Tensor]:
-    tensors = inputs[: len(Gradients._fields)]
+    tensors = inputs[: len(ScanGradients._fields)]
     return [inputs[0].new_empty(0) if x is None else torch.empty_like(x) for x in tensors]
 
 

@@ -49,7 +49,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from medvid_scan.scan_op import CHUNK, Gradients, Scan
+from medvid_scan.scan_op import CHUNK, ScanGradients, ScanInputs
 
 jit: Callable[[Callable[..., Any]], Any] = triton.jit
 jit_with: Callable[..., Callable[[Callable[..., Any]], Any]] = triton.jit
@@ -774,7 +774,7 @@ def put_home(
 OPTIONS: dict[str, Any] = {"num_warps": 1, "enable_fp_fusion": True}
 
 
-def forward(inputs: Scan, y: Tensor, last: Tensor, states: Tensor) -> None:
+def forward(inputs: ScanInputs, y: Tensor, last: Tensor, states: Tensor) -> None:
     """Fill y, last and, unless it is empty, states; see `scan_op.scan`."""
     u, delta, A, B, C, D, z, delta_bias, initial_state, order, softplus = inputs
     batch, groups, channels, length = u.shape
@@ -808,7 +808,9 @@ def forward(inputs: Scan, y: Tensor, last: Tensor, states: Tensor) -> None:
         )
 
 
-def backward(grad_y: Tensor, grad_last: Tensor | None, states: Tensor, inputs: Scan, grads: Gradients) -> None:
+def backward(
+    grad_y: Tensor, grad_last: Tensor | None, states: Tensor, inputs: ScanInputs, grads: ScanGradients
+) -> None:
     """Fill the gradients; see `scan_op.scan_backward`."""
     u, delta, A, B, C, D, z, delta_bias, _, order, softplus = inputs
     batch, groups, channels, length = u.shape

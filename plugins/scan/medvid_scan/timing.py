@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from medvid_scan import doctor
-from medvid_scan.backends import absence, choose_backend
+from medvid_scan.backends import choose_backend, explain_unavailability
 from medvid_scan.doctor import ScanCase, ScanProblem
 
 MAMBA_SSM = "mamba-ssm"
@@ -130,7 +130,7 @@ def _list_backends(device: str) -> list[str]:
     """Return the backends to time: the default one, plain PyTorch, and mamba-ssm if it is available."""
     default = choose_backend("auto", device).name
     backends = ["torch"] if default in ("torch", "mamba_ssm") else [default, "torch"]
-    if device.startswith("cuda") and absence("mamba_ssm") is None:
+    if device.startswith("cuda") and explain_unavailability("mamba_ssm") is None:
         backends.append(MAMBA_SSM)
     return backends
 

@@ -23,7 +23,7 @@ CASE = replace(timing.LAYERS["CNN-Mamba"], batch=2, groups=2, channels=3, length
 def quick(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("MEDVID_DEVICE", "cpu")
-    monkeypatch.setattr(doctor, "pairs", list)
+    monkeypatch.setattr(doctor, "list_backend_device_pairs", list)
     monkeypatch.setattr(timing, "LAYERS", {"small": CASE})
     monkeypatch.setattr(timing, "MAX_ROUNDS", 1)
     monkeypatch.setattr(doctor_benchmark, "run_in_subprocess", doctor_benchmark.run_catching_errors)
@@ -31,7 +31,7 @@ def quick(monkeypatch, tmp_path):
     monkeypatch.setattr(socket.socket, "connect", lambda *_: pytest.fail("nothing may be downloaded"))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_page_has_every_measurement_and_replaces_no_other(medvid, capsys, tmp_path):
     (tmp_path / "medvid-benchmark.md").write_text("earlier")
     medvid("doctor", "--benchmark", "--preset", "tiny", "--models", "cnn-mamba", "--json")
@@ -131,7 +131,7 @@ def test_options_are_checked_first(refused):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_process_that_dies_costs_only_its_row():
     (row,) = ISOLATED(BenchmarkRow(subject="vivim"), os._exit, 9)
     assert (row.subject, row.failed, row.note) == ("vivim", True, "its process was ended: out of memory, or a crash")

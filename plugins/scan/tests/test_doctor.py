@@ -22,8 +22,8 @@ def quick(monkeypatch):
     monkeypatch.setattr(doctor, "_measure_speed", lambda backend, device: 1.25)
     monkeypatch.setattr(doctor, "describe_devices", lambda: {"cpu": "a processor"})
     known = {"cpu": "numba is not installed", "triton": "there is no GPU", "mamba_ssm": "it is not installed"}
-    monkeypatch.setattr(doctor, "absence", known.get)
-    monkeypatch.setattr(backends, "absence", known.get)
+    monkeypatch.setattr(doctor, "explain_unavailability", known.get)
+    monkeypatch.setattr(backends, "explain_unavailability", known.get)
     is_installed = property(lambda backend: backend.module in ("torch", "triton"))
     monkeypatch.setattr(backends.Backend, "is_installed", is_installed)
 
@@ -150,7 +150,7 @@ def test_a_backend_that_fails_is_named_with_its_error_in_a_line(examined, monkey
     assert line(text, "wrong", "torch") == "wrong    torch on cpu: RuntimeError: no kernel image"
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_every_case_and_the_timing(monkeypatch):
     monkeypatch.setattr(doctor, "CASES", CASES)
     monkeypatch.setattr(doctor, "_measure_speed", SPEED)
@@ -176,7 +176,7 @@ def test_a_wrong_convolution_is_found(examined, monkeypatch):
     assert "relative error 1.0e+00 in y of the convolution at length " in line(text, "wrong", "torch")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_mamba_ssm_is_compared_without_what_it_cannot_do(monkeypatch):
     """It takes no initial state, and passes no gradient through the last one."""
 
@@ -194,12 +194,12 @@ def test_mamba_ssm_is_compared_without_what_it_cannot_do(monkeypatch):
 
 
 def test_pairs_are_the_present_backends_with_the_devices_they_fit():
-    assert doctor.pairs() == [("reference", "cpu"), ("torch", "cpu")]
+    assert doctor.list_backend_device_pairs() == [("reference", "cpu"), ("torch", "cpu")]
 
 
 def test_a_wrong_depthwise_convolution_is_found(monkeypatch):
     """It is a kernel of backend ``cpu`` like the scan."""
-    monkeypatch.setattr(backends, "absence", {}.get)  # numba is there after all
+    monkeypatch.setattr(backends, "explain_unavailability", {}.get)  # numba is there after all
     right = doctor.depthwise_conv
     monkeypatch.setattr(
         doctor,

@@ -33,7 +33,7 @@ def disabled(monkeypatch, tmp_path):
     monkeypatch.setattr(triton.runtime.driver, "_active", None, raising=False)
     monkeypatch.setenv("TRITON_CACHE_DIR", str(tmp_path))
     monkeypatch.delenv("CC", raising=False)
-    cached = [backends.absence, *filter(None, [getattr(build, "_find_compiler", None)])]
+    cached = [backends.explain_unavailability, *filter(None, [getattr(build, "_find_compiler", None)])]
     for function in cached:
         function.cache_clear()
     yield calls
@@ -59,7 +59,7 @@ def test_auto_falls_back_and_a_named_backend_is_refused(disabled, monkeypatch, t
         choose_backend("triton", "cuda")
     choice = choose_backend("auto", "cuda")
     assert choice.name == "torch"
-    assert f"not triton: {backends.absence('triton')}" in choice.reason
+    assert f"not triton: {backends.explain_unavailability('triton')}" in choice.reason
     assert disabled == [True]
 
 
@@ -84,14 +84,17 @@ def test_a_triton_that_works_is_used(disabled, monkeypatch):
 def test_any_other_failure_is_quoted(disabled, monkeypatch):
     monkeypatch.setattr(probe_triton, "nothing", Kernel(AssertionError("libcuda.so cannot found!\nPlease")))
     monkeypatch.setattr(probe_triton, "describe_missing_tools", str)
-    assert backends.absence("triton") == "Triton cannot launch a kernel: AssertionError: libcuda.so cannot found!"
+    assert (
+        backends.explain_unavailability("triton")
+        == "Triton cannot launch a kernel: AssertionError: libcuda.so cannot found!"
+    )
 
 
 def test_a_cached_launcher_does_not_vouch_for_the_others(disabled, monkeypatch, tmp_path):
     monkeypatch.setattr(probe_triton, "nothing", Kernel())
     monkeypatch.setattr(driver, "make_launcher", print, raising=False)
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert "needs a C compiler" in backends.absence("triton")
+    assert "needs a C compiler" in backends.explain_unavailability("triton")
 
 
 @pytest.mark.parametrize("compiler", [True, False])

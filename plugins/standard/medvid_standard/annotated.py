@@ -20,21 +20,21 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict
 import numpy as np
 
 from medvid.cohort.new_data import NewData
-from medvid.cohort.notes import UnannotatedError, case_notes, refuse_guesses
+from medvid.cohort.notes import UnannotatedError, collect_case_notes, reject_guesses
 from medvid.cohort.pseudonyms import is_pseudonym, pseudonyms
 from medvid.media.whole_folders import keep_folders
-from medvid.settings.composition import compose_data
-from medvid.settings.datasets import datasets_for
-from medvid.system.file_names import safe_names
+from medvid.settings.composition import resolve_dataset_config
+from medvid.settings.datasets import find_matching_datasets
+from medvid.system.file_names import make_safe_names
 from medvid_core.data.cases import UNLABELLED, Case, Index, Source
 from medvid_core.data.readers import read_masks
-from medvid_core.errors import ConfigError, DataError, quoted
+from medvid_core.errors import ConfigError, DataError, shell_quote
 from medvid_core.io.json import read_json, write_json
-from medvid_core.io.versions import upgraded
+from medvid_core.io.versions import upgrade_header
 from medvid_core.plugins import registry
 from medvid_core.remarks import Note, Remark
 from medvid_core.specs import OutputSpec, resolve
-from medvid_core.tasks import masks_of
+from medvid_core.tasks import find_mask_output
 from medvid_standard.datasets.folders import require_folder
 from medvid_standard.datasets.layouts.healthy import add_healthy
 from medvid_standard.datasets.layouts.videos import can_read as has_mask_files
@@ -45,10 +45,10 @@ if TYPE_CHECKING:
     from medvid_standard.annotations import AnnotatedVideo
     from medvid_standard.prompts.read import Prompt
 
-__all__ = ["HEAD", "INCOMPLETE_MASKS_WARNING", "AnnotatedFolder"]
+__all__ = ["HEADER_FILE", "INCOMPLETE_MASKS_WARNING", "AnnotatedFolder"]
 
 FORMAT = 1
-HEAD = "annotated.json"
+HEADER_FILE = "annotated.json"
 LAYOUT = "the folder that medvid-run annotate wrote"
 INCOMPLETE_MASKS_WARNING = Remark(
     "doubt",
@@ -92,7 +92,7 @@ class AnnotatedFolder:
         videos: each video, by the name of its folder of masks.
         added: the classes that were added here. They are unknown on the frames that the source itself annotates.
         renamed: each former class name → its current name. A model may still use the former one.
-        named: the classes that the source or the prompts name, once these have been read; it is not saved.
+        source_class_names: the classes that the source or the prompts name, once these have been read; it is not saved.
         default_stills: the value of ``dataset.stills`` unless the settings give one. It keeps the videos of an older
             folder as they were: false up to release 0.6.0, and ``by-name`` in 0.7.0.
         keeps_folders: whether `list_source` has found that folders of several recordings were each annotated as one
@@ -108,7 +108,7 @@ class AnnotatedFolder:
     videos: dict[str, KnownVideo] = field(default_factory=dict)
     added: list[str] = field(default_factory=list)
     renamed: dict[str, str] = field(default_factory=dict)
-    named: set[str] = field(default_factory=set)
+    source_class_names: set[str] = field(default_factory=set)
     default_stills: Literal[False, "by-name"] | None = None
     keeps_folders: bool = False
 
@@ -122,11 +122,11 @@ class AnnotatedFolder:
         if not can_read(path):
             return None
         path = path.resolve()
-        header = upgraded("annotated", read_json(path / HEAD), FORMAT, path / HEAD, DataError)
+        header = upgrade_header("annotated", read_json(path / HEADER_FILE), FORMAT, path / HEADER_FILE, DataError)
         try:
             return cls._from_header(path, header)
         except (KeyError, TypeError, ValueError, AttributeError) as error:
-            raise DataError(f"{path / HEAD} is damaged ({error!r}). Restore it from a copy.") from error
+            raise DataError(f"{path / HEADER_FILE} is damaged ({error!r}). Restore it from a copy.") from error
 
     @classmethod
     def _from_header(cls, path: Path, header: dict[str, Any]) -> AnnotatedFolder:
@@ -144,7 +144,7 @@ class AnnotatedFolder:
         if weights.startswith(("./", "../")):
             folder.model["weights"] = os.path.normpath(path / weights)  # not resolved: a link keeps its name
         for name, video in header["videos"].items():
-            (safe_name,) = safe_names([name])
+            (safe_name,) = make_safe_names([name])
             folder.videos[safe_name] = KnownVideo(case_id=str(video["case_id"]), recording=str(video["recording"]))
         if not header.get("knows_stills"):
             folder.default_stills = False
@@ -174,7 +174,7 @@ class AnnotatedFolder:
             "knows_stills": self.default_stills is not False,
             "compares_pictures": self.default_stills is None,
         }
-        write_json(self.path / HEAD, header)
+        write_json(self.path / HEADER_FILE, header)
 
     def _relative(self, path: Path) -> str:
         try:
@@ -186,7 +186,7 @@ class AnnotatedFolder:
     def _resolve_source(self) -> tuple[DatasetSpec, Path, Any]:
         """Return the source's data set, its folder and its settings; ``annotations`` reads videos in no layout."""
         overrides = self.settings if self._has_layout() else ["dataset=annotations", *self.settings]
-        spec, root, config = compose_data(registry(), str(self.source), overrides)
+        spec, root, config = resolve_dataset_config(registry(), str(self.source), overrides)
         if spec.name == "annotated":
             raise ConfigError(f"{self.source} was itself written by annotate. To go on with it, leave out --out.")
         if getattr(config, "stills", False) is None:
@@ -197,7 +197,7 @@ class AnnotatedFolder:
         """Whether the settings name the source's data set, or its files show which it is."""
         if any(override.partition("=")[0] in ("dataset", "dataset.name") for override in self.settings):
             return True
-        layouts = {spec.name for spec in datasets_for(registry(), self.source) if not spec.generic}
+        layouts = {spec.name for spec in find_matching_datasets(registry(), self.source) if not spec.generic}
         if not (self.source / "masks").is_dir():  # the layout does not read the boxes of BUV's download
             layouts.discard("buv")
         # Masks with suffixes such as _seg are used only on request: the annotations may have been made without them.
@@ -262,7 +262,7 @@ class AnnotatedFolder:
             if all_videos is None:
                 raise
             return all_videos
-        self._reject_ambiguous_source([*annotated.notes, *case_notes(annotated.cases)], config)
+        self._reject_ambiguous_source([*annotated.notes, *collect_case_notes(annotated.cases)], config)
         if all_videos is None and annotated.unannotated:
             all_videos = NewData.list_videos(spec, root, config)
         return annotated if all_videos is None else _add_other_videos(annotated, all_videos)
@@ -276,13 +276,13 @@ class AnnotatedFolder:
             return None
         with keep_folders(self.keeps_folders):
             videos = dataset.list_prompted_videos(self.source, config, skipped)
-        self._reject_ambiguous_source(case_notes(video.case for video in videos), config)
+        self._reject_ambiguous_source(collect_case_notes(video.case for video in videos), config)
         return videos
 
     def _reject_ambiguous_source(self, notes: Sequence[Note], config: object) -> None:
         """Refuse an ambiguous source, unless this folder already holds masks of it."""
         if not self.videos:
-            refuse_guesses(notes, config)
+            reject_guesses(notes, config)
 
     def read_prompts(self, cases: Sequence[Case]) -> dict[str, tuple[Prompt, ...]]:
         """Return the prompts of each case that has any; classes that only they name are added.
@@ -327,7 +327,7 @@ class AnnotatedFolder:
         classes = ("background", *self.classes) if len(self.classes) > 1 else tuple(self.classes)
         return OutputSpec(name="mask", task="segmentation", classes=classes)
 
-    def place(self, cases: Sequence[Case]) -> dict[str, Case]:
+    def assign_folders(self, cases: Sequence[Case]) -> dict[str, Case]:
         """Assign a mask folder to each case, and add new cases to ``videos``.
 
         A video whose id has changed, because it was renamed or the pseudonym key differs, is recognised by its content.
@@ -345,7 +345,7 @@ class AnnotatedFolder:
                 by_content.setdefault(video["recording"], []).append(name)
         used_names = {name.casefold() for name in self.videos}  # some file systems ignore case
         cases_by_folder = {}
-        for case, new_name in zip(cases, safe_names([case.case_id for case in cases]), strict=True):
+        for case, new_name in zip(cases, make_safe_names([case.case_id for case in cases]), strict=True):
             recording = video_fingerprint(case)
             if case.case_id in by_id:
                 name = by_id[case.case_id]
@@ -360,11 +360,11 @@ class AnnotatedFolder:
             cases_by_folder[name] = replace(case, recording=recording)
         return cases_by_folder
 
-    def mask_file(self, video: str, frame: int) -> Path:
+    def mask_path(self, video: str, frame: int) -> Path:
         """Return the path of a frame's mask."""
         return self.path / "masks" / video / f"{frame:06d}.png"
 
-    def record_file(self, video: str) -> Path:
+    def record_path(self, video: str) -> Path:
         """Return the path of a video's JSON record, which has these keys.
 
         - ``recording``: the fingerprint of the video.
@@ -377,13 +377,13 @@ class AnnotatedFolder:
         return self.path / "masks" / video / "record.json"
 
     def with_masks(self, video: str, case: Case) -> Case:
-        """Return a case that `place` gave, with its masks from this folder.
+        """Return a case that `assign_folders` gave, with its masks from this folder.
 
         Raises:
             DataError: it has none that can be used.
         """
-        record = read_json(self.record_file(video))
-        advice = f"repeat medvid-run annotate {quoted(self.path)}"
+        record = read_json(self.record_path(video))
+        advice = f"repeat medvid-run annotate {shell_quote(self.path)}"
         if record.get("unfinished"):
             raise DataError(f"its masks are not finished: {advice}")
         manual_frames = record.get("drawn", [])
@@ -393,9 +393,9 @@ class AnnotatedFolder:
         if record.get("recording") != case.recording:
             raise DataError(f"the video has changed since its masks were made: {advice}")
         if not _is_frame_list(manual_frames) or not _is_frame_list(model_frames):
-            raise DataError(f"{self.record_file(video)} is damaged: remove it, and {advice}")
+            raise DataError(f"{self.record_path(video)} is damaged: remove it, and {advice}")
         labelled = {*manual_frames, *model_frames}
-        paths = [str(self.mask_file(video, frame)) if frame in labelled else "" for frame in range(case.frames)]
+        paths = [str(self.mask_path(video, frame)) if frame in labelled else "" for frame in range(case.frames)]
         values = tuple(range(len(self.classes) + 1))
         source = Source(reader="frames", paths=tuple(paths), values=values, ignore=UNLABELLED)
         unknown_labels, usable_frames = _choose_frames(record, source)
@@ -459,13 +459,13 @@ def _choose_frames(record: dict[str, Any], masks: Source) -> tuple[list[int], se
 
 def can_read(root: Path) -> bool:
     """Whether ``annotate`` has written to this folder."""
-    return (root / HEAD).is_file()
+    return (root / HEADER_FILE).is_file()
 
 
 def _open_with_videos(root: Path | None, config: AnnotatedConfig) -> AnnotatedFolder:
     folder = AnnotatedFolder.open(require_folder(root, LAYOUT))
     if folder is None:
-        raise DataError(f"{root} has no {HEAD}. Expected: {LAYOUT}.")
+        raise DataError(f"{root} has no {HEADER_FILE}. Expected: {LAYOUT}.")
     if config.videos:
         folder.source = Path(config.videos).expanduser().resolve()
     if not folder.source.exists():
@@ -490,17 +490,17 @@ def index(root: Path | None, config: AnnotatedConfig) -> Index:
     folder = _open_with_videos(root, config)
     source = folder.list_source()
     recorded_videos = dict(folder.videos)
-    cases_by_folder = folder.place(source.cases)
+    cases_by_folder = folder.assign_folders(source.cases)
     listing = Listing(folder.path, LAYOUT, notes=list(source.notes), paths=dict(source.paths))
     cases = []
     for name, case in cases_by_folder.items():
         with listing.skipping(case.case_id):
             cases.append(folder.with_masks(name, case))
     for name, video in recorded_videos.items():
-        if name not in cases_by_folder and folder.record_file(name).is_file():
+        if name not in cases_by_folder and folder.record_path(name).is_file():
             listing.skipped[video["case_id"]] = source.skipped.get(video["case_id"], "its video is no longer there")
     masks = folder.output()
-    source_masks = masks_of(source.outputs)
+    source_masks = find_mask_output(source.outputs)
     if source_masks is not None and source_masks.mask_classes[1:] == masks.mask_classes[1:]:
         masks = source_masks
     outputs = (masks, *(output for output in source.outputs if output is not source_masks))

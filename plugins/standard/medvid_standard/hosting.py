@@ -9,10 +9,10 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import urlsplit
 
-from medvid.formatting import printable
+from medvid.formatting import escape_control_characters
 from medvid_core.errors import ConfigError
 
-__all__ = ["listen", "on_stop", "protective_headers", "run_server", "stranger"]
+__all__ = ["build_security_headers", "find_rejection_reason", "listen", "run_server", "set_stop_handler"]
 
 
 def listen(host: str, port: int) -> socket.socket:
@@ -30,7 +30,7 @@ def listen(host: str, port: int) -> socket.socket:
         ) from error
 
 
-def stranger(path: str, headers: Mapping[str, str], token: str, loopback: bool = True) -> str:
+def find_rejection_reason(path: str, headers: Mapping[str, str], token: str, loopback: bool = True) -> str:
     """Return why a request is rejected, as coming from another user or another site; empty if it is accepted.
 
     Args:
@@ -51,7 +51,7 @@ def stranger(path: str, headers: Mapping[str, str], token: str, loopback: bool =
     return ""
 
 
-def protective_headers(sources: str, private: bool) -> list[tuple[bytes, bytes]]:
+def build_security_headers(sources: str, private: bool) -> list[tuple[bytes, bytes]]:
     """Return the ASGI headers that keep a page from loading anything foreign, and other sites from framing it.
 
     Args:
@@ -68,7 +68,7 @@ def protective_headers(sources: str, private: bool) -> list[tuple[bytes, bytes]]
     return [(name.encode(), value.encode()) for name, value in headers.items()]
 
 
-def on_stop(handler: Any) -> None:
+def set_stop_handler(handler: Any) -> None:
     """Set the signal handler for Ctrl-C, SIGTERM and the closing of the terminal."""
     for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGBREAK"):
         signal_number = getattr(signal, name, None)
@@ -87,8 +87,8 @@ def run_server(app: Any, listener: socket.socket, announcement: str) -> None:
     server = uvicorn.Server(config)
     # Open pages never close their connections, so cutting them off at shutdown is not an error to log.
     logging.getLogger("uvicorn.error").addFilter(lambda record: not server.should_exit)
-    on_stop(server.handle_exit)
-    print(printable(announcement), flush=True)
+    set_stop_handler(server.handle_exit)
+    print(escape_control_characters(announcement), flush=True)
     server.run([listener])
 
 

@@ -20,8 +20,8 @@ from typing import Any, Literal
 from medvid.reports.render.markdown import markdown_table
 from medvid.settings.run import RunConfig
 from medvid.system.packages import install_command
-from medvid_core.config.settings import CHOSEN
-from medvid_core.config.values import MAPPINGS
+from medvid_core.config.settings import COMPONENT_SECTIONS
+from medvid_core.config.values import MAPPING_KEYS
 from medvid_core.errors import ConfigError
 from medvid_core.hookspecs import hookimpl
 from medvid_core.runs.record import Run
@@ -36,7 +36,7 @@ _CONFUSION_CORNER_LABEL = "true / predicted"
 _DATA_SETTING_PREFIXES = ("dataset.", "preprocess.", "split.")
 
 
-def hyperparameters(config: RunConfig) -> dict[str, Setting]:
+def select_hyperparameters(config: RunConfig) -> dict[str, Setting]:
     """Return the settings that may leave the machine, by dotted key; lists and mappings as JSON text.
 
     These are the names of components, all numbers and booleans, and single-word strings that name no existing file or
@@ -49,7 +49,7 @@ def hyperparameters(config: RunConfig) -> dict[str, Setting]:
             settings |= {f"{section}.{key}": value for key, value in values.items()}
         else:
             settings[section] = values
-    name_keys = [f"{section}.name" for section in CHOSEN]
+    name_keys = [f"{section}.name" for section in COMPONENT_SECTIONS]
     safe_settings = {key: value for key, value in settings.items() if key in name_keys or _may_be_sent(key, value)}
     return {key: value if isinstance(value, Setting) else json.dumps(value) for key, value in safe_settings.items()}
 
@@ -63,7 +63,7 @@ def _may_be_sent(key: str, value: Any) -> bool:
         return _SINGLE_WORD.fullmatch(value) is not None and not Path(value).exists()
     if isinstance(value, list):
         return all(_may_be_sent(key, item) for item in value)
-    return key in MAPPINGS  # with parameter names as keys; other mappings may have any keys
+    return key in MAPPING_KEYS  # with parameter names as keys; other mappings may have any keys
 
 
 class Tracker:
@@ -73,7 +73,7 @@ class Tracker:
         package: the required package, and the extra of medvid-core that installs it.
 
     Args:
-        config: configuration of the run; `hyperparameters` selects what is sent of it, once the run starts.
+        config: configuration of the run; `select_hyperparameters` selects what is sent of it, once the run starts.
 
     Raises:
         ConfigError: the package is not installed.
@@ -82,7 +82,7 @@ class Tracker:
     package = ""
 
     def __init__(self, config: RunConfig) -> None:
-        if not _installed(self.package):
+        if not _is_installed(self.package):
             raise ConfigError(
                 f"train.trackers: {self.package} is not installed. Install with: "
                 f"{install_command(f'medvid-standard[{self.package}]')}; or leave it out of train.trackers."
@@ -96,7 +96,9 @@ class Tracker:
         experiment = run.record.get("experiment", {})
         names = {"experiment": experiment.get("name"), "row": experiment.get("row")}
         excluded_keys = ("seed", "split.fold") if run.record.get("pooled") else ()
-        settings = {key: value for key, value in hyperparameters(self.config).items() if key not in excluded_keys}
+        settings = {
+            key: value for key, value in select_hyperparameters(self.config).items() if key not in excluded_keys
+        }
         return settings | {key: name for key, name in names.items() if name}
 
     def open(self, run: Run) -> Any:
@@ -296,7 +298,7 @@ def find_resume_step(run: Run) -> int:
     return int(lines[-1]["step"]) if lines else 0
 
 
-def _installed(package: str) -> bool:
+def _is_installed(package: str) -> bool:
     """Whether a package is installed; a folder of that name, such as ``wandb/`` of an earlier run, does not count."""
     spec = importlib.util.find_spec(package)
     return spec is not None and spec.origin is not None

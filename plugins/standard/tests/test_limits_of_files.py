@@ -25,8 +25,8 @@ from medvid_core.errors import (
     DataError,
     MedvidError,
     UnavailableError,
+    describe_system_error,
     raise_if_unavailable,
-    trouble,
 )
 from medvid_core.weights import read_state
 from medvid_standard import limits
@@ -66,9 +66,9 @@ def write_cine(path):
         nrrd_storage.write(path, FRAMES, FRAMES.shape, (1, 1), {})
     else:
         dataset = pydicom.Dataset()
-        dataset.SOPClassUID = pydicom.uid.UltrasoundMultiFrameImageStorage
+        dataset.SOPClassUID = pydicom.make_uid.UltrasoundMultiFrameImageStorage
         dataset.set_pixel_data(FRAMES, "MONOCHROME2", 8)
-        dataset.file_meta.TransferSyntaxUID = pydicom.uid.DeflatedExplicitVRLittleEndian
+        dataset.file_meta.TransferSyntaxUID = pydicom.make_uid.DeflatedExplicitVRLittleEndian
         dataset.save_as(path, enforce_file_format=True)
     return path
 
@@ -135,7 +135,7 @@ def test_only_an_nrrd_file_that_is_held_in_memory_has_the_limit_for_that(tmp_pat
     path = write_cine(tmp_path / "long.nrrd")
     assert read_cine(path).shape[:3] == (1, 64, 64)
     with pytest.raises(DataError, match="larger than the limit"):
-        next(nrrd_storage.sections(nrrd_storage.header(str(path)), 0, [0]))
+        next(nrrd_storage.iter_slices(nrrd_storage.header(str(path)), 0, [0]))
 
 
 @pytest.mark.parametrize("kind", [nibabel.Nifti1Image, nibabel.Nifti2Image])
@@ -264,12 +264,12 @@ def test_no_case_is_left_out_for_a_lack_of_memory(vtus, monkeypatch):
 def test_a_command_names_a_lack_of_memory_without_a_traceback(refused, monkeypatch, error):
     monkeypatch.setattr("medvid.cli.plugins.run", fail_with(error))
     assert "raise the job's limit on memory" in refused("plugins")
-    assert not trouble(RuntimeError("The size of tensor a must match"))
+    assert not describe_system_error(RuntimeError("The size of tensor a must match"))
 
 
 @pytest.mark.parametrize("name", ["enough memory", "new thread", "process pool", "out of memory", "paging file"])
 def test_a_name_does_not_change_the_advice(monkeypatch, name):
-    assert trouble(OSError(errno.ENOSPC, "No space", f"{name}/a.csv")).endswith("Make room")
+    assert describe_system_error(OSError(errno.ENOSPC, "No space", f"{name}/a.csv")).endswith("Make room")
     with pytest.raises(UnavailableError, match="does not exist"):
         raise_if_unavailable(FileNotFoundError(errno.ENOENT, "No such file", name), name)
     for bug in (KeyError(name), ValueError(f"{name}/a.mp4 has no frames"), OSError(f"cannot write {name}.png")):
@@ -278,7 +278,7 @@ def test_a_name_does_not_change_the_advice(monkeypatch, name):
             main(["plugins"])
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_full_gpu_gets_its_own_advice_in_training(refused, monkeypatch, tmp_path):
     error = torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB")
     monkeypatch.setattr("medvid_core.training.loop.train_loop", fail_with(error))

@@ -9,7 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid.runs.weights import normalised_as
+from medvid.runs.weights import record_normalisation
 from medvid_core.errors import CheckpointError
 from medvid_core.weights import ImportReport, load_strictly
 from medvid_standard.layers import create_backbone, match_backbone, prune_backbone
@@ -62,7 +62,7 @@ class _TrunkInfo:
     prefix: str
     input: str
     published: CheckpointLayout
-    slow: bool
+    is_slow: bool
     classifier_keys: str
     keeps_stem: bool = True
 
@@ -85,7 +85,7 @@ def _list_trunks(model: nn.Module) -> Iterator[_TrunkInfo]:
                 prefix=stream_prefix + stream.published.key_prefix,
                 input=name,
                 published=stream.published,
-                slow=isinstance(stream, SlowResNet),
+                is_slow=isinstance(stream, SlowResNet),
                 classifier_keys=f"{stream_prefix}{stream.head_name}.*",
                 keeps_stem=not model.config.compat,
             )
@@ -120,7 +120,7 @@ def import_slow(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
         CheckpointError: the model has no slow stream, or keys are missing, unexpected or of another shape; the model is
             unchanged.
     """
-    targets = [target for target in _list_trunks(model) if target.slow]
+    targets = [target for target in _list_trunks(model) if target.is_slow]
     if not targets:
         raise CheckpointError("The model has no slow network. Set model.trunk=slow_r50, slow_r101 or slow_r152.")
     hint = 'model.trunk must name the depth of the file, with model.width=64 "model.blocks=[]" model.scratch=false.'
@@ -137,7 +137,7 @@ def import_torchvision(state: Mapping[str, Tensor], model: nn.Module) -> ImportR
         CheckpointError: no stream is of that kind, or keys are missing, unexpected or of another shape; the model is
             unchanged.
     """
-    targets = [target for target in _list_trunks(model) if not target.slow and target.published.stem in state]
+    targets = [target for target in _list_trunks(model) if not target.is_slow and target.published.stem in state]
     if not targets:
         raise CheckpointError("No network of the model fits this torchvision file. Set model.trunk.")
     return _load_trunks(state, model, targets, "torchvision", "model.trunk must name the network of the file.")
@@ -162,14 +162,14 @@ def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
         "Set model.trunk=resnet18 for a ResNet-18; resnet50, or slow_r50 with model.width=64, for a ResNet-50; and "
         "timm's name for any other network."
     )
-    targets = [target for target in _list_trunks(model) if target.slow or is_image_trunk(target.trunk)]
+    targets = [target for target in _list_trunks(model) if target.is_slow or is_image_trunk(target.trunk)]
     if not targets:
         raise CheckpointError(f"No network of the model fits this file. {hint}")
     matches = {target.trunk: match_backbone(state, _build_reference(target, model)) for target in targets}
     closest = min(targets, key=lambda target: matches[target.trunk].faults)
     match = matches[closest.trunk]
     targets = [target for target in targets if target is closest or not matches[target.trunk].faults]
-    is_resnet = closest.slow or closest.trunk in TORCHVISION_IMAGE
+    is_resnet = closest.is_slow or closest.trunk in TORCHVISION_IMAGE
     report = _load_trunks(
         match.tensors, model, targets, "timm", hint, _RESNET_LAYOUT if is_resnet else closest.published
     )
@@ -179,7 +179,7 @@ def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
 def _build_reference(target: _TrunkInfo, model: nn.Module) -> nn.Module:
     """Build, on the meta device, the 2D RGB network whose weights a trunk can load."""
     with torch.device("meta"):
-        if target.slow:
+        if target.is_slow:
             layers = cast(TrunkConfig, model.config).blocks or SLOW_BLOCKS[target.trunk]
             return cast(nn.Module, create_backbone("resnet50", num_classes=0, layers=layers))
         net: nn.Module = create_backbone(target.trunk, num_classes=0)
@@ -225,12 +225,12 @@ def _load_trunks(
             for target in targets:
                 name = key
                 weight = fit_stem_to_input(value, target.input) if key == published.stem else value
-                if target.slow and published is _RESNET_LAYOUT:
+                if target.is_slow and published is _RESNET_LAYOUT:
                     name, weight = _inflate_entry(key, weight, model_state, target.prefix)
                 converted_state[target.prefix + name] = weight
     report = load_strictly(model, converted_state, source=source, dead={}, fresh=new_keys, hint=hint)
     if targets[0].keeps_stem:
-        normalised_as(model, published.mean, published.std)
+        record_normalisation(model, published.mean, published.std)
     return replace(report, dropped=(*dropped, *report.dropped))
 
 

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 from medvid_core.specs import Candidate, PublishedMethod, Settings
 from medvid_standard.pretrained import RESNET50
-from medvid_two_stream.parts import DETECTOR, KINETICS, POSE, RAFT
 from medvid_two_stream.preprocess.config import BACKGROUND
+from medvid_two_stream.pretrained import DETECTOR, KINETICS, POSE, RAFT
 
 RECIPE: Settings = {
     "preprocess": "gait",

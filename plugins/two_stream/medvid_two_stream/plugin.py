@@ -69,8 +69,8 @@ _PLAN_SETTINGS: Settings = {
 }
 """The settings that all candidates of ``preset=auto`` share. With them, optical flow needs no network."""
 
-_INSPECT = "medvid_two_stream.preprocess.walker:choose_framing"
-_DOWNLOADS = "medvid_two_stream.preprocess.walker:find_missing_network"
+_INSPECT = "medvid_two_stream.preprocess.planning:choose_framing"
+_DOWNLOADS = "medvid_two_stream.preprocess.planning:find_missing_network"
 
 
 def _make_candidates(
@@ -135,7 +135,7 @@ def medvid_models() -> list[ModelSpec]:
     """Register the two-stream network and its baselines. All read the same clips, and have the same recipe."""
     from medvid_two_stream.backbones import LSTM_BACKBONES, STREAM_BACKBONES
     from medvid_two_stream.methods import METHODS, ORIGINAL, RECIPE
-    from medvid_two_stream.parts import KINETICS
+    from medvid_two_stream.pretrained import KINETICS
     from medvid_two_stream.tables import TABLES
 
     config_module = "medvid_two_stream.config"

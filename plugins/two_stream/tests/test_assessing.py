@@ -16,15 +16,15 @@ import medvid
 from medvid.cli.main import main
 from medvid.cohort.index import find_loose_videos
 from medvid.training.request import TrainingRequest
-from medvid_core.errors import DataError, quoted
+from medvid_core.errors import DataError, shell_quote
 from medvid_core.io.tables import read_rows
-from medvid_deploy.serve.clips import Clip
+from medvid_deploy.serve.clips import UploadedClip
 from medvid_deploy.serve.limits import Limits
-from medvid_deploy.serve.trial import Trial
-from medvid_two_stream.parts import POSE
-from medvid_two_stream.preprocess import assessing, pose, walker
-from medvid_two_stream.preprocess.following import Trail
+from medvid_deploy.serve.service import InferenceService
+from medvid_two_stream.preprocess import assessment, landmarker, planning
+from medvid_two_stream.preprocess.pose_tracking import PoseTrack
 from medvid_two_stream.preprocess.poses import Pose
+from medvid_two_stream.pretrained import POSE
 
 _SPEC = importlib.util.spec_from_file_location("two_stream_walkers", Path(__file__).with_name("walkers.py"))
 walkers = importlib.util.module_from_spec(_SPEC)
@@ -42,7 +42,7 @@ def follow_phantoms(detect, read, times_s):
     shown = min(SHOWS, key=lambda name: abs(SHOWS[name] - read(0).mean()))
     joints = walkers.film(walkers.stand(len(times_s)) if shown == "stands" else walkers.stride(times_s)) * 0.6
     people = {"nobody": [], "two": [joints * 0.5, joints]}.get(shown, [joints])
-    return [Trail({time_s: make_pose(one) for time_s, one in zip(times_s, each, strict=True)}) for each in people]
+    return [PoseTrack({time_s: make_pose(one) for time_s, one in zip(times_s, each, strict=True)}) for each in people]
 
 
 def make_pose(joints):
@@ -54,8 +54,8 @@ def make_pose(joints):
 def checkpoints(tmp_path, monkeypatch):
     monkeypatch.setattr(torch.hub, "_hub_dir", str(tmp_path / "hub"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr(pose, "_start_network", lambda file: None)
-    monkeypatch.setattr(assessing, "follow_people", follow_phantoms)
+    monkeypatch.setattr(landmarker, "_start_network", lambda file: None)
+    monkeypatch.setattr(assessment, "track_poses", follow_phantoms)
     pytest.importorskip("mediapipe")
     return tmp_path / "hub/checkpoints"
 
@@ -95,7 +95,7 @@ def test_preprocess_measures_a_folder_without_labels(with_network, tmp_path):
         main(words)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_cohort_may_grow_but_does_not_replace_another(with_network, tmp_path, monkeypatch, capsys):
     def measure(cohort):
         main(["preprocess", "--model", "two-stream", "--data", cohort])
@@ -130,12 +130,12 @@ def test_both_legs_drawn_on_one_do_not_split_a_step():
     is_merged = spread > 0.9 * spread.max()
     drawn[is_merged, 10::2] = true[is_merged, 9::2]
     found = {"places": list(range(120)), "joints": drawn, "visibility": 1, "outlines": true.reshape(120, 1, -1)}
-    (person,) = assessing.analyse_people({"times_s": times_s, "size": (5000, 5000), "people": [found]})
+    (person,) = assessment.analyse_people({"times_s": times_s, "size": (5000, 5000), "people": [found]})
     (bout,) = person.walk.bouts
     assert bout.cadence == pytest.approx(120 / 1.1, rel=0.02)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_planned_model_shows_the_walk_and_gives_no_class_without_one(
     with_network, checkpoints, tmp_path, monkeypatch
 ):
@@ -167,14 +167,16 @@ def test_a_planned_model_shows_the_walk_and_gives_no_class_without_one(
     medvid.predict(run, tmp_path / "new/stands.mp4", tmp_path / "alone", progress=False)
     assert [row["refused"] for row in read_rows(tmp_path / "alone/predictions.csv")] == ["yes"]
 
-    server = Trial(predictor.model, tmp_path, Limits())
-    walking, standing = (Clip(name, (tmp_path / "new" / name).read_bytes()) for name in ("walks.mp4", "stands.mp4"))
+    server = InferenceService(predictor.model, tmp_path, Limits())
+    walking, standing = (
+        UploadedClip(name, (tmp_path / "new" / name).read_bytes()) for name in ("walks.mp4", "stands.mp4")
+    )
     assert "109 steps/min" in server.answer(walking)
     with pytest.raises(DataError, match="the person is standing"):
         server.answer(standing)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_model_without_a_rate_cautions_another_one(checkpoints, tmp_path):
     for number in range(4):
         write(tmp_path / f"data/{'ab'[number % 2]}/v{number}.mp4", "walks", 2 * number)
@@ -193,12 +195,12 @@ def test_the_plan_downloads_the_network_or_says_how_to_get_it(served, checkpoint
     with http.server.HTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         url, digest = f"http://127.0.0.1:{server.server_port}/served", hashlib.sha256(b"weights").hexdigest()
-        monkeypatch.setattr(walker, "POSE", dataclasses.replace(POSE, url=url, sha256=digest))
+        monkeypatch.setattr(planning, "POSE", dataclasses.replace(POSE, url=url, sha256=digest))
         monkeypatch.setenv("no_proxy", "127.0.0.1")
         cases = find_loose_videos(write(tmp_path / "walk.mp4", "walks")).cases
-        choice = walker.choose_framing(cases, {}, TrainingRequest().try_fetching([walker.find_missing_network({})]))
+        choice = planning.choose_framing(cases, {}, TrainingRequest().try_fetching([planning.find_missing_network({})]))
         server.shutdown()
     is_there = served == b"weights"
     assert (checkpoints / POSE.file).exists() == is_there
     assert choice.settings["preprocess.person"] == (POSE.name if is_there else "none")
-    assert (f"-o {quoted(checkpoints / POSE.file)} {POSE.url}" in choice.reason) != is_there
+    assert (f"-o {shell_quote(checkpoints / POSE.file)} {POSE.url}" in choice.reason) != is_there

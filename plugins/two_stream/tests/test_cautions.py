@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from medvid_two_stream.preprocess.assessing import _Person, _warn_of_others
+from medvid_two_stream.preprocess.assessment import _Person, _warn_of_others
 from medvid_two_stream.walk.measures import FrameTimes, explain_no_walk, measure_walk
 from medvid_two_stream.walk.steps import find_steps
 

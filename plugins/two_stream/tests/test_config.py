@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from medvid.cli.main import main
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.settings.stored import format_config
 from medvid_core import plugins
 from medvid_core.errors import ConfigError
@@ -129,5 +129,5 @@ def test_a_tiny_trial_draws_few_patients_and_nothing_else_changes(model, tmp_pat
     assert trial ^ whole == {"dataset.patients=16", "dataset.patients=120"}
     assert "dataset.patients=120" in settings("--model", model)
     stored = tmp_path / "config.yaml"
-    stored.write_text(format_config(compose(plugins.registry(), model, overrides=["preset=tiny"]).config))
+    stored.write_text(format_config(resolve_config(plugins.registry(), model, overrides=["preset=tiny"]).config))
     assert settings("--config", str(stored)) == whole

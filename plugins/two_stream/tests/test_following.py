@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from scipy import ndimage
 
-from medvid_two_stream.preprocess.following import follow_people
+from medvid_two_stream.preprocess.pose_tracking import track_poses
 from medvid_two_stream.preprocess.poses import LANDMARK_INDICES, VIEW_SIDE, cut_view
 
 TIMES_S = [frame / 10 for frame in range(30)]
@@ -36,7 +36,7 @@ def follow(*people):
             image[round(120 - height / 2) : round(120 + height / 2), columns] = 255 * np.eye(3)[channel]
         return image
 
-    return follow_people(detect, draw, TIMES_S)
+    return track_poses(detect, draw, TIMES_S)
 
 
 def measure_error(trail, locate):
@@ -58,7 +58,7 @@ def test_a_skeleton_beside_its_mask_is_nobody():
 
     image = np.full((240, 400, 3), 90, np.uint8)
     image[40:200, 180:220] = (255, 0, 0)
-    assert [len(follow_people(each, lambda _: image, TIMES_S[:6])) for each in (detect, detect_faces)] == [1, 0]
+    assert [len(track_poses(each, lambda _: image, TIMES_S[:6])) for each in (detect, detect_faces)] == [1, 0]
 
 
 @pytest.mark.parametrize(

@@ -13,14 +13,14 @@ from medvid.media import video
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.readers import read_stream
 from medvid_core.errors import ConfigError
-from medvid_standard.phantoms.gait import SHOWN
+from medvid_standard.phantoms.gait import STREAM_JOINTS
 from medvid_standard.prepare.cache import Cache
-from medvid_standard.prepare.stages import all_ready, prepare_case, wanted
+from medvid_standard.prepare.stages import prepare_case, resolve_stage_settings, select_needed_stages
 from medvid_two_stream.config import JOINTS, PAIRED_JOINTS, TwoStreamConfig, list_two_stream_inputs
 from medvid_two_stream.network.inputs import render_joint_heatmaps
 from medvid_two_stream.preprocess.config import GaitConfig
-from medvid_two_stream.preprocess.pose import Landmarker
-from medvid_two_stream.preprocess.stages import stages
+from medvid_two_stream.preprocess.landmarker import Landmarker
+from medvid_two_stream.preprocess.stages import list_steps
 
 SHARED = Path(__file__).resolve().parents[3].parent / "shared" / "data"
 POSE = SHARED / "pose" / "pose_landmarker_full.task"
@@ -28,8 +28,8 @@ FREE = {"person": "background", "mask": "background", "flow": "dis", "joints": "
 
 
 def prepared(case: Case, folder: Path, **settings) -> Case:
-    chosen = wanted(stages(GaitConfig(**{**FREE, **settings})), ("video", "person_mask", "joints"))
-    return prepare_case(case, all_ready(chosen), Cache(folder), torch.device("cpu")).case
+    chosen = select_needed_stages(list_steps(GaitConfig(**{**FREE, **settings})), ("video", "person_mask", "joints"))
+    return prepare_case(case, resolve_stage_settings(chosen), Cache(folder), torch.device("cpu")).case
 
 
 def inside(case: Case) -> np.ndarray:
@@ -43,7 +43,7 @@ def inside(case: Case) -> np.ndarray:
     return near[frame, y, x]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_joints_of_the_data_move_with_the_crop(tmp_path):
     case = open_dataset("gait-phantom", patients=1, assistants=0.0, videos_per_patient=[1, 1]).cases[0]
     found = prepared(case, tmp_path, size=128)
@@ -59,7 +59,7 @@ def checkpoints(tmp_path, monkeypatch) -> Path:
     return folder
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.skipif(not POSE.is_file(), reason="the published pose model is absent")
 def test_mediapipe_finds_the_walker_mask_and_joints(checkpoints, tmp_path):
     pytest.importorskip("mediapipe")
@@ -115,7 +115,7 @@ def test_left_and_right_share_a_map():
 
 
 def test_the_phantom_gives_the_joints_that_networks_expect():
-    assert SHOWN == PAIRED_JOINTS
+    assert STREAM_JOINTS == PAIRED_JOINTS
 
 
 def test_the_skeleton_needs_joints_alone():

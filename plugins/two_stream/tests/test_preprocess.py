@@ -20,16 +20,17 @@ from medvid.media import video
 from medvid.testing.parity import load_module, read_tensors, read_values
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.readers import read_images, read_stream
-from medvid_core.errors import CheckpointError, ConfigError, DataError, quoted
-from medvid_standard.phantoms.gait import truth
+from medvid_core.errors import CheckpointError, ConfigError, DataError, shell_quote
+from medvid_standard.phantoms.gait import compute_ground_truth
 from medvid_standard.prepare.cache import Cache
-from medvid_standard.prepare.stages import all_ready, prepare_case, wanted
+from medvid_standard.prepare.stages import prepare_case, resolve_stage_settings, select_needed_stages
 from medvid_two_stream.preprocess.boxes import compute_iou, crop, smooth_squares
 from medvid_two_stream.preprocess.config import GaitConfig
 from medvid_two_stream.preprocess.flow import compute_raft_flow
 from medvid_two_stream.preprocess.mask import map_boxes_to_crops, select_matching_mask, select_person_components
 from medvid_two_stream.preprocess.person import sample_even_frames, trim_truncated_frames
-from medvid_two_stream.preprocess.stages import stages
+from medvid_two_stream.preprocess.planning import choose_framing
+from medvid_two_stream.preprocess.stages import list_steps
 from medvid_two_stream.preprocess.tracks import (
     BoxTrack,
     choose_patient_track,
@@ -37,8 +38,7 @@ from medvid_two_stream.preprocess.tracks import (
     link_detections,
     stabilise_stationary_track,
 )
-from medvid_two_stream.preprocess.walker import choose_framing
-from medvid_two_stream.preprocess.weights import Published
+from medvid_two_stream.preprocess.weights import TorchvisionModel
 
 walkers = load_module(Path(__file__).with_name("walkers.py"))
 scene, write = walkers.scene, walkers.write
@@ -52,8 +52,8 @@ CPU = torch.device("cpu")
 
 
 def prepare(case: Case, folder: Path, streams=STREAMS, **settings):
-    chosen = wanted(stages(GaitConfig(**{**FREE, "size": 64, **settings})), streams)
-    return prepare_case(case, all_ready(chosen), Cache(folder), CPU)
+    chosen = select_needed_stages(list_steps(GaitConfig(**{**FREE, "size": 64, **settings})), streams)
+    return prepare_case(case, resolve_stage_settings(chosen), Cache(folder), CPU)
 
 
 def case_of(path: Path) -> Case:
@@ -67,12 +67,12 @@ def details(prepared) -> dict:
     return json.loads((folder / "entry.json").read_text("utf-8"))["content"]["details"]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_phantom_is_found_followed_and_told_from_the_wall(tmp_path):
     cases = open_dataset("gait-phantom", patients=3, assistants=0.0, videos_per_patient=[1, 1]).cases
     for case in cases:
         prepared = prepare(case, tmp_path, size=128)
-        said, true = details(prepared), truth(case.streams["video"].options)
+        said, true = details(prepared), compute_ground_truth(case.streams["video"].options)
         boxes = np.array(said["boxes"])
         shared = [compute_iou(boxes[[k]], true.box[[f]].astype(float))[0, 0] for k, f in enumerate(said["frames"])]
         assert np.mean(shared) > 0.85, case.case_id
@@ -88,7 +88,7 @@ def test_the_phantom_is_found_followed_and_told_from_the_wall(tmp_path):
         assert min(kept) > 0.95, "nobody is cut off"
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_the_patient_is_followed_not_the_assistant(tmp_path):
     """Both walk together, now beside one another, now as one blob; the assistant is taller and a step behind."""
@@ -97,7 +97,7 @@ def test_the_patient_is_followed_not_the_assistant(tmp_path):
     assert len(walks) == 5
     for case in walks:
         said = details(prepare(case, tmp_path, streams=("video",)))
-        boxes, true = np.array(said["boxes"]), truth(case.streams["video"].options).box[said["frames"]]
+        boxes, true = np.array(said["boxes"]), compute_ground_truth(case.streams["video"].options).box[said["frames"]]
         shared = np.array([compute_iou(a[None], b[None].astype(float))[0, 0] for a, b in zip(boxes, true, strict=True)])
         assert np.median(shared) > 0.7, case.case_id
         assert (shared < 0.3).mean() < 0.1, "nobody takes over on the way"
@@ -284,8 +284,8 @@ def test_a_network_of_classes_marks_only_the_person_followed(no_cache, tmp_path,
             return {"out": logits}
 
     name = "lraspp_mobilenet_v3_large"
-    (no_cache / Published("mask", name, ()).file).write_bytes(b"weights")
-    monkeypatch.setattr(Published, "load_network", lambda published, device: Everywhere())
+    (no_cache / TorchvisionModel("mask", name, ()).file).write_bytes(b"weights")
+    monkeypatch.setattr(TorchvisionModel, "load_network", lambda published, device: Everywhere())
     prepared = prepare(case_of(write(tmp_path / "walk.mp4", scene())), tmp_path / "cache", mask=name)
     masks = read_stream(prepared.case.streams["person_mask"], range(prepared.case.frames))[:, 0] > 127
     assert 0.15 < masks.mean() < 0.5
@@ -295,7 +295,7 @@ def test_a_network_of_classes_marks_only_the_person_followed(no_cache, tmp_path,
 
 @pytest.mark.exhaustive
 @needs_videos
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_woman_who_walks_not_the_man_who_jumps(tmp_path):
     prepared = prepare(case_of(VIDEOS / "sports2d_demo.mp4"), tmp_path, streams=("video", "person_mask"))
     said = details(prepared)
@@ -331,7 +331,7 @@ def test_the_originals_choice_and_crops():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_raft_gives_the_originals_flow():
     """The original's wrapper on weights made of a hash; 1e-3 pixels."""
     tensors = read_tensors(__file__, "two_stream", "raft_wrapper")
@@ -393,17 +393,17 @@ def no_cache(monkeypatch, tmp_path) -> Path:
 )  # fmt: skip
 def test_absent_weights_are_asked_for_by_name(no_cache, key, name, file, entry, free):
     """Which file, what it is in torchvision, where to put it, and what needs none."""
-    chosen = wanted(stages(GaitConfig(**{**FREE, key: name})), STREAMS)
+    chosen = select_needed_stages(list_steps(GaitConfig(**{**FREE, key: name})), STREAMS)
     with pytest.raises(ConfigError) as error:
-        all_ready(chosen)
+        resolve_stage_settings(chosen)
     text = str(error.value)
     assert text.startswith(f"preprocess.{key}={name} needs its published weights, the file {file} ({entry})")
-    assert f"-o {quoted(no_cache / file)} https://download.pytorch.org/models/{file}`" in text
+    assert f"-o {shell_quote(no_cache / file)} https://download.pytorch.org/models/{file}`" in text
     assert f"trained without weights: preprocess.{key}={free}" in text
 
 
 def test_weights_are_found_and_belong_to_the_key(no_cache):
-    published = Published("flow", "raft_small", ("dis",))
+    published = TorchvisionModel("flow", "raft_small", ("dis",))
     network = torchvision.models.optical_flow.raft_small(weights=None)
     torch.save(network.state_dict(), no_cache / published.file)
     here = published.settings()
@@ -419,10 +419,10 @@ def test_weights_are_found_and_belong_to_the_key(no_cache):
 def test_weights_of_another_network_are_refused(no_cache):
     torch.save({"a": torch.zeros(1)}, no_cache / "raft_small_C_T_V2-01064c6d.pth")
     with pytest.raises(CheckpointError, match="do not fit raft_small"):
-        Published("flow", "raft_small", ("dis",)).load_network(CPU)
+        TorchvisionModel("flow", "raft_small", ("dis",)).load_network(CPU)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_every_detector_loads_a_file_of_its_layout(no_cache):
     """The light ones, from files that the test writes; never at random."""
     for key, name, more in (
@@ -430,23 +430,23 @@ def test_every_detector_loads_a_file_of_its_layout(no_cache):
         ("mask", "lraspp_mobilenet_v3_large", {"weights_backbone": None}),
         ("mask", "deeplabv3_mobilenet_v3_large", {"weights_backbone": None, "aux_loss": True}),
     ):
-        published = Published(key, name, ("background",))
+        published = TorchvisionModel(key, name, ("background",))
         state = torchvision.models.get_model(name, weights=None, **more).state_dict()
         torch.save(state, no_cache / published.file)
         found = published.load_network(CPU)
         assert found.state_dict().keys() == state.keys()
-        assert published.class_number("person") > 0
+        assert published.get_class_index("person") > 0
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("name", ["fasterrcnn_resnet50_fpn", "maskrcnn_resnet50_fpn"])
 def test_the_first_detectors_add_nothing_to_a_variance_and_never_ask_for_that(monkeypatch, name):
     """PyTorch 2.10 refuses an epsilon of 0, with which the published weights were trained."""
-    monkeypatch.setattr(Published, "find", lambda _: None)
+    monkeypatch.setattr(TorchvisionModel, "find", lambda _: None)
     monkeypatch.setattr("medvid_two_stream.preprocess.weights.read_state", lambda _: {})
     monkeypatch.setattr(torch.nn.Module, "load_state_dict", lambda *_: None)
     with torch.device("meta"):
-        network = Published("person", name, ()).load_network(torch.device("meta"))
+        network = TorchvisionModel("person", name, ()).load_network(torch.device("meta"))
     (eps,) = {layer.eps for layer in network.modules() if isinstance(layer, torch.nn.BatchNorm2d)}
     assert eps > 0
     pictures = torch.randn(2, 33, 4, 4)
@@ -455,11 +455,11 @@ def test_the_first_detectors_add_nothing_to_a_variance_and_never_ask_for_that(mo
     assert torch.equal(normalise(eps, False), normalise(0.0, False))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_a_detector_that_sees_nobody_leaves_the_case_out(no_cache, tmp_path):
     """Through the whole stage, with a network from a file the test writes."""
-    published = Published("person", "fasterrcnn_mobilenet_v3_large_fpn", ("background",))
+    published = TorchvisionModel("person", "fasterrcnn_mobilenet_v3_large_fpn", ("background",))
     torch.manual_seed(0)
     network = torchvision.models.get_model(published.name, weights=None, weights_backbone=None)
     torch.save(network.state_dict(), no_cache / published.file)
@@ -614,9 +614,9 @@ def test_settings_are_part_of_what_is_kept(tmp_path):
     assert prepare(replace(case_of(path), case_id="other"), tmp_path / "cache").computed == 0
     assert prepare(case_of(path), tmp_path / "cache", flow="farneback").computed == 1
     assert prepare(case_of(path), tmp_path / "cache", size=48).computed == 3
-    for stage in wanted(stages(GaitConfig(**FREE)), STREAMS):
+    for stage in select_needed_stages(list_steps(GaitConfig(**FREE)), STREAMS):
         assert stage.settings["libraries"]["cv2"] == cv2.__version__
-    assert stages(GaitConfig())[2].settings["libraries"].keys() == {"torch", "torchvision"}
+    assert list_steps(GaitConfig())[2].settings["libraries"].keys() == {"torch", "torchvision"}
 
 
 def test_another_mask_leaves_flow_as_it_is(no_cache, tmp_path, monkeypatch):
@@ -627,7 +627,7 @@ def test_another_mask_leaves_flow_as_it_is(no_cache, tmp_path, monkeypatch):
     )
     assert prepare(case_of(path), tmp_path / "cache").computed == 3
     monkeypatch.undo()
-    real = wanted(stages(GaitConfig(**{**FREE, "size": 64})), STREAMS)
+    real = select_needed_stages(list_steps(GaitConfig(**{**FREE, "size": 64})), STREAMS)
     changed = [replace(stage, version="of tomorrow") if stage.name == "mask" else stage for stage in real]
     again = prepare_case(case_of(path), changed, Cache(tmp_path / "cache"), CPU)
     assert again.computed == 1

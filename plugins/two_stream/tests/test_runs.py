@@ -9,8 +9,8 @@ import torch
 
 from medvid.cli.main import main
 from medvid_core import config_from_upstream, create_model, load_model
-from medvid_core.config.model import input_of
-from medvid_core.models.build import model_spec
+from medvid_core.config.model import resolve_clip_spec
+from medvid_core.models.build import get_model_spec
 from medvid_core.specs import OutputSpec, resolve
 
 ASD = (OutputSpec(name="asd", task="classification", classes=("ASD", "non-ASD")),)
@@ -38,7 +38,7 @@ def test_the_original_is_not_normalised():
     assert (clip.mean, clip.std) == ((0.0,) * 3, (1.0,) * 3)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_both_streams_by_default_and_again_from_the_cache(tmp_path, capsys):
     """With nothing but the model's name: the phantom is prepared without weights, once."""
     for name in ("one", "two"):
@@ -49,7 +49,7 @@ def test_both_streams_by_default_and_again_from_the_cache(tmp_path, capsys):
     assert one == two
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_one_stream_from_training_to_a_model_file(tmp_path):
     """Every case gets probabilities that sum to 1, and the network is left in a file that loads."""
     main(["--model", "two-stream", "--out", str(tmp_path / "run"), "model.inputs=[rgb]", *PHANTOM])
@@ -74,13 +74,13 @@ def test_one_stream_from_training_to_a_model_file(tmp_path):
     ],
 )
 def test_what_a_model_reads_follows_its_settings(name, settings, streams):
-    spec = model_spec(name)
-    assert input_of(spec, resolve(spec.config)(**settings)).streams == streams
+    spec = get_model_spec(name)
+    assert resolve_clip_spec(spec, resolve(spec.config)(**settings)).streams == streams
 
 
 def test_heads_alone_can_be_trained():
     """The named choice takes the classifiers, and nothing of the trunks."""
-    patterns = model_spec("two-stream").trainable["heads"]
+    patterns = get_model_spec("two-stream").trainable["heads"]
     for settings in ({}, {"flow_trunk": "resnet18"}, {"fusion": "concat"}, {"fusion": "learnt"}):
         net = create_model("two-stream", outputs=ASD, preset="tiny", **settings)
         names = [name for name, _ in net.named_parameters()]
@@ -95,7 +95,7 @@ def test_the_original_s_arguments_by_name():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 @torch.no_grad()
 def test_the_full_network():
     """slow-R50, twice, on a clip of 17 frames of 224 pixels."""
@@ -125,7 +125,7 @@ CHANCE = 0.5 - 0.2, 0.5 + 0.2
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("cue", ["static", "dynamic"])
 @pytest.mark.usefixtures("two_threads")
 def test_flow_sees_dynamics_alone_and_shuffled_pictures_posture_alone(cue, tmp_path):

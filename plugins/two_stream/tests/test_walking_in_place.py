@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 from medvid_core.data.cases import Case, Source
-from medvid_two_stream.preprocess import walker
+from medvid_two_stream.preprocess import planning
 
 
 def draw(hips, period_s=1.0, travel=lambda time_s: 0, seconds=4, swing=22):
@@ -21,10 +21,10 @@ def draw(hips, period_s=1.0, travel=lambda time_s: 0, seconds=4, swing=22):
 
 
 def plan(frames, monkeypatch):
-    monkeypatch.setattr(walker, "read_images", lambda source, numbers: frames[list(numbers)])
-    monkeypatch.setattr(walker, "_find_obstacle", lambda *_: "the pose network is missing")
+    monkeypatch.setattr(planning, "read_images", lambda source, numbers: frames[list(numbers)])
+    monkeypatch.setattr(planning, "_explain_unavailability", lambda *_: "the pose network is missing")
     streams = {"video": Source(reader="frames", paths=())}
-    return walker.choose_framing([Case(case_id="a", group_id="a", frames=len(frames), fps=12, streams=streams)], {})
+    return planning.choose_framing([Case(case_id="a", group_id="a", frames=len(frames), fps=12, streams=streams)], {})
 
 
 @pytest.mark.parametrize("hips", [(100,), (70, 130), (85, 115)])

@@ -46,12 +46,12 @@ def write(path: Path, pictures, stamps=None) -> Path:
 def stride(times_s, cycle_s=1.1, limp=0.0, **style) -> np.ndarray:
     """The joints [T,17,3] of a walker in heights: forward, down, and to the walker's left."""
     phase = np.asarray(times_s) / cycle_s + 0.2
-    return _stack(walker.joints(phase + limp * np.cos(2 * np.pi * phase), walker.Style(**style)))
+    return _stack(walker.joints(phase + limp * np.cos(2 * np.pi * phase), walker.GaitStyle(**style)))
 
 
 def stand(count) -> np.ndarray:
     """The joints of somebody who stands, as in `stride`."""
-    return _stack(walker.standing(count, walker.Style()))
+    return _stack(walker.compute_standing_joints(count, walker.GaitStyle()))
 
 
 def _stack(places) -> np.ndarray:

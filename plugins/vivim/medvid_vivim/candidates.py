@@ -6,7 +6,7 @@ planner picks one that fits the data and the budget.
 
 from dataclasses import dataclass, replace
 
-from medvid.planning.authors import HANDFUL, SpecialCandidate
+from medvid.planning.authors import MIN_VALIDATION_PATIENTS, SpecialCandidate
 from medvid_core.specs import Candidate, Settings, Weights
 from medvid_standard.unet import CANDIDATES as UNET_CANDIDATES
 from medvid_standard.unet import WEIGHTS as TIMM_WEIGHTS
@@ -117,7 +117,7 @@ _FULL_CONVNEXT = replace(
     cost=15.0,
     memory=1.8,
     least_steps=2000,
-    least_patients=HANDFUL,
+    least_patients=MIN_VALIDATION_PATIENTS,
     needs_gpu=True,
 )
 

@@ -17,11 +17,11 @@ from torch import Tensor, nn
 from medvid import create_loss, create_metric
 from medvid.settings.training import OptimizerConfig, ScheduleConfig
 from medvid.testing.parity import Fixtures, Row, compare, part, print_table, read_tensors, read_values, relative, stream
-from medvid.training.epoch import training_items
-from medvid.training.optimizer import learning_rate
+from medvid.training.epoch import list_training_items
+from medvid.training.optimizer import compute_learning_rate
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.sampling import window
+from medvid_core.data.sampling import get_window_indices
 from medvid_core.losses import Loss
 from medvid_core.metrics.base import ScoredFrames
 from medvid_core.specs import OutputSpec
@@ -32,7 +32,7 @@ from medvid_vivim.importer import import_upstream
 from medvid_vivim.losses import build_structure
 from medvid_vivim.losses.edges import find_edges_by_distance
 from medvid_vivim.losses.joint import ReleasedEdgeLoss, compute_balanced_cross_entropy
-from medvid_vivim.losses.regressor import SHAPES, Regressor
+from medvid_vivim.losses.regressor import WEIGHT_SHAPES, Regressor
 from medvid_vivim.losses.structure import StructureLoss
 from medvid_vivim.network import Vivim, build
 from medvid_vivim.network.mamba import MambaLayer
@@ -355,7 +355,7 @@ def edge_rows() -> Iterator[Row]:
 def joint_loss_rows() -> Iterator[Row]:
     """The edge terms as released, and the regressor on maps of one channel and of two."""
     data, values = read("losses"), read_json("losses")
-    net = Regressor({name: stream_regressor_weight(name, shape) for name, shape in SHAPES.items()})
+    net = Regressor({name: stream_regressor_weight(name, shape) for name, shape in WEIGHT_SHAPES.items()})
     for name in ("inverse_transform_1ch", "inverse_transform_1ch_other_input", "inverse_transform_2ch"):
         maps = data[f"{name}.in.inputs"].clone().requires_grad_()
         total = net.compute_distance(maps.log_softmax(1), data[f"{name}.in.targets"]).mean()
@@ -481,8 +481,10 @@ def dense_windows(video: int, length: int) -> Tensor:
     """Source frames [N,T] of an epoch's windows in a video with all frames labelled."""
     streams = {name: Source(reader="frames") for name in ("video", "mask")}
     clip = ClipConfig(frames=length, sampling="dense")
-    items = training_items([Case(case_id="a", group_id="a", frames=video, streams=streams)], clip, MASK)
-    return torch.from_numpy(np.stack([window(item.start, video, clip)[0] for item in items if item.start is not None]))
+    items = list_training_items([Case(case_id="a", group_id="a", frames=video, streams=streams)], clip, MASK)
+    return torch.from_numpy(
+        np.stack([get_window_indices(item.start, video, clip)[0] for item in items if item.start is not None])
+    )
 
 
 def window_rows() -> Iterator[Row]:
@@ -499,7 +501,7 @@ def schedule_rows() -> Iterator[Row]:
     optimizer, schedule = OptimizerConfig(lr=1e-4), ScheduleConfig(name="cosine", final_lr=1e-6, unit="epoch")
     for epoch, rate in read_json("data")["cosine_lr_epoch"].items():
         steps = (7 * int(epoch), 7 * int(epoch) + 6)
-        rates = [learning_rate(step, 7 * 200, 7, optimizer, schedule) for step in steps]
+        rates = [compute_learning_rate(step, 7 * 200, 7, optimizer, schedule) for step in steps]
         yield relative(f"epoch {epoch}", rates, [rate, rate], 1e-6)
 
 

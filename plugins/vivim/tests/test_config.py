@@ -6,7 +6,7 @@ import warnings
 
 import pytest
 
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid_core.errors import ConfigError
 from medvid_core.plugins import registry
 from medvid_vivim.config import VARIANTS, VivimConfig, from_upstream
@@ -23,7 +23,7 @@ def test_defaults_are_the_original_s():
 
 @pytest.mark.parametrize("method", ["released", "paper", "ovarian"])
 def test_methods_of_the_publications(method):
-    composed = compose(registry(), "vivim", overrides=[f"train.method={method}"])
+    composed = resolve_config(registry(), "vivim", overrides=[f"train.method={method}"])
     config = composed.config
     assert (config.model.config, config.clip.frames, config.clip.size) == (
         {

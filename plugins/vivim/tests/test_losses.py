@@ -6,10 +6,10 @@ import torch.nn.functional as F
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from medvid.training.epoch import training_items
+from medvid.training.epoch import list_training_items
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.sampling import window
+from medvid_core.data.sampling import get_window_indices
 from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_vivim.config import StructureLossConfig
@@ -124,8 +124,8 @@ def test_centre_is_the_frame_dense_sampling_is_about(video, length, stride):
     sources = {name: Source(reader="frames") for name in ("video", "mask")}
     case = Case(case_id="a", group_id="a", frames=video, streams=sources)
     supervised = []
-    for item in training_items([case], clip, MASK):
-        indices, real = window(item.start, video, clip)
+    for item in list_training_items([case], clip, MASK):
+        indices, real = get_window_indices(item.start, video, clip)
         logits, batch = example(1, length, 1)
         batch["frame_real"] = torch.from_numpy(real)[None]
         logits.requires_grad_()

@@ -16,7 +16,7 @@ from medvid_vivim.config import VivimConfig
 from medvid_vivim.network import build
 from medvid_vivim.network.decoder import Decoder
 from medvid_vivim.network.details import InstanceNorm, compute_temporal_statistics
-from medvid_vivim.network.segformer import DropPath, SegformerLayer, drop_path_rate
+from medvid_vivim.network.segformer import DropPath, SegformerLayer, compute_drop_path_rate
 from medvid_vivim.plugin import medvid_models
 
 SMALLEST = {
@@ -59,7 +59,7 @@ def test_edge_output_and_grey_video():
     }
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(
     "variant",
     [
@@ -138,7 +138,7 @@ def test_drop_path_rises_over_all_stages():
     assert segformer == pytest.approx([0, 0.1, 0.2, 0.3, 0.4])
     mamba = [layer[0].drop_path.probability for stage in model.encoder.stages for layer in stage]
     assert mamba == pytest.approx([0, 0.1, 0.2, 0.3])
-    assert drop_path_rate(0.1, 0, 1) == 0.0
+    assert compute_drop_path_rate(0.1, 0, 1) == 0.0
 
 
 def test_drop_path_by_stage_is_the_ovarian_extension_s():
@@ -261,7 +261,7 @@ def test_presets_build(preset):
     assert parameters < {"tiny": 20_000, "small": 1_000_000, "full": 60_000_000}[preset]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_learns_two_clips():
     model = vivim(2)
     video = torch.randn(2, 2, 3, 32, 32)

@@ -5,7 +5,7 @@ from dataclasses import asdict
 import pytest
 import torch
 
-from medvid.training.planner import settle_run
+from medvid.training.planner import resolve_run
 from medvid.training.request import TrainingRequest
 from medvid_core import ConfigError, OutputSpec, create_model
 
@@ -13,14 +13,14 @@ MASK = OutputSpec(name="mask", task="segmentation", classes=("a",))
 PUBLISHED = "train.method=paper"
 STARTS = [(PUBLISHED,), (PUBLISHED, "preset=auto"), ("preset=tiny",), ("preset=full",)]
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.is_slow
 
 
 def build(*words):
     """Return the network that a training with these settings would build, without its values."""
     data = ("dataset.cases=4", "dataset.frames=6", "dataset.size=[32,32]")
     request = TrainingRequest(model="vivim", data="echo-phantom", settings=(*data, *words), print_config=True)
-    config = settle_run(request)[0].config.model.config
+    config = resolve_run(request)[0].config.model.config
     with torch.device("meta"):
         return create_model("vivim", outputs=[MASK], **asdict(config))
 

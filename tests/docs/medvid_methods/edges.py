@@ -21,7 +21,7 @@ class EdgeNetwork(nn.Module):
 class EdgeLoss(nn.Module):
     def __init__(self, config, outputs):
         super().__init__()
-        self.of_masks, self.weight = medvid.create_loss("dice-ce", outputs), 0.0
+        self.from_masks, self.weight = medvid.create_loss("dice-ce", outputs), 0.0
 
     def before_step(self, step, steps):
         self.weight = min(1.0, 4 * step / steps)
@@ -33,9 +33,9 @@ class EdgeLoss(nn.Module):
         return (highest != lowest).float(), (highest != 255) & has_mask[..., None, None]
 
     def counts(self, batch):
-        return {**self.of_masks.counts(batch), "edges": self.find_edges(batch)[1].sum()}
+        return {**self.from_masks.counts(batch), "edges": self.find_edges(batch)[1].sum()}
 
     def forward(self, outputs, batch):
         edges, is_known = self.find_edges(batch)
         errors = F.binary_cross_entropy_with_logits(outputs["edges"], edges, reduction="none")
-        return {**self.of_masks(outputs, batch), "edges": self.weight * (errors * is_known).sum()}
+        return {**self.from_masks(outputs, batch), "edges": self.weight * (errors * is_known).sum()}

@@ -13,10 +13,10 @@ from PIL import Image
 
 from medvid import OutputSpec, create_model, evaluate, predict
 from medvid.settings.plan import Plan
-from medvid.system.console import keep_log, open_console, wrap
-from medvid.system.header import say_notes
+from medvid.system.console import keep_log, open_console, wrap_line
+from medvid.system.header import show_notes
 from medvid.system.progress import Progress
-from medvid.training.header import say_header, say_import
+from medvid.training.header import print_header, print_import_report
 from medvid_core.plan import Choice
 from medvid_core.remarks import Remark
 from medvid_core.runs.stored import StoredRun
@@ -59,7 +59,7 @@ def on_terminal(medvid):
     return run
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_training_ends_with_the_table_the_report_and_the_next_command(on_terminal):
     text = on_terminal(*QUICK, "split.test=0.45", "--out", "my run")
     run = StoredRun("my run")
@@ -76,7 +76,7 @@ def test_training_ends_with_the_table_the_report_and_the_next_command(on_termina
         assert detail in (run / "log.txt").read_text("utf-8")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_log_goes_on_after_a_stop_and_scripts_keep_their_lines(medvid, capsys, monkeypatch, tmp_path):
     with monkeypatch.context() as patch:
         patch.setattr(Progress, "show_step", lambda _, step, loss: signal.raise_signal(signal.SIGINT))
@@ -94,7 +94,7 @@ def test_the_log_goes_on_after_a_stop_and_scripts_keep_their_lines(medvid, capsy
     assert [line for line in err.splitlines() if line.removeprefix("medvid-run: ") not in log] == []
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 @pytest.mark.posix
 def test_two_processes_print_and_log_once(tmp_path):
@@ -106,7 +106,7 @@ def test_two_processes_print_and_log_once(tmp_path):
         assert [text.count(part) for part in ("training unet", "watch  ", "1 test case of", "test dice")] == [1] * 4
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_cross_validation_has_a_line_for_each_fold_and_one_table(on_terminal, tmp_path):
     text = on_terminal("cv", *QUICK, "--folds", "2", "--resamples", "100", "--out", "cv")
     assert [text.count(part) for part in ("test dice", "watch  ", "device  ", "medvid-run predict")] == [2, 2, 1, 1]
@@ -146,7 +146,7 @@ def test_the_header_keeps_time_and_restrictions(tiny_run, capsys, terms, is_show
     record = StoredRun(tiny_run).record | {"plan": plan.to_dict(), "weights": weights}
     capsys.readouterr()
     with open_console("train"):
-        say_header(Progress(), record)
+        print_header(Progress(), record)
     text = capsys.readouterr().err
     assert re.findall(r"(?m)^plan +(.*)", text) == ["network: a U-Net", "schedule: about 9 min"]
     assert ("terms  " in text) == is_shown
@@ -159,7 +159,7 @@ def test_a_methods_differences_are_counted_once_and_logged(tiny_run, capsys, tmp
     capsys.readouterr()
     with open_console(command), keep_log(tmp_path):
         for _ in range(2):
-            say_header(Progress(), record)
+            print_header(Progress(), record)
     text = capsys.readouterr().err
     assert text.count("follows  the method of a paper, with 2 differences, which the report lists\n") == 1
     assert "no mirroring" not in text
@@ -171,7 +171,7 @@ def test_a_methods_differences_are_counted_once_and_logged(tiny_run, capsys, tmp
 
 @pytest.mark.parametrize("fault", [None, "install a compiler"])
 def test_the_header_says_if_the_scan_is_slow_or_no_walker_is_found(tiny_run, capsys, monkeypatch, fault):
-    monkeypatch.setattr(backends, "absence", {"triton": fault}.get)
+    monkeypatch.setattr(backends, "explain_unavailability", {"triton": fault}.get)
     scan, plan = backends.choose_backend("auto", "cuda"), Plan((Choice("walker", "whole frames"),))
     record = {
         "scan": {"backend": scan.name, "reason": scan.reason, "is_routine": scan.is_routine},
@@ -179,7 +179,7 @@ def test_the_header_says_if_the_scan_is_slow_or_no_walker_is_found(tiny_run, cap
     }
     capsys.readouterr()
     with open_console("train"):
-        say_header(Progress(), StoredRun(tiny_run).record | record)
+        print_header(Progress(), StoredRun(tiny_run).record | record)
     text = capsys.readouterr().err
     assert (fault in text) if fault else ("scan  " not in text)
     assert "whole frames" in text
@@ -188,7 +188,7 @@ def test_the_header_says_if_the_scan_is_slow_or_no_walker_is_found(tiny_run, cap
 def test_only_notes_that_ask_for_action_are_shown_and_each_once(capsys, tmp_path):
     notes = ["add patients", Remark("note", "not mirrored"), Remark("caution", "a leak", cases=("a",)), "add patients"]
     with open_console("cv"), keep_log(tmp_path):
-        say_notes(Progress(), notes)
+        show_notes(Progress(), notes)
     shown = ["add patients", "a leak (1 case: a)", "the report and the log have 1 more note"]
     assert capsys.readouterr().err.splitlines() == [f"note     {line}" for line in shown]
     assert "note     not mirrored" in (tmp_path / "log.txt").read_text("utf-8")
@@ -204,7 +204,7 @@ def test_the_kind_of_a_line_decides_whether_it_is_repeated_and_not_its_words(cap
 
 def test_an_import_shows_only_its_caveat(capsys):
     with open_console("train"):
-        say_import(Progress(), SamReport(source="meta", initialised=("head",), caveat="SAM is unused."), True)
+        print_import_report(Progress(), SamReport(source="meta", initialised=("head",), caveat="SAM is unused."), True)
     assert capsys.readouterr().err == "Note: SAM is unused.\n"
 
 
@@ -253,8 +253,8 @@ def test_the_log_outlasts_a_failing_disk_and_keeps_warnings_and_errors(tmp_path,
 
 
 def test_prose_is_wrapped_but_commands_and_paths_are_not():
-    assert wrap("note     one two three four", 22) == "note     one two three\n         four"
-    assert wrap("  one two three", 10) == "  one two\n    three"
+    assert wrap_line("note     one two three four", 22) == "note     one two three\n         four"
+    assert wrap_line("  one two three", 10) == "  one two\n    three"
     for line in (
         'predict  medvid-run predict "my long run" VIDEO',
         "watch    my long run/report.html",
@@ -263,4 +263,4 @@ def test_prose_is_wrapped_but_commands_and_paths_are_not():
         "note     'dataset.classes=[a\t$b,Jane'\"'\"'s own class]'",
         "needs    /bin/python -m pip install timm monai",
     ):
-        assert wrap(line, 22) == line
+        assert wrap_line(line, 22) == line

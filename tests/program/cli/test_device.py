@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from medvid.cli.main import commands, parse
+from medvid.cli.main import find_commands, parse
 from medvid.system import devices
 from medvid.system.device_scope import on_device
 from medvid_core.errors import ConfigError
@@ -51,7 +51,7 @@ def test_every_command_that_runs_a_network_has_it(capsys):
             parse([name, "--help"])
         return capsys.readouterr().out
 
-    having = {name for name in commands() if "--device NAME" in read_help(name)}
+    having = {name for name in find_commands() if "--device NAME" in read_help(name)}
     assert having == set(RUN_A_NETWORK.split())
 
 
@@ -115,7 +115,7 @@ def test_a_device_that_is_not_there_is_refused_first(gpus, refused, monkeypatch,
     assert refused("predict", "no-run", "no-video", "--device", name).startswith(message)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_run_is_evaluated_on_the_cpu(medvid, tiny_run, tmp_path):
     medvid("evaluate", tiny_run, "--device", "cpu", "--out", tmp_path, "evaluate.overlays=0")
     assert json.loads((tmp_path / "summary.json").read_text("utf-8"))["hardware"]["device_type"] == "cpu"

@@ -11,7 +11,7 @@ from pathlib import Path
 import av
 import pytest
 
-from medvid_core.errors import trouble
+from medvid_core.errors import describe_system_error
 from medvid_core.io.files import write_text
 
 CAUSES = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS)
@@ -57,7 +57,7 @@ def read_files(folder):
     return {path.relative_to(folder): None if path.name in TIMED else path.read_bytes() for path in files}
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("command", ["predict", "data pack", "stream"])
 def test_a_repeated_command_gives_the_files_of_a_clean_run(
     medvid, refused, tiny_run, vtus, tmp_path, monkeypatch, command
@@ -105,9 +105,9 @@ def test_a_file_that_is_open_in_excel_is_named_and_kept(tmp_path, monkeypatch, c
 
     write_text(tmp_path / "table.csv", "old")
     monkeypatch.setattr(os, "replace", refuse)
-    monkeypatch.setattr("medvid_core.io.files._PAUSES_S", ())
+    monkeypatch.setattr("medvid_core.io.files._RETRY_DELAYS_S", ())
     with pytest.raises(PermissionError) as raised:
         write_text(tmp_path / "table.csv", "new")
-    assert trouble(raised.value).startswith(f"{tmp_path / 'table.csv'}: It is in use.")
-    assert "close the program" in trouble(raised.value)
+    assert describe_system_error(raised.value).startswith(f"{tmp_path / 'table.csv'}: It is in use.")
+    assert "close the program" in describe_system_error(raised.value)
     assert (tmp_path / "table.csv").read_text("utf-8") == "old"

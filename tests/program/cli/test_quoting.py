@@ -13,10 +13,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from medvid.settings.parsing import format_value, parse_overrides, quoted_setting
-from medvid.settings.wording import in_python
+from medvid.settings.parsing import format_value, parse_overrides, quote_setting
+from medvid.settings.wording import reword_for_python
 from medvid_core import errors
-from medvid_core.errors import quoted
+from medvid_core.errors import shell_quote
 
 PARTS = [*" !\"#$%&'()*+,-./:;<=>?@[\\]^_`{|}~\t", *"ab7é患’“", "$HOME", "%PATH%", "$(echo x)", "${a}", "\\\\", ": "]
 NAMES = ["007", "no", "1e3", "1.0e+3", "-.inf", "1.10", "null", "~", "", " a", "a ", "- a", "ab\tc\n", "a\x85", "#${a}"]
@@ -66,7 +66,7 @@ def test_a_posix_shell_hands_on_every_word(shell, tmp_path):
     parts = [part for part in PARTS if part != "\t" or "-i" not in shell]  # at a prompt, a tab completes a word
     words = [*draw_words(1500, parts), "", "=ls", "a=~", "~root", "a[b]", "{a,b}", "a\nb"]
     (tmp_path / "ab").touch()  # for a wildcard to find
-    line = " ".join(map(quoted, [sys.executable, "-c", ECHO, *words]))
+    line = " ".join(map(shell_quote, [sys.executable, "-c", ECHO, *words]))
     done = subprocess.run(
         shell.split(),
         input=f"{line}\n",
@@ -82,20 +82,20 @@ def test_a_posix_shell_hands_on_every_word(shell, tmp_path):
 
 def test_cmd_hands_on_every_word(on_windows):
     words = draw_words(3000, [part for part in PARTS if part not in "`“"])
-    line = " ".join(map(quoted, words))
+    line = " ".join(map(shell_quote, words))
     assert split_as_on_windows(line) == words
     assert not re.search(r'[&|<>^()"]', re.sub(r'"[^"]*"', "", line))  # cmd.exe acts on these outside of quotes
     assert not re.search(r"%\w+%", line)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.skipif(not shutil.which("pwsh"), reason="PowerShell is not installed")
 def test_powershell_hands_on_every_word(on_windows, tmp_path):
     drawn = draw_words(1000, [part for part in PARTS if part not in '"*?[]~'])  # outside Windows, it expands wildcards
     words = [f"a{word}" for word in drawn] + [word for word in drawn if not re.search(r"^-|[$%]|\\$", word)]
     words += ['say "a"', "$a", "$(echo x)", "%PATH%", r"\\server\c$\a b", "a=[b,c]"]
     script = tmp_path / "echo.ps1"
-    script.write_text("& " + " ".join(map(quoted, [sys.executable, "-c", ECHO, *words])), "utf-8-sig")
+    script.write_text("& " + " ".join(map(shell_quote, [sys.executable, "-c", ECHO, *words])), "utf-8-sig")
     assert json.loads(subprocess.check_output(["pwsh", "-NoProfile", "-File", script])) == words
 
 
@@ -109,25 +109,25 @@ def test_powershell_hands_on_every_word(on_windows, tmp_path):
     ],
 )
 def test_usual_words_stay_readable_on_windows(on_windows, word, printed):
-    assert quoted(word) == printed
+    assert shell_quote(word) == printed
 
 
 def test_the_standard_library_would_leave_words_to_the_shells_of_windows(on_windows):
     words = [r"C:\R&D", "budget$2026", "metrics=[a,b]"]
     assert subprocess.list2cmdline(words).split() == words
-    assert all('"' in quoted(word) for word in words)
+    assert all('"' in shell_quote(word) for word in words)
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="words are quoted for Windows")
 def test_a_command_that_was_printed_elsewhere_works_on_windows_unlike_that_of_shlex():
     words = ["my run", "metrics=[a,b]"]
-    assert split_as_on_windows(" ".join(map(quoted, words))) == words
+    assert split_as_on_windows(" ".join(map(shell_quote, words))) == words
     assert split_as_on_windows(shlex.join(words)) == ["'my", "run'", "'metrics=[a,b]'"]
 
 
 def test_a_path_does_not_become_an_option():
-    assert quoted(Path("./-run")) == "./-run"
-    assert quoted("--out") == "--out"
+    assert shell_quote(Path("./-run")) == "./-run"
+    assert shell_quote("--out") == "--out"
 
 
 def test_medvid_reads_a_printed_value_back():
@@ -139,7 +139,7 @@ def test_medvid_reads_a_printed_value_back():
 @pytest.mark.skipif(sys.platform == "win32", reason="words are quoted for Windows")
 def test_a_setting_passes_the_shell_and_medvid():
     names = ["wall, inner", "Patient's #", "$5", "null", "007"]
-    assert parse_overrides(shlex.split(quoted_setting("dataset.classes", names))) == {"dataset.classes": names}
+    assert parse_overrides(shlex.split(quote_setting("dataset.classes", names))) == {"dataset.classes": names}
 
 
 def find_unquoted(source):
@@ -163,7 +163,7 @@ def test_an_unquoted_word_is_found():
     assert list(find_unquoted(source)) == ["one", "two"]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_no_command_holds_an_unquoted_word():
     sources = [path for pattern in ("medvid*/**/*.py", "plugins/*/medvid_*/**/*.py") for path in ROOT.glob(pattern)]
     for path in sources:
@@ -173,4 +173,7 @@ def test_no_command_holds_an_unquoted_word():
 
 @pytest.mark.parametrize("run", ["a b", "Jane's $5", "a"])
 def test_python_is_told_the_folder_and_not_its_quotes(run):
-    assert in_python(f"Type: medvid-run train --resume {quoted(run)}") == f"Type: medvid.train(resume={run!r})"
+    assert (
+        reword_for_python(f"Type: medvid-run train --resume {shell_quote(run)}")
+        == f"Type: medvid.train(resume={run!r})"
+    )

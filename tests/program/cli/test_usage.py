@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from medvid.cli.main import COMMAND_GROUPS, commands
+from medvid.cli.main import COMMAND_GROUPS, find_commands
 from medvid_core import plugins
-from medvid_core.plugins import Provided
-from medvid_core.remedies import for_path
+from medvid_core.plugins import RegistryEntry
+from medvid_core.remedies import advise_on_path
 from medvid_core.specs import Card, CommandSpec
 
 
@@ -25,14 +25,14 @@ def groups_in_help(medvid, capsys, *words):
 def test_help_lists_every_command_once_by_job(medvid, capsys, words):
     groups = groups_in_help(medvid, capsys, *words)
     assert next(iter(groups.items())) == ("train and use a model:", ["train", "predict", "evaluate", "report"])
-    assert sorted(name for names in groups.values() for name in names) == sorted(commands())
+    assert sorted(name for names in groups.values() for name in names) == sorted(find_commands())
     ours = {each.spec.name for each in plugins.registry().provided["command"] if each.spec.card.code_license}
     assert ours <= {name for names in COMMAND_GROUPS.values() for name in names}
 
 
 def test_help_lists_the_commands_of_others_and_none_that_is_missing(medvid, capsys, monkeypatch):
     specs = [CommandSpec(name=name, module="absent", card=Card(summary="100% ours")) for name in ("tidy", "data fix")]
-    monkeypatch.setitem(plugins.registry().provided, "command", [Provided("acme", "1", spec) for spec in specs])
+    monkeypatch.setitem(plugins.registry().provided, "command", [RegistryEntry("acme", "1", spec) for spec in specs])
     assert groups_in_help(medvid, capsys) == {
         "train and use a model:": ["train", "predict", "evaluate"],
         "prepare data:": ["data fix"],
@@ -51,7 +51,7 @@ def test_the_command_of_a_plugin_may_have_subcommands(medvid, capsys, monkeypatc
     )
     monkeypatch.syspath_prepend(tmp_path)
     spec = CommandSpec(name="tidy", module="acme_tidy")
-    monkeypatch.setitem(plugins.registry().provided, "command", [Provided("acme", "1", spec)])
+    monkeypatch.setitem(plugins.registry().provided, "command", [RegistryEntry("acme", "1", spec)])
     medvid("tidy", "list", "runs")
     assert capsys.readouterr().out == "list runs\n"
 
@@ -121,7 +121,7 @@ def test_an_error_is_one_short_line_that_names_the_fault_and_then_what_to_do(ref
 @pytest.mark.usefixtures("desk")
 def test_paths_written_for_windows(monkeypatch):
     monkeypatch.setenv("HOME", str(Path.cwd()))
-    assert for_path(r".\runs\first", "") == "Did you mean ./runs/first?"
-    assert for_path(r"~\clips", "") == f"Did you mean {Path.cwd()}/clips?"
-    assert for_path(r"Q:\nobody\data", "") == "Give a path of this machine, not of Windows."
-    assert for_path("Q:nobodydata", "") == "Write the path with / in place of \\, which the shell removes."
+    assert advise_on_path(r".\runs\first", "") == "Did you mean ./runs/first?"
+    assert advise_on_path(r"~\clips", "") == f"Did you mean {Path.cwd()}/clips?"
+    assert advise_on_path(r"Q:\nobody\data", "") == "Give a path of this machine, not of Windows."
+    assert advise_on_path("Q:nobodydata", "") == "Write the path with / in place of \\, which the shell removes."

@@ -15,21 +15,21 @@ from pydicom import Dataset
 from pydicom.uid import UltrasoundMultiFrameImageStorage
 
 import medvid
-from medvid.cohort.accounting import describe_unread_files
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.index import index_data, index_dataset
+from medvid.cohort.unread_files import describe_unread_files
 from medvid.prediction.videos import find_videos
 from medvid.settings import media_files
-from medvid.settings.composition import compose, compose_data
-from medvid.settings.datasets import datasets_for
+from medvid.settings.composition import resolve_config, resolve_dataset_config
+from medvid.settings.datasets import find_matching_datasets
 from medvid.system.progress import Progress
 from medvid_core.data.cases import Case, Index, Source
 from medvid_core.errors import ConfigError
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_core.plugins import registry
 from medvid_core.specs import DatasetSpec, OutputSpec
 from medvid_standard.annotated import AnnotatedFolder
-from medvid_standard.tools.check import look
+from medvid_standard.tools.check import findings
 from medvid_standard.tools.pack import pack
 
 FRAMES = 4
@@ -148,7 +148,7 @@ def make(folder, layout):
 
 
 def read(root, *words):
-    return index_dataset(*compose_data(registry(), str(root), words))
+    return index_dataset(*resolve_dataset_config(registry(), str(root), words))
 
 
 def list_unread(index):
@@ -164,7 +164,7 @@ def test_a_clean_folder_gives_no_remark_and_every_stray_file_is_counted(tmp_path
     root = make(tmp_path, layout)
     for name in (".thumbnails/1.png", "._1.png", "__MACOSX/data/._1.png"):
         save(root / name)
-    assert compose_data(registry(), str(root))[0].name == layout
+    assert resolve_dataset_config(registry(), str(root))[0].name == layout
     clean = read(root)
     assert not list_unread(clean)
 
@@ -288,7 +288,7 @@ def test_the_search_of_unrelated_folders_ends(tmp_path, monkeypatch):
         (root / f"albums/{number}").mkdir(parents=True)
         (root / f"albums/{number}/1.png").touch()
     save(root / "clips/3.avi")
-    monkeypatch.setattr(media_files, "MOST_UNRELATED", 35)
+    monkeypatch.setattr(media_files, "MAX_UNRELATED_NAMES", 35)
     assert list_unread(read(root))[0].startswith("at least 6 files")  # five pictures, and the video among the cases
 
 
@@ -303,7 +303,7 @@ def test_a_published_layout_is_found_in_an_outer_folder(tmp_path, layout):
     for found in (read(tmp_path), read(tmp_path, f"dataset={layout}"), medvid.open_dataset(tmp_path)):
         assert [case.streams for case in found.cases] == videos
         assert not found.skipped
-    assert [spec.name for spec in datasets_for(registry(), tmp_path)] == [layout]
+    assert [spec.name for spec in find_matching_datasets(registry(), tmp_path)] == [layout]
 
 
 def follow(place, *words):
@@ -318,20 +318,20 @@ def test_a_part_of_a_published_layout_is_neither_widened_nor_taken_over(tmp_path
     root = make(tmp_path, layout)
     part = root / LAYOUTS[layout][0].partition("/")[0].replace("#", "1")
     assert follow(part) == follow(part, f"dataset={layout}") == str(root)
-    assert compose_data(registry(), follow(part))[0].name == layout
+    assert resolve_dataset_config(registry(), follow(part))[0].name == layout
     with pytest.raises(ConfigError, match="only a part"):
         medvid.open_dataset(part)
 
 
 def test_other_videos_beside_a_published_data_set_are_not_dropped(tmp_path, monkeypatch):
-    monkeypatch.setattr(media_files, "MOST_UNRELATED", 7)  # the data set itself does not use up the search
+    monkeypatch.setattr(media_files, "MAX_UNRELATED_NAMES", 7)  # the data set itself does not use up the search
     root = make(tmp_path, "cardiac-udc")
     write(tmp_path / "mine", "v#.avi v#_mask.avi")
     assert follow(tmp_path) == str(root)
     assert len(read(tmp_path, "dataset=videos").cases) == 2
     assert len(read(tmp_path / "mine").cases) == 2
     write(tmp_path, "", **{"manifest.csv": ("file,label\n", "mine/v#.avi,l#\n")})
-    assert compose_data(registry(), str(tmp_path))[0].name == "manifest"
+    assert resolve_dataset_config(registry(), str(tmp_path))[0].name == "manifest"
 
 
 def test_a_layout_can_be_named_from_python(tmp_path):
@@ -344,7 +344,7 @@ def test_a_layout_can_be_named_from_python(tmp_path):
 @pytest.fixture
 def info():
     outputs = [OutputSpec(name="label", task="classification", classes=("a", "b"))]
-    return describe(medvid.create_model("cnn", outputs=outputs, preset="tiny"))
+    return get_model_info(medvid.create_model("cnn", outputs=outputs, preset="tiny"))
 
 
 def test_a_part_can_be_predicted_on(tmp_path, info):
@@ -397,7 +397,7 @@ def test_a_run_counts_the_preview_too(tmp_path):
     make(tmp_path, "class-folders")
     write(tmp_path / "data", "", **{"manifest.csv": ("file,label\n", "ill/#.avi,a\nwell/#.avi,b\n")})
     save(tmp_path / "figures/1.png")
-    (remark,) = list_unread(index_data(compose(registry(), "cnn", str(tmp_path), ["preset=tiny"])))
+    (remark,) = list_unread(index_data(resolve_config(registry(), "cnn", str(tmp_path), ["preset=tiny"])))
     assert remark.endswith("outside the data set's folder: figures/1.png")
 
 
@@ -408,14 +408,14 @@ def test_a_part_of_a_part_leads_to_the_whole(tmp_path):
 
 def test_a_part_with_a_manifest_is_a_data_set(tmp_path):
     root = make(tmp_path, "vtus")
-    assert compose_data(registry(), str(write_manifest(root / "Test")))[0].name == "manifest"
+    assert resolve_dataset_config(registry(), str(write_manifest(root / "Test")))[0].name == "manifest"
 
 
 def test_a_folder_of_annotations_among_the_videos_does_not_hide_them(tmp_path):
     root = make(tmp_path, "videos")
     (root / "drawn").mkdir()
     (root / "drawn/annotated.json").write_text("{}")
-    assert compose_data(registry(), str(root))[0].name == "videos"
+    assert resolve_dataset_config(registry(), str(root))[0].name == "videos"
 
 
 @pytest.mark.parametrize("layout", [layout for layout in LAYOUTS if layout != "studies"])  # it needs a model of studies
@@ -435,19 +435,19 @@ def test_prediction_names_what_it_passes_over(tmp_path, info, layout, stray):
 def test_loose_pictures_are_checked_and_packed_as_their_note_advises(tmp_path, stills, count):
     root = str(write(tmp_path / "pictures", "#.png"))
     words = [f"dataset.stills={stills}"]
-    assert len(look.check_data(root, words, True, Progress(False)).seen) == count
-    assert len(pack._open(root, words)[1].unlabelled) == count
+    assert len(findings.check_data(root, words, True, Progress(False)).inspections) == count
+    assert len(pack._open_dataset(root, words)[1].unlabelled) == count
 
 
 def test_a_folder_of_annotations_counts_its_stray_files(tmp_path):
     folder = AnnotatedFolder(tmp_path / "drawn", write(tmp_path / "videos", "#.avi"), classes=["cyst"])
-    for name, case in folder.place(folder.list_source().cases).items():
-        folder.mask_file(name, 0).parent.mkdir(parents=True)
-        Image.fromarray(np.eye(32, dtype=np.uint8)).save(folder.mask_file(name, 0))
-        folder.record_file(name).write_text(json.dumps({"drawn": [0], "key": "a", "recording": case.recording}))
+    for name, case in folder.assign_folders(folder.list_source().cases).items():
+        folder.mask_path(name, 0).parent.mkdir(parents=True)
+        Image.fromarray(np.eye(32, dtype=np.uint8)).save(folder.mask_path(name, 0))
+        folder.record_path(name).write_text(json.dumps({"drawn": [0], "key": "a", "recording": case.recording}))
     folder.save()
     assert not list_unread(read(folder.path))
     save(folder.path / "3.avi")
-    save(folder.mask_file("1", 2))
+    save(folder.mask_path("1", 2))
     (remark,) = list_unread(read(folder.path))
     assert remark.endswith("3.avi, masks/1/000002.png")

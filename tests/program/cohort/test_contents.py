@@ -9,7 +9,7 @@ import pytest
 from PIL import Image
 
 from medvid.cohort import contents
-from medvid.cohort.contents import Content
+from medvid.cohort.contents import CaseContent
 from medvid_core.data.cases import Case, Source
 from medvid_core.specs import OutputSpec
 
@@ -34,24 +34,24 @@ def case(tmp_path):
 
 
 def test_what_is_kept_is_what_was_found(case):
-    found = Content.of(case, MASK)
+    found = CaseContent.from_case(case, MASK)
     assert found.shares == (0.5,)
-    assert Content.from_dict(json.loads(json.dumps(found.to_dict()))) == found
-    assert found.key == Content.compute_cache_key(case, MASK[0])
+    assert CaseContent.from_dict(json.loads(json.dumps(found.to_dict()))) == found
+    assert found.key == CaseContent.compute_cache_key(case, MASK[0])
 
 
 def test_a_mask_drawn_anew_is_noticed_and_one_touched_is_not(case):
     """A file of the same size with other pixels is another mask; one with a new time alone is the same."""
-    before, path = Content.of(case, MASK), case.streams["mask"].paths[1]
+    before, path = CaseContent.from_case(case, MASK), case.streams["mask"].paths[1]
     os.utime(path, ns=(1, 1))
-    assert Content.compute_cache_key(case, MASK[0]) != before.key
-    assert Content.of(case, MASK).digest == before.digest
+    assert CaseContent.compute_cache_key(case, MASK[0]) != before.key
+    assert CaseContent.from_case(case, MASK).digest == before.digest
     size = os.path.getsize(path)
     image = np.zeros((6, 8), np.uint8)
     image[3:] = 1
     Image.fromarray(image).save(path)
     assert os.path.getsize(path) == size
-    after = Content.of(case, MASK)
+    after = CaseContent.from_case(case, MASK)
     assert (after.shares, after.annotated) == (before.shares, before.annotated)
     assert after.digest != before.digest
 
@@ -62,9 +62,9 @@ def test_the_key_holds_what_is_predicted_and_annotated(case):
     assert (
         len(
             {
-                Content.compute_cache_key(case, MASK[0]),
-                Content.compute_cache_key(case, other[0]),
-                Content.compute_cache_key(half, MASK[0]),
+                CaseContent.compute_cache_key(case, MASK[0]),
+                CaseContent.compute_cache_key(case, other[0]),
+                CaseContent.compute_cache_key(half, MASK[0]),
             }
         )
         == 3
@@ -74,7 +74,7 @@ def test_the_key_holds_what_is_predicted_and_annotated(case):
 def test_a_mask_that_cannot_be_read_costs_its_case(case):
     with open(case.streams["mask"].paths[0], "wb") as file:
         file.write(b"no image")
-    found = Content.of(case, MASK)
+    found = CaseContent.from_case(case, MASK)
     assert (found.annotated, found.digest, found.classes) == (0, "", frozenset())
     assert found.problem.startswith(f"The image {case.streams['mask'].paths[0]} cannot be read")
 
@@ -88,10 +88,10 @@ def test_of_many_masks_some_are_read(case, monkeypatch):
     monkeypatch.setattr(
         contents, "read_case_masks", lambda case, frames, size: read.extend(frames) or real(case, frames, size)
     )
-    (found,) = Content.of_each([long], MASK)
+    (found,) = CaseContent.scan_cases([long], MASK)
     assert read == [0, 8]
     assert (found.annotated, found.presence) == (9, (1.0,))
-    assert found.digest != Content.of(case, MASK).digest
+    assert found.digest != CaseContent.from_case(case, MASK).digest
 
 
 def test_masks_that_are_drawn_are_looked_at_without_drawing_their_videos(monkeypatch):
@@ -101,4 +101,4 @@ def test_masks_that_are_drawn_are_looked_at_without_drawing_their_videos(monkeyp
 
     index = open_dataset("echo-phantom", cases=1, frames=3, size=(40, 40), seed=71)
     monkeypatch.setattr(echo_phantom, "render_video", None)  # calling it would fail
-    assert Content.of(index.cases[0], index.outputs).annotated == 3
+    assert CaseContent.from_case(index.cases[0], index.outputs).annotated == 3

@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from medvid.cohort import copies
-from medvid.cohort.concealing import conceal_ids
+from medvid.cohort import near_duplicates
 from medvid.cohort.fingerprints import fingerprint
-from medvid.cohort.identity import identify
-from medvid.cohort.memory import Memory
+from medvid.cohort.identity import identify_patients
+from medvid.cohort.memory import CaseMemory
+from medvid.cohort.pseudonymisation import pseudonymise_index
 from medvid.cohort.recognition import recognise_patients
 from medvid.cohort.splits import find_overlap_ids, split_cases
 from medvid.runs.flaws import collect_flaws
@@ -51,7 +51,7 @@ def make_case(name, group="", **fields):
 
 
 def join(cases):
-    return identify(Index(cases=tuple(cases), outputs=()))
+    return identify_patients(Index(cases=tuple(cases), outputs=()))
 
 
 def list_joined(cases):
@@ -115,12 +115,12 @@ def test_copies_that_leave_nobody_to_test_mark_the_score(tmp_path):
     assert len({case.group_id for case in index.cases}) == 6
     assert list(collect_flaws(index.notes)) == ["unknown_patients"]
     named = replace(index.cases[0], metadata={"surname": "Same"}, group_id="same")
-    assert list(collect_flaws(conceal_ids(replace(index, cases=(named,))).notes)) == ["unknown_patients"]
+    assert list(collect_flaws(pseudonymise_index(replace(index, cases=(named,))).notes)) == ["unknown_patients"]
 
 
 @pytest.mark.parametrize(("most_frames", "joined"), [(50_000, "a small trimmed"), (10, "a small")])
 def test_copies_of_a_video_are_one_patient(tmp_path, others, monkeypatch, most_frames, joined):
-    monkeypatch.setattr(copies, "_MAX_DATASET_FRAMES", most_frames)
+    monkeypatch.setattr(near_duplicates, "_MAX_DATASET_FRAMES", most_frames)
     frames = [np.roll(draw_tissue(0), 4 * step, 1) for step in range(16)]
     cases = [
         save_video(tmp_path / "a.mp4", frames),
@@ -181,12 +181,12 @@ def test_calipers_on_a_copy_overrule_its_patient(tmp_path, others):
 @pytest.mark.parametrize("radius", [1.5, 3])
 def test_a_run_takes_no_new_subject_before_its_camera_for_a_copy(tmp_path, radius):
     cases = [save_animal(tmp_path / f"a{seed}", film_animal(seed, radius=radius)) for seed in range(16)]
-    memory = Memory.of(join(cases[:8]).cases)
+    memory = CaseMemory.from_cases(join(cases[:8]).cases)
     assert not recognise_patients(memory, join(cases[8:]).cases, memory.cases, False, None).suspected
 
 
 def recognise(learnt, new):
-    memory = Memory.of(join(learnt).cases)
+    memory = CaseMemory.from_cases(join(learnt).cases)
     return recognise_patients(memory, join(new).cases, memory.cases, False, None).suspected
 
 
@@ -203,7 +203,7 @@ def test_a_run_tells_a_new_resting_subject_from_a_copy(tmp_path, others, count, 
 def test_thumbnails_that_show_only_the_scene_overrule_no_patient(tmp_path, others):
     visible = [save_animal(tmp_path / f"a{seed}", film_animal(seed, 1, radius=3)) for seed in range(8)]
     learnt, new = (save_animal(tmp_path / f"a{seed}", film_animal(seed, 1, radius=0.7)) for seed in (8, 9))
-    memory = Memory.of([*join([*visible, *others]).cases, *join([learnt]).cases])
+    memory = CaseMemory.from_cases([*join([*visible, *others]).cases, *join([learnt]).cases])
     assert not recognise_patients(memory, join([new]).cases, memory.cases, False, None).suspected
 
 
@@ -217,7 +217,7 @@ def test_a_run_knows_a_copy_with_or_without_calipers_under_another_patient(tmp_p
 
 
 def test_copies_are_found_across_blocks(tmp_path, monkeypatch):
-    monkeypatch.setattr(copies, "_BLOCK_SIZE", 8)
+    monkeypatch.setattr(near_duplicates, "_BLOCK_SIZE", 8)
     cases = [save_still(tmp_path / f"{n}.jpg", draw_tissue(n % 30, 48 + n // 30 * 20)) for n in range(60)]
     assert list_joined(cases) == sorted(f"{n} {n + 30}" for n in range(30))
 
@@ -260,7 +260,7 @@ def test_joins_leave_the_fingerprint_that_earlier_runs_recorded():
 
 def test_a_run_recognises_copies_and_columns_in_other_data(tmp_path, others):
     own = [replace(case, metadata={"patient_id": f"P{n}"}) for n, case in enumerate(others)]
-    stored = "".join(Memory.json_of(join(own).cases, {}))
+    stored = "".join(CaseMemory.stream_json(join(own).cases, {}))
     assert '"P1"' not in stored
     new = [
         save_still(tmp_path / "copy.jpg", draw_tissue(100, 64)),
@@ -268,7 +268,7 @@ def test_a_run_recognises_copies_and_columns_in_other_data(tmp_path, others):
         replace(save_still(tmp_path / "new.png", draw_tissue(2)), metadata={"Subject": "P9"}),
         save_still(tmp_path / "tested.jpg", draw_tissue(103, 64)),
     ]
-    memory = Memory.from_dict(json.loads(stored))
+    memory = CaseMemory.from_dict(json.loads(stored))
     recognition = recognise_patients(memory, join(new).cases, ["other0", "other1", "other2"], False, None)
     assert (recognition.known, recognition.namesakes) == ({"copy"}, {"again"})
     assert not any(each["sketch"] for each in memory.to_dict(with_sketches=False)["cases"].values())

@@ -9,11 +9,11 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from sklearn.model_selection import StratifiedGroupKFold
 
-from medvid.cohort.contents import Content
+from medvid.cohort.contents import CaseContent
 from medvid.cohort.folds import Folds
-from medvid.cohort.splits import split_cases, straddles
+from medvid.cohort.splits import has_patient_overlap, split_cases
 from medvid.cohort.strata import compute_imbalance, compute_strata
-from medvid.experiments.cv.make_folds import check_classes, lacking, make_folds, stratified_folds
+from medvid.experiments.cv.make_folds import check_classes, find_missing_classes, make_folds, stratified_folds
 from medvid.settings.split import SplitConfig
 from medvid.testing.parity import read_values
 from medvid_core.data.cases import Case, Source
@@ -34,7 +34,7 @@ def cohort(groups, views=None):
 
 
 def divided(cases, count, **config):
-    contents = [Content.of(one, (VIEW,)) for one in cases]
+    contents = [CaseContent.from_case(one, (VIEW,)) for one in cases]
     return make_folds(cases, (VIEW,), contents, count, SplitConfig(**config))
 
 
@@ -92,10 +92,10 @@ def test_no_patient_straddles_and_every_case_is_tested_once(rows, count, seed, v
     tested = [{one.group_id for one in cases if one.case_id in test} for test in folds.test]
     assert sum(map(len, tested)) == len({one.group_id for one in cases})
     for fold in range(count):
-        assert not straddles(folds.parts(cases, fold))
+        assert not has_patient_overlap(folds.get_splits(cases, fold))
     assert folds == divided(cases, count, seed=seed, val=val)
     for fold, names in enumerate(folds.val):
-        parts = folds.parts(cases, fold)
+        parts = folds.get_splits(cases, fold)
         assert [one.case_id for one in parts["val"]] == list(names)
         assert sum(map(len, parts.values())) == len(cases)
         owners = [{one.group_id for one in members} for members in parts.values()]
@@ -107,7 +107,7 @@ def test_no_patient_straddles_and_every_case_is_tested_once(rows, count, seed, v
         assert len(owners[1]) == wanted or (len(owners[1]) < wanted and needed)  # training keeps every class
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @settings(deadline=None, max_examples=15)
 @given(st.integers(0, 100), st.integers(2, 5))
 def test_classes_are_spread_as_evenly_as_they_can_be(seed, count):
@@ -177,18 +177,18 @@ def readable(monkeypatch):
 
 def test_what_masks_hold(readable):
     """Upper row of four is class 1; class 2 fills the last row of the last of four frames."""
-    found = Content.of(segmented("a", 1), (MASK,))
+    found = CaseContent.from_case(segmented("a", 1), (MASK,))
     assert found.classes == {"mask: solid", "mask: fluid"}
     assert found.shares == (16 / 64, 4 / 64)
     assert found.presence == (1.0, 0.25)
     assert found.annotated == 4
-    assert Content.of(segmented("a", 1, labelled=(0, 1)), (MASK,)).classes == {"mask: solid"}
+    assert CaseContent.from_case(segmented("a", 1, labelled=(0, 1)), (MASK,)).classes == {"mask: solid"}
 
 
 def test_the_compound_stratum(readable):
     """Type, quarter of annotated frames, more or less of each class than the median."""
     cases = [segmented("a", 1, (0,), "cyst"), segmented("b", 2, (0, 1), "cyst"), segmented("c", 3, None, "tumour")]
-    contents = [Content.of(one, (MASK,)) for one in cases]
+    contents = [CaseContent.from_case(one, (MASK,)) for one in cases]
     words = compute_strata(cases, (MASK,), contents, "auto")
     assert words == [
         ("cyst", "quarter 1", "low", "low"),
@@ -207,7 +207,7 @@ def test_what_else_folds_are_balanced_by():
             Case(case_id=str(n), group_id="p", frames=1, streams={}, targets={} if v is None else {name: v})
             for n, v in enumerate(values)
         ]
-        return [each[0] for each in compute_strata(cases, (output,), [Content(frozenset())] * len(cases), "auto")]
+        return [each[0] for each in compute_strata(cases, (output,), [CaseContent(frozenset())] * len(cases), "auto")]
 
     signs = OutputSpec(name="signs", task="multilabel", classes=("x", "y"))
     assert words(signs, signs=[(1, 1), (0, 1), (0, 0), None]) == ["x+y", "y", "no label", "unknown"]
@@ -223,7 +223,7 @@ def test_what_else_folds_are_balanced_by():
     stall = OutputSpec(name="stall", task="anomaly", classes=("stall",))
     by_frames = Case(case_id="f", group_id="p", frames=2, streams={}, frame_targets={"stall": (0.0, 1.0)})
     by_case = Case(case_id="c", group_id="p", frames=2, streams={}, targets={"stall": 0})
-    assert compute_strata([by_frames, by_case], (stall,), [Content(frozenset())] * 2, "auto") == [
+    assert compute_strata([by_frames, by_case], (stall,), [CaseContent(frozenset())] * 2, "auto") == [
         ("abnormal",),
         ("normal",),
     ]
@@ -313,7 +313,7 @@ def test_cases_that_were_left_out_are_in_no_part(tmp_path):
 
 def test_a_class_that_a_fold_could_not_learn_is_refused(tmp_path):
     folds = Folds.read(write(tmp_path / "s.json", [(["a1", "a2", "b1"], ["c1"]), (["c1", "d1"], [])]))
-    contents = {one.case_id: Content.of(one, (VIEW,)) for one in CASES}
+    contents = {one.case_id: CaseContent.from_case(one, (VIEW,)) for one in CASES}
     with pytest.raises(DataError) as info:
         check_classes(folds, contents, "s.json")
     assert str(info.value) == (
@@ -339,7 +339,7 @@ def test_validation_leaves_the_last_case_of_a_class_for_training(rows):
         Case(case_id=f"c{n}", group_id=f"p{n}", frames=4, streams={}, targets={"signs": row})
         for n, row in enumerate(rows)
     ]
-    contents = {one.case_id: Content.of(one, (SIGNS,)) for one in cases}
+    contents = {one.case_id: CaseContent.from_case(one, (SIGNS,)) for one in cases}
     config = SplitConfig(val=0.3, attempts=3)
     folds = make_folds(cases, (SIGNS,), list(contents.values()), 3, config)
     assert all(folds.val)
@@ -352,20 +352,20 @@ def test_a_shuffle_that_tests_every_class_comes_before_a_more_even_one():
         Case(case_id=f"c{n}", group_id=f"p{n}", frames=4, streams={}, targets={"signs": row})
         for n, row in enumerate(rows)
     ]
-    contents = {one.case_id: Content.of(one, (SIGNS,)) for one in cases}
+    contents = {one.case_id: CaseContent.from_case(one, (SIGNS,)) for one in cases}
     make = lambda attempts: make_folds(  # noqa: E731
         cases, (SIGNS,), list(contents.values()), 3, SplitConfig(val=0.3, attempts=attempts)
     )
-    assert lacking(make(1), contents, "test") == {2: ["signs: z"]}
-    assert lacking(make(3), contents, "test") == {}
+    assert find_missing_classes(make(1), contents, "test") == {2: ["signs: z"]}
+    assert find_missing_classes(make(3), contents, "test") == {}
     assert make(3).imbalance > make(1).imbalance
 
 
 def test_a_part_that_lacks_a_class_is_told():
     folds = Folds(test=(("a1", "a2", "b1"), ("d1",)), val=((), ()), held_out=("c1",))
-    contents = {one.case_id: Content.of(one, (VIEW,)) for one in CASES}
-    assert lacking(folds, contents, "test") == {1: ["view: b"]}
-    assert lacking(folds, contents, "train") == {0: ["view: b"]}  # the one held out is no help
+    contents = {one.case_id: CaseContent.from_case(one, (VIEW,)) for one in CASES}
+    assert find_missing_classes(folds, contents, "test") == {1: ["view: b"]}
+    assert find_missing_classes(folds, contents, "train") == {0: ["view: b"]}  # the one held out is no help
 
 
 @pytest.mark.parametrize(
@@ -437,7 +437,7 @@ def test_a_fold_of_nnunet_tests_its_val_and_validates_on_other_patients(tmp_path
         assert [one.case_id for one in splits["test"]] == names[4 * number : 4 * number + 4]
         assert len(splits["val"]) == (2 if fraction else 0)
         assert len(splits["train"]) == 10 - len(splits["val"])
-        assert not straddles(splits)
+        assert not has_patient_overlap(splits)
         assert split_cases(cases[::-1], config)["val"] == splits["val"][::-1]
 
 

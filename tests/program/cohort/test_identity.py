@@ -13,9 +13,9 @@ import pytest
 from PIL import Image
 
 from medvid import open_dataset
-from medvid.cohort.concealing import conceal_id
-from medvid.cohort.identity import identify
-from medvid.cohort.memory import Memory
+from medvid.cohort.identity import identify_patients
+from medvid.cohort.memory import CaseMemory
+from medvid.cohort.pseudonymisation import pseudonymise_id
 from medvid.cohort.recordings import video_fingerprint
 from medvid.cohort.splits import split_cases
 from medvid.runs.flaws import collect_flaws
@@ -25,7 +25,7 @@ from medvid_core.data.cases import Case, Index, Source
 
 
 def remember(cases, clips):
-    return Memory.from_dict(json.loads("".join(Memory.json_of(cases, clips))))
+    return CaseMemory.from_dict(json.loads("".join(CaseMemory.stream_json(cases, clips))))
 
 
 def write_video(path: Path, seed=0, title="", flat=False, frames=6) -> Path:
@@ -65,7 +65,9 @@ def test_a_copy_with_another_title_is_the_same_recording(tmp_path):
 def test_copies_count_as_one_patient_and_are_named(tmp_path):
     one, *others = [write_video(tmp_path / f"{name}.mp4", seed=ord(name)) for name in "abcd"]
     copy = Path(shutil.copy(one, tmp_path / "z.mp4"))
-    found = identify(index_of(case(one), *map(case, others), case(copy), case(copy, case_id="y", group_id="z")))
+    found = identify_patients(
+        index_of(case(one), *map(case, others), case(copy), case(copy, case_id="y", group_id="z"))
+    )
     assert [each.group_id for each in found.cases] == ["a", "b", "c", "d", "a", "a"]
     assert tuple(map(str, found.notes)) == ("a and z are the same recording: they count as one patient",)
 
@@ -97,7 +99,7 @@ def test_data_that_hold_little_but_one_recording_are_divided_with_a_warning(tmp_
     """Somebody tries things out with copies of a video: it says nothing, and is said to."""
     one, other = write_video(tmp_path / "a.mp4"), write_video(tmp_path / "b.mp4", seed=1)
     copies = [case(one, case_id=name, group_id=name) for name in "xyz"]
-    found = identify(index_of(*copies, case(other)))
+    found = identify_patients(index_of(*copies, case(other)))
     assert [each.group_id for each in found.cases] == ["x", "y", "z", "b"]
     assert tuple(map(str, found.notes)) == (
         "3 of 4 cases hold the same recording: the result says nothing about others",
@@ -108,7 +110,7 @@ def test_data_that_hold_little_but_one_recording_are_divided_with_a_warning(tmp_
 def test_many_copies_beside_enough_others_are_joined(tmp_path):
     one, *others = [write_video(tmp_path / f"{name}.mp4", seed=ord(name)) for name in "abcde"]
     copies = [case(one, case_id=name, group_id=name) for name in "uvwxyz"]
-    found = identify(index_of(*copies, *map(case, others)))
+    found = identify_patients(index_of(*copies, *map(case, others)))
     assert [each.group_id for each in found.cases] == [*"uuuuuu", *"bcde"]
 
 
@@ -145,7 +147,7 @@ def test_nifti_copies_are_known_whatever_their_headers_say(tmp_path, packed):
 
 def test_a_study_that_an_anonymiser_wrote_everywhere_joins_nobody(tmp_path):
     clips = [write_video(tmp_path / f"{name}.mp4", seed=ord(name)) for name in "abcde"]
-    found = identify(index_of(*(case(clip, group_id=f"id-{clip.stem}", study_uid="1") for clip in clips)))
+    found = identify_patients(index_of(*(case(clip, group_id=f"id-{clip.stem}", study_uid="1") for clip in clips)))
     assert len({each.group_id for each in found.cases}) == 5
     assert tuple(map(str, found.notes)) == (
         "5 patients have the same StudyInstanceUID, which is not taken for one study",
@@ -154,7 +156,7 @@ def test_a_study_that_an_anonymiser_wrote_everywhere_joins_nobody(tmp_path):
 
 def test_videos_that_show_nothing_are_not_taken_for_copies(tmp_path):
     clips = [write_video(tmp_path / f"{name}.mp4", flat=name < "c", seed=ord(name)) for name in "abcd"]
-    found = identify(index_of(*map(case, clips)))
+    found = identify_patients(index_of(*map(case, clips)))
     assert ([each.group_id for each in found.cases], found.notes) == (["a", "b", "c", "d"], ())
 
 
@@ -163,7 +165,7 @@ def test_one_recording_or_study_on_two_sides_of_a_fixed_split_leaves_training(tm
     one = write_video(tmp_path / "a.mp4")
     other = write_video(tmp_path / "b.mp4", seed=1) if shared == "study" else shutil.copy(one, tmp_path / "b.mp4")
     pair = [case(one, split="train", study_uid="7"), case(Path(other), split="test", study_uid="7")]
-    cases = identify(index_of(*pair, case(write_video(tmp_path / "c.mp4", seed=2), split="train"))).cases
+    cases = identify_patients(index_of(*pair, case(write_video(tmp_path / "c.mp4", seed=2), split="train"))).cases
     assert split_cases(cases, SplitConfig()) == {"train": [cases[2]], "val": [], "test": [cases[1]]}
     if shared == "study":  # the clips of a patient may be divided by a user who knows what that means
         assert split_cases(cases, SplitConfig(group="none", val=0))["train"] == [cases[0], cases[2]]
@@ -175,13 +177,13 @@ def test_patients_spelt_differently_are_joined_by_their_study(tmp_path):
     groups, studies = ("Doe", "DOE", "doe^j", "x"), ("1", "2", "1", "3")
     cases = [case(c, group_id=g, study_uid=s) for c, g, s in zip(clips, groups, studies, strict=True)]
     cases.append(case(clips[1], case_id="e", group_id="doe^j", study_uid="2"))
-    assert [each.group_id for each in identify(index_of(*cases)).cases] == ["Doe", "Doe", "Doe", "x", "Doe"]
+    assert [each.group_id for each in identify_patients(index_of(*cases)).cases] == ["Doe", "Doe", "Doe", "x", "Doe"]
 
 
 def test_copies_stay_together_even_where_patients_do_not(tmp_path):
     """``split.group=none`` divides the clips of a patient, never a recording from its copy."""
     clips = [write_video(tmp_path / f"{n}.mp4", seed=n // 2) for n in range(12)]
-    cases = identify(index_of(*(case(clip, group_id="one") for clip in clips))).cases
+    cases = identify_patients(index_of(*(case(clip, group_id="one") for clip in clips))).cases
     for seed in range(5):
         splits = split_cases(cases, SplitConfig(group="none", seed=seed))
         homes = {each.recording: {part for part, found in splits.items() if each in found} for each in cases}
@@ -189,7 +191,7 @@ def test_copies_stay_together_even_where_patients_do_not(tmp_path):
 
 
 def test_drawn_videos_are_told_apart():
-    one, other = (identify(open_dataset("echo-phantom", cases=3, seed=seed)).cases for seed in (0, 1))
+    one, other = (identify_patients(open_dataset("echo-phantom", cases=3, seed=seed)).cases for seed in (0, 1))
     assert len({each.recording for each in (*one, *other)}) == 6
     assert [each.recording for each in one] == [video_fingerprint(replace(each, case_id="x")) for each in one]
 
@@ -208,8 +210,8 @@ def test_dicom_files_of_one_study_are_one_patient(tmp_path):
         found.save_as(tmp_path / f"{number}.dcm")
         rows.append(f"{number}.dcm,{label},{patient}")
     (tmp_path / "manifest.csv").write_text("\n".join(rows))
-    found = identify(open_dataset(tmp_path))
-    assert [each.group_id for each in found.cases] == list(map(conceal_id, ["Doe", "Doe", "other"]))
+    found = identify_patients(open_dataset(tmp_path))
+    assert [each.group_id for each in found.cases] == list(map(pseudonymise_id, ["Doe", "Doe", "other"]))
     again = pydicom.dcmread(tmp_path / "0.dcm")
     again.PatientName, again.PatientID = "A much longer name than before", "anonymous"
     again.save_as(tmp_path / "3.dcm")
@@ -220,11 +222,11 @@ def test_dicom_files_of_one_study_are_one_patient(tmp_path):
 
 def test_a_memory_survives_its_file_and_a_damaged_one_is_named(tmp_path):
     Image.fromarray(np.arange(64, dtype=np.uint8).reshape(8, 8)).save(tmp_path / "a.png")
-    (only,) = identify(index_of(case(tmp_path / "a.png", frames=1))).cases
+    (only,) = identify_patients(index_of(case(tmp_path / "a.png", frames=1))).cases
     memory = remember([only], {"a": 3})
-    again = Memory.from_dict(json.loads(json.dumps(memory.to_dict())))
+    again = CaseMemory.from_dict(json.loads(json.dumps(memory.to_dict())))
     assert again == memory
-    assert again.same_recordings([replace(only, case_id="b")]) == {"b": "a"}
+    assert again.match_recordings([replace(only, case_id="b")]) == {"b": "a"}
     assert remember([only], {}).cases["a"].recording != memory.cases["a"].recording
     with pytest.raises(DataError, match="is damaged"):
-        Memory.from_dict({"cases": {}})
+        CaseMemory.from_dict({"cases": {}})

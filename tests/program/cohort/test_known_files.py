@@ -9,12 +9,12 @@ import pytest
 from PIL import Image
 
 from medvid import open_dataset
-from medvid.cohort import contents, known_files, recordings
-from medvid.cohort.index import open_data, scan_unknown_contents
+from medvid.cohort import contents, file_cache, recordings
+from medvid.cohort.index import open_data, scan_contents_cached
 from medvid.media import video
 from medvid.media.files import FileVersion
-from medvid.settings.composition import compose
-from medvid_core.data.cases import Stamps
+from medvid.settings.composition import resolve_config
+from medvid_core.data.cases import TimeStamps
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.plugins import registry
 from medvid_core.remarks import Remark
@@ -23,7 +23,7 @@ from medvid_core.remarks import Remark
 @pytest.fixture(autouse=True)
 def cache(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr(known_files, "FEWEST", 1)
+    monkeypatch.setattr(file_cache, "MIN_CACHED_ENTRIES", 1)
     return tmp_path / "cache"
 
 
@@ -72,18 +72,20 @@ def test_a_damaged_or_blocked_cache_only_costs_time(manifest, monkeypatch, cache
 
 
 def test_the_kinds_of_notes_and_times_are_kept(tmp_path):
-    info = CineInfo(2, times_s=Stamps((0.0, 0.5), 30.0), notes=("a doubt", Remark("note", "a remark")))
-    for learn in (lambda: known_files.PlainInfo.pack(info), None):
-        with known_files.open_file_cache(tmp_path):
-            found = known_files.recall("header", FileVersion("a", 1, 2), known_files.PlainInfo, learn).unpack()
+    info = CineInfo(2, times_s=TimeStamps((0.0, 0.5), 30.0), notes=("a doubt", Remark("note", "a remark")))
+    for learn in (lambda: file_cache.SerialisableCineInfo.pack(info), None):
+        with file_cache.open_file_cache(tmp_path):
+            found = file_cache.compute_cached(
+                "header", FileVersion("a", 1, 2), file_cache.SerialisableCineInfo, learn
+            ).unpack()
     assert (found, found.times_s.header_fps, list(map(type, found.notes))) == (info, 30.0, [str, Remark])
 
 
 def test_only_changed_masks_are_scanned_again(vtus, monkeypatch):
     root = vtus()
-    composed, scanned, scan = compose(registry(), "unet", str(root), ["preset=tiny"]), [], contents._scan_masks
+    composed, scanned, scan = resolve_config(registry(), "unet", str(root), ["preset=tiny"]), [], contents._scan_masks
     first = open_data(composed)
-    monkeypatch.setattr(contents, "_SCANNED", {})
+    monkeypatch.setattr(contents, "_SCAN_CACHE", {})
     monkeypatch.setattr(contents, "_scan_masks", lambda case, names: scanned.append(case) or scan(case, names))
     assert (open_data(composed), scanned) == (first, [])
     Image.fromarray(np.zeros((36, 40), np.uint8)).save(root / "Train_GT" / "b" / "002.png")
@@ -94,8 +96,10 @@ def test_only_changed_masks_are_scanned_again(vtus, monkeypatch):
 def test_what_a_users_reader_has_returned_is_not_kept(vtus, monkeypatch, cache):
     """Its author may correct it, and no file would tell."""
     index = open_dataset(vtus())
-    monkeypatch.setattr("medvid.cohort.index.scan_contents", lambda *_: {"a": contents.Content(frozenset(), key="a")})
+    monkeypatch.setattr(
+        "medvid.cohort.index.scan_contents", lambda *_: {"a": contents.CaseContent(frozenset(), key="a")}
+    )
     for reader, is_kept in (("my_reader:read_masks", False), ("frames", True)):
         cases = [replace(case, streams={"mask": replace(case.streams["mask"], reader=reader)}) for case in index.cases]
-        scan_unknown_contents(cases, index.outputs, str(cache))
-        assert bool(known_files.load_file_cache(str(cache), "masks", contents.Content)) == is_kept
+        scan_contents_cached(cases, index.outputs, str(cache))
+        assert bool(file_cache.load_file_cache(str(cache), "masks", contents.CaseContent)) == is_kept

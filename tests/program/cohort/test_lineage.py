@@ -14,7 +14,7 @@ from medvid.cohort.lineage import Lineage
 from medvid.cohort.splits import split_cases
 from medvid.runs.flaws import collect_flaws
 from medvid.runs.records import read_identities
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.settings.split import SplitConfig
 from medvid.training.request import TrainingRequest, list_data_settings
 from medvid_core import Case, StoredRun, plugins
@@ -54,14 +54,14 @@ def test_the_test_part_keeps_its_size_without_learnt_patients(seed):
     cases = [Case(case_id=str(n), group_id=f"p{n // 2}", frames=1, streams={}) for n in range(40)]
     config = SplitConfig(seed=seed)
     usual = split_cases(cases, config)
-    tested = split_cases(cases, config, learnt=set(map(str, range(30))))["test"]
+    tested = split_cases(cases, config, seen_ids=set(map(str, range(30))))["test"]
     assert len(tested) == len(usual["test"])
     assert min(int(case.case_id) for case in tested) >= 30
     for learnt in (usual["train"] + usual["val"], cases):
-        assert split_cases(cases, config, learnt={case.case_id for case in learnt}) == usual
+        assert split_cases(cases, config, seen_ids={case.case_id for case in learnt}) == usual
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_third_generation_knows_everyone_after_the_folders_are_gone(family, tmp_path):
     first, second, learnt = family
     parent, pooled = shutil.copytree(second, tmp_path / "parent"), write_hospital(tmp_path / "pooled", range(6, 20))
@@ -87,7 +87,7 @@ def test_a_third_generation_knows_everyone_after_the_folders_are_gone(family, tm
         )
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_folds_test_only_strangers_and_their_mean_remembers(family, tmp_path):
     _, second, learnt = family
     data, strangers = write_hospital(tmp_path / "pooled", range(8, 20)), set(range(8, 20)) - learnt
@@ -99,20 +99,20 @@ def test_folds_test_only_strangers_and_their_mean_remembers(family, tmp_path):
     assert list_numbers(row["case_id"] for row in scored.table()) == set(range(8)) - learnt
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_run_without_a_copy_is_traced_to_its_parent_or_says_that_it_cannot_be(family, tmp_path):
     _, second, _ = family
     old = StoredRun(shutil.copytree(second, tmp_path / "old"))
     (old / old.INHERITED).unlink()
-    assert Lineage.of_weights(old.model_file) == Lineage.of_weights(second.model_file)
+    assert Lineage.from_weights(old.model_file) == Lineage.from_weights(second.model_file)
     old.record["begun_from"]["sha256"] = "of a file that has been replaced"
     (old / old.RECORD).write_text(json.dumps(old.record))
     for file in (old.model_file, shutil.copy(old.model_file, tmp_path / "alone.safetensors")):
-        (note,) = collect_flaws(Lineage.of_weights(file).describe_gaps([]))["unknown_patients"]
+        (note,) = collect_flaws(Lineage.from_weights(file).describe_gaps([]))["unknown_patients"]
         assert "cannot be recognised" in note
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_patients_of_pretraining_stay_out_of_the_test(tmp_path):
     unlabelled, first = write_hospital(tmp_path / "unlabelled", range(8)), StoredRun(tmp_path / "first")
     (unlabelled / "manifest.csv").unlink()
@@ -128,7 +128,7 @@ def earlier(tmp_path):
     """A run's settings as releases up to 0.8.0 wrote them, and a second hospital."""
     data = write_hospital(tmp_path / "north", range(4))
     write_hospital(tmp_path / "south", range(4, 8))
-    stored = json.loads(json.dumps(compose(plugins.registry(), "cnn", str(data), QUICK).config.to_dict()))
+    stored = json.loads(json.dumps(resolve_config(plugins.registry(), "cnn", str(data), QUICK).config.to_dict()))
     del stored["split"]["keep_shared"], stored["split"]["keep_ids"], stored["dataset"]["accept_guesses"]
     run = StoredRun(tmp_path / "run")
     run.path.mkdir()
@@ -144,7 +144,7 @@ def list_exceptions(composed):
 
 def test_the_exceptions_of_a_run_hold_for_its_own_data_only(earlier, tmp_path):
     def read(data, *words):
-        return list_exceptions(compose(plugins.registry(), None, data, words, earlier.config_file))
+        return list_exceptions(resolve_config(plugins.registry(), None, data, words, earlier.config_file))
 
     south = str(tmp_path / "south")
     assert read(None) == read(str(tmp_path / "north")) == [True, True, True]
@@ -156,14 +156,14 @@ def test_the_exceptions_of_a_run_hold_for_its_own_data_only(earlier, tmp_path):
 def test_training_from_a_run_inherits_only_the_exceptions_that_its_user_made(earlier):
     def inherit():
         words = list_data_settings(earlier.path, None, {})
-        return list_exceptions(compose(plugins.registry(), "cnn", None, words))
+        return list_exceptions(resolve_config(plugins.registry(), "cnn", None, words))
 
     assert inherit() == [False, False, False]
     (earlier / earlier.RECORD).write_text(json.dumps({"origins": {"split.keep_ids": "command line"}}))
     assert inherit() == [False, True, False]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_run_on_a_published_split_is_scored_elsewhere_on_new_patients_only(tmp_path):
     data = write_hospital(tmp_path / "north", range(8))
     run = medvid.train("cnn", data, [*QUICK, "split.keep_shared=true"], out=tmp_path / "run")

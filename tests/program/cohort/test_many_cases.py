@@ -12,12 +12,12 @@ import pytest
 
 from medvid.cohort import index as indexing
 from medvid.cohort.fingerprints import fingerprint
-from medvid.cohort.memory import Memory
+from medvid.cohort.memory import CaseMemory
 from medvid.cohort.splits import split_cases
 from medvid.settings.split import SplitConfig
-from medvid.system.hashes import hash_of, plain, texts_of
+from medvid.system.hashes import hash_value, to_canonical_json_items, to_plain_data
 from medvid_core import limits
-from medvid_core.data.cases import Case, Index, Source, Stamps, replace_fields
+from medvid_core.data.cases import Case, Index, Source, TimeStamps, replace_fields
 from medvid_core.errors import DataError
 from medvid_core.io.json import parse_json
 from medvid_core.specs import DatasetSpec, OutputSpec
@@ -61,7 +61,7 @@ def cases(seed, count):
             targets={name: value for name, value in targets.items() if rng.random() < 0.9},
             stratum=rng.choice("ab"),
             labelled=rng.choice([None, (0, 2)]),
-            times_s=rng.choice([(), Stamps((1.0, 2.0), 3.0), (1.0, 2.0)]),
+            times_s=rng.choice([(), TimeStamps((1.0, 2.0), 3.0), (1.0, 2.0)]),
             points=rng.choice([{}, {"apex": {10: ((1.0, 2.0),), 2: ((math.nan, 1.0),)}}]),
             frame_targets=rng.choice([{}, {"phase": (1.0, math.nan)}]),
             history=rng.choice([{}, {"ef": ((1.0, 2.0),)}]),
@@ -71,10 +71,12 @@ def cases(seed, count):
 
 
 def test_a_source_is_written_as_its_plain_data():
-    assert set(SOURCES) == {field.name for field in dataclasses.fields(Source)}  # `texts_of` names each field
+    assert set(SOURCES) == {
+        field.name for field in dataclasses.fields(Source)
+    }  # `to_canonical_json_items` names each field
     rng = random.Random(0)
     some = [source(rng) for _ in range(300)]
-    assert list(texts_of(some)) == [json.dumps(plain(each), sort_keys=True) for each in some]
+    assert list(to_canonical_json_items(some)) == [json.dumps(to_plain_data(each), sort_keys=True) for each in some]
 
 
 def known(case):
@@ -95,7 +97,7 @@ def known(case):
 
 def test_the_fingerprint_is_the_hash_of_what_is_known():
     some = cases(1, 230)
-    assert fingerprint(Index(cases=tuple(some), outputs=())) == hash_of([known(case) for case in some])
+    assert fingerprint(Index(cases=tuple(some), outputs=())) == hash_value([known(case) for case in some])
 
 
 def parts_of_many_draws():
@@ -128,7 +130,7 @@ def test_one_fault_among_many_cases_is_found(monkeypatch, change, said):
     video, targets = {"video": Source(reader="lab:read")}, {"grade": 1, "ef": 0.5, "signs": (1, math.nan)}
     some = [Case(case_id=f"é{number}", group_id="a", frames=4, streams=video, targets=targets) for number in range(200)]
     some[150] = dataclasses.replace(some[150], **{"case_id": "odd", **change})
-    monkeypatch.setattr(indexing, "call", lambda *_: Index(cases=tuple(some), outputs=OUTPUTS))
+    monkeypatch.setattr(indexing, "call_reference", lambda *_: Index(cases=tuple(some), outputs=OUTPUTS))
     with pytest.raises(DataError, match=said):
         indexing.index_dataset(DatasetSpec(name="many", tasks=(), index="lab:index"), None, None)
 
@@ -159,7 +161,7 @@ def test_json_may_be_nested_exactly_to_the_limit(opening, closing):
     ],
 )
 def test_columns_are_written_as_their_single_values(values):
-    assert list(texts_of(values)) == [json.dumps(plain(each), sort_keys=True) for each in values]
+    assert list(to_canonical_json_items(values)) == [json.dumps(to_plain_data(each), sort_keys=True) for each in values]
 
 
 @pytest.mark.parametrize("key", ["", "synthetic"])
@@ -169,7 +171,7 @@ def test_a_memory_is_written_as_its_plain_data(monkeypatch, key, count):
     monkeypatch.setattr("medvid.cohort.memory.key_fingerprint", lambda: key)
     some, clips = cases(2, count), {"é3": 2}
     some[::2] = [replace_fields(case, recording=case.case_id, study_uid="1.2", public_name='"ü') for case in some[::2]]
-    memory = Memory.from_dict(json.loads("".join(Memory.json_of(some, clips))))
+    memory = CaseMemory.from_dict(json.loads("".join(CaseMemory.stream_json(some, clips))))
     assert (memory.salt, memory.key) == ("ab" * 32, key)
     assert [(name, each.recording, each.clips, each.public_name) for name, each in memory.cases.items()] == [
         (case.case_id, *memory.hash_texts([case.recording]), clips.get(case.case_id, 0), case.public_name)
@@ -177,7 +179,7 @@ def test_a_memory_is_written_as_its_plain_data(monkeypatch, key, count):
     ]
     wanted = json.dumps(memory.to_dict())
     monkeypatch.setattr("medvid.cohort.memory._CASES_PER_BATCH", 4)
-    assert "".join(Memory.json_of(some, clips)) == wanted
+    assert "".join(CaseMemory.stream_json(some, clips)) == wanted
 
 
 @pytest.mark.parametrize(

@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from medvid.cohort.contents import Content
+from medvid.cohort.contents import CaseContent
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.folds import Folds
 from medvid.cohort.index import try_splitting
 from medvid.cohort.splits import split_cases
-from medvid.evaluation.staleness import CurrentData, Inputs, check_result
+from medvid.evaluation.staleness import CurrentData, ResultInputs, check_result
 from medvid.experiments.cv.make_folds import make_folds
 from medvid.settings.split import SplitConfig
 from medvid.training.resume import ResumeState
@@ -20,7 +20,7 @@ from medvid_core.io.json import write_json
 from medvid_core.runs.stored import StoredRun
 
 MASK = OutputSpec(name="mask", task="segmentation", classes=("lesion",))
-CONTENT = Content(frozenset({"mask: lesion"}), (0.1,), (1.0,), 4)
+CONTENT = CaseContent(frozenset({"mask: lesion"}), (0.1,), (1.0,), 4)
 STREAMS = {"video": Source(reader="x:video"), "mask": Source(reader="x:mask")}
 
 
@@ -84,7 +84,7 @@ def test_every_fold_trains_on_them(tmp_path):
     folds = Folds.read(tmp_path / "folds.json")
     folds.check(cases, "folds.json")
     assert sorted(folds.test) == [("d0",), ("d1",)]
-    assert all({"m0", "m1"} < folds.ids(fold)["train"] for fold in (0, 1, None))
+    assert all({"m0", "m1"} < folds.get_split_ids(fold)["train"] for fold in (0, 1, None))
     with pytest.raises(DataError, match="2 patients with drawn masks cannot be divided into 3 folds"):
         make_folds(cases, (MASK,), [CONTENT] * 4, 3, SplitConfig())
     assert not make_folds(cases, (MASK,), [CONTENT] * 4, 3, SplitConfig(), model_labelled=True).training_only
@@ -99,7 +99,7 @@ def test_a_run_that_took_them_for_drawn_resumes_so_and_is_joined_with_no_new_one
     (tmp_path / StoredRun.RECORD).touch()
     monkeypatch.setattr(StoredRun, "training_record", {"dataset": {"fingerprint": fingerprint(then)}})
     with pytest.raises(DataError, match=r"model-labelled.*another --out"):
-        check_result(tmp_path, Inputs(data=CurrentData(now, now.outputs)))
+        check_result(tmp_path, ResultInputs(data=CurrentData(now, now.outputs)))
 
 
 @pytest.mark.parametrize(("model_labelled", "expected"), [(False, {"d"}), (True, {"d", "m"})])

@@ -1,6 +1,6 @@
 """What a file declares reaches its case, and what it leaves open reaches the user."""
 
-from medvid.cohort.notes import case_notes
+from medvid.cohort.notes import collect_case_notes
 from medvid_core.data.readers.info import CineInfo
 
 INFO = CineInfo(3, 10.0, (0.5, 0.25), (0.0, 0.05, 0.2), "patient", "study", notes=("the rate varies",))
@@ -23,12 +23,12 @@ def test_a_video_without_a_patient_is_its_own_group():
 
 def test_a_note_is_said_once_with_its_cases():
     cases = [INFO.case(case_id=name, streams={}) for name in "ab"] + [CineInfo(1).case(case_id="c", streams={})]
-    assert list(map(str, case_notes(cases))) == ["the rate varies (2 cases: a, b)"]
+    assert list(map(str, collect_case_notes(cases))) == ["the rate varies (2 cases: a, b)"]
 
 
 def test_many_notes_that_differ_only_in_numbers_are_said_once():
     cases = [CineInfo(1, notes=(f"{n} frames repeat",)).case(case_id=f"c{n}", streams={}) for n in range(2, 6)]
-    assert len(case_notes(cases[:3])) == 3
-    (remark,) = case_notes(cases)
+    assert len(collect_case_notes(cases[:3])) == 3
+    (remark,) = collect_case_notes(cases)
     assert remark.text == "2 frames repeat; the numbers are the first case's"
     assert remark.cases == ("c2", "c3", "c4", "c5")

@@ -11,10 +11,10 @@ from dataclasses import replace
 import pytest
 
 from medvid.cohort import pseudonyms, recognition
-from medvid.cohort.concealing import conceal_ids
-from medvid.cohort.contents import Content
-from medvid.cohort.memory import Memory
-from medvid.cohort.pseudonyms import key_file, key_fingerprint, pseudonym
+from medvid.cohort.contents import CaseContent
+from medvid.cohort.memory import CaseMemory
+from medvid.cohort.pseudonymisation import pseudonymise_index
+from medvid.cohort.pseudonyms import get_key_path, key_fingerprint, pseudonym
 from medvid.cohort.recognition import recognise_patients
 from medvid.cohort.splits import split_cases
 from medvid.experiments.cv.make_folds import make_folds
@@ -24,7 +24,7 @@ from medvid_core.errors import ConfigError
 
 
 def remember(cases, clips):
-    return Memory.from_dict(json.loads("".join(Memory.json_of(cases, clips))))
+    return CaseMemory.from_dict(json.loads("".join(CaseMemory.stream_json(cases, clips))))
 
 
 @pytest.fixture
@@ -55,7 +55,7 @@ def test_place(home, monkeypatch, system, folder):
     monkeypatch.setenv("XDG_CONFIG_HOME", "relative")
     with monkeypatch.context() as patch:
         patch.setattr(sys, "platform", system)
-        found = key_file()
+        found = get_key_path()
     assert found == home / folder / "medvid" / "key"
 
 
@@ -70,25 +70,25 @@ def test_processes_that_start_together_share_one_key(home):
     said = [racer.communicate() for racer in racers]
     assert {out.strip() for out, _ in said} == {key_fingerprint()}
     assert sum("back it up" in err for _, err in said) == 1
-    assert os.name == "nt" or key_file().stat().st_mode & 0o777 == 0o600
+    assert os.name == "nt" or get_key_path().stat().st_mode & 0o777 == 0o600
 
 
 def test_the_loser_of_the_race_waits_for_the_winner(home, monkeypatch):
-    key_file().parent.mkdir(parents=True)
-    key_file().touch()
+    get_key_path().parent.mkdir(parents=True)
+    get_key_path().touch()
     monkeypatch.setattr(pseudonyms.os.path, "lexists", lambda _: False)
     monkeypatch.setattr(
-        pseudonyms.time, "sleep", lambda _: key_file().write_bytes(b"\xef\xbb\xbf" + b"AB" * 32 + b"\r\n")
+        pseudonyms.time, "sleep", lambda _: get_key_path().write_bytes(b"\xef\xbb\xbf" + b"AB" * 32 + b"\r\n")
     )
-    assert pseudonyms._load_key(key_file()) == b"\xab" * 32
+    assert pseudonyms._load_key(get_key_path()) == b"\xab" * 32
 
 
 def test_a_damaged_key_is_not_replaced(home):
-    key_file().parent.mkdir(parents=True)
-    key_file().write_text("abc")
+    get_key_path().parent.mkdir(parents=True)
+    get_key_path().write_text("abc")
     with pytest.raises(ConfigError, match=r"is damaged.*move it away"):
         key_fingerprint()
-    assert key_file().rename(home / "old").read_text("utf-8") == "abc"
+    assert get_key_path().rename(home / "old").read_text("utf-8") == "abc"
     assert key_fingerprint()
 
 
@@ -105,7 +105,7 @@ def test_a_home_that_cannot_be_written(home, monkeypatch):
     home.touch()  # permissions do not stop root
     memory = remember(cases("ann", "bob", "ann"), {})
     assert [each.patient for each in memory.cases.values()] == ["#0", "#1", "#0"]
-    assert "without a pseudonym key" in memory.key_notes([])[0]
+    assert "without a pseudonym key" in memory.describe_key_mismatch([])[0]
     with pytest.raises(ConfigError, match="Set MEDVID_KEY_FILE"):
         pseudonym("patient", "ann")
     monkeypatch.setenv("MEDVID_KEY_FILE", str(home.with_name("elsewhere") / "key"))
@@ -114,10 +114,10 @@ def test_a_home_that_cannot_be_written(home, monkeypatch):
 
 def test_a_run_alone_does_not_confirm_a_guessed_id(change_key):
     memory, guess = remember(cases("ann"), {}).to_dict(), cases("bob", "ann")
-    assert find_namesakes(Memory.from_dict(memory), guess) == {"c1"}
+    assert find_namesakes(CaseMemory.from_dict(memory), guess) == {"c1"}
     change_key()
     for claimed in (memory["key"], key_fingerprint(), None):
-        assert not find_namesakes(Memory.from_dict(memory | {"key": claimed}), guess)
+        assert not find_namesakes(CaseMemory.from_dict(memory | {"key": claimed}), guess)
 
 
 def list_patients(named):
@@ -142,7 +142,7 @@ def list_divisions(cases, group="patient"):
     for seed in range(3):
         config = SplitConfig(seed=seed, group=group)
         divisions += [[rows[case.case_id] for case in split] for split in split_cases(cases, config).values()]
-        folds = make_folds(cases, (), [Content(frozenset())] * len(cases), 3, config)
+        folds = make_folds(cases, (), [CaseContent(frozenset())] * len(cases), 3, config)
         divisions += [[rows[case_id] for case_id in fold] for fold in (*folds.test, *folds.val)]
     return divisions
 
@@ -151,9 +151,9 @@ def list_divisions(cases, group="patient"):
 @pytest.mark.parametrize("named", ["case_id", "group_id"])
 def test_splits_and_folds_of_concealed_videos_do_not_depend_on_the_key(change_key, tmp_path, named, group):
     index = Index(cases=list_patients(named), outputs=())
-    mine = conceal_ids(index, tmp_path).cases
+    mine = pseudonymise_index(index, tmp_path).cases
     change_key()
-    theirs = conceal_ids(index, tmp_path).cases
+    theirs = pseudonymise_index(index, tmp_path).cases
     assert {getattr(case, named) for case in mine}.isdisjoint(getattr(case, named) for case in theirs)
     assert list_divisions(mine, group) == list_divisions(theirs, group)
 
@@ -170,26 +170,26 @@ def test_own_codes_that_look_like_pseudonyms_are_split_as_other_codes():
 
 def test_the_links_of_one_study_grow_with_its_patients_and_not_with_its_cases():
     study = [replace(case, study_uid="1.2") for case in cases(*["ann", "bob"] * 50)]
-    memory = Memory.of(study)
+    memory = CaseMemory.from_cases(study)
     assert len(list(recognition._link_by_studies(memory, study))) == 4
     assert len(recognise_patients(memory, study, ["c0"], False, False).known) == 100
 
 
 def test_a_run_from_before_keys_still_knows_its_patients():
     ann = hashlib.blake2b(b"ann", key=b"\1", digest_size=16).hexdigest()
-    memory = Memory.from_dict({"salt": "01", "cases": {"c0": {"recording": "", "patient": ann}}})
+    memory = CaseMemory.from_dict({"salt": "01", "cases": {"c0": {"recording": "", "patient": ann}}})
     assert find_namesakes(memory, cases("bob", "ann")) == {"c1"}
-    assert memory.key_notes(cases("ann")) == []
+    assert memory.describe_key_mismatch(cases("ann")) == []
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_phantom_needs_no_key_and_says_nothing_of_one(home, medvid, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     data = ("dataset.cases=7", "dataset.frames=2", "dataset.size=[32,32]")
     medvid("--model", "unet", "preset=tiny", *data, "train.max_steps=1", "evaluate.overlays=0", "--out", "run")
     medvid("evaluate", "run", "--split", "all", "--out", "scored")
     assert not re.search("key|secret|pseudonym", "".join(capsys.readouterr()))
-    assert not key_file().exists()
+    assert not get_key_path().exists()
     assert json.loads((tmp_path / "scored/summary.json").read_text("utf-8"))["dataset"]["learnt_by_the_run"]
     for page in ("run/report.html", "scored/evaluation.html"):
         assert "The data are synthetic" in (tmp_path / page).read_text("utf-8")

@@ -13,7 +13,7 @@ from PIL import Image
 
 import medvid
 from medvid.cohort import identity
-from medvid.cohort.memory import Memory
+from medvid.cohort.memory import CaseMemory
 from medvid.cohort.recognition import NamesakesError, recognise_patients
 from medvid.runs.records import read_unlabelled
 from medvid_core import StoredRun
@@ -47,7 +47,7 @@ def write_cines(root, headers, first_seed=0):
     lines = ["file,label"]
     for seed, elements in enumerate(headers, first_seed):
         cine = pydicom.Dataset()
-        cine.SOPClassUID, cine.SOPInstanceUID = pydicom.uid.UltrasoundMultiFrameImageStorage, f"1.2.{seed + 1}"
+        cine.SOPClassUID, cine.SOPInstanceUID = pydicom.make_uid.UltrasoundMultiFrameImageStorage, f"1.2.{seed + 1}"
         cine.StudyInstanceUID, cine.FrameTime = f"1.3.{seed + 1}", 40
         cine.set_pixel_data(np.random.default_rng(seed).integers(0, 255, (2, 32, 32), np.uint8), "MONOCHROME2", 8)
         cine.update(elements)
@@ -59,7 +59,7 @@ def write_cines(root, headers, first_seed=0):
 
 def recognise(first, second, same_ids=None, is_same_place=False):
     """Return the numbers of the cases in the second folder that are known from the first, and of the namesakes."""
-    memory = Memory.of(medvid.open_dataset(first).cases)
+    memory = CaseMemory.from_cases(medvid.open_dataset(first).cases)
     cases = medvid.open_dataset(second).cases
     recognition = recognise_patients(memory, cases, memory.cases, is_same_place, same_ids)
     return tuple(
@@ -144,7 +144,7 @@ def test_a_memory_restores_the_patients_of_its_run(tmp_path):
         return tuple(replace(c, group_id=group, listed_group=c.group_id) if c is cases[number] else c for c in cases)
 
     then, now = join(0, "patient1"), join(3, "patient2")
-    assert Memory.of(then).restore_groups(now) == then
+    assert CaseMemory.from_cases(then).restore_groups(now) == then
 
 
 @pytest.fixture(scope="module")
@@ -162,7 +162,7 @@ def list_scored(result):
     return [row["case_id"] for row in result.table()]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_an_evaluation_asks_once_and_follows_either_answer(first_run, second_hospital):
     with pytest.raises(NamesakesError, match=BOTH_ANSWERS):
         medvid.evaluate(first_run, second_hospital, QUICK[-1:])
@@ -173,7 +173,7 @@ def test_an_evaluation_asks_once_and_follows_either_answer(first_run, second_hos
     assert same.record["dataset"]["left_out_as_learnt"] == 8 - len(first_run.splits["test"])
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_other_videos_under_the_runs_own_path_and_names_are_not_taken_for_its_test(tmp_path):
     run = medvid.train("unet", write_hospital(tmp_path / "data", number_patients(0)), QUICK, out=tmp_path / "run")
     write_hospital(tmp_path / "data", number_patients(100))
@@ -183,7 +183,7 @@ def test_other_videos_under_the_runs_own_path_and_names_are_not_taken_for_its_te
     assert list_scored(medvid.evaluate(run, None, [*QUICK[-1:], "split.same_ids=true"])) == run.splits["test"]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_fine_tuning_asks_once_and_its_answer_holds_for_its_own_data(first_run, second_hospital, tmp_path):
     words = [*QUICK, "split.test=0.5"]
     with pytest.raises(NamesakesError, match=BOTH_ANSWERS):
@@ -201,7 +201,7 @@ def test_fine_tuning_asks_once_and_its_answer_holds_for_its_own_data(first_run, 
         medvid.evaluate(run, write_hospital(tmp_path / "third", number_patients(200), "x"), QUICK[-1:])
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_comparison_asks_before_it_trains_and_counts_who_is_not_scored(medvid, refused, second_hospital, tmp_path):
     data, out = write_hospital(tmp_path / "data", number_patients(0)), tmp_path / "out"
     words = ("compare", "--models", "unet", "--data", data, "--test-data", second_hospital, "--no-cost", *QUICK)
@@ -211,7 +211,7 @@ def test_a_comparison_asks_before_it_trains_and_counts_who_is_not_scored(medvid,
     assert re.search(r"\d case\(s\) are not scored", (out / "test-data" / "comparison.md").read_text("utf-8"))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_unlabelled_namesakes_are_learnt_from_only_if_they_are_others(second_hospital, tmp_path):
     data = write_hospital(tmp_path / "data", number_patients(0))
     words = [*QUICK, f"train.unlabelled_data={second_hospital}"]
@@ -223,7 +223,7 @@ def test_unlabelled_namesakes_are_learnt_from_only_if_they_are_others(second_hos
     assert list(read_unlabelled(same)) == [name.replace("v", "unlabelled/w") for name in same.splits["train"]]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_run_that_divided_a_patient_by_the_issuer_keeps_its_test_and_is_marked(tmp_path, monkeypatch):
     data = write_cines(tmp_path / "data", [*describe(), *describe(issuer="North")])
     with monkeypatch.context() as earlier:

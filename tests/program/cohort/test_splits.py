@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from medvid.cohort.contents import Content
-from medvid.cohort.parts import find_classes
-from medvid.cohort.splits import describe_missing_classes, restore_splits, split_cases, straddles
+from medvid.cohort.contents import CaseContent
+from medvid.cohort.split_data import find_classes
+from medvid.cohort.splits import describe_missing_classes, has_patient_overlap, restore_splits, split_cases
 from medvid.runs.flaws import collect_flaws
 from medvid.settings.split import SplitConfig
 from medvid_core.data.cases import Case
@@ -42,7 +42,7 @@ def test_no_patient_straddles_parts_and_no_case_is_lost(groups, fractions, seed)
     for part, members in splits.items():
         for one in members:
             assert owner.setdefault(one.group_id, part) == part
-    assert not straddles(splits)
+    assert not has_patient_overlap(splits)
     assert sorted(one.case_id for part in splits.values() for one in part) == sorted(one.case_id for one in cases)
     assert splits["train"]
     number = len(set(groups))
@@ -53,7 +53,7 @@ def test_no_patient_straddles_parts_and_no_case_is_lost(groups, fractions, seed)
     assert ids(splits) == ids(split_cases(cases, config))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @settings(deadline=None)
 @given(st.permutations([case(f"c{n}", f"p{n % 7}") for n in range(14)]))
 def test_the_order_of_the_files_does_not_matter(cases):
@@ -149,7 +149,7 @@ def test_clips_of_one_patient_are_divided_only_where_it_is_asked_for():
     splits = split_cases(cases, SplitConfig(group="none"))
     assert [len(splits[part]) for part in ("train", "val", "test")] == [7, 1, 2]
     assert {one.group_id for part in splits.values() for one in part} == {"p"}  # whose they are is not forgotten
-    assert straddles(splits)
+    assert has_patient_overlap(splits)
     assert len(split_cases(cases, SplitConfig(test=0, val=0))["train"]) == 10
 
 
@@ -182,7 +182,7 @@ def counted(splits) -> dict[str, Counter]:
 
 
 def told(cases, splits, outputs=(DIAGNOSIS,), drawn=True) -> list[str]:
-    contents = {one.case_id: Content(find_classes(one, outputs)) for one in cases}
+    contents = {one.case_id: CaseContent(find_classes(one, outputs)) for one in cases}
     return list(map(str, describe_missing_classes(splits, outputs, contents, drawn)))
 
 
@@ -276,7 +276,7 @@ def test_a_model_of_anomalies_may_learn_from_normal_videos_alone():
         "no validation case holds stall",
     ]
     assert "stall: normal: the result" in said[0]
-    contents = {one.case_id: Content(find_classes(one, (STALL,))) for one in cases}
+    contents = {one.case_id: CaseContent(find_classes(one, (STALL,))) for one in cases}
     remarks = describe_missing_classes(split_cases(cases, SplitConfig()), (STALL,), contents, False)
     assert collect_flaws(remarks) == {"untested_classes": said[:1]}
 

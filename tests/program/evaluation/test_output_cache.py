@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from medvid.evaluation.output_cache import OutputCache
-from medvid.training.feeding.budget import RESERVE
+from medvid.training.feeding.budget import RESERVED_BYTES
 from medvid.training.feeding.folder import open_output_cache
 
 
@@ -73,19 +73,19 @@ def test_another_model_and_a_hook_get_their_call(cache):
 @pytest.mark.parametrize(("keeps_single_frames", "frames", "calls"), [(False, 1, 2), (True, 1, 1), (True, 2, 2)])
 def test_a_changed_network_computes_again(cache, keeps_single_frames, frames, calls):
     cache.run(cache.network, make_batch(frames))
-    cache.forget(keeps_single_frames)
+    cache.invalidate(keeps_single_frames)
     cache.run(cache.network, make_batch(frames))
     assert len(cache.network.calls) == calls
 
 
 def test_the_reserve_of_the_disk_stays_free_for_checkpoints(tmp_path, monkeypatch):
-    disk = SimpleNamespace(free=10 * RESERVE)
+    disk = SimpleNamespace(free=10 * RESERVED_BYTES)
     monkeypatch.setattr(shutil, "disk_usage", lambda folder: disk)
     alone = SimpleNamespace(device=torch.device("cpu"), process_index=0, num_processes=1, gather_objects=lambda x: [x])
     config = SimpleNamespace(cache=str(tmp_path), train=SimpleNamespace(cache_gb=None))
     with open_output_cache(config, Counted(), alone) as cache:
         cache.run(cache.network, make_batch(1))
-        disk.free = RESERVE  # decoded frames have taken the rest
+        disk.weightless_methods = RESERVED_BYTES  # decoded frames have taken the rest
         for frames in (1, 2, 2):
             cache.run(cache.network, make_batch(frames))
     assert len(cache.network.calls) == 3

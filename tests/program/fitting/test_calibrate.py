@@ -13,13 +13,13 @@ from scipy.special import expit, softmax
 from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import log_loss
 
-from medvid.fitting.calibration import Aims, with_calibration
-from medvid.prediction.calibration import calibrated
-from medvid.reports.calibration import calibration_lines
+from medvid.fitting.calibration import CalibrationGoals, add_calibration
+from medvid.prediction.calibration import apply_calibration
+from medvid.reports.calibration import format_calibration
 from medvid_core import CheckpointError, ConfigError, DataError, OutputSpec, load_model
 from medvid_core.io import files
 from medvid_core.io.tables import read_rows
-from medvid_core.models.build import describe, planned
+from medvid_core.models.build import get_model_info, make_model_info
 from medvid_core.models.info import ModelInfo
 from medvid_core.tasks.scored_case import ScoredCase
 from medvid_standard.tools.stream.streamer import Streamer
@@ -30,14 +30,14 @@ CLASSES = (U[:, :1] > softmax(Z, 1).cumsum(1)).sum(1)
 
 
 def fitted(task, p, y, **aims):
-    info = planned("cnn", [OutputSpec(name="y", task=task, classes=tuple("abc"))], "tiny", {})
-    Aims(**aims).check(info.outputs)
+    info = make_model_info("cnn", [OutputSpec(name="y", task=task, classes=tuple("abc"))], "tiny", {})
+    CalibrationGoals(**aims).check(info.outputs)
     cases = [
         ScoredCase(case_id=str(k), group_id=str(k), predicted={"y": p[k]}, true={"y": np.array(y[k], float)})
         for k in range(len(p))
     ]
-    info = with_calibration(info, cases, "here", Aims(**aims))
-    return info, info.calibration[0], calibrated(info, {"y": torch.tensor(p)})["y"].numpy()
+    info = add_calibration(info, cases, "here", CalibrationGoals(**aims))
+    return info, info.calibration[0], apply_calibration(info, {"y": torch.tensor(p)})["y"].numpy()
 
 
 def test_the_temperature_minimises_the_log_loss():
@@ -63,7 +63,7 @@ def test_platt_for_labels_but_not_for_rare_or_reversed_ones():
     theirs = LogisticRegression(C=1e12, tol=1e-9).fit(Z[100:, :1], y[100:, 0]).predict_proba(Z[:, :1])[:, 1]
     assert np.allclose(after, np.c_[theirs, expit(Z[:, 1:])], atol=1e-5)
     assert (fit.unfitted, list(fit.thresholds)) == (("b", "c"), ["a", "b"])
-    assert calibrated(info, {"y": torch.ones(3)})["y"].max() < 1
+    assert apply_calibration(info, {"y": torch.ones(3)})["y"].max() < 1
 
 
 def test_no_temperature_without_an_error_without_skill_or_without_patients():
@@ -109,7 +109,7 @@ def model(trained, monkeypatch):
     return "run/calibrated.safetensors"
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_repeat_removes_what_a_killed_one_left_even_if_it_is_refused(model, refused):
     left = Path("run", f".medvid-{files.hash_host()}-0123abcd")
     left.mkdir()
@@ -121,9 +121,9 @@ def probabilities(table):
     return {row["case_id"]: [float(row[f"p/label/{c}"]) for c in "abc"] for row in read_rows(Path(table))}
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_evaluate_and_predict_calibrate_the_pooled_answer(model, medvid):
-    (fit,) = describe(load_model(model)).calibration
+    (fit,) = get_model_info(load_model(model)).calibration
     assert fit.cases.startswith("15 validation cases (15 patients)")
     assert abs(fit.slope[0] - 1) > 1e-3  # enough for the comparison below to fail without calibration
     medvid("evaluate", model, "evaluate.prevalence=0.1", "evaluate.consecutive=true")
@@ -148,12 +148,12 @@ def test_evaluate_and_predict_calibrate_the_pooled_answer(model, medvid):
         assert words in (out / "evaluation.html").read_text("utf-8")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_classes_are_mapped_after_calibration(model, medvid, refused):
     rules = "evaluate.map=[a+b:well,c:ill]"
     medvid("evaluate", model, rules, "--out", "ill")
     medvid("evaluate", model, "evaluate.map=[b+c:any]", "--out", "any")
-    (fit,), raw = describe(load_model(model)).calibration, np.array([*probabilities("run/cases.csv").values()])
+    (fit,), raw = get_model_info(load_model(model)).calibration, np.array([*probabilities("run/cases.csv").values()])
     (renamed,), (merged,) = (
         json.loads(Path(out, "summary.json").read_text("utf-8"))["probabilities"] for out in ("ill", "any")
     )
@@ -165,7 +165,7 @@ def test_classes_are_mapped_after_calibration(model, medvid, refused):
     assert "own classes" in refused("calibrate", "run", rules, "--name", "mapped")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_labels_and_grades_through_the_commands(model, medvid):
     for name, task in (("labels", "dataset.multilabel=true"), ("grades", "dataset.ordinal=true")):
@@ -184,7 +184,7 @@ def test_labels_and_grades_through_the_commands(model, medvid):
         assert ["calibrated" in entry for entry in merged] == [False] * (name == "labels")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_page_says_what_does_not_hold(model, medvid):
     medvid("evaluate", model, "--split", "val", "study.pool=none", "--out", "videos")
     page = Path("videos/evaluation.html").read_text("utf-8")
@@ -193,16 +193,16 @@ def test_the_page_says_what_does_not_hold(model, medvid):
     assert "Decision curve of" not in page
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_stream_is_calibrated(model):
     network, image = load_model(model), np.array(Image.open("0A.png").convert("RGB"))
-    after, info = Streamer(network, torch.device("cpu")).push(image)["label"], describe(network)
+    after, info = Streamer(network, torch.device("cpu")).push(image)["label"], get_model_info(network)
     network.medvid = replace(info, calibration=())
     before = Streamer(network, torch.device("cpu")).push(image)["label"].numpy()
     assert np.allclose(after, softmax(np.log(before) * info.calibration[0].slope))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_only_the_runs_validation_cases_and_nothing_overwritten(model, medvid, refused, tiny_run, tmp_path):
     assert "choose another --name" in refused("calibrate", "run")
     medvid("calibrate", model, "--name", "again")
@@ -216,21 +216,21 @@ def test_only_the_runs_validation_cases_and_nothing_overwritten(model, medvid, r
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_two_processes_are_refused_and_write_nothing(model, forked):
     ended = forked.run_two("-m", "medvid", "calibrate", "run", "--name", "two", check=False)
     assert "calibrate works in one process" in ended.stderr
     assert not Path("run/two.safetensors").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_thresholds_and_prevalence_are_those_of_the_disease_not_of_normal(model, medvid):
     medvid("evaluate", model, "evaluate.map=[a:abnormal,b+c:normal]", "--out", "abnormal")
     (found,) = json.loads(Path("abnormal/summary.json").read_text("utf-8"))["probabilities"]
-    (fit,) = describe(load_model(model)).calibration
+    (fit,) = get_model_info(load_model(model)).calibration
     assert (found["finding"], found["positive"]) == ("abnormal", 5)
     assert found["prevalence"]["assumed"] == pytest.approx(fit.prior[0])
     assert {point["rule"]: point["threshold"] for point in found["operating_points"][:2]} == fit.thresholds["a"]
 
     del found["calibrated"]  # as for a model that is flawless in validation
-    assert "largest Youden index" in calibration_lines([found])[-1]
+    assert "largest Youden index" in format_calibration([found])[-1]

@@ -12,10 +12,10 @@ from medvid.fitting.layers.temporal_stage import cues
 from medvid.fitting.layers.temporal_stage.stage import MARGIN, SECTION_FRAMES, fit_parabolas
 from medvid.fitting.layers.temporal_stage.views import VIEW, Views
 from medvid.fitting.stage import _split_videos, fit_stage, measure_overlap
-from medvid.fitting.stage_examples import SegmentedClip, draw_example
-from medvid.fitting.stage_proof import AnnotatedClip, judge_stage
+from medvid.fitting.stage_examples import SegmentedClip, sample_example
+from medvid.fitting.stage_validation import AnnotatedClip, validate_stage
 from medvid.system.progress import Progress
-from medvid_core.inference.cutting import WindowBatch
+from medvid_core.inference.sliding_windows import WindowBatch
 from medvid_medivista_sam.network.attention import AttentionStage
 from medvid_vivim.config import VivimConfig
 from medvid_vivim.network.mamba import build_temporal_stage
@@ -180,14 +180,14 @@ def test_only_a_stage_of_an_earlier_release_alternates_views(kind, strength, is_
 def test_examples_leave_their_clips_alone_and_keep_half_of_the_frames_clean(frames):
     clips, random = [make_clip(0, frames), make_clip(1, 4)], np.random.default_rng(0)
     for _ in range(25):
-        clean, shown = draw_example(clips, random)
+        clean, shown = sample_example(clips, random)
         assert len(clean.logits) >= 3
         assert shown.logits.isfinite().all()
         assert (clean.images != shown.images).flatten(1).any(1).float().mean() <= 0.5
     assert all(map(torch.equal, clips[0], make_clip(0, frames), strict=False))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("kind", ["mamba", "causal", pytest.param("attention", marks=pytest.mark.exhaustive)])
 def test_a_trained_stage_bridges_an_unknown_disturbance_and_keeps_nothing_that_has_left(kind):
     stage, (video, true) = train(kind), draw_beat(100)
@@ -205,7 +205,7 @@ def test_a_trained_stage_bridges_an_unknown_disturbance_and_keeps_nothing_that_h
     assert dice(found[:, :8], true[:, :8]) > 0.95
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("kind", ["mamba", pytest.param("attention", marks=pytest.mark.exhaustive)])
 def test_a_trained_stage_steadies_masks_and_keeps_the_extremes_at_any_rate(kind):
     stage, (video, true) = train(kind), draw_beat(100, 60)
@@ -230,7 +230,7 @@ def test_a_stage_is_kept_unless_it_harms_dice_or_the_extremes(change, is_kept):
     mask = (logits[0, :, 0] > 0).long()
     mask[::2] = 255
     clips = [AnnotatedClip(patient, video[0], logits[0], mask) for patient in "aab"]
-    verdict, evidence = judge_stage(lambda _, logits: change(logits), clips, "validation patient")
+    verdict, evidence = validate_stage(lambda _, logits: change(logits), clips, "validation patient")
     assert verdict == is_kept
     assert evidence.startswith("on 2 validation patients, Dice is ")
     assert "and 1.000 without" in evidence
@@ -241,7 +241,7 @@ def test_steady_structures_do_not_hide_that_the_stage_flattens_another():
     flattened = mask.clone()
     mask[10, 0, 40:], flattened[10, 0, 50:] = 0, 0
     right, wrong = (torch.nn.functional.one_hot(each).movedim(-1, 1).float() for each in (mask, flattened))
-    is_kept, evidence = judge_stage(lambda *_: wrong[None], [AnnotatedClip("a", right, right, mask)], "patient")
+    is_kept, evidence = validate_stage(lambda *_: wrong[None], [AnnotatedClip("a", right, right, mask)], "patient")
     assert not is_kept
     assert "Dice is 0.999 with it and 1.000 without. It adds 10.0 points" in evidence
 
@@ -251,7 +251,9 @@ def test_a_single_drawn_frame_shows_that_the_stage_enlarges_a_structure():
     mask = (places < 100).long()
     mask[1:] = 255
     shifted, enlarged = (each[:, None] - 0.5 for each in (((places >= 10) & (places < 110)) * 1, (places < 120) * 1))
-    is_kept, evidence = judge_stage(lambda *_: enlarged[None], [AnnotatedClip("a", shifted, shifted, mask)], "patient")
+    is_kept, evidence = validate_stage(
+        lambda *_: enlarged[None], [AnnotatedClip("a", shifted, shifted, mask)], "patient"
+    )
     assert not is_kept
     assert "Dice is 0.909 with it and 0.900 without. It adds 20.0 points" in evidence
 
@@ -266,7 +268,7 @@ def test_validation_videos_are_scaled_and_turned_like_those_of_training(monkeypa
 
 def test_a_stage_is_unproven_without_drawn_structures():
     video, logits = draw_beat(0, 4)
-    is_kept, evidence = judge_stage(
+    is_kept, evidence = validate_stage(
         build("mamba"), [AnnotatedClip("a", video[0], logits[0], torch.zeros(4, 48, 48))], ""
     )
     assert is_kept

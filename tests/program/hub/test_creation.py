@@ -6,13 +6,13 @@ import torch
 from safetensors.torch import save_file
 
 import medvid
-from medvid_core.config.settings import with_lists
+from medvid_core.config.settings import tuples_to_lists
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.is_slow
 
 
 def assert_same(ours, theirs):
-    assert with_lists(ours.medvid.config) == with_lists(theirs.medvid.config)
+    assert tuples_to_lists(ours.medvid.config) == tuples_to_lists(theirs.medvid.config)
     assert (ours.medvid.clip, ours.medvid.weights) == (theirs.medvid.clip, theirs.medvid.weights)
     torch.testing.assert_close(ours.state_dict(), theirs.state_dict(), rtol=0, atol=0)
 

@@ -14,7 +14,7 @@ from huggingface_hub import constants
 from safetensors.torch import save
 
 from medvid import create_model
-from medvid.hub.published import find
+from medvid.hub.published import find_weights
 from medvid_core import Card, CheckpointError, ModelSpec, OutputSpec, Weights
 
 CONTENT, COMMIT = save({"w": torch.ones(3)}), "c" * 40
@@ -71,7 +71,7 @@ def mirror(tmp_path, monkeypatch):
 
 def found(**change):
     card = Card(weights=(replace(LISTED, **change),))
-    return find([ModelSpec(name="m", tasks=(), build="", card=card)], Path("theirs"))
+    return find_weights([ModelSpec(name="m", tasks=(), build="", card=card)], Path("theirs"))
 
 
 def gets(mirror):
@@ -82,14 +82,14 @@ def gets(mirror):
     "change", [{}, {"repository": "", "url": f"https://huggingface.co/lab/net/resolve/{COMMIT}/model.safetensors"}]
 )
 def test_the_pinned_file_is_downloaded_once_with_the_token(mirror, change):
-    assert not found(**change).present
+    assert not found(**change).is_available
     with ThreadPoolExecutor(3) as pool:
         (path,) = set(pool.map(lambda _: found(**change).fetch(), range(3)))
     assert (path.name, path.read_bytes()) == ("theirs.safetensors", CONTENT)
     assert gets(mirror) == [(f"/lab/net/resolve/{COMMIT}/model.safetensors", "Bearer mine")]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_segformer_arrives_with_consent_and_loads(mirror, monkeypatch, tmp_path):
     output = OutputSpec(name="mask", task="segmentation", classes=("a",))
     ours = create_model("vivim", outputs=[output]).state_dict()
@@ -113,7 +113,7 @@ def test_a_file_in_either_cache_needs_neither_network_nor_consent(mirror, monkey
     assert not mirror.asked
     wanted.fetch(agreed=True).unlink()
     mirror.asked.clear()
-    assert wanted.present
+    assert wanted.is_available
     assert wanted.fetch().read_bytes() == CONTENT
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "empty"))
     assert wanted.fetch().read_bytes() == CONTENT
@@ -164,7 +164,7 @@ def test_a_failure_says_what_why_and_what_to_do(mirror, monkeypatch, fault, said
         mirror.statuses = [fault] * 2
         with pytest.raises(CheckpointError, match=f"download of theirs failed: .*{said}.*save it as .*theirs.safe"):
             found().fetch()
-    assert not found().present
+    assert not found().is_available
 
 
 def test_a_file_in_the_hubs_cache_is_used_there_if_nothing_can_be_stored(mirror, monkeypatch, tmp_path):

@@ -12,11 +12,11 @@ import torch
 from safetensors.torch import save_file
 
 from medvid.hub.download import explain_manual_download
-from medvid.hub.published import find
+from medvid.hub.published import find_weights
 from medvid_core import Card, CheckpointError, ConfigError, ModelSpec, OutputSpec, Weights, create_model, load_model
 from medvid_core.io.files import sha256
-from medvid_core.models.build import model_spec, save_model
-from medvid_core.weights import MisfitError, downloads, load_strictly
+from medvid_core.models.build import get_model_spec, save_model
+from medvid_core.weights import MisfitError, get_download_folder, load_strictly
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def theirs(tmp_path, monkeypatch):
 
 
 def found(given, *weights, source=None):
-    return find([ModelSpec(name="m", tasks=(), build="", card=Card(weights=weights))], Path(given), source)
+    return find_weights([ModelSpec(name="m", tasks=(), build="", card=Card(weights=weights))], Path(given), source)
 
 
 def test_a_small_free_file_is_downloaded_once(theirs, tmp_path, capsys):
@@ -71,7 +71,7 @@ def test_a_failed_download_leaves_nothing_and_says_which_file_to_put_where(their
     with pytest.raises(CheckpointError) as refusal:
         wanted.fetch()
     assert f"save it as {wanted.path}" in str(refusal.value)
-    assert [path.name for path in downloads().iterdir()] == [".theirs.pt.lock"]
+    assert [path.name for path in get_download_folder().iterdir()] == [".theirs.pt.lock"]
     wanted.path.write_bytes(content)
     assert wanted.fetch() == wanted.path
 
@@ -80,41 +80,41 @@ def test_a_file_is_taken_from_an_archive(theirs, tmp_path):
     with zipfile.ZipFile(tmp_path / "all.zip", "w") as archive:
         archive.write(tmp_path / "theirs.pt", "data/weights/theirs.pt")
     path = found("theirs", replace(theirs, url=(tmp_path / "all.zip").as_uri())).fetch()
-    assert set(downloads().iterdir()) == {path, path.with_name(".theirs.pt.lock")}
+    assert set(get_download_folder().iterdir()) == {path, path.with_name(".theirs.pt.lock")}
 
 
 def test_keys_then_the_file_name_then_the_user_decide(theirs, tmp_path):
     file, ours = tmp_path / "theirs.pt", replace(theirs, keys={"w": (3,), "b": None})
     wider, twin = replace(ours, name="wider", keys={"w": (4,)}), replace(ours, name="twin", file="twin.pt")
     assert found(file, wider).source is None
-    assert found(file, twin, wider, ours).listed == ours
+    assert found(file, twin, wider, ours).description == ours
     file = file.rename(tmp_path / "theirs-08c60483.pt")
-    assert found(file, twin, ours).listed == ours
+    assert found(file, twin, ours).description == ours
     file = file.rename(tmp_path / "theirs-echo.pt")
-    assert "(--source twin)" in found(file, twin, ours).listed.terms  # they need the same, so the run goes on
+    assert "(--source twin)" in found(file, twin, ours).description.terms  # they need the same, so the run goes on
     twin = replace(twin, settings={"clip.mean": (0.5,)})
     with pytest.raises(ConfigError, match="--source twin"):
         found(file, twin, ours)
-    assert found(file, twin, ours, source="twin").listed == twin
+    assert found(file, twin, ours, source="twin").description == twin
 
 
 @pytest.mark.parametrize(("name", "checksum"), [("theirs.pt", "0" * 64), ("tuned.pt", "")])
 def test_keys_alone_do_not_tell_origin_or_terms(theirs, name, checksum, tmp_path):
     ours = replace(theirs, keys={"w": (3,)}, sha256=checksum, trained_on="cats")
-    listed = found((tmp_path / "theirs.pt").rename(tmp_path / name), ours).listed
+    listed = found((tmp_path / "theirs.pt").rename(tmp_path / name), ours).description
     assert (listed.name, listed.trained_on) == (f"{name}, with the keys of theirs", "")
     assert listed.terms.startswith("unknown")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_terms_are_shown_and_stay_with_all_that_is_made_from_the_weights(theirs, medvid, refused, tmp_path, capsys):
     words = ("--model", "probe", "dataset.patients=8", "dataset.size=[32,32]", "train.max_steps=1", f"cache={tmp_path}")
     words += ("preset=tiny", "evaluate.overlays=0")
     assert "Did you mean 'videomae-tiny'?" in refused(*words, "--weights", "videomae-tini")
     output = OutputSpec(name="error", task="reconstruction", classes=("error",))
     network = create_model("masked-autoencoder", outputs=[output], preset="tiny").encoder.network
-    downloads().mkdir(parents=True)
-    save_file(network.state_dict(), downloads() / "videomae-tiny.safetensors")
+    get_download_folder().mkdir(parents=True)
+    save_file(network.state_dict(), get_download_folder() / "videomae-tiny.safetensors")
     medvid(*words, "--weights", "videomae-tiny", "--out", tmp_path / "first")
     assert "terms    your own" in "".join(capsys.readouterr())
     medvid("train", "--resume", tmp_path / "first")
@@ -139,7 +139,7 @@ def test_a_misfit_leads_with_the_remedy_and_keeps_the_whole_report():
     assert "199.weight: shape (3, 3)" in refusal.value.report.text()
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_every_output_names_the_initial_weights_and_a_model_file_brings_its_network(medvid, refused, tmp_path, capsys):
     words = ("--model", "unet", "dataset.cases=6", "dataset.frames=8", "dataset.size=[32,32]", "clip.size=[32,32]")
     words += ("train.max_steps=1", "evaluate.overlays=0")
@@ -174,7 +174,7 @@ def test_the_catalogue_tells_pages_from_files(theirs):
 def test_a_model_file_does_not_bring_the_scan_backend_of_its_machine(tmp_path):
     mask = OutputSpec(name="mask", task="segmentation", classes=("a",))
     save_model(create_model("vivim", outputs=[mask], preset="tiny", scan_backend="torch"), tmp_path / "a.safetensors")
-    brought = find([model_spec("vivim")], tmp_path / "a.safetensors").listed.settings
+    brought = find_weights([get_model_spec("vivim")], tmp_path / "a.safetensors").description.settings
     assert "model.widths" in brought
     assert "model.scan_backend" not in brought
 

@@ -11,9 +11,9 @@ from medvid.measuring.beat import beat_obstacle, find_beat
 from medvid.measuring.heart import measure_ventricle
 from medvid.measuring.mask_quality import Estimate, Quality
 from medvid.measuring.reasons import Reason
-from medvid.measuring.surroundings import Sector, make_surroundings_finder, survey_frame
+from medvid.measuring.surroundings import Sector, find_frame_surroundings, make_surroundings_finder
 from medvid.measuring.ventricle import Surroundings, find_landmarks
-from medvid.prediction.measures import measure_all
+from medvid.prediction.measures import measure_builtin
 from medvid_core import Case, OutputSpec, PredictedMasks
 from medvid_standard.phantoms.heart import volume_curve
 
@@ -81,13 +81,13 @@ def test_a_single_frame_keeps_its_base(valve):
     for angle in rng.uniform(0, 2 * np.pi, 20):
         mask = spoil(draw(1, angle, valve), rng)
         base = 64 + 30 * np.array([math.cos(angle), math.sin(angle)])
-        assert find_base(mask, survey_frame(mask, OUTPUT, None)) == pytest.approx(base, abs=4)
+        assert find_base(mask, find_frame_surroundings(mask, OUTPUT, None)) == pytest.approx(base, abs=4)
 
 
 def test_the_other_frames_overrule_an_atrium_at_the_side():
     masks = [draw() for _ in range(5)]
     masks[2][(masks[2] != 1) & (COLUMNS > 70) & (abs(ROWS - 66) < 26)] = 3
-    assert abs(survey_frame(masks[2], OUTPUT, None).towards_base[1]) > 0.7
+    assert abs(find_frame_surroundings(masks[2], OUTPUT, None).towards_base[1]) > 0.7
     around = make_surroundings_finder(masks.__getitem__, range(5), OUTPUT, None, 1.0)(2)
     assert find_base(masks[2], around) == pytest.approx((94, 64), abs=2)
 
@@ -96,7 +96,7 @@ def test_a_round_ventricle_has_its_base_far_from_the_probe():
     mask = draw(valve="closed", length=58, width=64)
     mask[(mask == 2) & (COLUMNS > 80) & (ROWS < 85)] = 0
     sector = Sector(mask.size, np.zeros(mask.shape, bool), np.array([1.0, 0.0]))
-    assert find_base(mask, survey_frame(mask, OUTPUT, sector)) == pytest.approx((94, 64), abs=2)
+    assert find_base(mask, find_frame_surroundings(mask, OUTPUT, sector)) == pytest.approx((94, 64), abs=2)
 
 
 def test_each_stretch_has_its_own_axis():
@@ -155,5 +155,7 @@ def test_a_first_beat_that_has_begun_before_the_clip_is_left_out():
 
 def test_areas_stay_in_pixels_if_the_picture_changes():
     quality = Quality(0.9, "", (Estimate((0.9,) * 4, ("",) * 4, (2,)),) * 3)
-    found = measure_all(PredictedMasks(case=make_case(4), output=OUTPUT, read=lambda frame: draw(), quality=quality))
+    found = measure_builtin(
+        PredictedMasks(case=make_case(4), output=OUTPUT, read=lambda frame: draw(), quality=quality)
+    )
     assert (found.values[0].name, found.values[0].withheld) == ("pixel", Reason.CHANGED)

@@ -9,7 +9,7 @@ from pydicom.dataset import Dataset
 
 from medvid.cohort.index import find_loose_videos
 from medvid.measuring.reasons import Reason
-from medvid.prediction.measures import measure_all
+from medvid.prediction.measures import measure_builtin
 from medvid_core import OutputSpec, PredictedMasks
 
 OUTPUT = OutputSpec(name="mask", task="segmentation", classes=("lv",))
@@ -69,7 +69,7 @@ def measure(folder, layout, scales, **stated):
     speckle = np.random.default_rng(0).integers(20, 60, masks.shape, np.uint8)
     write_cine(folder, layout, 180 * masks + speckle, scales)
     (case,) = find_loose_videos(folder).cases
-    return measure_all(PredictedMasks(case=replace(case, **stated), output=OUTPUT, read=masks.__getitem__))
+    return measure_builtin(PredictedMasks(case=replace(case, **stated), output=OUTPUT, read=masks.__getitem__))
 
 
 @pytest.mark.parametrize("layout", ["spacing", "region", "two panes", "one file"])
@@ -96,5 +96,5 @@ def test_a_rate_for_playback_gives_no_heart_rate(tmp_path, keyword, rate):
     masks = np.array([draw(share, 1.6) for share in np.resize(SHARES[:12], 28)])
     write(tmp_path / "cine.dcm", 200 * masks, SequenceOfUltrasoundRegions=[make_region(0, 1.6)], **{keyword: 15})
     (case,) = find_loose_videos(tmp_path).cases
-    found = measure_all(PredictedMasks(case=case, output=OUTPUT, read=masks.__getitem__)).columns
+    found = measure_builtin(PredictedMasks(case=case, output=OUTPUT, read=masks.__getitem__)).columns
     assert (found["beats"], found.get("heart_rate_bpm")) == (2, pytest.approx(rate, abs=0.1))

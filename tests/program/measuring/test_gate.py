@@ -10,12 +10,12 @@ from medvid.measuring import gate
 from medvid.measuring.beat import beat_obstacle
 from medvid.measuring.mask_quality import Estimate
 from medvid.measuring.reasons import Reason
-from medvid.prediction.gate import Withheld
+from medvid.prediction.withholding import Withheld
 from medvid_core import Case, OutputSpec
-from medvid_core.inference.answers import case_columns, with_truth
+from medvid_core.inference.scored_cases import make_case_columns, make_scored_case
 from medvid_core.tasks import task_of
 from medvid_standard.phantoms.heart import volume_curve
-from medvid_standard.shards.layout import case_of, described
+from medvid_standard.shards.layout import deserialise_case, serialise_case
 
 PANES = ((0, 0, 64, 48, 4.0, 4.0), (0, 48, 64, 96, 2.0, 2.0), (64, 0, 80, 96, 0.0, 0.0))
 Y, X = np.mgrid[:80, :96]
@@ -68,13 +68,13 @@ def test_a_wrong_scale_costs_the_volumes_only():
 @pytest.mark.parametrize(("ends", "mm"), [([(60, 9), (70, 40)], 2), ([(9, 9), (70, 9)], None), ([(9, 70)] * 2, None)])
 def test_points_have_the_scale_of_their_region(ends, mm):
     output = OutputSpec(name="line", task="points", classes=("a_start", "a_end"))
-    scored = with_truth(case(regions=PANES, frames=1), [output], {"line": torch.tensor([ends])})
+    scored = make_scored_case(case(regions=PANES, frames=1), [output], {"line": torch.tensor([ends])})
     assert scored.spacing == pytest.approx((mm or math.nan,) * 2, nan_ok=True)
 
 
 def test_regions_survive_packing():
     packed = case(regions=PANES, modality="US", shows="a4c")
-    assert case_of({"streams": {}, "shard": [], "table": [], "case": described(packed)}, "") == packed
+    assert deserialise_case({"streams": {}, "shard": [], "table": [], "case": serialise_case(packed)}, "") == packed
 
 
 @pytest.mark.parametrize("rate", [50, 75, 130])
@@ -221,9 +221,9 @@ def test_two_named_frames_are_a_beat():
 )
 def test_learnt_numbers_are_judged_in_the_unit_of_their_training(name, center, value, reason):
     output = OutputSpec(name=name, task="regression", classes=(name,), center=(center,), scale=(1.0,))
-    scored = with_truth(case(), [output], {name: torch.tensor([value])})
-    assert gate.learnt(output, 0, value).reason == reason
+    scored = make_scored_case(case(), [output], {name: torch.tensor([value])})
+    assert gate.validate_predicted_number(output, 0, value).reason == reason
     assert Withheld.for_video(scored, [output], "") == ({name: reason} if reason == Reason.IMPOSSIBLE else {})
-    columns = case_columns(scored, [output])
+    columns = make_case_columns(scored, [output])
     assert reason in task_of(output).cells(output, columns)[1]
     assert (columns[f"predicted/{name}"], columns.get(f"implausible/{name}", "")) == (value, reason)

@@ -10,10 +10,10 @@ from scipy import ndimage
 
 import medvid
 from medvid.cohort.index import find_loose_videos
-from medvid.measuring.beat import outline
+from medvid.measuring.beat import measure_outline
 from medvid.measuring.heart import join_views, measure_ventricle, summarise_beats
 from medvid.measuring.reasons import Reason
-from medvid.measuring.surroundings import survey_frame
+from medvid.measuring.surroundings import find_frame_surroundings
 from medvid.measuring.ventricle import find_landmarks
 from medvid.prediction.outcome import Prediction
 from medvid_core import Case, OutputSpec, PredictedMasks
@@ -98,7 +98,7 @@ def test_an_unusual_ejection_fraction_is_kept_with_a_caution(fraction, is_unusua
 @pytest.mark.parametrize("angle", [0, 1, 2.5, 4, 5.5])
 def test_the_discs_of_an_aneurysm_begin_at_the_base(classes, angle):
     mask = draw(ANEURYSM, 90, 55, angle, (0.8, 1.2), classes)
-    discs, fault = outline(mask == 1, (0.8, 1.2), survey_frame(mask, OUTPUT, None))
+    discs, fault = measure_outline(mask == 1, (0.8, 1.2), find_frame_surroundings(mask, OUTPUT, None))
     assert (fault, discs[:20].argmax() > 10) == ("", True)
 
 
@@ -118,7 +118,7 @@ def test_a_tilted_mitral_plane_leaves_the_strain_alone(tilt_deg):
         is_inside = np.hypot(rows / 90, columns / 40) < scale
         is_beyond = rows > 35 * scale + columns * math.tan(math.radians(tilt_deg))
         masks.append(np.uint8(is_inside * np.where(is_beyond, 3, 1)))
-    corners, _ = find_landmarks(masks[0] == 1, (1, 1), survey_frame(masks[0], OUTPUT, None))
+    corners, _ = find_landmarks(masks[0] == 1, (1, 1), find_frame_surroundings(masks[0], OUTPUT, None))
     assert np.linalg.norm(np.diff(corners, axis=0)) > 70
     found = measure(masks, (0.7, 0.7), metadata={"ed_frame": "0", "es_frame": "1"})
     assert found.columns["longitudinal_strain_percent"] == pytest.approx(-18, abs=1.5)
@@ -127,7 +127,7 @@ def test_a_tilted_mitral_plane_leaves_the_strain_alone(tilt_deg):
 def test_a_stray_piece_of_atrium_does_not_turn_the_ventricle_round():
     mask = draw(USUAL, 90, 50, classes=(2,))
     mask[3, 90] = 3
-    assert survey_frame(mask, OUTPUT, None).towards_base[0] > 0
+    assert find_frame_surroundings(mask, OUTPUT, None).towards_base[0] > 0
 
 
 def measure_shares(shares, fps):
@@ -223,7 +223,7 @@ def run(tmp_path_factory):
     return medvid.train(Bright(), root, settings, out=root / "run")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_ventricle_that_the_sector_cuts_off_is_withheld(run):
     predictor = medvid.Predictor.load(run, model=Bright())
     whole, cut = (predictor(film(55, depth=depth)[0], fps=15, settings=["clip.adapt=false"]) for depth in (85, 54))
@@ -242,7 +242,7 @@ def test_the_ventricle_of_a_prediction_knows_the_sector_too(tmp_path, depth, rea
     assert values["ejection_fraction"].withheld == reason
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_study_gets_biplane_values_and_a_page_with_every_beat(run, tmp_path):
     for view, fraction in (("a2c", 35), ("a4c", 65)):
         save(tmp_path / view, film(fraction)[0])
@@ -256,7 +256,7 @@ def test_a_study_gets_biplane_values_and_a_page_with_every_beat(run, tmp_path):
     assert (page.count("Biplane values"), page.count("end systole, frame")) == (1, 2)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(("drawn", "column"), [(0, "LVEF"), (3, "LVEF"), (3, "ejection_fraction"), (7, "LVEF")])
 def test_measurements_are_compared_with_stated_values_and_withheld_ones_are_counted(run, tmp_path, drawn, column):
     rows = [f"file,mask,group_id,view,fps,spacing_mm,site,{column}"]
@@ -284,7 +284,7 @@ def test_measurements_are_compared_with_stated_values_and_withheld_ones_are_coun
     assert again.record["results"]["bland-altman/bias"] == results["bland-altman/bias"]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_study_is_compared_by_its_biplane_value_and_unusable_cells_are_named(run, tmp_path):
     rows = ["file,group_id,study_id,view,fps,spacing_mm,age,EF (%)"]
     for number, cell in enumerate(["48", "50%", "60-65", "999"]):

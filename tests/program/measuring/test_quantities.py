@@ -2,7 +2,7 @@
 
 import pytest
 
-from medvid.measuring.quantities import QUANTITIES, quantity
+from medvid.measuring.quantities import QUANTITIES, find_quantity
 
 
 @pytest.mark.parametrize(
@@ -10,12 +10,12 @@ from medvid.measuring.quantities import QUANTITIES, quantity
     [("LVEF", "ejection_fraction"), ("EF (%)", "ejection_fraction"), ("EDV [mL]", "edv"), ("LA volume", "la_volume")],
 )
 def test_a_column_names_its_quantity(column, name):
-    assert quantity(column) is QUANTITIES[name]
+    assert find_quantity(column) is QUANTITIES[name]
 
 
 @pytest.mark.parametrize("column", ["age", "ef_ms", "lv"])
 def test_other_columns_name_none(column):
-    assert quantity(column) is None
+    assert find_quantity(column) is None
 
 
 def test_codes_for_unknown_are_impossible():

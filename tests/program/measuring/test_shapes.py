@@ -13,7 +13,7 @@ def test_pieces_with_holes_at_and_off_the_border(place, share):
     mask = np.zeros((24, 31), bool)
     mask[place] = np.random.default_rng(0).random(mask[place].shape) < share
     pieces, _ = ndimage.label(mask, np.ones((3, 3)))
-    assert np.array_equal(shapes.largest_piece(mask), pieces == 1 + np.bincount(pieces.ravel())[1:].argmax())
+    assert np.array_equal(shapes.keep_largest_component(mask), pieces == 1 + np.bincount(pieces.ravel())[1:].argmax())
     assert np.array_equal(shapes.fill_holes(mask), ndimage.binary_fill_holes(mask))
     assert np.array_equal(shapes.dilate_mask(mask, 3), ndimage.binary_dilation(mask, iterations=3))
     assert np.array_equal(shapes.list_rim(mask), np.argwhere(mask & ~ndimage.binary_erosion(mask)))
@@ -25,6 +25,6 @@ def test_pieces_with_holes_at_and_off_the_border(place, share):
 
 def test_an_empty_mask_stays_empty():
     mask = np.zeros((4, 5), bool)
-    assert not shapes.largest_piece(mask).any()
+    assert not shapes.keep_largest_component(mask).any()
     assert not shapes.fill_holes(mask).any()
     assert shapes.list_rim(mask).shape == (0, 2)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from medvid.measuring.vocabulary import TERMS, folded, term
+from medvid.measuring.vocabulary import TERMS, find_term, fold_name
 
 
 def test_codes_have_the_meaning_that_dicom_gives_them():
@@ -12,16 +12,21 @@ def test_codes_have_the_meaning_that_dicom_gives_them():
 
 
 def test_no_name_stands_for_two_terms():
-    assert all(term(name) is each for each in TERMS for name in (each.name, each.meaning, *each.aliases))
+    assert all(find_term(name) is each for each in TERMS for name in (each.name, each.meaning, *each.aliases))
 
 
 def test_spelling_does_not_matter_but_signs_do():
     names = ("LVmyo", "Left-Ventricle", "4CH", "Parasternal_Long", "apical long axis", " EF")
-    assert [term(name).name for name in names] == ["myo", "lv", "a4c", "plax", "a3c", "ejection_fraction"]
-    assert len({folded(name) for name in ("1", "-1", "1+", "1-2", "12", "her2", "her2-")}) == 7
+    assert [find_term(name).name for name in names] == ["myo", "lv", "a4c", "plax", "a3c", "ejection_fraction"]
+    assert len({fold_name(name) for name in ("1", "-1", "1+", "1-2", "12", "her2", "her2-")}) == 7
 
 
 def test_a_kind_narrows_the_search():
-    assert term("4") is term("lv", "view") is term("polyp") is None
-    assert term("4", "view") is term("four-chamber", "view") is term("4-chamber", "view") is term("a4c")
-    assert term("two-chamber", "view") is term("a2c")
+    assert find_term("4") is find_term("lv", "view") is find_term("polyp") is None
+    assert (
+        find_term("4", "view")
+        is find_term("four-chamber", "view")
+        is find_term("4-chamber", "view")
+        is find_term("a4c")
+    )
+    assert find_term("two-chamber", "view") is find_term("a2c")

@@ -6,12 +6,12 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from medvid.media.augmenting import drawing, on_device, on_host, packing
+from medvid.media.augmenting import on_device, on_host, packing, sampling
 from medvid.media.augmenting.changes import Pixels
 from medvid.media.augmenting.clips import RandomChanges
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid.training.feeding.augmenter import BatchAugmenter
-from medvid.training.feeding.deferred import _PlainClip
+from medvid.training.feeding.deferred import _UnaugmentedClip
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.data.loader import Clip
 
@@ -40,9 +40,9 @@ def make_clip(seed, has_colour):
 
 
 def pack(clips, config):
-    videos = [drawing.drop_equal_channels(clip.video) for clip in clips]
+    videos = [sampling.drop_equal_channels(clip.video) for clip in clips]
     changes = [
-        _PlainClip(None, {"video": video, "mask": clip.mask}).draw_changes(config, seed)
+        _UnaugmentedClip(None, {"video": video, "mask": clip.mask}).sample_augmentations(config, seed)
         for seed, (video, clip) in enumerate(zip(videos, clips, strict=True))
     ]
     buffer = np.full(2**22, 255, np.uint8)
@@ -64,7 +64,7 @@ def assert_changed_alike(clips, config, videos, masks):
 def test_a_batch_is_changed_as_its_clips_are(name, colours):
     config = AugmentConfig(**SETTINGS[name])
     clips = [make_clip(seed, colours[seed % len(colours)]) for seed in range(19)]
-    videos, masks = BatchAugmenter(torch.device("cpu"), captures=False).augment(*pack(clips, config))
+    videos, masks = BatchAugmenter(torch.device("cpu"), use_graphs=False).augment(*pack(clips, config))
     assert videos.shape[2] == (3 if any(colours) else 1)
     assert_changed_alike(clips, config, videos, masks)
 
@@ -74,7 +74,7 @@ def test_a_batch_is_changed_as_its_clips_are(name, colours):
 def test_replayed_graphs_change_a_batch_as_its_clips_are(name):
     config = AugmentConfig(**SETTINGS[name])
     clips = [make_clip(seed, seed % 2) for seed in range(19)]
-    augmenter = BatchAugmenter(torch.device("cuda", 0), captures=True)
+    augmenter = BatchAugmenter(torch.device("cuda", 0), use_graphs=True)
     with torch.cuda.stream(torch.cuda.Stream()):
         augmenter.augment(*pack(clips[::-1], config))
         first, again = (augmenter.augment(*pack(clips, config)) for _ in range(2))
@@ -85,15 +85,15 @@ def test_replayed_graphs_change_a_batch_as_its_clips_are(name):
 def test_the_settings_above_draw_every_kind_of_change():
     clips = [make_clip(seed, seed % 2 == 0) for seed in range(19)]
     layouts = [pack(clips, AugmentConfig(**settings))[1] for settings in SETTINGS.values()]
-    assert {group.kind for layout in layouts for group in layout.groups} == set(drawing.ORDER)
+    assert {group.kind for layout in layouts for group in layout.groups} == set(sampling.ORDER)
 
 
 def test_small_groups_give_the_same_batch(monkeypatch):
     config = AugmentConfig(**SETTINGS["sector"], **SETTINGS["scanner"])
     clips = [make_clip(seed, False) for seed in range(9)]
-    augmenter = BatchAugmenter(torch.device("cpu"), captures=False)
+    augmenter = BatchAugmenter(torch.device("cpu"), use_graphs=False)
     whole_videos, whole_masks = augmenter.augment(*pack(clips, config))
-    monkeypatch.setattr(packing, "GROUP_PIXELS", 2 * clips[0].mask.numel())
+    monkeypatch.setattr(packing, "MAX_GROUP_PIXELS", 2 * clips[0].mask.numel())
     buffer, layout = pack(clips, config)
     assert max(group.fields[0].shape for group in layout.groups) == (2,)
     videos, masks = augmenter.augment(buffer, layout)

@@ -13,20 +13,20 @@ from PIL import Image, ImageDraw
 from medvid.media import fan
 from medvid.media.fan import estimate_sector_box, fan_box, find_crop
 from medvid.prediction.blocks import FrameBlock
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid_core.box import Box
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.geometry import crop_affine
+from medvid_core.data.geometry import make_crop_affine
 from medvid_core.data.loader import ClipPlan, load_sample
 from medvid_core.data.readers import read_case_masks
-from medvid_core.data.sampling import window
+from medvid_core.data.sampling import get_window_indices
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.evaluation.masks import bring_to_one_size, seen
+from medvid_core.evaluation.masks import get_visible_box, match_resolution
 from medvid_core.plugins import registry
 from medvid_core.specs import ClipSpec
-from medvid_standard.datasets.layouts.unlabelled import listed
-from medvid_standard.prompts.read import from_mask
+from medvid_standard.datasets.layouts.unlabelled import list_videos_at
+from medvid_standard.prompts.read import simulate_prompts
 
 SHARED = Path(__file__).resolve().parents[3].parent / "shared" / "data"
 needs_shared = pytest.mark.skipif(not SHARED.is_dir(), reason="the test data ../shared/data is not on this machine")
@@ -134,7 +134,7 @@ REAL = {
 @pytest.mark.parametrize("name", REAL)
 def test_sectors_of_real_clips_are_where_they_were_seen_to_be(name):
     """Looked at in pictures: letters, colour bar and ECG are left out, shadows and dark depths are not."""
-    [case] = listed(SHARED / name).cases
+    [case] = list_videos_at(SHARED / name).cases
     found = fan_box(case, "estimate")
     assert max(abs(one - other) for one, other in zip(found, REAL[name], strict=True)) <= 18
 
@@ -156,7 +156,7 @@ def folder(tmp_path, size=(60, 80), box=(10, 20, 33, 41), mask="fan.png", frames
 
 
 def only(path: Path) -> Case:
-    index = listed(path)
+    index = list_videos_at(path)
     [case] = index.cases
     skipped = index.skipped
     assert not skipped
@@ -217,7 +217,9 @@ def test_a_missing_empty_or_ill_sized_fan_mask_is_refused(tmp_path):
 
 def sample(case, size, fan_crop="mask", **more):
     clip = ClipConfig(frames=2, size=size, fan_crop=fan_crop)
-    return load_sample(case, *window(0, case.frames, clip), ClipPlan(clip, ClipSpec(**more), find_crop=find_crop))
+    return load_sample(
+        case, *get_window_indices(0, case.frames, clip), ClipPlan(clip, ClipSpec(**more), find_crop=find_crop)
+    )
 
 
 def test_a_sample_is_that_of_the_cropped_video_and_its_map_leads_back(tmp_path):
@@ -227,7 +229,7 @@ def test_a_sample_is_that_of_the_cropped_video_and_its_map_leads_back(tmp_path):
     for size in ((33, 41), (32, 48)):
         found, expected = sample(whole, size), sample(alone, size, "none")
         assert torch.equal(found["video"], expected["video"])
-        assert torch.equal(found["affine"], crop_affine(box, size))
+        assert torch.equal(found["affine"], make_crop_affine(box, size))
         assert found["source_size"].tolist() == [60, 80]
     raw = np.asarray(Image.open(tmp_path / "a/0.png"))
     plain = sample(whole, (33, 41), mean=(0.0,) * 3, std=(1.0,) * 3)["video"][0, 0]
@@ -274,11 +276,11 @@ def test_scores_are_those_of_whole_frames_or_of_what_the_model_saw(tmp_path, at)
     """A prediction that is right inside the sector misses what was annotated outside; at=model does not know it."""
     case, box = annotated(tmp_path), Box(10, 20, 33, 41)
     mask = torch.from_numpy(np.asarray(Image.open(tmp_path / "mask.png")).copy())
-    block = FrameBlock([0], box.cut(mask)[None, None].float(), crop_affine(box, (33, 41)), (60, 80))
+    block = FrameBlock([0], box.cut(mask)[None, None].float(), make_crop_affine(box, (33, 41)), (60, 80))
     annotation, labelled = read_case_masks(case, block.frames, block.source_size)
-    values, masks = bring_to_one_size(block, annotation, at)
+    values, masks = match_resolution(block, annotation, at)
     assert labelled.all()
-    assert seen(block) == box
+    assert get_visible_box(block) == box
     if at == "model":
         assert torch.equal(values[0, 0].long(), masks[0].long())
         assert int(masks.sum()) == 10 * 30
@@ -291,9 +293,9 @@ def test_scores_are_those_of_whole_frames_or_of_what_the_model_saw(tmp_path, at)
 def test_a_mask_that_points_is_cropped_too():
     mask = np.zeros((60, 80), np.uint8)
     mask[20:30, 20:50] = 1
-    [prompt] = from_mask(mask, 0, "mask")
+    [prompt] = simulate_prompts(mask, 0, "mask")
     box = Box(10, 20, 33, 41)
-    found = prompt.to_model(0, crop_affine(box, (33, 41)), (33, 41))["mask"]
+    found = prompt.to_model(0, make_crop_affine(box, (33, 41)), (33, 41))["mask"]
     assert torch.equal(found, torch.from_numpy(box.cut(mask).astype(np.float32)))
 
 
@@ -302,14 +304,14 @@ def test_prepared_videos_are_not_cropped():
     if "gait" not in names:
         pytest.skip("no plugin that prepares videos is installed")
     with pytest.raises(ConfigError) as info:
-        compose(registry(), "unet", None, ["preprocess=gait", "clip.fan_crop=estimate"])
+        resolve_config(registry(), "unet", None, ["preprocess=gait", "clip.fan_crop=estimate"])
     assert str(info.value) == (
         "clip.fan_crop=estimate crops videos as recorded, but preprocess=gait changes them. Set "
         "clip.fan_crop=none or preprocess=none."
     )
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_training_evaluation_and_prediction_crop_alike(vtus, medvid, refused, tmp_path, capsys):
     """The model file knows; masks come out at the size of the frames, and what was cut out is written beside them."""
     root = vtus()

@@ -15,7 +15,7 @@ from medvid.media import frames as frame_files
 from medvid_core.box import Box
 from medvid_core.data import transforms
 from medvid_core.data.cases import Source
-from medvid_core.data.readers import each_image, masks, read_images, read_masks
+from medvid_core.data.readers import iterate_images, masks, read_images, read_masks
 from medvid_core.errors import DataError
 
 
@@ -43,7 +43,7 @@ def decoded(monkeypatch):
     video.release()
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("threads", [1, 4])
 @pytest.mark.parametrize("settings", ["bframes=3", "bframes=16:open-gop=1", "bframes=2:b-pyramid=none"])
 @pytest.mark.parametrize("name", ["a.mp4", "a.mkv"])
@@ -85,7 +85,7 @@ def test_held_frames_are_decoded_once_and_others_again(tmp_path, monkeypatch, de
     frames = write(tmp_path / "a.mp4")
     with av.open(path) as file:
         monkeypatch.setattr(held, "FRAME_CACHE_BYTES", room * held.count_frame_bytes(next(file.decode(video=0))))
-    with held.hold_frames():
+    with held.cache_frames():
         video.read(path, range(90))[:] = 0  # the caller owns what it has read
         for wanted in ([55, 3], range(90)):
             assert np.array_equal(video.read(path, wanted), frames[wanted])
@@ -105,7 +105,7 @@ def test_held_images_are_decoded_once_and_others_again(tmp_path, monkeypatch):
     monkeypatch.setattr(frame_files, "read_image", lambda path: decoded.append(path) or read_image(path))
     monkeypatch.setattr(held, "FRAME_CACHE_BYTES", 2 * 5 * 4 * 3 + 1)
     source = Source(paths=paths, reader="frames")
-    with held.hold_frames():
+    with held.cache_frames():
         read_images(source, range(3))[:] = 9  # the caller owns what it has read
         assert read_images(source, range(3)).mean((1, 2, 3)).tolist() == [0, 1, 2]
     assert decoded == [*paths, paths[2]]
@@ -138,7 +138,7 @@ def test_threads_read_one_video_while_others_release_it(tmp_path):
 def test_frames_are_resized_one_by_one_as_a_whole_clip_is(tmp_path, box, size):
     frames, wanted = write(tmp_path / "a.mp4"), [5, 2, 2, 70]
     clip = torch.from_numpy(frames[wanted]).permute(0, 3, 1, 2).contiguous()
-    pictures = each_image(Source(reader="video", paths=(str(tmp_path / "a.mp4"),)), wanted)
+    pictures = iterate_images(Source(reader="video", paths=(str(tmp_path / "a.mp4"),)), wanted)
     found, source_size = transforms.resize_each(pictures, 4, box, size)
     assert torch.equal(found, v2.Resize(size)(clip if box is None else box.cut(clip)))
     assert torch.equal(transforms.resize_frames(frames[wanted], size), v2.Resize(size)(clip))
@@ -154,7 +154,7 @@ def test_solid_parts_are_those_of_scipy(size, share):
     small, large = (np.hypot(*np.ogrid[-r : r + 1, -r : r + 1]) <= r for r in (gap, thin))
     filled = ndimage.binary_fill_holes(ndimage.binary_closing(np.pad(found, gap), small)[gap:-gap, gap:-gap])
     expected = ndimage.binary_opening(np.pad(filled, thin, mode="edge"), large)[thin:-thin, thin:-thin]
-    assert np.array_equal(fan.solid_part(found, size), expected)
+    assert np.array_equal(fan.keep_solid_regions(found, size), expected)
 
 
 @pytest.mark.parametrize("dtype", [np.uint8, np.uint16])

@@ -5,8 +5,8 @@ import pytest
 from PIL import Image, ImageDraw
 from scipy import ndimage
 
-from medvid.media.fan import fan_mask
-from medvid.media.text import Text, hide_text, read_shown
+from medvid.media.fan import find_fan_mask
+from medvid.media.text import BurnedInText, hide_text, read_redacted_frame
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.readers import read_images
 from medvid_core.errors import DataError
@@ -26,7 +26,7 @@ def tissue(frames):
 
 
 def shown(video):
-    text = Text.find(list(video))
+    text = BurnedInText.find(list(video))
     return np.stack([text.black_out(image) for image in video])
 
 
@@ -71,7 +71,7 @@ def test_tissue_and_an_ecg_stay():
     canvas = Image.new("1", SIZE[::-1])
     ImageDraw.Draw(canvas).line([(x, 210 if x % 48 == 24 else 228) for x in range(0, 200, 2)], fill=1)
     video[:, np.asarray(canvas)] = (0, 255, 0)
-    assert Text.find(list(video)).lines == Text.find([video[0]]).lines == ()
+    assert BurnedInText.find(list(video)).lines == BurnedInText.find([video[0]]).lines == ()
 
 
 def test_a_case_is_shown_without_its_text_but_read_with_it(tmp_path):
@@ -80,9 +80,9 @@ def test_a_case_is_shown_without_its_text_but_read_with_it(tmp_path):
     case = case_of(tmp_path, video)
     (tmp_path / "5.png").write_bytes(b"damaged")
     Image.new("L", SIZE[::-1], 255).save(tmp_path / "fan.png")
-    assert not any(read_shown(case, frame)[letters()].any() for frame in (3, 0))
+    assert not any(read_redacted_frame(case, frame)[letters()].any() for frame in (3, 0))
     assert np.array_equal(read_images(case.streams["video"], range(5)), video[:5])
-    assert fan_mask(hide_text(case)) == fan_mask(case) != ""
+    assert find_fan_mask(hide_text(case)) == find_fan_mask(case) != ""
 
 
 def test_frames_of_another_size_are_refused_by_name_when_text_is_hidden(tmp_path):
@@ -105,7 +105,7 @@ def test_a_folder_is_searched_again_if_a_later_frame_is_replaced(tmp_path):
     video = tissue(5)
     name = letters()
     case = case_of(tmp_path, video)
-    np.testing.assert_array_equal(read_shown(case, 2), video[2])
+    np.testing.assert_array_equal(read_redacted_frame(case, 2), video[2])
     video[2, name] = 255
     Image.fromarray(video[2]).save(tmp_path / "2.png")
-    assert not read_shown(case, 2)[name].any()
+    assert not read_redacted_frame(case, 2)[name].any()

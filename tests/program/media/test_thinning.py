@@ -8,10 +8,10 @@ import torch
 from PIL import Image
 
 from medvid.media.fan import fan_box
-from medvid.media.thinning import Thinning
+from medvid.media.subsampling import FrameSubsampling
 from medvid.prediction.stages.restoring import _blend_passes
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.readers import each_image, image_size, portions, read_images
+from medvid_core.data.readers import image_size, iterate_images, read_images, split_into_chunks
 from medvid_core.errors import DataError
 
 
@@ -30,22 +30,24 @@ def make_video(frames, **more):
 )
 def test_the_first_frame_of_each_tick_is_read(fps, rate, kept):
     video = make_video(12, fps=fps)
-    thinned = Thinning.choose(video, rate, assumed_fps=8).apply(video)
+    thinned = FrameSubsampling.choose(video, rate, assumed_fps=8).apply(video)
     source, frames = thinned.streams["video"], range(thinned.frames)
     assert read_images(source, frames)[:, 0, 0, 0].tolist() == list(kept)
-    assert [image[0, 0, 0] for _, image in each_image(source, frames)] == list(kept)
+    assert [image[0, 0, 0] for _, image in iterate_images(source, frames)] == list(kept)
     assert list(thinned.source_frames or frames) == list(kept)
 
 
 def test_a_folder_keeps_only_the_files_of_its_analysed_frames():
     video = make_video(5, fps=2, streams={"video": Source(reader="frames", paths=tuple("abcde"))})
-    assert Thinning.choose(video, 1, 25).apply(video).streams["video"] == Source(reader="frames", paths=tuple("ace"))
+    assert FrameSubsampling.choose(video, 1, 25).apply(video).streams["video"] == Source(
+        reader="frames", paths=tuple("ace")
+    )
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_answers_come_back_at_their_own_times_at_a_variable_rate(seed):
     times_s = np.random.default_rng(seed).choice([0.02, 0.1, 1.3], 200, p=[0.6, 0.35, 0.05]).cumsum()
-    thinning = Thinning.choose(make_video(200, fps=10, times_s=tuple(times_s)), 2, 25)
+    thinning = FrameSubsampling.choose(make_video(200, fps=10, times_s=tuple(times_s)), 2, 25)
     analysed, last = torch.from_numpy(times_s[thinning.kept]), thinning.kept[-1]
     assert len(analysed) <= 2 * np.ptp(times_s) + 2
     np.testing.assert_allclose(thinning.restore(analysed)[:last], times_s[:last])
@@ -57,7 +59,9 @@ def test_sampled_labels_reach_the_nearest_analysed_frame():
     labels = [math.nan] * 40
     labels[0], labels[1], labels[12], labels[27] = 0, 3, 1, 2
     video = make_video(40, fps=10, frame_targets={"phase": tuple(labels)})
-    np.testing.assert_equal(Thinning.choose(video, 1, 25).apply(video).frame_targets["phase"], (0, 1, math.nan, 2))
+    np.testing.assert_equal(
+        FrameSubsampling.choose(video, 1, 25).apply(video).frame_targets["phase"], (0, 1, math.nan, 2)
+    )
 
 
 @pytest.mark.parametrize("stride", [4, 5])
@@ -72,23 +76,23 @@ def test_passes_that_change_class_at_different_times_give_one_change(stride):
 
 def test_jitter_costs_no_frame_at_the_videos_own_rate():
     times_s = np.arange(3000) / 30 + np.random.default_rng(0).uniform(-0.005, 0.005, 3000)
-    assert Thinning.choose(make_video(3000, fps=30, times_s=tuple(times_s)), 30, 25).keeps_all
+    assert FrameSubsampling.choose(make_video(3000, fps=30, times_s=tuple(times_s)), 30, 25).keeps_all
 
 
 def test_the_size_of_frames_comes_from_the_header_and_limits_a_portion(monkeypatch):
     monkeypatch.setattr("medvid.media.video.size", lambda path: (4000, 4000))
     monkeypatch.setattr("medvid.media.video.frame_pixels", lambda path: 4000 * 4000)
     video = make_video(8, fps=2, streams={"video": Source(reader="video", paths=("a.mp4",))})
-    source = Thinning.choose(video, 1, 25).apply(video).streams["video"]
+    source = FrameSubsampling.choose(video, 1, 25).apply(video).streams["video"]
     assert image_size(source) == (4000, 4000)
-    assert list(portions(source, [0, 1, 2, 3])) == [[0, 1], [2, 3]]
+    assert list(split_into_chunks(source, [0, 1, 2, 3])) == [[0, 1], [2, 3]]
 
 
 def test_an_error_about_the_fan_mask_hides_the_name_of_a_dicom_file(tmp_path):
     Image.new("L", (2, 2)).save(tmp_path / "DOE_fan.png")
     video = make_video(8, fps=2, streams={"video": Source(reader="dicom", paths=(str(tmp_path / "DOE.dcm"),))})
     with pytest.raises(DataError, match=r"The fan mask <the file of a>_fan\.png is empty"):
-        fan_box(Thinning.choose(video, 1, 25).apply(video), "auto")
+        fan_box(FrameSubsampling.choose(video, 1, 25).apply(video), "auto")
 
 
 @pytest.mark.parametrize("stride", [1, 2, 5])

@@ -15,7 +15,7 @@ from medvid.media import video
 from medvid.reports.render.video import VideoWriter
 from medvid_core.errors import DataError
 from medvid_standard.datasets.media import locate
-from medvid_standard.tools.stream.live import live_frames
+from medvid_standard.tools.stream.live import iterate_live_frames
 
 FRAMES = 40
 STEP = 6  # of grey from frame to frame
@@ -244,7 +244,7 @@ def test_a_preview_picture_before_the_video(tmp_path, container, still):
                 target.mux(stream.encode(av.VideoFrame.from_ndarray(grey, format="rgb24")))
             target.mux(stream.encode())
     check(path, range(8))
-    assert places(frame.image for frame in live_frames(f"file:{path}")) == list(range(8))
+    assert places(frame.image for frame in iterate_live_frames(f"file:{path}")) == list(range(8))
 
 
 def test_a_title_in_latin_1(tmp_path):

@@ -15,12 +15,12 @@ from PIL import Image
 from medvid.cohort.fingerprints import fingerprint
 from medvid.media import containers, cursors, frames, video
 from medvid.media.files import FileVersion
-from medvid.media.timing import UNKNOWN, timing
-from medvid.reports.render.draw import fitted_size
+from medvid.media.timing import NO_TIMESTAMP, infer_timing
+from medvid.reports.render.draw import compute_display_size
 from medvid.reports.render.video import VideoWriter
 from medvid_core import limits
 from medvid_core.data.cases import Index, Source
-from medvid_core.data.readers import portions
+from medvid_core.data.readers import split_into_chunks
 from medvid_core.errors import DataError
 from medvid_standard.datasets.media import locate
 
@@ -127,13 +127,13 @@ def test_times_from_the_file_are_not_in_the_fingerprint_of_a_run(tmp_path):
         (range(10), 1 / 4000, 4000, "avi", 4000, False, ""),
         ([n for n in range(21) if n != 7], 1 / 25, 25, "avi", 19 / 0.8, True, "missing"),
         ([(2**33 - 18000 + 3600 * n) % 2**33 for n in range(20)], 1 / 90000, 25, "mpegts", 25, False, "jumps"),
-        ([UNKNOWN, 3600, UNKNOWN, UNKNOWN, 14400], 1 / 90000, 25, "mpeg", 25, False, ""),
+        ([NO_TIMESTAMP, 3600, NO_TIMESTAMP, NO_TIMESTAMP, 14400], 1 / 90000, 25, "mpeg", 25, False, ""),
         ([0, 3600, 10800, 14400, 14400, 18000], 1 / 90000, 25, "mpeg", 25, False, ""),
-        ([UNKNOWN] * 3, 1 / 90000, 25, "h264", 25, False, ""),
+        ([NO_TIMESTAMP] * 3, 1 / 90000, 25, "h264", 25, False, ""),
     ],
 )
 def test_a_header_counts_only_if_the_time_stamps_agree(stamps, tick_s, header, container, fps, uneven, note):
-    found = timing(stamps, tick_s, [header], container)
+    found = infer_timing(stamps, tick_s, [header], container)
     assert (found.fps, bool(found.times_s)) == (pytest.approx(fps), uneven)
     assert [note in each for each in found.notes] == [True] * bool(note)
 
@@ -153,10 +153,10 @@ def test_an_overlay_has_the_times_and_the_shape_of_its_video(tmp_path):
     times, path = np.divide(UNEVEN_MS, 1000).tolist(), tmp_path / "a.webm"
     with VideoWriter(path, 8 / 0.95, times_s=times) as writer:
         for _ in times:
-            writer.append(np.zeros((*fitted_size(16, 16, 16, aspect=2), 3), np.uint8))
+            writer.append(np.zeros((*compute_display_size(16, 16, 16, aspect=2), 3), np.uint8))
     assert video.size(str(path)) == (16, 32)
     assert video.probe(str(path)).times_s == pytest.approx(times)
-    assert fitted_size(576, 720, 256, 512, 64 / 45) == (288, 512)
+    assert compute_display_size(576, 720, 256, 512, 64 / 45) == (288, 512)
 
 
 @pytest.mark.parametrize("harm", ["zeros", "noise", "cut"])
@@ -273,7 +273,7 @@ def test_a_change_of_size_between_two_reads(tmp_path):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_overlapping_windows_decode_nearly_every_frame_once(sound, decoded, kind):
     expected = all_frames(sound(kind))
@@ -368,9 +368,9 @@ def test_too_many_frames(tmp_path, monkeypatch, kind):
 
 def test_large_frames_are_read_a_few_at_a_time(sound, monkeypatch):
     source = Source(reader="video", paths=(sound("h264.mp4"),))
-    assert list(portions(source, range(7))) == [range(7)]
+    assert list(split_into_chunks(source, range(7))) == [range(7)]
     monkeypatch.setattr(limits, "FRAME_PIXELS", 3 * 48 * 48)
-    assert list(portions(source, range(7))) == [range(3), range(3, 6), range(6, 7)]
+    assert list(split_into_chunks(source, range(7))) == [range(3), range(3, 6), range(6, 7)]
 
 
 def test_an_animated_png_is_not_taken_for_its_first_frame(tmp_path):

@@ -15,14 +15,14 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 import medvid
 from medvid import CheckpointError, ConfigError, OutputSpec, PluginError, Predictor
 from medvid.own import specs
-from medvid.prediction.abilities import find_abilities
+from medvid.prediction.capabilities import detect_capabilities
 from medvid.settings.training import OptimizerConfig
 from medvid.training.optimizer import build_optimizer, freeze
 from medvid_core import plugins
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.loader import ClipPlan
 from medvid_core.io.files import sha256
-from medvid_core.models.build import Base, model_spec
+from medvid_core.models.build import BaseWeights, get_model_spec
 from medvid_standard.tools import Streamer
 
 MASK = OutputSpec(name="mask", task="segmentation", classes=("background", "a"))
@@ -73,7 +73,7 @@ def list_factors(network, lr_scale):
 
 def test_it_inherits_all_but_the_claims_of_the_paper():
     ours = derive()
-    theirs = model_spec("vivim")
+    theirs = get_model_spec("vivim")
     assert (ours.name, ours.base, ours.methods) == ("Ours", "medvid-vivim/vivim", theirs.methods)
     assert (ours.card.weights, ours.card.paper, ours.card.reproduced) == (theirs.card.weights, "", "")
     assert create(ours).medvid.variant.startswith("a changed vivim, not the published network")
@@ -144,8 +144,8 @@ def drop_steps(network):
 @pytest.mark.parametrize("config", [{}, {"decoder": True}])
 @pytest.mark.parametrize(("change", "streams"), [(add_activation, True), (look_ahead, False), (drop_steps, False)])
 def test_it_streams_only_if_its_steps_give_the_answers_of_a_clip(change, streams, config):
-    abilities = find_abilities(create(derive(change, "cnn-mamba"), PHASE, **config))
-    assert (abilities.has_state, abilities.revises_answers) == (streams, streams and bool(config))
+    abilities = detect_capabilities(create(derive(change, "cnn-mamba"), PHASE, **config))
+    assert (abilities.has_state, abilities.revises_predictions) == (streams, streams and bool(config))
 
 
 def test_a_stream_is_refused_with_the_reason():
@@ -174,13 +174,13 @@ def convolve_in_stage(back, ahead, width=None):
     return derive(change)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(("back", "ahead", "streams"), [(18, 0, True), (2, 2, False), (19, 0, False)])
 def test_a_causal_stage_streams_only_if_its_mixer_keeps_to_the_latest_frames(back, ahead, streams):
-    assert find_abilities(create(convolve_in_stage(back, ahead), causal=True, **STAGE)).is_causal == streams
+    assert detect_capabilities(create(convolve_in_stage(back, ahead), causal=True, **STAGE)).is_causal == streams
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(
     ("width", "error"), [(None, "lets a causal temporal stage look ahead"), (5, "The temporal stage, as the .* fails")]
 )
@@ -191,11 +191,11 @@ def test_a_faulty_stage_is_refused_before_training(width, error, tmp_path):
 
 def test_a_wrapped_network_keeps_its_temporal_stage():
     network = copy.deepcopy(create(derive(Around), **STAGE))
-    assert find_abilities(network).temporal_stage is network.inner.temporal_stage
+    assert detect_capabilities(network).temporal_stage is network.inner.temporal_stage
     assert not any(name.startswith("temporal_stage") for name in network.state_dict())
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_a_new_mixer_is_fitted_in_a_frozen_stage_and_not_called_idle(tmp_path, monkeypatch):
     def change(network):
@@ -210,7 +210,7 @@ def test_a_new_mixer_is_fitted_in_a_frozen_stage_and_not_called_idle(tmp_path, m
     assert not any("does not reach" in note for note in run.record["notes"])
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(
     "edit",
     [
@@ -261,7 +261,7 @@ def test_a_file_from_a_program_opens_once_its_model_has_become_a_plugin(tmp_path
     network = create(derive(change))
     medvid.save_model(network, file := tmp_path / "model.safetensors")
     provided = plugins.registry().provided
-    offered = plugins.Provided("medvid-ours", "1", medvid.derive("vivim", name="ours", change=change))
+    offered = plugins.RegistryEntry("medvid-ours", "1", medvid.derive("vivim", name="ours", change=change))
     monkeypatch.setitem(provided, "model", [*provided["model"], offered])
     for loaded in (medvid.load_model(file), create("ours", weights=file)):
         torch.testing.assert_close(loaded.state_dict(), network.state_dict())
@@ -274,14 +274,14 @@ def test_an_import_does_not_change_twice_what_its_file_lacks(tmp_path):
 
     published = create("cnn-mamba", PHASE).frames.encoder.net.state_dict()
     save_file({name: each.contiguous() for name, each in published.items()}, file := tmp_path / "w.safetensors")
-    with specs.bring("model", "Ours", ours := derive(change, "cnn-mamba")):
+    with specs.register_temporarily("model", "Ours", ours := derive(change, "cnn-mamba")):
         medvid.import_weights(network := create(ours, PHASE), file, "timm")
     assert nn.utils.parameters_to_vector(network.heads.parameters()).median().item() == pytest.approx(10, abs=1)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_finished_run_of_a_method_says_that_its_network_is_changed(tmp_path):
-    tiny = {key: value for key, value in model_spec("vivim").presets["tiny"].items() if key.startswith("model.")}
+    tiny = {key: value for key, value in get_model_spec("vivim").presets["tiny"].items() if key.startswith("model.")}
     settings = QUICK | tiny | {"train.method": "ovarian", "clip.size": [32, 32]}
     del settings["preset"]
     run = medvid.train(derive(), None, settings, weights="random", out=tmp_path / "run")
@@ -292,10 +292,10 @@ def test_a_file_may_leave_the_frozen_weights_to_a_published_one(tmp_path):
     published = {name: torch.rand_like(each.float()).to(each) for name, each in create("vivim").state_dict().items()}
     save_file({name: each.contiguous() for name, each in published.items()}, weights := tmp_path / "w.safetensors")
     ours = derive(Around)
-    with specs.bring("model", "Ours", ours):
+    with specs.register_temporarily("model", "Ours", ours):
         medvid.import_weights(network := create(ours), weights)
     assert torch.equal(network.inner.out.weight, published["out.weight"])
-    base = Base(weights.name, sha256(weights), "upstream", ("inner.out.weight",))
+    base = BaseWeights(weights.name, sha256(weights), "upstream", ("inner.out.weight",))
     medvid.save_model(network, file := tmp_path / "model.safetensors", base=base)
     torch.testing.assert_close(medvid.load_model(file, ours).state_dict(), network.state_dict())
 
@@ -325,13 +325,16 @@ def test_names_and_bases_that_cannot_be_used_are_refused():
         derive(base=derive())
     with pytest.raises(ConfigError, match="Another model is called 'vivim'"):
         create(medvid.derive("vivim", name="vivim", change=Around))
-    with specs.bring("model", "Ours", derive()), pytest.raises(ConfigError, match="Another model is called 'Ours'"):
+    with (
+        specs.register_temporarily("model", "Ours", derive()),
+        pytest.raises(ConfigError, match="Another model is called 'Ours'"),
+    ):
         create(derive(Around))
     with pytest.raises(ConfigError, match="cannot name a model"):
         medvid.derive("vivim", name="a/b", change=Around)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_it_starts_from_a_run_of_its_base_model_and_goes_on_from_its_own(tmp_path):
     ours = derive()
     still = QUICK | {"train.max_steps": 0}
@@ -360,7 +363,7 @@ def test_it_starts_from_a_run_of_its_base_model_and_goes_on_from_its_own(tmp_pat
         medvid.train(resume=first)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_a_cross_validation_does_not_go_on_with_edited_code(tmp_path):
     cross_validate = functools.partial(medvid.cross_validate, settings=QUICK, folds=2, out=tmp_path / "cv")
@@ -383,7 +386,7 @@ class Staged(nn.Module):
         self.inner.encoder.requires_grad_(False)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_new_layers_learn_in_a_stage_that_freezes_their_surroundings(tmp_path):
     def change(network):
         replace_mixers(network)
@@ -432,7 +435,7 @@ assert any(gain != 1 for gain in gains), gains
 """
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(
     ("system", "data"),
     [

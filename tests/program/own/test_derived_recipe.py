@@ -11,13 +11,13 @@ from torch import nn
 import medvid
 from medvid import ConfigError, OutputSpec, Predictor
 from medvid.experiments.compare.rows import plan_contenders
-from medvid.experiments.train_many import compose_first, compose_row
-from medvid.own.models import bring_model
-from medvid.settings.composition import compose
+from medvid.experiments.train_many import resolve_first_config, resolve_row_config
+from medvid.own.models import register_model_temporarily
+from medvid.settings.composition import resolve_config
 from medvid.settings.explanation import explain_settings
 from medvid.settings.method import describe_method
-from medvid.training import rehearsal
-from medvid.training.planner import settle_run
+from medvid.training import benchmark
+from medvid.training.planner import resolve_run
 from medvid.training.request import TrainingRequest
 from medvid_core import plugins
 from medvid_core.specs import Row, Table
@@ -46,8 +46,8 @@ def derive_smooth(weight=0.1):
 
 
 def compose_for(model, *words):
-    with bring_model(model) as name:
-        return compose(plugins.registry(), name, overrides=words)
+    with register_model_temporarily(model) as name:
+        return resolve_config(plugins.registry(), name, overrides=words)
 
 
 @pytest.mark.parametrize("word", ["preset=small", "preset=full", "train.method=paper"])
@@ -120,36 +120,36 @@ def test_a_plugin_names_its_loss():
         derive_smooth()
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_it_is_planned_like_its_base_model():
     words = [*PHANTOM, "train.measure=false", "model.head_layers=1"]
-    with bring_model(derive_deep(**{"loss": "focal", "clip.size": [48, 48]})) as name:
+    with register_model_temporarily(derive_deep(**{"loss": "focal", "clip.size": [48, 48]})) as name:
         request = TrainingRequest(model=name, data="echo-phantom", settings=words, weights=Path("random"))
-        config = settle_run(request)[0].config
+        config = resolve_run(request)[0].config
     assert (config.preset, config.loss.name, config.clip.size) == ("auto", "focal", (48, 48))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_rows_share_a_plan_whatever_their_recipes_and_new_settings(monkeypatch, tmp_path):
     def rehearse(composed, cases, seconds):
         return {"training_s": 0.01 + 0.05 * composed.settings.get("model.head_layers", 0), "clip_gb": 0.01}
 
-    monkeypatch.setattr("medvid.planning.measuring.probe_load", lambda device: {"host_s": 0.01})
-    monkeypatch.setattr(rehearsal, "rehearse", rehearse)
+    monkeypatch.setattr("medvid.planning.benchmarking.probe_load", lambda device: {"host_s": 0.01})
+    monkeypatch.setattr(benchmark, "benchmark_run", rehearse)
     words = [*PHANTOM, "train.minutes=2", f"cache={tmp_path / 'cache'}", "model.head_layers=1"]
     request = TrainingRequest(data="echo-phantom", settings=words, weights=Path("random"))
     rows = (Row("one", model="deep"), Row("four", {"model.head_layers": 4}, "deep"), Row("base", model="unet"))
-    with bring_model(derive_deep(**{"optimizer.lr": 0.0321})):
+    with register_model_temporarily(derive_deep(**{"optimizer.lr": 0.0321})):
         planned = plan_contenders(Table(summary="", rows=rows), ["deep", "unet"], request, tmp_path)
-        first = compose_first(planned, request.data)
-        one, four, base = (compose_row(row, first) for row in planned)
+        first = resolve_first_config(planned, request.data)
+        one, four, base = (resolve_row_config(row, first) for row in planned)
     assert one.settings == base.settings | {"model.name": "deep", "model.head_layers": 1, "optimizer.lr": 0.0321}
     assert four.settings == one.settings | {"model.head_layers": 4}
     assert str(base.origins["optimizer.lr"]).startswith("plan")
     assert base.plan.timings["rehearsals"][0]["measured"]["training_s"] == pytest.approx(0.21, rel=0.2)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_run_of_a_recipe_needs_no_code_to_predict_and_notices_an_edit(tmp_path):
     run = medvid.train(derive_smooth(), None, QUICK, out=tmp_path / "run")
     frames = np.zeros((4, 32, 32), np.uint8)
@@ -159,7 +159,7 @@ def test_a_run_of_a_recipe_needs_no_code_to_predict_and_notices_an_edit(tmp_path
         medvid.train(derive_smooth(0.2), resume=run)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_a_comparison_is_reused_until_a_recipe_or_a_default_is_edited(tmp_path):
     def compare(ours):

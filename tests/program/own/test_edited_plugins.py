@@ -15,9 +15,9 @@ from safetensors.torch import save_file
 import medvid
 from medvid.cohort.preparation import plan_preparation
 from medvid.own.fingerprints import find_changed_code, fingerprint_code, fingerprint_model
-from medvid.own.stored_fingerprints import differ_as_models
+from medvid.own.stored_fingerprints import model_fingerprints_differ
 from medvid.settings.loss_terms import configure_terms, find_terms
-from medvid.settings.run import Chosen
+from medvid.settings.run import ComponentConfig
 from medvid.system.devices import create_accelerator
 from medvid.system.progress import Progress
 from medvid.testing.installed import install
@@ -27,11 +27,11 @@ from medvid_core.data.readers import read_stream
 from medvid_core.errors import CheckpointError
 from medvid_core.io import checkpoint
 from medvid_core.io.tables import read_rows
-from medvid_core.models.build import build_model, planned
+from medvid_core.models.build import build_model, make_model_info
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import NoSettings, OutputSpec
-from medvid_deploy.publish.card import Statement
+from medvid_deploy.publish.card import PublisherStatement
 from medvid_deploy.publish.pack import pack
 
 MASK = OutputSpec(name="mask", task="segmentation", classes=("lesion",))
@@ -136,7 +136,7 @@ def edit(tmp_path, monkeypatch):
 
 
 def describe_model():
-    return replace(planned("lab-net", [MASK], "tiny", {}), preprocess={"name": "medvid-lab/lab-brightness"})
+    return replace(make_model_info("lab-net", [MASK], "tiny", {}), preprocess={"name": "medvid-lab/lab-brightness"})
 
 
 @pytest.mark.parametrize(
@@ -158,7 +158,7 @@ def test_an_edited_preprocessor_is_named_and_a_rewrite_is_none(edit, tmp_path, o
     medvid.save_model(build_model(info), file)
     edit(old, new)
     changes = find_changed_code(StoredRun(tmp_path))
-    assert differ_as_models(checkpoint.peek(file), fingerprint_model(build_model(info))) == bool(name)
+    assert model_fingerprints_differ(checkpoint.read_header(file), fingerprint_model(build_model(info))) == bool(name)
     if name is None:
         assert not changes
         medvid.load_model(file)
@@ -170,7 +170,9 @@ def test_an_edited_preprocessor_is_named_and_a_rewrite_is_none(edit, tmp_path, o
 
 def test_the_cache_does_not_answer_for_an_edited_stage(edit, tmp_path):
     def prepare():
-        preparation = plan_preparation(plugins.registry(), Chosen("lab-brightness", NoSettings()), ["brightness"])
+        preparation = plan_preparation(
+            plugins.registry(), ComponentConfig("lab-brightness", NoSettings()), ["brightness"]
+        )
         prepared = preparation.prepare([make_walk()], str(tmp_path / "cache"), create_accelerator(), Progress(False))
         return prepared.record["computed"], read_stream(prepared.cases["walk"].streams["brightness"], [0]).max()
 
@@ -190,10 +192,10 @@ def test_imported_and_published_weights_are_refused_by_an_edited_network(edit, t
     folders = tmp_path / "published", tmp_path / "again"
     for folder in folders:
         folder.mkdir()
-        pack(imported, folder, Statement(), [], {})
+        pack(imported, folder, PublisherStatement(), [], {})
     published = folders[0] / StoredRun.MODEL
     assert published.read_bytes() == (folders[1] / StoredRun.MODEL).read_bytes()
-    header = json.dumps(checkpoint.peek(published))
+    header = json.dumps(checkpoint.read_header(published))
     assert "d20260101" not in header
     assert "accelerators" not in header
     for file in (imported, published):
@@ -222,7 +224,7 @@ def write_videos(root, seed):
     return root
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_run_is_refused_after_an_edit_of_its_preprocessor_in_every_use(edit, tmp_path):
     data = write_videos(tmp_path / "data", 0)
 
@@ -246,7 +248,7 @@ def test_a_run_is_refused_after_an_edit_of_its_preprocessor_in_every_use(edit, t
             use()
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_test_data_are_scored_again_with_an_edited_metric(edit, tmp_path, request, capsys):
     data, other = write_videos(tmp_path / "data", 0), write_videos(tmp_path / "other", 1)
     out = tmp_path / "out"

@@ -14,13 +14,13 @@ from torch import nn
 
 import medvid
 from medvid.own import fingerprints, naming, sketches, specs
-from medvid.own.components import bring_components
-from medvid.own.models import bring_model
+from medvid.own.components import register_components
+from medvid.own.models import register_model_temporarily
 from medvid.own.stored_fingerprints import have_same_code
 from medvid.settings.loss_terms import configure_terms, find_terms
 from medvid_core import plugins
 from medvid_core.errors import CheckpointError, DataError, MedvidError
-from medvid_core.models.build import build_model, planned
+from medvid_core.models.build import build_model, make_model_info
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
@@ -77,14 +77,14 @@ def run_script(*edit):
 
 
 def bring_script(stack, script):
-    stack.enter_context(bring_model(script["build"]))
-    stack.enter_context(bring_components(script["Loss"](), [script["overlap"]]))
+    stack.enter_context(register_model_temporarily(script["build"]))
+    stack.enter_context(register_components(script["Loss"](), [script["overlap"]]))
 
 
 def record_script(folder, script):
     with ExitStack() as stack:
         bring_script(stack, script)
-        info = planned("own-build", [MASK], "tiny", {})
+        info = make_model_info("own-build", [MASK], "tiny", {})
         stored = fingerprints.fingerprint_code(info, find_loss("own-loss"), ["own-overlap", "dice"])
     (folder / StoredRun.RECORD).write_text(json.dumps({"format": 2, "fingerprints": stored}))
     return StoredRun(folder)
@@ -179,8 +179,8 @@ def test_records_are_compared_without_their_code(recorded, tmp_path):
 )
 def test_the_options_of_a_loss_show_for_any_task(output, old, new):
     def record(loss):
-        with specs.bring("loss", "own-trial", loss):
-            info = planned("cnn-gru", [output], "tiny", {})
+        with specs.register_temporarily("loss", "own-trial", loss):
+            info = make_model_info("cnn-gru", [output], "tiny", {})
             return {"fingerprints": fingerprints.fingerprint_code(info, find_loss("own-trial"), [])}
 
     assert have_same_code(record(old), record(old))
@@ -210,7 +210,9 @@ def test_a_metric_s_rules_for_misses_false_alarms_and_sizes_show(classes, old, n
     outputs = (replace(MASK, classes=classes),)
 
     def bring(options):
-        return specs.bring("metric", "own-trial", lambda predicted, true: score_overlap(predicted, true, **options))
+        return specs.register_temporarily(
+            "metric", "own-trial", lambda predicted, true: score_overlap(predicted, true, **options)
+        )
 
     with bring(old):
         stored = fingerprints.fingerprint_metrics(outputs, ["own-trial"])
@@ -225,8 +227,8 @@ def test_a_loss_s_limit_on_the_weight_of_a_small_structure_shows():
             weight = (1 - target).sum() / target.sum().clamp(min=1)
             return F.binary_cross_entropy_with_logits(logits, target, pos_weight=weight.clamp(max=limit))
 
-        with specs.bring("loss", "own-trial", loss):
-            info = planned("unet", [MASK], "tiny", {})
+        with specs.register_temporarily("loss", "own-trial", loss):
+            info = make_model_info("unet", [MASK], "tiny", {})
             return {"fingerprints": fingerprints.fingerprint_code(info, find_loss("own-trial"), [])}
 
     assert have_same_code(record(50), record(50))
@@ -234,7 +236,9 @@ def test_a_loss_s_limit_on_the_weight_of_a_small_structure_shows():
 
 
 def test_our_own_components_have_no_fingerprints():
-    assert fingerprints.fingerprint_code(planned("unet", [MASK], "tiny", {}), find_loss("dice-ce"), ["dice"]) == {}
+    assert (
+        fingerprints.fingerprint_code(make_model_info("unet", [MASK], "tiny", {}), find_loss("dice-ce"), ["dice"]) == {}
+    )
 
 
 def test_a_network_that_cannot_be_tried_is_named():
@@ -242,15 +246,15 @@ def test_a_network_that_cannot_be_tried_is_named():
         def forward(self, batch):
             return batch["something else"]
 
-    with bring_model(NeedsData(1, 1)) as name:
-        stored = fingerprints.fingerprint_code(planned(name, [MASK], "tiny", {}), find_loss("dice-ce"), [])
+    with register_model_temporarily(NeedsData(1, 1)) as name:
+        stored = fingerprints.fingerprint_code(make_model_info(name, [MASK], "tiny", {}), find_loss("dice-ce"), [])
     (note,) = fingerprints.describe_unchecked_code(stored)
     assert "network needsdata does not run" in note
 
 
 def save_script(file, script):
-    with bring_model(script["build"]) as name:
-        network = build_model(planned(name, [MASK], "tiny", {}))
+    with register_model_temporarily(script["build"]) as name:
+        network = build_model(make_model_info(name, [MASK], "tiny", {}))
     nn.init.constant_(network.network.network.first.bias, 30.0)
     medvid.save_model(network, file)
     return file
@@ -301,7 +305,7 @@ def test_a_damaged_fingerprint_is_named(tmp_path):
 
 def test_a_loss_gets_its_buffers_back():
     loss = nn.CrossEntropyLoss(torch.ones(3))
-    with bring_components(loss, []):
+    with register_components(loss, []):
         loss.weight *= 2
     assert loss.weight.tolist() == [1, 1, 1]
 
@@ -314,7 +318,11 @@ def write_run(folder, model):
 
 def test_namesakes_are_numbered_and_rows_keep_their_names(tmp_path):
     one, other = (lambda: nn.Linear(1, 1)), (lambda: nn.Linear(1, 2))
-    with bring_model(one) as first, bring_model(other) as second, bring_model(one) as third:
+    with (
+        register_model_temporarily(one) as first,
+        register_model_temporarily(other) as second,
+        register_model_temporarily(one) as third,
+    ):
         assert (first, second, third) == ("own-lambda", "own-lambda--2", "own-lambda")
     assert specs.shorten_name(second) == "lambda"
     write_run(tmp_path / "A" / "seed0", first)
@@ -328,7 +336,7 @@ def test_a_table_shows_the_whole_name_whichever_release_has_stored_it(tmp_path, 
     module = type(label, (nn.Identity,), {})()
     earlier = naming._make_legacy_name(specs.choose_name(module), module)
     write_run(tmp_path / "fold0", earlier)
-    with bring_model(module) as new, bring_model(module, out=tmp_path) as continued:
+    with register_model_temporarily(module) as new, register_model_temporarily(module, out=tmp_path) as continued:
         assert continued == earlier
         assert specs.shorten_name(new) == specs.shorten_name(continued) == label.replace("_", "-")
 
@@ -340,7 +348,7 @@ def test_the_name_in_a_folder_of_an_earlier_release_is_kept_unless_the_module_di
     assert naming.choose_free_name("model", nn.Dropout(0.2), tmp_path) == "own-dropout"
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_run_is_refused_by_an_edited_network_in_every_use(tmp_path, monkeypatch):
     monkeypatch.setenv("MEDVID_KEEP_CHECKPOINTS", "1")
     run = medvid.train(run_script()["build"], None, QUICK, out=tmp_path / "run")
@@ -361,7 +369,7 @@ def test_a_run_is_refused_by_an_edited_network_in_every_use(tmp_path, monkeypatc
     medvid.train(edited, None, QUICK, weights=run.model_file, out=tmp_path / "as advised")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_no_refusal_of_other_layers_advises_the_old_weights(tmp_path):
     run = medvid.train(run_script()["build"], None, QUICK, out=tmp_path / "run")
     edited = run_script("nn.Conv2d(3, 8, 3, padding=1)", "nn.Conv2d(3, 8, 5, padding=2)")["build"]

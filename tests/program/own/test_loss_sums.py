@@ -17,7 +17,7 @@ from medvid.own.loss_forms import LossProbe
 from medvid.settings.loss_terms import combine_terms, configure_terms, find_terms
 from medvid.training.planner import Planner
 from medvid.training.request import TrainingRequest
-from medvid_core.optional_methods import find_methods
+from medvid_core.optional_methods import find_optional_methods
 from medvid_core.plugins import registry
 from medvid_core.training import step
 
@@ -108,7 +108,7 @@ def test_a_sum_needs_what_any_term_needs():
     assert (spec.streams, spec.unlabelled, spec.capturable) == (("flow",), True, False)
     spec, _ = combine_terms([dice, replace(demanding, weight=0)])
     assert (spec.streams, spec.unlabelled, spec.capturable) == ((), False, True)
-    assert not find_methods(medvid.create_loss(["dice", area], [MASK])).has_stages
+    assert not find_optional_methods(medvid.create_loss(["dice", area], [MASK])).has_step_hooks
 
 
 def test_each_term_checks_the_network():
@@ -140,7 +140,7 @@ def test_a_loss_for_inverted_labels_is_named_and_a_negated_one_refused():
         probe.check(probe.choose_form())
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_term_without_a_gradient_or_a_value_is_named(vtus, tmp_path):
     def errors(outputs, batch):
         return ((outputs["mask"][:, :, 0] > 0) != batch["mask"]).float().mean()
@@ -152,7 +152,7 @@ def test_a_term_without_a_gradient_or_a_value_is_named(vtus, tmp_path):
         medvid.train(build, data, QUICK | {"clip.frames": 1}, loss=["dice", smoothness], out=tmp_path / "run")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("term", [pytest.param(roughness, marks=pytest.mark.exhaustive), smoothness])
 def test_a_sum_is_logged_and_exact_however_it_is_divided_or_resumed(vtus, tmp_path, monkeypatch, term):
     data = vtus()
@@ -196,7 +196,7 @@ medvid.train(build, sys.argv[1], [*settings, "train.batch_size=4", sys.argv[3]],
 """
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_two_processes_train_what_one_does(vtus, forked, tmp_path, monkeypatch):
     (tmp_path / "script.py").write_text(SCRIPT)
@@ -206,7 +206,7 @@ def test_two_processes_train_what_one_does(vtus, forked, tmp_path, monkeypatch):
     torch.testing.assert_close(*(load_file(tmp_path / name / medvid.StoredRun.LAST) for name in ("one", "two")))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_row_has_its_own_loss_and_is_kept_until_a_term_or_a_weight_changes(vtus, tmp_path):
     data = vtus()
 
@@ -226,7 +226,7 @@ def test_a_row_has_its_own_loss_and_is_kept_until_a_term_or_a_weight_changes(vtu
         compare(2, 0.2)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_a_plan_weighs_the_classes_of_an_extended_loss(tmp_path):
     for number in range(24):
@@ -239,7 +239,7 @@ def test_a_plan_weighs_the_classes_of_an_extended_loss(tmp_path):
         request = TrainingRequest(
             model="cnn-mamba", data=str(tmp_path), settings=["train.measure=false", *words], print_config=True
         )
-        composed = request.compose(None, Planner(request).settle().plan)
+        composed = request.compose(None, Planner(request).resolve().plan)
         return [getattr(term.config, "class_weights", None) for term in composed.loss_terms]
 
     (usual,) = plan_weights()

@@ -13,7 +13,7 @@ from medvid import ConfigError, PluginError
 from medvid.own.optimizers import check_optimizer, probe_optimizer
 from medvid.own.sketches import run_probe, take_sketches
 from medvid.own.stored_fingerprints import find_differing_aspect
-from medvid.own.training_parts import bring_optimizer_and_transform
+from medvid.own.training_components import register_optimizer_and_transform
 from medvid.settings.training import OptimizerConfig
 from medvid.training.optimizer import build_optimizer
 
@@ -61,7 +61,7 @@ def by_shape(params):
 def list_groups(optimizer, **given):
     """Return the size, the learning rate and the decay of each group of a small network."""
     given = {f"optimizer.{key}": value for key, value in given.items()}
-    with bring_optimizer_and_transform(optimizer, None, given) as added:
+    with register_optimizer_and_transform(optimizer, None, given) as added:
         config = OptimizerConfig(**{key.removeprefix("optimizer."): value for key, value in (given | added).items()})
         built = build_optimizer(config, nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2)))
     return [
@@ -135,7 +135,7 @@ def shake(video, mask):
     return video.roll(shift, -1), mask.roll(shift, -1)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_run_with_an_optimiser_and_a_transform_resumes_exactly(vtus, tmp_path, monkeypatch):
     monkeypatch.setenv("MEDVID_KEEP_CHECKPOINTS", "1")
     data, out = vtus(), tmp_path / "run"
@@ -162,7 +162,7 @@ def test_a_run_with_an_optimiser_and_a_transform_resumes_exactly(vtus, tmp_path,
     torch.testing.assert_close(*weights, rtol=0, atol=0)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_rows_have_their_own_and_are_reused_until_these_are_edited(vtus, tmp_path):
     def compare(momentum):
@@ -195,7 +195,7 @@ medvid.cross_validate(lambda outputs: medvid.FrameByFrame(torch.nn.Conv2d(3, 1, 
 """
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_two_processes_with_workers_train_what_one_does_alone(vtus, forked, tmp_path):
     data = vtus([("Train", name) for name in "abcdef"])

@@ -31,11 +31,11 @@ def agreement(predicted, true):
 
 
 def adapted(network, output, frames=5, size=(30, 21)):
-    with specs.bring("model", "own-trial", network):
+    with specs.register_temporarily("model", "own-trial", network):
         return build_network("own-trial", None, (output,), ClipSpec(frames=frames, size=size))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_planned_run_with_functions_for_everything(vtus, capsys, monkeypatch):
     def on_validation(step, summary):
         print(step, sorted(summary)[0])
@@ -48,7 +48,7 @@ def test_a_planned_run_with_functions_for_everything(vtus, capsys, monkeypatch):
     )
     assert capsys.readouterr().out == "2 dice\n"
     assert (run.record["preset"], list(run.record["metrics"])[:2]) == ("auto", ["own-agreement", "dice"])
-    assert not any(map(specs.is_own, medvid.list_models()))
+    assert not any(map(specs.is_custom_name, medvid.list_models()))
     for _ in ("in this process", "in a new one"):
         with pytest.raises(PluginError, match=r"files hold no code\. Pass it again in Python, as model=build"):
             Predictor.load(run)
@@ -124,7 +124,7 @@ def test_a_plain_loss_learns_nothing_from_what_is_unlabelled():
     logits, mask = torch.randn(1, 3, 3, 2, 2, requires_grad=True), torch.ones(1, 3, 2, 2, dtype=torch.long)
     mask[0, 0, 0] = 255
     batch = {"mask": mask, "mask_labelled": torch.tensor([[True, True, False]])}
-    with specs.bring("loss", "own-trial", F.cross_entropy):
+    with specs.register_temporarily("loss", "own-trial", F.cross_entropy):
         loss = medvid.create_loss("own-trial", [MASK]).mean({"mask": logits}, batch)
     wanted = F.cross_entropy(logits[0, :2], mask[0, :2], ignore_index=255, reduction="sum") / 8
     torch.testing.assert_close(loss, wanted)
@@ -138,15 +138,17 @@ def test_functions_of_labels_see_only_the_known_ones():
         "targets": {"label": torch.tensor([0, 0, 0])},
         "targets_present": {"label": torch.tensor([True, True, False])},
     }
-    with specs.bring("metric", "own-trial", lambda predicted, true: agreement(predicted.argmax(1), true)):
+    with specs.register_temporarily(
+        "metric", "own-trial", lambda predicted, true: agreement(predicted.argmax(1), true)
+    ):
         assert medvid.create_metric("own-trial", [LABEL])(outputs, batch) == {"own-trial": 0.5}
-    with specs.bring("loss", "own-trial", lambda logits, target: logits[:, 0].mean()):
+    with specs.register_temporarily("loss", "own-trial", lambda logits, target: logits[:, 0].mean()):
         assert medvid.create_loss("own-trial", [LABEL]).mean(outputs, batch) == 0.5
-    with specs.bring("loss", "own-trial", lambda outputs, batch: outputs["label"].sum()):
+    with specs.register_temporarily("loss", "own-trial", lambda outputs, batch: outputs["label"].sum()):
         assert medvid.create_loss("own-trial", [LABEL]).mean(outputs, batch) == 3
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_cross_validation_and_comparison_take_it_and_notice_edited_code(vtus, tmp_path):
     data, settings = vtus(CASES), {**QUICK, "metrics": "dice"}
     folds = medvid.cross_validate(build, data, settings, folds=2, out=tmp_path / "cv")
@@ -169,7 +171,7 @@ medvid.train(network, sys.argv[1], settings, out=sys.argv[2], loss=lambda x, y: 
 """
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_two_processes_with_loader_workers(vtus, forked, tmp_path):
     (tmp_path / "script.py").write_text(SCRIPT)

@@ -140,7 +140,7 @@ def test_probabilities_or_decisions_are_given_only_if_the_choice_is_clear():
 
 def test_a_loss_is_not_called_in_a_form_that_broadcasts():
     def compute(function):
-        with specs.bring("loss", "own-trial", function):
+        with specs.register_temporarily("loss", "own-trial", function):
             batch = {"video": torch.zeros(2, 1, 3, 2, 2), "targets": {"size": torch.tensor([1.0, 5.0])}}
             return medvid.create_loss("own-trial", [SIZE]).mean({"size": torch.tensor([[2.0], [5.0]])}, batch)
 

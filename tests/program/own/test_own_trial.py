@@ -14,10 +14,10 @@ from torch import nn
 import medvid
 from medvid import ClipSpec, FrameByFrame, OutputSpec
 from medvid.own import specs
-from medvid.own.components import bring_components
+from medvid.own.components import register_components
 from medvid.own.loss_forms import LossForm, LossProbe
 from medvid.own.network import build_network
-from medvid.training import first_record
+from medvid.training import begin
 from medvid_core.training import loop
 from medvid_core.weights import unwrap_state
 
@@ -31,7 +31,7 @@ def build(*more):
 
 
 def adapt(network, output):
-    with specs.bring("model", "own-trial", network):
+    with specs.register_temporarily("model", "own-trial", network):
         return build_network("own-trial", None, (output,), ClipSpec(frames=2, size=(16, 16)))
 
 
@@ -42,7 +42,7 @@ def make_masks(output):
 
 
 def compute_loss(function, output, logits, mask, **more):
-    with specs.bring("loss", "own-trial", function):
+    with specs.register_temporarily("loss", "own-trial", function):
         return medvid.create_loss("own-trial", [output]).mean({"mask": logits[None], **more}, {"mask": mask[None]})
 
 
@@ -51,7 +51,7 @@ def compute_metric(function, output, logits, true):
     batch = {"video": torch.zeros(len(true), 1, 3, 2, 2), "targets": {output.name: true}}
     if output.task == "segmentation":
         logits, batch = logits[None], {"mask": true[None]}
-    with specs.bring("metric", "own-trial", function):
+    with specs.register_temporarily("metric", "own-trial", function):
         value = medvid.create_metric("own-trial", [output])({output.name: logits}, batch)["own-trial"]
     return pytest.approx(value, abs=1e-5, nan_ok=True), specs.find_spec("metric", "own-trial").higher_is_better
 
@@ -117,7 +117,7 @@ def test_losses_get_the_target_that_they_are_written_for():
         torch.testing.assert_close(compute_loss(loss, ONE, logits, mask), wanted)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_losses_and_metrics_of_monai():
     losses, metrics = pytest.importorskip("monai.losses"), pytest.importorskip("monai.metrics")
     usual, (logits, mask) = losses.DiceCELoss(to_onehot_y=True, softmax=True), make_masks(ONE)
@@ -167,8 +167,8 @@ def test_the_direction_is_found_unless_it_is_stated_and_partial_functions_are_to
     assert not compute_metric(missed, THREE, *make_masks(THREE))[1]
     missed.higher_is_better = True
     assert compute_metric(missed, THREE, *make_masks(THREE))[1]
-    with bring_components(None, [partial(missed, number=1), partial(missed, number=2)]):
-        assert specs.get_object("metric", "own-missed-number-2").keywords == {"number": 2}
+    with register_components(None, [partial(missed, number=1), partial(missed, number=2)]):
+        assert specs.get_registered_object("metric", "own-missed-number-2").keywords == {"number": 2}
 
 
 def test_metrics_keep_their_names_and_may_overload_equality():
@@ -179,8 +179,8 @@ def test_metrics_keep_their_names_and_may_overload_equality():
             return self
 
     macro = partial(pytest.importorskip("sklearn.metrics").f1_score, average="macro")
-    with bring_components(None, ["auto", Composable(), macro]):
-        assert specs.get_object("metric", "own-partial") is macro
+    with register_components(None, ["auto", Composable(), macro]):
+        assert specs.get_registered_object("metric", "own-partial") is macro
 
 
 def test_a_metric_may_be_written_for_numpy():
@@ -236,12 +236,12 @@ class Weighted(nn.Module):
         return F.binary_cross_entropy_with_logits(logits, target) / self.log_variance.exp() + self.log_variance
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_loss_learns_and_resumes_and_the_trial_leaves_no_trace(vtus, tmp_path, monkeypatch):
     data, loss, step = vtus(), Weighted(), loop.train_step
     model = build(nn.BatchNorm2d(1), nn.Dropout())
     medvid.train(model, data, QUICK, loss=loss, out=tmp_path / "whole")
-    monkeypatch.setattr(first_record, "try_own_code", lambda session: [])
+    monkeypatch.setattr(begin, "try_custom_code", lambda session: [])
     monkeypatch.setattr(loop, "train_step", lambda session, *rest: (step(session, *rest)[0], session.state.step == 0))
     with pytest.raises(KeyboardInterrupt):
         medvid.train(model, data, QUICK, loss=loss, out=tmp_path / "stopped")
@@ -266,7 +266,7 @@ medvid.train(build, sys.argv[1], [*settings, "optimizer.lr=0.5"], out=sys.argv[2
 """
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_two_processes_train_a_loss_as_one_does(vtus, forked, tmp_path, monkeypatch):
     (tmp_path / "script.py").write_text(SCRIPT)
     forked.run_two(tmp_path / "script.py", data := vtus(), tmp_path / "two")
@@ -275,7 +275,7 @@ def test_two_processes_train_a_loss_as_one_does(vtus, forked, tmp_path, monkeypa
     torch.testing.assert_close(*(load_file(tmp_path / name / medvid.StoredRun.LAST) for name in ("one", "two")))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_weights_saved_from_wrappers_load(vtus, tmp_path):
     state = nn.Sequential(nn.Conv2d(3, 1, 1), nn.PReLU()).state_dict()
     wrapped = {f"_orig_mod.module.{key}": value for key, value in state.items()}

@@ -5,7 +5,7 @@ import torch
 import torch.nn.functional as F
 
 import medvid
-from medvid.own.loss_sum import list_functions
+from medvid.own.loss_sum import list_function_losses
 from medvid.training.loss_module import MarginalLoss
 from medvid_core.cases import UNLABELLED
 
@@ -125,5 +125,5 @@ def test_frames_without_a_label_and_padding_count_for_no_term(outputs, batch):
 def test_a_function_is_tried_on_a_batch_without_its_labels(outputs, batch, output):
     """Another term of the sum, such as a smoothness, may be all that has something to count in the trial's batch."""
     unlabelled = select_clip(batch, 2) | {"targets": {}, "targets_present": {}}
-    (function,) = list_functions(medvid.create_loss(["cross-entropy", own_entropy], [output]))
+    (function,) = list_function_losses(medvid.create_loss(["cross-entropy", own_entropy], [output]))
     assert function.check(select_clip(outputs, 2), unlabelled, is_alone=False) == []

@@ -15,7 +15,7 @@ import medvid
 from medvid import ConfigError, OutputSpec
 from medvid.own import transforms
 from medvid.own.sketches import run_probe, take_sketches
-from medvid.own.specs import bring
+from medvid.own.specs import register_temporarily
 from medvid.own.stored_fingerprints import find_differing_aspect
 from medvid.own.transforms import ClipTransform
 from medvid.training.feeding.deferred import can_defer
@@ -36,7 +36,7 @@ def describe(output=MASK, frames=2):
 
 
 def check(function, output=MASK, frames=2):
-    with bring("transform", "own-it", function):
+    with register_temporarily("transform", "own-it", function):
         transforms.check_transform("own-it", describe(output, frames))
 
 
@@ -133,9 +133,9 @@ def test_what_no_worker_can_get_is_refused():
 )
 def test_an_edit_shows_in_what_it_computes(other, is_edited):
     probe = partial(transforms.probe_transform, "own-it", describe())
-    with bring("transform", "own-it", v2.RandomRotation(10)):
+    with register_temporarily("transform", "own-it", v2.RandomRotation(10)):
         stored = take_sketches(probe)
-    with bring("transform", "own-it", other):
+    with register_temporarily("transform", "own-it", other):
         assert bool(find_differing_aspect(stored, run_probe(probe))) == is_edited
 
 

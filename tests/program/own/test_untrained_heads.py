@@ -6,16 +6,16 @@ from torch.nn.functional import binary_cross_entropy_with_logits
 
 import medvid
 from medvid import ConfigError, OutputSpec
-from medvid.experiments.continuing import restore_original_defaults
-from medvid.own.components import bring_components
+from medvid.experiments.resuming import restore_original_defaults
+from medvid.own.components import register_components
 from medvid.own.heads import require_trained_heads
-from medvid.own.models import bring_model
-from medvid.settings.composition import compose
+from medvid.own.models import register_model_temporarily
+from medvid.settings.composition import resolve_config
 from medvid.settings.method import describe_method
 from medvid.training.planner import read_plan
 from medvid.training.setup import require_trained_heads_early
 from medvid_core.losses.base import build_loss
-from medvid_core.models.build import build_model, planned
+from medvid_core.models.build import build_model, make_model_info
 from medvid_core.plugins import registry
 
 MASK = OutputSpec(name="mask", task="segmentation", classes=("a",))
@@ -66,9 +66,9 @@ def list_small_paper_settings():
 
 
 def check(model, outputs, *words, loss=None, loaded=None):
-    with bring_model(model) as name, bring_components(loss, ()) as chosen:
-        composed = compose(registry(), name, overrides=["preset=tiny", *words, *chosen])
-        info = planned(name, outputs, "tiny", vars(composed.config.model.config))
+    with register_model_temporarily(model) as name, register_components(loss, ()) as chosen:
+        composed = resolve_config(registry(), name, overrides=["preset=tiny", *words, *chosen])
+        info = make_model_info(name, outputs, "tiny", vars(composed.config.model.config))
         if loaded is None:
             return require_trained_heads_early(composed, info)
         built = build_loss(composed.loss, composed.config.loss.config, info.outputs)
@@ -90,14 +90,14 @@ def check(model, outputs, *words, loss=None, loaded=None):
     ],
 )
 def test_a_method_loses_the_head_that_came_with_its_loss(loss, words, has_edges):
-    with bring_components(loss, ()) as chosen:
-        composed = compose(registry(), "vivim", overrides=["train.method=paper", *words, *chosen])
+    with register_components(loss, ()) as chosen:
+        composed = resolve_config(registry(), "vivim", overrides=["train.method=paper", *words, *chosen])
     assert composed.config.model.config.edge == has_edges
     difference = "model.edge=false instead of true (the loss does not train the edge branch)"
     assert (difference in describe_method(composed)["differences"]) != has_edges
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(
     ("model", "output", "words", "head"),
     [
@@ -127,7 +127,7 @@ def test_a_head_of_ones_own_must_be_read_frozen_or_loaded():
     check(frozen, [MASK], loss=reads_mask)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_an_output_that_a_function_forgets_is_refused():
     def reads_grade(outputs, batch):
         return outputs["grade"].square().mean()
@@ -139,7 +139,7 @@ def test_an_output_that_a_function_forgets_is_refused():
     check("cnn-mamba", [GRADE, PHASE], loss=[reads_grade, "auto"])
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_run_leaves_out_the_head_that_only_terms_of_weight_0_read(tmp_path):
     loss = ["dice-ce", ("structure", 0), (reads_both, 0)]
     run = medvid.train("vivim", None, list_small_paper_settings(), weights="random", loss=loss, out=tmp_path / "run")
@@ -147,19 +147,19 @@ def test_a_run_leaves_out_the_head_that_only_terms_of_weight_0_read(tmp_path):
     assert not any("edge" in name for name in medvid.load_model(run).state_dict())
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_a_series_that_began_with_an_untrained_head_goes_on_with_it(monkeypatch, tmp_path):
     words = [*list_small_paper_settings(), "loss=dice-ce"]
     with monkeypatch.context() as as_in_0_9_0:
         as_in_0_9_0.setattr("medvid.settings.composition.disable_untrained_heads", lambda *arguments: False)
-        as_in_0_9_0.setattr("medvid.own.heads.needs_trial", lambda *arguments: False)
+        as_in_0_9_0.setattr("medvid.own.heads.needs_head_check", lambda *arguments: False)
         run = medvid.train("vivim", None, words, weights="random", out=tmp_path / "earlier")
     new = medvid.train("vivim", None, words, weights="random", out=tmp_path / "new")
     assert sum("the edge branch is left out" in note for note in new.record["notes"]) == 1
     assert not any("edge" in name for name in medvid.load_model(new).state_dict())
 
-    asked = compose(registry(), "vivim", overrides=words, plan=read_plan(run.path))
+    asked = resolve_config(registry(), "vivim", overrides=words, plan=read_plan(run.path))
     later = restore_original_defaults({run.path: asked, tmp_path / "next": asked}, print)[tmp_path / "next"]
     assert later.config.model.config.edge
     require_trained_heads_early(later, medvid.load_model(run).medvid)

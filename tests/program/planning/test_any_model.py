@@ -9,12 +9,12 @@ import torch
 from torch import nn
 
 from medvid.planning.authors import SpecialCandidate
+from medvid.planning.dataset_statistics import DatasetStatistics
 from medvid.planning.machine import Machine
 from medvid.planning.planner import make_plan
 from medvid.planning.request import PlanRequest
 from medvid.planning.suitable import list_suitable
-from medvid.planning.survey import Survey
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.settings.layers import UserLayers
 from medvid.settings.plan import Plan
 from medvid.training.request import TrainingRequest
@@ -23,7 +23,7 @@ from medvid_core.plan import Choice
 from medvid_core.specs import Candidate
 from medvid_standard.unet import RANDOM
 
-DATA = Survey(
+DATA = DatasetStatistics(
     outputs=(OutputSpec(name="label", task="classification", classes=("a", "b")),),
     level="clip",
     videos=20,
@@ -95,10 +95,12 @@ def planned(monkeypatch):
         assert TrainingRequest(model="new", data="motion-phantom").wants_plan()
         run = (registry, "new", "motion-phantom", words)
         request = PlanRequest(
-            draft=compose(*run, plan=Plan()), given=UserLayers(words, None).plain(), chooses_weights=False
+            draft=resolve_config(*run, plan=Plan()),
+            user_settings=UserLayers(words, None).to_dict(),
+            chooses_weights=False,
         )
         made = plan_for(request, DATA, Machine(device="cpu", processes=1, cores=2, minutes=120))
-        return made, compose(*run, plan=made).config
+        return made, resolve_config(*run, plan=made).config
 
     return plan
 

@@ -13,8 +13,8 @@ from safetensors.torch import save_file
 from medvid.cohort.folds import Folds
 from medvid.cohort.index import index_data
 from medvid.hub import published
-from medvid.planning.survey import survey
-from medvid.settings.composition import compose
+from medvid.planning.dataset_statistics import compute_dataset_statistics
+from medvid.settings.composition import resolve_config
 from medvid.settings.plan import Plan
 from medvid_core import ConfigError, OutputSpec, create_model, load_model, plugins
 from medvid_core.errors import CheckpointError
@@ -38,13 +38,13 @@ def served(monkeypatch, tmp_path):
     states = {}
 
     def fetch(found, agreed=False):
-        encoder = found.listed.settings["model.encoder"]
+        encoder = found.description.settings["model.encoder"]
         if encoder not in states:
             states[encoder] = timm.create_model(encoder).state_dict()
             save_file(states[encoder], tmp_path / f"{encoder}.safetensors")
         return tmp_path / f"{encoder}.safetensors"
 
-    monkeypatch.setattr(published.Found, "fetch", fetch)
+    monkeypatch.setattr(published.WeightsFile, "fetch", fetch)
     return states
 
 
@@ -55,7 +55,7 @@ def printed(medvid, capsys, *words):
 
 
 def test_the_survey_measures_the_data(vtus):
-    found = survey(compose(plugins.registry(), "vivim", str(vtus()), plan=Plan()))
+    found = compute_dataset_statistics(resolve_config(plugins.registry(), "vivim", str(vtus()), plan=Plan()))
     assert replace(found, outputs=(), smallest=None) == replace(
         found,
         **{"outputs": (), "smallest": None, "level": "pixel", "videos": 4, "patients": 4, "test": 0.25},
@@ -88,7 +88,7 @@ def test_a_file_without_a_preset_keeps_its_meaning(medvid, capsys, vtus, tmp_pat
     assert printed(medvid, capsys, *words, "preset=auto")["model.encoder"] == "convnext_tiny"
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_planned_run_starts_from_its_weights_and_can_be_repeated(medvid, refused, capsys, vtus, served, tmp_path):
     run, again = tmp_path / "run", tmp_path / "again"
     medvid("--model", "vivim", "--data", vtus(), *QUICK, "optimizer.lr=1e-9", "schedule.final_lr=0", "--out", run)
@@ -113,7 +113,7 @@ def test_a_planned_run_starts_from_its_weights_and_can_be_repeated(medvid, refus
     assert (tmp_path / "scores" / "cases.csv").is_file()
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_offline_the_run_says_what_it_could_not_get(medvid, capsys, vtus, offline, tmp_path):
     medvid("--model", "unet", "--data", vtus(), *QUICK, "--out", tmp_path / "run")
     note = "could not get the weights resnet18, so expect a worse model. resnet18 cannot be downloaded: no connection."
@@ -150,8 +150,8 @@ def test_unusable_data_are_refused_before_any_timing_or_download(refused, offlin
     words = ("clip.fan_crop=mask", "dataset.labels=[a,b]", *start)
     timer = Mock()
     fetch = Mock()
-    monkeypatch.setattr("medvid.training.rehearsal.rehearse", timer)
-    monkeypatch.setattr(published.Found, "fetch", fetch)
+    monkeypatch.setattr("medvid.training.benchmark.benchmark_run", timer)
+    monkeypatch.setattr(published.WeightsFile, "fetch", fetch)
     assert message in refused("--model", "cnn-mamba", "--data", table, *words)
     assert not timer.called
     assert not fetch.called
@@ -166,7 +166,7 @@ def test_a_model_that_needs_weights_and_has_no_candidates_refuses_auto(refused):
     assert "has no preset 'auto'" in refused("--model", "sam3-video", "preset=auto", "--print-config")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_cross_validation_keeps_its_plan_on_another_machine(medvid, vtus, served, monkeypatch, tmp_path):
     words = ("cv", "--model", "unet", "--data", vtus(), *QUICK, "--folds", "2", "--out", tmp_path / "cv")
     medvid(*words, "--max-folds", "1", "--resamples", "100")
@@ -180,7 +180,7 @@ def test_a_cross_validation_keeps_its_plan_on_another_machine(medvid, vtus, serv
     assert second["weights"]["name"] == "resnet18"
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_a_comparison_plans_each_model_on_the_same_split(medvid, vtus, served, tmp_path):
     words = ("compare", "--models", "vivim,unet", "--data", vtus(), *QUICK, "--no-cost", "--out", tmp_path / "both")
@@ -192,7 +192,7 @@ def test_a_comparison_plans_each_model_on_the_same_split(medvid, vtus, served, t
     assert len({(run / "splits.json").read_text("utf-8") for run in runs}) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_cross_validation_begun_without_a_plan_continues_without(medvid, capsys, vtus, offline, tmp_path):
     words = ("cv", "--model", "unet", "--data", vtus(), *QUICK, "--folds", "2", "--out", tmp_path / "cv")
     medvid(*words, "preset=full", "--max-folds", "1")
@@ -215,7 +215,7 @@ def test_too_few_patients_for_the_folds_are_refused_before_any_timing(planned_cv
 
 @pytest.mark.parametrize("is_named", [True, False])
 def test_a_planned_cross_validation_takes_the_folds_of_a_file(planned_cv, tmp_path, is_named):
-    composed = compose(plugins.registry(), "unet", "echo-phantom", ["dataset.cases=4", "dataset.frames=4"])
+    composed = resolve_config(plugins.registry(), "unet", "echo-phantom", ["dataset.cases=4", "dataset.frames=4"])
     ids = tuple(case.case_id for case in index_data(composed).cases)
     file = tmp_path / ("mine" if is_named else "cv") / "folds.json"
     file.parent.mkdir()
@@ -225,7 +225,7 @@ def test_a_planned_cross_validation_takes_the_folds_of_a_file(planned_cv, tmp_pa
 
 def test_an_unplanned_comparison_checks_the_data_before_any_download(refused, offline, monkeypatch, tmp_path):
     fetch = Mock()
-    monkeypatch.setattr(published.Found, "fetch", fetch)
+    monkeypatch.setattr(published.WeightsFile, "fetch", fetch)
     words = ("--data", "motion-phantom", "dataset.patients=1", "--weights", "resnet18", "preset=small")
     assert "none can be held out" in refused("compare", "--models", "cnn-mamba", *words, "--out", tmp_path / "out")
     assert not fetch.called

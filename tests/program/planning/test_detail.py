@@ -5,8 +5,8 @@ import pytest
 from PIL import Image, ImageDraw
 
 from medvid.cohort.index import open_data
-from medvid.planning.survey import survey
-from medvid.settings.composition import compose
+from medvid.planning.dataset_statistics import compute_dataset_statistics
+from medvid.settings.composition import resolve_config
 from medvid.settings.plan import Plan
 from medvid_core import plugins
 
@@ -39,7 +39,7 @@ def write_videos(folder, paint, drift=0, count=6):
 
 
 def measure(folder):
-    return survey(compose(plugins.registry(), "vivim", str(folder), plan=Plan())).detail
+    return compute_dataset_statistics(resolve_config(plugins.registry(), "vivim", str(folder), plan=Plan())).detail
 
 
 def test_a_disc_is_thick_and_survives_shrinking(tmp_path):
@@ -63,13 +63,13 @@ def test_a_structure_that_returns_to_its_place_does_not_stand_still(tmp_path):
 
 
 def test_test_cases_are_not_measured(tmp_path):
-    draft = compose(plugins.registry(), "vivim", str(write_videos(tmp_path, draw_fibres)), plan=Plan())
+    draft = resolve_config(plugins.registry(), "vivim", str(write_videos(tmp_path, draw_fibres)), plan=Plan())
     tested = open_data(draft).splits["test"]
     ids = frozenset(case.case_id for case in tested)
-    before = survey(draft, ids).detail
+    before = compute_dataset_statistics(draft, ids).detail
     for case in tested:
         Image.new("L", (SIDE, SIDE), 255).save(tmp_path / "masks" / case.case_id.split("/")[-1] / "0.png")
-    assert survey(draft, ids).detail == before
+    assert compute_dataset_statistics(draft, ids).detail == before
 
 
 @pytest.mark.parametrize(("paint", "is_thin"), [(draw_fibres, True), (draw_disc, False)])

@@ -7,24 +7,24 @@ from functools import partial
 import pytest
 import torch
 
-from medvid.planning import measuring
+from medvid.planning import benchmarking
+from medvid.planning.dataset_statistics import DatasetStatistics
 from medvid.planning.detail import SCALES, Detail
 from medvid.planning.machine import Machine
-from medvid.planning.planner import make_plan, plan_rehearsal
+from medvid.planning.planner import make_plan, plan_benchmark
 from medvid.planning.request import PlanRequest
 from medvid.planning.suitable import list_suitable
-from medvid.planning.survey import Survey
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.settings.layers import UserLayers
 from medvid.settings.plan import Plan
-from medvid.training import rehearsal
+from medvid.training import benchmark
 from medvid.training.planner import Planner
 from medvid.training.request import TrainingRequest
 from medvid.training.weights import PlanAndWeights
 from medvid_core import OutputSpec, plugins
 from medvid_core.errors import CheckpointError
 
-HEARTS = Survey(
+HEARTS = DatasetStatistics(
     outputs=(OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "myo")),),
     **{"level": "pixel", "videos": 350, "patients": 350, "test": 0.2, "val": 0.15, "val_fixed": False},
     **{"length": 2, "mean_length": 2, "labelled": 2, "fps": 30.0, "even": True, "size": (224, 224), "aspect": 1.0},
@@ -74,14 +74,14 @@ class Card:
 
     def plan(self, minutes, *words, model="unet", data=HEARTS):
         dataset = "echo-phantom" if data.level == "pixel" else "motion-phantom"
-        draft = compose(plugins.registry(), model, dataset, words, plan=Plan())
-        request = PlanRequest(draft=draft, given=UserLayers(words, None).plain())
+        draft = resolve_config(plugins.registry(), model, dataset, words, plan=Plan())
+        request = PlanRequest(draft=draft, user_settings=UserLayers(words, None).to_dict())
         machine = Machine(device="cuda", processes=1, cores=8, minutes=minutes, bf16=self.bf16)
         machine = replace(machine, is_experimental=self.is_experimental, fp16=self.is_experimental)
         candidates = list_suitable(request, data, self.is_experimental)
-        choose = partial(plan_rehearsal, request, candidates, data)
+        choose = partial(plan_benchmark, request, candidates, data)
         return make_plan(
-            request, candidates, data, measuring.climb(self.rehearse, machine, choose, lambda: self.clock_s)
+            request, candidates, data, benchmarking.run_benchmarks(self.rehearse, machine, choose, lambda: self.clock_s)
         )
 
 
@@ -168,12 +168,12 @@ def test_the_network_that_stands_in_for_lacking_weights_is_timed(monkeypatch, tm
 
     card = Machine(device="cuda", processes=1, cores=8, minutes=120)
     monkeypatch.setattr(Machine, "detect", lambda *_: card)
-    monkeypatch.setattr("medvid.planning.planner.survey", lambda *_: HEARTS)
-    monkeypatch.setattr(measuring, "probe_load", lambda device: {"host_s": 0.004, "device_s": 1.0})
-    monkeypatch.setattr(rehearsal, "rehearse", rehearse)
+    monkeypatch.setattr("medvid.planning.planner.compute_dataset_statistics", lambda *_: HEARTS)
+    monkeypatch.setattr(benchmarking, "probe_load", lambda device: {"host_s": 0.004, "device_s": 1.0})
+    monkeypatch.setattr(benchmark, "benchmark_run", rehearse)
     monkeypatch.setattr(Planner, "_fetch_by_name", fetch)
-    monkeypatch.setitem(measuring._FIRST_CORE_MINUTES, "gpu", 1e5)  # so that no earlier trial is of ResNet-18
-    plan = Planner(TrainingRequest(model="unet", data=str(vtus()), settings=[f"cache={tmp_path}"])).settle().plan
+    monkeypatch.setitem(benchmarking._FIRST_CORE_MINUTES, "gpu", 1e5)  # so that no earlier trial is of ResNet-18
+    plan = Planner(TrainingRequest(model="unet", data=str(vtus()), settings=[f"cache={tmp_path}"])).resolve().plan
     assert (rehearsed[0], rehearsed[-1], plan.weights) == ("resnet50", "resnet18", "resnet18")
     assert plan.timings["expected"]["step_s"] == pytest.approx(1.05 * 32e-4, rel=0.1)
     assert plan.notes[0].startswith("could not get the weights resnet50")
@@ -188,7 +188,9 @@ def test_only_a_long_run_pays_for_the_tuner(monkeypatch, minutes, given, tunes):
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: properties)
     monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda **_: True)
     machine = Machine.detect(type("Accelerator", (), {"device": torch.device("cuda"), "num_processes": 1}), minutes)
-    request = PlanRequest(draft=compose(plugins.registry(), "unet", "echo-phantom", plan=Plan()), given=given)
+    request = PlanRequest(
+        draft=resolve_config(plugins.registry(), "unet", "echo-phantom", plan=Plan()), user_settings=given
+    )
     plan = make_plan(request, list_suitable(request, HEARTS), HEARTS, machine)
     assert read_settings(plan).get("train.cudnn_benchmark", False) == tunes
 
@@ -222,9 +224,9 @@ VESSELS = replace(HEARTS, videos=40, patients=40, length=6, mean_length=6, label
 )
 def test_a_gpu_trains_what_a_cpu_freezes_or_shortens(model, data, expected):
     dataset = "echo-phantom" if data.level == "pixel" else "motion-phantom"
-    request = PlanRequest(draft=compose(plugins.registry(), model, dataset, plan=Plan()), given={})
+    request = PlanRequest(draft=resolve_config(plugins.registry(), model, dataset, plan=Plan()), user_settings={})
     plan = Card().plan(120, model=model, data=data)
     assert expected in plan.choices[0].reason
     weights = next(weights for weights in request.draft.model.card.weights if weights.name == plan.weights)
-    assert compose(plugins.registry(), model, dataset, (), None, weights, plan).config.train.epochs
+    assert resolve_config(plugins.registry(), model, dataset, (), None, weights, plan).config.train.epochs
     assert not any(expected in candidate.summary for candidate in list_suitable(request, data))

@@ -15,27 +15,27 @@ import torch
 from safetensors.torch import load_file
 
 import medvid as package
-from medvid.planning import measuring
+from medvid.planning import benchmarking
 from medvid.planning.budget import Schedule
+from medvid.planning.dataset_statistics import DatasetStatistics, compute_dataset_statistics
 from medvid.planning.machine import Machine
-from medvid.planning.planner import make_plan, plan_rehearsal
+from medvid.planning.planner import make_plan, plan_benchmark
 from medvid.planning.request import PlanRequest
 from medvid.planning.suitable import list_suitable
-from medvid.planning.survey import Survey, survey
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.settings.layers import UserLayers
 from medvid.settings.plan import Plan
 from medvid.system import progress
 from medvid.system.bfloat16 import has_bfloat16
 from medvid.system.clocks import Clock
-from medvid.training import pace, rehearsal
+from medvid.training import benchmark, pace
 from medvid.training.planner import Planner
 from medvid.training.request import TrainingRequest
 from medvid_core import OutputSpec, plugins
 from medvid_core.cases import Source
 from medvid_core.specs import Candidate
 
-HEARTS = Survey(
+HEARTS = DatasetStatistics(
     outputs=(OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "myo")),),
     **{"level": "pixel", "videos": 300, "patients": 300, "test": 0.2, "val": 0.15, "val_fixed": False},
     **{"length": 60, "mean_length": 60, "labelled": 60, "fps": 30.0, "even": True, "size": (512, 512), "aspect": 1.0},
@@ -65,11 +65,13 @@ class Card:
         return costs if 1 + clips * costs["clip_gb"] < self.memory_gb else {"clip_gb": math.inf}
 
     def plan(self, minutes=120, agree=dict):
-        draft = compose(plugins.registry(), "vivim", "echo-phantom", plan=Plan())
-        request = PlanRequest(draft=draft, given={})
+        draft = resolve_config(plugins.registry(), "vivim", "echo-phantom", plan=Plan())
+        request = PlanRequest(draft=draft, user_settings={})
         machine = Machine(device="cuda", processes=1, cores=32, minutes=minutes, memory_gb=self.memory_gb)
-        choose = partial(plan_rehearsal, request, list_suitable(request, HEARTS), HEARTS)
-        return plan_for(request, HEARTS, measuring.climb(self.rehearse, machine, choose, lambda: self.spent, agree))
+        choose = partial(plan_benchmark, request, list_suitable(request, HEARTS), HEARTS)
+        return plan_for(
+            request, HEARTS, benchmarking.run_benchmarks(self.rehearse, machine, choose, lambda: self.spent, agree)
+        )
 
 
 @pytest.mark.parametrize("memory_gb", [4, 8, 24])
@@ -121,12 +123,12 @@ def stand_in(monkeypatch, tmp_path, vtus):
             rehearsed.append(composed)
             return costs or {"training_s": 0.5 * load, "clip_gb": 0.01}
 
-        monkeypatch.setattr(measuring, "probe_load", lambda device: {"host_s": 0.002 * load, "device_s": load})
-        monkeypatch.setattr(rehearsal, "rehearse", rehearse)
+        monkeypatch.setattr(benchmarking, "probe_load", lambda device: {"host_s": 0.002 * load, "device_s": load})
+        monkeypatch.setattr(benchmark, "benchmark_run", rehearse)
         settings = [f"cache={tmp_path / 'cache'}", *words]
         weights = Path("random")
         request = TrainingRequest(model="unet", data=data, settings=settings, weights=weights, **options)
-        return Planner(request).settle().plan
+        return Planner(request).resolve().plan
 
     return plan, rehearsed
 
@@ -180,8 +182,8 @@ def test_an_automatic_batch_size_is_rehearsed_with_the_planned_one(stand_in):
 
 
 def rehearse_tiny(model, *words):
-    composed = compose(plugins.registry(), model, None, ("preset=tiny", *words))
-    return partial(rehearsal.rehearse, composed, survey(composed).typical, 0.02)
+    composed = resolve_config(plugins.registry(), model, None, ("preset=tiny", *words))
+    return partial(benchmark.benchmark_run, composed, compute_dataset_statistics(composed).typical, 0.02)
 
 
 @pytest.mark.parametrize(
@@ -189,8 +191,8 @@ def rehearse_tiny(model, *words):
     [
         (("unet", "dataset.cases=6", "train.accumulate=2"), set()),
         (("cnn-mamba", "model.frozen=true", "dataset.patients=6"), {"encoding_s"}),
-        pytest.param(("two-stream",), {"preparing_s"}, marks=pytest.mark.slow),
-        pytest.param(("vivim", "train.checkpointing=true", "train.workers=1"), set(), marks=pytest.mark.slow),
+        pytest.param(("two-stream",), {"preparing_s"}, marks=pytest.mark.is_slow),
+        pytest.param(("vivim", "train.checkpointing=true", "train.workers=1"), set(), marks=pytest.mark.is_slow),
     ],
 )
 def test_a_rehearsal_measures_each_cost_and_leaves_no_trace(tmp_path, monkeypatch, words, more):
@@ -207,19 +209,23 @@ def test_a_rehearsal_measures_each_cost_and_leaves_no_trace(tmp_path, monkeypatc
     assert (read_generators(), list(tmp_path.iterdir())) == (before, [])
 
 
-@pytest.mark.parametrize("words", [("unet", "dataset.cases=6"), pytest.param(("two-stream",), marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "words", [("unet", "dataset.cases=6"), pytest.param(("two-stream",), marks=pytest.mark.is_slow)]
+)
 def test_a_rehearsal_passes_over_a_damaged_video_and_cuts_long_ones(tmp_path, monkeypatch, words):
-    monkeypatch.setattr("medvid.planning.survey.MAX_PREPARED_FRAMES", 10)
+    monkeypatch.setattr("medvid.planning.dataset_statistics.MAX_PREPARED_FRAMES", 10)
     composed, (first, *others), seconds = rehearse_tiny(*words).args
     (torn := tmp_path / "torn.png").write_bytes(b"torn")
     video = Source(reader="frames", paths=(str(torn),) * first.frames)
-    costs = rehearsal.rehearse(composed, [replace(first, streams={**first.streams, "video": video}), *others], seconds)
+    costs = benchmark.benchmark_run(
+        composed, [replace(first, streams={**first.streams, "video": video}), *others], seconds
+    )
     assert costs["training_s"] > 0
     assert "unet" in words or first.frames == 10 * composed.config.preprocess.config.stride
 
 
 def test_a_rehearsal_keeps_frames_on_the_chosen_disk(tmp_path, monkeypatch):
-    monkeypatch.setattr(rehearsal, "_measure", lambda session, *_: {"folder": Path(session.config.cache)})
+    monkeypatch.setattr(benchmark, "_measure", lambda session, *_: {"folder": Path(session.config.cache)})
     assert rehearse_tiny("unet", "dataset.cases=6", f"cache={tmp_path / 'new'}")()["folder"].parent == tmp_path / "new"
 
 
@@ -227,18 +233,18 @@ def test_a_rehearsal_reports_full_memory(monkeypatch):
     def fail(self, batch):
         raise torch.OutOfMemoryError("CUDA out of memory")
 
-    monkeypatch.setattr(rehearsal.TrialStep, "compute_gradients", fail)
+    monkeypatch.setattr(benchmark.TrialStep, "compute_gradients", fail)
     assert rehearse_tiny("unet", "dataset.cases=6")()["clip_gb"] == math.inf
 
 
 def test_a_lack_of_memory_in_scoring_does_not_divide_the_batch_of_training(monkeypatch):
-    monkeypatch.setattr(rehearsal, "_time_forward", Mock(side_effect=torch.OutOfMemoryError("CUDA out of memory")))
+    monkeypatch.setattr(benchmark, "_time_forward", Mock(side_effect=torch.OutOfMemoryError("CUDA out of memory")))
     assert rehearse_tiny("unet", "dataset.cases=6")()["clip_gb"] < 1
 
 
 @pytest.mark.parametrize("text", ["FIND was unable to find an engine to execute this", "Invalid buffer size: 9.00 GiB"])
 def test_a_frozen_encoder_that_fills_the_memory_is_reported(monkeypatch, text):
-    monkeypatch.setattr(rehearsal, "_time_encoder", Mock(side_effect=RuntimeError(text)))
+    monkeypatch.setattr(benchmark, "_time_encoder", Mock(side_effect=RuntimeError(text)))
     assert rehearse_tiny("cnn-mamba", "model.frozen=true", "dataset.patients=6")()["clip_gb"] == math.inf
 
 
@@ -259,11 +265,11 @@ def plan_on_processor(model, step_share, encoder_share=1.0, *words, data=HEARTS,
             **{"encoding_s": 0.4, "encoding_bf16_s": 0.4 * encoder_share},
         }
 
-    draft = compose(plugins.registry(), model, "echo-phantom", words, plan=Plan())
-    request = PlanRequest(draft=draft, given=UserLayers(words, None).plain())
+    draft = resolve_config(plugins.registry(), model, "echo-phantom", words, plan=Plan())
+    request = PlanRequest(draft=draft, user_settings=UserLayers(words, None).to_dict())
     machine = Machine(device="cpu", processes=1, cores=1, minutes=15, bf16=bf16)
-    choose = partial(plan_rehearsal, request, list_suitable(request, data), data)
-    plan = plan_for(request, data, measuring.climb(rehearse, machine, choose, lambda: 0.0))
+    choose = partial(plan_benchmark, request, list_suitable(request, data), data)
+    plan = plan_for(request, data, benchmarking.run_benchmarks(rehearse, machine, choose, lambda: 0.0))
     return plan, {key for choice in plan.choices for key, value in choice.settings.items() if value == "bf16"}
 
 
@@ -292,15 +298,17 @@ def test_a_cross_validation_encodes_each_video_in_one_precision():
 
 
 def test_a_network_that_fails_in_bfloat16_is_timed_in_float32(monkeypatch):
-    monkeypatch.setattr(rehearsal, "has_bfloat16", lambda device: True)
-    monkeypatch.setattr(rehearsal, "_BFLOAT16", Mock(side_effect=NotImplementedError))
+    monkeypatch.setattr(benchmark, "has_bfloat16", lambda device: True)
+    monkeypatch.setattr(benchmark, "_BFLOAT16", Mock(side_effect=NotImplementedError))
     assert {name for name in rehearse_tiny("unet", "dataset.cases=6")() if "training" in name} == {"training_s"}
 
 
 @pytest.mark.parametrize(("device", "first_steps_s", "paid_s"), [("cpu", 900, 0), ("cuda", 90, 90), ("cuda", 900, 180)])
 def test_only_a_gpu_pays_for_slow_first_steps_and_not_for_long_compiling(device, first_steps_s, paid_s):
-    request = PlanRequest(draft=compose(plugins.registry(), "unet", "echo-phantom", plan=Plan()), given={})
-    choose = partial(plan_rehearsal, request, list_suitable(request, HEARTS), HEARTS)
+    request = PlanRequest(
+        draft=resolve_config(plugins.registry(), "unet", "echo-phantom", plan=Plan()), user_settings={}
+    )
+    choose = partial(plan_benchmark, request, list_suitable(request, HEARTS), HEARTS)
     spent = []
 
     def rehearse(plan, cases, seconds):
@@ -308,12 +316,12 @@ def test_only_a_gpu_pays_for_slow_first_steps_and_not_for_long_compiling(device,
         return {"training_s": 0.1, "clip_gb": 0.01, "compiling_s": spent[-1]}
 
     machine = Machine(device=device, processes=1, cores=1, minutes=15)
-    timed = measuring.climb(rehearse, machine, choose, lambda: sum(spent))
+    timed = benchmarking.run_benchmarks(rehearse, machine, choose, lambda: sum(spent))
     assert timed.planning_s == pytest.approx(paid_s, rel=0.05, abs=1e-6)
 
 
 def test_a_long_first_step_is_announced(monkeypatch):
-    monkeypatch.setattr(progress, "_PAUSE_S", 0.01)
+    monkeypatch.setattr(progress, "_COMPILE_NOTICE_INTERVAL_S", 0.01)
     lines = queue.Queue()
     step = progress.announce_first_call(lambda: lines.get(timeout=60), Mock(say=lines.put))
     assert step().startswith("waiting  0.01 s for the first step")
@@ -328,7 +336,7 @@ class ScaledLoss(torch.nn.Module):
         return torch.nn.functional.binary_cross_entropy_with_logits(self.scale * logits, target.float())
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_timing_changes_neither_the_users_network_nor_their_loss(vtus, tmp_path):
     network, data, weights = package.FrameByFrame(torch.nn.Conv2d(3, 1, 1)), vtus(), []
     for measure in (True, False):
@@ -370,7 +378,9 @@ def test_an_early_end_has_a_reason_and_a_punctual_run_no_note(monkeypatch):
 
 @pytest.mark.parametrize("past", [None, Mock()])
 def test_the_pace_of_a_resumed_fold_is_not_judged(past):
-    composed = compose(plugins.registry(), "unet", None, plan=Plan(timings={"expected": {"budget_s": 1, "run_s": 1}}))
+    composed = resolve_config(
+        plugins.registry(), "unet", None, plan=Plan(timings={"expected": {"budget_s": 1, "run_s": 1}})
+    )
     start = Mock(resolved=composed, resume_state=past)
     assert (pace.watch_pace(start, print) is not None) == (past is None)
 
@@ -381,12 +391,14 @@ def test_the_clips_that_a_frozen_encoder_sees_after_training_are_paid_for():
     machine, fixed = Machine(device="cpu", processes=1, cores=1, minutes=4), {"augment.variants": 0}
     schedule = Schedule(data=data, machine=machine, candidate=candidate, fixed=fixed, val=0.0, size=data.size)
     only_mirrored = replace(schedule, data=replace(data, shows_sectors=True))
-    assert schedule.other_s - only_mirrored.other_s == pytest.approx(24)  # six clips in two more orientations
+    assert schedule.non_training_s - only_mirrored.non_training_s == pytest.approx(
+        24
+    )  # six clips in two more orientations
 
 
 def test_advice_about_more_time_names_one_figure_that_is_enough():
-    draft = compose(plugins.registry(), "medivista-sam", "echo-phantom", plan=Plan())
-    request = PlanRequest(draft=draft, given={})
+    draft = resolve_config(plugins.registry(), "medivista-sam", "echo-phantom", plan=Plan())
+    request = PlanRequest(draft=draft, user_settings={})
     data = replace(HEARTS, length=2, mean_length=2, labelled=2, size=(224, 224))
     machine = Machine(device="cpu", processes=1, cores=1, minutes=2)
     plan = plan_for(request, data, machine)

@@ -6,19 +6,19 @@ from pathlib import Path
 
 import pytest
 
+from medvid.planning.dataset_statistics import DatasetStatistics
 from medvid.planning.machine import Machine
 from medvid.planning.planner import make_plan
 from medvid.planning.request import PlanRequest
 from medvid.planning.suitable import list_suitable
-from medvid.planning.survey import Survey
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.settings.layers import UserLayers
-from medvid.settings.method import Length, describe_method, summarise_method
+from medvid.settings.method import TrainingLength, describe_method, summarise_method
 from medvid.settings.plan import Plan
 from medvid_core import OutputSpec, plugins
 from medvid_core.errors import CheckpointError, ConfigError
 
-MASKS = Survey(
+MASKS = DatasetStatistics(
     outputs=(OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "myo")),),
     level="pixel",
     videos=100,
@@ -91,13 +91,16 @@ def plan(model, *words, machine=LAPTOP, lacking=(), data=None, is_random=False):
     errors = {name: CheckpointError(f"No connection to get {name}.") for name in lacking}
     registry = plugins.registry()
     dataset, usual = ("motion-phantom", WALKS) if model == "two-stream" else ("echo-phantom", MASKS)
-    draft = compose(registry, model, dataset, words, plan=Plan())
+    draft = resolve_config(registry, model, dataset, words, plan=Plan())
     request = PlanRequest(
-        draft=draft, given=UserLayers(words, None).plain(), chooses_weights=not is_random, lacking=errors
+        draft=draft,
+        user_settings=UserLayers(words, None).to_dict(),
+        chooses_weights=not is_random,
+        download_errors=errors,
     )
     made = plan_for(request, data or usual, machine)
     listed = next((each for each in draft.model.card.weights if each.name == made.weights), None)
-    return compose(registry, model, dataset, words, None, listed, made)
+    return resolve_config(registry, model, dataset, words, None, listed, made)
 
 
 def list_changes(composed):
@@ -152,10 +155,10 @@ def test_a_recipe_that_is_cut_says_so_and_names_no_epochs_that_it_will_not_have(
 @pytest.mark.parametrize(
     ("length", "expected"),
     [
-        (Length(100, 4, 80, 80), []),
-        (Length(100, 4, 40, 80), ["an epoch has 40 clips instead of 80"]),
+        (TrainingLength(100, 4, 80, 80), []),
+        (TrainingLength(100, 4, 40, 80), ["an epoch has 40 clips instead of 80"]),
         (
-            Length(2.5, 4, 80, 80),
+            TrainingLength(2.5, 4, 80, 80),
             ["the schedule has 2.5 epochs instead of 100", "train.max_steps=2000 instead of null"],
         ),
     ],
@@ -187,7 +190,7 @@ def test_a_sentence_is_left_out_if_a_setting_makes_it_false(model, method, word,
     data = "motion-phantom" if model == "two-stream" else "echo-phantom"
 
     def mentions(*words):
-        composed = compose(plugins.registry(), model, data, [f"train.method={method}", *words], plan=Plan())
+        composed = resolve_config(plugins.registry(), model, data, [f"train.method={method}", *words], plan=Plan())
         return sum(subject in each for each in describe_method(composed)["differences"])
 
     assert (mentions(), mentions(word)) == (1, 0)
@@ -195,7 +198,7 @@ def test_a_sentence_is_left_out_if_a_setting_makes_it_false(model, method, word,
 
 @pytest.mark.parametrize("model", ["vivim", "medivista-sam", "two-stream"])
 def test_the_settings_that_a_sentence_depends_on_are_those_of_its_method(model):
-    for method in compose(plugins.registry(), model).model.methods:
+    for method in resolve_config(plugins.registry(), model).model.methods:
         composed = plan(model, f"train.method={method.name}", machine=SERVER)
         assert set(method.departures) <= set(describe_method(composed)["differences"])
 
@@ -252,7 +255,7 @@ def test_the_settings_of_the_user_are_differences_too():
 def test_the_record_holds_each_difference_without_its_origin(tmp_path):
     file = tmp_path / "settings (1).yaml"
     file.write_text("train:\n  method: paper\n  ema: 0.9\n", "utf-8")
-    composed = compose(plugins.registry(), "vivim", "echo-phantom", config_file=file, plan=Plan())
+    composed = resolve_config(plugins.registry(), "vivim", "echo-phantom", config_file=file, plan=Plan())
     method = describe_method(composed)
     plain = dict(zip(method["without_origins"], method["differences"], strict=True))
     assert file.name in plain["train.ema=0.9 instead of 0.0"]

@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 
 from medvid.planning.authors import Outline
 from medvid.planning.budget import Schedule
+from medvid.planning.dataset_statistics import DatasetStatistics
 from medvid.planning.detail import SCALES, Detail, measure_turning
 from medvid.planning.machine import Machine
 from medvid.planning.planner import make_plan
 from medvid.planning.request import PlanRequest
 from medvid.planning.suitable import list_suitable
-from medvid.planning.survey import Survey
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.settings.layers import UserLayers
 from medvid.settings.plan import Plan
 from medvid_core import OutputSpec, plugins
@@ -30,7 +30,7 @@ NODULE = OutputSpec(name="mask", task="segmentation", classes=("nodule",))
 LABEL = OutputSpec(name="label", task="classification", classes=("a", "b", "c"))
 NUMBER = OutputSpec(name="size", task="regression", classes=("size",))
 
-MASKS = Survey(
+MASKS = DatasetStatistics(
     outputs=(HEART,),
     level="pixel",
     videos=300,
@@ -62,11 +62,11 @@ def planned(data, *words, model="vivim", machine=LAPTOP, lacking=(), **more):
     errors = {name: CheckpointError(f"No connection to get {name}.") for name in lacking}
     registry = plugins.registry()
     dataset = "echo-phantom" if data.level == "pixel" else "motion-phantom"
-    draft = compose(registry, model, dataset, words, plan=Plan())
-    request = PlanRequest(draft=draft, given=UserLayers(words, None).plain(), lacking=errors, **more)
+    draft = resolve_config(registry, model, dataset, words, plan=Plan())
+    request = PlanRequest(draft=draft, user_settings=UserLayers(words, None).to_dict(), download_errors=errors, **more)
     plan = plan_for(request, data, machine)
     listed = next((each for each in draft.model.card.weights if each.name == plan.weights), None)
-    return plan, compose(registry, model, dataset, words, None, listed, plan).config
+    return plan, resolve_config(registry, model, dataset, words, None, listed, plan).config
 
 
 def reason(plan, topic):
@@ -252,8 +252,10 @@ def go_on_from(trained, data):
     own = {f"model.{name}": value for name, value in vars(trained).items()}
     weights = Weights(name="resnet18", source="", file="", terms="", settings=own)
     words = (plugins.registry(), "vivim", "echo-phantom", (), None, weights)
-    plan = plan_for(PlanRequest(draft=compose(*words, Plan()), given={}, chooses_weights=False), data, LAPTOP)
-    return plan, compose(*words, plan).config
+    plan = plan_for(
+        PlanRequest(draft=resolve_config(*words, Plan()), user_settings={}, chooses_weights=False), data, LAPTOP
+    )
+    return plan, resolve_config(*words, plan).config
 
 
 def test_a_trained_model_keeps_its_layers_and_its_recipe():
@@ -264,7 +266,7 @@ def test_a_trained_model_keeps_its_layers_and_its_recipe():
 
 
 def test_a_trained_model_that_no_plan_would_build_gets_the_recipe_of_its_plugin():
-    published = compose(plugins.registry(), "vivim", "echo-phantom", ("preset=full",)).config
+    published = resolve_config(plugins.registry(), "vivim", "echo-phantom", ("preset=full",)).config
     config = go_on_from(published.model.config, MASKS)[1]
     assert config.optimizer == published.optimizer != planned(MASKS)[1].optimizer
 
@@ -517,12 +519,14 @@ def test_another_variant_starts_at_random_with_a_note_if_its_weights_cannot_be_h
 def test_the_same_weights_in_another_format_get_the_same_plan(name):
     registry, words = plugins.registry(), ("preset=auto",)
     weights = next(each for each in registry.find("model", "medivista-sam").spec.card.weights if each.name == name)
-    draft = compose(registry, "medivista-sam", "echo-phantom", words, None, weights, Plan())
-    request = PlanRequest(draft=draft, given=UserLayers(words, None).plain(), chooses_weights=False)
+    draft = resolve_config(registry, "medivista-sam", "echo-phantom", words, None, weights, Plan())
+    request = PlanRequest(draft=draft, user_settings=UserLayers(words, None).to_dict(), chooses_weights=False)
     data = replace(MASKS, length=2, mean_length=2, labelled=2)
     for machine, frozen in ((LAPTOP, True), (SERVER, False)):
         plan = plan_for(request, data, machine)
-        model = compose(registry, "medivista-sam", "echo-phantom", words, None, weights, plan).config.model.config
+        model = resolve_config(
+            registry, "medivista-sam", "echo-phantom", words, None, weights, plan
+        ).config.model.config
         assert (model.wiring, model.variant, model.frozen) == ("sam", "vit_b", frozen)
 
 
@@ -551,7 +555,7 @@ def test_sam_reads_colour_but_not_the_tint_of_a_sector(has_colour, shows_sectors
 WITH_CANDIDATES = [spec for spec in plugins.registry().specs(ModelSpec) if spec.candidates]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("spec", WITH_CANDIDATES, ids=lambda spec: spec.name)
 @settings(max_examples=4, derandomize=True)
 @given(

@@ -9,10 +9,10 @@ import pytest
 
 from medvid import Predictor, StoredRun, evaluate, load_model, predict, save_model
 from medvid.prediction.agreement import collect_agreement, measure_agreement, warn_of_measurements
-from medvid.runs.weights import weights_hash
+from medvid.runs.weights import hash_weights
 from medvid_core.io import checkpoint
 from medvid_core.io.tables import read_rows, write_rows
-from medvid_core.models.training_videos import ScannerForm, VideoForm
+from medvid_core.models.training_videos import AppearanceStatistics, TrainingStatistics
 
 EF, AREA = "ejection_fraction_percent", "area/lv"
 UNCHECKED = "Not checked on enough other patients (a check needs 20), so possibly biased: "
@@ -97,22 +97,22 @@ def test_only_a_fair_test_counts(tmp_path, record, patients):
 )
 def test_a_later_check_counts_if_it_is_large_or_finds_a_bias(tiny_run, tmp_path, errors, adapt, wanted):
     model = load_model(tiny_run)
-    model.medvid = replace(model.medvid, form=VideoForm(scanner=ScannerForm()))
-    write_evaluation(tmp_path / "b", [0] * 30, weights_hash=weights_hash(model), finished="2027-01-01")
-    write_evaluation(tmp_path / "a", errors, weights_hash=weights_hash(model), finished="2027-01-02", adapt=adapt)
+    model.medvid = replace(model.medvid, form=TrainingStatistics(scanner=AppearanceStatistics()))
+    write_evaluation(tmp_path / "b", [0] * 30, weights_hash=hash_weights(model), finished="2027-01-01")
+    write_evaluation(tmp_path / "a", errors, weights_hash=hash_weights(model), finished="2027-01-02", adapt=adapt)
     assert collect_agreement(model, [], tmp_path)[EF]["bias"] == wanted
 
 
 def test_small_checks_undo_neither_a_large_one_nor_a_bias(tiny_run, tmp_path):
     model = load_model(tiny_run)
     for day, errors in enumerate(([0] * 30, [-12] * 5, [-9] * 6, [0] * 7), 1):
-        write_evaluation(tmp_path / str(day), errors, weights_hash=weights_hash(model), finished=f"2027-01-0{day}")
+        write_evaluation(tmp_path / str(day), errors, weights_hash=hash_weights(model), finished=f"2027-01-0{day}")
     assert warn_of_measurements(collect_agreement(model, [], tmp_path), [EF]) == [
         "On 6 other patients, the ejection fraction was 9 points too low on average."
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_model_knows_the_checks_of_its_run_and_of_its_evaluations(medvid, vtus, tmp_path, capsys):
     def count_patients(model):
         return [each["patients"] for each in Predictor.load(model).info.agreement.values()]

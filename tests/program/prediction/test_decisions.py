@@ -9,7 +9,7 @@ from PIL import Image
 from medvid import predict
 from medvid.prediction.calibration import Decision
 from medvid.prediction.ensemble import Ensemble
-from medvid.runs.cautions import list_model_cautions
+from medvid.runs.model_warnings import list_model_warnings
 from medvid_core import create_model
 from medvid_core.io.tables import read_rows
 from medvid_core.models.info import Calibration
@@ -46,8 +46,8 @@ def test_a_finding_is_positive_from_its_threshold_on(task, classes, p, expected)
 
 def test_thresholds_of_studies_come_with_a_caution_for_single_videos():
     info = calibrated("multilabel", ("x", "y"), answers="studies pooled by mean").medvid
-    assert "for single videos, they may not hold" in list_model_cautions(info)[0]
-    assert list_model_cautions(replace(info, pooling={"pool": "mean", "views": []})) == ()
+    assert "for single videos, they may not hold" in list_model_warnings(info)[0]
+    assert list_model_warnings(replace(info, pooling={"pool": "mean", "views": []})) == ()
 
 
 def test_predict_writes_decisions_but_none_for_a_mean_of_models_with_their_own(tmp_path, capsys):

@@ -10,7 +10,7 @@ import torch
 from PIL import Image
 
 from medvid import ClipSpec, ConfigError, DataError, ModelSpec, OutputSpec, Predictor, create_model, predict
-from medvid.own.specs import bring
+from medvid.own.specs import register_temporarily
 from medvid_core.io.tables import read_rows
 
 Y, X = np.ogrid[-48:48, -40:40]
@@ -26,7 +26,7 @@ class Bright(torch.nn.Module):
 @pytest.fixture(scope="module")
 def model():
     spec = ModelSpec(name="bright", tasks=("segmentation",), build=lambda: Bright(), clip=ClipSpec(size=(96, 80)))
-    with bring("model", "own-bright", spec) as name:
+    with register_temporarily("model", "own-bright", spec) as name:
         return create_model(name, outputs=[OutputSpec(name="mask", task="segmentation", classes=("lv",))])
 
 

@@ -14,7 +14,7 @@ from PIL import Image
 from medvid import Predictor, predict
 from medvid.prediction import arrays
 from medvid.prediction.ensemble import Ensemble
-from medvid.runs.cautions import SYNTHETIC
+from medvid.runs.model_warnings import SYNTHETIC_WARNING
 from medvid_core import ConfigError, DataError, MedvidError, OutputSpec, create_model, load_model
 from medvid_core.io.tables import write_rows
 from medvid_core.models.info import Calibration
@@ -64,7 +64,7 @@ def test_a_run_gives_masks_in_silence_and_leaves_no_file(tiny_run, tmp_path, mon
     predictor = Predictor.load(tiny_run)
     found = predictor(tmp_path / "frames", overlap=1, mask_probabilities=True)
     assert (capfd.readouterr(), list(empty.iterdir()), dict(arrays._frames_in_use)) == (("", ""), [], {})
-    assert (found.masks.shape, found.masks.dtype, found.cautions[0]) == ((5, 36, 44), np.uint8, SYNTHETIC)
+    assert (found.masks.shape, found.masks.dtype, found.cautions[0]) == ((5, 36, 44), np.uint8, SYNTHETIC_WARNING)
     assert np.array_equal(found.masks, written.masks)
     assert np.array_equal(found.mask_probabilities.argmax(1), found.masks)
     estimate = f"estimated_dice={found.quality.dice:.2f}"
@@ -85,7 +85,7 @@ def test_probabilities_numbers_values_of_frames_and_decisions(tmp_path):
     assert repr(found).startswith("Prediction(sick=ill (ill 1.00, normal 0.00), ef=")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_points_are_in_pixels_of_the_frames(tmp_path):
     found = as_written(built("segmenter", TIPS), tmp_path)
     assert (found.points["tips"].shape, found.per_frame) == ((5, 2, 2), {})
@@ -98,7 +98,7 @@ def test_a_network_is_tried_once_for_all_videos(folds, monkeypatch):
     predictor = Predictor.load(Ensemble(models) if folds > 1 else models[0])
     first = predictor(FRAMES)
     assert all(member.has_state for member in predictor.abilities.members)
-    monkeypatch.setattr("medvid.prediction.abilities._StreamingProbe", None)  # no further record can be made
+    monkeypatch.setattr("medvid.prediction.capabilities._StreamingProbe", None)  # no further record can be made
     assert np.array_equal(predictor(FRAMES).per_frame["phase"], first.per_frame["phase"])
 
 
@@ -119,7 +119,7 @@ def test_an_ensemble_gives_the_mean_and_keeps_its_pooling(tmp_path):
     assert [model.medvid.pooling["pool"] for model in models] == ["mean", "mean"]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_preprocessor_and_its_streams_are_applied(tmp_path, monkeypatch):
     from medvid import open_dataset
     from medvid_core.data.readers import read_images
@@ -135,7 +135,7 @@ def test_a_preprocessor_and_its_streams_are_applied(tmp_path, monkeypatch):
     assert not (tmp_path / "own" / "medvid").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_prompts_may_be_a_list_with_arrays(tmp_path):
     model, inside = built("medivista-sam", MASK), np.zeros((36, 44), np.uint8)
     inside[5:20, 8:30] = 255

@@ -12,14 +12,14 @@ from PIL import Image
 
 from medvid import open_dataset, predict
 from medvid.cli.main import main
-from medvid.prediction import resemblance as pictures
-from medvid.prediction.cautions import unlike_training
+from medvid.prediction import out_of_distribution as pictures
+from medvid.prediction.cautions import detect_distribution_shift
 from medvid.prediction.ensemble import Ensemble
 from medvid.prediction.loading import note_unused_calibrations
-from medvid.prediction.resemblance import differing, statistics, summary_of
+from medvid.prediction.out_of_distribution import compute_image_statistics, find_differing_aspects, fit_summary
 from medvid.prediction.stages.base import LiveFrame
-from medvid.prediction.stages.judging import OOD_CHECK_INTERVAL, Watch
-from medvid.runs.cautions import SYNTHETIC
+from medvid.prediction.stages.judging import OOD_CHECK_INTERVAL, StreamMonitor
+from medvid.runs.model_warnings import SYNTHETIC_WARNING
 from medvid_core import create_model, load_model, save_model
 from medvid_core.data.cases import Case, Source
 from medvid_core.errors import CheckpointError
@@ -27,7 +27,7 @@ from medvid_core.io import checkpoint
 from medvid_core.io.json import write_json
 from medvid_core.io.tables import read_rows, write_rows
 from medvid_core.models.info import Calibration, ModelInfo
-from medvid_core.models.training_videos import Distribution, PictureSummary
+from medvid_core.models.training_videos import FeatureDistribution, OodStatistics
 from medvid_core.specs import OutputSpec
 
 LABEL = OutputSpec(name="label", task="classification", classes=("a", "b"))
@@ -44,7 +44,9 @@ RED = np.full((32, 32, 3), (200, 70, 50), np.uint8)
 
 
 def summary(frames, patients=None):
-    return summary_of([statistics([frame]) for frame in frames], patients or list(map(str, range(len(frames)))))
+    return fit_summary(
+        [compute_image_statistics([frame]) for frame in frames], patients or list(map(str, range(len(frames))))
+    )
 
 
 @pytest.fixture(scope="module")
@@ -63,24 +65,26 @@ def model(**changes):
 
 
 def test_other_pictures_are_flagged_with_what_differs_and_new_patients_are_not(sectors):
-    assert not any(differing(sectors, statistics([sector(seed)])) for seed in range(100, 150))
-    assert differing(sectors, statistics([sector(100)[::-1]])) == ["layout"]
-    assert "colour" in differing(sectors, statistics([sector(100, (1.3, 1, 0.5))]))
-    assert "brightness" in differing(sectors, statistics([np.zeros((8, 8, 3), np.uint8)]))
+    assert not any(
+        find_differing_aspects(sectors, compute_image_statistics([sector(seed)])) for seed in range(100, 150)
+    )
+    assert find_differing_aspects(sectors, compute_image_statistics([sector(100)[::-1]])) == ["layout"]
+    assert "colour" in find_differing_aspects(sectors, compute_image_statistics([sector(100, (1.3, 1, 0.5))]))
+    assert "brightness" in find_differing_aspects(sectors, compute_image_statistics([np.zeros((8, 8, 3), np.uint8)]))
     assert len(json.dumps(sectors.to_dict())) < 4000
 
 
 def test_a_minority_of_the_training_pictures_is_no_cause_for_alarm():
     mixed = summary([sector(seed, (1.3, 1, 0.5) if seed < 3 else (1, 1, 1)) for seed in range(60)])
-    assert not differing(mixed, statistics([sector(100, (1.3, 1, 0.5))]))
+    assert not find_differing_aspects(mixed, compute_image_statistics([sector(100, (1.3, 1, 0.5))]))
 
 
 @pytest.mark.parametrize("patients", [1, 4])
 def test_of_few_patients_only_the_colour_is_kept_however_many_videos_they_have(patients):
     few = summary([sector(seed) for seed in range(12)], [str(seed % patients) for seed in range(12)])
     assert list(few.statistics) == ["colour"]
-    assert not differing(few, statistics([sector(100)[::-1]]))
-    assert differing(few, statistics([RED])) == ["colour"]
+    assert not find_differing_aspects(few, compute_image_statistics([sector(100)[::-1]]))
+    assert find_differing_aspects(few, compute_image_statistics([RED])) == ["colour"]
 
 
 def read(source, frames):
@@ -100,18 +104,18 @@ def drawn(monkeypatch):
 
 
 def test_few_frames_are_read_and_a_rare_class_is_among_them(drawn, monkeypatch):
-    monkeypatch.setattr(pictures, "MOST_VIDEOS", 12)
+    monkeypatch.setattr(pictures, "MAX_SUMMARY_VIDEOS", 12)
     info, videos = model().medvid, [*map(case, range(1000)), *(case(-number, 1) for number in (1, 2, 3))]
-    found = pictures.summarise(info, videos)
+    found = pictures.summarise_training_images(info, videos)
     assert read.frames == 3 * 12
-    assert found == pictures.summarise(info, videos)
-    assert not differing(found, statistics([RED]))
+    assert found == pictures.summarise_training_images(info, videos)
+    assert not find_differing_aspects(found, compute_image_statistics([RED]))
 
 
 def test_one_video_of_a_study_is_enough_for_a_caution(drawn, sectors):
     info = model(pictures=sectors).medvid
-    assert unlike_training(info, replace(case(100), clips=(case(100), case(101)))).caution == ""
-    assert unlike_training(info, replace(case(100), clips=(case(100), case(-1)))).caution.startswith(
+    assert detect_distribution_shift(info, replace(case(100), clips=(case(100), case(101)))).caution == ""
+    assert detect_distribution_shift(info, replace(case(100), clips=(case(100), case(-1)))).caution.startswith(
         "A video of the study"
     )
 
@@ -123,10 +127,10 @@ def test_predict_cautions_in_console_and_table(sectors, tmp_path, capsys):
     network = model(pictures=sectors, synthetic=True)
     predict(network, tmp_path / "in", tmp_path / "out", video=False)
     like, red = (row["cautions"] for row in read_rows(tmp_path / "out" / "predictions.csv"))
-    assert like == SYNTHETIC
-    assert red.startswith(f"{SYNTHETIC} The video is unlike the model's training pictures in colour, ")
+    assert like == SYNTHETIC_WARNING
+    assert red.startswith(f"{SYNTHETIC_WARNING} The video is unlike the model's training pictures in colour, ")
     said = capsys.readouterr().err
-    assert (said.count(SYNTHETIC), said.count("unlike the"), "(1 case: red)" in said) == (1, 1, True)
+    assert (said.count(SYNTHETIC_WARNING), said.count("unlike the"), "(1 case: red)" in said) == (1, 1, True)
     predict(network, tmp_path / "in", tmp_path / "out", video=False)
     assert capsys.readouterr().err.splitlines()[-2:] == said.splitlines()[-2:]  # for the cases that are kept, too
 
@@ -144,14 +148,14 @@ def test_a_run_names_its_calibrated_file(tmp_path):
 
 def test_a_stream_is_flagged_while_it_is_unlike(sectors):
     said = []
-    watch = Watch(model(pictures=sectors).medvid, said.append)
+    watch = StreamMonitor(model(pictures=sectors).medvid, said.append)
     frames = [
         LiveFrame(0, image, None) for image in [sector(100), RED, *[sector(100)] * 3] for _ in range(OOD_CHECK_INTERVAL)
     ]
     flags = [bool(watched.cautions) for frame in frames for watched in watch.push(frame)]
     assert flags[::OOD_CHECK_INTERVAL] == [False, True, False, False, False]
     assert len(said) == 1
-    assert next(Watch(model().medvid, print).push(frames[OOD_CHECK_INTERVAL])).cautions is None
+    assert next(StreamMonitor(model().medvid, print).push(frames[OOD_CHECK_INTERVAL])).cautions is None
 
 
 def test_files_and_ensembles_keep_both_where_older_versions_do_not_look(sectors, tmp_path):
@@ -159,7 +163,7 @@ def test_files_and_ensembles_keep_both_where_older_versions_do_not_look(sectors,
     loaded = load_model(tmp_path / "m.safetensors")
     for info in (loaded.medvid, Ensemble([model(), loaded]).medvid):
         assert (info.pictures, info.synthetic) == (sectors, True)
-    assert ModelInfo.from_dict(checkpoint.peek(tmp_path / "m.safetensors")["model"]).pictures == PictureSummary()
+    assert ModelInfo.from_dict(checkpoint.read_header(tmp_path / "m.safetensors")["model"]).pictures == OodStatistics()
 
 
 @pytest.mark.parametrize(
@@ -181,11 +185,13 @@ def test_an_older_published_file_is_known_by_its_manifest(synthetic, tmp_path):
 
 def test_a_damaged_summary_is_named():
     with pytest.raises(CheckpointError, match="summary of its training pictures is damaged"):
-        differing(PictureSummary({"colour": Distribution((0, 0), ((1,),), 2)}), statistics([RED]))
+        find_differing_aspects(
+            OodStatistics({"colour": FeatureDistribution((0, 0), ((1,),), 2)}), compute_image_statistics([RED])
+        )
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_from_packed_phantoms_to_other_pictures(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("medvid_standard.shards.dataset._PHANTOMS", ())
@@ -203,7 +209,7 @@ def test_from_packed_phantoms_to_other_pictures(tmp_path, monkeypatch):
     write_rows(Path("red.csv"), [{"file": f"{n}.gif", "ejection_fraction": 50 + n} for n in range(6)])
     run("evaluate run --data red.csv --out scored evaluate.overlays=0 dataset.targets=[ejection_fraction]")
     record = json.loads(Path("scored/summary.json").read_text("utf-8"))
-    assert SYNTHETIC in record["notes"]
+    assert SYNTHETIC_WARNING in record["notes"]
     assert len(record["unlike_training"]) == 6
     run("explain run 0.gif")
     assert len(json.loads(Path("explanations/0/explanation.json").read_text("utf-8"))["cautions"]) == 2

@@ -8,7 +8,7 @@ import numpy as np
 from medvid.evaluation.metric_choice import build_metrics
 from medvid.evaluation.tables import write_tables
 from medvid_core.evaluation.scoring import CaseRow, summarise
-from medvid_core.inference.answers import case_columns
+from medvid_core.inference.scored_cases import make_case_columns
 from medvid_core.plugins import registry
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks.scored_case import ScoredCase
@@ -64,7 +64,7 @@ def _row(found, outputs, metrics):
     frames = max(len(values) for values in found.predicted.values())
     row = CaseRow(case_id=found.case_id, group_id=found.group_id, frames=frames, scored_frames=frames)
     row.scored = found
-    row |= case_columns(found, outputs)
+    row |= make_case_columns(found, outputs)
     for metric in metrics:
         row |= metric.per_case(found)
     return row

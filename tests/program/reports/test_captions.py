@@ -12,7 +12,7 @@ from medvid.prediction.colours import palette
 from medvid.reports.html import read_report
 from medvid.reports.overlay import write_overlays
 from medvid.reports.render.captionbox import Captions, truncate_text, wrap_text
-from medvid.reports.render.captions import draw_captioned, draw_captioned_strip, list_caption_lines, tracks
+from medvid.reports.render.captions import draw_captioned, draw_captioned_strip, list_caption_lines, list_tracks
 from medvid.reports.render.draw import font
 from medvid.settings.evaluation import EvaluateConfig
 from medvid.system.progress import Progress
@@ -59,7 +59,7 @@ def test_words(spec, found, said):
     assert list_caption_lines(found, [spec]) == said
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_text_is_wrapped_to_the_width():
     text = "order: physiologic (0.55), truly " + "x" * 90 + "\n\tend"
     rows = wrap_text(text, 150)
@@ -80,7 +80,7 @@ def test_letters_beyond_ascii_are_drawn():
 def test_bands_show_prediction_over_truth():
     predicted = np.array([[0.9, 0.1], [0.9, 0.1], [0.1, 0.9], [0.1, 0.9]])
     found = case(0, predicted, frames=[0, 1, 1, np.nan])
-    (track,) = tracks(found, [output("frame_classification")])
+    (track,) = list_tracks(found, [output("frame_classification")])
     drawn = np.asarray(Captions([], [track], 300).image)
     rows = [row for row in drawn if (row == ORANGE).all(1).sum() > 60]  # those of the legend hold less
     above, below = rows[2], rows[-3]  # inside the frames
@@ -109,21 +109,21 @@ def test_a_cursor_goes_with_the_frame_and_nothing_else_moves(tmp_path):
 
 @pytest.mark.parametrize("scores", [[np.nan, 0.2, np.inf], [np.nan] * 3, [0.5] * 3, [0.4], np.linspace(0, 1, 3000)])
 def test_any_curve_can_be_drawn(scores):
-    (track,) = tracks(case(0, scores, frames=np.zeros(len(scores))), [output("anomaly", ("stall",))])
+    (track,) = list_tracks(case(0, scores, frames=np.zeros(len(scores))), [output("anomaly", ("stall",))])
     assert Captions(["words"], [track], 256).image.size[0] == 256
 
 
 def test_unknown_truth_has_no_band():
     known, unknown = ([case(0, [0.1, 0.9], frames=truth)] for truth in ([0, 1], None))
     spec = [output("anomaly", ("stall",))]
-    heights = [Captions([], tracks(found, spec), 300).image.height for (found,) in (known, unknown)]
+    heights = [Captions([], list_tracks(found, spec), 300).image.height for (found,) in (known, unknown)]
     assert heights[0] > heights[1]
-    assert ORANGE not in colours(Captions([], tracks(unknown[0], spec), 300).image)
+    assert ORANGE not in colours(Captions([], list_tracks(unknown[0], spec), 300).image)
 
 
 def test_many_classes_have_a_legend_of_several_rows():
     names = [f"class number {i}" for i in range(9)]
-    (track,) = tracks(case(0, np.eye(9), frames=range(9)), [output("frame_classification", names)])
+    (track,) = list_tracks(case(0, np.eye(9), frames=range(9)), [output("frame_classification", names)])
     narrow, wide = (Captions([], [track], width).image for width in (256, 1200))
     assert narrow.height > wide.height + 40
     assert len(colours(wide) & {tuple(map(int, c)) for c in palette(10)[1:]}) == 9

@@ -10,7 +10,7 @@ from medvid.reports.playback import copy_recording
 from medvid.reports.render.video import read_video_frame
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.media import locate
-from medvid_standard.tools.stream.masks import OVERLAY, record_masks
+from medvid_standard.tools.stream.masks import OVERLAY_FILE, record_masks
 
 
 def banner():
@@ -24,7 +24,7 @@ def test_the_overlay_of_a_stream_shows_no_name(tmp_path):
         for number in range(3):
             record(LiveFrame(number, banner(), number / 25, 25, answers={"mask": torch.zeros(256, 256).byte()}))
     for number in range(3):
-        assert np.asarray(read_video_frame(tmp_path / OVERLAY, number)).max() < 20
+        assert np.asarray(read_video_frame(tmp_path / OVERLAY_FILE, number)).max() < 20
 
 
 def test_a_recording_that_shows_a_name_is_not_copied(tmp_path):

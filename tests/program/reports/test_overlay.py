@@ -14,16 +14,16 @@ from PIL import Image
 from medvid import create_metric
 from medvid.evaluation.evaluator import Scorer
 from medvid.evaluation.scored import Scored
-from medvid.prediction.colours import foreground, palette, to_hex
-from medvid.prediction.drawing import contour, resize_image, with_prediction
+from medvid.prediction.colours import name_foreground_classes, palette, to_hex
+from medvid.prediction.drawing import find_contour, overlay_prediction, resize_image
 from medvid.prediction.outcome import Prediction
 from medvid.prediction.results import Predicted
 from medvid.prediction.writing import write_masks
 from medvid.reports.overlay import choose_report_frames, choose_still_frames, write_overlays, write_predicted
-from medvid.reports.render.draw import fitted_size
-from medvid.reports.render.video import VideoWriter, shown_fps
+from medvid.reports.render.draw import compute_display_size
+from medvid.reports.render.video import VideoWriter, choose_display_fps
 from medvid.settings.evaluation import EvaluateConfig
-from medvid.system.file_names import safe_names
+from medvid.system.file_names import make_safe_names
 from medvid.system.progress import Progress
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Source
@@ -65,8 +65,8 @@ def test_palette_is_distinct(classes):
 
 
 def test_foreground_of_binary_and_of_many():
-    assert foreground(["lesion"]) == {1: "lesion"}
-    assert foreground(["background", "lv", "wall"]) == {1: "lv", 2: "wall"}
+    assert name_foreground_classes(["lesion"]) == {1: "lesion"}
+    assert name_foreground_classes(["background", "lv", "wall"]) == {1: "lv", 2: "wall"}
     assert to_hex(palette(1)[1]) == "#56b4e9"
 
 
@@ -75,22 +75,22 @@ def test_contour_is_inside_and_skips_unlabelled():
     mask[1:5, 1:5] = 1
     expected = mask.astype(bool)
     expected[2:4, 2:4] = False
-    assert (contour(mask) == expected).all()
-    assert not contour(np.full((6, 6), 255, np.uint8)).any()
+    assert (find_contour(mask) == expected).all()
+    assert not find_contour(np.full((6, 6), 255, np.uint8)).any()
 
 
 def test_draw_leaves_the_background_and_its_input_alone():
     image = np.full((20, 20, 3), 100, np.uint8)
     predicted, truth = np.zeros((20, 20), np.uint8), np.full((20, 20), 255, np.uint8)
     predicted[5:15, 5:15] = 1
-    out = with_prediction(image, predicted, 1, truth)
+    out = overlay_prediction(image, predicted, 1, truth)
     assert (image == 100).all()
     assert (out[predicted == 0] == 100).all()
     assert (out[predicted == 1] != 100).any(-1).all()
     assert (out[5, 5:15] == palette(1)[1]).all()
     truth[:] = 0
     truth[3:17, 3:17] = 1
-    drawn = with_prediction(image, predicted, 1, truth)[3, 3:17]
+    drawn = overlay_prediction(image, predicted, 1, truth)[3, 3:17]
     assert {tuple(pixel) for pixel in drawn.tolist()} == {(0, 0, 0), (255, 255, 255)}
 
 
@@ -103,10 +103,10 @@ def test_a_shrunk_frame_averages_fine_stripes():
 
 
 def test_sizes():
-    assert fitted_size(112, 112, 256) == (336, 336)
-    assert fitted_size(300, 500, 256) == (300, 500)
-    assert fitted_size(1080, 1920, 256, max_side=512) == (288, 512)
-    assert fitted_size(10, 1000, 256, max_side=512) == (5, 512)
+    assert compute_display_size(112, 112, 256) == (336, 336)
+    assert compute_display_size(300, 500, 256) == (300, 500)
+    assert compute_display_size(1080, 1920, 256, max_side=512) == (288, 512)
+    assert compute_display_size(10, 1000, 256, max_side=512) == (5, 512)
 
 
 # --- video
@@ -171,7 +171,7 @@ def test_a_still_gets_pictures_in_place_of_videos(tmp_path, size, further):
     ("fps", "shown"), [(None, 12), (float("nan"), 12), (0, 12), (1, 5), (29.97, 29.97), (4000, 60)]
 )
 def test_fps(fps, shown):
-    assert shown_fps(fps) == shown
+    assert choose_display_fps(fps) == shown
 
 
 # --- what `predict` writes
@@ -205,11 +205,16 @@ def test_masks_and_video_of_a_case(tmp_path, output, values):
 def test_names_are_safe_and_unique():
     """Readable wherever they can be."""
     readable = {"case_01.a-b": "case_01.a-b", "Müller, 2nd visit/left": "Müller_2nd_visit_left", "lr=1e-3": "lr=1e-3"}
-    assert safe_names(list(readable)) == list(readable.values())
-    assert safe_names(["con", "Aux.mp4", "com1", "control"]) == ["case-con", "case-Aux.mp4", "case-com1", "control"]
+    assert make_safe_names(list(readable)) == list(readable.values())
+    assert make_safe_names(["con", "Aux.mp4", "com1", "control"]) == [
+        "case-con",
+        "case-Aux.mp4",
+        "case-com1",
+        "control",
+    ]
     ids = ["../../etc/passwd", "a/b", "a_b", "a b", "A_B", "", "..", ".hidden", "con\x00", EVIL, "x" * 300, "é", "è"]
     ids += ["e\u0301", "語" * 200, "a/b"]
-    names = safe_names(ids)
+    names = make_safe_names(ids)
     for name in names:
         assert Path(name).name == name
         assert not name.startswith(".")

@@ -6,10 +6,10 @@ import pytest
 
 from medvid.formatting import metric_name
 from medvid.reports.html import read_report
-from medvid.reports.render.figures import few, normalise_rows, roc_points
+from medvid.reports.render.figures import normalise_rows, roc_points, subsample_indices
 from medvid.reports.rundata import read_run
 from medvid.reports.tables import group_metric_columns
-from medvid.statistics.agreement import bias_and_half_width
+from medvid.statistics.agreement import compute_bland_altman
 from medvid.statistics.curves import auroc
 from medvid_standard.catalogue.common import TASKS
 
@@ -192,7 +192,7 @@ def test_single_case_has_no_limits(tmp_path, record):
     assert "no limits of agreement from a single case" in words
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_several_numbers(tmp_path, record):
     outputs = [output("regression", ("edv", "esv"), name="volume")]
     cases = [case(i, [100 + i, 50 - i], [90 + 2 * i, np.nan if i == 1 else 50], name="volume") for i in range(4)]
@@ -243,7 +243,7 @@ def test_predictors_from_earlier_visits_are_named(tmp_path, record):
     assert "A predictor that never looks at the video does at least as well" in words
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_many_cases_stay_small(tmp_path, record):
     true = np.linspace(20, 80, 4000)
     write_run(tmp_path, record, [output("regression", ("ef",))], numbers(true, true + 3 * np.sin(np.arange(4000))))
@@ -362,8 +362,8 @@ def test_roc_points_enclose_the_area():
 
 
 def test_few_are_evenly_spaced():
-    assert few(3, 5).tolist() == [0, 1, 2]
-    assert few(101, 5).tolist() == [0, 25, 50, 75, 100]
+    assert subsample_indices(3, 5).tolist() == [0, 1, 2]
+    assert subsample_indices(101, 5).tolist() == [0, 25, 50, 75, 100]
 
 
 def test_shares_of_rows():
@@ -374,7 +374,7 @@ def test_shares_of_rows():
 def test_agreement_by_hand():
     """Differences 3, 1, -1 and 2: their mean is 1.25, the squares of what they are off by add up to 8.75."""
     true, predicted = np.array([30.0, 40, 50, 60]), np.array([33.0, 41, 49, 62])
-    assert bias_and_half_width(predicted, true) == pytest.approx((1.25, 1.96 * (8.75 / 3) ** 0.5))
+    assert compute_bland_altman(predicted, true) == pytest.approx((1.25, 1.96 * (8.75 / 3) ** 0.5))
 
 
 def test_names_of_metrics():

@@ -5,7 +5,7 @@ import pytest
 from medvid.reports.html import write_report
 from medvid.reports.rundata import read_run
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.is_slow
 
 PHONE = 375
 

@@ -22,7 +22,7 @@ RESULTS = read_results(RECORD, {"dice": True, "hd95": False}, [MASK], ["ann", "a
 def test_a_stored_run_is_a_row_beside_its_baselines():
     assert (RESULTS.cases, RESULTS.patients) == (3, 2)
     assert RESULTS.main == ["dice", "hd95"]
-    assert RESULTS.list_class_parts("dice") == {"lv": "dice/lv", "wall": "dice/wall"}
+    assert RESULTS.list_class_values("dice") == {"lv": "dice/lv", "wall": "dice/wall"}
     assert list(RESULTS.baselines) == ["untrained", "constant"]
     assert RESULTS.strongest_baseline.label == "constant prediction"
     assert RESULTS.beats(RESULTS.rows[0], RESULTS.strongest_baseline)
@@ -38,7 +38,7 @@ def test_a_metric_of_several_outputs_has_a_main_value_for_each():
 
 
 def test_rows_can_have_a_column_for_each_class():
-    table = tabulate_rows(RESULTS, ["dice", *RESULTS.list_class_parts("dice").values()], "Results")
+    table = tabulate_rows(RESULTS, ["dice", *RESULTS.list_class_values("dice").values()], "Results")
     assert table.head == ["model", "Dice ↑", "Dice, lv ↑", "Dice, wall ↑"]
     assert table.rows[0] == ["model", "0.800 (0.750 to 0.850)", "0.900", "0.700"]
     assert table.rows[2] == ["constant prediction", "0.500", "–", "–"]

@@ -8,9 +8,9 @@ import pytest
 from PIL import Image
 
 from medvid.evaluation.analysis import robustness
-from medvid.evaluation.analysis.estimate import check_estimate
+from medvid.evaluation.analysis.quality_estimate import evaluate_quality_estimate
 from medvid.media.fan import fan_box
-from medvid.prediction.adapting.changes import CHANGES, change_case
+from medvid.prediction.adapting.changes import PERTURBATIONS, perturb_case
 from medvid.reports.robustness import describe_changes, describe_findings
 from medvid_core.data.cases import Case, Source
 from medvid_core.evaluation.scoring import CaseRow
@@ -49,9 +49,9 @@ def test_the_verdict(higher, value, lost, words):
 def test_the_estimate_is_compared_with_dice():
     cells = [(0.5, 0.6, "yes"), (0.6, 0.9, "no"), (0.8, 0.6, "yes"), (0.9, 0.9, "no"), (math.nan, 0.1, "yes")]
     rows = [dict(zip(("dice", "estimated_dice", "doubtful"), each, strict=True)) for each in cells]
-    said = describe_findings({"quality_estimate": check_estimate(rows)})["estimate"]
+    said = describe_findings({"quality_estimate": evaluate_quality_estimate(rows)})["estimate"]
     assert "0.150 on average; 1 of 2 cases below Dice 0.7 got a caution, and 0 of 1 case above" in said
-    assert not check_estimate([{"dice": 0.5}])
+    assert not evaluate_quality_estimate([{"dice": 0.5}])
 
 
 def test_cases_are_spread_over_classes_and_patients():
@@ -79,19 +79,19 @@ def test_a_fan_mask_moves_and_a_study_survives_an_unreadable_video(tmp_path):
         )
         for name in ("0.png", "missing.png")
     )
-    assert fan_box(change_case(good, "on a whole screen", 0), "auto") == (5, 14, 10, 10)
+    assert fan_box(perturb_case(good, "on a whole screen", 0), "auto") == (5, 14, 10, 10)
     study = Case(case_id="study", group_id="a", frames=1, streams=bad.streams, clips=(bad, good))
-    assert fan_box(change_case(study, "mirrored", 0).clips[1], "mask") == (2, 26, 10, 10)
+    assert fan_box(perturb_case(study, "mirrored", 0).clips[1], "mask") == (2, 26, 10, 10)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("is_sided", [False, True])
 def test_a_run_records_the_changes_for_its_report(medvid, vtus, tmp_path, capsys, monkeypatch, is_sided):
-    monkeypatch.setattr(robustness, "read_form", lambda info: SimpleNamespace(is_sided=is_sided))
+    monkeypatch.setattr(robustness, "get_scanner_form", lambda info: SimpleNamespace(is_sided=is_sided))
     run = StoredRun(tmp_path / "run")
     medvid("--model", "unet", "--data", vtus(), *SHORT, "clip.fan_crop=auto", "--out", run.path)
     found = run.record["changed_cases"]
-    assert CHANGES.keys() - found["changes"].keys() == ({"mirrored"} if is_sided else set())
+    assert PERTURBATIONS.keys() - found["changes"].keys() == ({"mirrored"} if is_sided else set())
     assert found["unchanged"] == pytest.approx(run.record["results"]["dice"])
     assert len({each["changed"] for each in found["changes"].values()}) > 1
     assert f"changes  {describe_changes(found)}" in capsys.readouterr().err
@@ -101,16 +101,16 @@ def test_a_run_records_the_changes_for_its_report(medvid, vtus, tmp_path, capsys
         assert words in run.report.read_text("utf-8")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_failure_costs_neither_run_nor_report(medvid, tmp_path, monkeypatch):
-    monkeypatch.setattr(robustness, "change_case", lambda case, name, seed: 1 / 0)
+    monkeypatch.setattr(robustness, "perturb_case", lambda case, name, seed: 1 / 0)
     medvid(*MASKS, "--out", tmp_path / "run")
     run = StoredRun(tmp_path / "run")
     assert run.record["status"] == "done"
     assert "could not be scored on changed videos: division by zero" in run.report.read_text("utf-8")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_one_process_prepares_again_and_two_change_the_prepared_clips(medvid, forked, tmp_path, processes):
     words = (*GAIT, f"cache={tmp_path / 'cache'}", "--out", tmp_path / "run")
@@ -124,7 +124,7 @@ def test_one_process_prepares_again_and_two_change_the_prepared_clips(medvid, fo
     assert ("the prepared clips were changed" in describe_changes(found)) == (processes == 2)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_other_data_are_shown_beside_the_own_test(medvid, tiny_run, tmp_path, capsys):
     medvid("evaluate", tiny_run, "dataset.seed=5", "--split", "all", "--by", "view", "--out", tmp_path / "other")
     other, said = StoredRun(tmp_path / "other"), capsys.readouterr()
@@ -139,14 +139,14 @@ def test_other_data_are_shown_beside_the_own_test(medvid, tiny_run, tmp_path, ca
     assert "estimated_dice" not in said.out + str(other.record)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("words", [(), ("dataset.seed=5", "evaluate.at=model")])
 def test_the_own_test_is_left_out_on_the_same_data_or_if_scored_otherwise(medvid, tiny_run, tmp_path, words):
     medvid("evaluate", tiny_run, *words, "evaluate.overlays=0", "--out", tmp_path / "other")
     assert not StoredRun(tmp_path / "other").record["own_test"]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_single_structure_is_compared_with_the_same_structure(medvid, tiny_run, vtus, tmp_path):
     medvid("evaluate", tiny_run, "--data", vtus(), "dataset.classes=[lv]", "--out", tmp_path / "other")
     record, own = StoredRun(tmp_path / "other").record, StoredRun(tiny_run).record["results"]

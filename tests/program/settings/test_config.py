@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 from omegaconf import OmegaConf
 
 from medvid.media.augmenting.settings import AugmentConfig
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.settings.explanation import explain_settings
 from medvid.settings.parsing import parse_overrides, read_config_file
 from medvid.settings.stored import format_config
 from medvid_core.config.values import flatten
 from medvid_core.errors import ConfigError, PluginError
-from medvid_core.plugins import Provided, Registry, load_registry, registry
+from medvid_core.plugins import Registry, RegistryEntry, load_registry, registry
 from medvid_core.specs import DatasetSpec, LossSpec, MetricSpec, ModelSpec
 from medvid_standard.catalogue.datasets import medvid_datasets
 from medvid_standard.catalogue.losses import medvid_losses
@@ -27,12 +27,12 @@ from medvid_standard.catalogue.models import medvid_models
 
 def refusal(*overrides, model="unet", data=None, file=None, error=ConfigError) -> str:
     with pytest.raises(error) as info:
-        compose(registry(), model, data, overrides, file)
+        resolve_config(registry(), model, data, overrides, file)
     return str(info.value)
 
 
 def composed(*overrides, model="unet", data=None, file=None):
-    return compose(registry(), model, data, overrides, file)
+    return resolve_config(registry(), model, data, overrides, file)
 
 
 @pytest.fixture
@@ -45,10 +45,10 @@ def layered() -> Registry:
         ("metric", medvid_metrics()),
         ("model", medvid_models()),
     ):
-        loaded.provided[kind] += [Provided("core", "1", spec) for spec in specs]
+        loaded.provided[kind] += [RegistryEntry("core", "1", spec) for spec in specs]
     settings = {"train.epochs": 11, "train.batch_size": 11, "train.accumulate": 1, "optimizer.lr": 0.11, "seed": 11}
     loaded.provided["model"].append(
-        Provided(
+        RegistryEntry(
             "other",
             "1",
             ModelSpec(
@@ -62,7 +62,7 @@ def layered() -> Registry:
         )
     )
     loaded.provided["dataset"].append(
-        Provided(
+        RegistryEntry(
             "other",
             "1",
             DatasetSpec(
@@ -82,7 +82,7 @@ def test_later_layers_win_and_each_value_knows_its_origin(layered, tmp_path):
     file = tmp_path / "mine.yaml"
     file.write_text("optimizer: {lr: 0.44}\naugment: {noise: 0.44}\npreset: small\n")
     overrides = ["augment.noise=0.55"]
-    result = compose(layered, "layered", "suggesting", overrides, file)
+    result = resolve_config(layered, "layered", "suggesting", overrides, file)
     config = result.config
     origins = {key: str(origin) for key, origin in result.origins.items()}
     assert (config.train.patience, origins["train.patience"]) == (0, "default")
@@ -151,14 +151,14 @@ def test_two_lengths_of_the_warm_up_are_refused():
 
 def test_loss_settings_of_the_recipe_belong_to_the_loss_of_the_recipe(layered):
     """Another loss starts from its own defaults."""
-    own = compose(layered, "layered", "suggesting").config.loss
+    own = resolve_config(layered, "layered", "suggesting").config.loss
     assert (own.name, own.config.smooth) == ("dice", 0.5)
-    other = compose(layered, "layered", "suggesting", ["loss=dice-ce"])
+    other = resolve_config(layered, "layered", "suggesting", ["loss=dice-ce"])
     assert (other.config.loss.name, other.config.loss.config.smooth) == ("dice-ce", 1e-5)
     assert (str(other.origins["loss.name"]), str(other.origins["loss.smooth"])) == ("command line", "default")
-    mine = compose(layered, "layered", "suggesting", ["loss=dice-ce", "loss.smooth=2"]).config.loss
+    mine = resolve_config(layered, "layered", "suggesting", ["loss=dice-ce", "loss.smooth=2"]).config.loss
     assert mine.config.smooth == 2.0
-    same = compose(layered, "layered", "suggesting", ["loss=dice"]).config.loss
+    same = resolve_config(layered, "layered", "suggesting", ["loss=dice"]).config.loss
     assert same.config.smooth == 0.5
 
 
@@ -182,7 +182,7 @@ def test_print_config_shows_every_value_with_its_origin(medvid, capsys):
     assert shown["train.max_steps=null"] == "default"
     assert len(shown) == len(composed().origins)
     back = [key for key in shown if not key.startswith("dataset.root")]
-    assert compose(registry(), None, None, back).config == composed("optimizer.lr=1e-4").config
+    assert resolve_config(registry(), None, None, back).config == composed("optimizer.lr=1e-4").config
 
 
 @pytest.mark.parametrize("model", ["unet", "cnn-mamba"])
@@ -198,8 +198,8 @@ def test_print_config_begins_with_the_choices_and_works_as_a_file(medvid, capsys
     assert not {"optimizer.betas", "schedule.every", "train.minutes", "evaluate.map", "augment.blur_sigma"} & set(keys)
     assert ("train.lesions" in keys, "train.calibrate" in keys) == (model == "unet", model != "unet")
     (tmp_path / "shown.txt").write_text(out, "utf-8")
-    repeated = compose(registry(), config_file=tmp_path / "shown.txt").config
-    assert repeated == compose(registry(), model, overrides=words).config
+    repeated = resolve_config(registry(), config_file=tmp_path / "shown.txt").config
+    assert repeated == resolve_config(registry(), model, overrides=words).config
 
 
 def test_without_data_the_phantom_runs_small_and_with_data_full(vtus):
@@ -261,11 +261,11 @@ def test_a_folder_two_data_sets_can_read_is_not_guessed_at(layered, vtus):
     vtus_spec = next(spec for spec in layered.specs(DatasetSpec) if spec.name == "vtus")
     import dataclasses
 
-    layered.provided["dataset"].append(Provided("other", "1", dataclasses.replace(vtus_spec, name="twin")))
+    layered.provided["dataset"].append(RegistryEntry("other", "1", dataclasses.replace(vtus_spec, name="twin")))
     with pytest.raises(ConfigError) as info:
-        compose(layered, "unet", str(root))
+        resolve_config(layered, "unet", str(root))
     assert str(info.value) == f"--data {root} can be read as vtus, twin. Say which: dataset=vtus."
-    assert compose(layered, "unet", str(root), ["dataset=twin"]).config.dataset.name == "twin"
+    assert resolve_config(layered, "unet", str(root), ["dataset=twin"]).config.dataset.name == "twin"
 
 
 def test_unknown_keys_are_refused_with_the_close_one(tmp_path):
@@ -469,7 +469,7 @@ def test_config_yaml_reads_back_equal(tmp_path):
     first = composed(*words, "dataset.vendor=borea", "dataset.cases=3").config
     file = tmp_path / "config.yaml"
     file.write_text(format_config(first))
-    again = compose(registry(), None, None, [], file)
+    again = resolve_config(registry(), None, None, [], file)
     assert again.config == first
     assert set(map(str, again.origins.values())) == {str(file)}
     assert read_config_file(file) == flatten(first.to_dict())
@@ -483,7 +483,7 @@ def test_config_of_one_data_set_serves_another(tmp_path, vtus):
     assert (result.config.dataset.name, result.config.train.epochs) == ("vtus", 3)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("model", [spec.name for spec in registry().specs(ModelSpec)])
 def test_every_preset_of_every_installed_model_is_valid_and_round_trips(model, tmp_path):
     spec = registry().find("model", model).spec
@@ -491,7 +491,7 @@ def test_every_preset_of_every_installed_model_is_valid_and_round_trips(model, t
         first = composed(f"preset={preset}", model=model).config
         file = tmp_path / f"{preset}.yaml"
         file.write_text(format_config(first))
-        assert compose(registry(), None, None, [], file).config == first
+        assert resolve_config(registry(), None, None, [], file).config == first
         for name in first.metrics if first.metrics != ("auto",) else ():
             assert isinstance(registry().find("metric", name).spec, MetricSpec)
         assert isinstance(registry().find("loss", first.loss.name).spec, LossSpec)
@@ -506,7 +506,7 @@ WORDS = st.one_of(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @given(st.sampled_from(KEYS), WORDS)
 def test_any_value_of_any_key_is_taken_or_refused_in_words(key, text):
     """Never a traceback: a value either enters the configuration or is a ConfigError or PluginError."""
@@ -531,14 +531,14 @@ def test_paths_with_spaces_and_umlauts(tmp_path, vtus):
     assert config.data_root == str(odd.resolve())
     file = tmp_path / "config.yaml"
     file.write_text(format_config(config), encoding="utf-8")
-    assert Path(compose(registry(), None, None, [], file).config.data_root) == odd.resolve()
+    assert Path(resolve_config(registry(), None, None, [], file).config.data_root) == odd.resolve()
 
 
 def test_a_name_that_two_plugins_offer_stays_qualified(layered):
     """``--model distribution/name`` is kept whole in the configuration where the short name means two models."""
     other = next(entry for entry in layered.provided["model"] if entry.spec.name == "layered")
-    layered.provided["model"].append(Provided("medvid-twin", "2", dataclasses.replace(other.spec)))
-    result = compose(layered, "medvid-twin/layered", "suggesting")
+    layered.provided["model"].append(RegistryEntry("medvid-twin", "2", dataclasses.replace(other.spec)))
+    result = resolve_config(layered, "medvid-twin/layered", "suggesting")
     assert result.config.model.name == "medvid-twin/layered"
     assert layered.find("model", result.config.model.name).distribution == "medvid-twin"
 
@@ -569,16 +569,16 @@ def test_a_broken_can_read_costs_its_plugin_alone(layered, vtus, tmp_path, refer
     """It is on record as a problem, once, and shown where nothing else reads the folder."""
     entry = next(entry for entry in layered.provided["dataset"] if entry.spec.name == "vtus")
     broken = dataclasses.replace(entry.spec, name="broken", can_read=reference)
-    layered.provided["dataset"].insert(0, Provided("acme", "1", broken))
+    layered.provided["dataset"].insert(0, RegistryEntry("acme", "1", broken))
     root = vtus()
     for _ in range(2):
-        assert compose(layered, "unet", str(root)).config.dataset.name == "vtus"
+        assert resolve_config(layered, "unet", str(root)).config.dataset.name == "vtus"
     (problem,) = layered.problems
     assert (problem.distribution, problem.stage) == ("acme", "can_read")
     assert problem.cause.startswith(cause)
     (tmp_path / "odd").mkdir()
     with pytest.raises(ConfigError) as info:
-        compose(layered, "unet", str(tmp_path / "odd"))
+        resolve_config(layered, "unet", str(tmp_path / "odd"))
     assert str(info.value).splitlines()[1].startswith(f"Plugin acme failed at stage 'can_read': {cause}")
 
 
@@ -587,9 +587,9 @@ def test_a_broken_hint_costs_its_plugin_alone(layered, tmp_path):
     (tmp_path / "labels.csv").write_text("file,label\n")
     entry = next(entry for entry in layered.provided["dataset"] if entry.spec.name == "vtus")
     broken = dataclasses.replace(entry.spec, name="broken", hint="sys:exit")
-    layered.provided["dataset"].insert(0, Provided("acme", "1", broken))
+    layered.provided["dataset"].insert(0, RegistryEntry("acme", "1", broken))
     with pytest.raises(ConfigError) as info:
-        compose(layered, "unet", str(tmp_path))
+        resolve_config(layered, "unet", str(tmp_path))
     _, hint, problem = str(info.value).splitlines()
     assert hint.startswith("If labels.csv in it lists the clips, call it manifest.csv or give --data ")
     assert problem.startswith("Plugin acme failed at stage 'hint': SystemExit")
@@ -619,8 +619,8 @@ def test_a_run_with_a_preset_of_augmentation_is_read_back(tmp_path):
     one = composed("augment.preset=heavy", "augment.gamma=0.7")
     path = tmp_path / "config.yaml"
     path.write_text(format_config(one.config))
-    assert compose(registry(), config_file=path).config.augment == one.config.augment
-    other = compose(registry(), config_file=path, overrides=["augment.preset=light"]).config.augment
+    assert resolve_config(registry(), config_file=path).config.augment == one.config.augment
+    other = resolve_config(registry(), config_file=path, overrides=["augment.preset=light"]).config.augment
     assert other == composed("augment.preset=light").config.augment
 
 
@@ -657,5 +657,5 @@ def test_the_embedded_data_set_need_not_be_installed(tmp_path, vtus):
     loaded = load_registry([])
     for kind, specs in (("dataset", medvid_datasets()), ("loss", medvid_losses()), ("model", medvid_models())):
         offered = [spec for spec in specs if spec.name != "echo-phantom"]
-        loaded.provided[kind] += [Provided("core", "1", spec) for spec in offered]
-    assert compose(loaded, "unet", str(vtus())).config.dataset.name == "vtus"
+        loaded.provided[kind] += [RegistryEntry("core", "1", spec) for spec in offered]
+    assert resolve_config(loaded, "unet", str(vtus())).config.dataset.name == "vtus"

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from medvid import clips
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.settings.launcher import parse_launcher_options, read_launcher_settings
 from medvid.settings.origins import FROM_LAUNCHER
 from medvid.system import devices
@@ -34,7 +34,7 @@ def test_the_launchers_defaults_choose_nothing(launch):
 
 def test_its_settings_become_ours(launch):
     launch(MIXED_PRECISION="bf16", DYNAMO_BACKEND="INDUCTOR", GRADIENT_ACCUMULATION_STEPS="2", GRADIENT_CLIPPING="0.5")
-    composed = compose(plugins.registry(), "unet")
+    composed = resolve_config(plugins.registry(), "unet")
     wanted = {"train.precision": "bf16", "train.compile": True, "train.accumulate": 2, "optimizer.clip_norm": 0.5}
     assert {key: composed.settings[key] for key in wanted} == wanted
     assert {composed.origins[key] for key in wanted} == {FROM_LAUNCHER}
@@ -95,7 +95,7 @@ def test_its_command_line_is_read(program):
     assert parse_launcher_options(["torchrun", *words]) is None
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_real_launcher_trains_as_our_own_settings_do(medvid, tmp_path):
     (tmp_path / "accelerate.yaml").write_text("distributed_type: 'NO'\nmixed_precision: bf16\nnum_processes: 1\n")
     launcher = ["-m", "accelerate.commands.launch", "--config_file", "accelerate.yaml", "--cpu"]

@@ -3,10 +3,10 @@
 import pytest
 
 from medvid.experiments.compare.rows import parse_row
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.settings.explanation import explain_settings
 from medvid.settings.method import describe_method
-from medvid.settings.parsing import to_words
+from medvid.settings.parsing import to_overrides
 from medvid.settings.plan import Choice, Plan
 from medvid.settings.stored import format_config
 from medvid_core.errors import ConfigError
@@ -14,7 +14,7 @@ from medvid_core.plugins import registry
 
 
 def compose_run(*words, model="unet", file=None, plan=None):
-    return compose(registry(), model, None, words, file, plan=plan)
+    return resolve_config(registry(), model, None, words, file, plan=plan)
 
 
 def get_loss_settings(composed):
@@ -26,9 +26,9 @@ def get_loss_settings(composed):
     [
         (["loss=[dice,0.5*focal]"], "dice + 0.5*focal"),
         (["loss=[1*Dice, 1e-3 * medvid-standard/focal]"], "dice + 0.001*focal"),
-        (to_words({"loss": ["dice", ("focal", 2)]}), "dice + 2*focal"),
-        (to_words({"loss": ("focal", 0.123456789)}), "0.123456789*focal"),
-        (to_words({"loss": ("dice", "focal")}), "dice + focal"),
+        (to_overrides({"loss": ["dice", ("focal", 2)]}), "dice + 2*focal"),
+        (to_overrides({"loss": ("focal", 0.123456789)}), "0.123456789*focal"),
+        (to_overrides({"loss": ("dice", "focal")}), "dice + focal"),
         (["loss=[dice]"], "dice"),
     ],
 )

@@ -6,7 +6,7 @@ import pytest
 from omegaconf import OmegaConf
 
 from medvid.settings.parsing import parse_overrides, read_config_file
-from medvid_core.config.model import derive_settings
+from medvid_core.config.model import get_implied_settings
 from medvid_core.config.sections import build_section
 from medvid_core.errors import ConfigError
 from medvid_core.plugins import registry
@@ -130,4 +130,4 @@ def test_a_file_is_refused_with_the_cause(tmp_path, content, cause):
 
 def test_a_model_draws_conclusions_from_typed_settings():
     spec = replace(registry().find("model", "unet").spec, config=f"{__name__}:Knobs", implies="builtins:dict")
-    assert derive_settings(spec, {"model.on": "no", "model.count": "3"}) == {"model.on": False, "model.count": 3}
+    assert get_implied_settings(spec, {"model.on": "no", "model.count": "3"}) == {"model.on": False, "model.count": 3}

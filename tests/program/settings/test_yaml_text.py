@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from medvid.experiments.cv.grid import points_of
-from medvid.settings.composition import compose
-from medvid.settings.parsing import as_word, format_value, parse_overrides, read_config_file
+from medvid.experiments.cv.grid import expand_grid
+from medvid.settings.composition import resolve_config
+from medvid.settings.parsing import format_override, format_value, parse_overrides, read_config_file
 from medvid.settings.stored import format_config, to_yaml
 from medvid.settings.yaml import parse_yaml
 from medvid_core import limits
-from medvid_core.config.sections import build_section, typed_section
-from medvid_core.errors import ConfigError, quoted
+from medvid_core.config.sections import build_section, build_typed_section
+from medvid_core.errors import ConfigError, shell_quote
 from medvid_core.io.json import parse_json
 from medvid_core.plugins import registry
 from medvid_standard.tools.checklist.write import read_study
@@ -59,31 +59,31 @@ def test_ordinary_aliases_work():
 
 def test_a_grid_past_the_limit_is_refused():
     with pytest.raises(ConfigError, match="1,000,000,000,000 points"):
-        points_of([f"model.k{n}=0,1,2,3,4,5,6,7,8,9" for n in range(12)])
+        expand_grid([f"model.k{n}=0,1,2,3,4,5,6,7,8,9" for n in range(12)])
 
 
 def test_what_is_written_is_read_back():
     data = {"names": [*NAMES, "a\x85b\n", "\U0001fac0", ""], "rate": 1e-05, "scale": {"${a}": 0.5}, "none": None}
     assert parse_yaml(to_yaml(data))[0] == data
-    assert parse_overrides([as_word("dataset.classes", data["names"])]) == {"dataset.classes": data["names"]}
+    assert parse_overrides([format_override("dataset.classes", data["names"])]) == {"dataset.classes": data["names"]}
 
 
 @pytest.mark.parametrize("name", ["wall, inner", "Patient's #", "a: b", "[x]", "*a", "why?", "left ventricle", "C:/a"])
 def test_a_printed_setting_can_be_pasted_into_a_shell(name):
     for value in (name, [name, "b"], {name: 0.5, "0": 1}):
-        (word,) = shlex.split(quoted(f"value: {format_value(value)}"))
+        (word,) = shlex.split(shell_quote(f"value: {format_value(value)}"))
         assert parse_yaml(word)[0] == {"value": value}
 
 
 def test_names_and_paths_survive_a_stored_configuration(tmp_path):
     root = tmp_path / "${oc.env:HOME}"
     root.mkdir()
-    words = ["dataset=manifest", as_word("dataset.classes", NAMES), f"cache={root / 'new'}"]
-    config = compose(registry(), "cnn", str(root), words).config
+    words = ["dataset=manifest", format_override("dataset.classes", NAMES), f"cache={root / 'new'}"]
+    config = resolve_config(registry(), "cnn", str(root), words).config
     assert list(config.dataset.config.classes) == NAMES
     (tmp_path / "config.yaml").write_text(format_config(config), "utf-8")
     root.rmdir()
-    assert compose(registry(), config_file=tmp_path / "config.yaml").config == config
+    assert resolve_config(registry(), config_file=tmp_path / "config.yaml").config == config
 
 
 @pytest.mark.parametrize("text", ["//host/c$/data", "frames/f???.png"])
@@ -92,7 +92,7 @@ def test_a_path_keeps_the_signs_of_expressions(text):
     class Config:
         folder: Path = Path()
 
-    assert typed_section(Config, "dataset", {"folder": (text, "given")}).folder == Path(text)
+    assert build_typed_section(Config, "dataset", {"folder": (text, "given")}).folder == Path(text)
 
 
 @pytest.mark.parametrize("setting", [{"frames": "${oc.env:HOME}"}, {"size": [8, "${a"]}, {"size": ["???", 8]}])

@@ -15,13 +15,13 @@ from sklearn import metrics as sk
 
 from medvid import create_metric
 from medvid.statistics.intervals import (
-    FEWEST_GROUPS,
+    MIN_RELIABLE_GROUPS,
     bootstrap,
-    bounds_of,
-    by_group,
-    cut,
+    clip_interval,
+    find_value_range,
+    group_by_patient,
     mean_interval,
-    paired,
+    pair_by_patient,
     resample,
 )
 from medvid.statistics.permutation import holm, sign_flip_test, swap_test
@@ -122,7 +122,7 @@ def test_bootstrap_follows_its_seed():
 def test_bootstrap_of_a_metric():
     """AUROC of all cases, with what scikit-learn says of them as its value."""
     cases = scored(0, patients=24)
-    found = bootstrap(by_group(cases), create_metric("auroc", [ILL]).summarise, resamples=300)["auroc"]
+    found = bootstrap(group_by_patient(cases), create_metric("auroc", [ILL]).summarise, resamples=300)["auroc"]
     p, y = [case.predicted["ill"][1] for case in cases], [case.true["ill"] for case in cases]
     assert found.value == pytest.approx(sk.roc_auc_score(y, p))
     assert 0.5 < found.low < found.value < found.high <= 1
@@ -132,7 +132,7 @@ def test_difference_of_two_models():
     """The better model's lead; its lead over itself has no interval."""
     good, bad = scored(0, 24, skill=2), scored(1, 24, skill=0)
     metric = create_metric("auroc", [ILL]).summarise
-    of_good, of_bad = (resample(list(by_group(cases).values()), metric, 300)["auroc"] for cases in (good, bad))
+    of_good, of_bad = (resample(list(group_by_patient(cases).values()), metric, 300)["auroc"] for cases in (good, bad))
     lead = (of_good - of_bad).estimate_interval()
     assert lead.value == pytest.approx(metric(good)["auroc"] - metric(bad)["auroc"])
     assert 0 < lead.low < lead.value < lead.high
@@ -142,7 +142,7 @@ def test_difference_of_two_models():
 
 
 def test_few_patients_are_said_to_be_few():
-    groups = each_by_itself(range(FEWEST_GROUPS - 1))
+    groups = each_by_itself(range(MIN_RELIABLE_GROUPS - 1))
     for found in (mean_interval(groups), bootstrap(groups, mean_of, 50)["mean"]):
         assert found.note == "n too small: 19 patients; with fewer than 20 intervals tend to be too narrow"
         assert found.low < found.value < found.high
@@ -172,17 +172,17 @@ def test_patients_who_score_alike_give_no_interval(value):
     ],
 )
 def test_bounds_of_a_mean(values, share, expected):
-    assert bounds_of(values, share) == expected
+    assert find_value_range(values, share) == expected
 
 
 def test_an_interval_is_cut_and_stays_itself():
     found = mean_interval(each_by_itself([0, 1, 1]))
     assert found.low < 0
     assert found.high > 1
-    shown = cut(found, (0, 1))
+    shown = clip_interval(found, (0, 1))
     assert (shown.low, shown.high) == (0, 1)
     assert replace(shown, low=found.low, high=found.high) == found
-    undefined = cut(mean_interval({"a": [1.0]}), (0, 1))
+    undefined = clip_interval(mean_interval({"a": [1.0]}), (0, 1))
     assert math.isnan(undefined.low)
     assert math.isnan(undefined.high)
 
@@ -287,19 +287,21 @@ def test_swapping_tells_a_better_model():
         return {name: value for metric in metrics for name, value in metric.summarise(cases).items()}
 
     good, bad, alike = scored(0, 16, skill=3), scored(1, 16, skill=0), scored(2, 16, skill=3)
-    found = swap_test(paired(good, bad), both, 200)
+    found = swap_test(pair_by_patient(good, bad), both, 200)
     assert {"auroc", "f1"} < set(found)
     assert found["auroc"].p_value < 0.05
     assert found["f1"].p_value < 0.05
-    assert swap_test(paired(good, alike), both, 200)["auroc"].p_value > 0.05
-    back = swap_test(paired(bad, good), both, 200)["auroc"]
+    assert swap_test(pair_by_patient(good, alike), both, 200)["auroc"].p_value > 0.05
+    back = swap_test(pair_by_patient(bad, good), both, 200)["auroc"]
     assert back.difference == pytest.approx(-found["auroc"].difference)
     assert back.p_value == found["auroc"].p_value
 
 
 def test_swapping_in_few_patients():
     """Two patients: p is 2 / 2² at best."""
-    found = swap_test(paired(scored(0, 2, skill=3), scored(1, 2, skill=-3)), create_metric("auroc", [ILL]).summarise)
+    found = swap_test(
+        pair_by_patient(scored(0, 2, skill=3), scored(1, 2, skill=-3)), create_metric("auroc", [ILL]).summarise
+    )
     assert (found["auroc"].least_p, found["auroc"].p_value) == (0.5, 0.5)
     assert found["auroc"].note == "n too small: the models differ in 2 patients, so that p cannot fall below 0.5"
 
@@ -327,7 +329,7 @@ def test_holm_keeps_the_order_and_lies_below_bonferroni(p_values):
 
 def test_pairs_are_matched_by_case():
     first, second = scored(0, 3), scored(1, 3)
-    found = paired(first, second[::-1])
+    found = pair_by_patient(first, second[::-1])
     assert list(found) == ["p0", "p1", "p2"]
     assert all(one.case_id == other.case_id for pairs in found.values() for one, other in pairs)
     assert [one for pairs in found.values() for one, _ in pairs] == first
@@ -336,9 +338,9 @@ def test_pairs_are_matched_by_case():
 def test_models_of_different_cases_are_refused():
     first = scored(0, 3)
     with pytest.raises(DataError, match="different cases: 2 of one are missing from the other, the first is 'c2-0'"):
-        paired(first, scored(0, 2))
+        pair_by_patient(first, scored(0, 2))
     with pytest.raises(DataError, match="A case occurs twice"):
-        paired(first, [*first, first[0]])
+        pair_by_patient(first, [*first, first[0]])
     moved = [ScoredCase(case_id=one.case_id, group_id="p9", predicted={}, true={}) for one in first]
     with pytest.raises(DataError, match="'c0-0' is of patient 'p0' for one model and of 'p9' for the other"):
-        paired(first, moved)
+        pair_by_patient(first, moved)

@@ -22,9 +22,9 @@ from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from medvid.system.devices import choose_backends, create_accelerator
-from medvid.testing.samples import ModelUnderTest, make_sample, random_outputs, total
-from medvid.testing.subject import outputs_of
-from medvid_cnn_mamba.network.encoder import average_pooled
+from medvid.testing.samples import ModelUnderTest, compute_total_loss, make_random_outputs, make_sample
+from medvid.testing.subject import make_test_outputs
+from medvid_cnn_mamba.network.encoder import average_pool
 from medvid_core.data.batches import collate, to_device
 from medvid_core.models.build import create_model
 from medvid_core.plugins import registry
@@ -148,7 +148,7 @@ def test_the_stand_in_refuses_missing_operators(apple):
 
 
 def output_of(task):
-    return next(iter(outputs_of(task)), None) or OutputSpec(name="answer", task=task, classes=("error",))
+    return next(iter(make_test_outputs(task)), None) or OutputSpec(name="answer", task=task, classes=("error",))
 
 
 PLANNED = [
@@ -160,7 +160,7 @@ PLANNED = [
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(("name", "settings"), [*((spec.name, {}) for spec in registry().specs(ModelSpec)), *PLANNED])
 def test_every_model_runs_at_sizes_that_do_not_divide(apple, name, settings):
     entry = registry().find("model", name)
@@ -184,9 +184,9 @@ def test_every_loss_runs(apple, spec):
     for task in spec.tasks:
         output = output_of(task)
         batch = collate([make_sample(number, output, 2, (20, 28)) for number in range(2)])
-        loss, outputs = resolve(spec.build)(resolve(spec.config)(), (output,)), random_outputs(output, batch)
-        expected, apple.kernels = total(loss, outputs, batch), True
-        found = total(loss, to_device(outputs, MPS), to_device(batch, MPS))
+        loss, outputs = resolve(spec.build)(resolve(spec.config)(), (output,)), make_random_outputs(output, batch)
+        expected, apple.kernels = compute_total_loss(loss, outputs, batch), True
+        found = compute_total_loss(loss, to_device(outputs, MPS), to_device(batch, MPS))
         found.backward()
         assert found.item() == pytest.approx(expected.item(), rel=1e-5)
 
@@ -194,7 +194,7 @@ def test_every_loss_runs(apple, spec):
 @pytest.mark.parametrize("size", [(112, 112), (64, 96), (20, 45)])
 def test_motion_is_pooled_as_on_the_processor(apple, size):
     images, apple.kernels = torch.rand(2, 3, *size), True
-    torch.testing.assert_close(average_pooled(images.to(MPS), 32).cpu(), F.adaptive_avg_pool2d(images, 32))
+    torch.testing.assert_close(average_pool(images.to(MPS), 32).cpu(), F.adaptive_avg_pool2d(images, 32))
 
 
 def test_the_gpu_is_used_with_the_portable_scan(apple):
@@ -218,7 +218,7 @@ def test_times_keep_their_fractions_of_a_second(apple):
     assert (batch["targets"]["ef"].device, batch["targets"]["ef"].dtype) == (MPS, torch.float32)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(
     ("model", "settings"),
     [

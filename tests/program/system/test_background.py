@@ -8,14 +8,20 @@ import numpy as np
 import pytest
 import torch
 
-from medvid.cohort.steps import Step
-from medvid.evaluation.mapping.kinds import renumbered
+from medvid.cohort.steps import PreprocessingStep
+from medvid.evaluation.mapping.kinds import renumber_masks
 from medvid.evaluation.scorer import Scorer
 from medvid.prediction.arrays import as_case
 from medvid.prediction.windows import Windows
 from medvid.settings.evaluation import EvaluateConfig
 from medvid.system import background as threads
-from medvid.system.background import has_safe_readers, in_this_order, map_behind, read_ahead, while_wanted
+from medvid.system.background import (
+    has_safe_readers,
+    iterate_until_cancelled,
+    map_in_background,
+    prefetch_in_order,
+    read_ahead,
+)
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.loader import ClipPlan
@@ -58,7 +64,7 @@ def no_thread_is_left():
 def test_exactly_the_next_part_is_read_meanwhile_also_of_the_next_case():
     parts = Parts()
     names = list(parts.reached)
-    with in_this_order(CASES):
+    with prefetch_in_order(CASES):
         for place, name in enumerate(name for case in CASES for name in read_ahead(case, "way", parts)):
             assert name == names[place]
             assert parts.reached[names[min(place + 1, 8)]].wait(WAIT_S)
@@ -67,7 +73,7 @@ def test_exactly_the_next_part_is_read_meanwhile_also_of_the_next_case():
 
 def test_an_error_belongs_to_the_case_that_was_read():
     parts, found = Parts(damaged=("b0",)), {}
-    with in_this_order(CASES):
+    with prefetch_in_order(CASES):
         for case in CASES:
             try:
                 found[case.case_id] = list(read_ahead(case, "way", parts))
@@ -78,7 +84,7 @@ def test_an_error_belongs_to_the_case_that_was_read():
 
 
 def test_what_was_read_ahead_in_another_way_is_not_used():
-    with in_this_order(CASES):
+    with prefetch_in_order(CASES):
         list(read_ahead(CASES[0], "one", Parts()))
         assert list(read_ahead(CASES[1], "other", lambda case: iter([lambda: "own"]))) == ["own"]
 
@@ -92,7 +98,7 @@ def test_ctrl_c_does_not_wait_for_a_read_that_hangs():
         ended.set()
 
     def interrupted():
-        with in_this_order(CASES):
+        with prefetch_in_order(CASES):
             for _ in read_ahead(CASES[0], "way", lambda case: iter([int, hang])):
                 began.wait(WAIT_S)
                 raise KeyboardInterrupt
@@ -104,7 +110,7 @@ def test_ctrl_c_does_not_wait_for_a_read_that_hangs():
 
 
 def test_a_reading_goes_on_after_its_thread_has_ended():
-    with in_this_order(CASES):
+    with prefetch_in_order(CASES):
         parts = read_ahead(CASES[0], "way", Parts())
         first = next(parts)
     assert [first, *parts] == ["a0", "a1", "a2"]
@@ -114,7 +120,7 @@ def test_ctrl_c_ends_a_long_job_at_its_next_frame():
     began, done = threading.Event(), []
 
     def work(_):
-        for frame in while_wanted(range(64)):
+        for frame in iterate_until_cancelled(range(64)):
             done.append(frame)
             began.set()
             assert threads._WORKER_CLOSED.get().wait(WAIT_S)
@@ -125,12 +131,12 @@ def test_ctrl_c_ends_a_long_job_at_its_next_frame():
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        map_behind(work, blocks())
+        map_in_background(work, blocks())
     assert done == [0]
 
 
 def test_a_read_may_itself_read_ahead():
-    with in_this_order(CASES):
+    with prefetch_in_order(CASES):
         inner = [lambda: list(read_ahead(CASES[2], "inner", Parts()))]
         assert list(read_ahead(CASES[2], "outer", lambda case: iter(inner))) == [["c0", "c1", "c2"]]
 
@@ -150,7 +156,7 @@ def test_items_are_made_meanwhile_but_few_wait():
         assert len(made) <= number + 3
         return -number
 
-    assert map_behind(work, items()) == [-number for number in range(9)]
+    assert map_in_background(work, items()) == [-number for number in range(9)]
 
 
 def test_the_earlier_of_two_errors_is_raised():
@@ -166,7 +172,7 @@ def test_the_earlier_of_two_errors_is_raised():
         raise DataError("the first mask")
 
     with pytest.raises(DataError, match="the first mask"):
-        map_behind(work, items())
+        map_in_background(work, items())
 
 
 def in_its_thread(source, frames):
@@ -211,7 +217,7 @@ def test_a_plugins_code_stays_in_the_callers_thread_unless_it_is_marked(where, m
     if marked:
         monkeypatch.setattr(code, "thread_safe", True, raising=False)
     if where == "step":
-        scored({}, steps=[Step(step, None)])
+        scored({}, steps=[PreprocessingStep(step, None)])
     else:
         scored(*(({}, (code,)) if where == "metric" else ({where: source},)))
     assert (code.threads == {threading.current_thread()}) != marked
@@ -219,14 +225,14 @@ def test_a_plugins_code_stays_in_the_callers_thread_unless_it_is_marked(where, m
 
 def test_a_reader_inside_one_of_ours_counts():
     source = Source(reader=f"{__name__}:in_its_thread")
-    streams = renumbered(replace(CASES[0], streams={"video": Source(reader="video"), "mask": source}), {1: 1})
+    streams = renumber_masks(replace(CASES[0], streams={"video": Source(reader="video"), "mask": source}), {1: 1})
     assert has_safe_readers(replace(CASES[0], streams={"video": streams["video"]}))
     assert not has_safe_readers(replace(CASES[0], streams=streams))
     assert not has_safe_readers(replace(CASES[0], streams={"video": Source(reader="of-no-plugin")}))
 
 
 def test_a_plugins_metric_gets_neighbouring_frames_together(monkeypatch):
-    monkeypatch.setattr("medvid.evaluation.scorer.PIXELS", 1)
+    monkeypatch.setattr("medvid.evaluation.scorer.PIXELS_PER_CHUNK", 1)
     metric = Noting(())
     metric.threads = set()
     assert scored({}, (metric,))[0]["noting"] == 4
@@ -247,7 +253,7 @@ def test_a_batch_is_given_up_between_windows_and_read_again_if_it_is_wanted(monk
     monkeypatch.setattr(Windows, "read", window)
     case, clips = replace(CASES[0], frames=4), ClipPlan(ClipConfig(frames=1), ClipSpec(frames=1), steps=(dict,))
     monkeypatch.setattr(Windows, "has_safe_code", True)
-    with in_this_order([case]):
+    with prefetch_in_order([case]):
         batches = Windows(clips, 2, torch.device("cpu")).batches(case)
         next(batches)
         began.wait(WAIT_S)

@@ -13,10 +13,10 @@ import medvid
 from medvid.system import devices
 from medvid.system.background import Worker
 from medvid.system.device_scope import on_device
-from medvid.system.isolation import isolated
+from medvid.system.isolation import isolate_global_state
 from medvid_annotate import tracking
 from medvid_deploy.serve.limits import Limits
-from medvid_deploy.serve.trial import Trial
+from medvid_deploy.serve.service import InferenceService
 
 SECOND_CARD = torch.device("cuda", 1)
 
@@ -58,7 +58,7 @@ def test_the_device_of_a_process_has_a_number(monkeypatch):
     monkeypatch.setattr(devices, "require_device", lambda _: None)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 0)  # no random numbers of cards need to be kept
     monkeypatch.setattr(PartialState, "default_device", torch.device("cuda"))
-    with isolated():
+    with isolate_global_state():
         for number in (1, 0):
             with on_device(f"cuda:{number}"):
                 assert devices.create_accelerator().device == torch.device("cuda", number)
@@ -66,13 +66,13 @@ def test_the_device_of_a_process_has_a_number(monkeypatch):
 
 @pytest.mark.usefixtures("tiny_run", "two_cards")
 def test_the_threads_of_serve_take_the_card_of_the_model(tiny_run, tmp_path):
-    trial = Trial(medvid.Predictor.load(tiny_run).model, tmp_path, Limits())
+    trial = InferenceService(medvid.Predictor.load(tiny_run).model, tmp_path, Limits())
     trial.predictor = SimpleNamespace(device=SECOND_CARD)
-    assert find_card_within(trial.turn(threading.Event())) == 1
+    assert find_card_within(trial.acquire_model(threading.Event())) == 1
 
 
 @pytest.mark.usefixtures("two_cards")
 def test_the_threads_of_annotate_take_the_card_of_the_model():
     model = torch.nn.Module()
     model.parameters = lambda: iter([SimpleNamespace(device=SECOND_CARD)])
-    assert find_card_within(tracking._take_turn(model)) == 1
+    assert find_card_within(tracking._lock_network(model)) == 1

@@ -5,9 +5,9 @@ import time
 
 import pytest
 
-from medvid.system.clocks import TimeLeft, filling_a_cache
+from medvid.system.clocks import TimeLeft, time_cache_filling
 from medvid.system.progress import Progress
-from medvid_standard.phantoms.kept import kept
+from medvid_standard.phantoms.cache import cache_rendering
 
 
 @pytest.fixture
@@ -26,11 +26,11 @@ def simulate(wait, step_s, filling_s=lambda step: 0, validation_s=None, steps=20
     """Return step → the estimate, and the seconds that really followed."""
     left, said = TimeLeft(steps, done, per_epoch, per_epoch if validation_s else 0), {}
     for step in range(done + 1, steps + 1):
-        with filling_a_cache(), filling_a_cache():
+        with time_cache_filling(), time_cache_filling():
             wait(filling_s(step))
         wait(step_s(step))
-        left.stepped(step)
-        said[step] = left.text(), time.monotonic()
+        left.record_step(step)
+        said[step] = left.format_estimate(), time.monotonic()
         if validation_s and step % per_epoch == 0:
             with left.validation():
                 validation_s(step)
@@ -75,7 +75,7 @@ def test_steps_that_come_in_bursts_count_with_their_mean(wait):
 
 def test_validation_is_counted_without_its_warm_up(wait):
     def validate(step):
-        with filling_a_cache():
+        with time_cache_filling():
             wait(60 if step == 20 else 0)
         wait(30 if step == 20 else 5)
 
@@ -87,7 +87,7 @@ def test_validation_is_counted_without_its_warm_up(wait):
 def test_drawing_a_phantom_fills_a_cache(wait):
     import numpy as np
 
-    @kept
+    @cache_rendering
     def draw(number):
         wait(5)
         return np.zeros(1)
@@ -96,8 +96,8 @@ def test_drawing_a_phantom_fills_a_cache(wait):
     for step in range(1, 7):
         draw(step)
         wait(0.5)
-        left.stepped(step)
-    assert left.text() == "about 67 s left"
+        left.record_step(step)
+    assert left.format_estimate() == "about 67 s left"
 
 
 def test_lines_and_bar_say_nothing_until_they_know(wait, capsys):

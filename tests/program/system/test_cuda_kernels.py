@@ -3,10 +3,10 @@
 import pytest
 import torch
 
-from medvid.planning.survey import survey
-from medvid.settings.composition import compose
+from medvid.planning.dataset_statistics import compute_dataset_statistics
+from medvid.settings.composition import resolve_config
 from medvid.system.devices import cuda_kernels
-from medvid.training.rehearsal import rehearse
+from medvid.training.benchmark import benchmark_run
 from medvid_core import plugins
 
 MATMUL, CUDNN = torch.backends.cuda.matmul, torch.backends.cudnn
@@ -47,7 +47,7 @@ def test_the_older_switches_and_the_general_one_still_work_afterwards():
 
 
 def test_the_tuner_is_on_in_every_trial_step():
-    composed = compose(
+    composed = resolve_config(
         plugins.registry(), "unet", None, ("preset=tiny", "dataset.cases=6", "train.cudnn_benchmark=true")
     )
     seen = set()
@@ -57,5 +57,5 @@ def test_the_tuner_is_on_in_every_trial_step():
             seen.add(CUDNN.benchmark)
 
     with torch.nn.modules.module.register_module_forward_pre_hook(note):
-        rehearse(composed, survey(composed).typical, 0.02)
+        benchmark_run(composed, compute_dataset_statistics(composed).typical, 0.02)
     assert seen == {True}

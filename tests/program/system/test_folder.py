@@ -13,7 +13,7 @@ from PIL import Image
 
 from medvid.system.abandoned import LOCK
 from medvid.system.devices import create_accelerator
-from medvid.system.folder import reserved
+from medvid.system.folder import reserve_folder
 from medvid_core.errors import DataError
 
 QUICK = ("--model", "unet", "preset=tiny", "dataset.cases=4", "dataset.frames=5", "dataset.size=[40,40]")
@@ -27,7 +27,7 @@ def in_use(folder: Path) -> tuple[str, ...]:
 
 def take_new(accelerator, base: Path, start, names) -> None:
     start.wait()
-    with reserved(accelerator, base, new=True) as folder:
+    with reserve_folder(accelerator, base, new=True) as folder:
         (folder / "mine").write_text(str(os.getpid()))
         names.put(folder.name)
 
@@ -51,22 +51,22 @@ def test_new_folders_are_taken_once(tmp_path):
 @pytest.mark.posix
 def test_whoever_opened_the_lock_of_a_refused_command_keeps_later_ones_out(tmp_path):
     fcntl = pytest.importorskip("fcntl")
-    with reserved(create_accelerator(), tmp_path / "a") as folder:
+    with reserve_folder(create_accelerator(), tmp_path / "a") as folder:
         waiting = (folder / LOCK).open("a")
     with waiting:
         fcntl.flock(waiting, fcntl.LOCK_EX | fcntl.LOCK_NB)
         with pytest.raises(DataError, match="is in use"):
-            reserved(create_accelerator(), folder).__enter__()
+            reserve_folder(create_accelerator(), folder).__enter__()
 
 
 def test_an_unused_folder_whose_name_nobody_gave_is_removed(tmp_path):
     (tmp_path / "a").mkdir()
-    with pytest.raises(FileNotFoundError), reserved(create_accelerator(), tmp_path / "a", new=True) as folder:
+    with pytest.raises(FileNotFoundError), reserve_folder(create_accelerator(), tmp_path / "a", new=True) as folder:
         (folder / "absent").read_text("utf-8")
     assert [path.name for path in tmp_path.rglob("*")] == ["a"]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_folder_of_a_refused_command_is_in_nobodys_way(medvid, refused, tiny_run, vtus, tmp_path):
     def leave_folder(name):
         refused(*SHORT, "train.accumulate=64", "--out", tmp_path / name)
@@ -86,7 +86,7 @@ def test_a_refused_folder_gets_no_lock(tmp_path):
         raise DataError("It is not empty.")
 
     with pytest.raises(DataError, match="not empty"):
-        reserved(create_accelerator(), tmp_path, check=refuse).__enter__()
+        reserve_folder(create_accelerator(), tmp_path, check=refuse).__enter__()
     assert not os.listdir(tmp_path)
 
 
@@ -95,16 +95,19 @@ def test_a_file_system_without_locks_is_named_and_used(tmp_path, monkeypatch):
         raise OSError(errno.ENOLCK, "No locks available")
 
     monkeypatch.setattr(pytest.importorskip("fcntl"), "flock", refuse)
-    with pytest.warns(UserWarning, match="has no locks"), reserved(create_accelerator(), tmp_path / "a") as folder:
+    with (
+        pytest.warns(UserWarning, match="has no locks"),
+        reserve_folder(create_accelerator(), tmp_path / "a") as folder,
+    ):
         assert folder == tmp_path / "a"
 
 
 def test_a_folder_that_cannot_be_made(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(DataError, match=r"file is a file; it must be a folder. Choose another --out"):
-        reserved(create_accelerator(), tmp_path / "file").__enter__()
+        reserve_folder(create_accelerator(), tmp_path / "file").__enter__()
     with pytest.raises(DataError, match=r"cannot be made(: Not a directory|, as .* is a file). Choose another --out"):
-        reserved(create_accelerator(), tmp_path / "file" / "a").__enter__()
+        reserve_folder(create_accelerator(), tmp_path / "file" / "a").__enter__()
 
 
 @pytest.mark.parametrize("command", ["train", "resume", "evaluate", "cv", "compare"])
@@ -118,7 +121,7 @@ def test_a_folder_in_use_is_refused(refused, tiny_run, tmp_path, command):
         "cv": ("cv", *SHORT, "--out", folder),
         "compare": ("compare", tiny_run, "--no-cost", "--out", folder),
     }
-    with reserved(create_accelerator(), folder):
+    with reserve_folder(create_accelerator(), folder):
         before = sorted(folder.rglob("*"))
         text = refused(*words[command])
         assert text.startswith(in_use(folder))
@@ -146,7 +149,7 @@ def test_predictions_of_several_commands_share_a_folder_but_no_case(medvid, refu
     assert os.listdir(out / "a") == ["theirs"]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_new_run_takes_nothing_over_from_a_start_that_was_killed(medvid, tmp_path, monkeypatch):
     """It was divided otherwise: evaluate would take training cases for test cases."""
 
@@ -154,7 +157,7 @@ def test_a_new_run_takes_nothing_over_from_a_start_that_was_killed(medvid, tmp_p
         raise SystemExit(9)
 
     with monkeypatch.context() as patch:
-        patch.setattr("medvid.training.first_record.describe_environment", killed)
+        patch.setattr("medvid.training.begin.describe_environment", killed)
         with pytest.raises(SystemExit):
             medvid(*SHORT, "dataset.cases=8", "split.seed=1", "--out", tmp_path / "run")
     before = {name: (tmp_path / "run" / name).read_text("utf-8") for name in ("splits.json", "identities.json")}
@@ -176,7 +179,7 @@ main()
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_three_runs_at_once_give_three_results(tmp_path, forked):
     """As a job array starts them, without --out."""
     jobs = [forked.Child("-c", ONE_SECOND, *SHORT, f"seed={seed}", cwd=tmp_path) for seed in range(3)]

@@ -11,7 +11,7 @@ import pytest
 import medvid
 import medvid_core
 import medvid_standard
-from medvid.system.hashes import hash_of, plain
+from medvid.system.hashes import hash_value, to_plain_data
 from medvid_core.data.cases import Source
 from medvid_core.errors import ConfigError
 
@@ -26,17 +26,19 @@ class Drawn:
 
 def test_neither_a_class_nor_a_new_option_changes_a_hash():
     moved = make_dataclass("Renamed", [("seed", int), ("size", tuple, (8, 8)), ("speed", float, 1.0)])
-    assert hash_of(Drawn(3)) == hash_of(moved(3)) == hash_of({"seed": 3})
+    assert hash_value(Drawn(3)) == hash_value(moved(3)) == hash_value({"seed": 3})
     others = [Drawn(4), Drawn(3, (8, 9)), moved(3, speed=2.0)]
-    assert len({hash_of(each) for each in (Drawn(3), *others)}) == 4
+    assert len({hash_value(each) for each in (Drawn(3), *others)}) == 4
 
 
 def test_a_reader_may_move_within_its_package():
     source = Source(reader="lab.old.place:read", options=Drawn(3))
-    assert plain(source) == {"reader": "lab:read", "options": {"seed": 3}}
-    assert hash_of(source) == hash_of(replace(source, reader="lab.new:read"))
-    assert hash_of(source) != hash_of(replace(source, reader="other.new:read"))
-    assert plain(Source(reader="medvid_standard.datasets.layouts.echo_phantom:read_echo")) == {"reader": "read_echo"}
+    assert to_plain_data(source) == {"reader": "lab:read", "options": {"seed": 3}}
+    assert hash_value(source) == hash_value(replace(source, reader="lab.new:read"))
+    assert hash_value(source) != hash_value(replace(source, reader="other.new:read"))
+    assert to_plain_data(Source(reader="medvid_standard.datasets.layouts.echo_phantom:read_echo")) == {
+        "reader": "read_echo"
+    }
 
 
 def test_no_two_readers_of_ours_have_one_name():
@@ -49,11 +51,11 @@ def test_no_two_readers_of_ours_have_one_name():
 
 
 def test_arrays_count_by_content_and_what_cannot_be_told_is_refused():
-    assert hash_of({"a": 1, "b": (2, 3)}) == hash_of({"b": [2, 3], "a": 1})
-    assert hash_of(np.arange(3000)) != hash_of(np.arange(3000) + (np.arange(3000) == 1500))
-    assert hash_of({"b", "a"}) == hash_of(frozenset("ab")) != hash_of({"a"})
-    assert len({hash_of(each) for each in (b"a", b"b", range(3), Path("a"), (1.5, None))}) == 5
+    assert hash_value({"a": 1, "b": (2, 3)}) == hash_value({"b": [2, 3], "a": 1})
+    assert hash_value(np.arange(3000)) != hash_value(np.arange(3000) + (np.arange(3000) == 1500))
+    assert hash_value({"b", "a"}) == hash_value(frozenset("ab")) != hash_value({"a"})
+    assert len({hash_value(each) for each in (b"a", b"b", range(3), Path("a"), (1.5, None))}) == 5
     with pytest.raises(
         ConfigError, match=r"A object cannot be used in the settings .* cannot be compared\. Use plain data"
     ):
-        hash_of({"a": object()})
+        hash_value({"a": object()})

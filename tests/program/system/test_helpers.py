@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from medvid.system import helpers
+from medvid.system import helper_threads
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 
@@ -18,8 +18,8 @@ def test_only_safe_readers_leave_the_callers_thread(monkeypatch, is_safe):
             raise DataError("damaged")
         return threading.get_ident()
 
-    monkeypatch.setattr(helpers, "count_helpers", lambda: 2)
-    monkeypatch.setattr(helpers, "has_safe_readers", lambda video: is_safe or video.case_id != "e")
-    measured = helpers.measure_readable(find_thread, VIDEOS)
+    monkeypatch.setattr(helper_threads, "count_helpers", lambda: 2)
+    monkeypatch.setattr(helper_threads, "has_safe_readers", lambda video: is_safe or video.case_id != "e")
+    measured = helper_threads.measure_readable(find_thread, VIDEOS)
     assert [video.case_id for video, _ in measured] == list("abde")
     assert {thread != threading.get_ident() for _, thread in measured} == {is_safe}

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from medvid.cohort.fingerprints import fingerprint
-from medvid.training.header import say_header
+from medvid.training.header import print_header
 from medvid_core import OutputSpec
 from medvid_core.data.cases import Case, Index, Source
 
@@ -32,7 +32,7 @@ def record(*outputs, root="") -> dict:
 
 def header_lines(record) -> list[str]:
     lines = []
-    say_header(SimpleNamespace(say=lambda line, kind="message": lines.append(line)), record)
+    print_header(SimpleNamespace(say=lambda line, kind="message": lines.append(line)), record)
     return lines
 
 

@@ -10,8 +10,8 @@ from multiprocessing.reduction import ForkingPickler
 
 import pytest
 
-from medvid.system.sharing import MIN_SHARED_ITEMS, SharedList, collector_paused, collector_restored
-from medvid_core.data.cases import Case, Source, Stamps
+from medvid.system.sharing import MIN_SHARED_ITEMS, SharedList, pause_gc, unfreeze_gc_afterwards
+from medvid_core.data.cases import Case, Source, TimeStamps
 from medvid_core.remarks import Remark
 
 PLACES = (0, 31, 32, 777, MIN_SHARED_ITEMS + 4, -1, slice(30, 35))
@@ -25,7 +25,7 @@ def cases(count=MIN_SHARED_ITEMS + 5):
             frames=2,
             streams={"video": Source(reader="video", paths=(f"{number}.mp4",))},
             targets={"ef": number / 7},
-            times_s=Stamps((0.0, 0.1), 25.0),
+            times_s=TimeStamps((0.0, 0.1), 25.0),
             notes=(Remark("note", "só"),),
         )
         for number in range(count)
@@ -91,9 +91,9 @@ def test_anywhere_else_it_is_a_list():
 
 
 def test_the_collector_runs_again_after_an_error_unless_it_was_off():
-    @collector_paused()
+    @pause_gc()
     def fail():
-        with collector_paused():
+        with pause_gc():
             pass
         raise KeyError(gc.isenabled())
 
@@ -102,21 +102,21 @@ def test_the_collector_runs_again_after_an_error_unless_it_was_off():
     assert gc.isenabled()
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_what_a_run_leaves_behind_is_collected_before_the_next(monkeypatch):
     class Network:
         pass
 
     monkeypatch.setattr("medvid.system.sharing._FREEZE_THRESHOLD", -1)
-    with collector_restored():
-        with collector_paused():
+    with unfreeze_gc_afterwards():
+        with pause_gc():
             network = Network()
             network.itself, left = network, weakref.ref(network)
         del network
         gc.collect()
         assert left() is not None
     monkeypatch.undo()
-    with collector_paused():
+    with pause_gc():
         assert left() is None
 
 

@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from medvid.system import spinning
-from medvid.system.workers import Share, limit_threads
+from medvid.system.workers import HostResources, limit_threads
 
 VARIABLES = ("OMP_NUM_THREADS", "OPENCV_FOR_THREADS_NUM", "NUMBA_NUM_THREADS")
 
@@ -26,7 +26,7 @@ def limit(granted, threads, environment):
         host = SimpleNamespace(environ=environment, cpu_count=lambda: 64, process_cpu_count=lambda: 64)
         patch.setattr("medvid.system.workers.os", host)
         patch.setattr(psutil, "cpu_count", lambda **_: 32)
-        patch.setattr(Share, "here", lambda: Share(granted, 3e9))
+        patch.setattr(HostResources, "detect", lambda: HostResources(granted, 3e9))
         limit_threads()
     return of_torch[-1], of_opencv[-1]
 
@@ -86,13 +86,15 @@ for crowded in (False, True, False):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_opencv_has_one_thread_in_a_worker():
     assert int(subprocess.check_output([sys.executable, "-c", WORKER])) == 1
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux" or Share.here().cores < 2, reason="needs GNU OpenMP and two cores")
+@pytest.mark.is_slow
+@pytest.mark.skipif(
+    sys.platform != "linux" or HostResources.detect().cores < 2, reason="needs GNU OpenMP and two cores"
+)
 def test_threads_stop_spinning_beside_others_and_begin_again_when_alone():
     environment = {**os.environ, "OMP_NUM_THREADS": "2"}
     del environment["OMP_WAIT_POLICY"]

@@ -11,12 +11,12 @@ import torch
 import medvid
 from medvid.components import build_metric
 from medvid.own import specs
-from medvid.testing.predictions import chance, described, perfect
+from medvid.testing.predictions import make_perfect_cases, make_random_cases, with_target_statistics
 from medvid.training.criterion import count_failures
 from medvid_core import Case, CaseMetric, Metric, MetricSpec, OutputSpec, plugins
-from medvid_core.evaluation.scoring import CaseRow, _complete, summarise
+from medvid_core.evaluation.scoring import CaseRow, _add_cross_case_values, summarise
 from medvid_core.io import checkpoint
-from medvid_core.metrics.base import ScoredFrames, confusion
+from medvid_core.metrics.base import ScoredFrames, compute_confusion_matrix
 from medvid_core.training import loop
 
 MASKS = OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "la"))
@@ -39,8 +39,8 @@ def score_masks(metric, pairs):
         certain = torch.nn.functional.one_hot(predicted, 3).movedim(-1, 1).float()
         columns = metric.per_frame(ScoredFrames(certain, true, torch.ones(3, dtype=torch.bool)))
         rows.append(CaseRow(metric.per_case({k: v.double().numpy() for k, v in columns.items()}), scored_frames=3))
-        rows[-1].pixels = confusion(true.numpy().ravel(), predicted.numpy().ravel(), 3)
-    _complete(rows, [Case(case_id="a", group_id="a", frames=3, streams={})] * len(rows), [metric])
+        rows[-1].pixels = compute_confusion_matrix(true.numpy().ravel(), predicted.numpy().ravel(), 3)
+    _add_cross_case_values(rows, [Case(case_id="a", group_id="a", frames=3, streams={})] * len(rows), [metric])
     return summarise(rows, [metric])
 
 
@@ -68,9 +68,9 @@ def test_missing_a_hard_structure_never_pays(name):
     [(name, task) for name, spec in SPECS.items() for task in spec.tasks if task != "segmentation"],
 )
 def test_an_answer_that_is_no_number_never_pays(name, task):
-    output = described(OutputSpec(name="answer", task=task, classes=CLASSES.get(task, ("a", "b", "c"))))
+    output = with_target_statistics(OutputSpec(name="answer", task=task, classes=CLASSES.get(task, ("a", "b", "c"))))
     metric, higher = build_metric(SPECS[name], (output,)), SPECS[name].higher_is_better
-    cases = chance(replace(output, task="regression") if task == "reconstruction" else output, 0)
+    cases = make_random_cases(replace(output, task="regression") if task == "reconstruction" else output, 0)
     complete = judge(metric, cases, higher)
     assert abs(complete) == abs(metric.summarise(cases)[name])
     cases[1] = replace(cases[1], predicted={"answer": cases[1].predicted["answer"] * math.nan})
@@ -106,7 +106,7 @@ def test_an_unknown_metric_of_masks_is_charged_for_each_miss(undefined, fewest_p
 
 def test_a_late_alarm_is_better_than_none():
     output = OutputSpec(name="a", task="anomaly", classes=("a",))
-    metric, (normal, easy, _, hard, *_) = build_metric(SPECS["detection-delay"], (output,)), perfect(output)
+    metric, (normal, easy, _, hard, *_) = build_metric(SPECS["detection-delay"], (output,)), make_perfect_cases(output)
     scores = hard.predicted["a"]
     late, none = (replace(hard, predicted={"a": each}) for each in (scores * np.roll(scores, 4), scores * 0))
     assert judge(metric, [normal, easy, late]) == 2
@@ -122,7 +122,7 @@ def test_giving_up_on_a_number_or_a_case_does_not_pay():
             return {"log": abs(math.log(ratio)) if ratio > 0 else math.nan}
 
     output = OutputSpec(name="n", task="regression", classes=("a", "b"))
-    exact = perfect(output)
+    exact = make_perfect_cases(output)
     rough = [replace(case, predicted={"n": case.true["n"] + n % 3}) for n, case in enumerate(exact)]
     constant = [replace(case, predicted={"n": case.true["n"] * [1, 0]}) for case in exact]
     correlation = build_metric(next(s for s in SPECS.values() if s.name == "squared-correlation"), (output,))
@@ -143,13 +143,13 @@ def lowest_offset(predicted, true):
 
 @pytest.mark.parametrize("function", [mean_offset, lowest_offset])
 def test_a_function_is_charged_for_a_missed_class(function):
-    with specs.bring("metric", "own-offset", function):
+    with specs.register_temporarily("metric", "own-offset", function):
         metric = medvid.create_metric("own-offset", [MASKS])
         rough, missed = (judge(metric, [(draw(), draw()), (hard, draw())]) for hard in (draw(1), draw(0, [1])))
     assert rough < missed < 100
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_best_value_of_an_earlier_release_is_computed_again(vtus, tmp_path, monkeypatch):
     settings = ["preset=tiny", "train.epochs=3", "train.batch_size=8", "evaluate.overlays=0", "outputs=[Mask]"]
     run, step = medvid.StoredRun(tmp_path / "run"), loop.train_step

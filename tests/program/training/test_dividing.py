@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from medvid.system.speaker import ResumableError
+from medvid.system.error_reporting import ResumableError
 from medvid.training import dividing
 
 
@@ -35,8 +35,8 @@ def resume(tmp_path, monkeypatch):
                 raise torch.OutOfMemoryError
             sizes.append(len(parts[0]["case_id"]))
 
-        monkeypatch.setattr(dividing, "measure_room", lambda _: room)
-        monkeypatch.setattr(dividing, "peak_bytes", lambda step, _: step() or 10 * sizes[-1])
+        monkeypatch.setattr(dividing, "measure_free_gpu_bytes", lambda _: room)
+        monkeypatch.setattr(dividing, "measure_peak_bytes", lambda step, _: step() or 10 * sizes[-1])
         divider = dividing.BatchDivider(session, is_new=False)
         with suppress(ResumableError):
             for step in range(steps):

@@ -38,7 +38,7 @@ def test_no_readable_test_case_leaves_the_model(refused, vtus, tmp_path):
     assert (run / "model.safetensors").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_scores_are_float32_whatever_the_precision_of_training(medvid, tmp_path):
     """The score at the end of a bfloat16 run is what ``evaluate`` finds for its model."""
     run = tmp_path / "run"
@@ -48,7 +48,7 @@ def test_scores_are_float32_whatever_the_precision_of_training(medvid, tmp_path)
     assert (run / "cases.csv").read_bytes() == (tmp_path / "again" / "cases.csv").read_bytes()
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("place", ["medvid.training.finish.write_tables", "medvid.reports.show.write_report"])
 def test_a_run_is_done_only_when_all_is_written(medvid, monkeypatch, tmp_path, place):
     """Killed before its tables or its report, a run must resume: one called done without them could not be compared."""
@@ -106,8 +106,10 @@ def test_a_report_that_fails_costs_no_result(refused, tiny_run, monkeypatch, tmp
 
 
 def test_pretrained_weights_are_scored_once_and_not_called_untrained(medvid, tiny_run, tmp_path, capsys, monkeypatch):
-    scored, score = [], finish.score
-    monkeypatch.setattr(finish, "score", lambda *given, **more: scored.append(given[3]) or score(*given, **more))
+    scored, score = [], finish.score_and_summarise
+    monkeypatch.setattr(
+        finish, "score_and_summarise", lambda *given, **more: scored.append(given[3]) or score(*given, **more)
+    )
     start = ("--config", tiny_run / "config.yaml", "--weights", tiny_run / "model.safetensors")
     medvid(*start, "train.max_steps=0", "evaluate.overlays=0", "--out", tmp_path / "run")
     assert scored == ["test cases", "constant baseline"]

@@ -12,7 +12,7 @@ from medvid_core.io import checkpoint
 from medvid_core.runs.stored import StoredRun
 from medvid_deploy.publish import pack
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.is_slow
 
 QUICK = ["preset=tiny", "train.max_steps=2", "evaluate.overlays=0", "clip.size=[32,32]", "dataset.size=[32,32]"]
 HEARTS = [*QUICK, "dataset.cases=7", "dataset.frames=4"]
@@ -44,7 +44,7 @@ def test_the_weights_are_stored_once_and_the_run_can_be_scored_again(name, tmp_p
     remnant = checkpoint.read(run / run.LAST)[0]
     assert all(key.startswith("best/temporal_stage.") for key in remnant)
     assert bool(remnant) == (name == "fitted stage")
-    assert pack._record(run, weights, medvid.load_model(run))["results"] == run.record["results"]
+    assert pack._find_training_record(run, weights, medvid.load_model(run))["results"] == run.record["results"]
 
     (run / run.CASES).unlink()
     again = medvid.train(resume=run)
@@ -69,7 +69,7 @@ def test_the_loss_stays_and_the_model_learns_on_but_is_not_replaced_unnoticed(tm
     further = medvid.train(weights=run, settings=[*HEARTS, "loss=dice"], out=tmp_path / "further")
     assert "kept     all weights of model.safetensors" in further.printed
     shutil.copy(further.model_file, run.model_file)
-    assert pack._record(run, checkpoint.read(run.model_file)[0], medvid.load_model(run)) == {}
+    assert pack._find_training_record(run, checkpoint.read(run.model_file)[0], medvid.load_model(run)) == {}
     with pytest.raises(CheckpointError, match="is missing or replaced"):
         medvid.train(resume=run, loss=Weighted())
 

@@ -7,7 +7,7 @@ import torch
 
 import medvid
 from medvid import OutputSpec, create_model, load_model, save_model
-from medvid.training.pretrained import start_from
+from medvid.training.pretrained import load_initial_weights
 
 
 def output(task, *classes):
@@ -20,7 +20,7 @@ def go_on(name, before, after, folder):
     for parameter in trained.parameters():  # some start at 0
         parameter.data += 0.02 * torch.randn_like(parameter)
     save_model(trained, folder / "model.safetensors")
-    return trained, model, start_from(model, folder / "model.safetensors", None).text()
+    return trained, model, load_initial_weights(model, folder / "model.safetensors", None).text()
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_outputs_in_another_order_and_spelling_keep_their_heads(task, tmp_path):
         for names, classes in ((("pain", "limp"), ("no", "mild", "bad")), (("Limp", "Pain"), ("No", "Mild", "Bad")))
     )
     save_model(trained, tmp_path / "model.safetensors")
-    start_from(model, tmp_path / "model.safetensors", None)
+    load_initial_weights(model, tmp_path / "model.safetensors", None)
     video = torch.randn(1, model.medvid.frames, model.medvid.clip.channels, *model.medvid.size)
     answers = {name.lower(): value for name, value in model.eval()(video).items()}
     torch.testing.assert_close(answers, trained.eval()(video))
@@ -87,7 +87,7 @@ def test_another_task_keeps_all_but_the_head(tmp_path):
     assert said.endswith("of the network); new: a, b")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_run_keeps_its_clips_unless_a_preset_is_given(tiny_run, vtus, tmp_path):
     data, quick = vtus(), ["train.max_steps=1", "evaluate.overlays=0"]
     run = medvid.train(data=data, weights=tiny_run, settings=quick, out=tmp_path / "run")
@@ -124,7 +124,7 @@ def test_the_module_of_an_unfinished_run_is_loaded_with_a_warning(tiny_run, tmp_
         torch.testing.assert_close(load_model(run).state_dict(), load_model(tiny_run).state_dict())
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_runs_model_file_brings_its_data_and_the_loss_that_was_typed(vtus, tmp_path):
     quick = ["train.max_steps=1", "evaluate.overlays=0"]
     first = medvid.train("unet", vtus(), ["preset=tiny", "loss=focal", *quick], out=tmp_path / "first")

@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 import medvid as api
 from medvid.cohort.omitted import choose_omitted
 from medvid.fitting import memory
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.training.epoch import limit_clips_per_case
 from medvid_core import OutputSpec, plugins
 from medvid_core.data.cases import Case, Source
@@ -45,7 +45,7 @@ def list_views(patients):
 
 def list_read(part, most, others=()):
     cases = list_views(40)
-    config = compose(plugins.registry(), "cnn-mamba", None, [f"train.max_{part}_cases={most}"]).config
+    config = resolve_config(plugins.registry(), "cnn-mamba", None, [f"train.max_{part}_cases={most}"]).config
     omitted = choose_omitted(
         {part: [*others, *cases]}, config, [OutputSpec(name="ef", task="regression", classes=("ef",))]
     )
@@ -66,7 +66,7 @@ def test_videos_without_labels_take_no_place():
 def test_a_rare_class_is_never_drawn_away():
     label = OutputSpec(name="label", task="classification", classes=("healthy", "ill"))
     cases = [replace(case, targets={"label": int(number % 100 == 7)}) for number, case in enumerate(list_views(500))]
-    config = compose(plugins.registry(), "cnn-mamba", None, ["train.max_train_cases=40"]).config
+    config = resolve_config(plugins.registry(), "cnn-mamba", None, ["train.max_train_cases=40"]).config
     omitted = choose_omitted({"train": cases}, config, [label])
     assert Counter(case.targets["label"] for case in cases if case.case_id not in omitted) == {0: 35, 1: 5}
 
@@ -82,20 +82,20 @@ def test_own_loops_get_the_training_clips_of_a_run_and_whole_test_videos():
 
 def test_a_stored_limit_of_the_test_is_dropped(tmp_path):
     stored = tmp_path / "config.yaml"
-    settings = compose(plugins.registry(), "cnn-mamba", None, []).config.to_dict()
+    settings = resolve_config(plugins.registry(), "cnn-mamba", None, []).config.to_dict()
     del settings["train"]["max_windows"]
     settings["train"]["max_test_cases"] = 16
     stored.write_text(json.dumps(settings), "utf-8")
-    assert compose(plugins.registry(), config_file=stored).config.train.max_windows == 0
+    assert resolve_config(plugins.registry(), config_file=stored).config.train.max_windows == 0
 
 
 def test_a_limit_of_the_test_in_a_users_own_file_is_refused(tmp_path):
     (tmp_path / "own.yaml").write_text("train:\n  max_test_cases: 16\n", "utf-8")
     with pytest.raises(ConfigError, match="max_test_cases"):
-        compose(plugins.registry(), "cnn-mamba", config_file=tmp_path / "own.yaml")
+        resolve_config(plugins.registry(), "cnn-mamba", config_file=tmp_path / "own.yaml")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_model_that_has_learnt_from_one_window_answers_from_all(medvid, tmp_path):
     words = ("dataset.patients=10", "dataset.frames=16", "clip.frames=4", "clip.stride=1", "clip.sampling=all")
     words += ("clip.windows=1000", "train.max_windows=1")
@@ -105,7 +105,7 @@ def test_a_model_that_has_learnt_from_one_window_answers_from_all(medvid, tmp_pa
     assert api.load_model(tmp_path / "run").medvid.windows == 1000
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_memory_is_filled_from_the_videos_that_are_read(medvid, tmp_path, monkeypatch):
     sizes, reservoir = set(), memory._Reservoir
     monkeypatch.setattr(memory, "_Reservoir", lambda size, seed: sizes.add(size) or reservoir(size, seed))
@@ -142,7 +142,7 @@ def test_single_clips_of_many_videos_show_the_whole_heartbeat():
     assert {item.start for item in kept} == set(range(20))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(
     "words",
     [

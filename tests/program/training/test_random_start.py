@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.settings.plan import Plan
 from medvid.training.advice import _explain_random_start
 from medvid_core import plugins
@@ -24,6 +24,6 @@ from medvid_core import plugins
 )
 def test_a_random_start_is_named(model, words, ending):
     plan = Plan() if "auto" in words else None
-    composed = compose(plugins.registry(), model, overrides=words.split(), plan=plan)
+    composed = resolve_config(plugins.registry(), model, overrides=words.split(), plan=plan)
     notes = _explain_random_start(SimpleNamespace(composed=composed, info=SimpleNamespace(weights={})))
     assert [note.endswith(ending) for note in notes] == [True] * bool(ending)

@@ -8,16 +8,16 @@ import numpy as np
 import pytest
 
 from medvid.evaluation.analysis import uncertainty
-from medvid.evaluation.analysis.shortcuts.baselines import _rival
-from medvid.evaluation.gather import Drawn
+from medvid.evaluation.analysis.shortcuts.baselines import _bootstrap_comparison
+from medvid.evaluation.gather import ResampledCases
 from medvid.reports.rundata import RunData
-from medvid.reports.summary import _judge, describe_frames_alone
+from medvid.reports.summary import _compare_with_baselines, describe_frames_alone
 from medvid.runs.training_summary import Score, round_score
 from medvid_core.evaluation.scoring import CaseRow
 
 from .simulated import NUMBER, Cohort, rate
 
-SLOW = pytest.mark.slow
+SLOW = pytest.mark.is_slow
 
 
 @pytest.fixture(autouse=True)
@@ -40,10 +40,10 @@ def simulate_run(random, metric, count, skill, outputs=None):
 
 def is_praised(run):
     """Whether the report claims a win. The console, cv and compare then give no caution, and otherwise they do."""
-    is_claimed = _judge(run).claim.startswith("The model beats")
+    is_claimed = _compare_with_baselines(run).claim.startswith("The model beats")
     results = run.results
     if baseline := results.strongest_baseline:
-        assert bool(results.doubt_lead(results.rows[0], baseline)) != is_claimed
+        assert bool(results.describe_weak_lead(results.rows[0], baseline)) != is_claimed
     return is_claimed
 
 
@@ -75,7 +75,9 @@ def test_the_mean_over_several_outputs_has_an_interval_too():
 )
 def test_the_verdict_names_each_baseline_for_what_it_is(baselines, words):
     record = {"metrics": {"dice": True}, "results": {"dice": 0.8}, "intervals": {"dice": (0.7, 0.9)}}
-    verdict = _judge(RunData(Path(), record | {"baselines": {key: {"dice": v} for key, v in baselines.items()}}))
+    verdict = _compare_with_baselines(
+        RunData(Path(), record | {"baselines": {key: {"dice": v} for key, v in baselines.items()}})
+    )
     assert words in verdict.claim + verdict.rest
 
 
@@ -88,8 +90,10 @@ def test_a_small_error_still_beats_its_baseline_in_the_model_file():
 def test_a_column_counts_as_beaten_only_by_a_better_model(skill, seeds, least, most):
     def is_beaten(random):
         cohort = Cohort(random, "mae", 20)
-        model, column = (Drawn([row.scored for row in cohort.score(each)]) for each in (skill, 0.4))
-        return _rival("site", model, column, cohort.metrics[0], "mae", 100).is_beaten(is_higher_better=False)
+        model, column = (ResampledCases([row.scored for row in cohort.score(each)]) for each in (skill, 0.4))
+        return _bootstrap_comparison("site", model, column, cohort.metrics[0], "mae", 100).is_beaten(
+            is_higher_better=False
+        )
 
     assert least <= rate(is_beaten, seeds) <= most
 

@@ -7,14 +7,14 @@ import pytest
 from scipy import stats
 
 from medvid.evaluation.analysis import calibration
-from medvid.evaluation.analysis.contrast import Scores, gaps_of
-from medvid.evaluation.analysis.shortcuts.find import find_shortcuts, shortcut_warnings
+from medvid.evaluation.analysis.contrast import Scores, estimate_subgroup_gaps
+from medvid.evaluation.analysis.shortcuts.find import find_shortcuts, list_shortcut_warnings
 from medvid.evaluation.analysis.uncertainty import list_cases
 from medvid.evaluation.findings import Finding
 from medvid.prediction import agreement
-from medvid.prediction.resemblance import NEGLIGIBLE, differing, summary_of
+from medvid.prediction.out_of_distribution import NEGLIGIBLE_DIFFERENCE, find_differing_aspects, fit_summary
 from medvid.statistics.calibration import ece, ece_by_chance
-from medvid.statistics.jackknife import find_p_of_gain
+from medvid.statistics.jackknife import compute_gain_p_value
 from medvid_core import Case, OutputSpec, Source
 
 from .simulated import Cohort, draw_noise, draw_patients, rate
@@ -24,10 +24,10 @@ def test_the_jackknife_is_the_t_test_of_patients():
     gains = np.array([0.3, 0.1, -0.05, 0.2, 0.4])
     expected = stats.ttest_1samp(gains, 0, alternative="greater").pvalue
     repeated = gains.repeat(4)
-    assert find_p_of_gain(np.arange(20) // 4, lambda indices: repeated[indices].mean()) == pytest.approx(expected)
-    assert find_p_of_gain(np.arange(5), lambda indices: 0.2) == 1 / 32
-    assert find_p_of_gain(np.arange(5), lambda indices: -0.2) == 1
-    assert find_p_of_gain(np.arange(5), lambda indices: 0.2 if 0 in indices else np.nan) == 1
+    assert compute_gain_p_value(np.arange(20) // 4, lambda indices: repeated[indices].mean()) == pytest.approx(expected)
+    assert compute_gain_p_value(np.arange(5), lambda indices: 0.2) == 1 / 32
+    assert compute_gain_p_value(np.arange(5), lambda indices: -0.2) == 1
+    assert compute_gain_p_value(np.arange(5), lambda indices: 0.2 if 0 in indices else np.nan) == 1
 
 
 @pytest.mark.parametrize("is_of_patients", [False, True])
@@ -43,13 +43,13 @@ def test_the_ece_by_chance_is_that_of_a_calibrated_model(is_of_patients):
     assert np.mean(stated) == pytest.approx(np.mean(reached), rel=0.12)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_about_one_gap_in_twenty_excludes_zero_by_chance():
     def excludes_zero(random):
         cohort = Cohort(random, "dice", 40)
         cases = list_cases(cohort.score(0.6), ["dice"])
         first_other = int(np.sum(cohort.patients < 15))
-        gap = gaps_of(cases[:first_other], cases[first_other:], cohort.metrics, 200)["dice"]
+        gap = estimate_subgroup_gaps(cases[:first_other], cases[first_other:], cohort.metrics, 200)["dice"]
         return not gap.low <= 0 <= gap.high
 
     assert 0.02 <= rate(excludes_zero, 150) <= 0.1
@@ -91,7 +91,7 @@ def simulate_shortcuts(random, count, prevalence, strength):
     output = OutputSpec(name="label", task="classification", classes=tuple("abcd"[:classes]))
     shortcuts = find_shortcuts(cases, [output])
     assert all(shortcut.balanced_accuracy > shortcut.chance for shortcut in shortcuts)
-    return shortcut_warnings(shortcuts)
+    return list_shortcut_warnings(shortcuts)
 
 
 @pytest.mark.parametrize(
@@ -140,10 +140,11 @@ def test_only_other_videos_are_unlike_the_training_videos(count, shift, least, m
     def is_unlike(random):
         patients = np.append(draw_patients(random, count), count)
         columns = {
-            aspect: 0.03 * np.stack([draw_noise(random, patients) for _ in range(4)], 1) for aspect in NEGLIGIBLE
+            aspect: 0.03 * np.stack([draw_noise(random, patients) for _ in range(4)], 1)
+            for aspect in NEGLIGIBLE_DIFFERENCE
         }
         *videos, new = ({aspect: values[n] for aspect, values in columns.items()} for n in range(len(patients)))
-        summary = summary_of(videos, list(map(str, patients[:-1])))
-        return differing(summary, new | {"colour": new["colour"] + shift})
+        summary = fit_summary(videos, list(map(str, patients[:-1])))
+        return find_differing_aspects(summary, new | {"colour": new["colour"] + shift})
 
     assert least <= rate(is_unlike, 25) <= most

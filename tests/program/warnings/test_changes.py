@@ -5,7 +5,7 @@ import math
 import pytest
 
 from medvid.evaluation.analysis.robustness import _compare_rows
-from medvid.prediction.adapting.changes import CHANGES
+from medvid.prediction.adapting.changes import PERTURBATIONS
 from medvid.reports.robustness import describe_changes
 
 from .simulated import Cohort, rate
@@ -26,7 +26,7 @@ def simulate(random, metric, count, skill_if_tilted):
     if math.isnan(summarise(usual)):
         return ""
     changes = {}
-    for name in ["tilted", *map(str, range(1, len(CHANGES)))]:
+    for name in ["tilted", *map(str, range(1, len(PERTURBATIONS)))]:
         rows = cohort.score(skill_if_tilted if name == "tilted" else SKILL, 0.9 * errors + 0.436 * cohort.draw_errors())
         changes[name] = _compare_rows(usual, rows, summarise, is_higher_better) | {"unanswered": 0}
     record = {"metric": metric, "higher_is_better": is_higher_better, "unchanged": summarise(usual), "changes": changes}

@@ -7,15 +7,15 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from medvid.evaluation.analysis.withheld import withheld_warnings
+from medvid.evaluation.analysis.withheld import list_withheld_warnings
 from medvid.prediction import forecasts
-from medvid.prediction.cautions import on_weights, warn_of_points
+from medvid.prediction.cautions import note_pretraining_overlap, warn_of_points
 from medvid.prediction.segments import Timeline
 from medvid.reports.ranking import list_worst
 from medvid.reports.rundata import RunData
-from medvid.reports.summary import list_cautions
+from medvid.reports.summary import list_result_warnings
 from medvid_core.evaluation.scoring import CaseRow
-from medvid_core.inference.running import CONFIDENCE
+from medvid_core.inference.running import CONFIDENCE_SUFFIX
 
 
 @pytest.mark.parametrize("is_higher_better", [False, True])
@@ -54,7 +54,7 @@ NOT_DRAWN = make_row(math.nan, math.nan)
     ],
 )
 def test_withheld_values_flatter_only_if_the_model_failed_and_there_is_a_mean(rows, count, flatters):
-    text = " ".join(withheld_warnings(rows))
+    text = " ".join(list_withheld_warnings(rows))
     assert f"values of {count} of {len(rows)} cases" in text if count else not text
     assert ("looks better" in text) == flatters
 
@@ -63,19 +63,19 @@ def test_withheld_values_flatter_only_if_the_model_failed_and_there_is_a_mean(ro
 @pytest.mark.parametrize(("share", "is_said"), [(0, True), (0.49, True), (0.5, False), (1, False), (None, False)])
 def test_fewer_than_half_are_found(things, share, is_said):
     record = {"metrics": {f"{things}-found": True}, "results": {f"{things}-found": share}}
-    assert (f"fewer than half of the {things}" in " ".join(list_cautions(RunData(Path(), record)))) == is_said
+    assert (f"fewer than half of the {things}" in " ".join(list_result_warnings(RunData(Path(), record)))) == is_said
 
 
 @pytest.mark.parametrize(("lowest", "is_said"), [(0.2, True), (0.5, False)])
 def test_a_point_has_a_low_confidence(lowest, is_said):
-    predicted = {"points": np.zeros((2, 1, 2)), f"points{CONFIDENCE}": np.array([[0.9], [lowest]])}
+    predicted = {"points": np.zeros((2, 1, 2)), f"points{CONFIDENCE_SUFFIX}": np.array([[0.9], [lowest]])}
     assert bool(warn_of_points(predicted)) == is_said
 
 
 @pytest.mark.parametrize(("days", "is_said"), [(30, False), (400, False), (800, True)])
 def test_a_forecast_lies_further_ahead_than_those_of_training(monkeypatch, days, is_said):
     info = SimpleNamespace(shrinkage={"ef": {"forecast": {"longest_days": 400}}})
-    monkeypatch.setattr(forecasts, "describe", lambda model: info)
+    monkeypatch.setattr(forecasts, "get_model_info", lambda model: info)
     case = SimpleNamespace(history={"ef": [(0, 60), (86_400, 55)]}, visit_time=86_400 * (1 + days))
     scored = SimpleNamespace(last={"ef": 55}, predicted={"ef": [50]})
     assert bool(list(forecasts.warn_of_horizon(None, case, scored))) == is_said
@@ -84,7 +84,7 @@ def test_a_forecast_lies_further_ahead_than_those_of_training(monkeypatch, days,
 @pytest.mark.parametrize(("dataset", "is_said"), [("camus", True), ("echonet", False), ("manifest", False)])
 def test_published_weights_know_a_data_set(dataset, is_said):
     info = SimpleNamespace(weights={"name": "echo", "datasets": "camus echonet-dynamic"})
-    assert bool(on_weights(info, dataset)) == is_said
+    assert bool(note_pretraining_overlap(info, dataset)) == is_said
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ def draw(volume):
 @pytest.fixture(autouse=True, scope="module")
 def outline_each_mask_once():
     outlines = {}
-    outline = beat.outline
+    outline = beat.measure_outline
 
     def recall(mask, *arguments):
         key = mask.tobytes()
@@ -36,7 +36,7 @@ def outline_each_mask_once():
         return outlines[key]
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(beat, "outline", recall)
+        patch.setattr(beat, "measure_outline", recall)
         yield
 
 

@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 
 import medvid
-from medvid.evaluation.mapping.units import Values, conversion
-from medvid.prediction.adapting.unusable import list_cautions
+from medvid.evaluation.mapping.units import NumberValues, find_unit_conversion
+from medvid.prediction.adapting.unusable import list_input_warnings
 from medvid.prediction.arrays import as_case
-from medvid.prediction.cautions import on_rates
-from medvid.prediction.resemblance import summarise_length, warn_of_length
+from medvid.prediction.cautions import note_frame_rate_mismatch
+from medvid.prediction.out_of_distribution import summarise_length, warn_of_length
 from medvid.prediction.studies import StudyConfig, warn_of_other_views, warn_of_pooling_choice
 from medvid_core import Case
 
@@ -31,7 +31,9 @@ def make_case(name="a", **fields):
     [(25, False, False), (60, False, False), (200, False, True), (200, True, False), (5, False, True), (5, True, True)],
 )
 def test_a_frame_rate_is_far_from_those_of_training(info, fps, adapts, is_far):
-    notes = on_rates(replace(info, fps=(25.0, 50.0)), [make_case("usual", fps=30.0), make_case(fps=fps)], adapts)
+    notes = note_frame_rate_mismatch(
+        replace(info, fps=(25.0, 50.0)), [make_case("usual", fps=30.0), make_case(fps=fps)], adapts
+    )
     assert [f"25 to 50 fps, far from the rate of a ({fps})" in note for note in notes] == [True] * is_far
 
 
@@ -62,21 +64,21 @@ def test_dark_frames_are_not_called_black(info, brightest, black, words):
     frames = np.random.default_rng(0).integers(0, brightest + 1, (40, 24, 32), np.uint8)
     frames[black] = 0
     with as_case(frames) as video:
-        assert [words in caution for caution in list_cautions(info, video, False)] == [True] * bool(words)
+        assert [words in caution for caution in list_input_warnings(info, video, False)] == [True] * bool(words)
 
 
 @pytest.mark.parametrize(("shape", "is_said"), [((20, 48, 64), False), ((200, 64, 48), False), ((64, 64, 20), True)])
 def test_the_time_axis_may_be_the_last(info, shape, is_said):
     with as_case(np.random.default_rng(0).integers(0, 256, shape, np.uint8)[:, None]) as video:
-        assert any("Its axes may be" in caution for caution in list_cautions(info, video, False)) == is_said
+        assert any("Its axes may be" in caution for caution in list_input_warnings(info, video, False)) == is_said
 
 
 @pytest.mark.parametrize(("factor", "least", "most"), [(1, 0, 0), (2, 0, 0), (10, 0.95, 1), (0.1, 0.95, 1)])
 def test_numbers_without_a_unit_are_doubted_if_their_size_is_another(factor, least, most):
     def is_doubted(random):
         values = factor * 20 * random.lognormal(0, 0.4, 5)
-        data = Values("data", "gap", {str(number): (value, "") for number, value in enumerate(values)})
-        factors, notes = conversion(Values("model", "gap", {"": (21.0, "")}), data, str)
+        data = NumberValues("data", "gap", {str(number): (value, "") for number, value in enumerate(values)})
+        factors, notes = find_unit_conversion(NumberValues("model", "gap", {"": (21.0, "")}), data, str)
         assert not factors
         assert all(f"averages {values.mean():.3g} here, but 21 in training" in note for note in notes)
         return notes

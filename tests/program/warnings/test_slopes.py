@@ -5,7 +5,7 @@ import re
 import numpy as np
 import pytest
 
-from medvid.evaluation.analysis.measurements import measurements_of
+from medvid.evaluation.analysis.measurements import analyse_measurements
 from medvid.reports.measurements import measurement_warnings
 from medvid_core import OutputSpec
 
@@ -19,7 +19,7 @@ def warn(patients, **pairs):
         for row, *values in zip(rows, true, predicted, strict=True):
             row |= dict(zip((f"true/{name}", f"predicted/{name}"), values, strict=True))
     outputs = [OutputSpec(name=name, task="regression", classes=(name,)) for name in pairs]
-    return " ".join(measurement_warnings(measurements_of(rows, outputs)))
+    return " ".join(measurement_warnings(analyse_measurements(rows, outputs)))
 
 
 def simulate(random, count, slope, bias=0, numbers=1):

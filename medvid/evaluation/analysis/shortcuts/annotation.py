@@ -13,7 +13,7 @@ import numpy as np
 
 from medvid.evaluation.cells import read_numbers
 from medvid.measuring.names import name_key, number_key, term_key
-from medvid.measuring.vocabulary import term
+from medvid.measuring.vocabulary import find_term
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import Case
 from medvid_core.specs import OutputSpec
@@ -85,7 +85,7 @@ def _split_words(name: str) -> list[str]:
 
 def _is_measurement_name(name: str) -> bool:
     """Whether a column is something that annotators read from the video, such as the volumes behind an EF."""
-    return name_key(name) in ("edframe", "esframe") or term(number_key(name), "number") is not None
+    return name_key(name) in ("edframe", "esframe") or find_term(number_key(name), "number") is not None
 
 
 def _is_annotation_name(name: str, output: OutputSpec) -> bool:

@@ -6,9 +6,15 @@ from dataclasses import dataclass, replace
 
 from medvid.evaluation.analysis.contrast import count_patients
 from medvid.evaluation.analysis.shortcuts.find import TASKS, Shortcut, predict_from_column, select_strongest
-from medvid.evaluation.gather import Drawn
+from medvid.evaluation.gather import ResampledCases
 from medvid.evaluation.scored import Scored
-from medvid.statistics.intervals import FEWEST_ALIKE, Interval, bootstrap_places, bound_share, by_group
+from medvid.statistics.intervals import (
+    MIN_SIGN_TEST_GROUPS,
+    Interval,
+    bootstrap_indices,
+    fall_back_to_wilson,
+    group_by_patient,
+)
 from medvid_core.arrays import Integers
 from medvid_core.data.cases import Case
 from medvid_core.evaluation.scoring import CaseRow
@@ -17,7 +23,7 @@ from medvid_core.specs import OutputSpec
 
 
 @dataclass(frozen=True)
-class Rival:
+class ShortcutComparison:
     """A shortcut column compared with a model, on the test cases of all folds.
 
     Attributes:
@@ -34,7 +40,7 @@ class Rival:
 
     def is_beaten(self, is_higher_better: bool) -> bool:
         """Whether the whole interval of the lead is on the model's side, or the lead is the same in enough patients."""
-        if math.isnan(self.lead.low) and self.lead.groups >= FEWEST_ALIKE:
+        if math.isnan(self.lead.low) and self.lead.groups >= MIN_SIGN_TEST_GROUPS:
             return self.lead.value > 0 if is_higher_better else self.lead.value < 0
         return self.lead.low > 0 if is_higher_better else self.lead.high < 0
 
@@ -48,7 +54,7 @@ def _select_supported_metrics(metrics: Sequence[Metric | CaseMetric]) -> list[Ca
     ]
 
 
-def column_baselines(shortcuts: Sequence[Shortcut], scored: Scored) -> dict[str, dict[str, float]]:
+def score_column_baselines(shortcuts: Sequence[Shortcut], scored: Scored) -> dict[str, dict[str, float]]:
     """Return the metrics of the strongest columns on a run's scored cases, by the name of the baseline."""
     cases = [row.scored for row in scored.rows if row["scored_frames"] and row.scored]
     scorer = replace(scored.scorer, metrics=tuple(_select_supported_metrics(scored.scorer.metrics)))
@@ -63,14 +69,14 @@ def column_baselines(shortcuts: Sequence[Shortcut], scored: Scored) -> dict[str,
     return scores_by_baseline
 
 
-def rivals(
+def compare_with_shortcuts(
     shortcuts: Sequence[Shortcut],
     cases: Sequence[Case],
     folds: Sequence[Sequence[ScoredCase]],
     outputs: Sequence[OutputSpec],
     metrics: Sequence[Metric | CaseMetric],
     resamples: int,
-) -> list[Rival]:
+) -> list[ShortcutComparison]:
     """Compare the strongest columns with a model. Like the model, they predict each fold from the other cases."""
     comparisons = []
     for shortcut in select_strongest(shortcuts):
@@ -82,19 +88,23 @@ def rivals(
             if output.name == shortcut.output
         ]
         if matching_metrics and all(predictions):
-            model_cases = Drawn([case for fold in folds for case in fold])
-            column_cases = Drawn([case for fold in predictions for case in fold])
+            model_cases = ResampledCases([case for fold in folds for case in fold])
+            column_cases = ResampledCases([case for fold in predictions for case in fold])
             metric, name = matching_metrics[0]
-            comparisons.append(_rival(shortcut.column, model_cases, column_cases, metric, name, resamples))
+            comparisons.append(
+                _bootstrap_comparison(shortcut.column, model_cases, column_cases, metric, name, resamples)
+            )
     return comparisons
 
 
-def _rival(title: str, model: Drawn, column: Drawn, metric: CaseMetric, name: str, resamples: int) -> Rival:
+def _bootstrap_comparison(
+    title: str, model: ResampledCases, column: ResampledCases, metric: CaseMetric, name: str, resamples: int
+) -> ShortcutComparison:
     def score_both(indices: Integers) -> dict[str, float]:
-        model_score = metric.summarise(model.draw(indices.tolist())).get(name, math.nan)
-        column_score = metric.summarise(column.draw(indices.tolist())).get(name, math.nan)
+        model_score = metric.summarise(model.resample(indices.tolist())).get(name, math.nan)
+        column_score = metric.summarise(column.resample(indices.tolist())).get(name, math.nan)
         return {"value": column_score, "lead": model_score - column_score}
 
-    intervals = bootstrap_places([case.group_id for case in model], score_both, resamples)
-    patients = count_patients(metric, by_group(column).values())[name]
-    return Rival(title, name, bound_share(intervals["value"], patients), intervals["lead"])
+    intervals = bootstrap_indices([case.group_id for case in model], score_both, resamples)
+    patients = count_patients(metric, group_by_patient(column).values())[name]
+    return ShortcutComparison(title, name, fall_back_to_wilson(intervals["value"], patients), intervals["lead"])

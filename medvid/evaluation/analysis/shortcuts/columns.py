@@ -15,7 +15,7 @@ from medvid_core.errors import DataError
 NUM_BANDS = 4
 """A numeric column is also tested after binning it into this many quantile bands."""
 
-MOST_COLUMNS = 100
+MAX_COLUMNS = 100
 """The limit on tested metadata columns: each one makes the tests of all others stricter and slower."""
 
 PROPERTIES = ("frame size", "frame rate", "pixel size", "number of frames")
@@ -25,14 +25,14 @@ PROPERTIES = ("frame size", "frame rate", "pixel size", "number of frames")
 def read_columns(cases: Sequence[Case], always: str = "") -> dict[str, list[str]]:
     """Return the cell of each case in the metadata, the stratum and the view, with one spelling for each value.
 
-    If there are more than `MOST_COLUMNS`, keep ``always`` and those with the fewest values, such as site and machine.
+    If there are more than `MAX_COLUMNS`, keep ``always`` and those with the fewest values, such as site and machine.
     """
     names = list(dict.fromkeys(name for case in cases for name in case.metadata))
-    if len(names) > MOST_COLUMNS:
+    if len(names) > MAX_COLUMNS:
         counts = {name: len({case.metadata.get(name, "") for case in cases}) for name in names}
         names = sorted((name for name in names if counts[name] > 1), key=lambda name: (name != always, counts[name]))
     columns = {"view": [case.view for case in cases]}
-    columns |= {name: [case.metadata.get(name, "") for case in cases] for name in sorted(names[:MOST_COLUMNS])}
+    columns |= {name: [case.metadata.get(name, "") for case in cases] for name in sorted(names[:MAX_COLUMNS])}
     if any(case.stratum for case in cases):
         columns["stratum"] = [case.stratum for case in cases]
     return {name: unify_cells(cells) for name, cells in columns.items()}

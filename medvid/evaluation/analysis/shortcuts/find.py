@@ -199,7 +199,7 @@ def predict_from_column(
     ]
 
 
-def shortcut_warnings(shortcuts: Sequence[Shortcut]) -> list[str]:
+def list_shortcut_warnings(shortcuts: Sequence[Shortcut]) -> list[str]:
     """Return a warning for each target that columns predict."""
     lines = []
     for target in dict.fromkeys(shortcut.target for shortcut in shortcuts):

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from medvid.fitting.layers.base import FittedLayer
 from medvid.fitting.layers.decoding.decoder import Blend, Decoder
 from medvid.fitting.layers.decoding.memory import StackBuilder, State
-from medvid.prediction.abilities import LIVE, SINGLE_FRAMES
+from medvid.prediction.capabilities import LIVE, SINGLE_FRAMES
 from medvid_core.specs import OutputSpec
 
 EVIDENCE = ":evidence"

@@ -8,10 +8,10 @@ from torch import Tensor, nn
 
 from medvid.fitting.layers.base import FittedLayer
 from medvid.fitting.layers.normal_memory.cues import CUES, GRID, MemoryBank, PatchCues
-from medvid.prediction.abilities import LIVE
+from medvid.prediction.capabilities import LIVE
 from medvid_core.data.cases import Batch
 from medvid_core.errors import ConfigError
-from medvid_core.metrics import PLACE
+from medvid_core.metrics import LOCATION_SUFFIX
 from medvid_core.specs import OutputSpec
 
 _CUE_COUNT = 7
@@ -132,7 +132,7 @@ class NormalMemory(FittedLayer):
         cues = self._measure_cues(appearance, flow, ticks, real, new_frames)
         outputs = {self.output + CUES: cues}
         if "affine" in frames:
-            outputs[self.output + PLACE] = self._locate(frames, appearance, flow[:, new_frames], cues)
+            outputs[self.output + LOCATION_SUFFIX] = self._locate(frames, appearance, flow[:, new_frames], cues)
         cues = torch.cat([state.cues, cues], 1)
         outputs[self.output] = self.score(_smooth(cues, real, ahead=0))[:, new_frames]
         return outputs, MemoryState(
@@ -140,7 +140,9 @@ class NormalMemory(FittedLayer):
         )
 
     def _locate(self, frames: Batch, appearance: Tensor, flow: Tensor, cues: Tensor) -> Tensor:
-        """Return the position (`PLACE`) of the most unusual patch or, if motion scores higher, of the fastest one."""
+        """Return the position (`LOCATION_SUFFIX`) of the most unusual patch or, if motion scores higher, of the fastest
+        one.
+        """
         appearance_score, motion_score = self._score_parts(cues)
         speeds = torch.unflatten(flow, 2, (2, -1)).square().sum(2)
         patch = torch.where(appearance_score > motion_score, appearance.argmax(2), speeds.argmax(2)).cpu()

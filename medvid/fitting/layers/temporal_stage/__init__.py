@@ -8,8 +8,8 @@
 CLIP_FRAMES = 16
 """The length of the stage's training clips."""
 
-LEAST_FRAMES = 4
+MIN_VIDEO_FRAMES = 4
 """Shorter videos are not used to train the stage."""
 
-JUDGING_SHARE = 0.5
+VALIDATION_CLIP_RATIO = 0.5
 """The number of clips that are segmented to validate the stage, per training clip."""

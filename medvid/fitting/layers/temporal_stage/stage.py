@@ -18,7 +18,7 @@ from medvid.fitting.layers.base import FittedLayer
 from medvid.fitting.layers.temporal_stage import cues
 from medvid.fitting.layers.temporal_stage.views import VIEW, Views, alternate_signs
 from medvid.prediction.batching.groups import call_in_network_thread
-from medvid_core.inference.cutting import WindowBatch
+from medvid_core.inference.sliding_windows import WindowBatch
 
 DISTANCES = (1, 2, 3, 4, 6)
 """A mask is corrected with the masks at these distances, in frames. No longer gap can be bridged."""
@@ -174,7 +174,7 @@ class TemporalStage(FittedLayer):
     def correct(self, pictures: Tensor, logits: Tensor, real: Tensor, state: StageState | None = None) -> Correction:
         """Correct logits [B*T,K,H,W], given `extract_pictures`; see `forward`."""
         past = {} if state is None else state
-        weights, disturbance = self._weigh(pictures, logits, real, past)
+        weights, disturbance = self._compute_blend_weights(pictures, logits, real, past)
         neighbours = self._list_neighbours(real, past, "logits", _clamp_logits(logits))
         return Correction(self._blend(logits, neighbours, weights), disturbance)
 
@@ -201,7 +201,9 @@ class TemporalStage(FittedLayer):
         past[name] = padded[:, -2 * REACH : -REACH]
         return [padded.narrow(1, REACH + offset, real.shape[1]).flatten(0, 1) for offset in self.offsets]
 
-    def _weigh(self, images: Tensor, logits: Tensor, real: Tensor, past: StageState) -> tuple[Tensor, Tensor]:
+    def _compute_blend_weights(
+        self, images: Tensor, logits: Tensor, real: Tensor, past: StageState
+    ) -> tuple[Tensor, Tensor]:
         """Return the weights of each frame's D neighbours, [B*T,D,12,12], and its disturbance logits, [B*T,12,12]."""
 
         def gather(name: str, values: Tensor) -> Tensor:
@@ -316,7 +318,7 @@ class TemporalStage(FittedLayer):
         """Compute the weights of all frames at low resolution, then blend at full resolution, one batch at a time."""
         images, masks = (torch.cat([batch.outputs[name] for batch in with_margins]) for name in ("pictures", "masks"))
         real = images.new_ones(1, len(masks), dtype=torch.bool)
-        weights, _ = _call_layers(partial(self._weigh, images, masks, real, {}))
+        weights, _ = _call_layers(partial(self._compute_blend_weights, images, masks, real, {}))
         frames = [logits for batch in with_margins for logits in batch.outputs["logits"]]
         for batch in section:
             start = batch.starts[0] - with_margins[0].starts[0]
@@ -347,13 +349,13 @@ def _cut_into_sections(batches: Iterable[WindowBatch]) -> Iterator[tuple[_Batche
     finished = 0
     for batch in batches:
         pending.append(batch)
-        section = [candidate for candidate in pending if finished < candidate.following <= batch.following - MARGIN]
-        if section and section[-1].following >= finished + SECTION_FRAMES:
+        section = [candidate for candidate in pending if finished < candidate.next_start <= batch.next_start - MARGIN]
+        if section and section[-1].next_start >= finished + SECTION_FRAMES:
             yield section, pending
-            finished = section[-1].following
+            finished = section[-1].next_start
             section.clear()  # in place, since the caller still holds both lists
-            pending[:] = [candidate for candidate in pending if candidate.following > finished - MARGIN]
-    yield [candidate for candidate in pending if candidate.following > finished], pending
+            pending[:] = [candidate for candidate in pending if candidate.next_start > finished - MARGIN]
+    yield [candidate for candidate in pending if candidate.next_start > finished], pending
 
 
 def _centre(logits: Tensor) -> Tensor:

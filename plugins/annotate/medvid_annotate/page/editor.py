@@ -20,11 +20,11 @@ from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.layers import Size
 from medvid_annotate.masks import ClassCoverage
 from medvid_annotate.page.edits import Canvas, Edit, withdraw_click
-from medvid_annotate.page.following import PropagationWorker, describe_error
-from medvid_annotate.page.pictures import FrameCache
+from medvid_annotate.page.frame_cache import FrameCache
 from medvid_annotate.page.pixels import from_runs, to_runs
 from medvid_annotate.page.saving import save_data_set
-from medvid_annotate.plan import Plan, hash_drawing, hash_prompt
+from medvid_annotate.page.worker import PropagationWorker, describe_error
+from medvid_annotate.plan import PropagationPlan, hash_drawing, hash_prompt
 from medvid_annotate.project import Project, Video
 from medvid_annotate.review import MIN_UNCERTAINTY, UncertainFrame
 from medvid_annotate.tracking import VagueClickError
@@ -64,7 +64,7 @@ class _Timeline:
     origins: str
     uncertainties: dict[int, tuple[float, str]]
     is_current: bool
-    plan: Plan
+    plan: PropagationPlan
     coverage: ClassCoverage
 
 
@@ -461,7 +461,7 @@ def _describe_class(canvas: Canvas, label: int, is_absent: bool, is_pending: boo
     clicks = (click for mark in prompts for click in zip(mark.points, mark.positive, strict=True))
     return {
         "origin": origin,
-        "runs": to_runs(canvas.layers.picture == label) if is_shown else None,
+        "runs": to_runs(canvas.layers.label_map == label) if is_shown else None,
         "whole": to_runs(canvas.layers.find_full_mask(label)) if is_shown else None,
         "settled": label in canvas.settled,
         "pending": is_pending,

@@ -11,7 +11,7 @@ import msgspec
 
 from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.layers import Layers, Size
-from medvid_annotate.page.pixels import from_runs, stroke
+from medvid_annotate.page.pixels import from_runs, rasterise_stroke
 from medvid_core.errors import DataError
 
 _Coordinate = Annotated[float, msgspec.Meta(ge=-1e7, le=1e7)]
@@ -61,7 +61,7 @@ class Canvas:
     @property
     def size(self) -> Size:
         """Its height and width."""
-        height, width = self.layers.picture.shape
+        height, width = self.layers.label_map.shape
         return height, width
 
     @property
@@ -104,7 +104,7 @@ class Canvas:
             if label in self.outlined or (not runs and label != edit.label):
                 continue
             seen = from_runs(runs, self.size)
-            layers = layers.erase(label, ~seen & (self.layers.picture == label))
+            layers = layers.erase(label, ~seen & (self.layers.label_map == label))
             layers = layers.merge_over(Layers.from_masks({label: seen}, self.size))
         return layers
 
@@ -122,7 +122,7 @@ class Canvas:
         layers = self._restore_seen_masks(edit)
         if edit.tool == "nothing":
             return self._outline_classes(layers.erase(edit.label), {edit.label})
-        touched = stroke(edit.path, edit.radius, self.size, self.aspect)
+        touched = rasterise_stroke(edit.path, edit.radius, self.size, self.aspect)
         if not touched.any():
             raise DataError("This stroke lies beside the frame.")
         apply = layers.erase if edit.tool == "eraser" else layers.paint
@@ -133,7 +133,7 @@ class Canvas:
         if len(labels | self.settled) == self.num_classes:
             objects = (self.merged_drawing or Drawing()).list_objects()
             untouched = tuple(mark for mark in objects if mark.label not in labels)
-            return Drawing(untouched, layers.picture, covered=layers.stack[1:])
+            return Drawing(untouched, layers.label_map, covered=layers.stack[1:])
         drawing = (self.project_drawing or Drawing()).limit_to(range(1, self.num_classes + 1))
         return drawing.with_layers(layers, labels | drawing.find_outlined(self.num_classes))
 

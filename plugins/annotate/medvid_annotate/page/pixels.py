@@ -30,7 +30,9 @@ def from_runs(runs: Sequence[int], size: tuple[int, int]) -> Pixels:
     return np.repeat(np.arange(len(runs)) % 2 == 1, runs).reshape(size)
 
 
-def stroke(path: Sequence[tuple[float, float]], radius: float, size: tuple[int, int], aspect: float) -> Pixels:
+def rasterise_stroke(
+    path: Sequence[tuple[float, float]], radius: float, size: tuple[int, int], aspect: float
+) -> Pixels:
     """Return the pixels [H,W] of a brush stroke: those whose centres it covers, and those under the path's points.
 
     The brush is round on the screen, also if the pixels are not square.

@@ -16,8 +16,8 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
-from medvid_annotate.page.following import describe_error
-from medvid_standard.hosting import protective_headers, stranger
+from medvid_annotate.page.worker import describe_error
+from medvid_standard.hosting import build_security_headers, find_rejection_reason
 
 MAX_REQUEST_BYTES = 2**25
 """The size limit of a request; the run lengths of a ragged mask on a large frame take a few megabytes."""
@@ -35,7 +35,7 @@ class _ClassChange(msgspec.Struct):
     revision: int | None = None
 
 
-def application(editor: Editor, token: str) -> ASGIApp:
+def create_app(editor: Editor, token: str) -> ASGIApp:
     """Return the page as an ASGI application, which is served under ``/TOKEN/`` only."""
 
     def rename_class(change: _ClassChange, label: int) -> None:
@@ -111,7 +111,7 @@ class _Guard:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         async def send_with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
-                message["headers"] = [*message["headers"], *protective_headers("data:", private=True)]
+                message["headers"] = [*message["headers"], *build_security_headers("data:", private=True)]
             await send(message)
 
         refusal = self._find_refusal(scope["path"], Headers(scope=scope)) if scope["type"] == "http" else None
@@ -119,7 +119,7 @@ class _Guard:
         await app(scope, receive, send_with_headers)
 
     def _find_refusal(self, path: str, headers: Headers) -> Response | None:
-        if reason := stranger(path, headers, self.token):
+        if reason := find_rejection_reason(path, headers, self.token):
             return PlainTextResponse(reason, 403)
         if "transfer-encoding" in headers or int(headers.get("content-length", 0)) > MAX_REQUEST_BYTES:
             return PlainTextResponse("The request is too long, or does not state its length.", 413)

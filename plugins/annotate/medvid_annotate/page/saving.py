@@ -4,13 +4,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 
 from medvid.formatting import counted
-from medvid_annotate.plan import Plan
+from medvid_annotate.plan import PropagationPlan
 from medvid_annotate.project import Project
 from medvid_core.data.cases import Case
-from medvid_core.errors import DataError, few, quoted
+from medvid_core.errors import DataError, join_truncated, shell_quote
 
 
-def save_data_set(project: Project, plans: Mapping[str, Plan], stale: Sequence[str]) -> dict[str, str]:
+def save_data_set(project: Project, plans: Mapping[str, PropagationPlan], stale: Sequence[str]) -> dict[str, str]:
     """Write the review list, and return a summary of the data set and the command that trains on it.
 
     Args:
@@ -34,12 +34,16 @@ def save_data_set(project: Project, plans: Mapping[str, Plan], stale: Sequence[s
         f"{counted(len(cases), 'video')}: {num_drawn} drawn and {counted(num_model_labelled, 'model-labelled frame')}."
     ]
     if stale:
-        lines.append(f"Your latest marks have not been followed in {few(stale)}. Follow them before you train.")
+        lines.append(
+            f"Your latest marks have not been followed in {join_truncated(stale)}. Follow them before you train."
+        )
     lines += _describe_gaps(project.classes, cases, plans)
-    return {"summary": "\n".join(lines), "command": f"medvid-run --model vivim --data {quoted(project.out)}"}
+    return {"summary": "\n".join(lines), "command": f"medvid-run --model vivim --data {shell_quote(project.out)}"}
 
 
-def _describe_gaps(classes: Sequence[str], cases: Mapping[str, Case], plans: Mapping[str, Plan]) -> Iterator[str]:
+def _describe_gaps(
+    classes: Sequence[str], cases: Mapping[str, Case], plans: Mapping[str, PropagationPlan]
+) -> Iterator[str]:
     """Yield a line for each class that some videos do not annotate, and for the frames that cannot be scored."""
     annotated_labels = {name: plans[name].annotated_labels for name in cases}
     for label, class_name in enumerate(classes, 1):
@@ -50,7 +54,8 @@ def _describe_gaps(classes: Sequence[str], cases: Mapping[str, Case], plans: Map
         ]
         if unannotated_videos:
             yield (
-                f"Nobody has looked for {class_name} in {few(unannotated_videos)}, so it is neither learnt nor scored "
+                f"Nobody has looked for {class_name} in {join_truncated(unannotated_videos)}, "
+                "so it is neither learnt nor scored "
                 'there. Mark it, or choose "Nothing here".'
             )
     partly_drawn = [
@@ -60,6 +65,9 @@ def _describe_gaps(classes: Sequence[str], cases: Mapping[str, Case], plans: Map
         if keyframe.settled and frame in case.model_labelled
     ]
     if partly_drawn:
-        yield f"A partly drawn frame counts as model-labelled until you accept it: {few(partly_drawn)}."
+        yield f"A partly drawn frame counts as model-labelled until you accept it: {join_truncated(partly_drawn)}."
     if model_only_videos := [name for name, case in cases.items() if len(case.model_labelled) == case.mask_count]:
-        yield f"Validation and test score drawn frames only: accept or correct some in {few(model_only_videos)}."
+        yield (
+            "Validation and test score drawn frames only: "
+            f"accept or correct some in {join_truncated(model_only_videos)}."
+        )

@@ -8,10 +8,10 @@ import socket
 from typing import TYPE_CHECKING
 
 from medvid.faults import describe_failures
-from medvid.formatting import printable
+from medvid.formatting import escape_control_characters
 from medvid.system.packages import install_command
 from medvid_core.errors import ConfigError, DataError
-from medvid_standard.hosting import listen, on_stop, run_server
+from medvid_standard.hosting import listen, run_server, set_stop_handler
 
 if TYPE_CHECKING:
     from medvid_annotate.project import Project
@@ -53,10 +53,10 @@ def serve_page(project: Project, listener: socket.socket) -> None:
         MedvidError: there is no video, or SAM 2 cannot be loaded.
     """
     from medvid_annotate.page.editor import Editor
-    from medvid_annotate.page.routes import application
+    from medvid_annotate.page.routes import create_app
 
     for line in (*project.notes, *(f"skipped  {line}" for line in describe_failures(project.skipped))):
-        print(printable(line))
+        print(escape_control_characters(line))
     if not project.videos:
         raise DataError(f"{project.folder.source} holds no video that can be shown.")
     project.tracker.load()  # it may ask in the terminal before it downloads
@@ -64,8 +64,8 @@ def serve_page(project: Project, listener: socket.socket) -> None:
     token = secrets.token_urlsafe(24)
     address = f"http://127.0.0.1:{listener.getsockname()[1]}/{token}/"
     try:
-        run_server(application(editor, token), listener, f"page     {address} (keep it to yourself; Ctrl-C stops it)")
+        run_server(create_app(editor, token), listener, f"page     {address} (keep it to yourself; Ctrl-C stops it)")
     finally:
         listener.close()
-        on_stop(signal.default_int_handler)
+        set_stop_handler(signal.default_int_handler)
         editor.following.stop(wait=True)

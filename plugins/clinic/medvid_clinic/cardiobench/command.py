@@ -7,16 +7,16 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from medvid.formatting import counted, printable
+from medvid.formatting import counted, escape_control_characters
 from medvid_clinic.cardiobench.formats import FINDINGS, TABLE_FORMATS, VIEW, TableFormat
-from medvid_core.errors import ConfigError, DataError, few
+from medvid_core.errors import ConfigError, DataError, join_truncated
 from medvid_core.io.tables import write_rows
 from medvid_core.remarks import Note
 from medvid_standard.datasets import read_table
 from medvid_standard.tables import read_lines
 
 if TYPE_CHECKING:
-    from medvid_clinic.cardiobench.answers import Predictions, ResultTable
+    from medvid_clinic.cardiobench.predictions import Predictions, ResultTable
 
 Rows = list[dict[str, Any]]
 
@@ -51,7 +51,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Run ``cardiobench``."""
-    from medvid_clinic.cardiobench import answers
+    from medvid_clinic.cardiobench import predictions as answers
 
     dataset, task = _parse_task(arguments)
     table_format = TABLE_FORMATS[dataset][task]
@@ -75,9 +75,9 @@ def run(arguments: argparse.Namespace) -> None:
     for path, table in files.items():
         path.parent.mkdir(parents=True, exist_ok=True)
         write_rows(path, table)
-        print(printable(f"wrote    {path}: {counted(len(table), 'row')}"))
+        print(escape_control_characters(f"wrote    {path}: {counted(len(table), 'row')}"))
     for note in (*results.record.get("notes", ()), *results.notes):
-        print(printable(f"note     {note}"))
+        print(escape_control_characters(f"note     {note}"))
 
 
 def _parse_task(arguments: argparse.Namespace) -> tuple[str, str]:
@@ -118,7 +118,8 @@ def _build_rows(predictions: Predictions, table_format: TableFormat, results: Re
                     else "Keep one of them"
                 )
                 raise DataError(
-                    f"{few(names)} have the same {table_format.key}, {key}, which takes one answer. {advice}."
+                    f"{join_truncated(names)} have the same {table_format.key}, {key}, which takes one answer. "
+                    f"{advice}."
                 )
             cells = {column: statistics.fmean(predictions[name][column] for name in names) for column in cells}
         row = {table_format.key: key, **cells}
@@ -147,10 +148,10 @@ def _describe_coverage(rows: Rows, table_format: TableFormat, truth: Path | None
     keys = {row[table_format.key] for row in rows}
     if not keys & test_keys:
         raise DataError(
-            f"No {table_format.key} ({few(sorted(keys), 2)}) is among the test rows of {truth} "
-            f"({few(sorted(test_keys), 2)}). Score the test cases, with these names as case_id."
+            f"No {table_format.key} ({join_truncated(sorted(keys), 2)}) is among the test rows of {truth} "
+            f"({join_truncated(sorted(test_keys), 2)}). Score the test cases, with these names as case_id."
         )
-    missing = f"; missing: {few(sorted(test_keys - keys))}" if test_keys - keys else ""
+    missing = f"; missing: {join_truncated(sorted(test_keys - keys))}" if test_keys - keys else ""
     yield f"{len(keys & test_keys)} of the {len(test_keys)} test keys of {truth.name} have an answer{missing}"
 
 

@@ -7,7 +7,7 @@ CardioBench's confidence intervals differ from medvid's, because it resamples ro
 import re
 from dataclasses import dataclass
 
-from medvid.measuring.vocabulary import term
+from medvid.measuring.vocabulary import find_term
 from medvid_core.errors import DataError
 
 VIEWS = ("A2C", "A3C", "A4C", "PSAX", "PLAX")
@@ -58,7 +58,7 @@ class TableFormat:
 
 def parse_view(name: str) -> str:
     """Return the member of `VIEWS` that a name means, or an empty string. All short-axis levels count as PSAX."""
-    view_term = term(name, "view")
+    view_term = find_term(name, "view")
     view = view_term.name.partition("_")[0].upper() if view_term else ""
     return view if view in VIEWS else ""
 

@@ -6,7 +6,7 @@ Beside the manifest, files.csv says what every file is and why it is or is not u
 import argparse
 from pathlib import Path
 
-from medvid.formatting import printable
+from medvid.formatting import escape_control_characters
 from medvid_core.errors import ConfigError, DataError
 
 
@@ -54,7 +54,7 @@ def _check_arguments(arguments: argparse.Namespace, file_table: Path) -> None:
 def run(arguments: argparse.Namespace) -> None:
     """Run ``data collect``."""
     from medvid.system.progress import Progress
-    from medvid.system.workers import Share
+    from medvid.system.workers import HostResources
     from medvid_clinic.collect import scan, studies, summary, tables
     from medvid_clinic.collect.labels import read_labels
     from medvid_clinic.collect.slices import admit_mr, find_slices
@@ -66,7 +66,7 @@ def run(arguments: argparse.Namespace) -> None:
     _check_arguments(arguments, file_table)
     labels = read_labels(arguments.labels, arguments.on, arguments.columns) if arguments.labels else None
     out.parent.mkdir(parents=True, exist_ok=True)
-    workers = min(max(1, int(Share.here().cores)), 8) if arguments.workers is None else arguments.workers
+    workers = min(max(1, int(HostResources.detect().cores)), 8) if arguments.workers is None else arguments.workers
     with Progress() as progress:
         names = []
         for name in scan.walk(root):
@@ -85,7 +85,7 @@ def run(arguments: argparse.Namespace) -> None:
     files = studies.select_files(records, arguments.include, dicomdir_paths, slices)
     rows, notes = tables.build_manifest_rows(files, root, out.parent, labels)
     write_rows(file_table, tables.build_file_rows(files), private=True)
-    print(printable("\n".join(summary.describe_counts(files, rows))))
+    print(escape_control_characters("\n".join(summary.describe_counts(files, rows))))
     if not rows:
         raise DataError(f"No cine can be used; {file_table} says why. To try other options, add --overwrite.")
     write_rows(out, rows, private=True)
@@ -95,4 +95,4 @@ def run(arguments: argparse.Namespace) -> None:
         *(f"note     {note}" for note in (*notes, *studies.list_identity_warnings(files))),
     ]
     lines.append(f"wrote    {out} and {file_table}; their paths may name patients, so only you can read them")
-    print(printable("\n".join([*lines, *summary.suggest_next_steps(root, out, rows, columns)])))
+    print(escape_control_characters("\n".join([*lines, *summary.suggest_next_steps(root, out, rows, columns)])))

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import cv2
 import numpy as np
 
-from medvid.media.fan import sector_of
+from medvid.media.fan import segment_sector
 from medvid_core.arrays import Array
-from medvid_standard.formats import M_MODE, RENDERING, SPECTRAL, mode, mode_bits, numbers
+from medvid_standard.formats import M_MODE, RENDERING, SPECTRAL, mode, mode_bits, parse_numbers
 
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
@@ -74,7 +74,7 @@ def _classify_ultrasound(dataset: Dataset, frames: int) -> tuple[str, str]:
 def _has_side_by_side_regions(regions: list[Dataset]) -> bool:
     """Whether one region of tissue ends before another begins."""
     spans = [
-        numbers([region.get("RegionLocationMinX0"), region.get("RegionLocationMaxX1")])
+        parse_numbers([region.get("RegionLocationMinX0"), region.get("RegionLocationMaxX1")])
         for region in regions
         if (region.get("RegionSpatialFormat"), region.get("RegionDataType")) == (_REGION_2D, _TISSUE)
     ]
@@ -94,7 +94,7 @@ def measure_flow_fraction(images: Array) -> float:
     if (brightness - rgb.min(0)).max() <= _CHROMA_THRESHOLD:
         return 0.0
     grey = (red + green + blue) / 3
-    sector = sector_of(grey)
+    sector = segment_sector(grey)
     if sector is None:
         sector = np.ones(grey.shape[1:], bool)
     chroma = rgb - grey

@@ -16,18 +16,18 @@ from medvid.formatting import counted
 from medvid_clinic.collect.records import LOOSE_PREFIX, hash_join_key
 from medvid_clinic.collect.studies import ExportFile
 from medvid_clinic.measurements import find_quantity
-from medvid_core.errors import ConfigError, DataError, did_you_mean, few, quoted
+from medvid_core.errors import ConfigError, DataError, did_you_mean, join_truncated, shell_quote
 from medvid_core.remarks import Note
 from medvid_standard.tables import (
     Header,
     Table,
     TableColumn,
     column_key,
+    format_rows,
     id_key,
-    measurements,
     open_table,
-    readings,
-    rows_named,
+    parse_date_candidates,
+    read_measurements,
     strip_decimal_zeros,
 )
 
@@ -141,11 +141,11 @@ def _warn_of_ignored_dates(table: Table, unused_columns: Sequence[str]) -> list[
     """Return a note if rows are joined on the patient alone although a column may hold the day of the study."""
     for name in unused_columns:
         cells = [row[name] for _, row in table.rows[:20] if row.get(name)]
-        is_date_column = re.search("date|datum", column_key(name)) or (cells and all(map(readings, cells)))
+        is_date_column = re.search("date|datum", column_key(name)) or (cells and all(map(parse_date_candidates, cells)))
         if is_date_column and not re.search("birth|born|dob|geb|naiss", column_key(name)):
             return [
                 "dates were not compared: a row labels every study of its patient, whatever its date. If "
-                f"{name} is the day of the study, add --on patient {quoted(f'date={name}')}"
+                f"{name} is the day of the study, add --on patient {shell_quote(f'date={name}')}"
             ]
     return []
 
@@ -182,7 +182,7 @@ def _get_manifest_name(column: str) -> str:
 def _select_label_columns(table: Path, header: Sequence[str], arguments: Sequence[str]) -> dict[str, str]:
     """Return the columns to copy, as name in the manifest → name in the table."""
     columns: dict[str, str] = {}
-    listing = f"Columns found: {few(header, 40)}."
+    listing = f"Columns found: {join_truncated(header, 40)}."
     for argument in arguments or filter(_get_manifest_name, header):
         name, _, wanted = argument.rpartition("=")
         if not (column := _find_column(header, [wanted])):
@@ -224,7 +224,7 @@ def _hash_if_identifying(kind: str, text: str) -> str:
 def _read_values(name: str, column: TableColumn) -> dict[int, str]:
     """Return the cells of a label column by row number, with decimal points and without units."""
     if quantity := find_quantity(name):
-        values = measurements(column, quantity.name, quantity.unit)
+        values = read_measurements(column, quantity.name, quantity.unit)
         return {number: f"{value:.10g}" for number, value in values.items()}
     if name not in _DEFAULT_LABEL_COLUMNS and any("," in text for text in column.texts.values()):
         with contextlib.suppress(DataError):  # not numeric: if it should be, reading the manifest reports the cell
@@ -325,7 +325,7 @@ def _match_keys(labels: LabelTable, export: Mapping[Key, tuple[Key, str]]) -> tu
         (unjoined_rows, "they were not joined, since other rows keep their zeros"),
     )
     return row_keys, [
-        f"ids in {rows_named(rows)} of the table differ from the export's only in case or leading zeros: {outcome}"
+        f"ids in {format_rows(rows)} of the table differ from the export's only in case or leading zeros: {outcome}"
         for rows, outcome in outcomes
         if rows
     ]
@@ -352,7 +352,7 @@ def _describe_join(
     if unmatched_rows := sorted(
         number for key, rows in labels.rows.items() if key not in units_by_key for number, _ in rows
     ):
-        row_list = few([str(number) for number in unmatched_rows])
+        row_list = join_truncated([str(number) for number in unmatched_rows])
         notes.append(f"no file fits {counted(len(unmatched_rows), 'row')} of the table ({row_list})")
     if list(labels.on) == ["patient", "date"]:
         patients = {patient for patient, _ in export if patient}
@@ -363,9 +363,9 @@ def _describe_join(
             for number, _ in rows
         ]
         if wrong_day_rows:
-            notes.append(f"the export has the patient of {rows_named(wrong_day_rows)}, but no study of that day")
+            notes.append(f"the export has the patient of {format_rows(wrong_day_rows)}, but no study of that day")
     if num_shared_rows := sum(len(units) > 1 for units in units_by_key.values()):
         notes.append(f"several studies of a patient share the labels of {counted(num_shared_rows, 'row')}")
     if labels.unused_columns:
-        notes.append(f"not copied (see --columns): {few(labels.unused_columns, 40)}")
+        notes.append(f"not copied (see --columns): {join_truncated(labels.unused_columns, 40)}")
     return notes

@@ -11,7 +11,7 @@ from pathlib import Path
 from statistics import fmean
 
 from medvid_core.errors import DataError
-from medvid_standard.formats import numbers
+from medvid_standard.formats import parse_numbers
 
 RECORDS = "echo-record-list"
 STUDIES = "echo-study-list"
@@ -95,5 +95,5 @@ def get_measurement(report: Mapping[str, str], name: str) -> tuple[float | None,
 
 def _parse_plausible_values(field: str, text: str) -> list[float]:
     low, high = _PLAUSIBLE_RANGES.get(field, (-math.inf, math.inf))
-    in_cm = [value / 10 if field in _WALL_FIELDS and value > _MAX_WALL_CM else value for value in numbers(text)]
+    in_cm = [value / 10 if field in _WALL_FIELDS and value > _MAX_WALL_CM else value for value in parse_numbers(text)]
     return [value for value in in_cm if low <= value <= high]

@@ -17,7 +17,7 @@ from medvid_core.data.cases import Region
 from medvid_core.data.readers import read_images
 from medvid_core.errors import DataError
 from medvid_standard.datasets import Media
-from medvid_standard.formats import dicom, dicom_frames, modality, numbers, stage_of, view_of
+from medvid_standard.formats import dicom, dicom_frames, modality, parse_numbers, read_stage, read_view
 from medvid_standard.formats import dicom_header as header
 from medvid_standard.tables import id_key
 
@@ -112,7 +112,7 @@ def read_record(path: Path) -> Record:
         return Record("not dicom", {"": "not a DICOM file"})
     record = Record("damaged", {})
     try:
-        with dicom.elements(str(path), _KEYWORDS) as dataset:
+        with dicom.open_elements(str(path), _KEYWORDS) as dataset:
             record = _read_header_record(dataset, path)
             if "" not in record.against:
                 record.pixels = _hash_pixels(path, dataset)
@@ -134,27 +134,29 @@ def _read_header_record(dataset: Dataset, path: Path) -> Record:
     has_positions = kind in ("other modality", "still", "cine") and _has_frame_positions(dataset, path, frames)
     option = {"colour": "colour", "other modality": "other"}.get(kind, "") if frames > 1 else ""
     exclusions = {option: reason} if reason else {}
-    stage, is_rest = stage_of(dataset)
+    stage, is_rest = read_stage(dataset)
     if not is_rest:
         exclusions["stress"] = "a stage other than rest"
-    date = parse_date(header.text(dataset, "StudyDate"))
-    birth_date = parse_date(header.text(dataset, "PatientBirthDate"))
-    ids = {name: header.text(dataset, keyword) for name, keyword in ID_ELEMENTS.items()} | {"date": str(date or "")}
+    date = parse_date(header.read_text(dataset, "StudyDate"))
+    birth_date = parse_date(header.read_text(dataset, "PatientBirthDate"))
+    ids = {name: header.read_text(dataset, keyword) for name, keyword in ID_ELEMENTS.items()} | {
+        "date": str(date or "")
+    }
     ids |= {LOOSE_PREFIX + name: id_key(ids[name]) for name in ("accession", "patient")}
     return Record(
         kind,
         exclusions,
-        patient="" if header.is_placeholder(dataset) else header.patient(dataset),
+        patient="" if header.is_placeholder(dataset) else header.patient_pseudonym(dataset),
         unissued=header.unissued_patient(dataset),
         person=hash_join_key(f"{ids['patient']} {birth_date}") if ids["patient"] and birth_date else "",
-        study=header.study(dataset),
-        instance=pseudonym("file", header.text(dataset, "SOPInstanceUID")),
+        study=header.study_pseudonym(dataset),
+        instance=pseudonym("file", header.read_text(dataset, "SOPInstanceUID")),
         stage=pseudonym("stage", stage),
         ids={name: hash_join_key(text) for name, text in ids.items() if text},
         day=date.toordinal() + int(pseudonym("date", "origin")[:6], 16) if date else None,
-        series=max(numbers(dataset.get("SeriesNumber")), default=0),
+        series=max(parse_numbers(dataset.get("SeriesNumber")), default=0),
         frames=frames,
-        view=view_of(dataset),
+        view=read_view(dataset),
         metadata={} if "" in exclusions and not has_positions else _read_metadata(dataset, date),
         measured=tuple(extract_measurements(dataset, {})) if kind == "report" else (),
         placed=has_positions,
@@ -164,8 +166,8 @@ def _read_header_record(dataset: Dataset, path: Path) -> Record:
 
 def _has_frame_positions(dataset: Dataset, path: Path, frames: int) -> bool:
     if frames != 1:
-        return frames > 1 and dicom_frames.is_laid_out(dataset)
-    (frame,) = dicom_frames.frames_of(dataset, str(path), 1)
+        return frames > 1 and dicom_frames.has_frame_layout(dataset)
+    (frame,) = dicom_frames.read_frames_metadata(dataset, str(path), 1)
     return bool(frame.position) or frame.trigger_ms is not None or frame.phase is not None
 
 
@@ -179,7 +181,7 @@ def _hash_pixels(path: Path, dataset: Dataset) -> str:
 
 def inspect_frames(media: Media, record: Record) -> Array:
     """Update a record with timing, spacing and checks of the pixels, and return the evenly spaced frames it read."""
-    info = media.measure()
+    info = media.read_header()
     record.frames = info.frames
     record.fps = info.fps
     record.spacing = info.spacing
@@ -210,12 +212,12 @@ def parse_date(text: str) -> datetime.date | None:
 
 
 def _read_metadata(dataset: Dataset, date: datetime.date | None) -> dict[str, str]:
-    manufacturer = header.text(dataset, "Manufacturer")
-    sex = header.text(dataset, "PatientSex").upper()
+    manufacturer = header.read_text(dataset, "Manufacturer")
+    sex = header.read_text(dataset, "PatientSex").upper()
     vendor = re.split(r"[\s,_]", manufacturer.casefold())[0]
     return {
         "vendor": "ge" if vendor in ("gems", "g.e.") else vendor,
-        "machine": f"{manufacturer} {header.text(dataset, 'ManufacturerModelName')}".strip(),
+        "machine": f"{manufacturer} {header.read_text(dataset, 'ManufacturerModelName')}".strip(),
         "sex": sex if sex in ("F", "M", "O") else "",
         "age_band": _get_age_band(dataset, date),
     }
@@ -223,8 +225,8 @@ def _read_metadata(dataset: Dataset, date: datetime.date | None) -> dict[str, st
 
 def _get_age_band(dataset: Dataset, date: datetime.date | None) -> str:
     """Return the decade of life, written as ``10 to 19`` because a spreadsheet turns ``10-19`` into a date."""
-    birth_date = parse_date(header.text(dataset, "PatientBirthDate"))
-    if stated_age := re.fullmatch(r"(\d{1,3})([DWMY])", header.text(dataset, "PatientAge")):
+    birth_date = parse_date(header.read_text(dataset, "PatientBirthDate"))
+    if stated_age := re.fullmatch(r"(\d{1,3})([DWMY])", header.read_text(dataset, "PatientAge")):
         years = int(stated_age[1]) // _AGE_UNITS_PER_YEAR[stated_age[2]]
     elif birth_date and date and birth_date <= date:
         years = date.year - birth_date.year

@@ -9,7 +9,7 @@ from statistics import fmean
 from typing import TYPE_CHECKING, NamedTuple
 
 from medvid_clinic.measurements import METHOD_CODES, QUANTITIES, QUANTITIES_BY_CODE
-from medvid_standard.formats import code_of, is_rest, numbers, view_of
+from medvid_standard.formats import is_rest, parse_numbers, read_code, read_view
 
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
@@ -60,18 +60,18 @@ def extract_measurements(item: Dataset, inherited: Mapping[str, Dataset]) -> Ite
     enclosing containers, by concept code.
     """
     children = item.get("ContentSequence") or ()
-    modifiers = {code_of(child, _NAME): child for child in children if child.get("ValueType") in ("CODE", "TEXT")}
+    modifiers = {read_code(child, _NAME): child for child in children if child.get("ValueType") in ("CODE", "TEXT")}
     context = {**inherited, **modifiers}
     if item.get("ValueType") != "NUM":  # the children of a number are only its inputs, and are skipped
         for child in children:
             yield from extract_measurements(child, context)
-    elif quantity_and_method := QUANTITIES_BY_CODE.get(code_of(item, _NAME)):
+    elif quantity_and_method := QUANTITIES_BY_CODE.get(read_code(item, _NAME)):
         quantity, method = quantity_and_method
         for measured in item.get("MeasuredValueSequence") or ():
-            factor = _UNIT_FACTORS[quantity.unit].get(code_of(measured, "MeasurementUnitsCodeSequence").lower(), 0.0)
+            factor = _UNIT_FACTORS[quantity.unit].get(read_code(measured, "MeasurementUnitsCodeSequence").lower(), 0.0)
             # machines also name a formula for the diameters that go into it
             method = method or ("" if quantity.unit == "cm" else _find_method(context))
-            for value in numbers(measured.get("NumericValue")):
+            for value in parse_numbers(measured.get("NumericValue")):
                 unusable = (
                     _find_exclusion_reason(context, value * factor, quantity.unit) if factor else "in an unknown unit"
                 )
@@ -79,9 +79,9 @@ def extract_measurements(item: Dataset, inherited: Mapping[str, Dataset]) -> Ite
 
 
 def _find_method(context: Mapping[str, Dataset]) -> str:
-    code = code_of(context[_METHOD], _VALUE) if _METHOD in context else ""
+    code = read_code(context[_METHOD], _VALUE) if _METHOD in context else ""
     if code == METHOD_CODES["a4c"]:
-        view = view_of(context[_VIEW], _VALUE) if _VIEW in context else ""
+        view = read_view(context[_VIEW], _VALUE) if _VIEW in context else ""
         return view if view in ("a4c", "a2c") else "single_plane"
     return _METHODS_BY_CODE.get(code, "other")
 
@@ -89,7 +89,7 @@ def _find_method(context: Mapping[str, Dataset]) -> str:
 def _find_exclusion_reason(context: Mapping[str, Dataset], value: float, unit: str) -> str:
     if _ALGORITHM in context:  # such as medvid's own results, back from the PACS
         return "made by an algorithm"
-    if _STAGE in context and not is_rest(code_of(context[_STAGE], _VALUE)):
+    if _STAGE in context and not is_rest(read_code(context[_STAGE], _VALUE)):
         return "taken under stress"
     return "impossible" if value <= 0 or (unit == "%" and value > 100) else ""
 

@@ -19,11 +19,11 @@ from medvid.cohort.pseudonyms import pseudonym
 from medvid.system.progress import Progress
 from medvid_clinic.collect.records import VERSION, Record, read_record
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.io.files import NoLocksError, locked
+from medvid_core.io.files import NoLocksError, hold_lock
 from medvid_core.io.json import parse_json
 from medvid_core.runtime.stopping import end_with_parent
 from medvid_standard.formats import dicom
-from medvid_standard.prepare import default_root
+from medvid_standard.prepare import get_default_cache_root
 
 FILES_PER_WORKER = 200
 """The minimum number of files per worker process; for fewer, starting a process costs more than it saves."""
@@ -100,12 +100,12 @@ def _open_cache(root: Path, stack: ExitStack, progress: Progress) -> TextIO | No
     # Each pseudonym key has a separate cache.
     name = f"{pseudonym('file', str(root.resolve()))}-{VERSION}.jsonl"
     try:
-        path = default_root().with_name("headers") / name
+        path = get_default_cache_root().with_name("headers") / name
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with suppress(NoLocksError):
-            if not stack.enter_context(locked(path.with_suffix(".lock"))):
+            if not stack.enter_context(hold_lock(path.with_suffix(".lock"))):
                 progress.say("waiting  for another process that reads these files")
-                stack.enter_context(locked(path.with_suffix(".lock"), wait=True))
+                stack.enter_context(hold_lock(path.with_suffix(".lock"), wait=True))
         return stack.enter_context(path.open("a+", encoding="utf-8", errors="replace", buffering=1))
     except OSError, ConfigError:
         progress.note("headers are not cached: set XDG_CACHE_HOME to a folder that you can write")
@@ -131,7 +131,7 @@ def read_dicomdirs(root: Path, records: dict[str, Record]) -> set[str]:
     listed: dict[str, str] = {}
     for name in [name for name, record in records.items() if record.kind == "directory"]:
         try:
-            with dicom.elements(str(root / name), ["DirectoryRecordSequence"]) as dataset:
+            with dicom.open_elements(str(root / name), ["DirectoryRecordSequence"]) as dataset:
                 for components in filter(
                     None, (item.get("ReferencedFileID") for item in dataset.DirectoryRecordSequence)
                 ):

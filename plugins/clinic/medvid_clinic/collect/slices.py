@@ -11,7 +11,7 @@ from medvid_clinic.collect.kinds import NOT_ULTRASOUND
 from medvid_clinic.collect.records import Record, inspect_frames, mark_damaged
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note
-from medvid_standard.datasets import Media, clips_of, join_folders, list_clips
+from medvid_standard.datasets import Media, group_into_clips, join_folders, list_clips
 from medvid_standard.formats import dicom, series
 
 
@@ -77,7 +77,7 @@ def _find_slices_in_folders(
     for folder in folders:
         folder_files = list_clips(folder)
         files += folder_files
-        clips += clips_of(folder_files)
+        clips += group_into_clips(folder_files)
     clips = join_folders(clips)
     candidates = [_make_slice(media, names, records) for media in clips]
     slices = [candidate for candidate in candidates if candidate]
@@ -118,7 +118,7 @@ def _build_slice_record(media: Media, first_record: Record) -> Record:
         first_record, kind="cine" if first_record.kind == "still" else first_record.kind, against=exclusions, pixels=""
     )
     try:
-        frame = series.frames_of(media.source())[0]
+        frame = series.list_frames_metadata(media.source())[0]
         record.instance = pseudonym("file", f"{first_record.instance} {frame.stored} {frame.number} {frame.position}")
         images = inspect_frames(media, record)
     except DataError as error:

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 
-from medvid.cohort.identity import MOST_SPELLINGS
+from medvid.cohort.identity import MAX_PATIENT_IDS_PER_STUDY
 from medvid.cohort.pseudonyms import pseudonym
 from medvid.formatting import counted
 from medvid_clinic.collect.records import Record
@@ -85,7 +85,7 @@ def _assign_studies(files: Sequence[ExportFile]) -> None:
             patients[file.record.study].add(file.record.patient)
     for file in files:
         record = file.record
-        if record.study and len(patients[record.study]) <= MOST_SPELLINGS:
+        if record.study and len(patients[record.study]) <= MAX_PATIENT_IDS_PER_STUDY:
             file.study = record.study
         elif record.patient or record.pixels:
             folder = "" if record.patient and record.day else PurePosixPath(file.name).parent

@@ -6,22 +6,22 @@ from pathlib import Path
 from statistics import median
 
 from medvid.formatting import counted
-from medvid.settings.parsing import quoted_setting
+from medvid.settings.parsing import quote_setting
 from medvid_clinic.collect.labels import Cells
 from medvid_clinic.collect.mimic_tables import RECORDS, find_table
 from medvid_clinic.collect.scan import has_dicom
 from medvid_clinic.collect.studies import ExportFile
 from medvid_clinic.measurements import QUANTITIES
-from medvid_core.errors import few, quoted
+from medvid_core.errors import join_truncated, shell_quote
 from medvid_core.plugins import registry
-from medvid_standard.formats import numbers
+from medvid_standard.formats import parse_numbers
 
 _CLASS_COLUMNS = ("label", "anomaly")
 
 
 def hint(root: Path) -> str:
     """Return advice for a folder of DICOM files that no data set adapter reads; empty for any other folder."""
-    command = f"medvid-run data collect {quoted(root)} --out manifest.csv"
+    command = f"medvid-run data collect {shell_quote(root)} --out manifest.csv"
     return (
         f"It holds DICOM files. If it is a hospital export, list its cines first: {command}" if has_dicom(root) else ""
     )
@@ -58,7 +58,7 @@ def describe_label_coverage(rows: Sequence[Cells], columns: Sequence[str]) -> It
             yield f"note     {name} varies: {', '.join(f'{count} {method}' for method, count in methods.most_common())}"
         if name == "label":  # the rarest first: misspellings are rare
             classes = Counter(row[name] for row in rows if row.get(name)).most_common()[::-1]
-            yield "classes  " + few([f"{label} ({counted(count, 'cine')})" for label, count in classes], 12)
+            yield "classes  " + join_truncated([f"{label} ({counted(count, 'cine')})" for label, count in classes], 12)
         if values and (quantity := quantities.get(name)):
             median_value = median(map(float, values))
             if not quantity.typical[0] <= median_value <= quantity.typical[1]:
@@ -68,7 +68,7 @@ def describe_label_coverage(rows: Sequence[Cells], columns: Sequence[str]) -> It
 def suggest_next_steps(root: Path, out: Path, rows: Sequence[Cells], columns: Sequence[str]) -> Iterator[str]:
     """Yield the commands to run next, with the class column or else the first numeric column as the target."""
     if not columns and find_table(root, RECORDS):  # MIMIC-IV-ECHO includes labels
-        yield f"next     medvid-run data check {quoted(root)} dataset=mimic-iv-echo"
+        yield f"next     medvid-run data check {shell_quote(root)} dataset=mimic-iv-echo"
         return
     targets = [
         name
@@ -77,23 +77,23 @@ def suggest_next_steps(root: Path, out: Path, rows: Sequence[Cells], columns: Se
     ]
     if not targets:
         yield "next     to train, repeat this with --labels TABLE --overwrite (classes: --columns label=COLUMN)"
-        yield f"or       medvid-run predict RUN {quoted(out)} --out predictions"
+        yield f"or       medvid-run predict RUN {shell_quote(out)} --out predictions"
         return
     name = targets[0]
     if "label" in targets and len({row["label"] for row in rows if row.get("label")}) < 2:
         yield "next     all labels are the same: add studies of another class to train"
     elif (patients := len({row["group_id"] for row in rows if row.get(name)})) < 3:
         yield f"next     {name} is known for {counted(patients, 'patient')}: to train, add --labels TABLE --overwrite"
-        yield f"or       medvid-run predict RUN {quoted(out)} --out predictions"
+        yield f"or       medvid-run predict RUN {shell_quote(out)} --out predictions"
     else:
-        setting = "" if name in _CLASS_COLUMNS else f" {quoted_setting('dataset.targets', [name])}"
-        yield f"next     medvid-run data check {quoted(out)}{setting}"
+        setting = "" if name in _CLASS_COLUMNS else f" {quote_setting('dataset.targets', [name])}"
+        yield f"next     medvid-run data check {shell_quote(out)}{setting}"
         if "cnn-mamba" in registry().names("model"):
-            yield f"then     medvid-run --model cnn-mamba --data {quoted(out)}{setting} preset=small"
+            yield f"then     medvid-run --model cnn-mamba --data {shell_quote(out)}{setting} preset=small"
 
 
 def _is_target(name: str, rows: Sequence[Cells]) -> bool:
     values = [row[name] for row in rows if row.get(name)]
     if name in _CLASS_COLUMNS:
         return bool(values)
-    return name not in ("view", "stratum") and bool(numbers(values))
+    return name not in ("view", "stratum") and bool(parse_numbers(values))

@@ -7,7 +7,7 @@ from medvid_clinic.datasets.operations import PartsConfig, attach_labels, index_
 from medvid_clinic.datasets.reading import find_videos
 from medvid_core.data.cases import Case, Index
 from medvid_core.specs import OutputSpec
-from medvid_standard.datasets import manifests_in, require_folder
+from medvid_standard.datasets import find_manifests, require_folder
 
 LAYOUT = "videos/01.mp4 and labels/label_01.txt, as task 1 of AutoLaparo is published"
 PHASES = (
@@ -31,7 +31,7 @@ def _list_annotated_videos(root: Path) -> set[str]:
 
 def can_read(root: Path) -> bool:
     """Whether there are videos and a table of phases, and no manifest, which would be more precise."""
-    return (root / "videos").is_dir() and bool(_list_annotated_videos(root)) and not manifests_in(root)
+    return (root / "videos").is_dir() and bool(_list_annotated_videos(root)) and not find_manifests(root)
 
 
 def index(root: Path | None, config: AutoLaparoConfig) -> Index:

@@ -13,12 +13,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from medvid.faults import together
+from medvid.faults import collect_data_errors
 from medvid.formatting import counted
 from medvid_clinic.datasets.reading import find_videos, open_cases
 from medvid_core.data.cases import Case, Index, Point
-from medvid_core.data.readers.formats import format_named
-from medvid_core.errors import DataError, few
+from medvid_core.data.readers.formats import load_format
+from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note
 from medvid_core.specs import NoSettings, OutputSpec
 from medvid_standard.datasets import (
@@ -30,12 +30,14 @@ from medvid_standard.datasets import (
     read_table,
     require_folder,
 )
-from medvid_standard.metrics.point_distances import ENDS
+from medvid_standard.metrics.point_distances import LINE_END_SUFFIXES
 
 TABLE = "MeasurementsList.csv"
 LAYOUT = f"{TABLE} and Batch1/ to Batch4/ with the videos, as EchoNet-LVH is published"
 LINES = ("IVSd", "LVIDd", "LVIDs", "LVPWd")
-POINTS = OutputSpec(name="points", task="points", classes=tuple(line + end for line in LINES for end in ENDS))
+POINTS = OutputSpec(
+    name="points", task="points", classes=tuple(line + end for line in LINES for end in LINE_END_SUFFIXES)
+)
 MEASUREMENTS = OutputSpec(name="measurements", task="regression", classes=LINES)
 
 _POSITION_COLUMNS = ("frame", "x1", "y1", "x2", "y2", "width", "height")
@@ -101,7 +103,7 @@ def index(root: Path | None, config: NoSettings) -> Index:
     ]
     note = (
         f"no points for {counted(len(without_points), 'measurement')} without ends, or past the last frame: "
-        f"{few(without_points)}"
+        f"{join_truncated(without_points)}"
     )
     if without_points:
         listing.notes.append(note)
@@ -111,7 +113,7 @@ def index(root: Path | None, config: NoSettings) -> Index:
 def _read_lines(table: Path, notes: list[Note]) -> dict[str, dict[str, _CaliperLine]]:
     """Return the first line of each kind in `LINES`, by video."""
     lines_by_video: dict[str, dict[str, _CaliperLine]] = {}
-    with together() as checked:
+    with collect_data_errors() as checked:
         columns = ("hashedfilename", "calc", "calcvalue", *_POSITION_COLUMNS, "split")
         for number, row in read_table(table, columns, optional=("fps",), notes=notes):
             location = f"{table}, row {number}"
@@ -140,7 +142,7 @@ def _make_case(name: str, path: Path | None, lines: Mapping[str, _CaliperLine]) 
         raise DataError(f"its rows in {TABLE} name different splits")
     case = Media("video", (path,)).case(name)
     first_line = next(iter(lines.values()))
-    height, width = format_named("video").size(str(path))
+    height, width = load_format("video").size(str(path))
     valid_lines = {calc: line for calc, line in lines.items() if line.fits_video(case.frames)}
     points: dict[int, list[Point]] = {}
     for calc, line in valid_lines.items():

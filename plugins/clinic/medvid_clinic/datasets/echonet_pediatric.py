@@ -7,8 +7,8 @@ and Split, a fold from 0 to 9). A file is named ``patient-study-clip.avi``. The 
 from dataclasses import dataclass
 from pathlib import Path
 
-from medvid.faults import together
-from medvid.settings.parsing import quoted_setting
+from medvid.faults import collect_data_errors
+from medvid.settings.parsing import quote_setting
 from medvid_clinic.datasets.reading import find_videos, open_cases
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import ConfigError, DataError
@@ -60,7 +60,7 @@ def index(root: Path | None, config: PediatricConfig) -> Index:
     available_views = [view for view in VIEWS if (root / view / "FileList.csv").is_file()]
     if missing := [view for view in config.views if view not in available_views]:
         advice = (
-            f"Add it, or set {quoted_setting('dataset.views', available_views[:1])}"
+            f"Add it, or set {quote_setting('dataset.views', available_views[:1])}"
             if available_views
             else f"Expected: {LAYOUT}"
         )
@@ -84,7 +84,7 @@ def index(root: Path | None, config: PediatricConfig) -> Index:
         media = Media("video", (paths[name],))
         row = selected_cases[name]
         table_fields = ("case_id", "group_id", "study_id", "split", "view", "targets", "metadata")
-        return media.measure().case(
+        return media.read_header().case(
             streams={"video": media.source()}, **{key: getattr(row, key) for key in table_fields}
         )
 
@@ -96,7 +96,7 @@ def _read_file_list(folder: Path, config: PediatricConfig, notes: list[Note]) ->
     """Return the cases that the table of a view lists, still without their videos."""
     table = folder / "FileList.csv"
     cases = []
-    with together() as checked:
+    with collect_data_errors() as checked:
         for number, row in read_table(table, ("filename", "ef", "split"), notes=notes):
             location = f"{table}, row {number}"
             name = row["filename"].removesuffix(".avi")

@@ -14,7 +14,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 
-from medvid.measuring.vocabulary import term
+from medvid.measuring.vocabulary import find_term
 from medvid_clinic.collect.mimic_tables import (
     FIELDS,
     MEASUREMENTS,
@@ -26,7 +26,7 @@ from medvid_clinic.collect.mimic_tables import (
 )
 from medvid_core.config.settings import check_setting
 from medvid_core.data.cases import Case, Index, Source, Target
-from medvid_core.errors import ConfigError, DataError, did_you_mean, few
+from medvid_core.errors import ConfigError, DataError, did_you_mean, join_truncated
 from medvid_core.remarks import Note, Remark, make_remarks
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets import make_index, read_table, require_folder
@@ -158,7 +158,7 @@ def _read_reports(root: Path, config: MimicConfig, required_fields: Collection[s
             if result.strip() not in UNKNOWN:
                 results_by_report[report_id][field] = result.strip()
     if unknown := [name for name in required_fields if name not in fields]:
-        available = few(sorted(fields - {""}), 30)
+        available = join_truncated(sorted(fields - {""}), 30)
         raise DataError(
             f"No report has a field {unknown[0]!r}.{did_you_mean(unknown[0], fields)} There are: {available}."
         )
@@ -215,7 +215,7 @@ def _read_views(table: str, files: Collection[str], notes: list[Note]) -> dict[s
     """Read a table of views, as file name without suffix → view."""
     views = {}
     for _, row in read_table(Path(table), ("file", "view"), notes=notes):
-        view_term = term(row["view"], "view")
+        view_term = find_term(row["view"], "view")
         views[_get_stem(row["file"])] = view_term.name if view_term else row["view"]
     if views.keys().isdisjoint(map(_get_stem, files)):
         raise DataError(f"No row of {table} names a file that is used. Write names such as 94106955_0001.dcm.")

@@ -14,7 +14,7 @@ from medvid.media import video
 from medvid_clinic.datasets.reading import find_videos, open_cases
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, Index, Source
-from medvid_core.errors import ConfigError, DataError, few, raise_if_unavailable
+from medvid_core.errors import ConfigError, DataError, join_truncated, raise_if_unavailable
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets import Listing, natural_key, require_folder
 from medvid_standard.tables import read_label_file
@@ -179,7 +179,10 @@ def index_operations(
         unlabelled_seconds = [sum(map(math.isnan, targets)) for targets in case.frame_targets.values()]
         if any(count > LABEL_TOLERANCE_S for count in unlabelled_seconds):
             gaps.append(case.case_id)
-    note = f"seconds without a label are neither learnt nor scored, in {counted(len(gaps), 'video')}: {few(gaps)}"
+    note = (
+        f"seconds without a label are neither learnt nor scored, in {counted(len(gaps), 'video')}: "
+        f"{join_truncated(gaps)}"
+    )
     if gaps:
         listing.inform(note)
     return listing.make_index(cases, outputs)

@@ -7,13 +7,15 @@ from pathlib import Path
 
 from medvid.system.progress import Progress
 from medvid_core.data.cases import Case
-from medvid_core.data.readers.formats import format_spec
+from medvid_core.data.readers.formats import get_format_spec
 from medvid_standard.datasets import Listing, list_files
 
 
 def find_videos(folder: Path) -> dict[str, Path]:
     """Return the video files of a folder by their names without suffix; empty if the folder does not exist."""
-    return {path.stem: path for path in list_files(folder, format_spec("video").suffixes)} if folder.is_dir() else {}
+    return (
+        {path.stem: path for path in list_files(folder, get_format_spec("video").suffixes)} if folder.is_dir() else {}
+    )
 
 
 def open_cases(names: Sequence[str], make_case: Callable[[str], Case], listing: Listing) -> list[Case]:

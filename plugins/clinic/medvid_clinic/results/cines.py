@@ -7,13 +7,13 @@ from dataclasses import dataclass, replace
 from pydicom.dataset import Dataset
 
 from medvid.measuring import gate
-from medvid.measuring.vocabulary import term
+from medvid.measuring.vocabulary import find_term
 from medvid_clinic.collect.kinds import classify_dicom
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
-from medvid_standard.formats import dicom, modality, mode, numbers, series, stage_of, view_of
+from medvid_standard.formats import dicom, modality, mode, parse_numbers, read_stage, read_view, series
 from medvid_standard.formats.dicom_frames import Frame
-from medvid_standard.formats.dicom_header import study
+from medvid_standard.formats.dicom_header import study_pseudonym
 
 REQUIRED_ELEMENTS = (
     *("PatientName", "PatientID", "PatientBirthDate", "PatientSex", "StudyInstanceUID", "StudyDate", "StudyTime"),
@@ -70,7 +70,7 @@ class Cine:
     @property
     def study(self) -> str:
         """The pseudonym of its study."""
-        return study(self.header)
+        return study_pseudonym(self.header)
 
     @property
     def is_ultrasound(self) -> bool:
@@ -91,7 +91,7 @@ class Cine:
     @property
     def stage(self) -> str:
         """A description of the stage of a stress protocol; empty at rest."""
-        _, is_rest = stage_of(self.header)
+        _, is_rest = read_stage(self.header)
         coded = [
             code.get("CodeMeaning") or code.get("CodeValue") for code in self.header.get("StageCodeSequence") or ()
         ]
@@ -101,18 +101,18 @@ class Cine:
     @property
     def view(self) -> str:
         """The vocabulary's name for the view that the data set states, or else the header; empty if unknown."""
-        view = gate.view_of(self.case_from_header)
-        return view if term(view, "view") else ""
+        view = gate.get_view(self.case_from_header)
+        return view if find_term(view, "view") else ""
 
     @property
     def case_from_header(self) -> Case:
         """The case with the modality, and the mode or view, of the header; not every data set reads them."""
-        return replace(self.case, modality=modality(self.header), shows=mode(self.header) or view_of(self.header))
+        return replace(self.case, modality=modality(self.header), shows=mode(self.header) or read_view(self.header))
 
     @property
     def pixel_size(self) -> tuple[float, float]:
         """Height and width of a pixel: in mm if the case has a spacing, else in proportion."""
-        ratio = numbers(self.header.get("PixelAspectRatio"))
+        ratio = parse_numbers(self.header.get("PixelAspectRatio"))
         aspect = ratio[0] / ratio[1] if len(ratio) == 2 and min(ratio) > 0 else 1.0
         return self.case.spacing or (aspect, 1.0)
 
@@ -131,7 +131,7 @@ def read_cine(video: Case) -> Cine:
     source = video.streams["video"]
     files = {}
     for path in dict.fromkeys(source.paths):
-        with dicom.elements(path, _ELEMENTS_TO_READ) as header:
+        with dicom.open_elements(path, _ELEMENTS_TO_READ) as header:
             list(header.iterall())  # parsed here, where pydicom's errors and warnings cannot quote a name
             _repair_header(header)
         if missing := [keyword for keyword in _UIDS if not header.get(keyword)]:
@@ -140,7 +140,9 @@ def read_cine(video: Case) -> Cine:
                 "original export, or leave --format out."
             )
         files[path] = header
-    return Cine(video, list(files.values()), [(files[frame.path], frame) for frame in series.frames_of(source)])
+    return Cine(
+        video, list(files.values()), [(files[frame.path], frame) for frame in series.list_frames_metadata(source)]
+    )
 
 
 def _repair_header(header: Dataset) -> None:

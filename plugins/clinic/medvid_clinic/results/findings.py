@@ -13,7 +13,7 @@ from PIL import Image
 from medvid import Prediction
 from medvid.measuring import gate
 from medvid.prediction.calibration import Decision
-from medvid.prediction.colours import foreground
+from medvid.prediction.colours import name_foreground_classes
 from medvid.prediction.results import Predicted
 from medvid.prediction.writing import read_mask
 from medvid.reports.biplane import list_discs
@@ -22,7 +22,7 @@ from medvid_core import Value
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import Case
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import masks_of, task_of, without_masks
+from medvid_core.tasks import find_mask_output, list_non_mask_outputs, task_of
 
 
 @dataclass
@@ -63,7 +63,7 @@ def extract_findings(predicted: Predicted, cines: Sequence[Cine], names: list[st
     findings = Findings(
         names, _list_used_cines(predicted, cines), cautions=list(prediction.cautions), comments=list_notes(predicted)
     )
-    for output in without_masks(predicted.outputs):
+    for output in list_non_mask_outputs(predicted.outputs):
         assert predicted.scored is not None
         task = task_of(output)
         values = predicted.scored.predicted[output.name]
@@ -79,8 +79,8 @@ def extract_findings(predicted: Predicted, cines: Sequence[Cine], names: list[st
                     output, predicted.scored.get_weighted(output.name), decisions
                 )
                 findings.comments += [f"{output.name}, {decision}." for decision in decisions]
-    if masks := masks_of(predicted.outputs):
-        classes = foreground(masks.classes)
+    if masks := find_mask_output(predicted.outputs):
+        classes = name_foreground_classes(masks.classes)
         histograms = np.array([Image.fromarray(read_mask(path)).histogram() for path in predicted.masks])
         frame_counts = np.count_nonzero(histograms, 0)
         findings.comments += [
@@ -94,7 +94,7 @@ def _add_ventricle_measurements(findings: Findings, predicted: Predicted, header
     """Add the measurements of the left ventricle, if the cine's header allows standard codes for them."""
     prediction = predicted.prediction
     # Measure again if the masks are annotations, which have no measurements yet, or if the header has another view.
-    if prediction.pixels is None or gate.view_of(header_case) != gate.view_of(predicted.case):
+    if prediction.pixels is None or gate.get_view(header_case) != gate.get_view(predicted.case):
         unmeasured = Prediction(
             case=header_case, outputs=predicted.outputs, quality=prediction.quality, agreement=prediction.agreement
         ).add_remarks(prediction.remarks)

@@ -16,7 +16,7 @@ from pydicom.sr.coding import Code
 from pydicom.valuerep import CUSTOMIZABLE_CHARSET_VR, TEXT_VR_DELIMS
 
 from medvid.measuring.vocabulary import Term
-from medvid.system.hashes import hash_of
+from medvid.system.hashes import hash_value
 from medvid_clinic.results.cines import OPTIONAL_ELEMENTS, REQUIRED_ELEMENTS, Cine
 from medvid_core import __version__
 from medvid_core.io.files import atomic_write
@@ -41,9 +41,9 @@ class ModelIdentity:
     version: str
     digest: str
 
-    def uid(self, *values: Any) -> str:
+    def make_uid(self, *values: Any) -> str:
         """Return a UID that depends only on model, settings and these plain values."""
-        return uid.generate_uid(entropy_srcs=[hash_of([self.digest, *values])])
+        return uid.generate_uid(entropy_srcs=[hash_value([self.digest, *values])])
 
 
 def make_item(**elements: Any) -> Dataset:
@@ -63,7 +63,7 @@ def make_code(name: str, known_term: Term | None = None) -> Code:
     """Return the SNOMED CT code of a term; without one, a private code that means just the name."""
     if known_term and known_term.code:
         return Code(known_term.code, "SCT", known_term.meaning)
-    return Code(hash_of(name)[:16], PRIVATE_SCHEME, to_long_string(name))
+    return Code(hash_value(name)[:16], PRIVATE_SCHEME, to_long_string(name))
 
 
 def create_result_object(kind: str, sop_class: str, source: Dataset, model: ModelIdentity) -> Dataset:

@@ -10,13 +10,13 @@ from pydicom.dataset import Dataset
 from pydicom.encaps import encapsulate
 from pydicom.tag import Tag
 
-from medvid.media.text import iterate_shown
-from medvid.prediction.colours import foreground, palette
-from medvid.prediction.drawing import resize_image, with_prediction
+from medvid.media.text import iterate_redacted_frames
+from medvid.prediction.colours import name_foreground_classes, palette
+from medvid.prediction.drawing import overlay_prediction, resize_image
 from medvid.prediction.results import Predicted
 from medvid.prediction.writing import read_mask
-from medvid.reports.render.captions import captions_for, marked, stacked, tracks
-from medvid.reports.render.draw import fitted_size, font
+from medvid.reports.render.captions import draw_marks, list_tracks, make_captions, stack_images
+from medvid.reports.render.draw import compute_display_size, font
 from medvid_clinic.results.cines import Cine, is_dicom
 from medvid_clinic.results.objects import (
     ModelIdentity,
@@ -27,7 +27,7 @@ from medvid_clinic.results.objects import (
 )
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
-from medvid_core.tasks import masks_of, task_of, without_masks
+from medvid_core.tasks import find_mask_output, list_non_mask_outputs, task_of
 
 # Sizes in pixels.
 _MIN_SIDE = 256
@@ -92,10 +92,10 @@ def _make_timing_elements(video: Case) -> Dataset:
 def _render_frames(cine: Cine, video: Case, predicted: Predicted) -> Iterator[Image.Image]:
     """Yield each frame below its captions and legend, resampled to square pixels so that no viewer has to do so."""
     scored = predicted.scored
-    masks = masks_of(predicted.outputs)
-    other_outputs = without_masks(predicted.outputs)
+    masks = find_mask_output(predicted.outputs)
+    other_outputs = list_non_mask_outputs(predicted.outputs)
     pixel_size = cine.pixel_size if is_dicom(video) else (1, video.shown_aspect)
-    size = fitted_size(*image_size(video.streams["video"]), _MIN_SIDE)
+    size = compute_display_size(*image_size(video.streams["video"]), _MIN_SIDE)
     display_size = round(size[0] * pixel_size[0] / min(pixel_size)), round(size[1] * pixel_size[1] / min(pixel_size))
     caption_lines = [
         "AI overlay, not for diagnosis",
@@ -107,15 +107,15 @@ def _render_frames(cine: Cine, video: Case, predicted: Predicted) -> Iterator[Im
     if scored:
         caption_lines += [line for output in other_outputs for line in task_of(output).words(output, scored)]
         caption_lines += map(str, predicted.prediction.decisions)
-    captions = captions_for(caption_lines, tracks(scored, other_outputs) if scored else [], display_size)
+    captions = make_captions(caption_lines, list_tracks(scored, other_outputs) if scored else [], display_size)
     legend = _render_legend(masks.classes if masks else (), captions.width)
-    for frame_index, image in enumerate(iterate_shown(video, range(video.frames))):
+    for frame_index, image in enumerate(iterate_redacted_frames(video, range(video.frames))):
         rendered = resize_image(
-            np.asarray(marked(image, frame_index, scored, other_outputs, size)) if scored else image, display_size
+            np.asarray(draw_marks(image, frame_index, scored, other_outputs, size)) if scored else image, display_size
         )
         if masks:
-            rendered = with_prediction(rendered, read_mask(predicted.masks[frame_index]), len(masks.classes))
-        yield stacked(stacked(captions.at(frame_index), legend), Image.fromarray(rendered))
+            rendered = overlay_prediction(rendered, read_mask(predicted.masks[frame_index]), len(masks.classes))
+        yield stack_images(stack_images(captions.render_at(frame_index), legend), Image.fromarray(rendered))
 
 
 def _render_legend(classes: tuple[str, ...], width: int) -> Image.Image:
@@ -123,7 +123,7 @@ def _render_legend(classes: tuple[str, ...], width: int) -> Image.Image:
     legend = Image.new("RGB", (width, _LINE_HEIGHT * len(classes)))
     left = width  # the first entry starts a new line
     bottom = 0
-    for class_index, name in foreground(classes).items():
+    for class_index, name in name_foreground_classes(classes).items():
         length = round(font(_FONT_SIZE).getlength(f"■ {name}")) + 2 * _MARGIN
         if left + length > width:
             left = _MARGIN

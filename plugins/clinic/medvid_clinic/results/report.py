@@ -22,17 +22,17 @@ from pydicom.sr.coding import Code
 
 from medvid.measuring import gate
 from medvid.measuring.heart import join_views, pair_views
-from medvid.measuring.ventricle import DISCS
-from medvid.measuring.vocabulary import folded, term
+from medvid.measuring.ventricle import NUM_DISCS
+from medvid.measuring.vocabulary import find_term, fold_name
 from medvid.prediction.agreement import Agreement, find_biases, warn_of_measurements
-from medvid.prediction.gate import Withheld
+from medvid.prediction.withholding import Withheld
 from medvid_clinic.measurements import EDV, EF, ESV, METHOD_CODES, Quantity, find_quantity
 from medvid_clinic.results.cines import Cine
 from medvid_clinic.results.findings import Findings
 from medvid_clinic.results.objects import ModelIdentity, create_result_object, make_code, make_item, make_reference
 from medvid_core import Value
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import ends, task_of
+from medvid_core.tasks import list_column_suffixes, task_of
 
 CaseFindings = tuple[Findings, Sequence[Cine]]
 """The findings of a case, and the cines that contributed to them."""
@@ -83,7 +83,7 @@ def build_report(
     groups = [_build_prediction_group(entry, outputs, algorithm) for entry in entries]
     groups += [_build_volume_group(views, algorithm, agreement) for views in _iterate_view_sets(entries)]
     cines = [cine for _, used in entries for cine in used]
-    device = sr.DeviceObserverIdentifyingAttributes(model.uid("device"), name=model.name)
+    device = sr.DeviceObserverIdentifyingAttributes(model.make_uid("device"), name=model.name)
     is_echocardiography = any(group.sites for group in groups) or any(
         cine.is_ultrasound and cine.view for cine in cines
     )
@@ -126,9 +126,9 @@ def _build_group_content(
     source_frames = [source for cine in group.cines for source in cine.list_source_frames()]
     sources = [f"{file.SOPInstanceUID}{frame_numbers or ''}" for file, frame_numbers in source_frames]
     content = sr.MeasurementsAndQualitativeEvaluations(
-        sr.TrackingIdentifier(model.uid(group.title, sources), title),
+        sr.TrackingIdentifier(model.make_uid(group.title, sources), title),
         time_point_context=sr.TimePointContext(stage) if stage else None,
-        finding_sites=[sr.FindingSite(make_code(site, term(site))) for site in sorted(group.sites)],
+        finding_sites=[sr.FindingSite(make_code(site, find_term(site))) for site in sorted(group.sites)],
         measurements=group.numbers,
         qualitative_evaluations=group.classes,
         source_images=[
@@ -160,10 +160,10 @@ def _build_prediction_group(
                 quantity = identify_quantity(output, index)
                 is_sector_scan = all(cine.is_ultrasound and not cine.non_sector_content for cine in cines)
                 # An implausible value suggests another unit, so it gets no standard code.
-                if quantity and is_sector_scan and not gate.judged(quantity.name, value).reason:
+                if quantity and is_sector_scan and not gate.validate_value(quantity.name, value).reason:
                     group.add_coded(quantity, value)
                 else:
-                    group.add(make_code(ends(output)[index]), value, _UNKNOWN_UNIT)
+                    group.add(make_code(list_column_suffixes(output)[index]), value, _UNKNOWN_UNIT)
     return group
 
 
@@ -198,13 +198,13 @@ def _add_classes(group: _MeasurementGroup, output: OutputSpec, findings: Finding
 
 def _get_class_code(name: str) -> Code:
     """Return the code of a class. An alias is not enough for a diagnosis: ASD also means adult spinal deformity."""
-    known_term = term(name)
+    known_term = find_term(name)
     if known_term is None:
         return make_code(name)
     # The codes of these two views imply "long axis", which their names do not.
     is_name_ambiguous = known_term.kind == "structure" or known_term.name in ("subcostal", "suprasternal")
     exact_names = (known_term.meaning,) if is_name_ambiguous else (known_term.meaning, known_term.name)
-    return make_code(name, known_term if folded(name) in map(folded, exact_names) else None)
+    return make_code(name, known_term if fold_name(name) in map(fold_name, exact_names) else None)
 
 
 def _iterate_view_sets(entries: Sequence[CaseFindings]) -> Iterator[list[CaseFindings]]:
@@ -219,7 +219,7 @@ def _iterate_view_sets(entries: Sequence[CaseFindings]) -> Iterator[list[CaseFin
             stages.setdefault(cines[0].stage, []).append((findings, cines))
     for stage_entries in stages.values():
         views = [cines[0].view for _, cines in stage_entries]
-        ventricle_lengths = [findings.discs[0][DISCS] for findings, _ in stage_entries]
+        ventricle_lengths = [findings.discs[0][NUM_DISCS] for findings, _ in stage_entries]
         if pair := pair_views(views, ventricle_lengths):
             yield [stage_entries[index] for index in reversed(pair)]
 

@@ -18,8 +18,8 @@ from pydicom.sr.codedict import codes
 from pydicom.tag import Tag
 from pydicom.valuerep import format_number_as_ds
 
-from medvid.measuring.vocabulary import term
-from medvid.prediction.colours import foreground, palette
+from medvid.measuring.vocabulary import find_term
+from medvid.prediction.colours import name_foreground_classes, palette
 from medvid.prediction.writing import read_mask
 from medvid_clinic.results.cines import Cine
 from medvid_clinic.results.objects import (
@@ -55,7 +55,7 @@ def build_segmentation(
         DataError: the bits exceed the 4 GB that DICOM allows.
     """
     size = (cine.header.Rows, cine.header.Columns)
-    segments = [0] if label_map else list(foreground(classes))
+    segments = [0] if label_map else list(name_foreground_classes(classes))
     frames = [(segment, frame) for segment in segments for frame in range(len(masks))]
     if not label_map and len(frames) * size[0] * size[1] > _MAX_PIXEL_DATA_BITS:
         raise DataError("Its masks exceed the 4 GB of a binary Segmentation. Use --format dicom-labelmap.")
@@ -102,8 +102,8 @@ def _describe_segments(classes: Sequence[str], model: ModelIdentity) -> list[Dat
         hd.seg.SegmentDescription(1, background.meaning, background, background, "AUTOMATIC", algorithm)
     ]
     segments[0].SegmentNumber = 0  # highdicom's constructor rejects 0
-    for number, name in foreground(classes).items():
-        structure = term(name, "structure")
+    for number, name in name_foreground_classes(classes).items():
+        structure = find_term(name, "structure")
         category = codes.SCT.AnatomicalStructure if structure else make_code("Class of a model")
         colour = hd.color.CIELabColor.from_rgb(*palette(len(classes))[number].tolist())
         segments.append(

@@ -14,10 +14,10 @@ from pydicom.dataset import Dataset
 from medvid.cohort.pseudonyms import pseudonym
 from medvid.cohort.recordings import video_fingerprint
 from medvid.formatting import counted
-from medvid.prediction.results import Predicted, Request
-from medvid.reports.studies import leading
-from medvid.system.folder import remove_torn
-from medvid.system.hashes import hash_of
+from medvid.prediction.results import Predicted, PredictRequest
+from medvid.reports.studies import choose_leading_video
+from medvid.system.folder import remove_partial_writes
+from medvid.system.hashes import hash_value
 from medvid_clinic.results.cines import REQUIRED_ELEMENTS, Cine, is_dicom, read_cine
 from medvid_clinic.results.findings import Findings, extract_findings, list_notes
 from medvid_clinic.results.objects import ModelIdentity, save_dicom, to_long_string
@@ -25,11 +25,11 @@ from medvid_clinic.results.overlay import build_overlay
 from medvid_clinic.results.report import CaseFindings, build_report, identify_quantity, supersede
 from medvid_clinic.results.segmentation import build_segmentation
 from medvid_core.data.cases import Case
-from medvid_core.errors import ConfigError, DataError, few
+from medvid_core.errors import ConfigError, DataError, join_truncated
 from medvid_core.io.json import read_json, write_json
 from medvid_core.io.tables import read_rows
-from medvid_core.tasks import masks_of, task_of
-from medvid_standard.formats import dicom, silent
+from medvid_core.tasks import find_mask_output, task_of
+from medvid_standard.formats import dicom, silence_pydicom
 
 FOLDER = "_dicom"
 REPORT = "report.dcm"
@@ -60,7 +60,7 @@ class DicomWriter:
 
     label_map = False
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: PredictRequest) -> None:
         _check_request(request)
         self.request = request
         model = request.model
@@ -68,7 +68,9 @@ class DicomWriter:
         if model.calibration:
             version += f" calibration {request.made['model']['calibration'][:8]}"
         self.comments = [f"{note}." for note in request.notes]
-        self.model_identity = ModelIdentity(to_long_string(model.name), to_long_string(version), hash_of(request.made))
+        self.model_identity = ModelIdentity(
+            to_long_string(model.name), to_long_string(version), hash_value(request.made)
+        )
         self.original_cases = {self._get_video_key(video): case for case, _ in request.cases for video in case.videos}
         self.studies: dict[str, _Study] = {}
         self.skipped_modes = Counter[str]()
@@ -85,7 +87,7 @@ class DicomWriter:
 
     def write(self, predicted: Predicted) -> None:
         """Write the Segmentation and the overlay of a case, and keep its findings for the report."""
-        lead_video = leading(predicted.case, predicted.scored) if predicted.scored else predicted.case
+        lead_video = choose_leading_video(predicted.case, predicted.scored) if predicted.scored else predicted.case
         cines = _read_cines(self.original_cases[self._get_video_key(lead_video)])
         cine = next(cine for cine in cines if cine.case.case_id == lead_video.case_id)
         if cine.unexpected_mode:
@@ -93,8 +95,8 @@ class DicomWriter:
         findings = extract_findings(predicted, cines, [self._make_cine_pseudonym(source) for source in cines])
         findings.comments += self.comments
         datasets = {}
-        with silent():
-            if masks := masks_of(predicted.outputs):
+        with silence_pydicom():
+            if masks := find_mask_output(predicted.outputs):
                 datasets["seg"] = build_segmentation(
                     cine, predicted.masks, masks.classes, self.model_identity, self.label_map
                 )
@@ -138,7 +140,7 @@ class DicomWriter:
             str(cine.header.get(keyword)) for keyword in (*REQUIRED_ELEMENTS, "SeriesInstanceUID", "SOPInstanceUID")
         ]
         video = [video_fingerprint(cine.case), cine.view, cine.stage, cine.case.spacing, cine.case.fps]
-        return pseudonym("file", hash_of([self.model_identity.digest, identity, video]))
+        return pseudonym("file", hash_value([self.model_identity.digest, identity, video]))
 
     def _add_case(self, case: Case, folder: Path) -> None:
         """Check that a case can be reported, and add it to its study."""
@@ -183,8 +185,8 @@ class DicomWriter:
         if len(study.ids) > 1:
             if len(study.persons) > 1 or not any(*study.persons):
                 raise DataError(
-                    f"The videos {few([case.case_id for case, _ in study.cases])} name one study but several patients. "
-                    "Predict on each patient's videos separately, each with its own --out."
+                    f"The videos {join_truncated([case.case_id for case, _ in study.cases])} name one study but "
+                    "several patients. Predict on each patient's videos separately, each with its own --out."
                 )
             self.request.progress.note(
                 f"study {name} has {len(study.ids)} patient ids; its report takes the most frequent one"
@@ -194,7 +196,7 @@ class DicomWriter:
             covered = {
                 file.ReferencedSOPInstanceUID for one_series in series for file in one_series.ReferencedSOPSequence
             }
-            if earlier.SeriesInstanceUID != self.model_identity.uid("reports", name) or not covered <= study.files:
+            if earlier.SeriesInstanceUID != self.model_identity.make_uid("reports", name) or not covered <= study.files:
                 raise DataError(
                     f"{self._get_study_folder(name) / REPORT} covers other cines of its study, or is by another "
                     "model or with other settings. Predict on the whole study at once, or choose another --out."
@@ -204,7 +206,7 @@ class DicomWriter:
         path = self._get_study_folder(study) / REPORT
         if not path.exists():
             return None
-        with dicom.elements(str(path), _REPORT_ELEMENTS) as header:
+        with dicom.open_elements(str(path), _REPORT_ELEMENTS) as header:
             list(header.iterall())
             return header
 
@@ -219,20 +221,20 @@ class DicomWriter:
         return list(entries.values())
 
     def _write_report(self, study: str, entries: Sequence[CaseFindings]) -> None:
-        instance = self.model_identity.uid([asdict(findings) for findings, _ in entries])
+        instance = self.model_identity.make_uid([asdict(findings) for findings, _ in entries])
         earlier = self._read_earlier_report(study)
         if earlier and earlier.SOPInstanceUID == instance:
             return
-        with silent():
+        with silence_pydicom():
             dataset = build_report(
                 entries, self.request.model.outputs, self.model_identity, self.request.model.agreement
             )
             dataset.SOPInstanceUID = instance
-            dataset.SeriesInstanceUID = self.model_identity.uid("reports", study)
+            dataset.SeriesInstanceUID = self.model_identity.make_uid("reports", study)
             if earlier:
                 supersede(dataset, earlier)
             save_dicom(dataset, self._get_study_folder(study) / REPORT)
-        remove_torn(self._get_study_folder(study))
+        remove_partial_writes(self._get_study_folder(study))
 
 
 class LabelMapWriter(DicomWriter):
@@ -245,10 +247,10 @@ def _read_cines(case: Case) -> list[Cine]:
     return [read_cine(video) for video in case.videos]
 
 
-def _check_request(request: Request) -> None:
+def _check_request(request: PredictRequest) -> None:
     """Reject inputs that DICOM results cannot refer to, and report which targets get no standard code."""
     outputs = request.model.outputs
-    if request.prepared and masks_of(outputs):
+    if request.prepared and find_mask_output(outputs):
         raise ConfigError(
             f"{request.model.name} predicts masks of prepared videos, which do not fit the frames of the DICOM files. "
             "Leave --format out."
@@ -256,11 +258,13 @@ def _check_request(request: Request) -> None:
     if non_dicom_ids := [video.case_id for case, _ in request.cases for video in case.videos if not is_dicom(video)]:
         raise DataError(
             f"DICOM results take patient and study from their source, and these videos are not DICOM: "
-            f"{few(non_dicom_ids)}. Predict on the original DICOM files, or leave --format out."
+            f"{join_truncated(non_dicom_ids)}. Predict on the original DICOM files, or leave --format out."
         )
     numeric = [output for output in outputs if task_of(output).numeric and task_of(output).belongs_to == "clip"]
     uncoded = [
         name for output in numeric for index, name in enumerate(output.classes) if not identify_quantity(output, index)
     ]
     if uncoded:
-        request.progress.note(f"reported without a standard code, as meaning or unit is unknown: {few(uncoded)}")
+        request.progress.note(
+            f"reported without a standard code, as meaning or unit is unknown: {join_truncated(uncoded)}"
+        )

@@ -10,7 +10,7 @@ from medvid_cnn_mamba.config import NO_ENCODER
 from medvid_standard.layers import create_backbone, explain_wrong_size, fit_frames
 
 
-def average_pooled(images: Tensor, side: int) -> Tensor:
+def average_pool(images: Tensor, side: int) -> Tensor:
     """Adaptive average pooling, [N,C,H,W] -> [N,C,side,side], on any device.
 
     Apple's GPU has the operation only for sizes that divide; for others, rows and columns are multiplied by weights.
@@ -122,7 +122,7 @@ class MotionBranch(nn.Module):
         if previous_frame is None:
             previous_frame = video[:, 0]
         previous_frames = torch.cat([previous_frame[:, None], video[:, :-1]], 1)
-        difference = average_pooled((video - previous_frames).flatten(0, 1), self.SIDE)
-        coarse_difference = average_pooled(difference, self.DIFFERENCE_GRID).flatten(1)
+        difference = average_pool((video - previous_frames).flatten(0, 1), self.SIDE)
+        coarse_difference = average_pool(difference, self.DIFFERENCE_GRID).flatten(1)
         features = torch.cat([coarse_difference, self.net(difference).flatten(1)], 1)
         return torch.unflatten(features, 0, video.shape[:2])

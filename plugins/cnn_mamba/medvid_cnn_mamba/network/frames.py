@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from medvid_cnn_mamba.config import VideoNetConfig
-from medvid_cnn_mamba.network.encoder import FrameEncoder, MotionBranch, average_pooled
+from medvid_cnn_mamba.network.encoder import FrameEncoder, MotionBranch, average_pool
 from medvid_cnn_mamba.network.motion import MotionEncoder
 from medvid_core import on_host
 from medvid_core.errors import DataError
@@ -106,7 +106,7 @@ class FrameEmbedding(nn.Module):
         encoder_features: Tensor = self.encoder(video)
         if self.motion is None:
             return encoder_features
-        small_frames = average_pooled(video.flatten(0, 1), MotionBranch.SIDE)
+        small_frames = average_pool(video.flatten(0, 1), MotionBranch.SIDE)
         return torch.cat([encoder_features, small_frames.reshape(*video.shape[:2], -1)], 2)
 
     def _get_motion_input(self, batch: Mapping[str, Any]) -> Tensor:

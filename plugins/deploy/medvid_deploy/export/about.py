@@ -8,20 +8,20 @@ import torch
 from torch import nn
 
 from medvid.measuring import gate
-from medvid.measuring.quantities import quantity
+from medvid.measuring.quantities import find_quantity
 from medvid.measuring.reasons import Reason
 from medvid.prediction.alarm_rule import AlarmRule
-from medvid.prediction.gate import Withheld
 from medvid.prediction.predictor import Predictor
-from medvid.runs.cautions import answers_for, list_model_cautions
-from medvid_core.models.build import describe
+from medvid.prediction.withholding import Withheld
+from medvid.runs.model_warnings import describe_prediction_unit, list_model_warnings
+from medvid_core.models.build import get_model_info
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Task, task_of
-from medvid_deploy.export.golden import golden_case, has_decoder, has_temporal_stage, load_cpu_predictor
+from medvid_deploy.export.golden import has_decoder, has_temporal_stage, load_cpu_predictor, make_golden_case
 from medvid_deploy.export.graph import ExportError
 from medvid_deploy.export.predict import ENCODER, FOLLOWING, FORMAT
-from medvid_deploy.publish.header import describe_initial_weights, public
+from medvid_deploy.publish.header import describe_initial_weights, sanitise_model_info
 
 _NO_OOD_CHECK_WARNING = (
     "The script cannot compare prepared frames with the training pictures. It gives numbers even for an unfamiliar "
@@ -41,13 +41,13 @@ def describe_publicly(model: nn.Module) -> ModelInfo:
     Raises:
         ConfigError: the name of an output, class or view looks like an identifier.
     """
-    info = describe(model)
-    public_info = public(replace(info, config={}, preprocess={}), {}, describe_initial_weights(info, ()))
+    info = get_model_info(model)
+    public_info = sanitise_model_info(replace(info, config={}, preprocess={}), {}, describe_initial_weights(info, ()))
     preprocess = {key: value if key == "name" else _mask_paths(value) for key, value in info.preprocess.items()}
     return replace(public_info, preprocess=preprocess)
 
 
-def metadata(source: nn.Module | Predictor, max_frames: int | None) -> dict[str, Any]:
+def build_metadata(source: nn.Module | Predictor, max_frames: int | None) -> dict[str, Any]:
     """Return the metadata of a model whose graph takes clips of up to ``max_frames`` (None: of any length).
 
     It holds only what `describe_publicly` returns, and neither the cases of a calibration nor a fitted pooling.
@@ -65,7 +65,7 @@ def metadata(source: nn.Module | Predictor, max_frames: int | None) -> dict[str,
         raise ExportError("its decoder needs a graph that takes clips of any length")
     constants = Withheld.for_model(model)
     outputs = [_describe_output(output, info, is_causal and not is_windowed, constants) for output in info.outputs]
-    cautions = [*list_model_cautions(info, answers_for({})), *constants.describe()]
+    cautions = [*list_model_warnings(info, describe_prediction_unit({})), *constants.describe()]
     image_statistics = info.pictures.to_dict().get("statistics", {})
     if clip["own_framing"]:  # the script gets cropped frames, but the training statistics are of uncropped ones
         if image_statistics and any(output["numeric"] and output["of"] == "clip" for output in outputs):
@@ -101,7 +101,7 @@ def metadata(source: nn.Module | Predictor, max_frames: int | None) -> dict[str,
         "weights": dict(info.weights),
         "clip": clip,
         "most_frames": max_frames,
-        "streams": {name: source.kind for name, source in golden_case(info).streams.items()},
+        "streams": {name: source.kind for name, source in make_golden_case(info).streams.items()},
         "preprocess": dict(info.preprocess),
         "pooling": {key: value for key, value in info.pooling.items() if key != "fitted"},
         "outputs": outputs,
@@ -184,19 +184,19 @@ def _list_withholding(output: OutputSpec, constants: Withheld) -> list[dict[str,
         return []
     return [
         {"name": name, "constant": constants.get(name, ""), "possible": _find_possible_range(output, column)}
-        for column, name in enumerate(Withheld.name_answers(output))
+        for column, name in enumerate(Withheld.list_value_names(output))
     ]
 
 
 def _find_possible_range(output: OutputSpec, column: int) -> tuple[float, float] | None:
     """Return the range outside which a known quantity is physically impossible. It depends on the model's unit."""
-    definition = task_of(output).numeric and (quantity(output.classes[column]) or quantity(output.name))
+    definition = task_of(output).numeric and (find_quantity(output.classes[column]) or find_quantity(output.name))
     if not definition:
         return None
     ranges = sorted(
         (definition.possible[0] / size, definition.possible[1] / size) for size in definition.sizes.values()
     )
-    reasons = {limits: gate.learnt(output, column, 1.001 * limits[1]).reason for limits in ranges}
+    reasons = {limits: gate.validate_predicted_number(output, column, 1.001 * limits[1]).reason for limits in ranges}
     return next((limits for limits in ranges if reasons[limits] == Reason.IMPOSSIBLE), None)
 
 

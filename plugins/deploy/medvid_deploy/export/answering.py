@@ -18,7 +18,13 @@ from medvid.prediction.adapting.choosing import Preview, adapt_video
 from medvid.prediction.adapting.judging import MaskJudge
 from medvid.prediction.blocks import FrameBlock
 from medvid_core.box import Box
-from medvid_core.models.training_videos import QualityFit, Reading, ScannerForm, Span, VideoForm
+from medvid_core.models.training_videos import (
+    AppearanceStatistics,
+    QualityFit,
+    StorageStatistics,
+    TrainingStatistics,
+    ValueRange,
+)
 from medvid_deploy.export.predict import ASPECT, FRAME_POSITIONS, Answers, classes, sample_frames
 from medvid_deploy.export.stand_ins import Array, Case, Source, find_crop, masks_of, read_images, without_masks
 
@@ -46,7 +52,7 @@ def answer(model: Any, data: Mapping[str, Array], read: Callable[[list[int]], Ar
         blocks = [
             block
             for segment in adaptation.stretches or [adaptation]
-            for block in preview.take_begun(segment) or windows.with_adaptation(segment).segment()
+            for block in preview.take_started(segment) or windows.with_adaptation(segment).segment()
         ]
         maps = model.erase_lesions(masks.name, np.concatenate([block.probabilities for block in blocks]), data)
         if info.form.scanner:
@@ -77,13 +83,15 @@ def _build_model_info(model: Any) -> Any:
     )
 
 
-def _parse_training_statistics(data: Mapping[str, Any]) -> VideoForm:
-    """Invert `VideoForm.to_dict`. The data were validated during the export."""
-    reading = Reading(**data["reading"]) if "reading" in data else None
+def _parse_training_statistics(data: Mapping[str, Any]) -> TrainingStatistics:
+    """Invert `TrainingStatistics.to_dict`. The data were validated during the export."""
+    reading = StorageStatistics(**data["reading"]) if "reading" in data else None
     if not (scanner := data.get("scanner")):
-        return VideoForm(reading)
-    spans = {name: Span(*span) for name, span in scanner["spans"].items()}
-    return VideoForm(reading, ScannerForm(**scanner | {"spans": spans, "quality": QualityFit(**scanner["quality"])}))
+        return TrainingStatistics(reading)
+    spans = {name: ValueRange(*span) for name, span in scanner["spans"].items()}
+    return TrainingStatistics(
+        reading, AppearanceStatistics(**scanner | {"spans": spans, "quality": QualityFit(**scanner["quality"])})
+    )
 
 
 def _sample_adapted(video: Case, adaptation: Adaptation, clip: Any) -> Array:

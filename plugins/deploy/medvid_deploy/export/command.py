@@ -7,7 +7,7 @@ import argparse
 from pathlib import Path
 
 from medvid.cli.options import add_options
-from medvid_core.errors import quoted
+from medvid_core.errors import shell_quote
 from medvid_deploy.export import TOLERANCE
 
 
@@ -56,6 +56,6 @@ def export_model(run_or_file: Path, out: Path, tolerance: float = TOLERANCE) -> 
     if terms := exported.about["weights"].get("terms"):
         print(f"terms    the file builds on other weights ({exported.about['weights']['name']}): {terms}")
     print(f"output   {' and '.join(map(str, files))}, {sum(file.stat().st_size for file in files) / 1e6:.1f} MB")
-    print(f"use      python {quoted(out / SCRIPT)} clip.mp4")
+    print(f"use      python {shell_quote(out / SCRIPT)} clip.mp4")
     print("         Without PyAV, give frames.npy in place of the video. Its frames must be upright and RGB.")
     return out

@@ -17,10 +17,10 @@ from medvid_core.data.batches import collate
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.readers import read_images, read_stream
-from medvid_core.metrics import WEIGHTED
+from medvid_core.metrics import WEIGHTED_SUFFIX
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import masks_of
+from medvid_core.tasks import find_mask_output
 
 
 class _UncachedClipPlan(ClipPlan):
@@ -42,7 +42,7 @@ def has_temporal_stage(predictor: Predictor) -> bool:
 
 def has_decoder(predictor: Predictor) -> bool:
     """Return whether a frame's prediction depends on the whole recording, so that windows cannot compute it."""
-    return predictor.abilities.revises_answers
+    return predictor.abilities.revises_predictions
 
 
 def read_coloured(source: Source, frames: Sequence[int]) -> Array:
@@ -51,7 +51,7 @@ def read_coloured(source: Source, frames: Sequence[int]) -> Array:
     return (samples.read_video(source, frames)[..., None] + np.array(noise)).astype(np.uint8)
 
 
-def golden_case(info: ModelInfo, frames: int = 0, scene: int = 0) -> Case:
+def make_golden_case(info: ModelInfo, frames: int = 0, scene: int = 0) -> Case:
     """Return a synthetic video with a model's input streams. A stream that cannot be rendered becomes one number.
 
     The frames need resizing, unless the model crops and resizes them itself. By default, the video is longer than one
@@ -65,14 +65,14 @@ def golden_case(info: ModelInfo, frames: int = 0, scene: int = 0) -> Case:
         scene, frames or (3 * num_analysed // 2 if info.rate else num_analysed), size, dummy_output
     )
     case = replace(case, fps=1.5 * info.rate) if info.rate else case
-    rendered_streams = {name: case.streams[name] for name in samples.DRAWN_STREAMS}
+    rendered_streams = {name: case.streams[name] for name in samples.SYNTHETIC_STREAMS}
     rendered_streams["video"] = replace(case.streams["video"], reader=f"{__name__}:read_coloured")
     scalar_stream = Source(reader="", kind="numbers", options=(0.5 + scene,))
     streams = {name: rendered_streams.get(name, scalar_stream) for name in ("video", *info.clip.streams)}
     return replace(case, streams=streams, targets={}, labelled=(), model_labelled=())
 
 
-def arrays(case: Case) -> dict[str, Array]:
+def read_case_arrays(case: Case) -> dict[str, Array]:
     """Return a video's streams and times as the exported script takes them."""
     frames = list(range(case.frames))
     stream_arrays = {"time_s": case.times_of(np.array(frames))}
@@ -89,12 +89,12 @@ def make_graph_inputs(info: ModelInfo, num_clips: int, num_frames: int) -> dict[
     for scene in range(num_clips):
         is_padded = scene > 0 and scene == num_clips - 1
         length = num_frames - 1 if is_padded else num_frames
-        cases.append(golden_case(info, max(1, length), scene))
+        cases.append(make_golden_case(info, max(1, length), scene))
     batch = collate([plan.read(case, *plan.window(case), masks=False) for case in cases])
     return {name: cast(Any, batch)[name] for name in (*cases[0].streams, "frame_real", "time_s")}
 
 
-def answers(model: nn.Module | Predictor, case: Case, overlap: int) -> dict[str, Array]:
+def compute_reference_outputs(model: nn.Module | Predictor, case: Case, overlap: int) -> dict[str, Array]:
     """Return what ``predict clip.adapt=false`` computes without any crop; masks as probabilities [N,K,h,w].
 
     No lesion is erased, since that would hide the network's output, and could depend on rounding.
@@ -107,7 +107,7 @@ def answers(model: nn.Module | Predictor, case: Case, overlap: int) -> dict[str,
     clip = info.clip_config(fan_crop="none", overlap=0 if has_temporal_stage(predictor) else overlap, adapt=False)
     windows = Windows(_UncachedClipPlan(clip, info.clip), 1, predictor.device)
     outputs = predictor.answers(case, windows)
-    if (masks := masks_of(info.outputs)) is not None:
+    if (masks := find_mask_output(info.outputs)) is not None:
         outputs[masks.name] = torch.cat([block.probabilities.cpu() for block in predictor.masks(case, windows)])
     return {name: outputs[name].numpy() for name in _list_array_names(info)}
 
@@ -115,7 +115,8 @@ def answers(model: nn.Module | Predictor, case: Case, overlap: int) -> dict[str,
 def compute_reference_predictions(predictor: Predictor, case: Case, overlap: int) -> dict[str, Array]:
     """Return the result of ``medvid-run predict`` for a prepared video, in the format that the script writes.
 
-    It is empty for a model with its own cropping and resizing: the user does that, and `answers` covers the rest.
+    It is empty for a model with its own cropping and resizing: the user does that, and `compute_reference_outputs`
+    covers the rest.
     """
     info = predictor.info
     if info.spec.framing:
@@ -132,4 +133,4 @@ def compute_reference_predictions(predictor: Predictor, case: Case, overlap: int
 
 def _list_array_names(info: ModelInfo) -> list[str]:
     """Return the names of the arrays that the script computes."""
-    return [*(output.name for output in info.outputs), *(name + WEIGHTED for name in info.class_weights)]
+    return [*(output.name for output in info.outputs), *(name + WEIGHTED_SUFFIX for name in info.class_weights)]

@@ -17,10 +17,10 @@ from onnxscript import ir, opset20, optimizer
 from onnxscript.rewriter import pattern
 from torch import Tensor, nn
 
-from medvid.prediction.abilities import find_abilities
+from medvid.prediction.capabilities import detect_capabilities
 from medvid.prediction.predictor import Predictor
 from medvid_core.errors import MedvidError
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_core.tasks import task_of
 from medvid_deploy.export.golden import load_cpu_predictor
 
@@ -53,11 +53,11 @@ class Graph(nn.Module):
         predictor = load_cpu_predictor(model)
         self.members = nn.ModuleList(predictor.members)
         self.tasks = {output.name: task_of(output) for output in predictor.info.outputs}
-        self.infos = [describe(member) for member in self.members]
+        self.infos = [get_model_info(member) for member in self.members]
         self.names = [name + ending for name in self.tasks for ending in ("", RAW)]
         # the script applies a calibration that all models share; the graph applies those that differ
         member_calibrations = [
-            () if predictor.info.calibration else describe(member).calibration for member in self.members
+            () if predictor.info.calibration else get_model_info(member).calibration for member in self.members
         ]
         self.fits = [{fit.output: fit for fit in fits} for fits in member_calibrations]
         self.eval()
@@ -81,7 +81,7 @@ class Graph(nn.Module):
         return [member(dict(batch)) for member in self.members]
 
 
-def convert(
+def convert_to_onnx(
     graph: Graph, batch: dict[str, Tensor], dynamic_axes: Mapping[str, tuple[int, ...]]
 ) -> torch.onnx.ONNXProgram:
     """Trace a graph on a batch. ``dynamic_axes`` lists each input's axes that may vary, if the network allows it.
@@ -89,7 +89,7 @@ def convert(
     Raises:
         ExportError: the conversion failed.
     """
-    translations = find_abilities(graph).collect_onnx_translations()  # a graph may hold only a part of the model
+    translations = detect_capabilities(graph).collect_onnx_translations()  # a graph may hold only a part of the model
     try:
         with silence_exporter(), torch.no_grad():
             program = torch.onnx.export(

@@ -21,25 +21,25 @@ from medvid.prediction.predictor import Predictor
 from medvid.prediction.videos import plan_clips
 from medvid_core import plugins
 from medvid_core.errors import ConfigError, DataError, MedvidError
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import PreprocessorSpec
 from medvid_deploy.export import TOLERANCE, predict
-from medvid_deploy.export.about import describe_publicly, has_separate_encoder, metadata
+from medvid_deploy.export.about import build_metadata, describe_publicly, has_separate_encoder
 from medvid_deploy.export.golden import (
-    answers,
-    arrays,
+    compute_reference_outputs,
     compute_reference_predictions,
-    golden_case,
     has_decoder,
     has_temporal_stage,
     load_cpu_predictor,
+    make_golden_case,
     make_graph_inputs,
+    read_case_arrays,
 )
 from medvid_deploy.export.graph import (
     ExportError,
     Graph,
-    convert,
+    convert_to_onnx,
     explain_export_error,
     find_max_frames,
     silence_exporter,
@@ -94,7 +94,9 @@ def export(model: nn.Module, out: Path, tolerance: float = TOLERANCE) -> ExportR
             exported = _write_most_flexible_graph(predictor, temporary, tolerance)
         except MedvidError as error:
             cause = str(error).rstrip(".")
-            raise ExportError(f"{describe(model).name} cannot be exported: {cause}. Nothing was written.") from error
+            raise ExportError(
+                f"{get_model_info(model).name} cannot be exported: {cause}. Nothing was written."
+            ) from error
         shutil.copyfile(predict.__file__, temporary / SCRIPT)
     return exported
 
@@ -111,7 +113,7 @@ def _require_inputs(predictor: Predictor) -> None:
                 f"the preprocessor {spec.name} computes {', '.join(computed_streams)} for each clip, in Python"
             )
     if info.spec.framing:  # the framing raises for a single video if the model reads whole studies
-        case, clip = golden_case(info), info.clip_config(fan_crop="none")
+        case, clip = make_golden_case(info), info.clip_config(fan_crop="none")
         plan = plan_clips(info, clip, [case])[0]
         assert plan.framing is not None
         plan.framing(case, *plan.window(case), clip)
@@ -163,14 +165,14 @@ def _write_and_verify(
     num_clips = 2 if dynamic_axes else 1
     num_frames = max(2, info.frames) if 1 in dynamic_axes else info.frames
     batch = make_graph_inputs(info, num_clips, num_frames)
-    scalar_streams = [name for name, source in golden_case(info).streams.items() if source.kind == "numbers"]
+    scalar_streams = [name for name, source in make_golden_case(info).streams.items() if source.kind == "numbers"]
     for stale_file in list(folder.iterdir()):
         stale_file.unlink()
     frame_shape = batch["video"].shape[2:]
     traced = graph
     if has_separate_encoder(predictor):
         traced, batch = _split_off_encoder(predictor, batch, folder)
-    program = convert(
+    program = convert_to_onnx(
         traced, batch, {name: dynamic_axes[:1] if name in scalar_streams else dynamic_axes for name in batch}
     )
     shape = tuple(axis if isinstance(axis, int) else str(axis) for axis in program.model.graph.inputs[0].shape or ())
@@ -179,7 +181,7 @@ def _write_and_verify(
     is_length_frozen = 1 in dynamic_axes and shape[1] == 2 and info.frames != 2
     if is_batch_frozen or is_length_frozen:
         raise ExportError("the network's code depends on it, for example through len(x) instead of x.shape[0]")
-    about = metadata(predictor, find_max_frames(program))
+    about = build_metadata(predictor, find_max_frames(program))
     about["tolerance"] = tolerance
     program.model.metadata_props["medvid"] = json.dumps(about)
     _save(program, folder / MODEL)
@@ -190,10 +192,11 @@ def _write_and_verify(
     if about["adapting"]:
         write_archive(folder / predict.ARCHIVE)
 
-    case = golden_case(info, 3 * predict.CHUNK if has_decoder(predictor) else 0)
-    golden_arrays = {f"in/{name}": value for name, value in arrays(case).items()}
+    case = make_golden_case(info, 3 * predict.CHUNK if has_decoder(predictor) else 0)
+    golden_arrays = {f"in/{name}": value for name, value in read_case_arrays(case).items()}
     golden_arrays |= {
-        f"out/{name}": value for name, value in answers(predictor, case, about["clip"]["overlap"]).items()
+        f"out/{name}": value
+        for name, value in compute_reference_outputs(predictor, case, about["clip"]["overlap"]).items()
     }
     golden_arrays |= {
         f"answer/{name}": value
@@ -209,7 +212,7 @@ def _split_off_encoder(predictor: Predictor, batch: dict[str, Tensor], folder: P
     """Write the encoder's graph. Return the rest of the model, and its input batch."""
     encoder = EncoderGraph(predictor)
     example = make_graph_inputs(predictor.info, 2, 3)
-    _save(convert(encoder, example, dict.fromkeys(example, (0, 1))), folder / predict.ENCODER)
+    _save(convert_to_onnx(encoder, example, dict.fromkeys(example, (0, 1))), folder / predict.ENCODER)
     with torch.no_grad():
         encoded = {predict.ENCODED: encoder(batch)[0], "frame_real": batch["frame_real"]}
         return TemporalGraph(predictor, example), encoded

@@ -11,8 +11,8 @@ from medvid.system.abandoned import is_empty, remove_abandoned
 from medvid_core.errors import CheckpointError, ConfigError, DataError
 from medvid_core.io import checkpoint
 from medvid_core.io.files import scratch, sha256
-from medvid_core.io.json import read_json, restored
-from medvid_core.io.versions import upgraded
+from medvid_core.io.json import read_json, restore_dataclass
+from medvid_core.io.versions import upgrade_header
 from medvid_core.runs.stored import StoredRun
 
 CARD = "README.md"
@@ -55,8 +55,8 @@ def read_manifest(folder: Path, source: object) -> Manifest:
     try:
         data = read_json(folder / MANIFEST)
         if type(data.get("format")) is int:
-            data = upgraded("published", data, FORMAT, source, CheckpointError)
-        manifest = restored(Manifest, data)
+            data = upgrade_header("published", data, FORMAT, source, CheckpointError)
+        manifest = restore_dataclass(Manifest, data)
         for name, version in manifest.requires.items():  # they are shown in a command
             if not re.fullmatch(r"[A-Za-z0-9][\w.-]* \d[\w.!]*", f"{name} {version}", re.ASCII):
                 raise TypeError("it names no valid package")
@@ -99,7 +99,7 @@ def verify_files(folder: Path, source: object) -> Manifest:
             f"{StoredRun.MODEL} of {source} is not the file that was pushed: its checksum is wrong. Try again; if it "
             "stays wrong, ask its publisher to push it again."
         )
-    header = checkpoint.peek(folder / StoredRun.MODEL)
+    header = checkpoint.read_header(folder / StoredRun.MODEL)
     if header.get("kind") != "model" or not isinstance(header.get("model"), dict):
         raise CheckpointError(f"{StoredRun.MODEL} of {source} is no model file of medvid. Do not use it.")
     return manifest

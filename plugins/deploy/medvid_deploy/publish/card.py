@@ -22,7 +22,7 @@ NO_RESULT = "No result is recorded for this file."
 
 
 @dataclass(frozen=True, kw_only=True)
-class Statement:
+class PublisherStatement:
     """The information that only the publisher can provide. A field is empty if they did not.
 
     Attributes:
@@ -56,7 +56,7 @@ class ModelCardContent:
     """
 
     info: ModelInfo
-    statement: Statement
+    statement: PublisherStatement
     dataset: str
     cases: Mapping[str, int]
     results: Sequence[PublishedResult]

@@ -58,7 +58,7 @@ _IDENTIFIER_PATTERNS = {
 }
 
 
-def public(info: ModelInfo, path_overrides: Settings, origin: Mapping[str, str]) -> ModelInfo:
+def sanitise_model_info(info: ModelInfo, path_overrides: Settings, origin: Mapping[str, str]) -> ModelInfo:
     """Return a model's description without private details. The model gives the same predictions with it.
 
     Args:

@@ -11,7 +11,7 @@ from huggingface_hub import CommitOperationAdd, HfApi, ModelInfo
 from huggingface_hub.errors import HfHubHTTPError
 
 from medvid.hub.timeouts import limit_timeouts
-from medvid_core.errors import ConfigError, MedvidError, trouble
+from medvid_core.errors import ConfigError, MedvidError, describe_system_error
 from medvid_core.io.files import scratch
 from medvid_deploy.publish.bundle import FILES, require_files
 
@@ -116,7 +116,9 @@ def _translate_hub_errors(repository: Repository, api: HfApi) -> Iterator[None]:
     except ValueError as error:  # a name or a licence that the hub does not take
         raise ConfigError(f"{api.endpoint} does not take {repository}: {error}") from error
     except Exception as error:  # the library's HTTP client differs between its versions, and so do its errors
-        if isinstance(error, MedvidError) or (isinstance(error, OSError) and error.errno and trouble(error)):
+        if isinstance(error, MedvidError) or (
+            isinstance(error, OSError) and error.errno and describe_system_error(error)
+        ):
             raise
         raise MedvidError(
             f"The transfer between here and {api.endpoint} failed ({type(error).__name__}: {error}). Check the "

@@ -11,11 +11,11 @@ from torch import Tensor, nn
 
 from medvid.own.fingerprints import fingerprint_trained_model
 from medvid.own.stored_fingerprints import drop_machine_details
-from medvid.prediction.abilities import find_abilities
+from medvid.prediction.capabilities import detect_capabilities
 from medvid.prediction.predictor import Predictor
-from medvid.runs.weights import hash_tensors, weights_hash
+from medvid.runs.weights import hash_tensors, hash_weights
 from medvid.settings.method import summarise_method
-from medvid_core.errors import ConfigError, quoted
+from medvid_core.errors import ConfigError, shell_quote
 from medvid_core.io import checkpoint
 from medvid_core.io.files import sha256
 from medvid_core.models.info import ModelInfo
@@ -24,11 +24,11 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import Settings
 from medvid_deploy.publish import header, results
 from medvid_deploy.publish.bundle import CARD, MANIFEST, Manifest
-from medvid_deploy.publish.card import ModelCardContent, Statement, render_model_card
+from medvid_deploy.publish.card import ModelCardContent, PublisherStatement, render_model_card
 
 
 def pack(
-    run: Path, folder: Path, statement: Statement, evaluations: Sequence[Path], path_overrides: Settings
+    run: Path, folder: Path, statement: PublisherStatement, evaluations: Sequence[Path], path_overrides: Settings
 ) -> list[str]:
     """Write model file, card and manifest; the same arguments give the same bytes.
 
@@ -51,15 +51,15 @@ def pack(
     if loaded.runs:
         raise ConfigError(
             f"{run} is a cross-validation, and push takes one model. Name its final run (cv --final), or one of its "
-            f"folds, such as {quoted(loaded.runs[0])}."
+            f"folds, such as {shell_quote(loaded.runs[0])}."
         )
     private_info = predictor.info
     tensors, file_header = checkpoint.read(loaded.file)
-    record = _record(StoredRun(loaded.home), tensors, loaded.model)
+    record = _find_training_record(StoredRun(loaded.home), tensors, loaded.model)
     initial_weights = (record.get("begun_from"), file_header.get("imported"), file_header.get("base"))
     sources = [start.get("source") for start in initial_weights if start]
     sources += [None for key in path_overrides if key.startswith("model.")]  # such a path leads to weights
-    info = header.public(
+    info = header.sanitise_model_info(
         private_info,
         path_overrides,
         header.describe_initial_weights(private_info, sources, statement.pretrained_license),
@@ -77,7 +77,7 @@ def pack(
     fingerprints = drop_machine_details(fingerprint_trained_model(loaded.model))
     checkpoint.write(folder / StoredRun.MODEL, tensors, {"kind": "model", **info.to_header(), **base, **fingerprints})
     evaluation_results = [
-        results.read_evaluation_result(evaluation, loaded.file, private_info, weights_hash(loaded.model))
+        results.read_evaluation_result(evaluation, loaded.file, private_info, hash_weights(loaded.model))
         for evaluation in evaluations
     ]
     dataset_record = record.get("dataset", {})
@@ -114,19 +114,19 @@ def _write_card_and_manifest(folder: Path, facts: ModelCardContent) -> None:
     (folder / MANIFEST).write_text(json.dumps(dataclasses.asdict(manifest), indent=2) + "\n", "utf-8", newline="\n")
 
 
-def _record(run: StoredRun, tensors: Mapping[str, Tensor], model: nn.Module) -> dict[str, Any]:
+def _find_training_record(run: StoredRun, tensors: Mapping[str, Tensor], model: nn.Module) -> dict[str, Any]:
     """Return the training record of a model file's run if that run ended with these weights; otherwise an empty dict.
 
     A hash in its last checkpoint, or else its best checkpoint, ties the run's results to weights.
     """
-    if scored_hash := checkpoint.peek(run / run.LAST).get("model_hash"):
+    if scored_hash := checkpoint.read_header(run / run.LAST).get("model_hash"):
         return run.training_record if scored_hash == hash_tensors(sorted(tensors.items())) else {}
     best = run / run.BEST
     file = best if best.is_file() else run.model_file
-    final = checkpoint.read(file)[0] if checkpoint.peek(file) else {}
-    late_prefixes = tuple(name and f"{name}." for name in find_abilities(model).late_layers)
+    final = checkpoint.read(file)[0] if checkpoint.read_header(file) else {}
+    late_prefixes = tuple(name and f"{name}." for name in detect_capabilities(model).post_training_layers)
     if any(name.startswith(late_prefixes) for name in final):  # these layers are trained after that checkpoint
-        finished = checkpoint.read(run.model_file)[0] if checkpoint.peek(run.model_file) else {}
+        finished = checkpoint.read(run.model_file)[0] if checkpoint.read_header(run.model_file) else {}
         final |= {name: tensor for name, tensor in finished.items() if name.startswith(late_prefixes)}
     if final.keys() != tensors.keys() or not all(torch.equal(final[name], tensors[name]) for name in final):
         return {}

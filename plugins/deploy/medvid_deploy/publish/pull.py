@@ -9,10 +9,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from medvid.formatting import printable
-from medvid.system.cache_folder import default_root
+from medvid.formatting import escape_control_characters
+from medvid.system.cache_folder import get_default_cache_root
 from medvid.system.packages import install_command
-from medvid_core.errors import CheckpointError, ConfigError, MedvidError, PluginError, quoted
+from medvid_core.errors import CheckpointError, ConfigError, MedvidError, PluginError, shell_quote
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -48,7 +48,7 @@ def run(arguments: argparse.Namespace) -> None:
     ]
     if missing:
         lines.append(f"needs    plugins, which are code. If you trust them: {install_command(*missing)}")
-    print(printable("\n".join([*lines, f"use it   medvid-run predict {quoted(out)} VIDEO"])))
+    print(escape_control_characters("\n".join([*lines, f"use it   medvid-run predict {shell_quote(out)} VIDEO"])))
 
 
 def fetch_model(address: str) -> Path:
@@ -62,7 +62,7 @@ def fetch_model(address: str) -> Path:
     source = hub.parse_repository(address)
     assert source is not None
     commit = hub.find_commit(source)
-    out = default_root().with_name("models") / source.name.replace("/", "--") / commit
+    out = get_default_cache_root().with_name("models") / source.name.replace("/", "--") / commit
     if not out.is_dir():
         try:
             with bundle.create_folder_atomically(out, "Remove it.") as folder:
@@ -84,10 +84,10 @@ def fetch_model(address: str) -> Path:
 
 
 def _list_missing_plugins(required: Mapping[str, str]) -> list[str]:
-    from medvid_core.plugins import normalise, registry
+    from medvid_core.plugins import normalise_name, registry
 
-    installed = set(map(normalise, registry().distributions))
-    return [f"{name}>={min_version}" for name, min_version in required.items() if normalise(name) not in installed]
+    installed = set(map(normalise_name, registry().distributions))
+    return [f"{name}>={min_version}" for name, min_version in required.items() if normalise_name(name) not in installed]
 
 
 def _check_description(folder: Path, source: str) -> None:
@@ -97,6 +97,6 @@ def _check_description(folder: Path, source: str) -> None:
     from medvid_core.runs.stored import StoredRun
 
     try:
-        _ = ModelInfo.from_dict(checkpoint.peek(folder / StoredRun.MODEL)["model"]).spec
+        _ = ModelInfo.from_dict(checkpoint.read_header(folder / StoredRun.MODEL)["model"]).spec
     except MedvidError as error:
         raise CheckpointError(f"{source} cannot be used: {error} Upgrade medvid and the model's plugin.") from error

@@ -8,7 +8,7 @@ import argparse
 import json
 from pathlib import Path
 
-from medvid.formatting import printable
+from medvid.formatting import escape_control_characters
 from medvid.system.private import open_private_folder
 from medvid_core.errors import ConfigError
 
@@ -53,18 +53,20 @@ def run(arguments: argparse.Namespace) -> None:
     if repository is None and not arguments.dry_run:
         with bundle.create_folder_atomically(Path(arguments.target), "Remove it, or choose another folder.") as folder:
             _prepare_files(folder, arguments)
-        print(printable(f"wrote    {', '.join(bundle.FILES)} into the folder {arguments.target}"))
+        print(escape_control_characters(f"wrote    {', '.join(bundle.FILES)} into the folder {arguments.target}"))
         return
     with open_private_folder("") as folder:
         restrictions = _prepare_files(folder, arguments)
         if repository is None or arguments.dry_run:
-            print(printable(f"{_format_contents(folder)}\nNothing was sent."))
+            print(escape_control_characters(f"{_format_contents(folder)}\nNothing was sent."))
             return
         if restrictions and not arguments.yes:
             raise ConfigError("The model inherits the terms above. If they allow you to pass it on, add --yes.")
         hub.upload(folder, repository, arguments.public)
     print(
-        printable(f"pushed   {', '.join(bundle.FILES)} to {repository} ({'public' if arguments.public else 'private'})")
+        escape_control_characters(
+            f"pushed   {', '.join(bundle.FILES)} to {repository} ({'public' if arguments.public else 'private'})"
+        )
     )
 
 
@@ -72,16 +74,18 @@ def _prepare_files(folder: Path, arguments: argparse.Namespace) -> tuple[str, ..
     """Put the files to publish into a folder, print their terms and notes, and return the inherited terms."""
     from medvid.settings.parsing import parse_overrides
     from medvid_deploy.publish import bundle
-    from medvid_deploy.publish.card import NO_RESULT, Statement
+    from medvid_deploy.publish.card import NO_RESULT, PublisherStatement
     from medvid_deploy.publish.pack import pack
 
     source = arguments.run_or_file
     evaluations = arguments.evaluation or []
-    statement = Statement(**{name: getattr(arguments, name) for name in Statement.__dataclass_fields__})
+    statement = PublisherStatement(
+        **{name: getattr(arguments, name) for name in PublisherStatement.__dataclass_fields__}
+    )
     notes: list[str] = []
     if not (source / bundle.MANIFEST).is_file():
         notes = pack(source, folder, statement, evaluations, parse_overrides(arguments.settings))
-    elif statement != Statement() or evaluations or arguments.settings:
+    elif statement != PublisherStatement() or evaluations or arguments.settings:
         raise ConfigError(f"{source} has its card, and is sent as it is. Edit its {bundle.CARD}, or push the run.")
     else:
         bundle.copy_files(source, folder)
@@ -93,7 +97,7 @@ def _prepare_files(folder: Path, arguments: argparse.Namespace) -> tuple[str, ..
     if NO_RESULT.encode() in (folder / bundle.CARD).read_bytes():
         lines.append("note     no result is known to belong to these weights: see --evaluation")
     for line in lines:
-        print(printable(line), flush=True)
+        print(escape_control_characters(line), flush=True)
     return manifest.restrictions
 
 
@@ -105,7 +109,7 @@ def _format_contents(folder: Path) -> str:
     from medvid_deploy.publish.bundle import CARD, MANIFEST
     from medvid_deploy.publish.header import to_readable_dict
 
-    header = checkpoint.peek(folder / StoredRun.MODEL)
+    header = checkpoint.read_header(folder / StoredRun.MODEL)
     fields = {**header, **to_readable_dict(ModelInfo.from_dict(header["model"]))}
     lines = [f"{key}: {json.dumps(value, ensure_ascii=False)}" for key, value in fields.items() if key != "model"]
     texts = {name: (folder / name).read_text("utf-8") for name in (CARD, MANIFEST)}

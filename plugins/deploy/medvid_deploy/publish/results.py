@@ -5,14 +5,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from medvid.evaluation.results import Results, Row, metric_of, read_results
+from medvid.evaluation.results import Results, Row, get_metric_name, read_results
 from medvid.formatting import counted
 from medvid.runs.flaws import MODEL_LABELLED_NOTE, Flaw, read_flaws
 from medvid.settings.parsing import read_config_file
-from medvid_core.errors import DataError, quoted
+from medvid_core.errors import DataError, shell_quote
 from medvid_core.models.info import ModelInfo
 from medvid_core.runs.stored import StoredRun
-from medvid_core.tasks import masks_of
+from medvid_core.tasks import find_mask_output
 
 MIN_PATIENTS = 5
 """A result on fewer patients is omitted, since it reveals too much about each of them."""
@@ -82,7 +82,7 @@ def read_evaluation_result(folder: Path, file: Path, info: ModelInfo, weights_ha
         DataError: the folder holds no evaluation, or one of another model.
     """
     record = StoredRun(folder).evaluation_record
-    advice = f"Write one with: medvid-run evaluate {quoted(file)} --data FOLDER --out DIR"
+    advice = f"Write one with: medvid-run evaluate {shell_quote(file)} --data FOLDER --out DIR"
     if "results" not in record or not (folder / StoredRun.CASES).is_file():
         raise DataError(f"{folder} holds no finished evaluation. {advice}")
     evaluated_info = ModelInfo.from_dict(record["model"])
@@ -114,7 +114,7 @@ def _has_other_threshold(record: Mapping[str, Any], info: ModelInfo) -> bool:
 def _check_evaluation_settings(evaluate_settings: Mapping[str, Any], overlap: int, info: ModelInfo) -> dict[str, bool]:
     """Map each warning about the settings ``evaluate.*`` and ``clip.overlap`` of a result to whether it applies."""
     prompt = evaluate_settings.get("prompt", "none")
-    masks = masks_of(info.outputs) is not None
+    masks = find_mask_output(info.outputs) is not None
     return {
         f"The model got a {prompt} from the annotation as its prompt.": prompt != "none",
         "Masks were scored at the model's resolution, not the video's.": masks
@@ -151,7 +151,9 @@ def _build_result(
         f"{num_unscored} more could not be scored.": num_unscored > 0,
         **caveats,
     }
-    metrics = dict.fromkeys(map(metric_of, record["results"]), True)  # a card does not show whether higher is better
+    metrics = dict.fromkeys(
+        map(get_metric_name, record["results"]), True
+    )  # a card does not show whether higher is better
     return PublishedResult(
         dataset=record["dataset"]["name"],
         split=_SPLIT_LABELS[split],

@@ -15,7 +15,7 @@ from starlette.responses import JSONResponse
 
 from medvid_core.errors import ConfigError, DataError, StoppedError
 from medvid_deploy.serve.limits import MAX_CONCURRENT_REQUESTS, TooLargeError
-from medvid_deploy.serve.trial import BusyError, Trial
+from medvid_deploy.serve.service import BusyError, InferenceService
 
 ERROR_HEADERS = {
     401: {"www-authenticate": 'Basic realm="medvid", charset="UTF-8"'},
@@ -30,7 +30,7 @@ _STATUS_BY_ERROR = {TooLargeError: 413, BusyError: 503, StoppedError: 503, DataE
 class RequestPool:
     """Runs predictions in threads, and admits at most `MAX_CONCURRENT_REQUESTS` uploading or waiting requests."""
 
-    def __init__(self, service: Trial) -> None:
+    def __init__(self, service: InferenceService) -> None:
         self._service = service
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
         self._threads = ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS, "medvid-serve")
@@ -58,7 +58,7 @@ class RequestPool:
                 with self._service.cancel_request(cancelled):
                     await job
             return job.result()
-        except DataError as error:  # `Trial.turn` wraps all of medvid's errors in a DataError
+        except DataError as error:  # `InferenceService.acquire_model` wraps all of medvid's errors in a DataError
             status = next(
                 (status for error_type, status in _STATUS_BY_ERROR.items() if isinstance(error.__cause__, error_type)),
                 500,

@@ -13,11 +13,11 @@ import av.error
 
 from medvid.audience import for_commands
 from medvid.cohort.index import find_loose_videos
-from medvid.media.containers import decoder_limits, stream_of
-from medvid.media.formats import clip_suffixes
+from medvid.media.containers import get_decoder_options, prepare_stream
+from medvid.media.formats import list_clip_suffixes
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
-from medvid_core.data.readers.formats import format_named
+from medvid_core.data.readers.formats import load_format
 from medvid_core.errors import DataError
 from medvid_deploy.serve.limits import Limits
 from medvid_standard.formats import clip_reader, dicom, nifti
@@ -27,7 +27,7 @@ _ALLOWED_CONTAINERS = "mov,avi,matroska,asf,flv,ogg,gif,apng,mpeg,mpegts,mpegvid
 
 
 @dataclass(frozen=True)
-class Clip:
+class UploadedClip:
     """A clip that was uploaded through the page.
 
     Attributes:
@@ -43,7 +43,7 @@ class Clip:
 
 def get_clip_suffix(name: str) -> str:
     """Return the extension of a file name if it is that of a supported format, or else an empty string."""
-    return next((suffix for suffix in clip_suffixes() if name.lower().endswith(suffix)), "")
+    return next((suffix for suffix in list_clip_suffixes() if name.lower().endswith(suffix)), "")
 
 
 def detect_suffix(file: Path) -> str:
@@ -69,7 +69,7 @@ def validate_clip(file: Path, limits: Limits) -> Case:
     reader = clip_reader(file)
     if not reader:
         raise DataError(
-            f"The server cannot read this kind of file. Give a DICOM cine, or one of: {' '.join(clip_suffixes())}"
+            f"The server cannot read this kind of file. Give a DICOM cine, or one of: {' '.join(list_clip_suffixes())}"
         )
     if reader == "video":
         _check_video(file, limits)
@@ -92,9 +92,9 @@ def _check_video(file: Path, limits: Limits) -> None:
     """Check a video file against the limits by counting packets: the reader might decode all frames to count them."""
     try:
         with av.open(
-            f"file:{file}", options={"format_whitelist": _ALLOWED_CONTAINERS, **decoder_limits()}
+            f"file:{file}", options={"format_whitelist": _ALLOWED_CONTAINERS, **get_decoder_options()}
         ) as container:
-            stream = stream_of(container, str(file))
+            stream = prepare_stream(container, str(file))
             packets = itertools.islice(
                 (packet for packet in container.demux(stream) if packet.size), 2 * limits.frames + 2
             )
@@ -107,7 +107,7 @@ def _check_video(file: Path, limits: Limits) -> None:
 def _check_header(file: Path, reader: str, limits: Limits) -> None:
     """Check a medical image's header against the limits. Compression comes first: a header may unpack to gigabytes."""
     path = str(file)
-    module = format_named(reader)
+    module = load_format(reader)
     if file.suffix == ".gz":
         limits.check_unpacked(_count_unpacked_bytes(file, limits.bytes))
     if reader == "dicom" and dicom.find_deflated(path):

@@ -79,7 +79,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Run the command ``serve``."""
-    from medvid.settings.adapt import parse_adapt
+    from medvid.settings.inference_overrides import parse_adapt
 
     wait = arguments.max_wait
     adapt = parse_adapt(arguments.settings)

@@ -10,7 +10,7 @@ from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from medvid_deploy.serve.calls import ERROR_HEADERS, make_error_response
-from medvid_standard.hosting import protective_headers, stranger
+from medvid_standard.hosting import build_security_headers, find_rejection_reason
 
 _API_PREFIX = "/api/"
 _ALLOWED_CONTENT_SOURCES = "data: 'unsafe-inline'"
@@ -46,7 +46,10 @@ class Guard:
 
         async def send_with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
-                message["headers"] = [*message["headers"], *protective_headers(_ALLOWED_CONTENT_SOURCES, private=True)]
+                message["headers"] = [
+                    *message["headers"],
+                    *build_security_headers(_ALLOWED_CONTENT_SOURCES, private=True),
+                ]
             await send(message)
 
         refusal = self._find_refusal(scope["path"], request.headers)
@@ -61,7 +64,7 @@ class Guard:
 
     def _find_refusal(self, path: str, headers: Mapping[str, str]) -> tuple[int, str] | None:
         """Return the HTTP status and message with which to refuse a request; None if it is allowed."""
-        if reason := stranger(path, headers, self.token, self.loopback):
+        if reason := find_rejection_reason(path, headers, self.token, self.loopback):
             return 403, reason
         if self.password and not secrets.compare_digest(_read_basic_auth_password(headers), self.password.encode()):
             return 401, "This page needs its password."

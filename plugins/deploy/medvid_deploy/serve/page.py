@@ -5,7 +5,7 @@ from typing import Any
 
 from markupsafe import Markup
 
-from medvid.prediction.colours import foreground
+from medvid.prediction.colours import name_foreground_classes
 from medvid.reports.about_model import describe_outputs, describe_training
 from medvid.reports.render.pages import render
 from medvid_core.errors import DataError
@@ -48,7 +48,7 @@ def render_heading(info: ModelInfo, intended_use: str, synthetic: bool, members:
 
 def list_structures(prompted: OutputSpec | None) -> list[str]:
     """Return the classes that visitors can prompt, given the segmentation output that takes prompts."""
-    return list(foreground(prompted.classes).values()) if prompted else []
+    return list(name_foreground_classes(prompted.classes).values()) if prompted else []
 
 
 def read_gestures(gestures: Sequence[Mapping[str, Any]], structures: Sequence[str]) -> Prompts:

@@ -9,19 +9,19 @@ from fastapi.responses import HTMLResponse, JSONResponse
 from starlette.exceptions import HTTPException
 
 from medvid.audience import address_visitor
-from medvid.media.formats import clip_suffixes
+from medvid.media.formats import list_clip_suffixes
 from medvid_core.errors import DataError
 from medvid_deploy.serve.api.request import parse_prompts, receive_clip
 from medvid_deploy.serve.calls import RequestPool, handle_disk_error, make_error_response
-from medvid_deploy.serve.clips import Clip
+from medvid_deploy.serve.clips import UploadedClip
 from medvid_deploy.serve.page import list_structures, read_gestures, render_page
-from medvid_deploy.serve.trial import Trial
+from medvid_deploy.serve.service import InferenceService
 
 STATUS = "/page/status"
 RESULT = "/page/result"
 
 
-def create_page(service: Trial, heading_html: str) -> FastAPI:
+def create_page(service: InferenceService, heading_html: str) -> FastAPI:
     """Return the FastAPI application of the page."""
     limits = service.limits
     structures = list_structures(service.prompted)
@@ -30,7 +30,7 @@ def create_page(service: Trial, heading_html: str) -> FastAPI:
         too_large = limits.too_large
     status = {
         "model": fingerprint,
-        "endings": clip_suffixes(),
+        "endings": list_clip_suffixes(),
         "most_bytes": limits.bytes,
         "too_large": too_large,
         "limits": f"Video, DICOM or NIfTI, each up to {limits.megabytes} MB, {limits.frames:,} frames and "
@@ -66,7 +66,7 @@ def create_page(service: Trial, heading_html: str) -> FastAPI:
             prompts = read_gestures(parse_prompts(gestures), structures)
         except DataError as error:
             raise HTTPException(422, str(error)) from None
-        clip = Clip(f"clip{ending}", upload.read_bytes(), prompts)
+        clip = UploadedClip(f"clip{ending}", upload.read_bytes(), prompts)
         upload.unlink()
         html = await request_pool.run_cancellable(lambda cancelled: service.answer(clip, cancelled), request)
         return JSONResponse({"html": html})

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from medvid.cohort.pseudonyms import KEY_FILE
 from medvid.prediction.predictor import Predictor
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_core.runs.stored import StoredRun
 from medvid_deploy.publish.bundle import MANIFEST, read_manifest
 from medvid_deploy.serve import page
@@ -18,9 +18,9 @@ from medvid_deploy.serve.api.routes import create_api
 from medvid_deploy.serve.guard import Guard
 from medvid_deploy.serve.limits import Limits
 from medvid_deploy.serve.page_routes import create_page
-from medvid_deploy.serve.trial import Trial
+from medvid_deploy.serve.service import InferenceService
 from medvid_deploy.serve.workspace import UPLOADS, open_workspace
-from medvid_standard.hosting import on_stop, run_server
+from medvid_standard.hosting import run_server, set_stop_handler
 
 
 def serve(
@@ -58,12 +58,14 @@ def serve(
     for note in predictor.unused_calibrations():
         print(f"note     {note}")
     intended_use, synthetic = read_intended_use(loaded.runs[0] if loaded.runs else loaded.home)
-    heading_html = page.render_heading(predictor.info, intended_use, synthetic, list(map(describe, predictor.members)))
-    on_stop(signal.default_int_handler)
+    heading_html = page.render_heading(
+        predictor.info, intended_use, synthetic, list(map(get_model_info, predictor.members))
+    )
+    set_stop_handler(signal.default_int_handler)
     with open_workspace() as folder:
         os.environ[KEY_FILE] = str(folder / "key")  # a temporary key: the page's pseudonyms need not be stable
         (folder / "key").write_text(secrets.token_hex(32), "ascii")
-        service = Trial(predictor.model, folder / UPLOADS, limits, adapt=adapt)
+        service = InferenceService(predictor.model, folder / UPLOADS, limits, adapt=adapt)
         loopback = ipaddress.ip_address(listener.getsockname()[0]).is_loopback
         api = create_api(service, intended_use, synthetic, bool(password), token)
         app = Guard(create_page(service, heading_html), api, loopback, password, token)

@@ -8,26 +8,26 @@ import numpy as np
 from markupsafe import Markup
 
 from medvid.formatting import counted
-from medvid.media.text import iterate_shown
-from medvid.prediction.colours import foreground, palette, to_hex
-from medvid.prediction.drawing import resize_image, with_prediction
-from medvid.prediction.order import has_segments
+from medvid.media.text import iterate_redacted_frames
+from medvid.prediction.class_order import has_segments
+from medvid.prediction.colours import name_foreground_classes, palette, to_hex
+from medvid.prediction.drawing import overlay_prediction, resize_image
 from medvid.prediction.results import Predicted
 from medvid.prediction.segments import Timeline
 from medvid.prediction.writing import read_mask
 from medvid.reports.card import make_card
-from medvid.reports.render.captions import marked
+from medvid.reports.render.captions import draw_marks
 from medvid.reports.render.charts import render_charts
-from medvid.reports.render.draw import data_uri, fitted_size
+from medvid.reports.render.draw import compute_display_size, data_uri
 from medvid.reports.render.pages import render
-from medvid.reports.render.previews import draw_segment_pictures, time_frames
+from medvid.reports.render.previews import compute_frame_times, draw_segment_thumbnails
 from medvid.reports.render.timeline import choose_cards, render_cards, render_timeline
-from medvid.reports.render.video import VideoWriter, shown_fps, shown_times
+from medvid.reports.render.video import VideoWriter, choose_display_fps, compute_timestamps_ms
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
 from medvid_core.remarks import Remark
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import masks_of, task_of, without_masks
+from medvid_core.tasks import find_mask_output, list_non_mask_outputs, task_of
 
 MIN_SIDE_PX = 512
 MAX_SIDE_PX = 960
@@ -52,7 +52,9 @@ def render_result(predicted: Predicted, prompts: Sequence[Mapping[str, Any]], pr
     card = make_card(predicted.prediction)
     remarks = [_punctuate(remark) for remark in card.remarks]
     height, width = image_size(case.streams["video"])
-    video, fps = _render_video(predicted, fitted_size(height, width, MIN_SIDE_PX, MAX_SIDE_PX, case.shown_aspect))
+    video, fps = _render_video(
+        predicted, compute_display_size(height, width, MIN_SIDE_PX, MAX_SIDE_PX, case.shown_aspect)
+    )
     timelines = predicted.prediction.shown_timelines
     is_playable = not all(timeline.is_still for timeline in timelines)
     classes = prompted.classes if prompted else ()
@@ -65,12 +67,14 @@ def render_result(predicted: Predicted, prompts: Sequence[Mapping[str, Any]], pr
         about=_describe_clip(case, height, width),
         video=video,
         fps=fps,
-        times_ms=shown_times(case.times_s, case.fps),
+        times_ms=compute_timestamps_ms(case.times_s, case.fps),
         prompts=prompts,
-        colours={name: to_hex(palette(len(classes))[value]) for value, name in foreground(classes).items()},
+        colours={
+            name: to_hex(palette(len(classes))[value]) for value, name in name_foreground_classes(classes).items()
+        },
         timelines=map(render_timeline, timelines),
         segments=[_render_segments(case, timeline, card.doubt) for timeline in timelines if choose_cards(timeline)],
-        playback=time_frames(case, range(case.frames)) if is_playable else None,
+        playback=compute_frame_times(case, range(case.frames)) if is_playable else None,
         curves=_plot_curves(predicted),
     )
 
@@ -82,7 +86,7 @@ def _punctuate(remark: Remark) -> Remark:
 
 
 def _render_segments(case: Case, timeline: Timeline, warning: str) -> Markup:
-    sheet, shape = draw_segment_pictures(case, timeline)
+    sheet, shape = draw_segment_thumbnails(case, timeline)
     return render_cards(timeline, data_uri(sheet, "image/jpeg"), shape, warning)
 
 
@@ -103,22 +107,24 @@ def _render_video(predicted: Predicted, size: tuple[int, int]) -> tuple[str, flo
     With masks, the video is twice as high as ``size``: its lower half, which the page can show instead, has no masks.
     """
     case = predicted.case
-    masks = masks_of(predicted.outputs)
-    other_outputs = without_masks(predicted.outputs)
+    masks = find_mask_output(predicted.outputs)
+    other_outputs = list_non_mask_outputs(predicted.outputs)
     frame_indices = list(range(case.frames))
     times_s = case.times_s
     if case.frames > _MAX_SHOWN_FRAMES and not masks and not any(task_of(output).located for output in other_outputs):
         frame_indices = np.linspace(0, case.frames - 1, _MAX_SHOWN_FRAMES).round().astype(int).tolist()
-        times_s = tuple(times_s[index] if times_s else index / (case.fps or shown_fps(None)) for index in frame_indices)
+        times_s = tuple(
+            times_s[index] if times_s else index / (case.fps or choose_display_fps(None)) for index in frame_indices
+        )
     with VideoWriter(predicted.folder / "page.webm", case.fps, times_s=times_s) as writer:
-        for index, image in zip(frame_indices, iterate_shown(case, frame_indices), strict=True):
+        for index, image in zip(frame_indices, iterate_redacted_frames(case, frame_indices), strict=True):
             if predicted.scored:
-                rendered = np.asarray(marked(image, index, predicted.scored, other_outputs, size))
+                rendered = np.asarray(draw_marks(image, index, predicted.scored, other_outputs, size))
             else:
                 rendered = resize_image(image, size)
             if masks:
                 mask = read_mask(predicted.masks[index])
-                rendered = np.concatenate([with_prediction(rendered, mask, len(masks.classes)), rendered])
+                rendered = np.concatenate([overlay_prediction(rendered, mask, len(masks.classes)), rendered])
             writer.append(rendered)
     return data_uri(writer.path.read_bytes(), "video/webm"), writer.fps
 

@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from medvid.system.private import remove_after_exit
-from medvid_core.io.files import NoLocksError, locked
+from medvid_core.io.files import NoLocksError, hold_lock
 
 PREFIX = "medvid-serve-"
 UPLOADS = "uploads"
@@ -23,7 +23,7 @@ def open_workspace() -> Iterator[Path]:
     """
     for old_uploads in Path(tempfile.gettempdir()).glob(f"{PREFIX}*/{UPLOADS}"):
         with suppress(OSError):  # another user's
-            with locked(old_uploads.with_name("lock")) as is_unused:
+            with hold_lock(old_uploads.with_name("lock")) as is_unused:
                 pass
             if is_unused:
                 shutil.rmtree(old_uploads.parent)
@@ -31,6 +31,6 @@ def open_workspace() -> Iterator[Path]:
         folder = Path(name).resolve()
         stack.enter_context(remove_after_exit(folder))
         with suppress(NoLocksError):  # then no other server can take the lock either
-            stack.enter_context(locked(folder / "lock"))
+            stack.enter_context(hold_lock(folder / "lock"))
         (folder / UPLOADS).mkdir()
         yield folder

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from medvid.cli.options import add_options
 from medvid.run import train_or_print
-from medvid.settings.parsing import as_word
+from medvid.settings.parsing import format_override
 from medvid.training.request import TrainingRequest
 
 
@@ -21,13 +21,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Run the ``pretrain`` command."""
-    request = TrainingRequest.of(arguments)
+    request = TrainingRequest.from_arguments(arguments)
     if request.resume is None:
         # The data set ``unlabelled-videos`` wraps the user's data set, and gets its settings as ``dataset.read``.
         dataset_overrides = [override for override in request.settings if override.startswith(("dataset=", "dataset."))]
         settings = ["dataset=unlabelled-videos"] if request.data else []
         settings += [override for override in request.settings if override not in dataset_overrides]
         if dataset_overrides:
-            settings.append(as_word("dataset.read", dataset_overrides))
+            settings.append(format_override("dataset.read", dataset_overrides))
         request = replace(request, model=request.model or "masked-autoencoder", settings=settings)
     train_or_print(request)

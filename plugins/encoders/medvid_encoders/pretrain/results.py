@@ -5,10 +5,10 @@ from PIL import Image
 
 from medvid.evaluation.scored import Scored
 from medvid.media.text import hide_text
-from medvid_core.errors import quoted
+from medvid_core.errors import shell_quote
 from medvid_core.io import checkpoint
 from medvid_core.io.files import atomic_write
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_encoders.pretrain.network import MaskedAutoencoder
 
 MAX_PREVIEW_VIDEOS = 3
@@ -23,7 +23,7 @@ def write_results(scored: Scored) -> None:
         return
     weights_path = scored.folder / "encoder.safetensors"
     preview_path = scored.folder / "reconstruction.webp"
-    header = {"kind": "encoder", **describe(model).to_header()}
+    header = {"kind": "encoder", **get_model_info(model).to_header()}
     checkpoint.write(weights_path, model.encoder.network.state_dict(), header)
     unreadable_ids = {row["case_id"] for row in scored.rows if "problem" in row}
     cases = [case for case in scored.cases if case.case_id not in unreadable_ids][:MAX_PREVIEW_VIDEOS]
@@ -34,4 +34,4 @@ def write_results(scored: Scored) -> None:
     with atomic_write(preview_path) as temporary:
         first_image.save(temporary, "webp", save_all=True, append_images=other_images, duration=150, loop=0, quality=90)
     scored.progress.say(f"picture  {preview_path}")
-    scored.progress.say(f"next     medvid-run --model probe --weights {quoted(weights_path)} --data LABELLED")
+    scored.progress.say(f"next     medvid-run --model probe --weights {shell_quote(weights_path)} --data LABELLED")

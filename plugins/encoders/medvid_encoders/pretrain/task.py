@@ -12,17 +12,17 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from medvid.settings.composition import compose_data
-from medvid.settings.datasets import datasets_for
+from medvid.settings.composition import resolve_dataset_config
+from medvid.settings.datasets import find_matching_datasets
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import Batch, Case, Index, drop_masks
 from medvid_core.metrics import CaseMetric, ScoredCase
 from medvid_core.plugins import registry
 from medvid_core.specs import NoSettings, OutputSpec, resolve
-from medvid_core.tasks import Cells, Task, number
+from medvid_core.tasks import Cells, Task, parse_number
 from medvid_encoders import studies
 from medvid_encoders.config import UnlabelledConfig
-from medvid_standard.datasets import listed
+from medvid_standard.datasets import list_videos_at
 
 OUTPUT = OutputSpec(name="error", task="reconstruction", classes=("error",))
 
@@ -54,7 +54,7 @@ class Reconstruction(Task):
 
     def read(self, output: OutputSpec, row: Cells, frames: Sequence[Cells]) -> tuple[Floats, Floats, None]:
         """Read the error back from a row of the table of cases."""
-        return np.array([number(row[f"predicted/{output.name}"])]), np.array(math.nan), None
+        return np.array([parse_number(row[f"predicted/{output.name}"])]), np.array(math.nan), None
 
 
 class ReconstructionLoss:
@@ -91,9 +91,9 @@ def index(root: Path | str | None, config: UnlabelledConfig) -> Index:
     """
     if isinstance(root, Path) and studies.can_read(root):
         root = root / studies.TABLE  # read it as a plain manifest, with each video as a case
-    if isinstance(root, Path) and not config.read and not datasets_for(registry(), root):
-        return replace(listed(root, nested=True), outputs=(OUTPUT,))
-    spec, root, settings = compose_data(registry(), None if root is None else str(root), config.read)
+    if isinstance(root, Path) and not config.read and not find_matching_datasets(registry(), root):
+        return replace(list_videos_at(root, nested=True), outputs=(OUTPUT,))
+    spec, root, settings = resolve_dataset_config(registry(), None if root is None else str(root), config.read)
     source_index: Index = resolve(spec.unlabelled or spec.index)(root, settings)
     held_out_patients = {case.group_id for case in source_index.cases if case.split in ("val", "test")}
     training_cases = [drop_masks(case) for case in source_index.cases if case.group_id not in held_out_patients]

@@ -244,7 +244,7 @@ def _decode_rle(rle: Entry, size: Size | None) -> Mask:
     counts = unpack_runs(rle["counts"]) if isinstance(rle["counts"], str) else rle["counts"]
     if sum(counts) != size[0] * size[1] or min(counts) < 0:
         raise ValueError(f"the runs of a mask do not add up to its {width} x {height} pixels")
-    return Mask.of(np.repeat(np.arange(len(counts)) % 2 == 1, counts).reshape(size[::-1]).T)
+    return Mask.from_pixels(np.repeat(np.arange(len(counts)) % 2 == 1, counts).reshape(size[::-1]).T)
 
 
 def unpack_runs(text: str) -> list[int]:

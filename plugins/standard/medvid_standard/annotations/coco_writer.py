@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 from pycocotools import mask as rle
 
-from medvid.prediction.colours import foreground
-from medvid.prediction.results import Predicted, Request
+from medvid.prediction.colours import name_foreground_classes
+from medvid.prediction.results import Predicted, PredictRequest
 from medvid.prediction.writing import read_mask
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
@@ -24,7 +24,7 @@ FRAMES = "coco-frames.zip"
 class CocoWriter:
     """A `medvid.prediction.results.Writer`. ConfigError: the model predicts no masks of the recorded frames."""
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: PredictRequest) -> None:
         self.request = request
         self.classes = mask_classes(request, "coco")
 
@@ -53,7 +53,9 @@ def write_masks(path: Path, case: Case, masks: Iterable[Array], classes: Sequenc
     image_fields = {"video_id": 1, **size, MODEL_LABELLED: True}
     sections: dict[str, Iterable[dict[str, Any]]] = {
         "licenses": (),
-        "categories": ({"id": index, "name": name, "supercategory": ""} for index, name in foreground(classes).items()),
+        "categories": (
+            {"id": index, "name": name, "supercategory": ""} for index, name in name_foreground_classes(classes).items()
+        ),
         "videos": [{"id": 1, "name": case.case_id, "length": case.frames, **size}],
         "images": (
             {"id": frame + 1, "file_name": image_name(case, frame) + suffix, "frame_id": frame, **image_fields}
@@ -72,7 +74,7 @@ def write_masks(path: Path, case: Case, masks: Iterable[Array], classes: Sequenc
 
 def _encode_masks(masks: Iterable[Array], classes: Sequence[str]) -> Iterator[dict[str, Any]]:
     for frame, mask in enumerate(masks):
-        for value in foreground(classes):
+        for value in name_foreground_classes(classes):
             if (class_mask := mask == value).any():
                 runs = rle.encode(np.asfortranarray(class_mask, np.uint8))
                 yield {

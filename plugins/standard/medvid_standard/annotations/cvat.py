@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 from xml.etree.ElementTree import Element
 
-from medvid.media.formats import stem
+from medvid.media.formats import strip_media_suffix
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note, Remark
@@ -148,7 +148,7 @@ def list_saved_frames(file: AnnotationFile, subset: str) -> dict[str, range]:
         return {}
     with report_damage_in(file, "the description of its tasks"):
         tasks = [task for task in _read_tasks(meta).values() if task.is_video and (task.subset or "default") == subset]
-    videos = [stem(Path(task.source)) for task in tasks]
+    videos = [strip_media_suffix(Path(task.source)) for task in tasks]
     return {
         video if video and videos.count(video) == 1 else task.name: range(task.offset, task.offset + task.shown.stop)
         for video, task in zip(videos, tasks, strict=True)

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from xml.etree.ElementTree import Element, SubElement, indent, tostring
 
-from medvid.prediction.colours import foreground, palette, to_hex
-from medvid.prediction.results import Predicted, Request
+from medvid.prediction.colours import name_foreground_classes, palette, to_hex
+from medvid.prediction.results import Predicted, PredictRequest
 from medvid.prediction.writing import read_mask
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
@@ -36,7 +36,7 @@ class CvatWriter:
         ConfigError: if the model predicts no masks of the recorded frames.
     """
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: PredictRequest) -> None:
         self.request = request
         self.classes = mask_classes(request, "cvat")
 
@@ -58,7 +58,8 @@ class CvatWriter:
 def _label_definitions(classes: Sequence[str]) -> list[dict[str, str]]:
     colours = palette(len(classes))
     class_labels = [
-        {"name": name, "color": to_hex(colours[index]), "type": "any"} for index, name in foreground(classes).items()
+        {"name": name, "color": to_hex(colours[index]), "type": "any"}
+        for index, name in name_foreground_classes(classes).items()
     ]
     return [*class_labels, {"name": NO_OBJECT, "color": "#808080", "type": "tag"}]
 
@@ -79,8 +80,8 @@ def write_masks(path: Path, case: Case, masks: Iterable[Array], classes: Sequenc
         file.write(_serialise(_build_meta(case, size, classes)))
         for frame, mask in enumerate(masks):
             image = Element("image", {"id": str(frame), "name": image_name(case, frame), **size})
-            for value, label in foreground(classes).items():
-                if (class_mask := Mask.of(mask == value)).runs:
+            for value, label in name_foreground_classes(classes).items():
+                if (class_mask := Mask.from_pixels(mask == value)).runs:
                     attributes = {
                         "label": label,
                         **_BY_MODEL,

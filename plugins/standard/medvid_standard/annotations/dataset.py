@@ -12,7 +12,7 @@ from pathlib import Path
 
 from medvid.cohort.new_data import NewData
 from medvid_core.data.cases import Case, Index
-from medvid_core.errors import ConfigError, DataError, few
+from medvid_core.errors import ConfigError, DataError, join_truncated
 from medvid_core.remarks import Remark
 from medvid_core.specs import OutputSpec
 from medvid_standard.annotations import outlines
@@ -30,11 +30,11 @@ from medvid_standard.annotations.videos import (
 )
 from medvid_standard.datasets.folders import require_folder
 from medvid_standard.datasets.layouts import class_folders
-from medvid_standard.datasets.layouts.deeplabcut import BLOCKS, ONE_RECORDING, build_picture_cases
+from medvid_standard.datasets.layouts.deeplabcut import NUM_PSEUDO_PATIENTS, SINGLE_RECORDING_WARNING, build_image_cases
 from medvid_standard.datasets.layouts.healthy import add_healthy
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.manifest_parts.case_table import apply_case_row, read_cases
-from medvid_standard.datasets.manifest_parts.manifest_rows import manifests_in
+from medvid_standard.datasets.manifest_parts.manifest_rows import find_manifests
 from medvid_standard.datasets.unused_settings import describe_unused
 
 LAYOUT = "videos or folders of frames, and the files that an annotation tool has exported for them"
@@ -53,7 +53,7 @@ def can_read(root: Path) -> bool:
     """Whether this is an annotation file, or a folder with one that is not read as folders of classes."""
     if root.is_file():
         return _has_annotations(root)
-    if not root.is_dir() or manifests_in(root) or not _has_annotations(root):
+    if not root.is_dir() or find_manifests(root) or not _has_annotations(root):
         return False
     is_ambiguous = (root / "healthy").is_dir() and not NewData.get_current()  # then the user must choose the layout
     return is_ambiguous or not class_folders.can_read(root)
@@ -160,7 +160,7 @@ def _list_annotated_cases(
             listing.unwanted[case.case_id] = "only boxes or clicks were drawn" if drawing.frames else _NOT_ANNOTATED
             listing.unannotated.add(case.case_id)
     if untracked:
-        listing.notes.append(Remark("guess", _NOT_TRACKED.format(few(untracked))))
+        listing.notes.append(Remark("guess", _NOT_TRACKED.format(join_truncated(untracked))))
     return cases
 
 
@@ -192,11 +192,11 @@ def _split_single_recording(case: Case, listing: Listing) -> list[Case]:
     """Split a folder of frames into blocks, each a case, so that some can be held out; other videos stay whole."""
     video = case.streams["video"]
     points = case.points["points"]
-    if video.reader != "frames" or len(points) < BLOCKS:
+    if video.reader != "frames" or len(points) < NUM_PSEUDO_PATIENTS:
         return [case]
-    listing.notes += [ONE_RECORDING, *case.notes]
+    listing.notes += [SINGLE_RECORDING_WARNING, *case.notes]
     points_by_image = {Path(video.paths[frame]): frame_points for frame, frame_points in points.items()}
-    return build_picture_cases(case.case_id, case.group_id, points_by_image, BLOCKS)
+    return build_image_cases(case.case_id, case.group_id, points_by_image, NUM_PSEUDO_PATIENTS)
 
 
 def list_prompted_videos(root: Path, config: AnnotationsConfig, skipped: dict[str, str]) -> list[AnnotatedVideo]:

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from medvid.prediction.results import Predicted, Request
+from medvid.prediction.results import Predicted, PredictRequest
 from medvid_core.errors import ConfigError
 from medvid_core.io.tables import write_lines
 from medvid_core.tasks import task_of
@@ -13,7 +13,7 @@ FILE = "deeplabcut.csv"
 class DeepLabCutWriter:
     """A `medvid.prediction.results.Writer`. ConfigError: the model predicts no points in the recorded frames."""
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: PredictRequest) -> None:
         outputs = [output for output in request.model.outputs if task_of(output).located]
         if len(outputs) != 1 or request.prepared:
             raise ConfigError(

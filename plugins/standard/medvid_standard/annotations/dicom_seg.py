@@ -14,9 +14,9 @@ from medvid_core.errors import DataError, UnavailableError
 from medvid_standard.annotations.drawings import Drawing
 from medvid_standard.annotations.files import AnnotationFile
 from medvid_standard.annotations.shapes import Mask, Shape
-from medvid_standard.datasets.masks.mask_places import OtherSliceError, images_of
-from medvid_standard.datasets.masks.mask_segments import segments_source
-from medvid_standard.datasets.masks.masks import MaskConfig, plan
+from medvid_standard.datasets.masks.mask_alignment import OtherSliceError, read_frame_geometry
+from medvid_standard.datasets.masks.mask_segments import make_segments_source
+from medvid_standard.datasets.masks.masks import MaskConfig, make_mask_plan
 from medvid_standard.formats import dicom, dicom_seg
 from medvid_standard.formats.placed_masks import class_areas
 
@@ -40,7 +40,7 @@ def read(file: AnnotationFile) -> Iterator[Drawing]:
     if file.member:
         raise DataError(f"{file} is in an archive, from which DICOM Segmentations are not read. Unpack it.")
     with _prefix_errors(file):
-        segmentation = dicom_seg.header(str(file.path))
+        segmentation = dicom_seg.read_segmentation_header(str(file.path))
     classes = tuple(dict.fromkeys(segmentation.labels.values()))
     base = Drawing(file=str(file), uids=tuple(sorted(segmentation.instances)), classes=classes)
     yield replace(base, fit=functools.partial(_fit_to_video, file, base))
@@ -49,13 +49,13 @@ def read(file: AnnotationFile) -> Iterator[Drawing]:
 def _fit_to_video(file: AnnotationFile, base: Drawing, case: Case) -> Drawing:
     path = str(file.path)
     video = case.streams["video"]
-    segmentation = dicom_seg.header(path)
+    segmentation = dicom_seg.read_segmentation_header(path)
     size = image_size(video)
     frames = {}
     empty = set()
     with _prefix_errors(file):
         try:
-            source, _, notes = segments_source([path], images_of(video, case.frames), size, _SPARSE)
+            source, _, notes = make_segments_source([path], read_frame_geometry(video, case.frames), size, _SPARSE)
         except OtherSliceError:
             if base.uids:  # a Segmentation references all slices of a stack, but may annotate only some
                 return base
@@ -69,7 +69,7 @@ def _fit_to_video(file: AnnotationFile, base: Drawing, case: Case) -> Drawing:
             shapes = tuple(
                 Shape(
                     segmentation.labels[number],
-                    Mask.of(mask),
+                    Mask.from_pixels(mask),
                     track=str(number),
                     origin="model" if number in segmentation.automatic else "drawn",
                 )
@@ -82,7 +82,7 @@ def _fit_to_video(file: AnnotationFile, base: Drawing, case: Case) -> Drawing:
     return replace(base, size=size, frames=frames, empty_by_model=frozenset(empty), notes=notes)
 
 
-_SPARSE = plan(MaskConfig(mask_sparse=True))
+_SPARSE = make_mask_plan(MaskConfig(mask_sparse=True))
 
 
 @contextmanager

@@ -13,7 +13,7 @@ from PIL import Image
 
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
-from medvid_core.data.readers import image_size, portions, read_images
+from medvid_core.data.readers import image_size, read_images, split_into_chunks
 from medvid_core.errors import DataError, raise_if_unavailable
 from medvid_core.io.json import parse_json
 from medvid_standard.annotations.files import AnnotationFile
@@ -136,7 +136,7 @@ class _NearestFrames:
         best_distances = np.full(count, np.inf)
         second_distances = np.full(count, np.inf)
         numbered_distances = np.full((2, count), np.inf)
-        for chunk in portions(source, frames):
+        for chunk in split_into_chunks(source, frames):
             for frame, pixels in zip(chunk, read_images(source, chunk), strict=True):
                 thumbnail = _make_thumbnail(Image.fromarray(pixels))
                 distances = (

@@ -15,7 +15,7 @@ from typing import IO, Protocol, cast
 from medvid_core.errors import DataError, raise_if_unavailable, retry_reads
 from medvid_standard import limits
 from medvid_standard.annotations.drawings import Drawing
-from medvid_standard.datasets.folders import is_result
+from medvid_standard.datasets.folders import is_output_folder
 from medvid_standard.formats.detect import reader_by_name
 
 FORMATS: dict[str, tuple[str, ...]] = {
@@ -118,7 +118,7 @@ def iter_candidate_files(folder: Path, *, deep: bool = True, results: bool = Fal
     while pending_folders:
         current = pending_folders.popleft()
         try:
-            if not results and is_result(current):
+            if not results and is_output_folder(current):
                 continue
             with os.scandir(current) as listing:
                 entries = [entry for entry in listing if not entry.name.startswith(".")]

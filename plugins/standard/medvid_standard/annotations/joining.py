@@ -8,7 +8,7 @@ from dataclasses import replace
 import numpy as np
 
 from medvid_core.data.cases import Case
-from medvid_core.errors import DataError, few
+from medvid_core.errors import DataError, join_truncated
 from medvid_standard.annotations.drawings import IGNORE, NO_CLASSES, Drawing, normalise_label
 from medvid_standard.annotations.names import DrawingMatch
 from medvid_standard.annotations.shapes import Box, Pixels, Polygon, Shape, Size
@@ -58,7 +58,7 @@ def merge_drawings(
         unseen |= {frame for frame in range(case.frames) if frame not in saved_frames}
     notes = [*(note for drawing in drawings for note in drawing.notes), *_warn_of_hidden_shapes(frames, size)]
     return Drawing(
-        file=few(list(dict.fromkeys(str(match.file) for match in matches))),
+        file=join_truncated(list(dict.fromkeys(str(match.file) for match in matches))),
         video=case.case_id,
         shown=shown,
         unseen=frozenset(unseen),

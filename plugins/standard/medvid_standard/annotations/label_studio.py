@@ -247,12 +247,12 @@ def _read_geometry(file: AnnotationFile, value: Entry, size: Size) -> Geometry:
     y_scale = size[0] / 100
     x_scale = size[1] / 100
     if "rle" in value:
-        return Mask.of(_decode_brush(value["rle"], size))
+        return Mask.from_pixels(_decode_brush(value["rle"], size))
     if "imageDataURL" in value:
         image = decode_png(file, value["imageDataURL"].partition(",")[2])
         if image.size != size[::-1]:
             raise ValueError(f"a mask has {image.width} x {image.height} pixels, its image {size[1]} x {size[0]}")
-        return Mask.of(np.asarray(image.convert("RGBA").getchannel("A")) > 127)
+        return Mask.from_pixels(np.asarray(image.convert("RGBA").getchannel("A")) > 127)
     if "points" in value:
         return make_polygon([(parse_number(x) * x_scale, parse_number(y) * y_scale) for x, y in value["points"]])
     x = parse_number(value["x"]) * x_scale

@@ -81,7 +81,7 @@ def _read_geometry(file: AnnotationFile, entry: Mapping[str, Any]) -> Geometry:
         case "point" | "points", [_, *_]:
             return Clicks(tuple(points))
         case "mask", [(left, top), _]:
-            mask = Mask.of(np.asarray(decode_png(file, entry["mask"]).convert("L")) > 0)
+            mask = Mask.from_pixels(np.asarray(decode_png(file, entry["mask"]).convert("L")) > 0)
             return Mask(mask.top + int(top), mask.left + int(left), mask.height, mask.width, mask.runs)
     raise ValueError(f"labelme has no shape {kind!r} of {len(points)} point(s)")
 

@@ -10,12 +10,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from medvid_core.data.cases import Case, Point
-from medvid_core.errors import DataError, few
+from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note
 from medvid_standard.annotations.shapes import Clicks
 from medvid_standard.annotations.skeletons import SEPARATOR
 from medvid_standard.annotations.videos import AnnotatedVideo
-from medvid_standard.datasets.manifest_parts.points import keep_in_picture
+from medvid_standard.datasets.manifest_parts.points import drop_points_outside
 
 WHAT_LANDMARKS_ARE = "Landmarks are skeletons, named keypoints, or single points with a label each."
 _BY_MODEL = "points that a model has placed are learnt and scored like all others: check them in the annotation tool"
@@ -32,7 +32,9 @@ def name_landmarks(videos: Sequence[AnnotatedVideo], is_requested: bool, notes: 
     prompts = {label for label, count in counts if count != 1}
     labels = {label for label, _ in counts} - prompts
     if prompts:
-        notes.append(f"the label {few(sorted(prompts))} is no landmark, since not all of its shapes are single points")
+        notes.append(
+            f"the label {join_truncated(sorted(prompts))} is no landmark, since not all of its shapes are single points"
+        )
     if not labels or (prompts and not is_requested and not any(SEPARATOR in label for label in labels)):
         return {}
     names = {label: label.rpartition(SEPARATOR)[2] for label in videos[0].drawing.classes if label in labels}
@@ -63,5 +65,5 @@ def add_landmarks(video: AnnotatedVideo, names: Mapping[str, str], interpolated:
                 notes.append(_BY_MODEL)
         if frame_points:
             points_by_frame[frame] = tuple(frame_points.get(label, (math.nan, math.nan)) for label in names)
-    points_by_frame = keep_in_picture(points_by_frame, video.size, location, notes)
+    points_by_frame = drop_points_outside(points_by_frame, video.size, location, notes)
     return replace(video.case, points={"points": points_by_frame} if points_by_frame else {}, notes=tuple(notes))

@@ -17,10 +17,10 @@ from pathlib import Path
 from urllib.parse import unquote
 
 from medvid.cohort.new_data import NewData
-from medvid.media.formats import stem
+from medvid.media.formats import strip_media_suffix
 from medvid.media.frames import SUFFIXES
 from medvid_core.data.cases import Case
-from medvid_core.errors import DataError, few
+from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note, Remark
 from medvid_standard.annotations.drawings import Drawing
 from medvid_standard.annotations.files import AnnotationFile
@@ -109,7 +109,7 @@ class VideoMatcher:
         for video, case in enumerate(self.cases):
             if (source := case.streams["video"]).reader in series.DICOM_READERS:
                 with suppress(DataError):  # the video is then reported as unreadable
-                    for frame in series.frames_of(source):
+                    for frame in series.list_frames_metadata(source):
                         videos_by_instance.setdefault(frame.instance, set()).add(video)
         return videos_by_instance
 
@@ -347,14 +347,15 @@ class VideoMatcher:
 
     def _ambiguity_error(self, drawing: Drawing, subject: str, videos: Sequence[int]) -> DataError:
         return DataError(
-            f"{drawing.file}: {subject} may belong to any of {few([self.cases[video].case_id for video in videos])}. "
+            f"{drawing.file}: {subject} may belong to any of "
+            f"{join_truncated([self.cases[video].case_id for video in videos])}. "
             "Put the file into the folder of its video, or name it after that folder."
         )
 
     def detect_first_number(self, matches: Sequence[DrawingMatch]) -> int | None:
         """Return 0 or 1 if only counting from there fits the names of the images of one video; else None."""
         numbers = [match.frame for match in matches if match.is_frame_from_name and match.frame is not None]
-        return mask_numbers.first_frame(numbers, self.cases[matches[0].video].frames) if numbers else None
+        return mask_numbers.infer_first_frame(numbers, self.cases[matches[0].video].frames) if numbers else None
 
     def resolve_frame_numbers(self, matches: Sequence[DrawingMatch], default_first: int | None) -> list[DrawingMatch]:
         """Convert the numbers in the image names of one video's matches to frame indices from 0.
@@ -408,7 +409,7 @@ def _split_path(text: str) -> PathParts:
         for component in re.split(r"[\\/]", unicodedata.normalize("NFC", text).casefold())
         if component.strip(".")
     ]
-    return (*components[:-1], stem(Path(components[-1])).removesuffix(".seq")) if components else ()
+    return (*components[:-1], strip_media_suffix(Path(components[-1])).removesuffix(".seq")) if components else ()
 
 
 @functools.lru_cache(maxsize=1)

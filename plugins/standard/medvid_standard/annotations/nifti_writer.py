@@ -5,12 +5,12 @@ from typing import Any
 import nibabel
 import numpy as np
 
-from medvid.prediction.results import Predicted, Request
+from medvid.prediction.results import Predicted, PredictRequest
 from medvid.prediction.writing import read_mask
 from medvid_core.data.cases import Case
-from medvid_core.errors import ConfigError, few
+from medvid_core.errors import ConfigError, join_truncated
 from medvid_standard.annotations.writing import mask_classes
-from medvid_standard.datasets.masks.written_masks import NIFTI_MARK, checksum_frames
+from medvid_standard.datasets.masks.mask_provenance import NIFTI_MARK, checksum_frames
 from medvid_standard.formats.nifti import SLICE_READER
 
 FILE = "masks.nii.gz"
@@ -19,13 +19,13 @@ FILE = "masks.nii.gz"
 class NiftiWriter:
     """A `medvid.prediction.results.Writer`. ConfigError: there are no masks, or a video is no NIfTI cine."""
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: PredictRequest) -> None:
         self.request = request
         mask_classes(request, "nifti")
         if other_case_ids := [case.case_id for case, _ in request.cases if not _is_nifti(case)]:
             raise ConfigError(
                 "--format nifti takes its geometry from a NIfTI cine, and these videos are none: "
-                f"{few(other_case_ids)}. Use --format seg-nrrd, which also writes the frames as a volume."
+                f"{join_truncated(other_case_ids)}. Use --format seg-nrrd, which also writes the frames as a volume."
             )
 
     def write(self, predicted: Predicted) -> None:

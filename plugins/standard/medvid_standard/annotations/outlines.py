@@ -7,10 +7,10 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from medvid.cohort.new_data import NewData
-from medvid.system.hashes import Digested
+from medvid.system.hashes import Prehashed
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Case, Source
-from medvid_core.errors import ConfigError, DataError, did_you_mean, few, quoted
+from medvid_core.errors import ConfigError, DataError, did_you_mean, join_truncated, shell_quote
 from medvid_standard.annotations.config import AnnotationsConfig
 from medvid_standard.annotations.drawings import BACKGROUND, IGNORE, NO_CLASSES, Drawing
 from medvid_standard.annotations.landmarks import WHAT_LANDMARKS_ARE
@@ -22,7 +22,7 @@ _BOXES = "frames with a box or clicks in place of an outline are unlabelled: med
 
 
 @dataclass(frozen=True)
-class Outlines(Digested):
+class Outlines(Prehashed):
     """Reader options for masks that are rasterised from outlines.
 
     Attributes:
@@ -47,7 +47,7 @@ def choose_classes(videos: Sequence[AnnotatedVideo], config: AnnotationsConfig, 
     if shapes and not outlined:
         raise DataError(
             f"The annotations of {listing.root} are boxes or clicks, and training needs masks or landmarks. "
-            f"{WHAT_LANDMARKS_ARE} Make masks with: medvid-run annotate {quoted(listing.root)}"
+            f"{WHAT_LANDMARKS_ARE} Make masks with: medvid-run annotate {shell_quote(listing.root)}"
         )
     new_data = NewData.get_current()
     if new_data and has_frames and not shapes:  # a model may be tested on frames that were all marked as empty
@@ -63,9 +63,13 @@ def choose_classes(videos: Sequence[AnnotatedVideo], config: AnnotationsConfig, 
     if not class_of and not config.mask_nonzero:
         class_of = {label: label for label in declared if label in outlined or label not in annotated_labels}
         if unused := [label for label in class_of if label not in outlined]:
-            listing.inform(f"nothing was outlined for the label {few(unused)}: choose with dataset.classes=[…]")
+            listing.inform(
+                f"nothing was outlined for the label {join_truncated(unused)}: choose with dataset.classes=[…]"
+            )
         if box_only_labels := [label for label in declared if label not in class_of]:
-            listing.inform(f"the label {few(box_only_labels)} has boxes or clicks only, and is no class of the masks")
+            listing.inform(
+                f"the label {join_truncated(box_only_labels)} has boxes or clicks only, and is no class of the masks"
+            )
     if len(set(class_of.values())) >= UNLABELLED:
         raise ConfigError(f"Masks hold {UNLABELLED - 1} labels at most, not {len(class_of)}. Set dataset.classes=[…].")
     return class_of
@@ -82,7 +86,7 @@ def map_requested_labels(config: AnnotationsConfig, declared: Sequence[str], use
     for name in requested:
         if declared and name not in declared:
             raise ConfigError(
-                f"dataset.classes: the files have no label {name!r}, but {few(declared, 20)}."
+                f"dataset.classes: the files have no label {name!r}, but {join_truncated(declared, 20)}."
                 f"{did_you_mean(name, declared)}"
             )
     return {name: name for name in requested}

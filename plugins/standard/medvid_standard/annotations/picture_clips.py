@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from medvid.media.formats import stem
+from medvid.media.formats import strip_media_suffix
 from medvid.system.file_names import natural_key
 from medvid_core.data.cases import Case
 from medvid_standard.annotations import cvat
@@ -105,7 +105,10 @@ def _merge_clips(cases: list[Case], name: str, existing_ids: set[str]) -> list[C
     """Merge clips into one, unless a frame number occurs in two of them, which are then different videos."""
     if len(cases) == 1 or any(case.split is None for case in cases):
         return cases
-    parsed = [{path: parse_image_name(stem(Path(path))) for path in case.streams["video"].paths} for case in cases]
+    parsed = [
+        {path: parse_image_name(strip_media_suffix(Path(path))) for path in case.streams["video"].paths}
+        for case in cases
+    ]
     numbers_by_clip = [{path: name[1] for path, name in clip_names.items() if name} for clip_names in parsed]
     number_of = {path: number for numbers in numbers_by_clip for path, number in numbers.items()}
     are_disjoint = len(set(number_of.values())) == sum(len(set(numbers.values())) for numbers in numbers_by_clip)

@@ -6,16 +6,16 @@ from collections.abc import Iterator
 from dataclasses import replace
 from urllib.parse import unquote
 
-from medvid.system.file_names import safe_names
+from medvid.system.file_names import make_safe_names
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.readers import image_size
 from medvid_core.errors import DataError
 from medvid_standard.annotations.drawings import Drawing
 from medvid_standard.annotations.files import AnnotationFile
 from medvid_standard.annotations.shapes import Mask, Origin, Shape, Size
-from medvid_standard.datasets.masks.mask_nrrd import grid_of, place_nrrd
+from medvid_standard.datasets.masks.mask_nrrd import find_reference_grid, place_nrrd
 from medvid_standard.formats import nrrd
-from medvid_standard.formats.nrrd_segments import labelled, segments, time_axis
+from medvid_standard.formats.nrrd_segments import iter_labelled_frames, read_segment_list, time_axis
 from medvid_standard.formats.nrrd_storage import Header, header
 
 VIDEO_TAG = "medvid.Video"
@@ -37,14 +37,14 @@ def read(file: AnnotationFile) -> Iterator[Drawing]:
         raise DataError(f"{file} is in an archive, from which 3D Slicer's files are not read. Unpack it.")
     file_header = header(str(file.path))
     name = _MASK_SUFFIX.sub("", file.name)
-    segment_list = segments(file_header)
+    segment_list = read_segment_list(file_header)
     base = Drawing(file=str(file), classes=tuple(dict.fromkeys(segment.name for segment in segment_list)))
     if file_header.sizes == (1, 1, 1):  # how Slicer saves a segmentation without pixels
         return
     video = unquote(segment_list[0].tags.get(VIDEO_TAG, "")) if segment_list else ""
     if file.name == f"{file_stem(video)}.seg.nrrd":  # under another name, it may have served as a template
         base = replace(base, video=video)
-    lengths = grid_of(file_header).lengths
+    lengths = find_reference_grid(file_header).lengths
     if not base.video and lengths and lengths[2] == 1 and time_axis(file_header) is None and re.search(r"\d$", name):
         size = lengths[1], lengths[0]
         yield _read_masks(replace(base, image=f"{name}.png"), file_header, Source(reader="frames", paths=()), 1, size)
@@ -54,7 +54,7 @@ def read(file: AnnotationFile) -> Iterator[Drawing]:
 
 def file_stem(case_id: str) -> str:
     """Return the name, without ending, of the files that are written for a video."""
-    return safe_names([case_id.rpartition("/")[2]])[0]
+    return make_safe_names([case_id.rpartition("/")[2]])[0]
 
 
 def _fit_to_video(base: Drawing, path: str, case: Case) -> Drawing:
@@ -66,10 +66,10 @@ def _read_masks(base: Drawing, file_header: Header, video: Source, num_frames: i
     frames = {}
     empty = set()
     placement = place_nrrd(file_header, video, num_frames, size)
-    for frame, masks, is_predicted in labelled(file_header, placement, num_frames):
+    for frame, masks, is_predicted in iter_labelled_frames(file_header, placement, num_frames):
         origin: Origin = "model" if is_predicted else "drawn"
         frames[frame] = tuple(
-            Shape(segment.name, Mask.of(mask), track=f"{segment.layer}-{segment.value}", origin=origin)
+            Shape(segment.name, Mask.from_pixels(mask), track=f"{segment.layer}-{segment.value}", origin=origin)
             for segment, mask in masks
         )
         if is_predicted and not masks:

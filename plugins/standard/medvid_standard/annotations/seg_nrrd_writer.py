@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from urllib.parse import quote
 
-from medvid.media.text import iterate_shown
-from medvid.prediction.colours import foreground, palette
-from medvid.prediction.results import Predicted, Request
+from medvid.media.text import iterate_redacted_frames
+from medvid.prediction.colours import name_foreground_classes, palette
+from medvid.prediction.results import Predicted, PredictRequest
 from medvid.prediction.writing import read_mask
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
@@ -24,7 +24,7 @@ from medvid_standard.formats.nrrd_segments import MODEL_TAG, OFFSET, PARAMETERS,
 class SegNrrdWriter:
     """A `medvid.prediction.results.Writer`. ConfigError: the model predicts no masks of the recorded frames."""
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: PredictRequest) -> None:
         self.request = request
         self.classes = mask_classes(request, "seg-nrrd")
 
@@ -51,7 +51,7 @@ def write_masks(path: Path, case: Case, masks: Callable[[], Iterable[Array]], cl
     """
     height, width = image_size(case.streams["video"])
     row_mm, column_mm = case.spacing or (1, 1)
-    names = foreground(classes)
+    names = name_foreground_classes(classes)
     colours = palette(len(classes))
     frame_checksums = [[checksum(mask == value) for value in names] for mask in masks()]
     extent = (0, width - 1, 0, height - 1, 0, case.frames - 1)
@@ -84,8 +84,8 @@ def write_masks(path: Path, case: Case, masks: Callable[[], Iterable[Array]], cl
 def write_video(path: Path, case: Case) -> None:
     """Write the frames as a volume: in grey if they all are, since most of Slicer's tools need that."""
     frames = range(case.frames)
-    is_grey = all((frame[..., :2] == frame[..., 1:]).all() for frame in iterate_shown(case, frames))
+    is_grey = all((frame[..., :2] == frame[..., 1:]).all() for frame in iterate_redacted_frames(case, frames))
     shape = (case.frames, *image_size(case.streams["video"]), *(() if is_grey else (3,)))
-    images = (frame[..., 0] if is_grey else frame for frame in iterate_shown(case, frames))
+    images = (frame[..., 0] if is_grey else frame for frame in iterate_redacted_frames(case, frames))
     pairs = {nrrd_times.FPS: str(case.fps)} if case.fps else {}
     nrrd_storage.write(path, images, shape, case.spacing or (1, 1), pairs)

@@ -138,7 +138,7 @@ class Mask:
     runs: bytes
 
     @classmethod
-    def of(cls, pixels: Pixels) -> Mask:
+    def from_pixels(cls, pixels: Pixels) -> Mask:
         """Encode a boolean array [H,W]."""
         rows = np.flatnonzero(pixels.any(1))
         columns = np.flatnonzero(pixels.any(0))

@@ -8,14 +8,20 @@ from statistics import median_low
 from medvid.cohort.new_data import NewData
 from medvid_core.data.cases import Case
 from medvid_core.data.readers.info import CineInfo
-from medvid_core.errors import ConfigError, DataError, did_you_mean, few
+from medvid_core.errors import ConfigError, DataError, did_you_mean, join_truncated
 from medvid_core.remarks import Note, Remark
 from medvid_core.specs import OutputSpec
 from medvid_standard.annotations.config import AnnotationsConfig
 from medvid_standard.annotations.drawings import Tag
 from medvid_standard.annotations.videos import AnnotatedVideo
-from medvid_standard.datasets.folders import class_order
-from medvid_standard.datasets.manifest_parts.events.marks import SLACK_FRAMES, Mark, Track, join_marks, place_track
+from medvid_standard.datasets.folders import sort_class_names
+from medvid_standard.datasets.manifest_parts.events.marks import (
+    SLACK_FRAMES,
+    Mark,
+    Track,
+    convert_track_to_marks,
+    join_marks,
+)
 from medvid_standard.datasets.manifest_parts.events.outputs import label_frames
 from medvid_standard.datasets.manifest_parts.events.spans import Span
 from medvid_standard.datasets.manifest_parts.events.unmarked import NEARLY_ALL, MarkedVideo
@@ -45,10 +51,10 @@ def add_labels(
     """
     if config.tags not in ("", "video", "frames", "none"):
         raise ConfigError(f"dataset.tags={config.tags} must be video, frames or none.")
-    tag_names = class_order({tag.label for video in videos for tag in video.drawing.tags})
+    tag_names = sort_class_names({tag.label for video in videos for tag in video.drawing.tags})
     if unknown := [name for name in config.labels if name not in (*tag_names, config.untagged)]:
         raise ConfigError(
-            f"dataset.labels: the files have no tag {unknown[0]!r}, but {few(tag_names, 20) or 'none'}."
+            f"dataset.labels: the files have no tag {unknown[0]!r}, but {join_truncated(tag_names, 20) or 'none'}."
             f"{did_you_mean(unknown[0], tag_names)}"
         )
     if config.tags == "none" or not tag_names:
@@ -127,7 +133,7 @@ def _to_video_frames(tag: Tag, case: Case, config: AnnotationsConfig, default_fp
     """Convert a tag's seconds or player frames to video frames. Label Studio's player may show one frame too many."""
     if tag.seconds:
         track = Track([Span(*tag.seconds, tag.label, f"the label {tag.label!r} of the sound track")], "bout")
-        (mark,) = place_track(track, CineInfo(case.frames, case.fps, times_s=case.times_s), case.case_id, [])
+        (mark,) = convert_track_to_marks(track, CineInfo(case.frames, case.fps, times_s=case.times_s), case.case_id, [])
         return replace(tag, frames=range(mark.first, mark.last + 1))
     if tag.frames is None or not tag.by_player:
         return tag

@@ -6,11 +6,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from medvid.cohort.pseudonyms import pseudonym
-from medvid.media.formats import stem
+from medvid.media.formats import strip_media_suffix
 from medvid.media.frames import SUFFIXES as IMAGES
 from medvid_core.data.cases import Case, Index
 from medvid_core.data.readers import image_size
-from medvid_core.errors import ConfigError, DataError, few
+from medvid_core.errors import ConfigError, DataError, join_truncated
 from medvid_core.remarks import Note
 from medvid_standard.annotations.config import AnnotationsConfig
 from medvid_standard.annotations.drawings import NO_CLASSES, Drawing, normalise_label
@@ -28,13 +28,13 @@ from medvid_standard.annotations.names import DrawingMatch, VideoMatcher
 from medvid_standard.annotations.picture_clips import divide_folder, join_splits, parse_image_name
 from medvid_standard.annotations.shapes import Size
 from medvid_standard.datasets.clips import Media, list_clips
-from medvid_standard.datasets.folders import is_result, list_files, list_folders
-from medvid_standard.datasets.layouts.unlabelled import listed
+from medvid_standard.datasets.folders import is_output_folder, list_files, list_folders
+from medvid_standard.datasets.layouts.unlabelled import list_videos_at
 from medvid_standard.datasets.listing import Listing
-from medvid_standard.datasets.stills import Stills, divide_stills, join_namesakes
+from medvid_standard.datasets.stills import Stills, divide_stills, merge_same_name_patients
 from medvid_standard.formats.dicom import is_segmentation
-from medvid_standard.tables.spellings import listed as list_spellings
-from medvid_standard.tables.spellings import spellings
+from medvid_standard.tables.spellings import group_spellings
+from medvid_standard.tables.spellings import quote_spellings as list_spellings
 
 _NO_VIDEO = "it has shapes on a video or image that is not there: add that, or name the file after its video"
 _UNREADABLE = "it may hold annotations, and cannot be read: export or copy it again"
@@ -151,7 +151,7 @@ def _choose_spellings(drawings: Sequence[Drawing], requested: Sequence[str], not
     class_labels = [*shape_labels, *_list_classes(drawings)]
     tag_labels = [tag.label for drawing in drawings for tag in drawing.tags]
     for labels in (class_labels, tag_labels):
-        for group in spellings([*labels, *requested]):
+        for group in group_spellings([*labels, *requested]):
             requested_spellings = [text for text in group if text in requested]
             if len(requested_spellings) > 1:  # the user wants them as separate classes
                 continue
@@ -211,7 +211,7 @@ def list_videos(path: Path, stills: Stills = None) -> Index:
     divide = functools.partial(_find_clips, root=root, stills=stills)
     is_frames = root.is_dir() and bool(list_files(root, IMAGES)) and not list_clips(root, volumes=True)
     try:
-        index = listed(root, nested=True, volumes=True, divide=divide, by_recording=False)
+        index = list_videos_at(root, nested=True, volumes=True, divide=divide, by_recording=False)
     except DataError as error:
         if not root.is_dir():
             raise
@@ -223,12 +223,15 @@ def list_videos(path: Path, stills: Stills = None) -> Index:
         index = Index(cases=(), outputs=())
     cases = [case for case in index.cases if not _in_result(Path(case.streams["video"].paths[0]), root)]
     if is_frames and not cases:  # beside other videos, such images are previews or screenshots
-        index = listed(root, divide=divide, by_recording=False)
+        index = list_videos_at(root, divide=divide, by_recording=False)
         cases = list(index.cases)
     elif is_frames and any(holds_annotations(image.with_suffix(".json")) for image in list_files(root, IMAGES)):
-        cases = [*listed(root, divide=divide, by_recording=False).cases, *cases]  # annotated images are no previews
+        cases = [
+            *list_videos_at(root, divide=divide, by_recording=False).cases,
+            *cases,
+        ]  # annotated images are no previews
     if root.is_dir():
-        return replace(index, cases=tuple(join_namesakes(join_splits(cases, root), root, stills)))
+        return replace(index, cases=tuple(merge_same_name_patients(join_splits(cases, root), root, stills)))
     return replace(index, cases=tuple(cases))
 
 
@@ -240,7 +243,7 @@ def _find_clips(media: Media, root: Path, stills: Stills) -> list[Media]:
 
 
 def _in_result(file: Path, root: Path) -> bool:
-    return any(is_result(root / folder) for folder in file.relative_to(root).parents[:-1])
+    return any(is_output_folder(root / folder) for folder in file.relative_to(root).parents[:-1])
 
 
 def _locate(text: str, root: Path) -> Path:
@@ -284,7 +287,7 @@ def _find_files(paths: Iterable[Path], listing: Listing) -> list[RecognisedFile]
         if not path_files and path.suffix.lower() in (".json", ".xml", ".zip"):
             unknown.append(path.relative_to(listing.root).as_posix())
     if unknown:
-        description = f"{len(unknown)} file(s)" if hides_names else few(unknown)
+        description = f"{len(unknown)} file(s)" if hides_names else join_truncated(unknown)
         listing.inform(f"{description}: not read, since they are in no known format of annotations")
     return files
 
@@ -292,11 +295,13 @@ def _find_files(paths: Iterable[Path], listing: Listing) -> list[RecognisedFile]
 def _explain_unmatched(drawing: Drawing, index: Index, path: Path) -> str:
     """Return why a drawing has no video: that cannot be read, or is not there."""
     annotated_path = Path((drawing.video or drawing.image).replace("\\", "/"))
-    names = {stem(annotated_path), annotated_path.parent.name, *(parse_image_name(stem(annotated_path)) or ())[:1]} - {
-        ""
-    }
+    names = {
+        strip_media_suffix(annotated_path),
+        annotated_path.parent.name,
+        *(parse_image_name(strip_media_suffix(annotated_path)) or ())[:1],
+    } - {""}
     for video, reason in index.skipped.items():
-        if stem(Path(video)) in names:
+        if strip_media_suffix(Path(video)) in names:
             return f"{drawing.file} has shapes on {annotated_path.name}, whose video cannot be read: {reason}"
     if drawing.uids:
         return f"{drawing.file} was drawn on DICOM files that are not at {path}. Add them."

@@ -7,20 +7,20 @@ from pathlib import Path
 
 from PIL import Image
 
-from medvid.media.text import iterate_shown
-from medvid.prediction.results import Request
+from medvid.media.text import iterate_redacted_frames
+from medvid.prediction.results import PredictRequest
 from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError
-from medvid_core.tasks import masks_of
+from medvid_core.tasks import find_mask_output
 
 
-def mask_classes(request: Request, format_name: str) -> Sequence[str]:
+def mask_classes(request: PredictRequest, format_name: str) -> Sequence[str]:
     """Return the classes of the masks that will be predicted.
 
     Raises:
         ConfigError: if the model predicts no masks of the recorded frames.
     """
-    if (output := masks_of(request.model.outputs)) is None:
+    if (output := find_mask_output(request.model.outputs)) is None:
         raise ConfigError(
             f"--format {format_name} writes masks, and {request.model.name} predicts none. Leave --format out."
         )
@@ -46,7 +46,7 @@ def write_frames(path: Path, case: Case) -> None:
     if source.reader in ("video", "frames"):
         return
     with zipfile.ZipFile(path, "w") as archive:
-        for frame, pixels in enumerate(iterate_shown(case, range(case.frames))):
+        for frame, pixels in enumerate(iterate_redacted_frames(case, range(case.frames))):
             png = io.BytesIO()
             Image.fromarray(pixels).save(png, "PNG", compress_level=1)
             archive.writestr(zipfile.ZipInfo(image_name(case, frame)), png.getvalue())

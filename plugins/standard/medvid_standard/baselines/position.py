@@ -13,7 +13,7 @@ from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case
 from medvid_core.inference.running import Answers
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import without_masks
+from medvid_core.tasks import list_non_mask_outputs
 from medvid_standard.baselines.trivial import constant
 
 NUM_BINS = 100
@@ -63,7 +63,7 @@ def build_position(
     if not frame_outputs or len({case.group_id for case in (*training, *scored)}) < 2:
         return None
     rest = constant(
-        training, scored, [output for output in without_masks(outputs) if output not in frame_outputs], clip
+        training, scored, [output for output in list_non_mask_outputs(outputs) if output not in frame_outputs], clip
     )
     return PositionBaseline(training, frame_outputs, rest) if isinstance(rest, Answers) else None
 

@@ -12,20 +12,20 @@ from torch import Tensor, nn
 
 from medvid.media.fan import find_crop
 from medvid.media.sizes import frame_size
-from medvid.statistics.forecasting import extend_line, list_courses
-from medvid.statistics.mixed_model import fit
+from medvid.statistics.forecasting import extrapolate_linearly, list_courses
+from medvid.statistics.mixed_model import fit_mixed_model
 from medvid_core.arrays import Floats
 from medvid_core.box import Box
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size, read_case_masks
-from medvid_core.data.transforms import fractions, positions
+from medvid_core.data.transforms import to_centred_pixels, to_unit_coordinates
 from medvid_core.errors import DataError
 from medvid_core.inference.running import Answers
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import Task, task_of, without_masks
+from medvid_core.tasks import Task, list_non_mask_outputs, task_of
 
-MOST_READ = 10_000
+MAX_CASES_READ = 10_000
 """The most training cases, evenly spread, that are read for a constant prediction: a million would take hours."""
 
 
@@ -79,7 +79,7 @@ def constant(
     if any(task.belongs_to != "pixel" and type(task).constant is Task.constant for task in map(task_of, outputs)):
         return None
     values: dict[str, Tensor] = {}
-    stride = max(1, math.ceil(len(training) / MOST_READ))
+    stride = max(1, math.ceil(len(training) / MAX_CASES_READ))
     subsample = training[::stride]
     for output in outputs:
         task = task_of(output)
@@ -104,7 +104,9 @@ def collect_point_positions(cases: Sequence[Case], output: OutputSpec, clip: Cli
         with contextlib.suppress(DataError):  # damaged since training read it
             source_points = case.positions(output.name)[list(case.points[output.name])]
             box = find_visible_box(case, clip, image_size(case.streams["video"]))
-            point_arrays.append(fractions(positions(source_points, box, clip.size), clip.size).numpy())
+            point_arrays.append(
+                to_unit_coordinates(to_centred_pixels(source_points, box, clip.size), clip.size).numpy()
+            )
     return np.concatenate(point_arrays)
 
 
@@ -181,7 +183,7 @@ def _build_forecast(
     cases: Sequence[Case], outputs: Sequence[OutputSpec], forecast: Callable[[Case, str], float]
 ) -> HistoryForecast | None:
     """Build a forecast if all outputs but masks are single numbers, of which every case has a history."""
-    regression_outputs = without_masks(outputs)
+    regression_outputs = list_non_mask_outputs(outputs)
     are_single = all(task_of(output).numeric and len(output.classes) == 1 for output in regression_outputs)
     have_history = all(case.history.get(output.name) for case in cases for output in regression_outputs)
     return HistoryForecast(regression_outputs, forecast) if regression_outputs and are_single and have_history else None
@@ -198,17 +200,19 @@ def trend(
     training: Sequence[Case], scored: Sequence[Case], outputs: Sequence[OutputSpec], clip: ClipConfig
 ) -> HistoryForecast | None:
     """Build the predictor that extends each patient's straight line to ``visit_time``, or repeats a single value."""
-    return _build_forecast(scored, outputs, lambda case, name: extend_line(case.history[name], float(case.visit_time)))
+    return _build_forecast(
+        scored, outputs, lambda case, name: extrapolate_linearly(case.history[name], float(case.visit_time))
+    )
 
 
 def mixed_model(
     training: Sequence[Case], scored: Sequence[Case], outputs: Sequence[OutputSpec], clip: ClipConfig
 ) -> HistoryForecast | None:
     """Build the forecast of a linear mixed model; None if too few training patients have several measurements."""
-    names = [output.name for output in without_masks(outputs)]
+    names = [output.name for output in list_non_mask_outputs(outputs)]
     fitted = {}
     for name in names:
-        model = fit(list_courses(training, name))
+        model = fit_mixed_model(list_courses(training, name))
         if model:
             fitted[name] = model
 

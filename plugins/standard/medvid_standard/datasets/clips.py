@@ -11,11 +11,11 @@ from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, replace
 from pathlib import Path
 
-from medvid.cohort.known_files import PlainInfo, recall
+from medvid.cohort.file_cache import SerialisableCineInfo, compute_cached
 from medvid.media.files import FileVersion
 from medvid.system.file_names import natural_key
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.readers.formats import format_named
+from medvid_core.data.readers.formats import load_format
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import DataError, retry_reads
 from medvid_core.remarks import Note
@@ -41,7 +41,7 @@ class Media:
         label: distinguishes the cine from others in its file or folder, such as ``slice-03``; empty if there are none.
         is_still: see `Case.is_still`.
         notes: warnings from ordering the frames, see `Case.notes`.
-        fault: an error message if the files do not form a valid clip. `measure` raises it.
+        fault: an error message if the files do not form a valid clip. `read_header` raises it.
     """
 
     reader: str
@@ -65,11 +65,11 @@ class Media:
 
     def source(self) -> Source:
         """Return the `Source` from which the frames are read."""
-        options = series.Stored(self.stored) if self.plane is None else nifti.Slice((self.plane,))
+        options = series.StoredIndices(self.stored) if self.plane is None else nifti.Slice((self.plane,))
         return Source(reader=self.reader, paths=tuple(map(str, self.paths)), options=options or None)
 
     @retry_reads
-    def measure(self) -> CineInfo:
+    def read_header(self) -> CineInfo:
         """Return the information in the headers of the files.
 
         Raises:
@@ -81,17 +81,19 @@ class Media:
             return CineInfo(len(self.paths), is_still=self.is_still, notes=self.notes)
         if self.reader in ("video", "nifti", "nrrd"):
             path = str(self.paths[0])
-            probe = format_named(self.reader).probe
-            header = recall("header", FileVersion.of(path), PlainInfo, lambda: PlainInfo.pack(probe(path)))
+            probe = load_format(self.reader).probe
+            header = compute_cached(
+                "header", FileVersion.of(path), SerialisableCineInfo, lambda: SerialisableCineInfo.pack(probe(path))
+            )
             return header.unpack(*self.notes)
         if self.reader == series.READER:
             info = series.probe(self.paths, self.stored)
         elif self.reader == nifti.SLICE_READER:
             info = nifti.probe_slice(str(self.paths[0]))
         else:
-            info = format_named(self.reader).probe(str(self.paths[0]))
+            info = load_format(self.reader).probe(str(self.paths[0]))
         if self.reader == "dicom":
-            info = series.refined(info, dicom.layout(str(self.paths[0])))
+            info = series.add_frame_metadata(info, dicom.read_frame_layout(str(self.paths[0])))
         return replace(info, notes=(*info.notes, *self.notes))
 
     def format_name(self, name: str) -> str:
@@ -105,9 +107,9 @@ class Media:
         always end up in the same split.
 
         Raises:
-            DataError: see `measure`.
+            DataError: see `read_header`.
         """
-        info = self.measure()
+        info = self.read_header()
         case = info.case(
             case_id=self.format_name(name), group_id=group or info.patient or name, streams={"video": self.source()}
         )
@@ -129,7 +131,7 @@ def list_clips(folder: Path, volumes: bool = False) -> list[Path]:
     return sorted((path for path in files if clip_reader(path)), key=lambda path: natural_key(path.name))
 
 
-def clips_of(files: Sequence[Path]) -> list[Media]:
+def group_into_clips(files: Sequence[Path]) -> list[Media]:
     """Return the clips in files that `list_clips` has found, in the order of the files.
 
     Each file is one clip, except for DICOM and NIfTI stacks: there each slice is a clip, however many files it spans.
@@ -148,7 +150,7 @@ def clips_of(files: Sequence[Path]) -> list[Media]:
     )
     for cine in dicom_cines:
         first = cine.frames[0]
-        is_single_frame = cine.fault == cines.SINGLE and len(dicom.layout(first.path)) == 1
+        is_single_frame = cine.fault == cines.SINGLE and len(dicom.read_frame_layout(first.path)) == 1
         is_standalone = is_single_frame and not (has_multi_file_cine and first.position)
         is_untimed = not cine.timed and not any(frame.stored for frame in cine.frames)
         if is_standalone or is_untimed:  # separate still images, not the frames of a cine
@@ -174,18 +176,22 @@ def _join_series(clips: Sequence[Media], numbers: Iterator[int], phases: bool) -
     by_series: dict[str, list[Media]] = {}
     for media in clips:
         with suppress(DataError):
-            frames = dicom.layout(str(media.paths[0])) if media.reader in series.DICOM_READERS else ()
+            frames = dicom.read_frame_layout(str(media.paths[0])) if media.reader in series.DICOM_READERS else ()
             is_static = len(media.paths) == 1 or media.fault == cines.VOLUME
             if len(frames) == 1 and frames[0].position and (is_static or not phases):
                 by_series.setdefault(frames[0].scan if phases else frames[0].series, []).append(media)
     replacements: dict[Media, list[Media]] = {}
     for fragments in by_series.values():
-        is_one_series = phases and len({dicom.layout(str(media.paths[0]))[0].series for media in fragments}) == 1
+        is_one_series = (
+            phases and len({dicom.read_frame_layout(str(media.paths[0]))[0].series for media in fragments}) == 1
+        )
         if is_one_series or len({media.paths[0].parent for media in fragments}) == 1:
             continue
         longest_first = sorted(fragments, key=lambda media: (-len(media.paths), media.paths[0]))
         paths = (path for media in longest_first for path in media.paths)
-        if joined_cines := series.across_folders([frame for path in paths for frame in dicom.layout(str(path))]):
+        if joined_cines := series.arrange_across_folders(
+            [frame for path in paths for frame in dicom.read_frame_layout(str(path))]
+        ):
             series_number = next(numbers)
             prefix = f"series-{series_number}-" if series_number > 1 else ""
             replacements |= {media: [] for media in fragments}
@@ -219,6 +225,10 @@ def convert_cine(cine: cines.Cine) -> Media:
     paths = tuple(Path(frame.path) for frame in cine.frames)
     stored = tuple(frame.stored for frame in cine.frames)
     clip = Media(series.READER, paths, label=cine.label, notes=cine.notes, fault=cine.fault)
-    if len(set(paths)) == 1 and len(stored) == len(dicom.layout(str(paths[0]))) and stored == tuple(sorted(stored)):
+    if (
+        len(set(paths)) == 1
+        and len(stored) == len(dicom.read_frame_layout(str(paths[0])))
+        and stored == tuple(sorted(stored))
+    ):
         return replace(clip, reader="dicom", paths=paths[:1])
     return replace(clip, stored=stored if any(stored) else ())

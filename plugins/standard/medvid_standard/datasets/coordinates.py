@@ -35,7 +35,7 @@ def may_be_percent(points: Collection[Point], size: Size, is_only_video: bool = 
     return bool(points) and min(size) >= min_side and max(map(max, points)) <= 100
 
 
-def why_outside(points: Collection[Point], size: Size) -> str:
+def explain_outside_points(points: Collection[Point], size: Size) -> str:
     """Return a sentence with the likely reason why some of these points lie outside the image."""
     if all(is_inside((y, x), size) for x, y in points):
         return (

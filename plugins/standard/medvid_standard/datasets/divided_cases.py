@@ -12,7 +12,7 @@ from pathlib import Path
 from medvid.cohort.pseudonyms import is_pseudonym
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Case, Source
-from medvid_core.data.readers import THINNED, image_size, read_masks
+from medvid_core.data.readers import SUBSAMPLED_READER, image_size, read_masks
 from medvid_core.remarks import Remark
 from medvid_standard.datasets.frame_order import RESTART_WARNING, add_order_warnings
 from medvid_standard.datasets.recordings import find_recordings
@@ -39,7 +39,7 @@ def divide_case(case: Case) -> list[Case]:
     """Return a case for each recording, named like ``folder/a9``, with the notes on the names of its files.
 
     Raises:
-        DataError: see `order_notes`.
+        DataError: see `check_frame_order`.
     """
     recordings = _group_frames_by_recording(case)
     if len(recordings) < 2:
@@ -119,7 +119,7 @@ def _select_stream(case: Case, name: str, frames: Sequence[int]) -> Source:
         )
         return replace(source, paths=tuple(paths))
     if name != "mask":
-        return replace(source, reader=THINNED, options=(source, tuple(frames)))
+        return replace(source, reader=SUBSAMPLED_READER, options=(source, tuple(frames)))
     options = replace(source, paths=()), tuple(frames), image_size(case.streams["video"])
     values = tuple(range(max(2, len(source.values))))
     return Source(reader=_READER, paths=source.paths, values=values, ignore=UNLABELLED, options=options)

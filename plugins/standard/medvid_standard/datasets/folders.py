@@ -10,7 +10,7 @@ from medvid.faults import SettingNeededError
 from medvid.media.frames import SUFFIXES
 from medvid.system.file_names import DIGITS
 from medvid.system.file_names import natural_key as natural_key
-from medvid_core.errors import DataError, few
+from medvid_core.errors import DataError, join_truncated
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import DatasetSpec, resolve
 from medvid_standard.datasets.frame_order import sort_frame_paths
@@ -19,7 +19,7 @@ _FRAME_NUMBER = re.compile(r"(?<![a-z])(?:frames?|frm)[-_ =]?([0-9]+)(?!\.?[0-9]
 _NUMBER = re.compile(r"[-+]?[0-9]+([.,][0-9]+)?")
 
 
-def is_result(folder: Path) -> bool:
+def is_output_folder(folder: Path) -> bool:
     """Return whether a folder is medvid's output (a run, a prediction or an evaluation), and so is not input data."""
     return any((folder / name).is_file() for name in StoredRun.MARKS)
 
@@ -37,7 +37,7 @@ def fits_another_layout(root: Path, excluded_check: Callable[[Path], bool], layo
 def list_files(folder: Path, suffixes: Sequence[str]) -> list[Path]:
     """List the files with one of these suffixes, without hidden files and fan masks.
 
-    Images are sorted by `frame_order`, and other files in natural order.
+    Images are sorted by `sort_frame_names`, and other files in natural order.
     """
     files = [
         path
@@ -56,7 +56,7 @@ def is_fan_mask(path: Path) -> bool:
     return (path.stem == "fan" or path.stem.endswith("_fan")) and path.suffix.lower() in SUFFIXES
 
 
-def class_order(names: Iterable[str]) -> tuple[str, ...]:
+def sort_class_names(names: Iterable[str]) -> tuple[str, ...]:
     """Sort class names: by value if all are numbers, such as grades, and otherwise in natural order."""
     classes = sorted(names, key=natural_key)
     if all(map(_NUMBER.fullmatch, classes)):
@@ -65,9 +65,11 @@ def class_order(names: Iterable[str]) -> tuple[str, ...]:
 
 
 def order_for_model(names: Iterable[str]) -> tuple[str, ...]:
-    """Sort the classes of new data in the trained model's order if it has them all, and otherwise by `class_order`."""
+    """Sort the classes of new data in the trained model's order if it has them all, and otherwise by
+    `sort_class_names`.
+    """
     new_data = NewData.get_current()
-    classes = class_order(names)
+    classes = sort_class_names(names)
     if new_data:
         for output in new_data.outputs:
             if set(classes) <= set(output.classes):
@@ -162,8 +164,8 @@ def pair_masks_with_frames(
         )
         raise DataError(
             f"{location}: {len(unmatched)} of {len(masks)} masks match none of the {len(frames)} frames, first "
-            f"{few([path.name for path in unmatched], 3)}. Give mask and frame files the same names (except the "
-            f"ending), or {remedy}."
+            f"{join_truncated([path.name for path in unmatched], 3)}. "
+            f"Give mask and frame files the same names (except the ending), or {remedy}."
         )
     paired = tuple(str(mask_of[key]) if key in mask_of else "" for key in frame_of)
     if not sparse and "" in paired:

@@ -51,7 +51,7 @@ class _ParsedName(NamedTuple):
         return [(isinstance(token, str), token) for token in tokens if token != ""]
 
 
-def frame_order(names: Sequence[str]) -> list[str]:
+def sort_frame_names(names: Sequence[str]) -> list[str]:
     """Sort frame file names, given in natural order. Only decimals, negative numbers, times and copies change it."""
     stems = [_get_lower_stem(name) for name in names]
     if not any(mark in stem for stem in stems for mark in ".,-:(") and not (stems and CLOCK.search(stems[0])):
@@ -63,11 +63,11 @@ def frame_order(names: Sequence[str]) -> list[str]:
 
 
 def sort_frame_paths(paths: Sequence[Path]) -> list[Path]:
-    """Sort the files of one folder by `frame_order`. Files from several folders are returned unchanged."""
+    """Sort the files of one folder by `sort_frame_names`. Files from several folders are returned unchanged."""
     by_name = {path.name: path for path in paths}
     if len({path.parent for path in paths}) > 1:
         return list(paths)
-    return [by_name[name] for name in frame_order(list(by_name))]
+    return [by_name[name] for name in sort_frame_names(list(by_name))]
 
 
 def _get_lower_stem(name: str) -> str:
@@ -178,7 +178,7 @@ def _measure_unevenness(names: Sequence[_ParsedName]) -> float:
     return sum(abs(step - median_step) > 0.1 * abs(median_step) for step in steps) / len(steps)
 
 
-def order_notes(paths: Sequence[str]) -> tuple[str, ...]:
+def check_frame_order(paths: Sequence[str]) -> tuple[str, ...]:
     """Return warnings about the names of a video's sorted frame files: an ambiguous order, gaps, or restarts.
 
     Raises:
@@ -263,8 +263,8 @@ def add_order_warnings(case: Case) -> Case:
     """Return the case with warnings about the names of its frame files, if it has such files.
 
     Raises:
-        DataError: see `order_notes`.
+        DataError: see `check_frame_order`.
     """
     source = case.streams.get("video")
-    notes = order_notes(source.paths) if source is not None and source.reader == "frames" else ()
+    notes = check_frame_order(source.paths) if source is not None and source.reader == "frames" else ()
     return replace(case, notes=tuple(dict.fromkeys((*case.notes, *notes)))) if notes else case

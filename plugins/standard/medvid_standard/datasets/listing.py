@@ -13,7 +13,7 @@ from medvid.formatting import counted
 from medvid.media.frames import SUFFIXES
 from medvid.remarks import merge_remarks
 from medvid_core.data.cases import Case, Index
-from medvid_core.errors import DataError, few
+from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note, Remark, has_code
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.divided_cases import divide_case
@@ -122,7 +122,7 @@ class Listing:
 
     def _describe_unwanted(self) -> Iterator[Remark]:
         for reason in merge_remarks((name, [text]) for name, text in self.unwanted.items()):
-            text = f"{counted(len(reason.cases), 'clip')} left out, as {reason.text}: {few(reason.cases)}"
+            text = f"{counted(len(reason.cases), 'clip')} left out, as {reason.text}: {join_truncated(reason.cases)}"
             yield Remark("note", text, code=UNANNOTATED if self.unannotated.issuperset(reason.cases) else "")
 
 

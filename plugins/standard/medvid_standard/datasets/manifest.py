@@ -14,14 +14,14 @@ from typing import Any
 from medvid.cohort.new_data import NewData
 from medvid.cohort.notes import UnannotatedError
 from medvid.cohort.pseudonyms import is_pseudonym
-from medvid.faults import together
-from medvid.measuring.vocabulary import term
-from medvid.media.formats import stem
+from medvid.faults import collect_data_errors
+from medvid.measuring.vocabulary import find_term
+from medvid.media.formats import strip_media_suffix
 from medvid.statistics.forecasting import SERIES
 from medvid_core.data.cases import Case, Index, Source, Target
 from medvid_core.data.readers import image_size
 from medvid_core.data.readers.info import CineInfo
-from medvid_core.errors import ConfigError, DataError, few, quoted
+from medvid_core.errors import ConfigError, DataError, join_truncated, shell_quote
 from medvid_core.remarks import Note, Remark
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.clips import Media
@@ -43,8 +43,8 @@ from medvid_standard.datasets.manifest_parts.manifest_rows import (
     KNOWN_COLUMNS,
     Row,
     check_patient_ids,
+    find_manifests,
     is_manifest,
-    manifests_in,
     read_rows,
 )
 from medvid_standard.datasets.manifest_parts.points import PointColumn, find_points
@@ -57,9 +57,9 @@ from medvid_standard.datasets.manifest_parts.visits import (
 )
 from medvid_standard.datasets.masks.joined_masks import READER as JOINED
 from medvid_standard.datasets.masks.joined_masks import join_masks
+from medvid_standard.datasets.masks.mask_alignment import ONE_PHASE
 from medvid_standard.datasets.masks.mask_names import describe_foreign_masks
-from medvid_standard.datasets.masks.mask_places import ONE_PHASE
-from medvid_standard.datasets.masks.masks import MaskPlan, plan
+from medvid_standard.datasets.masks.masks import MaskPlan, make_mask_plan
 from medvid_standard.datasets.masks.matching import attach_masks, require_readable, resolve_masks
 from medvid_standard.datasets.media import has_slice_positions, locate_all, locate_masks
 from medvid_standard.datasets.unused_settings import describe_unused
@@ -85,7 +85,7 @@ _SETTINGS_OF_COLUMNS = {
 
 def can_read(root: Path) -> bool:
     """Return whether this is a table, or a folder with a ``manifest.csv`` or the like, or with lists of classes."""
-    return bool((is_manifest(root) if root.is_file() else manifests_in(root)) or class_lists.find_lists(root))
+    return bool((is_manifest(root) if root.is_file() else find_manifests(root)) or class_lists.find_lists(root))
 
 
 def hint(root: Path) -> str:
@@ -105,9 +105,9 @@ def hint(root: Path) -> str:
         return ""
     path = tables[0].path
     return (
-        f"If {path.name} in it lists the clips, call it manifest{path.suffix.lower()} or give --data {quoted(path)}. "
-        "It needs a column file, and mask, label, frame_labels, anomaly, points or numbers (dataset.targets); it has "
-        f"{tables[0].listing()}."
+        f"If {path.name} in it lists the clips, "
+        f"call it manifest{path.suffix.lower()} or give --data {shell_quote(path)}. It needs a column file, "
+        f"and mask, label, frame_labels, anomaly, points or numbers (dataset.targets); it has {tables[0].listing()}."
     )
 
 
@@ -185,7 +185,7 @@ def _list_annotated(
     """Return the clips with their annotations, and the outputs."""
     table_path = table.path
     has_masks = any(row.cells.get("mask") for row in rows)
-    masks = plan(config) if has_masks else None
+    masks = make_mask_plan(config) if has_masks else None
     if config.classes and not config.labels and not has_masks:
         config = replace(config, labels=tuple(config.classes))
     numbered_rows = [(row.number, row.cells | row.extra) for row in rows]
@@ -313,7 +313,7 @@ def _read_manifest(
         return nnunet_folder.read_folder(root, config)
     if lists := class_lists.find_lists(root):
         return class_lists.read_lists(lists, config)
-    path, *others = (manifests_in(root) or [root / "manifest.csv"]) if root.is_dir() else [root]
+    path, *others = (find_manifests(root) or [root / "manifest.csv"]) if root.is_dir() else [root]
     if not path.is_file():
         raise DataError(f"The table {path} does not exist. Name with --data {LAYOUT}, or a folder with manifest.csv.")
     if new_data := NewData.get_current():
@@ -343,7 +343,11 @@ def _choose_columns(path: Path, config: ManifestConfig, new_data: NewData) -> Ma
     if not (config.targets or config.progression):
         targets = []
         for name in new_data.list_classes("regression"):
-            aliases = [column for column in columns if term(name) and term(split_header(column)[0]) is term(name)]
+            aliases = [
+                column
+                for column in columns
+                if find_term(name) and find_term(split_header(column)[0]) is find_term(name)
+            ]
             mapped = [column for column in columns if {name.lower(), column.lower()} <= new_data.mapped]
             targets += [name] if header.matches([name]) else mapped or aliases
         overrides["targets"] = tuple(dict.fromkeys(targets))
@@ -384,7 +388,7 @@ class _RowReader:
     def read(self, rows: Sequence[Row]) -> tuple[list[Case], list[Row]]:
         """Return the cases, and the row of each. The errors of all rows are raised together as one `DataError`."""
         cases_with_rows: list[tuple[Case, Row]] = []
-        with together() as checked:
+        with collect_data_errors() as checked:
             for row in rows:
                 with checked():
                     cases_with_rows += [(case, row) for case in self._read_row(row)]
@@ -411,14 +415,14 @@ class _RowReader:
         ):
             raise DataError(
                 f"{location}: the file column names {len(clips)} cines, but the row describes one slice. Say which in "
-                f"a column cine: {few([clip.label for clip in clips], 20)}."
+                f"a column cine: {join_truncated([clip.label for clip in clips], 20)}."
                 + (f" {ONE_PHASE}" if mask_files and mask_files.reader == "nifti" else "")
             )
         cases: list[Case] = []
         for images in clips:
             case_id = name if len(clips) == 1 and row.cells.get("case_id") else images.format_name(name)
             try:
-                info = images.measure()
+                info = images.read_header()
                 if mask_files is not None:
                     require_readable(mask_files)
                 elif is_healthy:
@@ -455,7 +459,7 @@ def _get_metadata_cell(row: Row, column: str) -> str:
 def _make_default_name(file: str) -> str:
     """Return the path without its suffix, or the folder of a glob; only the last component if outside the data."""
     path = Path(file)
-    path = path.parent if "*" in path.name or "?" in path.name else path.with_name(stem(path))
+    path = path.parent if "*" in path.name or "?" in path.name else path.with_name(strip_media_suffix(path))
     return path.name if path.is_absolute() or ".." in path.parts else path.as_posix()
 
 

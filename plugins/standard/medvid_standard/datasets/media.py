@@ -9,10 +9,10 @@ from pathlib import Path
 
 from medvid.media import frames as frame_files
 from medvid.media.files import FileVersion
-from medvid.media.formats import clip_suffixes, stem
+from medvid.media.formats import list_clip_suffixes, strip_media_suffix
 from medvid.system.file_names import natural_key
-from medvid_core.errors import DataError, few
-from medvid_standard.datasets.clips import Media, clips_of, convert_cine, join_folders, list_clips
+from medvid_core.errors import DataError, join_truncated
+from medvid_standard.datasets.clips import Media, convert_cine, group_into_clips, join_folders, list_clips
 from medvid_standard.datasets.folders import is_fan_mask, list_files, list_folders
 from medvid_standard.datasets.frame_order import sort_frame_paths
 from medvid_standard.datasets.listing import BESIDE_CINE
@@ -27,20 +27,22 @@ def get_relative_name(folder: Path, media: Media) -> str:
     if media.origin == folder:
         return folder.resolve().name if folder.name in ("", "..") else folder.name
     relative_path = media.origin.relative_to(folder)
-    return (relative_path.with_name(stem(relative_path)) if media.origin in media.paths else relative_path).as_posix()
+    return (
+        relative_path.with_name(strip_media_suffix(relative_path)) if media.origin in media.paths else relative_path
+    ).as_posix()
 
 
 def holds_dicom_cines(folder: Path) -> bool:
     """Return whether a folder holds the DICOM frames of one cine or more, and no images."""
     clips = [] if list_files(folder, frame_files.SUFFIXES) else list_clips(folder)
-    return are_dicom(clips) and any(media.origin == folder for media in clips_of(clips))
+    return are_dicom(clips) and any(media.origin == folder for media in group_into_clips(clips))
 
 
 def is_one_series(folder: Path) -> bool:
     """Return whether the first and the last clip of a folder are single DICOM frames of one series of MR or CT."""
     clips = list_clips(folder)
     try:
-        ends = [dicom.layout(str(path)) for path in (clips[0], clips[-1])] if are_dicom(clips) else []
+        ends = [dicom.read_frame_layout(str(path)) for path in (clips[0], clips[-1])] if are_dicom(clips) else []
     except DataError:
         return False
     return (
@@ -71,8 +73,8 @@ def locate(base: Path, text: str) -> Media:
     clips = locate_all(base, text)
     if len(clips) > 1:
         raise DataError(
-            f"{base / text} holds {len(clips)} cines ({few([media.label for media in clips])}), where one is needed: "
-            "give the files of one slice, or use predict, which takes them all"
+            f"{base / text} holds {len(clips)} cines ({join_truncated([media.label for media in clips])}), "
+            "where one is needed: give the files of one slice, or use predict, which takes them all"
         )
     return clips[0]
 
@@ -98,7 +100,7 @@ def locate_all(base: Path, text: str, cine: str = "", *, masks: str = "") -> lis
         return clips
     if matches := [media for media in clips if media.label == cine.lower()]:
         return matches
-    raise DataError(f"{base / text} has no cine {cine!r}, but {few([media.label for media in clips], 20)}")
+    raise DataError(f"{base / text} has no cine {cine!r}, but {join_truncated([media.label for media in clips], 20)}")
 
 
 def _find_clips_at(base: Path, text: str, masks: str) -> list[Media]:
@@ -149,8 +151,10 @@ def _find_cine_with_frame(file: Path, stored: int, up: int) -> Media:
     ):
         cine_by_frame = {}
         folders = [Path(subfolder) for subfolder, _, _ in os.walk(folder)] if up else [folder]
-        for media in join_folders([media for subfolder in folders for media in clips_of(list_clips(subfolder))]):
-            frame_indices = range(len(dicom.layout(str(media.paths[0])))) if _has_frame_layout(media) else ()
+        for media in join_folders(
+            [media for subfolder in folders for media in group_into_clips(list_clips(subfolder))]
+        ):
+            frame_indices = range(len(dicom.read_frame_layout(str(media.paths[0])))) if _has_frame_layout(media) else ()
             frames = [(media.paths[0], number) for number in frame_indices]
             frames += zip(media.paths, media.stored or (0,) * len(media.paths), strict=True)
             cine_by_frame.update(dict.fromkeys(frames, (replace(media, label=""), _get_file_versions(media))))
@@ -167,7 +171,7 @@ def _get_file_versions(media: Media) -> list[FileVersion]:
 def _has_frame_layout(media: Media) -> bool:
     """Return whether this is a whole DICOM file whose header describes each of its frames."""
     try:
-        return media.reader == "dicom" and bool(dicom.layout(str(media.paths[0])))
+        return media.reader == "dicom" and bool(dicom.read_frame_layout(str(media.paths[0])))
     except DataError:
         return False
 
@@ -238,13 +242,13 @@ def has_slice_positions(masks: Media) -> bool:
 def _group_files(paths: list[Path]) -> list[Media]:
     """Return the clips in these files, which must be images, exactly one file with a clip, or DICOM frames."""
     if len(paths) == 1 and clip_reader(paths[0]):
-        return clips_of(paths)
+        return group_into_clips(paths)
     if paths and {path.suffix.lower() for path in paths} <= set(frame_files.SUFFIXES):
         return [Media("frames", tuple(sort_frame_paths(paths)))]
     if dicom_clips := _group_dicom_files(paths):
         return dicom_clips
     if len(paths) == 1:
-        suffixes = ", ".join((*clip_suffixes(), *frame_files.SUFFIXES))
+        suffixes = ", ".join((*list_clip_suffixes(), *frame_files.SUFFIXES))
         raise DataError(f"{paths[0]} is of unknown type (known endings: {suffixes})")
     raise DataError(
         f"{len(paths)} files are named, and not all of them are images or frames of a cine "

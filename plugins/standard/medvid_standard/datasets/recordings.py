@@ -11,7 +11,7 @@ Several series may be separate recordings, or one recording, or auxiliary *strea
 | ``echo_0.96s echo_1.00s``, ``echo_101559_967 echo_101600_000`` | one recording: the names end in parts of a second |
 | ``img_1 img_2 flow_x_1 flow_y_1`` | one recording, with the two components of its optical flow |
 | ``scan_1 scan_2 scan_flow_1 scan_flow_2`` | recordings, if the second shows colour Doppler or has another length |
-| ``img_1 img_2 other_1 other_2`` | unclear. They stay together, and `order_notes` refuses them |
+| ``img_1 img_2 other_1 other_2`` | unclear. They stay together, and `check_frame_order` refuses them |
 
 A folder that represents a class or a split is a *collection*, not a video. There, `group_series` makes each series a
 clip.

@@ -103,7 +103,7 @@ def find_numbered_folder(folder: Path, root: Path) -> Path | None:
     return folder if any(_hide_numbers(path.name) == pattern for path in others) else None
 
 
-def join_namesakes(cases: Sequence[Case], root: Path, stills: Stills) -> list[Case]:
+def merge_same_name_patients(cases: Sequence[Case], root: Path, stills: Stills) -> list[Case]:
     """Assign one patient to the cases in numbered folders of the same name, and add a note about the decision.
 
     An example is ``benign/patient7`` and ``malignant/patient7``. Folders are not merged across hospitals or across the

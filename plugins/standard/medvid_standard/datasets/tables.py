@@ -8,14 +8,14 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from medvid.measuring.names import plain
-from medvid.measuring.quantities import quantity
+from medvid.measuring.names import normalise_characters
+from medvid.measuring.quantities import find_quantity
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note
 from medvid_standard.tables import UNKNOWN, Table, open_table
-from medvid_standard.tables.columns import SHOWN
-from medvid_standard.tables.numbers import parse, why_not
-from medvid_standard.tables.ranges import checked
+from medvid_standard.tables.columns import MAX_QUOTED_CHARACTERS
+from medvid_standard.tables.numbers import advise_on_non_number, parse_number_cell
+from medvid_standard.tables.ranges import drop_impossible_values
 
 __all__ = ["read_number", "read_table", "respell_path"]
 
@@ -39,7 +39,7 @@ def read_table(
         DataError: the file is missing, is no table, or lacks a column; or such a quantity is unreadable.
     """
     table = open_table(path, columns, optional)
-    quantities = {name for name in table.found if quantity(name)}
+    quantities = {name for name in table.found if find_quantity(name)}
     with_commas = {name for _, row in table.rows for name, cell in row.items() if "," in cell}
     # Read all columns before rewriting any: a column may need the others to determine the decimal separator.
     values = {name: _read_quantity(table, name) for name in sorted(quantities)}
@@ -58,7 +58,7 @@ def read_table(
 def _read_quantity(table: Table, name: str) -> dict[int, float]:
     """Return the values of a well-known quantity by row number, without the impossible ones."""
     column = table.column(name)
-    return checked(column, column.numbers(), quantity(name))
+    return drop_impossible_values(column, column.numbers(), find_quantity(name))
 
 
 def _read_if_numeric(table: Table, name: str) -> dict[int, float]:
@@ -79,12 +79,12 @@ def read_number(row: Mapping[str, str], column: str, location: str) -> float | N
     text = row.get(column, "")
     if text in UNKNOWN:
         return None
-    if _PLAIN_NUMBER.fullmatch(text):  # most cells, and much faster than `parse`
+    if _PLAIN_NUMBER.fullmatch(text):  # most cells, and much faster than `parse_number_cell`
         return float(text)
-    fault = f"{location}, column {column}: {text[:SHOWN]!r} is not a number."
-    number = parse(text)
+    fault = f"{location}, column {column}: {text[:MAX_QUOTED_CHARACTERS]!r} is not a number."
+    number = parse_number_cell(text)
     if number is None:
-        raise DataError(f"{fault} {why_not(text)}")
+        raise DataError(f"{fault} {advise_on_non_number(text)}")
     may_be_thousands = number.unsure and number.mark == ","
     if may_be_thousands or number.unit not in ("", "%"):
         raise DataError(f"{fault} Write it without a unit or thousands separator.")
@@ -105,7 +105,7 @@ def respell_path(folder: Path, text: str) -> str:
         text,  # a glob
         unicodedata.normalize("NFC", with_slashes),  # ü as one character
         unicodedata.normalize("NFD", with_slashes),  # as two, as on a Mac
-        plain(with_slashes),  # without typographic dashes and invisible characters
+        normalise_characters(with_slashes),  # without typographic dashes and invisible characters
         with_slashes.strip('"'),  # "Copy as path" of Windows adds quotes
         f"'{text}",  # the reader took the apostrophe for Excel's mark of text
     )

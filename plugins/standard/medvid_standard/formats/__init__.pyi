@@ -2,15 +2,15 @@
 
 from .cines import in_one_plane as in_one_plane
 from .detect import clip_reader as clip_reader
-from .dicom_header import numbers as numbers
-from .dicom_silence import silent as silent
+from .dicom_header import parse_numbers as parse_numbers
+from .dicom_silence import silence_pydicom as silence_pydicom
 from .ultrasound import M_MODE as M_MODE
 from .ultrasound import RENDERING as RENDERING
 from .ultrasound import SPECTRAL as SPECTRAL
-from .ultrasound import code_of as code_of
 from .ultrasound import is_rest as is_rest
 from .ultrasound import modality as modality
 from .ultrasound import mode as mode
 from .ultrasound import mode_bits as mode_bits
-from .ultrasound import stage_of as stage_of
-from .ultrasound import view_of as view_of
+from .ultrasound import read_code as read_code
+from .ultrasound import read_stage as read_stage
+from .ultrasound import read_view as read_view

@@ -7,7 +7,7 @@ import numpy as np
 from medvid.media.frames import read_raw_mask
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Source
-from medvid_core.data.readers.masks import LEAST_WHITE
+from medvid_core.data.readers.masks import MIN_WHITE
 from medvid_core.errors import DataError
 
 READER = f"{__name__}:read_class_masks"
@@ -67,7 +67,7 @@ def _scale_to_white(raw: Array) -> Array:
     """Scale a mask so that its foreground is 255, even if stored as 1 or 65535, to make the files comparable."""
     grey = (raw.max(axis=-1) if raw.ndim == 3 else raw).astype(np.int64)
     maximum = int(grey.max(initial=1))
-    return grey if LEAST_WHITE <= maximum <= 255 else grey * 255 // maximum
+    return grey if MIN_WHITE <= maximum <= 255 else grey * 255 // maximum
 
 
 def _format_size(mask: Array) -> str:

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from medvid.media import frames as frame_files
-from medvid.media.formats import formats
+from medvid.media.formats import get_reader_specs
 from medvid_core.plugins import registry
 from medvid_core.specs import ReaderSpec
 
@@ -13,7 +13,7 @@ _NOT_CLIPS = (".csv", ".json", ".md", ".pdf", ".txt", ".xml", ".zip")  # recogni
 def reader_by_name(name: str) -> str:
     """Return the reader for the ending of a file name; empty if the ending is unknown."""
     name = name.lower()
-    video_reader = next((reader for reader, spec in formats().items() if name.endswith(spec.suffixes)), "")
+    video_reader = next((reader for reader, spec in get_reader_specs().items() if name.endswith(spec.suffixes)), "")
     return video_reader or ("frames" if name.endswith(frame_files.SUFFIXES) else "")
 
 
@@ -24,6 +24,6 @@ def clip_reader(path: Path) -> str:
         return "" if reader == "frames" else reader
     plugins = registry()
     matching_specs = (
-        spec for spec, is_recognised in plugins.asked(ReaderSpec, "recognises", path, []) if is_recognised
+        spec for spec, is_recognised in plugins.probe_path(ReaderSpec, "recognises", path, []) if is_recognised
     )
     return next((plugins.name_of("reader", spec) for spec in matching_specs), "")

@@ -21,12 +21,12 @@ from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 import numpy as np
 
 from medvid.audience import for_commands
-from medvid.cohort.known_files import PlainInfo, recall
+from medvid.cohort.file_cache import SerialisableCineInfo, compute_cached
 from medvid.cohort.pseudonyms import key_fingerprint
-from medvid.media.fan import looked_at
-from medvid.media.files import MOST_DEFLATED, FileVersion, check_limits, check_range, spread
+from medvid.media.fan import choose_sample_frames
+from medvid.media.files import MAX_DEFLATE_RATIO, FileVersion, check_limits, check_range, hash_sampled_blocks
 from medvid_core.arrays import Array
-from medvid_core.data.readers.info import CineInfo, places_of, stacked
+from medvid_core.data.readers.info import CineInfo, group_positions_by_frame, stack_images
 from medvid_core.errors import ConfigError, DataError, UnavailableError, raise_if_unavailable, retry_reads
 from medvid_core.remarks import Remark
 from medvid_standard import limits
@@ -34,7 +34,7 @@ from medvid_standard.formats import dicom_frames, ultrasound
 from medvid_standard.formats import dicom_header as header
 from medvid_standard.formats.damage import REMEDY
 from medvid_standard.formats.dicom_frames import Frame
-from medvid_standard.formats.dicom_header import text
+from medvid_standard.formats.dicom_header import read_text
 from medvid_standard.formats.dicom_pixels import (
     Window,
     bits_stored,
@@ -45,7 +45,7 @@ from medvid_standard.formats.dicom_pixels import (
     needs_window,
     rescale_frame,
 )
-from medvid_standard.formats.dicom_silence import silent
+from medvid_standard.formats.dicom_silence import silence_pydicom
 from medvid_standard.formats.dicom_storage import DECODING_TAGS, DEFLATED, count_stored_frames, decode, is_at_pixel_data
 from medvid_standard.formats.marks import Marks
 
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from pydicom.tag import BaseTag
     from pydicom.uid import UID
 
-__all__ = ["elements", "find_deflated", "recognises"]
+__all__ = ["find_deflated", "open_elements", "recognises"]
 
 _TOO_SMALL_FOR_TEXT = 32  # pixels
 _FIRST_ELEMENT = re.compile(rb"[\x02\x08]\0.\0[A-Z]{2}|\x08\0.\0.\0\0\0", re.DOTALL)  # of a file without preamble
@@ -67,7 +67,9 @@ def recognises(path: Path) -> bool:
     if path.name.upper() == "DICOMDIR":
         return False
     try:
-        return recall("is DICOM", FileVersion.require(str(path), "file"), bool, lambda: _begins_like_dicom(path))
+        return compute_cached(
+            "is DICOM", FileVersion.require(str(path), "file"), bool, lambda: _begins_like_dicom(path)
+        )
     except OSError, DataError:
         return False
 
@@ -104,7 +106,7 @@ def probe(path: str) -> CineInfo:
 
 
 @retry_reads
-def layout(path: str) -> tuple[Frame, ...]:
+def read_frame_layout(path: str) -> tuple[Frame, ...]:
     """Return the position and time of each stored frame. The header is read once for this and `probe`.
 
     Empty if the file is no image, is a segmentation, or is a video without per-frame metadata.
@@ -113,12 +115,12 @@ def layout(path: str) -> tuple[Frame, ...]:
 
 
 def stored_frames(path: str) -> tuple[Frame, ...]:
-    """Return every stored frame of a file, even where `layout` is empty."""
-    if frames := layout(path):
+    """Return every stored frame of a file, even where `read_frame_layout` is empty."""
+    if frames := read_frame_layout(path):
         return frames
     count = probe(path).frames
     with open_header(path) as (dataset, _):
-        (first,) = dicom_frames.frames_of(dataset, path, 1)
+        (first,) = dicom_frames.read_frames_metadata(dataset, path, 1)
     return tuple(replace(first, stored=stored, number=stored + 1) for stored in range(count))
 
 
@@ -142,7 +144,7 @@ class _PlainHeader(NamedTuple):
     """A `_Header` as plain data without its path, which may name a patient."""
 
     frames: tuple[Frame, ...]
-    info: PlainInfo | str
+    info: SerialisableCineInfo | str
     segmentation: bool
 
 
@@ -150,10 +152,10 @@ class _PlainHeader(NamedTuple):
 def _cached_header(file: FileVersion, key: str) -> _Header:
     def read_plain_header() -> _PlainHeader:
         frames, info, segmentation = _read_header(file.path, file.size)
-        plain_info = info if isinstance(info, str) else PlainInfo.pack(info)
+        plain_info = info if isinstance(info, str) else SerialisableCineInfo.pack(info)
         return _PlainHeader(tuple(replace(frame, path="") for frame in frames), plain_info, segmentation)
 
-    frames, info, segmentation = recall(f"DICOM header {key}", file, _PlainHeader, read_plain_header)
+    frames, info, segmentation = compute_cached(f"DICOM header {key}", file, _PlainHeader, read_plain_header)
     if isinstance(info, str):  # a decoder that was missing may have been installed since
         return _read_header(file.path, file.size)
     return _Header(tuple(replace(frame, path=file.path) for frame in frames), info.unpack(), segmentation)
@@ -178,8 +180,10 @@ def _read_header(path: str, size: int) -> _Header:
         is_count_verified = (
             isinstance(info, CineInfo) or num_frames == num_described
         )  # else the count may be any number
-        has_layout = is_single_image or (is_count_verified and dicom_frames.is_laid_out(dataset))
-        return _Header(dicom_frames.frames_of(dataset, path, num_frames) if has_layout else (), info, holds_masks)
+        has_layout = is_single_image or (is_count_verified and dicom_frames.has_frame_layout(dataset))
+        return _Header(
+            dicom_frames.read_frames_metadata(dataset, path, num_frames) if has_layout else (), info, holds_masks
+        )
 
 
 def _read_cine_info(dataset: Dataset, file: BinaryIO, path: str, size: int) -> CineInfo:
@@ -200,7 +204,9 @@ def _read_cine_info(dataset: Dataset, file: BinaryIO, path: str, size: int) -> C
     if header.is_placeholder(dataset):
         advice = for_commands(". Name the patients in the column group_id of a manifest")
         notes.append(Remark("doubt", _PLACEHOLDER + advice, code=CineInfo.PLACEHOLDER))
-    info = replace(timing, patient=header.patient(dataset), study=header.study(dataset), **scale_fields)
+    info = replace(
+        timing, patient=header.patient_pseudonym(dataset), study=header.study_pseudonym(dataset), **scale_fields
+    )
     aspect = header.pixel_aspect(dataset, info.spacing)
     return replace(info, notes=tuple(notes), pixel_aspect=aspect, aliases=header.list_aliases(dataset))
 
@@ -224,7 +230,7 @@ def find_deflated(path: str) -> int:
 
 def _check_deflated(path: str, file: BinaryIO) -> None:
     """Reject a deflated file that exceeds the size limit: it declares no size, and pydicom inflates all of it."""
-    if stat_dicom(path).size * MOST_DEFLATED > limits.UNPACKED_BYTES and (start := find_deflated(path)):
+    if stat_dicom(path).size * MAX_DEFLATE_RATIO > limits.UNPACKED_BYTES and (start := find_deflated(path)):
         file.seek(start)
         subject = f"What the {_describe_file(path)} unpacks to"
         chunks = map(zlib.decompressobj(-zlib.MAX_WBITS).decompress, iter(lambda: file.read(2**14), b""))
@@ -241,7 +247,7 @@ def release() -> None:
 def recording(path: str) -> bytes:
     """Return a hash of the pixels as stored, without anything that names a patient."""
     with open_header(path) as (_, file):  # positioned where the pixels begin
-        return spread(file)
+        return hash_sampled_blocks(file)
 
 
 def read(path: str, frames: Sequence[int]) -> Array:
@@ -263,7 +269,7 @@ def find_marks(paths: Sequence[str]) -> Marks | None:
     Raises:
         DataError: a file cannot be read; or text cannot be told from tissue, as in a screenshot.
     """
-    return _find_marks(*(stat_dicom(paths[index]) for index in looked_at(len(paths))))
+    return _find_marks(*(stat_dicom(paths[index]) for index in choose_sample_frames(len(paths))))
 
 
 @functools.lru_cache(maxsize=65536)  # about a kilobyte each
@@ -278,7 +284,7 @@ def _find_marks(*files: FileVersion) -> Marks | None:
             return None
         regions = ultrasound.region_boxes(dataset, ultrasound.SECTORS)
         strips = ultrasound.region_boxes(dataset, ultrasound.STRIPS)
-    images = [read_windowed(path, looked_at(frames), find_window([first])) for path, _, _ in files]
+    images = [read_windowed(path, choose_sample_frames(frames), find_window([first])) for path, _, _ in files]
     same_size = [clip for clip in images if clip.shape == images[0].shape]
     return Marks.find(np.concatenate(same_size) if len(same_size) > 1 else same_size[0], regions, strips)
 
@@ -286,7 +292,7 @@ def _find_marks(*files: FileVersion) -> Marks | None:
 def read_identifiers(path: str) -> list[str]:
     """Return the names, numbers and dates by which a file identifies its patient, see `medvid.cohort.identifiers`."""
     with open_header(path, header.IDENTIFIERS) as (dataset, _):
-        return [text(dataset, keyword) for keyword in header.IDENTIFIERS]
+        return [read_text(dataset, keyword) for keyword in header.IDENTIFIERS]
 
 
 def read_as_recorded(path: str, frames: Sequence[int]) -> Array:
@@ -378,15 +384,15 @@ def read_raw(path: str, frames: Sequence[int]) -> Array:
 def _decode_frames(path: str, frames: Sequence[int], convert: Callable[[Array, int], Array]) -> Array:
     """Decode and convert each requested frame once, and put it wherever it was requested."""
     dataset, start = _parse_header(stat_dicom(path))
-    output_positions = places_of(frames)
+    output_positions = group_positions_by_frame(frames)
     indices = sorted(output_positions)
     check_range("a DICOM file", indices, _count_frames(dataset))
     decoded = zip(indices, decode(path, start, dataset, indices, _describe_file(path)), strict=True)
-    return stacked(((output_positions[index], convert(pixels, index)) for index, pixels in decoded), len(frames))
+    return stack_images(((output_positions[index], convert(pixels, index)) for index, pixels in decoded), len(frames))
 
 
 @contextmanager
-def elements(path: str, keywords: Sequence[str]) -> Iterator[Dataset]:
+def open_elements(path: str, keywords: Sequence[str]) -> Iterator[Dataset]:
     """Yield a header that also holds these elements. Read them inside the block, where no warning quotes them."""
     with open_header(path, keywords) as (dataset, _):
         yield dataset
@@ -433,7 +439,7 @@ def guard_reading(path: str) -> Iterator[None]:
     from pydicom.errors import InvalidDicomError
 
     try:
-        with silent():
+        with silence_pydicom():
             yield
     except DataError, ConfigError:
         raise

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 from medvid.cohort.pseudonyms import pseudonym
 from medvid_standard.formats import dicom_header as header
-from medvid_standard.formats.dicom_header import numbers, storage_class
+from medvid_standard.formats.dicom_header import parse_numbers, storage_class
 
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
 
-__all__ = ["Frame", "frames_of", "is_laid_out"]
+__all__ = ["Frame", "has_frame_layout", "read_frames_metadata"]
 
 TAGS = (
     *("SOPInstanceUID", "SeriesNumber", "FrameOfReferenceUID", "ImageOrientationPatient", "SliceThickness"),
@@ -95,7 +95,7 @@ def instance_name(uid: object) -> str:
     return pseudonym("file", str(uid or ""))
 
 
-def is_laid_out(dataset: Dataset) -> bool:
+def has_frame_layout(dataset: Dataset) -> bool:
     """Whether a header gives the position or time of each frame; if not, the frames are a video in stored order.
 
     False for a segmentation: its frames are masks of another object's frames.
@@ -117,7 +117,7 @@ def _is_volume(dataset: Dataset) -> bool:
     return storage_class(dataset) in _VOLUMES or dataset.get("DimensionOrganizationType") == "3D"
 
 
-def frames_of(dataset: Dataset, path: str, count: int) -> tuple[Frame, ...]:
+def read_frames_metadata(dataset: Dataset, path: str, count: int) -> tuple[Frame, ...]:
     """Describe the ``count`` frames of a file, in the order in which they are stored."""
     scan = (str(dataset.get(keyword) or "") for keyword in ("PatientID", "StudyInstanceUID", "SeriesDescription"))
     common: dict[str, Any] = {
@@ -126,7 +126,7 @@ def frames_of(dataset: Dataset, path: str, count: int) -> tuple[Frame, ...]:
         "series": pseudonym("series", f"{dataset.get('PatientID') or ''} {dataset.get('SeriesInstanceUID') or ''}"),
         "scan": pseudonym("series", " ".join(scan)),
         "series_number": _first_number(dataset.get("SeriesNumber")),
-        "size": tuple(numbers([dataset.get("Rows"), dataset.get("Columns")])),
+        "size": tuple(parse_numbers([dataset.get("Rows"), dataset.get("Columns")])),
         "reference": pseudonym("series", str(dataset.get("FrameOfReferenceUID") or "")),
         "phases": _first_number(dataset.get("CardiacNumberOfImages")),
         "continued": bool(dataset.get("ConcatenationUID")),
@@ -164,10 +164,10 @@ def _read_frame_fields(dataset: Dataset, stored: int, pointers: list[Any]) -> di
     lookup = header.frame_lookup(dataset, stored)
 
     def read_vector(count: int, keyword: str, group: str) -> tuple[float, ...]:
-        components = numbers(lookup(keyword, group))
+        components = parse_numbers(lookup(keyword, group))
         return tuple(components) if len(components) == count else ()
 
-    indices = list(zip(pointers, numbers(lookup("DimensionIndexValues", _CONTENT)), strict=False))
+    indices = list(zip(pointers, parse_numbers(lookup("DimensionIndexValues", _CONTENT)), strict=False))
     kind = (
         lookup("FrameType", "MRImageFrameTypeSequence") or dataset.get("ImageType"),
         lookup("ComplexImageComponent", "MRImageFrameTypeSequence"),
@@ -221,7 +221,7 @@ def _read_frame_fields(dataset: Dataset, stored: int, pointers: list[Any]) -> di
 def _first_number(*values: Any) -> float | None:
     """Return the first number that any of these elements holds."""
     for value in values:
-        if value is not None and (parsed := numbers(value)):
+        if value is not None and (parsed := parse_numbers(value)):
             return parsed[0]
     return None
 
@@ -229,7 +229,7 @@ def _first_number(*values: Any) -> float | None:
 def _per_frame_vector(dataset: Dataset, count: int, *keywords: str) -> list[float]:
     """Return the first of these elements that holds a number for each frame."""
     for keyword in keywords:
-        vector = numbers(dataset.get(keyword))
+        vector = parse_numbers(dataset.get(keyword))
         if count > 1 and len(vector) == count:
             return vector
     return []

@@ -17,7 +17,7 @@ from medvid_core.data.readers.info import CineInfo
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
 
-__all__ = ["is_placeholder", "patient", "study"]
+__all__ = ["is_placeholder", "patient_pseudonym", "study_pseudonym"]
 
 _PALETTE = ("Red", "Green", "Blue")
 _WINDOW = ("WindowCenter", "WindowWidth", "VOILUTFunction", "VOILUTSequence")
@@ -53,7 +53,7 @@ IDENTIFIERS = (
 """Elements after which exported files are often named; they are read only to detect such file names."""
 
 
-def text(dataset: Dataset, keyword: str) -> str:
+def read_text(dataset: Dataset, keyword: str) -> str:
     """Return an element without outer spaces; empty if it is absent or damaged."""
     try:
         return str(dataset.get(keyword) or "").strip()
@@ -73,7 +73,7 @@ def find_element(dataset: Dataset, keyword: str, group: str) -> Any:
     return None
 
 
-def numbers(value: Any) -> list[float]:
+def parse_numbers(value: Any) -> list[float]:
     """Return one number or several as floats; none if the element is absent, empty or not a number."""
     try:
         items = value if hasattr(value, "__iter__") and not isinstance(value, str) else [value]
@@ -85,13 +85,13 @@ def numbers(value: Any) -> list[float]:
 
 def storage_class(dataset: Dataset) -> str:
     """Return the last numbers of the SOP class, such as ``3.1`` for a cine of ultrasound (PS3.4 B.5)."""
-    return text(dataset, "SOPClassUID").removeprefix("1.2.840.10008.5.1.4.1.1.")
+    return read_text(dataset, "SOPClassUID").removeprefix("1.2.840.10008.5.1.4.1.1.")
 
 
-def patient(dataset: Dataset) -> str:
+def patient_pseudonym(dataset: Dataset) -> str:
     """Return the pseudonym of the patient: of `PatientID`, after `IssuerOfPatientID` if given; empty without an id."""
-    issuer = text(dataset, "IssuerOfPatientID")
-    patient_id = text(dataset, "PatientID")
+    issuer = read_text(dataset, "IssuerOfPatientID")
+    patient_id = read_text(dataset, "PatientID")
     if issuer and patient_id:
         return pseudonym("patient", f"{issuer}\\{patient_id}")  # DICOM allows no backslash within a value
     return pseudonym("patient", patient_id)
@@ -99,20 +99,20 @@ def patient(dataset: Dataset) -> str:
 
 def unissued_patient(dataset: Dataset) -> str:
     """Return the pseudonym that the patient has in files without `IssuerOfPatientID`."""
-    return pseudonym("patient", text(dataset, "PatientID"))
+    return pseudonym("patient", read_text(dataset, "PatientID"))
 
 
 def list_aliases(dataset: Dataset) -> tuple[str, ...]:
     """Return further pseudonyms, which separate patients with equal ids: see `medvid.cohort.header_aliases`."""
-    patient_id = re.sub(r"[\W_]", "", text(dataset, "PatientID").casefold())
+    patient_id = re.sub(r"[\W_]", "", read_text(dataset, "PatientID").casefold())
     if not patient_id:
         return ()
-    aliases = [UNISSUED + unissued_patient(dataset)] if text(dataset, "IssuerOfPatientID") else []
+    aliases = [UNISSUED + unissued_patient(dataset)] if read_text(dataset, "IssuerOfPatientID") else []
     # Anonymisers make names from the id or from a counter, and round birth dates to the first of January.
-    name = re.sub(r"[\W_]", "", text(dataset, "PatientName").casefold())
+    name = re.sub(r"[\W_]", "", read_text(dataset, "PatientName").casefold())
     if name.isalpha() and patient_id not in name:
         aliases.append(TRAIT + pseudonym("name", name))
-    birth_date = text(dataset, "PatientBirthDate")
+    birth_date = read_text(dataset, "PatientBirthDate")
     if birth_date.strip("0") and not birth_date.endswith("0101"):
         aliases.append(TRAIT + pseudonym("birth date", birth_date))
     return tuple(aliases)
@@ -120,18 +120,18 @@ def list_aliases(dataset: Dataset) -> tuple[str, ...]:
 
 def is_placeholder(dataset: Dataset) -> bool:
     """Whether `PatientID` is a word that anonymisers write for everybody, and so no id."""
-    name = text(dataset, "PatientID")
+    name = read_text(dataset, "PatientID")
     return bool(name) and _PLACEHOLDER.fullmatch(re.sub(r"[\W_]", "", name)) is not None
 
 
-def study(dataset: Dataset) -> str:
+def study_pseudonym(dataset: Dataset) -> str:
     """Return the pseudonym of the study, from `StudyInstanceUID`; empty without one."""
-    return pseudonym("study", text(dataset, "StudyInstanceUID"))
+    return pseudonym("study", read_text(dataset, "StudyInstanceUID"))
 
 
 def is_screenshot(dataset: Dataset) -> bool:
     """Whether this is a secondary capture of an ultrasound machine's screen, or of an unknown one."""
-    return storage_class(dataset) == _SECONDARY_CAPTURE and text(dataset, "Modality") in ("US", "OT", "SC")
+    return storage_class(dataset) == _SECONDARY_CAPTURE and read_text(dataset, "Modality") in ("US", "OT", "SC")
 
 
 Lookup = Callable[[str, str], Any]
@@ -161,8 +161,8 @@ def frame_lookup(dataset: Dataset, frame: int) -> Lookup:
 
 def read_rescale(lookup: Lookup) -> tuple[float, float]:
     """Return the slope and intercept that turn the stored values of a frame into those that a window refers to."""
-    slopes = numbers(lookup("RescaleSlope", "PixelValueTransformationSequence"))
-    intercepts = numbers(lookup("RescaleIntercept", "PixelValueTransformationSequence"))
+    slopes = parse_numbers(lookup("RescaleSlope", "PixelValueTransformationSequence"))
+    intercepts = parse_numbers(lookup("RescaleIntercept", "PixelValueTransformationSequence"))
     slope = slopes[0] if slopes and slopes[0] else 1.0
     intercept = intercepts[0] if intercepts else 0.0
     return slope, intercept
@@ -170,7 +170,7 @@ def read_rescale(lookup: Lookup) -> tuple[float, float]:
 
 def pixel_aspect(dataset: Dataset, mm: tuple[float, float] | None) -> float:
     """Return the width of a pixel over its height: by its spacing, else by `PixelAspectRatio` (PS3.3 C.7.6.3.1.7)."""
-    sides = mm or numbers(dataset.get("PixelAspectRatio"))
+    sides = mm or parse_numbers(dataset.get("PixelAspectRatio"))
     return sides[1] / sides[0] if len(sides) == 2 and min(sides) > 0 else 1.0
 
 
@@ -178,7 +178,7 @@ def read_timing(dataset: Dataset, frames: int) -> CineInfo:
     """Return the frame rate, the time of each frame if they are uneven, and warnings about unreliable timing."""
     timings = _list_timings(dataset, frames)
     notes = []
-    if frames > 1 and any(numbers(dataset.get("FrameTimeVector"))) and "FrameTimeVector" not in timings:
+    if frames > 1 and any(parse_numbers(dataset.get("FrameTimeVector"))) and "FrameTimeVector" not in timings:
         notes.append("FrameTimeVector does not give a time for every frame and is ignored")
     if not timings:
         return CineInfo(frames, notes=tuple(notes))
@@ -201,10 +201,10 @@ def _list_timings(dataset: Dataset, frames: int) -> dict[str, tuple[float, tuple
     the ms between any two. If they disagree, `FrameIncrementPointer` decides. Zeros count as unknown.
     """
     timings: dict[str, tuple[float, tuple[float, ...]]] = {}
-    intervals_ms = numbers(dataset.get("FrameTimeVector"))
+    intervals_ms = parse_numbers(dataset.get("FrameTimeVector"))
     if len(intervals_ms) == frames > 1 and min(intervals_ms[1:]) > 0:
         timings["FrameTimeVector"] = timing_from_intervals(intervals_ms[1:])
-    if (interval := numbers(dataset.get("FrameTime"))) and interval[0] > 0:
+    if (interval := parse_numbers(dataset.get("FrameTime"))) and interval[0] > 0:
         constant_rate: tuple[float, tuple[float, ...]] = 1000 / interval[0], ()
         differs = any(abs(fps / constant_rate[0] - 1) > 0.1 for fps, _ in timings.values())
         points_to_frame_time = dataset.get("FrameIncrementPointer") == _FRAME_TIME
@@ -214,7 +214,7 @@ def _list_timings(dataset: Dataset, frames: int) -> dict[str, tuple[float, tuple
             else {**timings, "FrameTime": constant_rate}
         )
     for keyword in ("CineRate", _PLAYBACK):
-        if (rate := numbers(dataset.get(keyword))) and rate[0] > 0:
+        if (rate := parse_numbers(dataset.get(keyword))) and rate[0] > 0:
             timings[keyword] = rate[0], ()
     return timings
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from medvid.formatting import counted
 from medvid_core.data.cases import Case
-from medvid_core.errors import DataError, few
+from medvid_core.errors import DataError, join_truncated
 from medvid_standard.formats import dicom, series
 from medvid_standard.formats import dicom_header as header
 from medvid_standard.formats.detect import clip_reader
@@ -17,7 +17,7 @@ MAX_SAMPLED_CASES = 24
 """How many cases are inspected when a command starts. ``data check`` inspects all."""
 
 
-def marks_of(case: Case) -> Marks | None:
+def find_marks(case: Case) -> Marks | None:
     """Return the burned-in annotations of a case's first cine; None if it is not ultrasound DICOM, or unreadable."""
     source = case.streams["video"]
     with suppress(DataError):  # reported when the case is read
@@ -37,9 +37,9 @@ def notes(cases: Sequence[Case], black_out: bool) -> list[str]:
     candidates = [case for case in cases if case.study_uid or case.streams["video"].reader in series.DICOM_READERS]
     stride = max(1, -(-len(candidates) // MAX_SAMPLED_CASES))
     sample = candidates[::stride]
-    marks_by_case = {case.case_id: marks for case in sample if (marks := marks_of(case))}
+    marks_by_case = {case.case_id: marks for case in sample if (marks := find_marks(case))}
     lines = text_notes(marks_by_case)
-    if not black_out and any(marks.share for marks in marks_by_case.values()):
+    if not black_out and any(marks.fraction for marks in marks_by_case.values()):
         lines.append(
             "clip.black_out=false: the model's own preprocessing starts from the frames as recorded, unless it reads "
             "prepared videos, which are always blacked out"
@@ -51,13 +51,14 @@ def patient_id_notes(cases: Sequence[Case]) -> list[str]:
     """Warn if one PatientID has several issuers, unless the data set itself names the patients."""
     groups: dict[str, dict[str, str]] = {}
     for case in filter(_is_dicom, cases):
-        with suppress(DataError), dicom.elements(case.streams["video"].paths[0], ()) as dataset:
-            is_issued = header.text(dataset, "IssuerOfPatientID") and not header.is_placeholder(dataset)
-            if is_issued and case.group_id == header.patient(dataset):
+        with suppress(DataError), dicom.open_elements(case.streams["video"].paths[0], ()) as dataset:
+            is_issued = header.read_text(dataset, "IssuerOfPatientID") and not header.is_placeholder(dataset)
+            if is_issued and case.group_id == header.patient_pseudonym(dataset):
                 groups.setdefault(str(dataset.PatientID).strip(), {}).setdefault(case.group_id, case.case_id)
     return [
-        f"{few(list(case_by_patient.values()))} have the same PatientID but differ in IssuerOfPatientID, and count as "
-        "different patients. If they are one, name the patients in the column group_id of a manifest"
+        f"{join_truncated(list(case_by_patient.values()))} have the same PatientID but differ in "
+        "IssuerOfPatientID, and count as different patients. If they are one, "
+        "name the patients in the column group_id of a manifest"
         for case_by_patient in groups.values()
         if len(case_by_patient) > 1
     ][:1]
@@ -66,7 +67,7 @@ def patient_id_notes(cases: Sequence[Case]) -> list[str]:
 def text_notes(marks_by_case: Mapping[str, Marks]) -> list[str]:
     """Return how much is blacked out, given the marks of ultrasound cases by id."""
     lines = []
-    percentages = [100 * marks.share for marks in marks_by_case.values() if marks.share]
+    percentages = [100 * marks.fraction for marks in marks_by_case.values() if marks.fraction]
     num_with_text = sum(marks.text_outside for marks in marks_by_case.values())
     if percentages and len(marks_by_case) == 1:
         lines.append(

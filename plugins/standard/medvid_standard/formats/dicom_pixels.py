@@ -19,7 +19,7 @@ from medvid.system.packages import install_command
 from medvid_core.arrays import Array
 from medvid_core.errors import DataError
 from medvid_standard.formats import dicom_header as header
-from medvid_standard.formats.dicom_header import numbers
+from medvid_standard.formats.dicom_header import parse_numbers
 
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
@@ -131,8 +131,8 @@ def read_window(dataset: Dataset, frame: int = 0) -> Window | None:
         count, first, bits = tables[0].LUTDescriptor
         levels = _read_lut_entries(tables[0].LUTData, count, dataset) * (255 / (2**bits - 1))
         return Window(table=np.round(levels).clip(0, 255).astype(np.uint8), first=first)
-    center = numbers(read_element("WindowCenter"))
-    width = numbers(read_element("WindowWidth"))
+    center = parse_numbers(read_element("WindowCenter"))
+    width = parse_numbers(read_element("WindowWidth"))
     function = str(read_element("VOILUTFunction") or "LINEAR")
     if not center or not width or width[0] <= 0 or (width[0] < 1 and function == "LINEAR"):
         return None

@@ -15,9 +15,9 @@ from medvid.media.files import FileVersion
 from medvid_core.arrays import Array
 from medvid_core.errors import DataError
 from medvid_standard.formats import dicom, dicom_frames
-from medvid_standard.formats.dicom_header import numbers
+from medvid_standard.formats.dicom_header import parse_numbers
 from medvid_standard.formats.dicom_pixels import decode_with_any, list_decoders
-from medvid_standard.formats.planes import Plane, plane_of
+from medvid_standard.formats.planes import Plane, build_plane
 
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
@@ -61,7 +61,7 @@ class Segmentation:
         space: its frame of reference; empty if unknown.
         may_overlap: whether the header allows segments to overlap.
         threshold: pixels above this belong to the segment: half of the maximum in a FRACTIONAL segmentation.
-        grounds: the values of a label map that are background.
+        background_values: the values of a label map that are background.
         start: byte offset of uncompressed 1-bit pixel data; None for any other pixel data.
         predicted: whether ``predict`` wrote it, and no other program has written it since.
         automatic: the segments whose SegmentAlgorithmType is AUTOMATIC.
@@ -74,7 +74,7 @@ class Segmentation:
     space: str
     may_overlap: bool
     threshold: float
-    grounds: frozenset[int]
+    background_values: frozenset[int]
     start: int | None
     predicted: bool = False
     automatic: frozenset[int] = frozenset()
@@ -93,15 +93,15 @@ def _functional_group(dataset: Dataset, frame: int, keyword: str) -> Sequence[Da
 def _read_numbers(dataset: Dataset, frame: int, macro: str, keyword: str) -> list[float]:
     """The numbers in an element of a frame's functional group, or else of the image."""
     items = _functional_group(dataset, frame, macro)
-    return numbers(items[0].get(keyword) if items else dataset.get(keyword))
+    return parse_numbers(items[0].get(keyword) if items else dataset.get(keyword))
 
 
 def _read_plane(dataset: Dataset, frame: int) -> Plane | None:
     """Where a frame lies; None unless position, orientation and spacing are all valid."""
-    return plane_of(*(_read_numbers(dataset, frame, *names) for names in zip(_MACROS, _PLANE_KEYWORDS, strict=True)))
+    return build_plane(*(_read_numbers(dataset, frame, *names) for names in zip(_MACROS, _PLANE_KEYWORDS, strict=True)))
 
 
-def header(path: str) -> Segmentation:
+def read_segmentation_header(path: str) -> Segmentation:
     """Read the header of a Segmentation.
 
     Raises:
@@ -127,7 +127,7 @@ def _cached_header(file: FileVersion, key: str) -> Segmentation:
         background_values: set[int] = set()
         if kind == "LABELMAP":
             background_values = {number for number, label in labels.items() if label.lower() == "background"}
-            background_values = {*background_values, *map(int, numbers(dataset.get("PixelPaddingValue")))} or {0}
+            background_values = {*background_values, *map(int, parse_numbers(dataset.get("PixelPaddingValue")))} or {0}
             labels = {number: label for number, label in labels.items() if number not in background_values}
         layers = tuple(_read_layer(dataset, frame, labels, kind == "LABELMAP") for frame in range(count))
         series = dataset.get("ReferencedSeriesSequence") or ()
@@ -136,7 +136,7 @@ def _cached_header(file: FileVersion, key: str) -> Segmentation:
         ]
         sources = [*_list_references([*referenced_images, *(dataset.get("SourceImageSequence") or ())])]
         sources += [source for layer in layers for source in layer.sources]
-        max_fraction = numbers(dataset.get("MaximumFractionalValue")) or [255]
+        max_fraction = parse_numbers(dataset.get("MaximumFractionalValue")) or [255]
         return Segmentation(
             size=size,
             labels=labels,
@@ -145,7 +145,7 @@ def _cached_header(file: FileVersion, key: str) -> Segmentation:
             space=pseudonym("series", str(dataset.get("FrameOfReferenceUID") or "")),
             may_overlap=kind != "LABELMAP" and dataset.get("SegmentsOverlap") != "NO",
             threshold=max_fraction[0] / 2 if kind == "FRACTIONAL" else 0,
-            grounds=frozenset(background_values),
+            background_values=frozenset(background_values),
             start=start,
             predicted=dataset.get("Manufacturer") == "medvid" and len(automatic) == len(segments),
             automatic=frozenset(automatic),
@@ -193,7 +193,7 @@ def _list_references(items: Sequence[Dataset]) -> tuple[tuple[str, int | None], 
     references: list[tuple[str, int | None]] = []
     for item in items:
         if instance := dicom_frames.instance_name(item.get("ReferencedSOPInstanceUID")):
-            frames = numbers(item.get("ReferencedFrameNumber"))
+            frames = parse_numbers(item.get("ReferencedFrameNumber"))
             references += [(instance, int(frame)) for frame in frames] if frames else [(instance, None)]
     return tuple(dict.fromkeys(references))
 
@@ -202,7 +202,7 @@ def read_layers(path: str, frames: Sequence[int]) -> Iterator[Array]:
     """Yield frames of a Segmentation as they are stored, integers [H,W]. DataError: it cannot be read."""
     from pydicom.pixels.utils import iter_pixels
 
-    segmentation = header(path)
+    segmentation = read_segmentation_header(path)
     if segmentation.start is not None:
         with dicom.guard_reading(path):
             stored = np.memmap(path, np.uint8, "r", segmentation.start)

@@ -12,7 +12,9 @@ from typing import Any, cast
 
 
 class _ThreadState(threading.local):
-    """For each open `silent` block of this thread, the lists of warning filters into which it inserted `_IGNORE`."""
+    """For each open `silence_pydicom` block of this thread, the lists of warning filters into which it inserted
+    `_IGNORE`.
+    """
 
     def __init__(self) -> None:
         self.blocks: list[list[list[Any]]] = []
@@ -58,7 +60,7 @@ def _install_log_filters() -> None:
 
 
 @contextmanager
-def silent() -> Iterator[None]:
+def silence_pydicom() -> Iterator[None]:
     """Suppress pydicom's warnings and log records: they quote values, which may be names."""
     _install_log_filters()
     _thread_state.blocks.append([])

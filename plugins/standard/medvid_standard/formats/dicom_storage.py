@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 import numpy as np
 
-from medvid.media.files import MOST_DEFLATED
+from medvid.media.files import MAX_DEFLATE_RATIO
 from medvid_core.arrays import Array
 from medvid_standard.formats.dicom_pixels import decode_with_any, list_decoders
 
@@ -44,7 +44,7 @@ def count_stored_frames(file: BinaryIO, dataset: Dataset, size: int, declared: i
 
     syntax = dataset.file_meta.TransferSyntaxUID
     if syntax == DEFLATED:
-        return declared if size * MOST_DEFLATED >= get_expected_length(dataset) else 0
+        return declared if size * MAX_DEFLATE_RATIO >= get_expected_length(dataset) else 0
     file.seek(4 if syntax.is_implicit_VR else 8, os.SEEK_CUR)
     (length,) = struct.unpack("<L" if syntax.is_little_endian else ">L", file.read(4))
     if length != _UNDEFINED_LENGTH:

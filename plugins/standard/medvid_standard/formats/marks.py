@@ -14,7 +14,7 @@ import numpy as np
 import scipy
 from PIL import Image, ImageDraw
 
-from medvid.media.fan import parts_of, solid_part
+from medvid.media.fan import iterate_components, keep_solid_regions
 from medvid_core.arrays import Array, Bools
 from medvid_core.box import Box
 from medvid_core.errors import DataError
@@ -59,7 +59,7 @@ class Marks:
 
     Attributes:
         packed: the pixels to black out, compressed.
-        share: the fraction of the image that they cover, from 0 to 1.
+        fraction: the fraction of the image that they cover, from 0 to 1.
         text_outside: whether any hidden region looks like a line of text.
     """
 
@@ -68,7 +68,7 @@ class Marks:
     )
 
     packed: bytes
-    share: float
+    fraction: float
     text_outside: bool
 
     @staticmethod
@@ -106,7 +106,7 @@ class Marks:
         text = lines | _find_text_lines(hidden & (darkest > _MIN_LETTER_BRIGHTNESS))
         return Marks(
             packed=zlib.compress(np.packbits(hidden).tobytes()),
-            share=float(hidden.mean()),
+            fraction=float(hidden.mean()),
             text_outside=bool((text & hidden).any()),
         )
 
@@ -183,7 +183,7 @@ def _find_sector(grey: Array, regions: Bools) -> tuple[Bools, bool]:
     thin_tissue = echoes | ((change > _MAX_STATIC_CHANGE // 2) & (brightest > _MIN_MARK_CONTRAST))  # such as the apex
     iterations = max(1, round(_TIP * max(size)))
     sector = scipy.ndimage.binary_dilation(tissue, np.ones((3, 3)), iterations, mask=thin_tissue)
-    for component in parts_of(tissue):
+    for component in iterate_components(tissue):
         sector |= _convex_hull(component)  # includes dark chambers and shadows
     sector = _dilate(sector, (3, 3))
     full_size_sector: Bools = sector.repeat(step, 0).repeat(step, 1)[: grey.shape[1], : grey.shape[2]]
@@ -192,7 +192,7 @@ def _find_sector(grey: Array, regions: Bools) -> tuple[Bools, bool]:
 
 def _large_components(mask: Bools) -> list[Bools]:
     """Return the large, solid connected components of a mask."""
-    components = parts_of(solid_part(mask, mask.shape))
+    components = iterate_components(keep_solid_regions(mask, mask.shape))
     return [component for component in components if component.mean() >= _MIN_COMPONENT_FRACTION]
 
 

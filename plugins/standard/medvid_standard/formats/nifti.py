@@ -29,7 +29,7 @@ from typing import Any
 import numpy as np
 
 from medvid.audience import for_commands, name_file
-from medvid.media.files import MOST_DEFLATED, FileVersion, check_limits, check_range, spread
+from medvid.media.files import MAX_DEFLATE_RATIO, FileVersion, check_limits, check_range, hash_sampled_blocks
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Source
 from medvid_core.data.readers.info import CineInfo
@@ -37,7 +37,7 @@ from medvid_core.errors import DataError
 from medvid_core.remarks import Note, Remark
 from medvid_standard import limits
 from medvid_standard.formats.damage import REMEDY, find_extremes, report_damage, require_integers, scale_to_bytes
-from medvid_standard.formats.planes import NEAR, Turn, describe_volume, distance, turn_between
+from medvid_standard.formats.planes import SAME_SLICE_MM, Turn, describe_volume, find_alignment, max_distance_from_plane
 
 __all__ = ["count_cines", "unpacked_bytes"]
 
@@ -129,7 +129,7 @@ def _probe(file: FileVersion, is_stack: bool) -> CineInfo:
         header = _cached_header(file)
         axes = _volume_shape(header, path)
         shape = (axes[0], axes[1], axes[3]) if is_stack else _cine_shape(header, path)
-        if file.size * (MOST_DEFLATED if path.lower().endswith(".gz") else 1) < _data_end(header):
+        if file.size * (MAX_DEFLATE_RATIO if path.lower().endswith(".gz") else 1) < _data_end(header):
             raise DataError(
                 f"The {name_file('NIfTI file', path)} ends before its {shape[2]} frames do: it is truncated. {REMEDY}"
             )
@@ -216,14 +216,14 @@ def unpacked_bytes(path: str) -> int:
 
 def release() -> None:
     """Clear the cache of volumes, which are memory-mapped or held in memory."""
-    _volume.cache_clear()
+    _open_volume.cache_clear()
 
 
 def recording(path: str) -> bytes:
     """Return a hash of the voxels as stored; for a compressed file, the checksum of its whole content."""
     with open(path, "rb") as file:
         file.seek(os.path.getsize(path) - _GZIP_TRAILER_BYTES if path.endswith(".gz") else _HEADER_BYTES)
-        return spread(file)
+        return hash_sampled_blocks(file)
 
 
 def read(path: str, frames: Sequence[int]) -> Array:
@@ -246,7 +246,7 @@ def is_deep(path: str) -> bool:
 def read_values(path: str, frames: Sequence[int], plane: int | None) -> Array:
     """Read frames of a cine, or of a slice of a stack, with their original values, float [T,H,W]."""
     with report_damage("NIfTI", path):
-        volume = _volume(FileVersion.require(path, "NIfTI file"))
+        volume = _open_volume(FileVersion.require(path, "NIfTI file"))
         stored: Array = _pick_frames(volume, path, frames, plane).astype(float)
         return stored * volume.slope + volume.intercept
 
@@ -265,7 +265,7 @@ def _pick_frames(volume: _Volume, path: str, frames: Sequence[int], plane: int |
 def _read(path: str, frames: Sequence[int], plane: int | None) -> Array:
     key = FileVersion.require(path, "NIfTI file")
     with report_damage("NIfTI", path):
-        volume = _volume(key)
+        volume = _open_volume(key)
         grey = _pick_frames(volume, path, frames, plane)
         if grey.dtype != np.uint8:
             low, high = _value_range(key)
@@ -278,7 +278,7 @@ def read_raw(path: str, frames: Sequence[int], cine: str = "") -> Array:
     turn, is_reversed = _mask_orientation(path, cine)
     with report_damage("NIfTI", path):
         check_range(path, sorted(frames), probe(path).frames)
-        volume = _volume(FileVersion.require(path, "NIfTI file"))
+        volume = _open_volume(FileVersion.require(path, "NIfTI file"))
         return turn.apply(
             _to_labels(_copy_frames(volume.frames[..., :: -1 if is_reversed else 1], frames), volume, path)
         )
@@ -293,7 +293,7 @@ def read_slices(path: str, slice_axis: int, positions: Sequence[tuple[int, int]]
         positions: slice and time of each image.
     """
     with report_damage("NIfTI", path):
-        volume = _volume(FileVersion.require(path, "NIfTI file"))
+        volume = _open_volume(FileVersion.require(path, "NIfTI file"))
         slices = np.moveaxis(volume.stored, slice_axis, 2)
         return _to_labels(
             np.stack([slices[:, :, slice_index, time].T for slice_index, time in positions]), volume, path
@@ -312,7 +312,7 @@ def drawn_frames(path: str, cine: str = "") -> tuple[int, ...]:
     _, is_reversed = _mask_orientation(path, cine)
     with report_damage("NIfTI", path):
         count = probe(path).frames
-        volume = _volume(FileVersion.require(path, "NIfTI file"))
+        volume = _open_volume(FileVersion.require(path, "NIfTI file"))
         stored = volume.frames[..., ::-1] if is_reversed else volume.frames
         stored_zero = -volume.intercept / volume.slope
         return tuple(t for t in range(count) if (stored[:, :, t] != stored_zero).any())
@@ -347,11 +347,11 @@ def _compare_orientations(mask: FileVersion, cine: FileVersion) -> tuple[Turn, b
     mismatch = "does not lie where"
     for mask_affine, cine_affine in itertools.product(layout(mask.path).affines, layout(cine.path).affines):
         mask_to_cine = np.linalg.solve(cine_affine, mask_affine)  # from voxel to voxel
-        turn = turn_between(mask_to_cine[:2, [0, 1, 3]], mask_size, cine_shape[1::-1])
-        tolerance = max(0.5, NEAR / float(np.linalg.norm(cine_affine[:3, 2])))
+        turn = find_alignment(mask_to_cine[:2, [0, 1, 3]], mask_size, cine_shape[1::-1])
+        tolerance = max(0.5, SAME_SLICE_MM / float(np.linalg.norm(cine_affine[:3, 2])))
         to_slice_index = mask_to_cine[2, [0, 1, 3]]
-        distance_to_first = distance(to_slice_index, mask_size)
-        distance_to_last = distance(to_slice_index - (0, 0, cine_shape[2] - 1), mask_size)
+        distance_to_first = max_distance_from_plane(to_slice_index, mask_size)
+        distance_to_last = max_distance_from_plane(to_slice_index - (0, 0, cine_shape[2] - 1), mask_size)
         is_series = len(mask_header.get_data_shape()) == 3 and mask_shape[2] > 1
         is_reversed = is_series and mask_to_cine[2, 2] < 0 and distance_to_last < min(tolerance, distance_to_first)
         if turn and (distance_to_first <= tolerance or is_reversed or mask_shape[2] != cine_shape[2]):
@@ -395,12 +395,12 @@ def _copy_frames(stored: Array, frames: Sequence[int]) -> Array:
 
 
 @functools.lru_cache(maxsize=2)
-def _volume(version: FileVersion) -> _Volume:
+def _open_volume(version: FileVersion) -> _Volume:
     """Open the values: mapped from the file if it is uncompressed, else in memory."""
     path = version.path
     header = _cached_header(version)
     shape = _volume_shape(header, path)
-    if version.size * (MOST_DEFLATED if path.lower().endswith(".gz") else 1) < _data_end(header):
+    if version.size * (MAX_DEFLATE_RATIO if path.lower().endswith(".gz") else 1) < _data_end(header):
         raise DataError(f"The {name_file('NIfTI file', path)} cannot be read: it is truncated. {REMEDY}")
     if not path.lower().endswith(".gz"):
         return _read_volume(path, header, shape)
@@ -423,7 +423,7 @@ def _read_volume(file: str | gzip.GzipFile, header: Any, shape: tuple[int, ...])
 @functools.lru_cache(maxsize=_CACHED_FILES)
 def _value_range(key: FileVersion) -> tuple[float, float]:
     """The smallest and the largest number in a file, as stored."""
-    stored = _volume(key).stored
+    stored = _open_volume(key).stored
     images = (stored[:, :, plane, time] for time, plane in np.ndindex(stored.shape[3], stored.shape[2]))
     return find_extremes(images, f"The {name_file('NIfTI file', key.path)}")
 

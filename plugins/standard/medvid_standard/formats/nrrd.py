@@ -17,12 +17,12 @@ from typing import NamedTuple
 import numpy as np
 
 from medvid.audience import for_commands, name_file
-from medvid.media.files import check_limits, check_range, spread
+from medvid.media.files import check_limits, check_range, hash_sampled_blocks
 from medvid_core.arrays import Array
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import DataError
 from medvid_standard.formats.damage import find_extremes, require_integers, scale_to_bytes
-from medvid_standard.formats.nrrd_storage import Header, header, sections
+from medvid_standard.formats.nrrd_storage import Header, header, iter_slices
 from medvid_standard.formats.nrrd_storage import release as release
 from medvid_standard.formats.nrrd_times import read_timing
 from medvid_standard.formats.planes import describe_volume
@@ -41,7 +41,7 @@ class Axes(NamedTuple):
     time: int | None
 
 
-def axes_of(file_header: Header) -> Axes:
+def identify_axes(file_header: Header) -> Axes:
     """Identify the x, y and time axes. DataError: the file is no video of one plane, or exceeds the limits."""
     sizes = file_header.sizes
     path = file_header.file.path
@@ -75,7 +75,7 @@ def is_segmentation(path: str) -> bool:
 def probe(path: str) -> CineInfo:
     """Read the header."""
     file_header = header(path)
-    axes = axes_of(file_header)
+    axes = identify_axes(file_header)
     affine = file_header.affine
     spacing = None
     if affine is not None:
@@ -92,7 +92,7 @@ def probe(path: str) -> CineInfo:
 def size(path: str) -> tuple[int, int]:
     """Return height and width."""
     file_header = header(path)
-    axes = axes_of(file_header)
+    axes = identify_axes(file_header)
     return file_header.sizes[axes.y], file_header.sizes[axes.x]
 
 
@@ -106,14 +106,14 @@ def recording(path: str) -> bytes:
     """Return a hash of the values as they are stored."""
     with open(path, "rb") as file:
         file.seek(header(path).start)
-        return spread(file)
+        return hash_sampled_blocks(file)
 
 
 def _iter_frames(file_header: Header, frames: Sequence[int]) -> Iterator[Array]:
     """Yield frames with their original values, [H,W,1] or [H,W,3]."""
-    x, y, time = axes_of(file_header)
+    x, y, time = identify_axes(file_header)
     check_range(file_header.file.path, sorted(frames), 1 if time is None else file_header.sizes[time])
-    for section in sections(file_header, len(file_header.sizes) if time is None else time, frames):
+    for section in iter_slices(file_header, len(file_header.sizes) if time is None else time, frames):
         yield np.moveaxis(section, (y, x), (0, 1)).reshape(file_header.sizes[y], file_header.sizes[x], -1)[..., :3]
 
 

@@ -12,7 +12,7 @@ import numpy as np
 from medvid.media.files import check_limits
 from medvid_core.arrays import Array
 from medvid_core.errors import DataError
-from medvid_standard.formats.nrrd_storage import Header, sections
+from medvid_standard.formats.nrrd_storage import Header, iter_slices
 from medvid_standard.formats.planes import Turn
 
 OFFSET = "Segmentation_ReferenceImageExtentOffset"
@@ -52,7 +52,7 @@ class Placement:
     turn: Turn = field(default_factory=Turn)
 
 
-def damaged(header: Header, fault: str) -> DataError:
+def make_damage_error(header: Header, fault: str) -> DataError:
     """Return the error for a header that contradicts itself."""
     return DataError(f"The segmentation {header.file.path} is damaged: {fault}. Save it again in 3D Slicer.")
 
@@ -78,7 +78,7 @@ def read_times(header: Header) -> Array | None:
     return values if axis is not None and len(values) == header.sizes[axis] else None
 
 
-def segments(header: Header) -> list[Segment]:
+def read_segment_list(header: Header) -> list[Segment]:
     """Return the segments that the header lists. DataError: it is damaged, or the values are no labels."""
     fields = header.fields
     segment_list = []
@@ -98,7 +98,7 @@ def segments(header: Header) -> list[Segment]:
         except ValueError:
             layer = value = -1
         if not 0 <= layer < num_layers and header.sizes != (1, 1, 1):
-            raise damaged(header, f"segment {number} has no valid layer and label value")
+            raise make_damage_error(header, f"segment {number} has no valid layer and label value")
         tags = {}
         for tag in fields.get(f"{prefix}Tags", "").split("|"):
             key, _, text = tag.partition(":")
@@ -107,7 +107,7 @@ def segments(header: Header) -> list[Segment]:
     return segment_list
 
 
-def reference(header: Header) -> tuple[Array, tuple[int, ...]] | None:
+def read_reference_geometry(header: Header) -> tuple[Array, tuple[int, ...]] | None:
     """Return the reference image geometry: its affine [4,4] from voxels to LPS, and its shape; None if unknown."""
     match = re.search(rf"(?:^|&){REFERENCE}\|([^|&]+)", header.fields.get(PARAMETERS, ""))
     if not match:
@@ -119,7 +119,7 @@ def reference(header: Header) -> tuple[Array, tuple[int, ...]] | None:
         if not np.isfinite(numbers).all() or np.linalg.matrix_rank(affine[:3, :3]) < 3:
             raise ValueError
     except ValueError:
-        raise damaged(header, "its reference geometry is not valid") from None
+        raise make_damage_error(header, "its reference geometry is not valid") from None
     affine[:3, 3] += affine[:3, :3] @ first
     return (affine, tuple(int(length) for length in last - first + 1)) if (last >= first).all() else None
 
@@ -134,7 +134,7 @@ def layers_at(header: Header, placement: Placement, frames: list[int]) -> Iterat
     y = placement.y
     check_limits(f"The segmentation {header.file.path}", header.sizes[y], header.sizes[x])
     for frame, values in zip(
-        frames, sections(header, placement.time, map(placement.frames.index, frames)), strict=True
+        frames, iter_slices(header, placement.time, map(placement.frames.index, frames)), strict=True
     ):
         if placement.plane:
             values = values.take([placement.plane[1]], placement.plane[0])
@@ -143,7 +143,7 @@ def layers_at(header: Header, placement: Placement, frames: list[int]) -> Iterat
         yield placement.turn.apply(np.moveaxis(values, (y, x), (-2, -1)).reshape(-1, header.sizes[y], header.sizes[x]))
 
 
-def labelled(
+def iter_labelled_frames(
     header: Header, placement: Placement, num_frames: int
 ) -> Iterator[tuple[int, list[tuple[Segment, Array]], bool]]:
     """Yield the frames that have manual or predicted segments.
@@ -154,7 +154,7 @@ def labelled(
     Raises:
         DataError: the file is damaged.
     """
-    segment_list = segments(header)
+    segment_list = read_segment_list(header)
     tagged_checksums = (segment.tags.get(MODEL_TAG, "").split() for segment in segment_list)
     segment_checksums = [checksums for checksums in tagged_checksums if len(checksums) == num_frames]
     layers = layers_at(header, placement, [frame for frame in range(num_frames) if frame in placement.frames])

@@ -16,7 +16,7 @@ from typing import Any, BinaryIO
 import numpy as np
 
 from medvid.audience import name_file
-from medvid.media.files import MOST_DEFLATED, FileVersion
+from medvid.media.files import MAX_DEFLATE_RATIO, FileVersion
 from medvid_core.arrays import Array
 from medvid_core.errors import DataError
 from medvid_standard import limits
@@ -100,7 +100,7 @@ def _cached_header(file: FileVersion) -> Header:
         kinds = fields.get("kinds") or ["domain" if _is_direction(row) else "list" for row in directions]
         if not len(sizes) == len(kinds) == fields["dimension"] or min(sizes) < 1 or dtype.kind not in "iuf":
             raise ValueError("its header describes no array of numbers")
-        max_compression_ratio = {"raw": 1, "gzip": MOST_DEFLATED, "gz": MOST_DEFLATED}.get(fields["encoding"])
+        max_compression_ratio = {"raw": 1, "gzip": MAX_DEFLATE_RATIO, "gz": MAX_DEFLATE_RATIO}.get(fields["encoding"])
         if max_compression_ratio is None or any(fields.get(name) for name in _SKIPS):
             raise DataError(
                 f"The {name_file('NRRD file', path)} has the encoding {fields['encoding']}, or skips bytes; only plain "
@@ -112,7 +112,7 @@ def _cached_header(file: FileVersion) -> Header:
         return Header(file, fields, sizes, normalised_kinds, dtype, stream.tell())
 
 
-def sections(file_header: Header, axis: int, indices: Iterable[int]) -> Iterator[Array]:
+def iter_slices(file_header: Header, axis: int, indices: Iterable[int]) -> Iterator[Array]:
     """Yield the slices at some indices along an axis. They keep the axes of the file, with that axis of length 1.
 
     Only one slice is in memory, unless the file interleaves them: then it is decompressed as a whole.

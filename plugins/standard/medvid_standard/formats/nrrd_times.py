@@ -15,9 +15,9 @@ from contextlib import suppress
 
 import numpy as np
 
-from medvid.media.timing import UNKNOWN, Timing, timing
+from medvid.media.timing import NO_TIMESTAMP, Timing, infer_timing
 from medvid_core.arrays import Floats
-from medvid_core.data.cases import Stamps
+from medvid_core.data.cases import TimeStamps
 from medvid_standard.formats.nrrd_storage import Header
 
 FPS = "frames per second"
@@ -57,11 +57,11 @@ def read_timing(header: Header, axis: int | None) -> Timing:
         return Timing(None, (), tuple(notes))
     is_known = np.isfinite(times_s)
     if (np.diff(times_s[is_known]) < 0).any():
-        return Timing(None, Stamps((), stated_fps), (*notes, _BACKWARDS))
-    stamps = np.full(len(times_s), UNKNOWN)
+        return Timing(None, TimeStamps((), stated_fps), (*notes, _BACKWARDS))
+    stamps = np.full(len(times_s), NO_TIMESTAMP)
     stamps[is_known] = ((times_s[is_known] - times_s[is_known][0]) / _TICK_S).round()
-    result = timing(stamps.tolist(), _TICK_S, [stated_fps] if stated_fps else [], "nrrd")
-    return Timing(result.fps, Stamps(result.times_s, stated_fps), (*notes, *result.notes))
+    result = infer_timing(stamps.tolist(), _TICK_S, [stated_fps] if stated_fps else [], "nrrd")
+    return Timing(result.fps, TimeStamps(result.times_s, stated_fps), (*notes, *result.notes))
 
 
 def _read_number(header: Header, key: str) -> float:

@@ -18,7 +18,7 @@ from medvid.media.files import check_limits
 from medvid.prediction.drawing import resize_mask
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Source
-from medvid_core.data.readers.masks import fit, grey_if_equal, to_classes
+from medvid_core.data.readers.masks import fit_mask_to_frame, reduce_to_grey, to_classes
 from medvid_core.errors import DataError
 from medvid_standard.formats import dicom, dicom_seg, nifti
 from medvid_standard.formats.damage import report_damage, require_integers
@@ -36,7 +36,7 @@ DICOM_FILES = f"{__name__}:read_dicom_files"
 
 
 @dataclass(frozen=True)
-class Stack:
+class MaskStack:
     """Reader options that locate each frame's mask in a stack of images.
 
     Attributes:
@@ -55,13 +55,13 @@ class Stack:
 
 
 @dataclass(frozen=True)
-class Volume(Stack):
+class NrrdMaskVolume(MaskStack):
     """Reader options for masks in a single-layer NRRD file."""
 
     placement: Placement = field(kw_only=True)
 
 
-class Part(NamedTuple):
+class SegmentationFrame(NamedTuple):
     """A frame of a Segmentation: its file's index in `Source.paths`, its index there, and its alignment transform."""
 
     file: int
@@ -70,7 +70,7 @@ class Part(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Segments:
+class SegmentationMasks:
     """Masks in DICOM Segmentations.
 
     Attributes:
@@ -79,21 +79,21 @@ class Segments:
         classes: for each file, the number and the class of each segment.
     """
 
-    parts: tuple[tuple[Part, ...], ...]
+    parts: tuple[tuple[SegmentationFrame, ...], ...]
     size: tuple[int, int]
     classes: tuple[tuple[tuple[int, int], ...], ...] = ()
 
 
 def read_slices(source: Source, frames: Sequence[int]) -> Array:
     """Read masks from a NIfTI volume, uint8 [T,H,W]."""
-    stack: Stack = source.options
+    stack: MaskStack = source.options
     raw = nifti.read_slices(source.paths[0], stack.across, [stack.places[frame] for frame in frames])
     return _to_class_masks(source, frames, list(raw))
 
 
 def read_volume(source: Source, frames: Sequence[int]) -> Array:
     """Read masks from an NRRD file, uint8 [T,H,W]; what was cropped off is 0."""
-    volume: Volume = source.options
+    volume: NrrdMaskVolume = source.options
     covered_frames = [frame for frame in frames if frame in volume.placement.frames]
     layers_by_frame = dict(
         zip(covered_frames, layers_at(header(source.paths[0]), volume.placement, covered_frames), strict=True)
@@ -104,7 +104,7 @@ def read_volume(source: Source, frames: Sequence[int]) -> Array:
 
 def read_nifti_files(source: Source, frames: Sequence[int]) -> Array:
     """Read masks from a NIfTI file for each frame, uint8 [T,H,W]."""
-    stack: Stack = source.options
+    stack: MaskStack = source.options
     files = ((source.paths[frame], stack.places[frame]) for frame in frames)
     return _to_class_masks(
         source,
@@ -117,7 +117,7 @@ def read_dicom_files(source: Source, frames: Sequence[int]) -> Array:
     """Read masks from a DICOM image for each frame, uint8 [T,H,W]."""
     files = ((source.paths[frame], source.options.places[frame][1]) for frame in frames)
     return _to_class_masks(
-        source, frames, [grey_if_equal(dicom.read_raw(path, [index])[0]) if path else None for path, index in files]
+        source, frames, [reduce_to_grey(dicom.read_raw(path, [index])[0]) if path else None for path, index in files]
     )
 
 
@@ -130,7 +130,7 @@ def read_pages(source: Source, frames: Sequence[int]) -> Array:
             image.seek(frame)
             check_limits(f"The mask {path}", image.height, image.width)
             page = np.asarray(image.convert("RGB") if len(image.getbands()) > 1 else image)
-            raw.append(grey_if_equal(require_integers(page, path)))
+            raw.append(reduce_to_grey(require_integers(page, path)))
     return _to_class_masks(source, frames, raw)
 
 
@@ -149,13 +149,13 @@ def _open_tiff(path: str) -> Iterator[Image.Image]:
 
 
 def _to_class_masks(source: Source, frames: Sequence[int], raw: Sequence[Array | None]) -> Array:
-    stack: Stack = source.options
+    stack: MaskStack = source.options
     masks = np.full((len(frames), *stack.size), UNLABELLED, np.uint8)
     for index, (frame, values) in enumerate(zip(frames, raw, strict=True)):
         if values is None:
             continue
         name = source.paths[frame] if len(source.paths) > 1 else f"{source.paths[0]} (frame {frame})"
-        masks[index] = fit(
+        masks[index] = fit_mask_to_frame(
             stack.turn.apply(to_classes(values, stack.stored, name)), stack.size, stack.stored, name, frame
         )
     return masks
@@ -175,20 +175,22 @@ def read_segments(source: Source, frames: Sequence[int]) -> Array:
 
 def class_areas(source: Source, frame: int, only: int | None = None) -> dict[int, Array]:
     """Return the mask, bool [H,W], of each foreground class on a frame, from all files or ``only`` one."""
-    segments: Segments = source.options
+    segments: SegmentationMasks = source.options
     areas: dict[int, Array] = {}
     for file, layer, turn in segments.parts[frame]:
         if only is not None and file != only:
             continue
         path = source.paths[file]
         classes = dict(segments.classes[file])
-        segmentation = dicom_seg.header(path)
+        segmentation = dicom_seg.read_segmentation_header(path)
         (pixels,) = dicom_seg.read_layers(path, [layer])
         if segment := segmentation.layers[layer].segment:
             segment_masks = {segment: pixels > segmentation.threshold}
         else:
             segment_masks = {
-                value: pixels == value for value in np.unique(pixels).tolist() if value not in segmentation.grounds
+                value: pixels == value
+                for value in np.unique(pixels).tolist()
+                if value not in segmentation.background_values
             }
         for segment_number, mask in segment_masks.items():
             if segment_number not in classes and segment_number:

@@ -16,7 +16,7 @@ from medvid_core.remarks import Remark
 
 Vector = tuple[float, ...]
 
-NEAR = 0.5
+SAME_SLICE_MM = 0.5
 """Planes that are at most this many mm apart are the same slice."""
 
 
@@ -42,10 +42,10 @@ class Plane:
 
     def holds(self, other: Plane, size: tuple[int, int]) -> bool:
         """Whether another image, of this height and width, lies in this plane."""
-        return distance(self.steps_of(other)[2], size) <= NEAR
+        return max_distance_from_plane(self.steps_of(other)[2], size) <= SAME_SLICE_MM
 
 
-def plane_of(position: Sequence[float], orientation: Sequence[float], spacing: Sequence[float]) -> Plane | None:
+def build_plane(position: Sequence[float], orientation: Sequence[float], spacing: Sequence[float]) -> Plane | None:
     """Return the plane that ImagePositionPatient, ImageOrientationPatient and PixelSpacing give; None if invalid."""
     if (len(position), len(orientation), len(spacing)) != (3, 6, 2) or min(spacing) <= 0:
         return None
@@ -74,7 +74,7 @@ def describe_volume(affine: Array) -> list[Remark]:
     return [Remark("doubt", text + advice, code=CineInfo.VOLUME)]
 
 
-def distance(steps: Array, size: tuple[int, int]) -> float:
+def max_distance_from_plane(steps: Array, size: tuple[int, int]) -> float:
     """Return the largest distance of an image's corners from a plane, given the last row of `Plane.steps_of`."""
     return max(abs(float(steps @ (x, y, 1))) for x in (0, size[1] - 1) for y in (0, size[0] - 1))
 
@@ -109,7 +109,7 @@ class Turn:
         return height + sum(self.margins[:2]), width + sum(self.margins[2:])
 
 
-def turn_between(steps: Array, mask: tuple[int, int], frame: tuple[int, int], *, exact: bool = False) -> Turn | None:
+def find_alignment(steps: Array, mask: tuple[int, int], frame: tuple[int, int], *, exact: bool = False) -> Turn | None:
     """Return the transform that aligns a mask with a frame; None if there is none.
 
     The mask must cover the whole frame, at any resolution, or be a crop on the frame's pixel grid.

@@ -11,7 +11,7 @@ from medvid.media.recorded import Pose
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import Case, Source
 from medvid_standard.formats import dicom, nifti, nrrd, nrrd_storage, series
-from medvid_standard.formats.ultrasound import stage_of
+from medvid_standard.formats.ultrasound import read_stage
 
 _NIFTI = ("nifti", nifti.SLICE_READER)
 VOLUME_READERS = (*_NIFTI, "nrrd")
@@ -50,11 +50,11 @@ def find_pose(video: Case) -> Pose | None:
         steps = affines[0][:3, :2].T
         origin = affines[0][:3, 3]
     elif source.reader == "nrrd" and (header := nrrd_storage.header(source.paths[0])).affine is not None:
-        axes = [header.spatial.index(axis) for axis in nrrd.axes_of(header)[:2]]
+        axes = [header.spatial.index(axis) for axis in nrrd.identify_axes(header)[:2]]
         steps = header.affine[:3, axes].T
         origin = header.affine[:3, 3]
     elif source.reader in series.DICOM_READERS and video.modality != "US":
-        cosines = series.frames_of(source)[0].orientation
+        cosines = series.list_frames_metadata(source)[0].orientation
         steps = np.reshape(cosines, (2, 3)) if len(cosines) == 6 else None
     if steps is None or not np.linalg.norm(np.cross(*steps)) > 0:
         return None
@@ -69,6 +69,6 @@ def read_stress_stage(case: Case) -> str:
     source = case.streams["video"]
     if source.reader not in series.DICOM_READERS:
         return ""
-    with dicom.elements(source.paths[0], ("StageCodeSequence", "StageName", "StageNumber")) as dataset:
-        stage, is_at_rest = stage_of(dataset)
+    with dicom.open_elements(source.paths[0], ("StageCodeSequence", "StageName", "StageNumber")) as dataset:
+        stage, is_at_rest = read_stage(dataset)
     return "" if is_at_rest else stage

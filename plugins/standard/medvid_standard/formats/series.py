@@ -2,7 +2,7 @@
 
 A source with the reader `READER` has one path for each frame, in order of time. If its files hold several frames,
 ``options`` gives the index of each in its file. A file that is one cine in stored order has the reader ``dicom``.
-For both, `frames_of` returns the metadata of each frame.
+For both, `list_frames_metadata` returns the metadata of each frame.
 
 Reading raises a `DataError` if a file cannot be read, or differs in size from the others.
 """
@@ -19,7 +19,7 @@ import numpy as np
 
 from medvid.media.files import check_range
 from medvid_core.arrays import Array
-from medvid_core.data.cases import Source, Stamps, is_same_scale
+from medvid_core.data.cases import Source, TimeStamps, is_same_scale
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import DataError
 from medvid_standard.formats import cines, dicom
@@ -27,7 +27,7 @@ from medvid_standard.formats.cines import Cine
 from medvid_standard.formats.dicom_frames import Frame
 from medvid_standard.formats.dicom_header import timing_from_intervals
 
-__all__ = ["READER", "frames_of", "is_dicom"]
+__all__ = ["READER", "is_dicom", "list_frames_metadata"]
 
 READER = f"{__name__}:read_series"
 DICOM_READERS = ("dicom", READER)
@@ -38,7 +38,7 @@ _RATES = "the trigger times and the header's frame rate disagree: the trigger ti
 _SPACINGS = "the frames differ in PixelSpacing or in the scale of their regions, so no spacing is used"
 
 
-class Stored(tuple[int, ...]):
+class StoredIndices(tuple[int, ...]):
     """The ``options`` of a source: the number of each frame in its file."""
 
     __slots__ = ()
@@ -50,7 +50,7 @@ def is_dicom(source: Source) -> bool:
     return source.reader in DICOM_READERS or getattr(source.options, "dicom", False)
 
 
-def frames_of(source: Source) -> tuple[Frame, ...]:
+def list_frames_metadata(source: Source) -> tuple[Frame, ...]:
     """Return file, SOP instance, stored number and plane of each frame of a source with one of `DICOM_READERS`."""
     return (
         _select_frames(source.paths, _stored_indices(source))
@@ -84,7 +84,7 @@ def arrange(paths: Sequence[Path], together: bool = False) -> tuple[list[Cine], 
     other_paths = []
     for path in paths:
         try:
-            frames = dicom.layout(str(path))
+            frames = dicom.read_frame_layout(str(path))
         except DataError:
             frames = ()
         if not frames:
@@ -98,7 +98,7 @@ def arrange(paths: Sequence[Path], together: bool = False) -> tuple[list[Cine], 
     return [*file_cines, *cines.arrange(pooled_frames, _hash_pixels)], other_paths
 
 
-def across_folders(frames: Sequence[Frame]) -> list[Cine]:
+def arrange_across_folders(frames: Sequence[Frame]) -> list[Cine]:
     """Arrange the frames of a series that lies in several folders; nothing unless a cine clearly spans some of them.
 
     Of the copies of a frame, the first is kept.
@@ -147,10 +147,10 @@ def probe(paths: Sequence[Path], stored: Sequence[int] = ()) -> CineInfo:
     scales_by_file = [scales for scales in map(_list_scales, infos) if scales]
     for scale in itertools.chain.from_iterable(scales_by_file):
         if not any(is_same_scale(scale, first_scale) for first_scale in scales_by_file[0]):
-            return _drop_scale(refined(info, frames))  # the depth was changed while recording
+            return _drop_scale(add_frame_metadata(info, frames))  # the depth was changed while recording
     if len(infos) == 1 and len(frames) < infos[0].frames and info.times_s:  # they are those of all stored frames
         info = replace(info, fps=None, times_s=())
-    return refined(info, frames)
+    return add_frame_metadata(info, frames)
 
 
 def _list_scales(info: CineInfo) -> list[tuple[float, float]]:
@@ -162,7 +162,7 @@ def _drop_scale(info: CineInfo) -> CineInfo:
     return replace(info, spacing=None, regions=(), has_changing_scale=True, notes=notes)
 
 
-def refined(info: CineInfo, frames: Sequence[Frame]) -> CineInfo:
+def add_frame_metadata(info: CineInfo, frames: Sequence[Frame]) -> CineInfo:
     """Update the info from a cine's first header with the times and spacing of all its frames."""
     if len(frames) < 2:
         return info
@@ -177,7 +177,9 @@ def refined(info: CineInfo, frames: Sequence[Frame]) -> CineInfo:
     if any(not math.isclose(a, b, rel_tol=1e-3) for frame in frames for a, b in zip(first, frame.spacing, strict=True)):
         return _drop_scale(info)
     is_default = info.modality == "US" and tuple(first) == (1, 1)
-    if info.spacing == dicom.layout(frames[0].path)[0].spacing and not is_default:  # else regions have given it
+    if (
+        info.spacing == dicom.read_frame_layout(frames[0].path)[0].spacing and not is_default
+    ):  # else regions have given it
         return replace(info, spacing=(first[0], first[1]), pixel_aspect=first[1] / first[0])
     return info
 
@@ -199,9 +201,9 @@ def _timing_from_frames(frames: Sequence[Frame], header_fps: float | None) -> tu
     if not intervals_ms:
         return None
     if max(intervals_ms) - min(intervals_ms) <= min(_ROUNDING_MS + 1e-6, 0.15 * statistics.mean(intervals_ms)):
-        return 1000 / statistics.mean(intervals_ms), Stamps((), header_fps)
+        return 1000 / statistics.mean(intervals_ms), TimeStamps((), header_fps)
     fps, times_s = timing_from_intervals(intervals_ms)
-    return fps, Stamps(times_s, header_fps)
+    return fps, TimeStamps(times_s, header_fps)
 
 
 def _rates_agree(fps: float, other_fps: float) -> bool:
@@ -235,7 +237,7 @@ def read_series(source: Source, frames: Sequence[int]) -> Array:
 
 def read_values(source: Source, frames: Sequence[int]) -> Array:
     """Read frames of a source with one of `DICOM_READERS` as `dicom.read_values` does, [T,H,W]."""
-    stored = frames_of(source)
+    stored = list_frames_metadata(source)
     check_range("a DICOM cine", sorted(frames), len(stored))
     return _stack([dicom.read_values(stored[frame].path, stored[frame].stored) for frame in frames])
 

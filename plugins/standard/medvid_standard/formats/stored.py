@@ -19,11 +19,11 @@ from pathlib import Path
 
 import numpy as np
 
-from medvid.media.files import MOST_DEFLATED, FileVersion, check_range
+from medvid.media.files import MAX_DEFLATE_RATIO, FileVersion, check_range
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Source
 from medvid_core.errors import DataError, UnavailableError, raise_if_unavailable
-from medvid_core.io.json import parse_json, restored
+from medvid_core.io.json import parse_json, restore_dataclass
 
 STEP = 1 / 64
 """Pixels per unit of a stored vector."""
@@ -189,12 +189,12 @@ def _read_index(version: FileVersion) -> _Index:
             raise _damaged_file_error(path, "it has no end")
         file.seek(size - 16 - length)
         try:
-            index = restored(_Index, parse_json(file.read(length)))
+            index = restore_dataclass(_Index, parse_json(file.read(length)))
         except (ValueError, TypeError) as error:
             raise _damaged_file_error(path, str(error)) from error
     if index.dtype not in _DTYPES:
         raise _damaged_file_error(path, f"it holds {index.dtype}")
-    if min(index.shape) < 1 or math.prod(index.shape) > MOST_DEFLATED * size:
+    if min(index.shape) < 1 or math.prod(index.shape) > MAX_DEFLATE_RATIO * size:
         raise _damaged_file_error(path, f"its frames have the shape {index.shape}")
     if sorted({0, *index.starts}) != list(index.starts) or index.starts[-1] > size:
         raise _damaged_file_error(path, "its frames do not follow one another")

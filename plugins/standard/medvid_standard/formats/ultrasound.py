@@ -5,12 +5,12 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from medvid.audience import for_commands
-from medvid.measuring.vocabulary import TERMS, term
+from medvid.measuring.vocabulary import TERMS, find_term
 from medvid_core.box import Box
 from medvid_core.data.cases import Case, Region, is_same_scale
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.remarks import Remark
-from medvid_standard.formats.dicom_header import find_element, numbers, storage_class, text
+from medvid_standard.formats.dicom_header import find_element, parse_numbers, read_text, storage_class
 
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
@@ -47,9 +47,9 @@ def read_calibration(dataset: Dataset) -> dict[str, Any]:
     Ultrasound regions set the scale (PS3.3 C.8.5.5); without them, `PixelSpacing` does. There is one ``spacing`` only
     if all regions that have a scale agree. A `PixelSpacing` of 1 in ultrasound is what converters write by default.
     """
-    shows = (mode(dataset) if is_ultrasound(dataset) else "") or view_of(dataset)
+    shows = (mode(dataset) if is_ultrasound(dataset) else "") or read_view(dataset)
     fields: dict[str, Any] = {"spacing": None, "modality": modality(dataset), "shows": shows}
-    values = numbers(find_element(dataset, "PixelSpacing", "PixelMeasuresSequence"))
+    values = parse_numbers(find_element(dataset, "PixelSpacing", "PixelMeasuresSequence"))
     pixel_spacing = (values[0], values[1]) if len(values) == 2 and min(values) > 0 else None
     if not dataset.get("SequenceOfUltrasoundRegions"):
         is_default = pixel_spacing == (1, 1) and is_ultrasound(dataset)
@@ -96,7 +96,9 @@ def region_boxes(dataset: Dataset, formats: tuple[int, ...]) -> list[Box]:
 def _list_corners(dataset: Dataset, formats: tuple[int, ...]) -> Iterator[tuple[Dataset, list[int]]]:
     """Yield the regions of some spatial formats, with their top, left, bottom and right pixel."""
     for region in dataset.get("SequenceOfUltrasoundRegions") or ():
-        corners = numbers([region.get(f"RegionLocation{corner}") for corner in ("MinY0", "MinX0", "MaxY1", "MaxX1")])
+        corners = parse_numbers(
+            [region.get(f"RegionLocation{corner}") for corner in ("MinY0", "MinX0", "MaxY1", "MaxX1")]
+        )
         if region.get("RegionSpatialFormat") in formats and len(corners) == 4:
             yield region, [int(corner) for corner in corners]
 
@@ -105,7 +107,7 @@ def _region_spacing(region: Dataset) -> tuple[float, float] | None:
     """Return mm per pixel (row, column); zeros for a strip; None for a grey bar, an overlay and the like."""
     if region.get("RegionSpatialFormat") in STRIPS:
         return 0.0, 0.0
-    deltas = numbers([region.get(f"PhysicalDelta{axis}") for axis in "YX"])
+    deltas = parse_numbers([region.get(f"PhysicalDelta{axis}") for axis in "YX"])
     in_cm = all(region.get(f"PhysicalUnits{axis}Direction") == _CENTIMETRE for axis in "YX")
     if region.get("RegionDataType") in (_TISSUE, _COLOUR_FLOW) and in_cm and len(deltas) == 2 and all(deltas):
         return abs(10 * deltas[0]), abs(10 * deltas[1])
@@ -114,7 +116,7 @@ def _region_spacing(region: Dataset) -> tuple[float, float] | None:
 
 def modality(dataset: Dataset) -> str:
     """Return the Modality code, such as ``US`` or ``MR``; empty for an uninformative one, such as ``OT``."""
-    code = text(dataset, "Modality")
+    code = read_text(dataset, "Modality")
     if code == "US" or code in _MODALITIES:
         return code
     return "US" if storage_class(dataset) in _ULTRASOUND_CLASSES else ""  # converters give these to any video
@@ -145,7 +147,7 @@ def mode_bits(dataset: Dataset) -> int:
     return int(value, 16) if re.fullmatch("[0-9A-Fa-f]{1,4}", value) else 0
 
 
-def code_of(item: Dataset, keyword: str) -> str:
+def read_code(item: Dataset, keyword: str) -> str:
     """Return the code in a code sequence, empty without one; a code of the retired scheme SRT as SNOMED CT."""
     for code in item.get(keyword) or ():
         value = str(code.get("CodeValue") or "")
@@ -157,11 +159,11 @@ def code_of(item: Dataset, keyword: str) -> str:
     return ""
 
 
-def view_of(item: Dataset, keyword: str = "ViewCodeSequence") -> str:
+def read_view(item: Dataset, keyword: str = "ViewCodeSequence") -> str:
     """Return the view by its code or name; empty if the vocabulary lacks it, since free text may hold anything."""
     name = str(item.get("ViewName") or "")
-    view_term = None if name.isdecimal() else term(name, "view")
-    return _VIEWS.get(code_of(item, keyword), view_term.name if view_term else "")
+    view_term = None if name.isdecimal() else find_term(name, "view")
+    return _VIEWS.get(read_code(item, keyword), view_term.name if view_term else "")
 
 
 def is_rest(code: str) -> bool:
@@ -169,11 +171,11 @@ def is_rest(code: str) -> bool:
     return code in _REST_CODES
 
 
-def stage_of(dataset: Dataset) -> tuple[str, bool]:
+def read_stage(dataset: Dataset) -> tuple[str, bool]:
     """Return an identifier of the stress echo stage (empty if there are no stages), and whether that stage is rest."""
-    code = code_of(dataset, "StageCodeSequence")
+    code = read_code(dataset, "StageCodeSequence")
     name = str(dataset.get("StageName") or "").strip()
-    number = numbers(dataset.get("StageNumber"))
+    number = parse_numbers(dataset.get("StageNumber"))
     stage = f"{code}{name}{number or ''}"
     if code:
         return stage, is_rest(code)

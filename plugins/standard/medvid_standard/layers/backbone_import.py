@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from medvid.runs.weights import list_prefixes, normalised_as
+from medvid.runs.weights import list_prefixes, record_normalisation
 from medvid_core.errors import CheckpointError
 from medvid_core.weights import ImportReport, load_strictly
 from medvid_standard.layers.backbone import create_backbone
@@ -72,7 +72,7 @@ def adopt_normalisation(model: nn.Module, net: nn.Module) -> None:
     weights_info = getattr(getattr(model, "medvid", None), "weights", {})
     if not weights_info.get("terms"):
         config = _get_config(net)
-        normalised_as(model, tuple(config["mean"]), tuple(config["std"]))
+        record_normalisation(model, tuple(config["mean"]), tuple(config["std"]))
 
 
 def match_backbone(
@@ -94,7 +94,7 @@ def match_backbone(
         CheckpointError: several parts fit, and their values differ.
     """
     translations = translations or (dict, _translate_published(net), _translate_sequential(net))
-    prefixes = list_prefixes(state, least_keys=len(net.state_dict()) // 3)
+    prefixes = list_prefixes(state, min_keys=len(net.state_dict()) // 3)
     matches = [min(_try_translations(state, prefix, net, translations), key=_count_faults) for prefix in prefixes]
     distinct: list[BackboneMatch] = []
     for match in reversed(matches):  # the innermost prefix names a network best

@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor, nn
 
-from medvid_core.models.inputs import Inputs
+from medvid_core.models.inputs import InputHook
 
 type Video = Tensor | Mapping[str, Any]
 """A video [B,T,C,H,W], or a batch that holds one."""
@@ -36,7 +36,7 @@ def as_batch(network: nn.Module, video: Video) -> Mapping[str, Any]:
     """Return the batch that ``forward`` would get. ConfigError: the video does not fit the network."""
     info = getattr(network, "medvid", None)
     if info is not None:  # a submodule of another network has no model info
-        (video,) = Inputs(info)(network, (video,))
+        (video,) = InputHook(info)(network, (video,))
     if isinstance(video, Tensor):
         return {"video": video, "frame_real": video.new_ones(video.shape[:2], dtype=torch.bool)}
     return video

@@ -21,11 +21,11 @@ from safetensors.torch import load, save
 from torch import Tensor, nn
 from torch.nn.utils.rnn import pad_sequence
 
-from medvid.prediction.pooling.bags import Bag, are_shares, pooled, read_bag
+from medvid.prediction.pooling.bags import Bag, is_distribution, pooled, read_bag
 from medvid.prediction.windows import Windows
 from medvid_core.cases import Case
 from medvid_core.errors import DataError
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import has_target, task_of
@@ -36,9 +36,9 @@ if TYPE_CHECKING:
 State = dict[str, Tensor]
 LabelledStudy = tuple[Bag, Case]
 
-WIDTH = 128
+ATTENTION_WIDTH = 128
 """Hidden units of the attention."""
-STEPS = 300
+NUM_STEPS = 300
 """The largest number of optimiser steps that fit the attention."""
 STUDIES_PER_STEP = 32
 MAX_VIDEOS_PER_STUDY = 8
@@ -106,7 +106,7 @@ def _encode_target(study: Case, output: OutputSpec) -> Tensor:
     true = torch.tensor(study.targets.get(output.name, math.nan), dtype=torch.float32)
     if task_of(output).several or true.isnan():
         return true.expand(len(indices))
-    if are_shares(output):  # classes: one-hot
+    if is_distribution(output):  # classes: one-hot
         return (indices == true).float()
     return (indices < true).float()  # grades: 1 for each threshold that is exceeded
 
@@ -145,24 +145,24 @@ def _encode_state(state: State) -> str:
 
 
 def _load_fitted_state(model: nn.Module) -> State:
-    return dict(load(base64.b64decode(describe(model).pooling["fitted"])))
+    return dict(load(base64.b64decode(get_model_info(model).pooling["fitted"])))
 
 
 def _pool_with_scores(model: nn.Module, bag: Bag, outputs: Sequence[OutputSpec], scores: Tensor) -> dict[str, Tensor]:
-    weights_by_output = _split_by_output(scores.softmax(0), describe(model).outputs)
+    weights_by_output = _split_by_output(scores.softmax(0), get_model_info(model).outputs)
     weights = {output.name: output_weights for output, output_weights in weights_by_output.items()}
     return pooled(bag, outputs, lambda output: weights[output.name])
 
 
 def fit_views(session: Session) -> str:
     """Fit the weights of the views."""
-    state = view_scores(_predict_validation_studies(session), session.info.outputs)
+    state = fit_view_scores(_predict_validation_studies(session), session.info.outputs)
     if len(state) == 1:
         session.note("the videos do not differ in their view (column view): study.pool=views gives the mean")
     return _encode_state(state)
 
 
-def view_scores(studies: Sequence[LabelledStudy], outputs: Sequence[OutputSpec]) -> State:
+def fit_view_scores(studies: Sequence[LabelledStudy], outputs: Sequence[OutputSpec]) -> State:
     """Return the logarithm of each view's weights [H]; a penalty keeps them near 0 if there are few studies."""
     names = sorted({view for bag, _ in studies for view in bag.views})
     bags = StudyBatch.from_studies(
@@ -187,11 +187,11 @@ def views(model: nn.Module, outputs: Sequence[OutputSpec], study: Case, windows:
     return _pool_with_scores(model, bag, outputs, torch.stack([state.get(view, unseen) for view in bag.views]))
 
 
-def _inputs(bag: Bag) -> Tensor:
+def _make_attention_inputs(bag: Bag) -> Tensor:
     return torch.cat([bag.features, *bag.answers.values()], 1)
 
 
-def gated(state: State, inputs: Tensor) -> Tensor:
+def compute_gated_attention(state: State, inputs: Tensor) -> Tensor:
     """Return the scores wᵀ(tanh(V h) ⊙ sigmoid(U h)), [...,H], of inputs [...,D] (Ilse et al., ICML 2018, eq. 9)."""
     h = (inputs - state["mean"]) / state["std"]
     return ((h @ state["V"]).tanh() * (h @ state["U"]).sigmoid()) @ state["w"]
@@ -200,7 +200,7 @@ def gated(state: State, inputs: Tensor) -> Tensor:
 def fit_attention(session: Session) -> str:
     """Fit the attention."""
     config = session.config
-    state = attention_state(
+    state = fit_attention_state(
         _predict_validation_studies(session, config.study.features), session.info.outputs, config.seed
     )
     if not state["w"].any():
@@ -210,39 +210,45 @@ def fit_attention(session: Session) -> str:
     return _encode_state(state)
 
 
-def attention_state(studies: Sequence[LabelledStudy], outputs: Sequence[OutputSpec], seed: int) -> State:
-    """Return the parameters of `gated`. Cross-validation over patients chooses how long they are fitted, if at all."""
+def fit_attention_state(studies: Sequence[LabelledStudy], outputs: Sequence[OutputSpec], seed: int) -> State:
+    """Return the parameters of `compute_gated_attention`. Cross-validation over patients chooses how long they are
+    fitted, if at all.
+    """
     patients = dict.fromkeys(study.group_id for _, study in studies)
     fold_of_patient = {patient: index % NUM_FOLDS for index, patient in enumerate(patients)}
-    losses = torch.zeros(STEPS // SNAPSHOT_INTERVAL + 1)
+    losses = torch.zeros(NUM_STEPS // SNAPSHOT_INTERVAL + 1)
     if len(patients) > 1:
         for fold in set(fold_of_patient.values()):
             held_out_studies = [(bag, study) for bag, study in studies if fold_of_patient[study.group_id] == fold]
             training_studies = [(bag, study) for bag, study in studies if fold_of_patient[study.group_id] != fold]
-            held_out = StudyBatch.from_studies(held_out_studies, outputs, _inputs)
-            snapshots = _course(training_studies, outputs, seed)
-            losses += torch.stack([held_out.loss(gated(state, held_out.inputs)) for state in snapshots])
+            held_out = StudyBatch.from_studies(held_out_studies, outputs, _make_attention_inputs)
+            snapshots = _train_attention(training_studies, outputs, seed)
+            losses += torch.stack(
+                [held_out.loss(compute_gated_attention(state, held_out.inputs)) for state in snapshots]
+            )
     best_snapshot = int(losses.argmin())
-    return next(itertools.islice(_course(studies, outputs, seed), best_snapshot, None))
+    return next(itertools.islice(_train_attention(studies, outputs, seed), best_snapshot, None))
 
 
-def _course(studies: Sequence[LabelledStudy], outputs: Sequence[OutputSpec], seed: int) -> Iterator[State]:
+def _train_attention(studies: Sequence[LabelledStudy], outputs: Sequence[OutputSpec], seed: int) -> Iterator[State]:
     """Train the attention, and yield snapshots of its parameters. The first has equal weights, which give the mean."""
     generator = torch.Generator().manual_seed(seed)
-    all_inputs = torch.cat([_inputs(bag) for bag, _ in studies])
+    all_inputs = torch.cat([_make_attention_inputs(bag) for bag, _ in studies])
     num_features = all_inputs.shape[1]
-    parameters = {name: torch.randn(num_features, WIDTH, generator=generator) / num_features**0.5 for name in "VU"}
-    parameters["w"] = torch.zeros(WIDTH, sum(_count_heads(outputs)))
+    parameters = {
+        name: torch.randn(num_features, ATTENTION_WIDTH, generator=generator) / num_features**0.5 for name in "VU"
+    }
+    parameters["w"] = torch.zeros(ATTENTION_WIDTH, sum(_count_heads(outputs)))
     optimizer = torch.optim.AdamW([value.requires_grad_() for value in parameters.values()], lr=3e-3, weight_decay=0.1)
     std = all_inputs.std(0, correction=0)
     state = {**parameters, "mean": all_inputs.mean(0), "std": std.masked_fill(std < 1e-6, 1)}
-    for step in range(STEPS + 1):
+    for step in range(NUM_STEPS + 1):
         if step % SNAPSHOT_INTERVAL == 0:
             yield {key: value.detach().clone() for key, value in state.items()}
         study_indices = torch.randperm(len(studies), generator=generator)[:STUDIES_PER_STEP].tolist()
-        bags = StudyBatch.from_studies([studies[index] for index in study_indices], outputs, _inputs)
+        bags = StudyBatch.from_studies([studies[index] for index in study_indices], outputs, _make_attention_inputs)
         is_sampled = _sample_videos(bags.present, generator)
-        scores = gated(state, bags.inputs).masked_fill(~is_sampled[..., None], -torch.inf)
+        scores = compute_gated_attention(state, bags.inputs).masked_fill(~is_sampled[..., None], -torch.inf)
         optimizer.zero_grad()
         torch.autograd.backward(bags.loss(scores))
         optimizer.step()
@@ -258,7 +264,11 @@ def _sample_videos(present: Tensor, generator: torch.Generator) -> Tensor:
 
 
 def attention(model: nn.Module, outputs: Sequence[OutputSpec], study: Case, windows: Windows) -> dict[str, Tensor]:
-    """Pool a study by attention: Σ a p, where a is the softmax of `gated` over the videos' features and predictions."""
-    info = describe(model)
+    """Pool a study by attention: Σ a p, where a is the softmax of `compute_gated_attention` over the videos' features
+    and predictions.
+    """
+    info = get_model_info(model)
     bag = read_bag(model, info.outputs, study, windows, info.pooling["features"])
-    return _pool_with_scores(model, bag, outputs, gated(_load_fitted_state(model), _inputs(bag)))
+    return _pool_with_scores(
+        model, bag, outputs, compute_gated_attention(_load_fitted_state(model), _make_attention_inputs(bag))
+    )

@@ -8,7 +8,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid.prediction.abilities import find_abilities
+from medvid.prediction.capabilities import detect_capabilities
 from medvid_core.data.cases import Batch, Case
 from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
@@ -193,7 +193,7 @@ def check_anomaly_labels(output: OutputSpec, model: nn.Module, cases: Sequence[C
     """
     if output.task != "anomaly":
         return []
-    if find_abilities(model).scores_error:
+    if detect_capabilities(model).scores_error:
         raise ConfigError(
             f"This loss learns {output.name!r} from labels, and the score of this network is an error, which it learns "
             "to make small on normal videos. Set loss=normal-only, or model.anomaly=head where the model has it."

@@ -19,7 +19,7 @@ from medvid_core.specs import OutputSpec
 from medvid_standard.layers.constants import send_constant
 from medvid_standard.losses.config import BoundaryCEConfig, FocalConfig, FocalTverskyConfig, RecallConfig, TverskyConfig
 from medvid_standard.losses.frames import FrameSelection, select_frames
-from medvid_standard.losses.segmentation import Weighted, at_least_float32, build_for_masks
+from medvid_standard.losses.segmentation import WeightedSum, at_least_float32, build_for_masks
 
 _FOCAL_EPS = 1e-6
 """Added to probabilities inside a logarithm, as in the published code."""
@@ -231,10 +231,10 @@ def _find_boundaries(frames: LabelledFrames) -> Tensor:
     return torch.maximum(F.pad(right, (0, 1)), F.pad(below, (0, 0, 0, 1)))
 
 
-def build_focal_tversky(config: FocalTverskyConfig, outputs: tuple[OutputSpec, ...]) -> Weighted:
+def build_focal_tversky(config: FocalTverskyConfig, outputs: tuple[OutputSpec, ...]) -> WeightedSum:
     """Build the weighted sum of the focal and the Tversky loss."""
     output = segmentation_output(outputs)
-    return Weighted((config.focal_weight, Focal(config, output)), (config.tversky_weight, Tversky(config, output)))
+    return WeightedSum((config.focal_weight, Focal(config, output)), (config.tversky_weight, Tversky(config, output)))
 
 
 build_tversky = partial(build_for_masks, Tversky)

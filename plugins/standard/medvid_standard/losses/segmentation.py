@@ -104,7 +104,7 @@ class Dice:
         return {"dice": (per_clip * valid.flatten(1).any(1)).sum()}
 
 
-class Weighted:
+class WeightedSum:
     """A weighted sum of losses."""
 
     def __init__(self, *terms: tuple[float, Loss]) -> None:
@@ -127,10 +127,10 @@ def build_for_masks[C](loss: Callable[[C, OutputSpec], Loss], config: C, outputs
 build_dice = partial(build_for_masks, Dice)
 
 
-def build_dice_ce(config: DiceCEConfig, outputs: tuple[OutputSpec, ...]) -> Weighted:
+def build_dice_ce(config: DiceCEConfig, outputs: tuple[OutputSpec, ...]) -> WeightedSum:
     """Build the sum of soft Dice and cross-entropy."""
     output = segmentation_output(outputs)
-    return Weighted(
+    return WeightedSum(
         (config.dice_weight, Dice(DiceConfig(smooth=config.smooth), output)),
         (config.cross_entropy_weight, CrossEntropy(CrossEntropyConfig(), output)),
     )

@@ -9,7 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid.prediction.abilities import find_abilities
+from medvid.prediction.capabilities import detect_capabilities
 from medvid_core.data.cases import Batch, Case
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import OutputSpec
@@ -25,7 +25,7 @@ from medvid_standard.losses.classes import (
 from medvid_standard.losses.config import ByTaskConfig
 from medvid_standard.losses.segmentation import at_least_float32
 from medvid_standard.losses.targets import clip_target, frame_target, mean_of_known, split_known, weak_target
-from medvid_standard.tasks.maps import map_errors
+from medvid_standard.tasks.heatmaps import compute_heatmap_loss
 
 TRUNCATION = 4.0
 """Jumps of a log-probability from frame to frame are penalised up to this size (Farha & Gall, CVPR 2019)."""
@@ -49,8 +49,8 @@ class ByTask:
     | multilabel | binary cross-entropy, mean over labels |
     | frame_classification | cross-entropy of each frame, plus truncated smoothing (Farha & Gall, CVPR 2019, eq. 8) |
     | instants | cross-entropy of each frame; a quarter of an event counts for either neighbour of its frame |
-    | points | see `map_errors`; of networks without maps, the mean distance of x and of y as fractions of the clip |
-    | regression | squared or Huber error, in standard deviations of the training cases |
+    | points | see `compute_heatmap_loss`; of networks without maps, the mean distance of x and of y as fractions of the
+    clip | | regression | squared or Huber error, in standard deviations of the training cases |
     | ordinal | binary cross-entropy of every threshold (CORAL, Cao et al., 2020) |
     | anomaly | binary cross-entropy of frames where they are labelled; else of the video's score (`top_k_mean`), with |
     | | smoothness and, in abnormal videos, sparsity (Sultani et al., CVPR 2018) |
@@ -115,7 +115,9 @@ class ByTask:
         if output.task == "points":
             positions, is_annotated = frame_target(batch, output.name)
             is_heatmap = predicted.ndim > positions.ndim
-            errors = map_errors(predicted, positions)[..., None] if is_heatmap else (predicted - positions).abs()
+            errors = (
+                compute_heatmap_loss(predicted, positions)[..., None] if is_heatmap else (predicted - positions).abs()
+            )
             return {output.name: torch.where(is_annotated, errors, 0).sum()}
         if output.task == "regression":
             target, clip_has_target = clip_target(batch, output.name)
@@ -190,7 +192,7 @@ class NormalOnly:
             ConfigError: the network does not declare its score to be an error.
             DataError: no case is normal: there would be nothing to learn.
         """
-        if not find_abilities(model).scores_error:
+        if not detect_capabilities(model).scores_error:
             raise ConfigError(
                 "The loss 'normal-only' is for networks whose anomaly score is an error, small where all is normal; "
                 "that of this one is not. Set model.anomaly=forecast where the model has it, as --model cnn-mamba "

@@ -9,10 +9,10 @@ from functools import partial
 import numpy as np
 
 from medvid.evaluation.alarms import find_normal_time
-from medvid.evaluation.gather import stacked
+from medvid.evaluation.gather import stack_case_values
 from medvid.prediction.alarm_rule import AlarmRule
 from medvid.prediction.segments import FrameClock
-from medvid.statistics.segments import segments
+from medvid.statistics.segments import find_segments
 from medvid_core.arrays import Floats
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
@@ -34,8 +34,8 @@ def _count_ratio_terms(case: ScoredCase, output: OutputSpec, rule: AlarmRule | N
         return np.full((4, 2), np.nan)
     is_normal, borders_s = find_normal_time(case, output.name)
     is_alarm_on, _ = rule.apply(case.predicted[output.name], borders_s[:-1])
-    _, onsets, _ = segments(is_alarm_on.astype(np.int64), left_out=0)
-    _, starts, ends = segments((case.label_anomalies(output.name) > 0).astype(np.int64), left_out=0)
+    _, onsets, _ = find_segments(is_alarm_on.astype(np.int64), excluded_class=0)
+    _, starts, ends = find_segments((case.label_anomalies(output.name) > 0).astype(np.int64), excluded_class=0)
     is_detected = [is_alarm_on[start:end].any() for start, end in zip(starts, ends, strict=True)]
     delays_s = [
         borders_s[start + is_alarm_on[start:end].argmax() if was_detected else end] - borders_s[start]
@@ -55,7 +55,7 @@ def _count_ratio_terms(case: ScoredCase, output: OutputSpec, rule: AlarmRule | N
     return np.array([fractions[ratio] for ratio in _RATIOS])
 
 
-def trace_alarms(cases: Sequence[ScoredCase], output: OutputSpec) -> Floats:
+def compute_alarm_curve(cases: Sequence[ScoredCase], output: OutputSpec) -> Floats:
     """Return the operating points [N,4] at which a falling threshold detects more events; none without normal time.
 
     Each has the threshold, the fraction of events detected, the false alarms per hour, and the fraction of normal time
@@ -100,6 +100,6 @@ build_alarm_delay = partial(AlarmRatio, "alarm-delay")
 
 def compute_alarm_ratios(cases: Sequence[ScoredCase], output: OutputSpec) -> dict[str, float]:
     """Return each `AlarmRatio` of some cases, by its name."""
-    counts = stacked(cases, ("alarms", output.name), partial(_count_ratio_terms, output=output))
+    counts = stack_case_values(cases, ("alarms", output.name), partial(_count_ratio_terms, output=output))
     sums = zip(_RATIOS, counts.reshape(-1, 4, 2).sum(0).tolist(), strict=True)
     return {name: numerator / denominator if denominator else np.nan for name, (numerator, denominator) in sums}

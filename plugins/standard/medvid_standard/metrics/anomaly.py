@@ -13,7 +13,8 @@ Conventions:
 - A metric with values per case is their mean.
 
 `Sensitivity` and `DetectionDelay` are measured at 95 % specificity, and not at the model's threshold. That operating
-point is fixed on held-out patients (`choose_alarms`) or else, somewhat too optimistically, on the scored cases.
+point is fixed on held-out patients (`choose_alarm_thresholds`) or else, somewhat too optimistically, on the scored
+cases.
 """
 
 import math
@@ -22,8 +23,8 @@ from functools import partial
 
 import numpy as np
 
-from medvid.evaluation.gather import Drawn, remembered, stacked
-from medvid.statistics.curves import alarm_threshold, auroc, average_precision, share_above
+from medvid.evaluation.gather import ResampledCases, compute_cached, stack_case_values
+from medvid.statistics.curves import auroc, average_precision, find_alarm_threshold, fraction_above
 from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.metrics import ScoredCase, mean
 from medvid_core.specs import OutputSpec
@@ -58,13 +59,13 @@ def _select_labelled_frames(case: ScoredCase, output: OutputSpec) -> ScoresAndLa
         known = ~np.isnan(true)
         return case.predicted[output.name][known], true[known] > 0
 
-    return remembered(case, ("anomaly frames", output.name), compute)
+    return compute_cached(case, ("anomaly frames", output.name), compute)
 
 
 def pool_labelled_frames(cases: Sequence[ScoredCase], output: OutputSpec) -> ScoresAndLabels:
     """Return the scores and labels of the labelled frames of all cases."""
-    if isinstance(cases, Drawn):  # a bootstrap resample, which several metrics share
-        return remembered(cases, ("pooled frames", output.name), partial(_pool_resampled_frames, cases, output))
+    if isinstance(cases, ResampledCases):  # a bootstrap resample, which several metrics share
+        return compute_cached(cases, ("pooled frames", output.name), partial(_pool_resampled_frames, cases, output))
     frames_by_case = [_select_labelled_frames(case, output) for case in cases]
     if not frames_by_case:
         return np.zeros(0), np.zeros(0, dtype=bool)
@@ -73,12 +74,14 @@ def pool_labelled_frames(cases: Sequence[ScoredCase], output: OutputSpec) -> Sco
     )
 
 
-def _pool_resampled_frames(cases: Drawn, output: OutputSpec) -> ScoresAndLabels:
+def _pool_resampled_frames(cases: ResampledCases, output: OutputSpec) -> ScoresAndLabels:
     """Return the frames of a bootstrap resample, by indexing those of all cases, which are concatenated only once."""
-    scores, abnormal = cases.of_pool(("pooled frames", output.name), partial(pool_labelled_frames, output=output))
-    counts = cases.of_pool(("frame counts", output.name), partial(_count_labelled_frames, output=output))
-    starts_in_pool = (counts.cumsum() - counts)[cases.places]
-    resampled_counts = counts[cases.places]
+    scores, abnormal = cases.compute_for_pool(
+        ("pooled frames", output.name), partial(pool_labelled_frames, output=output)
+    )
+    counts = cases.compute_for_pool(("frame counts", output.name), partial(_count_labelled_frames, output=output))
+    starts_in_pool = (counts.cumsum() - counts)[cases.indices]
+    resampled_counts = counts[cases.indices]
     starts_in_resample = resampled_counts.cumsum() - resampled_counts
     indices = np.arange(resampled_counts.sum()) + np.repeat(starts_in_pool - starts_in_resample, resampled_counts)
     return scores[indices], abnormal[indices]
@@ -86,7 +89,7 @@ def _pool_resampled_frames(cases: Drawn, output: OutputSpec) -> ScoresAndLabels:
 
 def _count_labelled_frames(cases: Sequence[ScoredCase], output: OutputSpec) -> Integers:
     """Return the number of labelled frames of each case, [N]."""
-    return stacked(
+    return stack_case_values(
         cases, ("frame counts", output.name), lambda case: len(_select_labelled_frames(case, output)[0])
     ).astype(np.int64)
 
@@ -104,7 +107,7 @@ def _stack_video_rows(cases: Sequence[ScoredCase], output: OutputSpec) -> Floats
     def describe(case: ScoredCase) -> tuple[float, float, float]:
         return *compute_video_scores(case.predicted[output.name]), find_video_label(case, output)
 
-    return stacked(cases, ("anomaly video", output.name), describe).reshape(-1, 3)
+    return stack_case_values(cases, ("anomaly video", output.name), describe).reshape(-1, 3)
 
 
 class _FrameCurveMetric(OutputMetric):
@@ -114,7 +117,7 @@ class _FrameCurveMetric(OutputMetric):
 
     def _average(self, cases: Sequence[ScoredCase], output: OutputSpec) -> float:
         return mean(
-            stacked(
+            stack_case_values(
                 cases, (self.name, output.name), lambda case: type(self).curve(*_select_labelled_frames(case, output))
             )
         )
@@ -183,7 +186,7 @@ class AnomalyAUROC(OutputMetric):
         return {"": auroc(*_pool_scores(cases, output, "video")) if math.isnan(value) else value}
 
 
-def choose_alarms(output: OutputSpec, cases: Sequence[ScoredCase]) -> dict[str, float]:
+def choose_alarm_thresholds(output: OutputSpec, cases: Sequence[ScoredCase]) -> dict[str, float]:
     """Return the scores above which a ``frame`` or a ``video`` raises an alarm: `ScoredCase.alarms`.
 
     95 % of the normal ones in these cases lie at or below them. Absent if none is normal or a score is NaN.
@@ -202,7 +205,7 @@ def _pool_scores(cases: Sequence[ScoredCase], output: OutputSpec, kind: str) -> 
 
 def _choose_threshold(cases: Sequence[ScoredCase], output: OutputSpec, kind: str) -> float:
     scores, is_abnormal = _pool_scores(cases, output, kind)
-    return alarm_threshold(scores[~is_abnormal])
+    return find_alarm_threshold(scores[~is_abnormal])
 
 
 def _find_thresholds(cases: Sequence[ScoredCase], output: OutputSpec, kind: str) -> Floats:
@@ -228,11 +231,11 @@ class Sensitivity(OutputMetric):
         has_video_label = ~np.isnan(_stack_video_rows(cases, output)[:, 2])
         video_thresholds = _find_thresholds(cases, output, "video")[has_video_label]
         return {
-            "": share_above(scores[is_abnormal], thresholds[is_abnormal]),
-            "video": share_above(top_k_scores[is_abnormal_video], video_thresholds[is_abnormal_video]),
-            "specificity": 1 - share_above(scores[~is_abnormal], thresholds[~is_abnormal]),
+            "": fraction_above(scores[is_abnormal], thresholds[is_abnormal]),
+            "video": fraction_above(top_k_scores[is_abnormal_video], video_thresholds[is_abnormal_video]),
+            "specificity": 1 - fraction_above(scores[~is_abnormal], thresholds[~is_abnormal]),
             "video-specificity": 1
-            - share_above(top_k_scores[~is_abnormal_video], video_thresholds[~is_abnormal_video]),
+            - fraction_above(top_k_scores[~is_abnormal_video], video_thresholds[~is_abnormal_video]),
         }
 
 
@@ -240,8 +243,8 @@ class DetectionDelay(OutputMetric):
     """Frames from the onset of an anomaly to the first alarm at or after it, or else to the end of the video.
 
     The onset is a video's first frame annotated as abnormal. An alarm is a score above those of 95 % of normal frames
-    (`alarm_threshold`). Parts: ``seconds``, for videos with a known frame rate, and ``missed``, the fraction of videos
-    with an onset but no alarm after it. Earlier alarms do not count.
+    (`find_alarm_threshold`). Parts: ``seconds``, for videos with a known frame rate, and ``missed``, the fraction of
+    videos with an onset but no alarm after it. Earlier alarms do not count.
     """
 
     of_alarms = True
@@ -249,10 +252,10 @@ class DetectionDelay(OutputMetric):
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the mean delay in frames and in seconds, and the fraction of onsets missed."""
         thresholds = _find_thresholds(cases, output, "frame")
-        onsets = stacked(cases, ("onset", output.name), partial(_find_onset, output=output))
+        onsets = stack_case_values(cases, ("onset", output.name), partial(_find_onset, output=output))
         is_scored = (onsets >= 0) & ~np.isnan(thresholds)
         if (_stack_fixed_thresholds(cases, output, "frame") == thresholds).all():  # fixed: the same in every resample
-            delays = stacked(
+            delays = stack_case_values(
                 cases,
                 ("delay", output.name),
                 lambda case: _measure_delay(case, output, _get_fixed_threshold(case, output)),
@@ -262,10 +265,10 @@ class DetectionDelay(OutputMetric):
             for index in np.flatnonzero(is_scored).tolist():
                 delays[index] = _measure_delay(cases[index], output, thresholds[index])
         is_missed = np.isnan(delays)
-        lengths = stacked(cases, ("length", output.name), lambda case: len(case.predicted[output.name]))
+        lengths = stack_case_values(cases, ("length", output.name), lambda case: len(case.predicted[output.name]))
         delays = np.where(is_missed, lengths - onsets, delays)
-        seconds = delays / stacked(cases, "fps", lambda case: case.fps)
-        has_timestamps = stacked(cases, "uneven", lambda case: case.times_s is not None) > 0
+        seconds = delays / stack_case_values(cases, "fps", lambda case: case.fps)
+        has_timestamps = stack_case_values(cases, "uneven", lambda case: case.times_s is not None) > 0
         for index in np.flatnonzero(has_timestamps & is_scored).tolist():
             times = np.asarray(cases[index].times_s)
             onset = int(onsets[index])
@@ -279,9 +282,9 @@ class DetectionDelay(OutputMetric):
 
 def _stack_fixed_thresholds(cases: Sequence[ScoredCase], output: OutputSpec, kind: str) -> Floats:
     """Return the thresholds that were fixed beforehand [N]; NaN if none was."""
-    return stacked(cases, ("alarm", kind, output.name), partial(_get_fixed_threshold, output=output, kind=kind)).astype(
-        np.float64
-    )
+    return stack_case_values(
+        cases, ("alarm", kind, output.name), partial(_get_fixed_threshold, output=output, kind=kind)
+    ).astype(np.float64)
 
 
 def _get_fixed_threshold(case: ScoredCase, output: OutputSpec, kind: str = "frame") -> float:
@@ -296,6 +299,6 @@ def _find_onset(case: ScoredCase, output: OutputSpec) -> int:
 
 def _measure_delay(case: ScoredCase, output: OutputSpec, threshold: float) -> float:
     """Return the frames from the onset to the first alarm at or after it; NaN if either is missing."""
-    onset = remembered(case, ("onset", output.name), partial(_find_onset, case, output))
+    onset = compute_cached(case, ("onset", output.name), partial(_find_onset, case, output))
     alarms = case.predicted[output.name][onset:] > threshold
     return float(alarms.argmax()) if onset >= 0 and alarms.any() else math.nan

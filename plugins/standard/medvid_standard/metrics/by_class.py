@@ -6,7 +6,7 @@ from typing import Any
 
 from torch import Tensor
 
-from medvid.evaluation.best_threshold import with_classes
+from medvid.evaluation.best_threshold import name_class_values
 from medvid_core.data.cases import Case
 from medvid_core.metrics import Metric, ScoredFrames
 
@@ -20,7 +20,7 @@ class ClassMetric(Metric):
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the value of each class, and their mean. Classes that a case does not annotate are skipped."""
-        return with_classes(self.name, self.measure(frames).double(), self.outputs, frames.case)
+        return name_class_values(self.name, self.measure(frames).double(), self.outputs, frames.case)
 
 
 class ClassDistance(ClassMetric):
@@ -33,9 +33,9 @@ class ClassDistance(ClassMetric):
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return each frame's mean over the classes with a value; ``undefined`` is the fraction without one."""
         values = self.measure(frames).double()
-        columns = with_classes(self.name, values, self.outputs, frames.case)
+        columns = name_class_values(self.name, values, self.outputs, frames.case)
         unit = "mm" if frames.spacing else "pixels"
-        undefined = with_classes(self.name, values.isnan().double(), self.outputs, frames.case)[self.name]
+        undefined = name_class_values(self.name, values.isnan().double(), self.outputs, frames.case)[self.name]
         return {**columns, f"{self.name}/{unit}": columns[self.name], f"{self.name}/undefined": undefined}
 
     def across(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:

@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
-from medvid.evaluation.findings import events, findings
-from medvid.evaluation.gather import together
-from medvid.prediction.pooling.bags import are_shares
+from medvid.evaluation.findings import encode_binary_targets, list_findings
+from medvid.evaluation.gather import stack_predictions
+from medvid.prediction.pooling.bags import is_distribution
 from medvid.statistics.calibration import adaptive_ece, brier, ece, intercept, slope
 from medvid_core.metrics import CaseMetric, ScoredCase, mean
 from medvid_core.specs import OutputSpec
@@ -24,15 +24,15 @@ class ECE(OutputMetric):
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the means over classes, and each class."""
         parts = {}
-        binary_tasks = findings(output, cases)
+        binary_tasks = list_findings(output, cases)
         for part, measure in (("", ece), ("adaptive", adaptive_ece), ("intercept", intercept), ("slope", slope)):
             prefix = f"{part}/" if part else ""
             values = {prefix + finding.name: measure(finding.p, finding.y) for finding in binary_tasks}
             parts[part] = mean(list(values.values()))
             if len(values) > 1:
                 parts |= values
-        if are_shares(output):
-            probabilities, true = together(cases, output)
+        if is_distribution(output):
+            probabilities, true = stack_predictions(cases, output)
             parts["top-class"] = ece(probabilities.max(1), probabilities.argmax(1) == true, TOP_CLASS_BINS)
         return parts
 
@@ -47,8 +47,8 @@ class Brier(CaseMetric):
             if output.name not in case.true:
                 continue
             probabilities = case.predicted[output.name]
-            outcomes = events(output, case.true[output.name][None])[0]
-            is_multiclass = are_shares(output) and len(probabilities) > 2
+            outcomes = encode_binary_targets(output, case.true[output.name][None])[0]
+            is_multiclass = is_distribution(output) and len(probabilities) > 2
             mean_to_sum = len(probabilities) if is_multiclass else 1
             row[self.column(output)] = brier(probabilities, outcomes) * mean_to_sum
         return row

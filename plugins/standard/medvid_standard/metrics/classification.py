@@ -18,17 +18,17 @@ from functools import partial
 import numpy as np
 
 from medvid.evaluation.decisions import (
-    ask_about_labels,
-    confusion_of,
-    f1_of,
-    precision_of,
-    questions,
-    recall_of,
+    compute_f1,
+    compute_precision,
+    compute_recall,
+    count_class_confusions,
+    iterate_label_problems,
+    list_binary_problems,
 )
-from medvid.evaluation.gather import together
+from medvid.evaluation.gather import stack_predictions
 from medvid.statistics.curves import auroc, average_precision
 from medvid_core.arrays import Floats, Integers
-from medvid_core.metrics import ScoredCase, confusion, mean
+from medvid_core.metrics import ScoredCase, compute_confusion_matrix, mean
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.metrics import segmentation
@@ -42,7 +42,7 @@ class Accuracy(OutputMetric):
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the mean over cases."""
-        predicted, true = together(cases, output, weighted=True)
+        predicted, true = stack_predictions(cases, output, weighted=True)
         is_correct = np.where(np.isnan(true), math.nan, task_of(output).decide(predicted) == true)
         return {"": mean([mean(row) for row in is_correct] if output.task == "multilabel" else is_correct)}
 
@@ -66,9 +66,9 @@ class MacroAverage(OutputMetric):
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the mean over classes, and each class."""
         if output.task != "multilabel":
-            return average_classes(output.classes, self.rate(confusion_of(output, cases)).tolist())
-        binary_tasks = ask_about_labels(output, *together(cases, output, weighted=True))
-        values = [self.score_label(confusion(true, scores > 0.5, 2)) for _, scores, true in binary_tasks]
+            return average_classes(output.classes, self.rate(count_class_confusions(output, cases)).tolist())
+        binary_tasks = iterate_label_problems(output, *stack_predictions(cases, output, weighted=True))
+        values = [self.score_label(compute_confusion_matrix(true, scores > 0.5, 2)) for _, scores, true in binary_tasks]
         return average_classes(output.classes, values)
 
 
@@ -89,20 +89,23 @@ class RecallAbsentZero(MacroAverage):
 
 
 def _recall_or_zero(counts: Integers) -> Floats:
-    return np.where((counts.sum(0) > 0) & (counts.sum(1) == 0), 0.0, recall_of(counts))
+    return np.where((counts.sum(0) > 0) & (counts.sum(1) == 0), 0.0, compute_recall(counts))
 
 
-build_f1 = partial(MacroAverage, f1_of)
-build_balanced_accuracy = partial(BalancedAccuracy, recall_of)
+build_f1 = partial(MacroAverage, compute_f1)
+build_balanced_accuracy = partial(BalancedAccuracy, compute_recall)
 build_recall_absent_zero = partial(RecallAbsentZero, _recall_or_zero)
 build_precision = partial(
     build_for_masks_or_cases,
     "precision",
     of_masks=segmentation.build_precision,
-    of_cases=partial(MacroAverage, precision_of),
+    of_cases=partial(MacroAverage, compute_precision),
 )
 build_recall = partial(
-    build_for_masks_or_cases, "recall", of_masks=segmentation.build_recall, of_cases=partial(MacroAverage, recall_of)
+    build_for_masks_or_cases,
+    "recall",
+    of_masks=segmentation.build_recall,
+    of_cases=partial(MacroAverage, compute_recall),
 )
 
 
@@ -114,7 +117,7 @@ class AUROC(OutputMetric):
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the mean over classes, and each class."""
-        binary_tasks = questions(output, *together(cases, output))
+        binary_tasks = list_binary_problems(output, *stack_predictions(cases, output))
         return average_classes(output.classes, [auroc(scores, true) for _, scores, true in binary_tasks])
 
 
@@ -127,7 +130,7 @@ class AveragePrecision(OutputMetric):
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the mean over classes, each class, and the prevalence of each."""
-        binary_tasks = questions(output, *together(cases, output))
+        binary_tasks = list_binary_problems(output, *stack_predictions(cases, output))
         values = {name: average_precision(scores, true) for name, scores, true in binary_tasks}
         prevalences = {
             name: math.nan if math.isnan(values[name]) else float(true.mean()) for name, _, true in binary_tasks
@@ -145,7 +148,7 @@ class GradeMAE(OutputMetric):
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the mean over cases."""
-        predicted, true = together(cases, output)
+        predicted, true = stack_predictions(cases, output)
         return {"": mean(np.abs(task_of(output).decide(predicted) - true))}
 
 
@@ -158,8 +161,8 @@ class Kappa(OutputMetric):
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return kappa over all cases, at most 1, 0 by chance."""
-        predicted, true = together(cases, output)
-        counts = confusion(true, task_of(output).decide(predicted), len(output.classes))
+        predicted, true = stack_predictions(cases, output)
+        counts = compute_confusion_matrix(true, task_of(output).decide(predicted), len(output.classes))
         grades = np.arange(len(counts))
         weights = (grades[:, None] - grades) ** 2
         expected = (weights * np.outer(counts.sum(1), counts.sum(0))).sum()

@@ -27,15 +27,27 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from medvid.evaluation.gather import remembered
+from medvid.evaluation.gather import compute_cached
 from medvid.measuring import gate
-from medvid.measuring.beat import beat_obstacle, duration, judge_areas, named_frames, outline
+from medvid.measuring.beat import (
+    beat_obstacle,
+    explain_area_mismatch,
+    get_annotated_ed_es_frames,
+    get_duration_s,
+    measure_outline,
+)
 from medvid.measuring.reasons import SWAPPED, WITHHELD, Reason
-from medvid.measuring.shapes import largest_piece
-from medvid.measuring.surroundings import Sector, find_sector, survey_frame
-from medvid.measuring.ventricle import DISCS, Surroundings, elongation, left_ventricle, summed_discs
+from medvid.measuring.shapes import keep_largest_component
+from medvid.measuring.surroundings import Sector, find_frame_surroundings, find_sector
+from medvid.measuring.ventricle import (
+    NUM_DISCS,
+    Surroundings,
+    compute_volume_ml,
+    find_left_ventricle_class,
+    measure_elongation,
+)
 from medvid.media.sizes import frame_size
-from medvid.statistics.agreement import agreement, list_pairs
+from medvid.statistics.agreement import compute_agreement, list_pairs
 from medvid_core.arrays import Array, Floats
 from medvid_core.box import Box
 from medvid_core.data.cases import UNLABELLED, Case, is_same_scale
@@ -65,11 +77,11 @@ class VentricleMetric(Metric):
 
     def __init__(self, outputs: tuple[OutputSpec, ...]) -> None:
         super().__init__(outputs)
-        self.lv_label = left_ventricle(next(output for output in outputs if output.task == "segmentation"))
+        self.lv_label = find_left_ventricle_class(next(output for output in outputs if output.task == "segmentation"))
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the discs [T,2,DISCS+1] and reason codes [T,2] of both sides, and the other inputs of the checks."""
-        measurements = remembered(frames, ("ventricle", self.lv_label), lambda: self._outline_frames(frames))
+        measurements = compute_cached(frames, ("ventricle", self.lv_label), lambda: self._outline_frames(frames))
         return {f"{self.name}/{part}": torch.from_numpy(values) for part, values in measurements.items()}
 
     def _outline_frames(self, frames: ScoredFrames) -> dict[str, Floats]:
@@ -79,16 +91,16 @@ class VentricleMetric(Metric):
         window = frames.window or Box(0, 0, *frames.mask.shape[1:])
         zoom = (window.height / frames.mask.shape[1], window.width / frames.mask.shape[2])
         pixel = find_pixel_size(frames)
-        discs = np.full((num_frames, 2, DISCS + 1), math.nan)
+        discs = np.full((num_frames, 2, NUM_DISCS + 1), math.nan)
         faults = np.zeros((num_frames, 2))
         elongations = np.full(num_frames, math.nan)
         for index in np.flatnonzero(phases).tolist():
             for side, (classes, surroundings) in enumerate(describe_true_and_predicted(frames, index, self.outputs[0])):
                 mask = classes == self.lv_label
-                discs[index, side], fault = outline(mask, pixel, surroundings)
+                discs[index, side], fault = measure_outline(mask, pixel, surroundings)
                 if case and case.regions and not fault:
                     # Ultrasound regions can differ in scale: the ventricle must lie in one with the assumed spacing.
-                    region_spacing = case.spacing_at(np.argwhere(largest_piece(mask)) * zoom + window[:2])
+                    region_spacing = case.spacing_at(np.argwhere(keep_largest_component(mask)) * zoom + window[:2])
                     has_assumed_scale = (
                         region_spacing
                         and frames.spacing
@@ -96,10 +108,14 @@ class VentricleMetric(Metric):
                     )
                     fault = "" if has_assumed_scale else Reason.REGIONS
                 faults[index, side] = _REASONS.index(fault)
-            if case and not gate.view_of(case):
-                elongations[index] = elongation(frames.mask_array[index] == self.lv_label, pixel)
+            if case and not gate.get_view(case):
+                elongations[index] = measure_elongation(frames.mask_array[index] == self.lv_label, pixel)
         # The reason code of the view, the number of frames and the duration in seconds.
-        clip = [_REASONS.index(gate.view_obstacle(case)), case.frames, duration(case) or math.nan] if case else [0] * 3
+        clip = (
+            [_REASONS.index(gate.view_obstacle(case)), case.frames, get_duration_s(case) or math.nan]
+            if case
+            else [0] * 3
+        )
         return {
             "discs": discs,
             "faults": faults,
@@ -116,12 +132,12 @@ class VentricleMetric(Metric):
         """
         columns = {name.rpartition("/")[2]: column for name, column in values.items()}
         view_code, num_frames, seconds = columns["clip"][0]
-        true_volumes = np.array([summed_discs(discs[0], discs[0]) for discs in columns["discs"]])
+        true_volumes = np.array([compute_volume_ml(discs[0], discs[0]) for discs in columns["discs"]])
         ends = list(select_ed_and_es(columns["phase"], true_volumes) or ())
         if view_code or not ends:
             return [], [_REASONS[int(view_code)] or Reason.ONE_FRAME] * 2
         true_reason, predicted_reason = (
-            _REASONS[int(ed_code or es_code)] or judge_areas(columns["discs"][ends, side])
+            _REASONS[int(ed_code or es_code)] or explain_area_mismatch(columns["discs"][ends, side])
             for side, (ed_code, es_code) in enumerate(columns["faults"][ends].T)
         )
         true_reason = true_reason or gate.shape_obstacle(columns["elongation"][ends])
@@ -152,7 +168,7 @@ class EjectionFraction(VentricleMetric):
 
     def compute_volume_ml(self, first_view: Floats, second_view: Floats) -> float:
         """Return the volume from the discs [DISCS+1] of two views in mm; without a unit if measured in pixels."""
-        return summed_discs(first_view, second_view)
+        return compute_volume_ml(first_view, second_view)
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
         """Return the columns of a case, and arrays for `across`.
@@ -166,15 +182,15 @@ class EjectionFraction(VentricleMetric):
         columns = {name.rpartition("/")[2]: column for name, column in values.items()}
         ends, (true_reason, predicted_reason) = self.find_ed_and_es(values)
         if not ends:
-            return self._make_columns_with_reasons([gate.withheld(true_reason)] * 2)
+            return self._make_columns_with_reasons([gate.withhold_function(true_reason)] * 2)
         in_mm = bool(columns["mm"][0])
         discs = columns["discs"][ends]
         true, predicted = self._compute_ef_and_volumes(discs, discs, in_mm)
         obstacle = true_reason or true.ef.reason
         if obstacle:
-            true = predicted = gate.withheld(obstacle)
+            true = predicted = gate.withhold_function(obstacle)
         elif predicted_reason:
-            predicted = gate.withheld(predicted_reason)
+            predicted = gate.withhold_function(predicted_reason)
             discs[:, 1] = math.nan
         row = self._make_columns_with_reasons([true, predicted])
         if in_mm and not obstacle:
@@ -184,15 +200,17 @@ class EjectionFraction(VentricleMetric):
         row[f"{self.name}/elongation"] = columns["elongation"][ends]
         return row
 
-    def _compute_ef_and_volumes(self, first_view: Floats, second_view: Floats, in_mm: bool) -> list[gate.Function]:
+    def _compute_ef_and_volumes(
+        self, first_view: Floats, second_view: Floats, in_mm: bool
+    ) -> list[gate.VentricularFunction]:
         """Return EF and volumes of both sides from two views' discs [2,2,DISCS+1]; a single view is given twice."""
         volumes = [
             [self.compute_volume_ml(first_view[phase, side], second_view[phase, side]) for phase in range(2)]
             for side in range(2)
         ]
-        return [gate.function_of(edv, esv, in_mm) for edv, esv in volumes]
+        return [gate.validate_volumes(edv, esv, in_mm) for edv, esv in volumes]
 
-    def _make_columns_with_reasons(self, results: Sequence[gate.Function]) -> dict[str, float | Floats]:
+    def _make_columns_with_reasons(self, results: Sequence[gate.VentricularFunction]) -> dict[str, float | Floats]:
         codes = [[_REASONS.index(measurement.reason) for measurement in result[:2]] for result in results]
         reasons = np.array(codes, np.float64)
         return {**self._make_columns("", results), f"{self.name}/reasons": reasons}
@@ -207,7 +225,7 @@ class EjectionFraction(VentricleMetric):
         oblong_views = [row for row in unknown_views if not gate.shape_obstacle(row[elongation_column])]
         if 2 * len(oblong_views) < len(unknown_views):
             for row in oblong_views:
-                row |= self._make_columns_with_reasons([gate.withheld(Reason.MOSTLY_ROUND)] * 2)
+                row |= self._make_columns_with_reasons([gate.withhold_function(Reason.MOSTLY_ROUND)] * 2)
         for row in rows:
             explanation = _format_reasons(row.get(f"{self.name}/reasons", np.zeros((2, 2))))
             if explanation:
@@ -219,22 +237,22 @@ class EjectionFraction(VentricleMetric):
             return
         for index, row in enumerate(rows):
             if self.name in row:
-                row |= self._make_columns("biplane", biplane_results.get(index, [gate.withheld("")] * 2))
+                row |= self._make_columns("biplane", biplane_results.get(index, [gate.withhold_function("")] * 2))
 
     def _measure_biplane(
         self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]
-    ) -> Iterator[tuple[int, list[gate.Function]]]:
+    ) -> Iterator[tuple[int, list[gate.VentricularFunction]]]:
         """Yield the index of a study's first row, with the biplane values of annotation and prediction."""
         studies: dict[tuple[str, str], list[int]] = {}
         for index, (row, case) in enumerate(zip(rows, cases, strict=True)):
-            if case.study_id and gate.view_of(case) in _BIPLANE_VIEWS and f"{self.name}/discs" in row:
+            if case.study_id and gate.get_view(case) in _BIPLANE_VIEWS and f"{self.name}/discs" in row:
                 studies.setdefault((case.group_id, case.study_id), []).append(index)
         for pair in studies.values():
-            if sorted(gate.view_of(cases[index]) for index in pair) == _BIPLANE_VIEWS:
+            if sorted(gate.get_view(cases[index]) for index in pair) == _BIPLANE_VIEWS:
                 first_view, second_view = (rows[index][f"{self.name}/discs"] for index in pair)
                 yield pair[0], self._compute_ef_and_volumes(first_view, second_view, True)
 
-    def _make_columns(self, views: str, results: Sequence[gate.Function]) -> dict[str, float]:
+    def _make_columns(self, views: str, results: Sequence[gate.VentricularFunction]) -> dict[str, float]:
         """Return the columns of a case from what is measured in annotation and prediction."""
         columns = {}
         for quantity, true_measurement, predicted_measurement in zip(QUANTITIES, *results, strict=True):
@@ -251,7 +269,7 @@ class EjectionFraction(VentricleMetric):
         for views, quantity in itertools.product(("", "biplane"), QUANTITIES):
             column = _join_column_name(self.name, views, quantity)
             if not views or any(f"{column}/true" in row for row in rows):
-                summary |= agreement(column, list_pairs(column, rows))
+                summary |= compute_agreement(column, list_pairs(column, rows))
         return summary
 
 
@@ -260,8 +278,10 @@ class AreaLengthEjectionFraction(EjectionFraction):
 
     def compute_volume_ml(self, first_view: Floats, second_view: Floats) -> float:
         """Return the volume from the discs [DISCS+1] of two views in mm; without a unit if measured in pixels."""
-        areas = [discs[:DISCS].sum() * discs[DISCS] / DISCS for discs in (first_view, second_view)]
-        return float(8 * areas[0] * areas[1] / (3 * math.pi * min(first_view[DISCS], second_view[DISCS]))) / 1000
+        areas = [discs[:NUM_DISCS].sum() * discs[NUM_DISCS] / NUM_DISCS for discs in (first_view, second_view)]
+        return (
+            float(8 * areas[0] * areas[1] / (3 * math.pi * min(first_view[NUM_DISCS], second_view[NUM_DISCS]))) / 1000
+        )
 
 
 class CamusEjectionFraction(EjectionFraction):
@@ -270,9 +290,11 @@ class CamusEjectionFraction(EjectionFraction):
     If the data state an ejection fraction, the column ``stated`` has it.
     """
 
-    def _compute_ef_and_volumes(self, first_view: Floats, second_view: Floats, in_mm: bool) -> list[gate.Function]:
+    def _compute_ef_and_volumes(
+        self, first_view: Floats, second_view: Floats, in_mm: bool
+    ) -> list[gate.VentricularFunction]:
         views = np.array([first_view, second_view])
-        views[..., DISCS] = views[..., DISCS].max((0, 1))
+        views[..., NUM_DISCS] = views[..., NUM_DISCS].max((0, 1))
         return super()._compute_ef_and_volumes(views[0], views[1], in_mm)
 
     def across(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:
@@ -296,7 +318,7 @@ def describe_true_and_predicted(
     frames: ScoredFrames, index: int, output: OutputSpec
 ) -> list[tuple[Array, Surroundings]]:
     """Return the classes [H,W] of a frame with their surroundings, in annotation and prediction."""
-    return remembered(frames, ("surroundings", index), lambda: _describe_true_and_predicted(frames, index, output))
+    return compute_cached(frames, ("surroundings", index), lambda: _describe_true_and_predicted(frames, index, output))
 
 
 def _describe_true_and_predicted(
@@ -304,9 +326,12 @@ def _describe_true_and_predicted(
 ) -> list[tuple[Array, Surroundings]]:
     annotated = frames.mask_array[index]
     predicted = frames.predicted_array[index] * (annotated != UNLABELLED)
-    sector = remembered(frames, "sector", lambda: _find_sector(frames))
+    sector = compute_cached(frames, "sector", lambda: _find_sector(frames))
     height, width = find_pixel_size(frames)
-    return [(classes, survey_frame(classes, output, sector, width / height)) for classes in (annotated, predicted)]
+    return [
+        (classes, find_frame_surroundings(classes, output, sector, width / height))
+        for classes in (annotated, predicted)
+    ]
 
 
 def _find_sector(frames: ScoredFrames) -> Sector | None:
@@ -335,7 +360,7 @@ def _join_column_name(*parts: str) -> str:
 def label_cardiac_phases(frames: ScoredFrames) -> Floats:
     """Return each frame's phase [T]: `_ED`, `_ES` or 0; all `_UNKNOWN` unless the data name and annotate both."""
     case = frames.case
-    named = named_frames(case) if case else ()
+    named = get_annotated_ed_es_frames(case) if case else ()
     if case is None or not named or not all(map(case.is_labelled, named)):
         return np.full(len(frames.mask), float(_UNKNOWN))
     return np.array([{named[0]: _ED, named[1]: _ES}.get(index, 0) for index in frames.indices], np.float64)

@@ -6,10 +6,10 @@ from functools import partial
 
 import numpy as np
 
-from medvid.evaluation.decisions import known_frames
-from medvid.evaluation.gather import stacked
+from medvid.evaluation.decisions import select_annotated_frames
+from medvid.evaluation.gather import stack_case_values
 from medvid.measuring.vocabulary import find_background
-from medvid.statistics.segments import segments
+from medvid.statistics.segments import find_segments
 from medvid_core.arrays import Floats, Integers
 from medvid_core.metrics import ScoredCase, mean
 from medvid_core.specs import OutputSpec
@@ -67,7 +67,7 @@ class InstantF1(OutputMetric):
         parts: MetricValues = {}
         for part, tolerance_s in TOLERANCES_S.items():
             count = partial(count_matches, output=output, tolerance_s=tolerance_s)
-            counts = stacked(cases, (self.name, output.name, part), count)
+            counts = stack_case_values(cases, (self.name, output.name, part), count)
             matched, predicted, true = counts.reshape(-1, len(output.classes) - 1, 3).sum(0).T
             scores = np.where(predicted + true > 0, 2 * matched / (predicted + true).clip(1), math.nan)
             if part:
@@ -83,7 +83,8 @@ class CountError(VideoMetric):
     def score_classes(self, case: ScoredCase, output: OutputSpec) -> Floats:
         """Return the error of each class."""
         true, predicted = (
-            np.bincount(segments(classes)[0], minlength=len(output.classes)) for classes in known_frames(case, output)
+            np.bincount(find_segments(classes)[0], minlength=len(output.classes))
+            for classes in select_annotated_frames(case, output)
         )
         is_counted = true.any() & (np.arange(len(true)) != find_background(output.classes))
         return np.where(is_counted, abs(predicted - true), math.nan)

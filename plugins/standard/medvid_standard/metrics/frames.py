@@ -15,13 +15,13 @@ from functools import partial
 
 import numpy as np
 
-from medvid.evaluation.decisions import f1_of, known_frames
-from medvid.evaluation.gather import stacked
+from medvid.evaluation.decisions import compute_f1, select_annotated_frames
+from medvid.evaluation.gather import stack_case_values
 from medvid.measuring.vocabulary import find_background
-from medvid.statistics.segments import segments
+from medvid.statistics.segments import find_segments
 from medvid_core.arrays import Integers
 from medvid_core.errors import ConfigError
-from medvid_core.metrics import ScoredCase, confusion, mean
+from medvid_core.metrics import ScoredCase, compute_confusion_matrix, mean
 from medvid_core.specs import OutputSpec
 from medvid_standard.metrics.base import MetricValues, OutputMetric, average_classes
 
@@ -39,8 +39,8 @@ def count_segment_matches(true: Integers, predicted: Integers, overlap: float, l
     its class that it overlaps most is at least ``overlap`` and no earlier segment was matched to that one; each true
     segment is found at most once. Segments of the class ``left_out`` do not count.
     """
-    true_classes, true_starts, true_ends = segments(true, left_out)
-    classes, starts, ends = segments(predicted, left_out)
+    true_classes, true_starts, true_ends = find_segments(true, left_out)
+    classes, starts, ends = find_segments(predicted, left_out)
     best_iou = np.full(len(classes), -math.inf)
     best_match = np.zeros(len(classes), np.int64)
     # Loop over the true segments, which are usually fewer than the predicted ones.
@@ -60,7 +60,7 @@ def edit_score(true: Integers, predicted: Integers, left_out: int = -1) -> float
     (Lea et al., ECCV 2016.) It depends on the order and number of segments, not on their length. Segments of the class
     ``left_out`` do not count; NaN if there are no others.
     """
-    shorter, longer = sorted((segments(true, left_out)[0], segments(predicted, left_out)[0]), key=len)
+    shorter, longer = sorted((find_segments(true, left_out)[0], find_segments(predicted, left_out)[0]), key=len)
     if not len(longer):
         return math.nan
     positions = np.arange(len(longer) + 1)
@@ -73,7 +73,7 @@ def edit_score(true: Integers, predicted: Integers, left_out: int = -1) -> float
 
 def _compute_frame_confusion(case: ScoredCase, output: OutputSpec) -> Integers:
     """Return the confusion matrix of a case's frames [K,K]."""
-    return confusion(*known_frames(case, output), len(output.classes))
+    return compute_confusion_matrix(*select_annotated_frames(case, output), len(output.classes))
 
 
 class _MeanOverVideos(OutputMetric):
@@ -90,7 +90,7 @@ class _MeanOverVideos(OutputMetric):
 
     def average(self, cases: Sequence[ScoredCase], output: OutputSpec) -> float:
         """Return the mean over videos."""
-        return mean(stacked(cases, (self.name, output.name), partial(self.score_video, output=output)))
+        return mean(stack_case_values(cases, (self.name, output.name), partial(self.score_video, output=output)))
 
 
 class FrameAccuracy(_MeanOverVideos):
@@ -116,7 +116,7 @@ class FrameF1(OutputMetric):
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the mean over classes, and each class."""
-        return average_classes(output.classes, f1_of(_pool_frame_confusion(cases, output)).tolist())
+        return average_classes(output.classes, compute_f1(_pool_frame_confusion(cases, output)).tolist())
 
 
 class _SegmentMetric(OutputMetric):
@@ -149,13 +149,13 @@ class SegmentalF1(_SegmentMetric):
 
     def _count_matches(self, case: ScoredCase, output: OutputSpec) -> Integers:
         """Return the counts of a case for every overlap, [3,3]."""
-        classes = known_frames(case, output)
+        classes = select_annotated_frames(case, output)
         left_out = self.left_out[output.name]
         return np.stack([count_segment_matches(*classes, overlap, left_out) for overlap in OVERLAPS.values()])
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return segmental F1 at 10, 25 and 50 % overlap."""
-        counts = stacked(cases, (self.name, output.name), partial(self._count_matches, output=output))
+        counts = stack_case_values(cases, (self.name, output.name), partial(self._count_matches, output=output))
         totals = counts.reshape(-1, len(OVERLAPS), 3).sum(0).tolist()
         return {
             part: 2 * tp / (2 * tp + fp + fn) if tp + fp + fn else math.nan
@@ -171,19 +171,21 @@ class EditScore(_SegmentMetric, _MeanOverVideos):
 
     def score_video(self, case: ScoredCase, output: OutputSpec) -> float:
         """Return the edit score."""
-        return edit_score(*known_frames(case, output), self.left_out[output.name])
+        return edit_score(*select_annotated_frames(case, output), self.left_out[output.name])
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the means over videos."""
         parts = {"": self.average(cases, output)}
         if self.left_out[output.name] < 0:
-            ratios = stacked(cases, ("segment ratio", output.name), partial(_compare_segment_counts, output=output))
+            ratios = stack_case_values(
+                cases, ("segment ratio", output.name), partial(_compare_segment_counts, output=output)
+            )
             parts["segment-ratio"] = mean(ratios)
         return parts
 
 
 def _compare_segment_counts(case: ScoredCase, output: OutputSpec) -> float:
-    true, predicted = (len(segments(classes)[0]) for classes in known_frames(case, output))
+    true, predicted = (len(find_segments(classes)[0]) for classes in select_annotated_frames(case, output))
     return predicted / true if true else math.nan
 
 
@@ -193,7 +195,9 @@ build_edit_score_foreground = partial(EditScore, foreground=True)
 
 def _pool_frame_confusion(cases: Sequence[ScoredCase], output: OutputSpec) -> Integers:
     """Return the confusion matrix of all frames [K,K]."""
-    counts = stacked(cases, ("frame confusion", output.name), partial(_compute_frame_confusion, output=output))
+    counts = stack_case_values(
+        cases, ("frame confusion", output.name), partial(_compute_frame_confusion, output=output)
+    )
     total: Integers = counts.reshape(-1, len(output.classes), len(output.classes)).sum(0, dtype=np.int64)
     return total
 

@@ -12,7 +12,7 @@ from medvid.measuring import gate
 from medvid.measuring.chambers import measure_atrium, measure_wall
 from medvid.measuring.reasons import WITHHELD
 from medvid.measuring.ventricle import Surroundings
-from medvid.statistics.agreement import agreement, list_pairs
+from medvid.statistics.agreement import compute_agreement, list_pairs
 from medvid_core.arrays import Array, Floats
 from medvid_core.data.cases import Case
 from medvid_core.metrics import ScoredFrames
@@ -25,7 +25,7 @@ from medvid_standard.metrics.ejection_fraction import (
 
 
 class _EdEsMetric(VentricleMetric):
-    """The absolute error of a number that is measured at end diastole and end systole, with its `agreement`."""
+    """The absolute error of a number that is measured at end diastole and end systole, with its `compute_agreement`."""
 
     def measure(self, classes: Array, frames: ScoredFrames, surroundings: Surroundings) -> float:
         """Return what is measured in the classes [H,W] of one frame; NaN if it is withheld."""
@@ -62,7 +62,7 @@ class _EdEsMetric(VentricleMetric):
 
     def summarise(self, rows: Sequence[Mapping[str, float]]) -> dict[str, float]:
         """Return the agreement over all cases."""
-        return agreement(self.name, list_pairs(self.name, rows))
+        return compute_agreement(self.name, list_pairs(self.name, rows))
 
 
 class LongitudinalStrain(_EdEsMetric):
@@ -83,7 +83,7 @@ class AtrialVolume(_EdEsMetric):
     def measure(self, classes: Array, frames: ScoredFrames, surroundings: Surroundings) -> float:
         """Return the volume, if the scale is known."""
         volume, fault = measure_atrium(classes, self.outputs[0], find_pixel_size(frames), surroundings)
-        return math.nan if fault or not frames.spacing else gate.judged("la_volume", volume).value
+        return math.nan if fault or not frames.spacing else gate.validate_value("la_volume", volume).value
 
     def combine(self, at_ed: Floats, at_es: Floats) -> Floats:
         """Return the volume at end systole."""

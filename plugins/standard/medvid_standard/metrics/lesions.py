@@ -18,11 +18,11 @@ import torch
 from scipy import optimize
 from torch import Tensor
 
-from medvid.evaluation.gather import remembered
+from medvid.evaluation.gather import compute_cached
 from medvid.measuring.reasons import SPECKS
-from medvid.media.thinning import find_seconds
+from medvid.media.subsampling import get_frame_times_s
 from medvid.prediction.lesions.classes import list_lesion_values
-from medvid.prediction.lesions.following import GRID, THRESHOLDS, Linker, Track, find_pieces
+from medvid.prediction.lesions.following import GRID, THRESHOLDS, Track, TrackLinker, find_components
 from medvid_core.arrays import Array, Bools, Floats
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.metrics import Metric, ScoredFrames
@@ -64,7 +64,7 @@ class _LesionRatio(Metric):
     def _match(self, frames: ScoredFrames) -> list[_FrameMatches]:
         """Match the components of each frame; the result is cached for all lesion metrics."""
         indices = range(len(frames.labelled))
-        return remembered(
+        return compute_cached(
             frames, "lesions", lambda: [match_components(*self._read_maps(frames, index)) for index in indices]
         )
 
@@ -73,7 +73,7 @@ class _LesionRatio(Metric):
 
         There are only as many columns as some frame has components, so that healthy video needs little memory.
         """
-        times_s = find_seconds(frames.case, np.array(frames.indices or range(len(rows))))
+        times_s = get_frame_times_s(frames.case, np.array(frames.indices or range(len(rows))))
         columns = np.full((max(map(len, rows)), len(rows), 1 + rows[0].shape[1]), np.nan)
         for index, frame_rows in enumerate(rows):
             columns[: len(frame_rows), index, 0] = times_s[index]
@@ -104,7 +104,7 @@ class _LesionRatio(Metric):
         for column in (values[name] for name in values if name.startswith(f"{self.name}/piece/")):
             for row in column[~np.isnan(column[:, 0])]:
                 rows_by_time[row[0]].append(row[1:])
-        linker = Linker()
+        linker = TrackLinker()
         fields_by_track: dict[Track, Floats] = {}
         for time_s in values.get(f"{self.name}/times", ()):
             rows = np.reshape(rows_by_time.pop(time_s, []), (-1, _NUM_MATCH_FIELDS + GRID**2 // 32))
@@ -172,7 +172,7 @@ class FalseLesions(_LesionRatio):
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the candidates, and the duration of each frame, which is 0 in a still and NaN without a frame rate."""
         last_frame = frames.case.frames - 1 if frames.case else 1
-        duration_s = float(np.ptp(find_seconds(frames.case, np.array([0, last_frame])))) / max(1, last_frame)
+        duration_s = float(np.ptp(get_frame_times_s(frames.case, np.array([0, last_frame])))) / max(1, last_frame)
         if frames.case and not frames.case.is_timed:
             duration_s = math.nan
         durations = {f"{self.name}/durations": torch.full(frames.labelled.shape, duration_s, dtype=torch.float64)}
@@ -194,8 +194,8 @@ def match_components(is_annotated: Bools, is_marked: Bools, score: Floats) -> _F
     enough) and its grid cells. An annotated component's row has the three fields of its match, or zeros, and its own
     cells. The candidates with the highest scores are matched first, so the result holds at every threshold.
     """
-    true_labels, true_cells = find_pieces(is_annotated)
-    candidate_labels, candidate_cells = find_pieces(score > 0, score < 0)
+    true_labels, true_cells = find_components(is_annotated)
+    candidate_labels, candidate_cells = find_components(score > 0, score < 0)
 
     # Pixel counts for each pair of an annotated component and a candidate. Index 0 is the background.
     shape = (len(true_cells) + 1, len(candidate_cells) + 1)

@@ -14,9 +14,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from medvid.evaluation.gather import remembered
+from medvid.evaluation.gather import compute_cached
 from medvid.measuring.surroundings import find_class
-from medvid.measuring.ventricle import left_ventricle
+from medvid.measuring.ventricle import find_left_ventricle_class
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import UNLABELLED, Case
 from medvid_core.metrics import Metric, ScoredFrames
@@ -47,7 +47,7 @@ class AtPhase(Metric):
         super().__init__(outputs)
         self.metric = metric(outputs)
         self.phase = phase
-        self.lv_label = left_ventricle(next(output for output in outputs if output.task == "segmentation"))
+        self.lv_label = find_left_ventricle_class(next(output for output in outputs if output.task == "segmentation"))
         self.myocardium_label = None if "epicardium" in outputs[0].classes else find_class(outputs[0], "myo")
         self.epicardium_metric = metric((replace(outputs[0], classes=("epicardium",)),))
         self.epicardium_metric.name = "epicardium"
@@ -67,7 +67,7 @@ class AtPhase(Metric):
         columns = {**self._named_metric.per_frame(frames), self.name + _BEAT: beat}
         wall = self.myocardium_label
         if wall is not None:
-            joined = remembered(frames, "epicardium", lambda: _join_classes(frames, [self.lv_label, wall]))
+            joined = compute_cached(frames, "epicardium", lambda: _join_classes(frames, [self.lv_label, wall]))
             columns[f"{self.name}/epicardium"] = self.epicardium_metric.per_frame(joined)["epicardium"]
         return columns
 

@@ -8,7 +8,7 @@ from medvid_core.arrays import Floats
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 
-ENDS = ("_start", "_end")
+LINE_END_SUFFIXES = ("_start", "_end")
 """Two points whose names differ only in these endings are the ends of a line."""
 
 
@@ -24,9 +24,11 @@ def compute_point_distances(output: OutputSpec, case: ScoredCase) -> Floats:
     return _measure_vectors(predicted - true, case)
 
 
-def lengths(output: OutputSpec, case: ScoredCase, points: Floats) -> dict[str, Floats]:
-    """Return the length [T] of each line (see `ENDS`) among points [T,K,2] of a case, see `get_distance_unit`."""
-    start, end = ENDS
+def compute_line_lengths(output: OutputSpec, case: ScoredCase, points: Floats) -> dict[str, Floats]:
+    """Return the length [T] of each line (see `LINE_END_SUFFIXES`) among points [T,K,2] of a case, see
+    `get_distance_unit`.
+    """
+    start, end = LINE_END_SUFFIXES
     positions = dict(zip(output.classes, points.swapaxes(0, 1), strict=True))
     lines = [name.removesuffix(start) for name in positions if name.endswith(start)]
     return {

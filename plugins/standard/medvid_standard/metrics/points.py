@@ -6,12 +6,12 @@ from functools import partial
 
 import numpy as np
 
-from medvid.evaluation.gather import remembered
+from medvid.evaluation.gather import compute_cached
 from medvid_core.arrays import Floats
 from medvid_core.metrics import CaseMetric, ScoredCase, mean
 from medvid_core.specs import OutputSpec
 from medvid_standard.metrics.base import MetricValues, OutputMetric
-from medvid_standard.metrics.point_distances import compute_point_distances, get_distance_unit, lengths
+from medvid_standard.metrics.point_distances import compute_line_lengths, compute_point_distances, get_distance_unit
 
 
 class PointError(CaseMetric):
@@ -71,7 +71,7 @@ def _pool_distances(cases: Sequence[ScoredCase], output: OutputSpec) -> Floats:
 
     key = ("known distances", output.name)
     return np.concatenate(
-        [[], *(remembered(case, key, partial(measure, case)) for case in _select_cases_of_one_unit(cases))]
+        [[], *(compute_cached(case, key, partial(measure, case)) for case in _select_cases_of_one_unit(cases))]
     )
 
 
@@ -87,8 +87,8 @@ class LengthError(CaseMetric):
         for output in self.outputs:
             if output.name not in case.true_frames:
                 continue
-            predicted = lengths(output, case, case.predicted[output.name])
-            true = lengths(output, case, case.true_frames[output.name])
+            predicted = compute_line_lengths(output, case, case.predicted[output.name])
+            true = compute_line_lengths(output, case, case.true_frames[output.name])
             errors = {self.column(output, line): mean(abs(predicted[line] - true[line])) for line in true}
             if errors:
                 value = mean(list(errors.values()))

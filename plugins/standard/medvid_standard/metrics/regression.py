@@ -15,8 +15,8 @@ from functools import partial
 
 import numpy as np
 
-from medvid.evaluation.gather import stacked, together
-from medvid.measuring.vocabulary import names_ejection_fraction
+from medvid.evaluation.gather import stack_case_values, stack_predictions
+from medvid.measuring.vocabulary import is_ejection_fraction_name
 from medvid.statistics import agreement
 from medvid.statistics.curves import auroc
 from medvid_core.arrays import Floats
@@ -59,7 +59,7 @@ class _PerTargetMetric(OutputMetric):
 
     def score(self, cases: Sequence[ScoredCase], output: OutputSpec) -> MetricValues:
         """Return the metric of the only number, or the mean over the numbers and the metric of each."""
-        predicted, true = together(cases, output)
+        predicted, true = stack_predictions(cases, output)
         known = ~np.isnan(true)
         per_target = [self.score_target(predicted[rows, k], true[rows, k], output, k) for k, rows in enumerate(known.T)]
         if len(per_target) == 1:
@@ -105,7 +105,7 @@ class LowRangeError(_PerTargetMetric):
         error = np.abs(predicted - true)
         low = output.center[index] - output.scale[index] if output.scale else -math.inf
         values = {"": mean(error[true < low])}
-        is_ejection_fraction = any(map(names_ejection_fraction, (output.name, output.classes[index])))
+        is_ejection_fraction = any(map(is_ejection_fraction_name, (output.name, output.classes[index])))
         if is_ejection_fraction and 40.0 in select_ef_thresholds(output, index):
             values["below-40"] = mean(error[true < 40.0])
         return values
@@ -120,7 +120,7 @@ class BlandAltman(_PerTargetMetric):
 
     def score_target(self, predicted: Floats, true: Floats, output: OutputSpec, index: int) -> MetricValues:
         """Return half the width of the limits, the bias and the limits."""
-        bias, half_width = agreement.bias_and_half_width(predicted, true)
+        bias, half_width = agreement.compute_bland_altman(predicted, true)
         return {"": half_width, "bias": bias, "lower": bias - half_width, "upper": bias + half_width}
 
 
@@ -163,7 +163,9 @@ class _ChangeMetric(OutputMetric):
 def _stack_numbers(cases: Sequence[ScoredCase], output: OutputSpec, field: str) -> Floats:
     """Return the ``last``, ``true`` or ``predicted`` numbers [N,D]; NaN if unknown."""
     unknown = np.full(len(output.classes), math.nan)
-    numbers = stacked(cases, (field, output.name), lambda case: getattr(case, field).get(output.name, unknown))
+    numbers = stack_case_values(
+        cases, (field, output.name), lambda case: getattr(case, field).get(output.name, unknown)
+    )
     return numbers.reshape(-1, len(unknown))
 
 
@@ -187,9 +189,9 @@ class CIndex(_ChangeMetric):
 
     def score_change(self, predicted: Floats, true: Floats) -> float:
         """Return the fraction of concordant pairs."""
-        if not agreement.varies(true):
+        if not agreement.has_variation(true):
             return math.nan
-        if not agreement.varies(predicted):
+        if not agreement.has_variation(predicted):
             return 0.5
         # tau-b is (concordant - discordant) / √(pairs that differ in one · pairs that differ in the other)
         from scipy import stats  # takes more than a second

@@ -13,8 +13,8 @@ import torch
 from scipy import ndimage
 from torch import Tensor
 
-from medvid.evaluation.best_threshold import BestOfCurve, with_classes
-from medvid.evaluation.gather import remembered
+from medvid.evaluation.best_threshold import BestOfCurve, name_class_values
+from medvid.evaluation.gather import compute_cached
 from medvid_core.arrays import Floats
 from medvid_core.metrics import Metric, ScoredFrames
 from medvid_core.specs import OutputSpec
@@ -151,7 +151,7 @@ Measure = Callable[[Floats, Floats], "float | Floats"]
 
 def _measure_frames(frames: ScoredFrames, measure: Measure) -> Tensor:
     """Measure every frame and class, [T,classes,...]."""
-    maps = remembered(frames, "stretched", partial(min_max_normalise, frames)).cpu().numpy()
+    maps = compute_cached(frames, "stretched", partial(min_max_normalise, frames)).cpu().numpy()
     annotated = get_foreground_maps(frames)[1].cpu().numpy().astype(np.float64)
     values = [[measure(*pair) for pair in zip(*frame, strict=True)] for frame in zip(maps, annotated, strict=True)]
     return torch.from_numpy(np.array(values, np.float64))
@@ -166,7 +166,7 @@ class OfStretchedMap(Metric):
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the value of each frame."""
-        return with_classes(self.name, _measure_frames(frames, self.measure), self.outputs, frames.case)
+        return name_class_values(self.name, _measure_frames(frames, self.measure), self.outputs, frames.case)
 
 
 class BestAlignment(BestOfCurve):

@@ -10,7 +10,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from medvid.evaluation.best_threshold import with_classes
+from medvid.evaluation.best_threshold import name_class_values
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.metrics import Metric, ScoredFrames, mean
@@ -72,7 +72,7 @@ class Overlap(Metric):
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the value of each frame."""
-        return with_classes(self.name, self.score(frames), self.outputs, frames.case)
+        return name_class_values(self.name, self.score(frames), self.outputs, frames.case)
 
 
 class WherePresent(Overlap):
@@ -127,4 +127,4 @@ class MeanAbsoluteError(Metric):
             pixel_errors = (mask == label).to(maps.dtype).sub_(probabilities).abs_().mul_(valid)  # in place, for speed
             sums.append(pixel_errors.sum(2).sum(1, dtype=torch.float64))
         errors = torch.stack(sums, 1) / valid.sum((1, 2)).clamp(min=1)[:, None]
-        return with_classes(self.name, errors.to(frames.labelled.device), self.outputs, frames.case)
+        return name_class_values(self.name, errors.to(frames.labelled.device), self.outputs, frames.case)

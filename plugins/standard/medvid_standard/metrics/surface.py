@@ -20,7 +20,7 @@ import torch
 from scipy import spatial
 from torch import Tensor
 
-from medvid.evaluation.gather import remembered
+from medvid.evaluation.gather import compute_cached
 from medvid.measuring.shapes import list_rim
 from medvid_core.arrays import Bools, Floats
 from medvid_core.metrics import ScoredFrames
@@ -80,7 +80,7 @@ class SurfaceDistance(ClassDistance):
 
     def measure(self, frames: ScoredFrames) -> Tensor:
         """Return the distance for each frame and foreground class; NaN if both masks are empty."""
-        distances = remembered(frames, "surface distances", lambda: _measure_frames(frames))
+        distances = compute_cached(frames, "surface distances", lambda: _measure_frames(frames))
         return torch.tensor(
             [[math.nan if pair is None else self.distance(*pair) for pair in row] for row in distances],
             dtype=torch.float64,

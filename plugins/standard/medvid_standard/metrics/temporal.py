@@ -6,7 +6,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from medvid.measuring.ventricle import left_ventricle
+from medvid.measuring.ventricle import find_left_ventricle_class
 from medvid_core.arrays import Floats
 from medvid_core.metrics import Metric, ScoredFrames, mean
 from medvid_core.specs import OutputSpec
@@ -39,7 +39,7 @@ class TemporalConsistency(Metric):
             ConfigError: no class has such a name.
         """
         super().__init__(outputs)
-        self.lv_label = left_ventricle(next(output for output in outputs if output.task == "segmentation"))
+        self.lv_label = find_left_ventricle_class(next(output for output in outputs if output.task == "segmentation"))
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the area of each frame in pixels, [T]."""

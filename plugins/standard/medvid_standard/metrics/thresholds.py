@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from medvid.evaluation.best_threshold import BestOfCurve
-from medvid.evaluation.gather import remembered
+from medvid.evaluation.gather import compute_cached
 from medvid_core.metrics import ScoredFrames
 from medvid_standard.metrics.segmentation import Overlap, dice, jaccard, precision, recall, specificity
 
@@ -91,7 +91,7 @@ class MeanOverThresholds(Overlap):
 
     def score(self, frames: ScoredFrames) -> Tensor:
         """Return the mean of each frame and class."""
-        return self.formula(*remembered(frames, "thresholds", partial(_mean_confusion, frames))).mean(2)
+        return self.formula(*compute_cached(frames, "thresholds", partial(_mean_confusion, frames))).mean(2)
 
 
 class MaxOverThresholds(BestOfCurve, Overlap):
@@ -103,7 +103,7 @@ class MaxOverThresholds(BestOfCurve, Overlap):
 
     def curve(self, frames: ScoredFrames) -> Tensor:
         """Return the overlap at each threshold."""
-        tp, fp, fn, tn = remembered(frames, "stretched thresholds", partial(_max_confusion, frames))
+        tp, fp, fn, tn = compute_cached(frames, "stretched thresholds", partial(_max_confusion, frames))
         value = torch.where(tp > 0, self.formula(tp, fp, fn, tn), 0)
         return torch.where(tp + fn > 0, value, torch.nan)
 

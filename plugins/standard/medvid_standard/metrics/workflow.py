@@ -12,11 +12,11 @@ from functools import partial
 
 import numpy as np
 
-from medvid.evaluation.decisions import known_frames
-from medvid.evaluation.gather import stacked
+from medvid.evaluation.decisions import select_annotated_frames
+from medvid.evaluation.gather import stack_case_values
 from medvid.prediction.segments import FrameClock
 from medvid_core.arrays import Floats
-from medvid_core.metrics import ScoredCase, confusion, mean
+from medvid_core.metrics import ScoredCase, compute_confusion_matrix, mean
 from medvid_core.specs import OutputSpec
 from medvid_standard.metrics.base import MetricValues, OutputMetric
 
@@ -38,7 +38,7 @@ class VideoMetric(OutputMetric):
             return [mean(values), *values]
 
         names = ("", *output.classes)
-        videos = stacked(cases, (self.name, output.name), score_video)
+        videos = stack_case_values(cases, (self.name, output.name), score_video)
         return dict(zip(names, map(mean, videos.reshape(-1, len(names)).T), strict=True))
 
 
@@ -55,7 +55,7 @@ class PhaseOverlap(VideoMetric):
 
     def score_classes(self, case: ScoredCase, output: OutputSpec) -> Floats:
         """Return the value of each phase."""
-        counts = confusion(*known_frames(case, output), len(output.classes))
+        counts = compute_confusion_matrix(*select_annotated_frames(case, output), len(output.classes))
         true_positives = counts.diagonal()
         true = counts.sum(1)
         predicted = counts.sum(0)
@@ -76,7 +76,7 @@ class DurationError(VideoMetric):
 
     def score_classes(self, case: ScoredCase, output: OutputSpec) -> Floats:
         """Return the value of each phase."""
-        true, predicted = known_frames(case, output)
+        true, predicted = select_annotated_frames(case, output)
         errors = np.full(len(output.classes), math.nan)
         borders_s = FrameClock(case, len(case.predicted[output.name])).seconds
         if len(true) and borders_s is not None:

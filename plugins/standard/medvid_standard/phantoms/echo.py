@@ -16,6 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from medvid_standard.phantoms import heart, speckle
+from medvid_standard.phantoms.cache import cache_rendering
 from medvid_standard.phantoms.checks import SettingsChecker
 from medvid_standard.phantoms.heart import (
     ISOVOLUMIC_RELAXATION_S,
@@ -26,7 +27,6 @@ from medvid_standard.phantoms.heart import (
     valve_opening,
     volume_curve,
 )
-from medvid_standard.phantoms.kept import kept
 from medvid_standard.phantoms.speckle import STYLES, Sector
 
 Bytes = npt.NDArray[np.uint8]
@@ -160,7 +160,7 @@ class EchoCase:
         return self.esv_ml + fraction * (self.edv_ml - self.esv_ml)
 
 
-def draw_case(config: EchoPhantomConfig, index: int) -> EchoCase:
+def sample_echo_case(config: EchoPhantomConfig, index: int) -> EchoCase:
     """Sample the parameters of one patient."""
     config.validate()
     if not 0 <= index < config.cases:
@@ -229,14 +229,14 @@ def render_case(case: EchoCase) -> tuple[Bytes, Bytes]:
     return render_video(case), render_masks(case)
 
 
-@kept
+@cache_rendering
 def render_video(case: EchoCase) -> Bytes:
     """Render only the video of a clip."""
     rng = np.random.default_rng([case.seed, case.index, 1])  # not the random stream of draw_case
     return _Scene(case, rng).render_all_frames(rng)
 
 
-@kept
+@cache_rendering
 def render_masks(case: EchoCase) -> Bytes:
     """Render only the masks of a clip, which is much faster than the video."""
     scene = _Scene(case, np.random.default_rng([case.seed, case.index, 1]))

@@ -19,11 +19,11 @@ from dataclasses import dataclass, replace
 import numpy as np
 import numpy.typing as npt
 
+from medvid_standard.phantoms.cache import cache_rendering
 from medvid_standard.phantoms.checks import SettingsChecker
 from medvid_standard.phantoms.figure import Figure, Floats, PersonAppearance, project_joints, sample_appearance
-from medvid_standard.phantoms.kept import kept
 from medvid_standard.phantoms.room import draw_backdrop, draw_room
-from medvid_standard.phantoms.walker import Doubles, Joints, Style, joints, standing
+from medvid_standard.phantoms.walker import Doubles, GaitStyle, Joints, compute_standing_joints, joints
 
 Bytes = npt.NDArray[np.uint8]
 
@@ -104,7 +104,7 @@ class Person:
     """
 
     looks: PersonAppearance
-    style: Style
+    style: GaitStyle
     phase: tuple[float, ...]
     place_m: float
     ground: float
@@ -152,7 +152,7 @@ class Walk:
         return self.patient.style.stride * self.patient.looks.height_m / self.cycle_s
 
 
-def draw_patient(config: GaitPhantomConfig, patient_index: int) -> tuple[Walk, ...]:
+def sample_patient_walks(config: GaitPhantomConfig, patient_index: int) -> tuple[Walk, ...]:
     """Sample the parameters of all videos of a patient; the result does not depend on the number of patients."""
     rng = np.random.default_rng([config.seed, patient_index])
     label = patient_index % 2
@@ -161,7 +161,7 @@ def draw_patient(config: GaitPhantomConfig, patient_index: int) -> tuple[Walk, .
     # without the static cue, both classes are drawn from the mixture of the two
     lean_class = label if config.cue != "dynamic" else int(rng.integers(2))
     lean_offset_deg = float(np.clip(rng.standard_normal(), -2.5, 2.5)) * _LEAN_SD_DEG
-    style = Style(
+    style = GaitStyle(
         reach=float(rng.uniform(0.72, 1.02)), arm_swing=float(rng.uniform(0.5, 1.2)),
         lean_deg=_LEAN_DEG + (lean_class - 0.5) * _LEAN_GAP_DEG * lean_gap_scale + lean_offset_deg,
         kyphosis=float(rng.uniform(0.004, 0.03)),
@@ -240,7 +240,7 @@ def _sample_assistant(
     """A taller person, a step further from the camera, who walks alongside or stands by; never hurried or surging."""
     height_m = patient.looks.height_m * float(rng.uniform(1.07, 1.16))
     looks = sample_appearance(rng, (height_m, height_m))
-    style = Style(reach=float(rng.uniform(0.85, 1.0)), arm_swing=0.8, lean_deg=float(rng.uniform(1.0, 6.0)))
+    style = GaitStyle(reach=float(rng.uniform(0.85, 1.0)), arm_swing=0.8, lean_deg=float(rng.uniform(1.0, 6.0)))
     phase = float(rng.uniform()) + (even_phase - even_phase[0]) * cycle_s * speed_m_s / (style.stride * height_m)
     behind_m = float(rng.choice((-1.0, 1.0))) * float(rng.uniform(0.55, 0.9))
     start_m = patient.place_m + patient.style.stride * patient.looks.height_m * float(even_phase[0])
@@ -260,7 +260,7 @@ def compute_body_joints(person: Person) -> Joints:
     x is measured from the middle of the image, along the direction of walking.
     """
     phase = np.array(person.phase)
-    positions = standing(len(phase), person.style) if person.stands else joints(phase, person.style)
+    positions = compute_standing_joints(len(phase), person.style) if person.stands else joints(phase, person.style)
     shift = np.array([person.place_m / person.looks.height_m, 0.0])
     return {name: position + shift for name, position in positions.items()}
 
@@ -271,16 +271,16 @@ def compute_image_joints(walk: Walk, person: Person) -> Joints:
     return project_joints(compute_body_joints(person), person.looks.height_m, walk.scale, walk.direction, origin)
 
 
-SHOWN = ("shoulder", "elbow", "wrist", "hip", "knee", "ankle", "heel", "toe")
+STREAM_JOINTS = ("shoulder", "elbow", "wrist", "hip", "knee", "ankle", "heel", "toe")
 """Joints of either side in the stream ``joints``; before them comes the nose, then left and right of each."""
 
 
-@kept
-def shown_joints(walk: Walk) -> Floats:
+@cache_rendering
+def compute_joint_stream(walk: Walk) -> Floats:
     """Return where the patient's joints are in the video, float32 [T,17,2]: x and y, 0 at the first pixel's centre."""
     positions = _scene(walk).joints[-1]
     nose = (positions["crown"] + positions["chin"]) / 2
-    limbs = [positions[f"{side}_{name}"] for name in SHOWN for side in ("left", "right")]
+    limbs = [positions[f"{side}_{name}"] for name in STREAM_JOINTS for side in ("left", "right")]
     return np.asarray(np.stack([nose, *limbs], 1) - 0.5, np.float32)
 
 
@@ -299,7 +299,7 @@ class WalkGroundTruth:
     joints: Joints
 
 
-def truth(walk: Walk) -> WalkGroundTruth:
+def compute_ground_truth(walk: Walk) -> WalkGroundTruth:
     """Return mask, box and joints of the patient in every frame; nobody stands in front of them."""
     scene = _scene(walk)
     mask = np.zeros((walk.frames, *walk.size), np.float32)
@@ -373,6 +373,6 @@ def render(walk: Walk, frames: Sequence[int] | None = None) -> Bytes:
     return np.stack([_render_frame(walk, int(frame)) for frame in frames])
 
 
-@kept
+@cache_rendering
 def _render_frame(walk: Walk, frame: int) -> Bytes:
     return _scene(walk).draw(frame)

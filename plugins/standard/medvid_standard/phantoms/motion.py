@@ -13,10 +13,10 @@ import numpy as np
 import numpy.typing as npt
 
 from medvid_standard.phantoms import speckle
+from medvid_standard.phantoms.cache import cache_rendering
 from medvid_standard.phantoms.checks import SettingsChecker
 from medvid_standard.phantoms.echo import VENDORS, Bytes, EchoCase, _Scene, find_activation
 from medvid_standard.phantoms.heart import LeftVentricle, volume_curve
-from medvid_standard.phantoms.kept import kept
 from medvid_standard.phantoms.rhythm import Rhythm
 from medvid_standard.phantoms.speckle import STYLES
 
@@ -179,7 +179,7 @@ class Anatomy:
         return replace(self, apex_mm=(float(x), float(z)), tilt_rad=self.tilt_rad + float(rng.uniform(-0.04, 0.04)))
 
 
-def draw_anatomy(rng: np.random.Generator, config: MotionPhantomConfig) -> Anatomy:
+def sample_anatomy(rng: np.random.Generator, config: MotionPhantomConfig) -> Anatomy:
     """Sample a patient and the ultrasound machine."""
     vendor = str(rng.choice(VENDORS)) if config.vendor == "mixed" else config.vendor
     aspect_ratio = rng.uniform(1.55, 1.95)  # length over diameter
@@ -225,7 +225,7 @@ def frame_times(config: MotionPhantomConfig, heart_rate_bpm: float) -> Doubles:
     return np.asarray(np.arange(frames) * (beats * 60.0 / heart_rate_bpm / frames), dtype=np.float64)
 
 
-def record(
+def make_recording(
     config: MotionPhantomConfig,
     anatomy: Anatomy,
     ejection_fraction: float,
@@ -276,7 +276,7 @@ def _make_echo_case(
     return replace(heart, spacing_mm=(heart.sector.spacing_mm, heart.sector.spacing_mm))
 
 
-@kept
+@cache_rendering
 def render(recording: Recording) -> Bytes:
     """Render a recording: video [T, H, W], grey in 0 to 255."""
     heart = recording.heart

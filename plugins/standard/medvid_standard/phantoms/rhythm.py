@@ -108,12 +108,12 @@ class Rhythm:
         return np.asarray(_EARLY_FILLING * early + _ATRIAL_KICK * kick, dtype=np.float64)
 
 
-def from_intervals(heart_rate_bpm: float, intervals: Sequence[float] | Doubles, phase: float) -> Rhythm:
+def make_rhythm_from_intervals(heart_rate_bpm: float, intervals: Sequence[float] | Doubles, phase: float) -> Rhythm:
     """Return a rhythm from its intervals, in units of the usual one; time 0 lies ``phase`` after the first R peak."""
     ends = np.concatenate([[0.0], np.cumsum(intervals)]) - phase
     return Rhythm(r_peaks_s=tuple((ends * 60.0 / heart_rate_bpm).tolist()), heart_rate_bpm=heart_rate_bpm)
 
 
-def regular(heart_rate_bpm: float, beats: int, phase: float) -> Rhythm:
+def make_regular_rhythm(heart_rate_bpm: float, beats: int, phase: float) -> Rhythm:
     """Return a regular rhythm that covers ``beats`` beats from time 0, which lies ``phase`` (0 to 1) into a beat."""
-    return from_intervals(heart_rate_bpm, np.ones(beats + 2), phase)
+    return make_rhythm_from_intervals(heart_rate_bpm, np.ones(beats + 2), phase)

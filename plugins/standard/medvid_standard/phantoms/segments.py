@@ -18,7 +18,7 @@ CLASSES = ("background", "lv", "myocardium", "akinetic")
 SEGMENTS = ("apical septal", "mid septal", "basal septal", "apical lateral", "mid lateral", "basal lateral")
 """In the apical four-chamber view, from apex to base (Lang et al. 2015)."""
 
-SPREAD = 0.24
+LOG_WIDTH_SD = 0.24
 """Standard deviation of the logarithm of a segment's width. With less, a single frame reveals more."""
 
 _TRANSITION_WIDTH = 0.16
@@ -109,7 +109,7 @@ class SegmentPhantomConfig(EchoPhantomConfig):
 
     def draw_ventricle(self, rng: np.random.Generator, abnormal: bool) -> LeftVentricle:
         """Sample the left ventricle of one patient."""
-        return draw_ventricle(rng, int(rng.integers(len(SEGMENTS))) if abnormal else -1)
+        return sample_segmented_ventricle(rng, int(rng.integers(len(SEGMENTS))) if abnormal else -1)
 
     def draw_hidden(self, rng: np.random.Generator) -> tuple[int, ...]:
         """Sample the frames without contact, in runs of 2 to 4."""
@@ -120,7 +120,9 @@ class SegmentPhantomConfig(EchoPhantomConfig):
         return tuple(sorted(hidden_frames))
 
 
-def draw_ventricle(rng: np.random.Generator, still: int, spread: float = SPREAD) -> SegmentedVentricle:
+def sample_segmented_ventricle(
+    rng: np.random.Generator, still: int, spread: float = LOG_WIDTH_SD
+) -> SegmentedVentricle:
     """Sample a ventricle.
 
     Args:

@@ -72,7 +72,7 @@ _CYCLE_SAMPLES = 240  # samples of the cycle at which the motion of the pelvis i
 
 
 @dataclass(frozen=True, kw_only=True)
-class Style:
+class GaitStyle:
     """How one person walks.
 
     Attributes:
@@ -233,7 +233,7 @@ def _solve_knee(hips: Doubles, ankle: Doubles) -> Doubles:
     return np.asarray(hips + thigh[:, None] * _point_down(np.arctan2(line[:, 0], -line[:, 1]) + inner))
 
 
-def joints(phase: Doubles, style: Style) -> Joints:
+def joints(phase: Doubles, style: GaitStyle) -> Joints:
     """Where the joints are at phases [T]: name → [T, 2] in body heights.
 
     Names: hips, waist, thorax, shoulders, neck, chin, crown; and prefixed with ``right_`` or ``left_``: shoulder,
@@ -280,7 +280,7 @@ def joints(phase: Doubles, style: Style) -> Joints:
     return positions
 
 
-def _compute_swinging_arm_angles(phase: Doubles, style: Style) -> tuple[Doubles, Doubles]:
+def _compute_swinging_arm_angles(phase: Doubles, style: GaitStyle) -> tuple[Doubles, Doubles]:
     """Angles of upper arm and forearm from the vertical; an arm swings opposite to the leg on its side."""
     upper = np.deg2rad(_SHOULDER.mean + 0.25 * style.lean_deg + style.arm_swing * _SHOULDER.swing(phase))
     return upper, upper + np.deg2rad(0.7 * _ELBOW.mean + style.arm_swing * _ELBOW.swing(phase))
@@ -299,7 +299,7 @@ def _compute_arm(shoulder: Doubles, upper_arm_angle: Doubles, forearm_angle: Dou
     return {"elbow": elbow, "wrist": wrist, "fingers": wrist + HAND * _point_down(forearm_angle + 0.15)}
 
 
-def standing(frames: int, style: Style) -> Joints:
+def compute_standing_joints(frames: int, style: GaitStyle) -> Joints:
     """Joints of a person standing still for this many frames, named as in `joints`; x = 0 is at the hips."""
     positions = joints(np.array([0.27]), replace(style, arm_swing=0.15))
     positions = {name: position - [positions["hips"][0, 0], 0.0] for name, position in positions.items()}

@@ -19,10 +19,10 @@ from pathlib import Path
 from typing import Any
 
 from medvid.media.files import FileVersion
-from medvid.system.cache_folder import ELSEWHERE
-from medvid.system.hashes import plain
+from medvid.system.cache_folder import CACHE_ADVICE
+from medvid.system.hashes import to_plain_data
 from medvid_core.errors import CacheError, DataError, UnavailableError
-from medvid_core.io.files import NoLocksError, locked, sha256, write_text
+from medvid_core.io.files import NoLocksError, hold_lock, sha256, write_text
 from medvid_core.io.json import parse_json
 
 _RECORD_FILE = "entry.json"
@@ -194,7 +194,7 @@ class Cache:
                 _sync(path)
                 files[path.name] = (path.stat().st_size, sha256(path))
             seconds = round(time.perf_counter() - started, 3)
-            record = {"content": plain(content), "failure": failure, "seconds": seconds, "files": files}
+            record = {"content": to_plain_data(content), "failure": failure, "seconds": seconds, "files": files}
             (unfinished / _RECORD_FILE).write_text(json.dumps(record), "utf-8")
             _sync(unfinished / _RECORD_FILE)
             _sync(unfinished)
@@ -212,11 +212,11 @@ class Cache:
         with ExitStack() as stack:
             try:
                 path.parent.mkdir(parents=True, exist_ok=True)
-                is_acquired = stack.enter_context(locked(path, wait))
+                is_acquired = stack.enter_context(hold_lock(path, wait))
             except NoLocksError as error:
                 raise CacheError(
                     f"The file system of the cache {self.root} has no locks: {error}. Use a disk of this machine. "
-                    f"{ELSEWHERE}"
+                    f"{CACHE_ADVICE}"
                 ) from error
             except OSError as error:
                 raise self._make_write_error(error) from error
@@ -233,9 +233,9 @@ class Cache:
     def _make_write_error(self, error: OSError) -> CacheError:
         if error.errno in _DISK_FULL_ERRNOS:
             return CacheError(
-                f"The disk of the cache {self.root} is full: {error}. Make room, or use another disk. {ELSEWHERE}"
+                f"The disk of the cache {self.root} is full: {error}. Make room, or use another disk. {CACHE_ADVICE}"
             )
-        return CacheError(f"The cache {self.root} cannot be written to: {error}. {ELSEWHERE}")
+        return CacheError(f"The cache {self.root} cannot be written to: {error}. {CACHE_ADVICE}")
 
 
 def _read_json_object(path: Path) -> dict[str, Any] | None:

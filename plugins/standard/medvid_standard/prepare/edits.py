@@ -13,8 +13,8 @@ import torch
 
 from medvid.own.fingerprints import is_editable
 from medvid.own.preprocessor_probes import make_probe_case
-from medvid.own.sketches import isolate, seed_generators
-from medvid.system.hashes import hash_of
+from medvid.own.sketches import isolate_computation, seed_generators
+from medvid.system.hashes import hash_value
 from medvid_core.errors import PluginError
 from medvid_core.io.files import sha256
 from medvid_standard.prepare.cache import Cache, Entry
@@ -50,7 +50,11 @@ def _hash_results(stages: Sequence[Stage]) -> dict[str, str]:
     """Return the hashes by name, up to the first stage that fails or refuses the video."""
     case = make_probe_case({stream for stage in stages for stream in stage.requires})
     hashes = {}
-    with TemporaryDirectory() as folder, isolate(), suppress(Exception):  # a broken stage fails later, on real data
+    with (
+        TemporaryDirectory() as folder,
+        isolate_computation(),
+        suppress(Exception),
+    ):  # a broken stage fails later, on real data
         cache = Cache(Path(folder))
         for index, stage in enumerate(stages):
             seed_generators()
@@ -62,4 +66,4 @@ def _hash_results(stages: Sequence[Stage]) -> dict[str, str]:
 
 def _hash_entry(entry: Entry) -> str:
     files = [sha256(entry.folder / stream["file"]) for _, stream in sorted(entry.content["streams"].items())]
-    return hash_of([entry.content, files])
+    return hash_value([entry.content, files])

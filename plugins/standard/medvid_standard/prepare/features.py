@@ -13,18 +13,18 @@ from torch import Tensor, nn
 from medvid.media.fan import find_crop
 from medvid.own.changes import is_changed
 from medvid.own.probe_inputs import make_batch
-from medvid.own.sketches import isolate, sum_buckets
+from medvid.own.sketches import isolate_computation, sum_buckets
 from medvid.prediction.adaptation import Adaptation
-from medvid.runs.weights import weights_hash
+from medvid.runs.weights import hash_weights
 from medvid.system.bfloat16 import uses_bfloat16
-from medvid.system.cache_folder import BLOCK, find_root
-from medvid.system.clocks import filling_a_cache
-from medvid.system.hashes import hash_of
+from medvid.system.cache_folder import FRAMES_PER_CACHE_BLOCK, find_cache_root
+from medvid.system.clocks import time_cache_filling
+from medvid.system.hashes import hash_value
 from medvid.system.packages import PACKAGES
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, Sample
 from medvid_core.data.loader import ClipPlan
-from medvid_core.data.sampling import spread_starts
+from medvid_core.data.sampling import list_spread_starts
 from medvid_core.data.transforms import normalise
 from medvid_core.errors import ConfigError
 from medvid_standard.prepare.cache import Cache
@@ -70,8 +70,8 @@ class CachedFeatures:
         self.clips = clips
         self.window = window
         self.dtype = dtype
-        self.cache = Cache(find_root(clips.cache) / "features")
-        self.settings = hash_of({**self._describe_features(), **settings})
+        self.cache = Cache(find_cache_root(clips.cache) / "features")
+        self.settings = hash_value({**self._describe_features(), **settings})
 
     def _describe_features(self) -> dict[str, Any]:
         """Return what all cache keys share. Options appear only if they are in use, so older entries stay valid."""
@@ -99,7 +99,7 @@ class CachedFeatures:
         key = f"{_get_weights_hash(self.encoder)} {clip}"
         if key not in fingerprints:
             device = next(self.encoder.parameters()).device
-            with isolate(), torch.no_grad():
+            with isolate_computation(), torch.no_grad():
                 features = self.encode(make_batch(1, clip, ())["video"].to(device)).cpu()
             fingerprints[key] = " ".join(f"{value:.2e}" for value in sum_buckets([("features", features)])[:4].tolist())
         return str(fingerprints[key])
@@ -127,7 +127,9 @@ class CachedFeatures:
             return self._read_entries(case, list(windows))
 
         scores_each_frame = self.clips.config.blend == "centre" and bool(case.frame_targets)
-        if not scores_each_frame and (len(indices) == 1 or indices[0] in spread_starts(case.frames, self.clips.config)):
+        if not scores_each_frame and (
+            len(indices) == 1 or indices[0] in list_spread_starts(case.frames, self.clips.config)
+        ):
             return self._read_entries(case, [(indices, real)])  # most of the video may never be read
 
         # Read the fixed blocks of strided frames that cover the clip, then pick the clip's frames from them.
@@ -135,8 +137,11 @@ class CachedFeatures:
         first_frame = indices[real].min()  # a mirrored clip does not begin or end with its extremes
         last_frame = indices[real].max()
         frames = np.arange(first_frame % stride, case.frames, stride)
-        offset = first_frame // stride // BLOCK * BLOCK
-        blocks = [frames[start : start + BLOCK] for start in range(offset, last_frame // stride + 1, BLOCK)]
+        offset = first_frame // stride // FRAMES_PER_CACHE_BLOCK * FRAMES_PER_CACHE_BLOCK
+        blocks = [
+            frames[start : start + FRAMES_PER_CACHE_BLOCK]
+            for start in range(offset, last_frame // stride + 1, FRAMES_PER_CACHE_BLOCK)
+        ]
         cached = self._read_entries(case, [(block, np.ones(len(block), bool)) for block in blocks])
         positions = torch.from_numpy(indices.clip(first_frame, last_frame) // stride - offset)
         return {
@@ -147,12 +152,12 @@ class CachedFeatures:
     def read_augmented(self, sample: Sample) -> Sample:
         """Return ``features`` of an augmented sample, cached by a hash of its pixels; see ``augment.variants``."""
         video = sample["video"]
-        key = hash_of([self.settings, self.every, video.numpy()])
+        key = hash_value([self.settings, self.every, video.numpy()])
         entry = self.cache.find(key)
         if entry is None:
             video = video if video.is_floating_point() else normalise(video, self.clips.spec)
             encoder_input = {"video": video[:: self.every or 1], "frame_real": sample["frame_real"]}
-            with filling_a_cache():
+            with time_cache_filling():
                 entry = self.cache.get(key, lambda folder: self._compute(encoder_input, folder))
         return {"features": load((entry.folder / "features.safetensors").read_bytes())["features"].float()}
 
@@ -163,13 +168,13 @@ class CachedFeatures:
         # A folder of frames may have thousands of files, so only those of each entry are hashed.
         by_frame = source.reader == "frames" or (is_rewritten and len(source.paths) == case.frames)
         files = [] if by_frame else self.cache.file_hashes(source.paths)
-        video_key = hash_of([self.settings, source, files, find_crop(case, self.clips.config)])
+        video_key = hash_value([self.settings, source, files, find_crop(case, self.clips.config)])
         entries = []
         for indices, real in windows:
             frame_hashes = self.cache.file_hashes([source.paths[frame] for frame in indices]) if by_frame else []
             entries.append(
                 self._read_entry(
-                    hash_of([video_key, frame_hashes, indices.tolist(), real.tolist()]), case, indices, real
+                    hash_value([video_key, frame_hashes, indices.tolist(), real.tolist()]), case, indices, real
                 )
             )
         features = torch.cat([entry["features"] for entry in entries])
@@ -179,7 +184,7 @@ class CachedFeatures:
     def _read_entry(self, key: str, case: Case, indices: Array, real: Array) -> Sample:
         entry = self.cache.find(key)
         if entry is None:
-            with filling_a_cache():
+            with time_cache_filling():
                 sample = replace(self.clips, frame_cache=None).read(case, indices, real, masks=False)  # needed once
                 entry = self.cache.get(key, lambda folder: self._compute(sample, folder))
         tensors: Sample = load((entry.folder / "features.safetensors").read_bytes())
@@ -192,7 +197,7 @@ class CachedFeatures:
             ConfigError: they do not fit into float16.
         """
         real = sample["frame_real"]
-        unrounded = self._run_encoder(sample["video"]) if real.any() else self._absent(sample["video"])
+        unrounded = self._run_encoder(sample["video"]) if real.any() else self._make_zero_features(sample["video"])
         features = unrounded.to(getattr(torch, self.dtype)).contiguous()
         if features.isinf().any() and unrounded.isfinite().all():
             raise ConfigError("This encoder's features are too large for float16. Set model.cache=float32.")
@@ -204,7 +209,7 @@ class CachedFeatures:
         with torch.no_grad(), torch.autocast(device.type, torch.bfloat16, self.clips.feature_precision == "bf16"):
             return self.encode(video[None].to(device))[0].cpu()
 
-    def _absent(self, video: Tensor) -> Tensor:
+    def _make_zero_features(self, video: Tensor) -> Tensor:
         """Return the features of a window beyond the video's end, or of a view that a study lacks."""
         return torch.zeros_like(self._run_encoder(video))
 
@@ -216,11 +221,11 @@ def _is_editable(encode: Callable[[Tensor], Tensor]) -> bool:
 
 
 def _get_weights_hash(encoder: nn.Module) -> str:
-    """Return the hash of an encoder's weights, which it keeps as ``weights_hash`` until others are loaded."""
+    """Return the hash of an encoder's weights, which it keeps as ``hash_weights`` until others are loaded."""
     state = vars(encoder)
     if "weights_hash" not in state:
         encoder.register_load_state_dict_post_hook(_forget_hash)  # type: ignore[no-untyped-call]
-    state["weights_hash"] = state.get("weights_hash") or weights_hash(encoder)
+    state["weights_hash"] = state.get("weights_hash") or hash_weights(encoder)
     return str(state["weights_hash"])
 
 

@@ -18,7 +18,7 @@ import psutil
 import torch
 
 from medvid.system.private import open_private_folder
-from medvid.system.workers import Share
+from medvid.system.workers import HostResources
 from medvid_core.data.cases import Case
 from medvid_core.io.json import parse_json
 from medvid_standard.prepare.cache import Cache
@@ -36,7 +36,7 @@ def count_affordable_helpers() -> int:
     There is one for each further thread that PyTorch may use, so ``OMP_NUM_THREADS=1`` means none; and each needs as
     much memory as this process, which has prepared a video.
     """
-    memory_limit = Share.here().memory // psutil.Process().memory_info().rss
+    memory_limit = HostResources.detect().memory // psutil.Process().memory_info().rss
     return int(min(torch.get_num_threads() - 1, MAX_HELPERS, memory_limit))
 
 

@@ -18,7 +18,7 @@ from accelerate import Accelerator
 from medvid.audience import for_commands
 from medvid.cohort.preparation import PreparedCases
 from medvid.own.preprocessor_probes import PROBE_CASE_ID
-from medvid.system.cache_folder import find_root
+from medvid.system.cache_folder import find_cache_root
 from medvid.system.progress import Progress
 from medvid.training.scaling.hosts import require_shared
 from medvid_core.data.cases import Case
@@ -27,7 +27,13 @@ from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_standard.prepare.cache import BusyError, Cache
 from medvid_standard.prepare.edits import add_result_hashes, is_editable_preprocessor
 from medvid_standard.prepare.helpers import count_affordable_helpers, run_helpers
-from medvid_standard.prepare.stages import PreparedCase, Stage, all_ready, prepare_case, wanted
+from medvid_standard.prepare.stages import (
+    PreparedCase,
+    Stage,
+    prepare_case,
+    resolve_stage_settings,
+    select_needed_stages,
+)
 
 _MIN_CASES_FOR_HELPERS = 16
 """The number of remaining cases from which it is worth starting helper processes, which takes seconds."""
@@ -76,7 +82,7 @@ class Staged:
         Raises:
             Exception: whatever else a stage raises, with a note of the case.
         """
-        root = find_root(cache)
+        root = find_cache_root(cache)
         require_shared(accelerator, root, "cache=DIR, or --cache DIR")
         Cache(root).remove_abandoned()
         group = create_waiting_group(accelerator.num_processes)
@@ -128,7 +134,7 @@ def in_stages(name: str, config: Any, stages: Sequence[Stage], streams: Sequence
     Raises:
         ConfigError: something that a stage needs is not available.
     """
-    needed_stages = all_ready(wanted(stages, ("video", *streams)))
+    needed_stages = resolve_stage_settings(select_needed_stages(stages, ("video", *streams)))
     return Staged(name=name, settings=dataclasses.asdict(config), version=f"{name} {version}", stages=needed_stages)
 
 

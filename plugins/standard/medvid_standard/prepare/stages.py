@@ -15,7 +15,7 @@ from typing import Any, NotRequired, TypedDict
 import numpy as np
 import torch
 
-from medvid.system.hashes import hash_of, plain
+from medvid.system.hashes import hash_value, to_plain_data
 from medvid_core import Measurements, Value
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Assessment, Case, Source
@@ -26,7 +26,7 @@ from medvid_standard.formats import stored
 from medvid_standard.prepare.cache import Cache, Entry
 from medvid_standard.shards.times import frame_times
 
-__all__ = ["Made", "Stage", "Work", "plain"]
+__all__ = ["Made", "Stage", "Work", "to_plain_data"]
 
 
 _READER_VERSIONS = {"frames": 2, "dicom": 3}
@@ -193,7 +193,7 @@ class PreparedCase:
     keys: Mapping[str, str] = field(default_factory=dict)
 
 
-def wanted(stages: Sequence[Stage], streams: Iterable[str]) -> list[Stage]:
+def select_needed_stages(stages: Sequence[Stage], streams: Iterable[str]) -> list[Stage]:
     """Return, in order, the stages needed for streams: those that provide them, and those that provide their input."""
     needed_streams = set(streams)
     needed_details: set[str] = set()
@@ -206,7 +206,7 @@ def wanted(stages: Sequence[Stage], streams: Iterable[str]) -> list[Stage]:
     return needed_stages[::-1]
 
 
-def all_ready(stages: Iterable[Stage]) -> tuple[Stage, ...]:
+def resolve_stage_settings(stages: Iterable[Stage]) -> tuple[Stage, ...]:
     """Call each stage's ``ready``, and return the stages with the settings that it adds.
 
     Raises:
@@ -251,7 +251,7 @@ def prepare_case(
     for stage in stages:
         visible_details = details if stage.details_of is None else {name: details[name] for name in stage.details_of}
         source_streams = [name for name in stage.requires if name not in producers]
-        key = hash_of(
+        key = hash_value(
             {
                 "preprocessor": version,
                 "stage": [stage.name, stage.version, stage.settings],
@@ -312,11 +312,15 @@ def describe_content(case: Case, streams: Sequence[str], cache: Cache) -> Any:
         if name not in case.streams:
             raise DataError(f"It has no stream {name!r}: {', '.join(case.streams)}.")
         source = case.streams[name]
-        description[name] = [plain(source), _READER_VERSIONS.get(source.reader, 1), cache.file_hashes(source.paths)]
+        description[name] = [
+            to_plain_data(source),
+            _READER_VERSIONS.get(source.reader, 1),
+            cache.file_hashes(source.paths),
+        ]
         if ":" in source.reader:  # package:function, which generates the frames or reads them in a custom way
             probe_frames = sorted({0, case.frames // 2, case.frames - 1})
             pixels = read_images(source, probe_frames) if name == "video" else read_stream(source, probe_frames)
-            description[name].append(plain(np.asarray(pixels)))
+            description[name].append(to_plain_data(np.asarray(pixels)))
     return description
 
 

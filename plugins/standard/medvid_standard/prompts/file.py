@@ -8,7 +8,7 @@ from typing import Any
 
 from medvid.cohort.pseudonyms import is_pseudonym
 from medvid.measuring.names import id_key
-from medvid.media.formats import stem
+from medvid.media.formats import strip_media_suffix
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, did_you_mean
 from medvid_core.io.json import parse_json
@@ -130,7 +130,7 @@ def _list_aliases(case: Case) -> list[str]:
     if len(files) > 1:  # a folder of frames
         paths = [file.parent for file in files]
     else:
-        paths = [*files, *(file.with_name(stem(file)) for file in files)]
+        paths = [*files, *(file.with_name(strip_media_suffix(file)) for file in files)]
     if not is_pseudonym(case.case_id):
         return [case.case_id, *(path.name for path in paths[:1])]
     path_suffixes = ["/".join(path.parts[start:]) for path in paths for start in range(len(path.parts))]

@@ -14,11 +14,11 @@ from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import UNLABELLED, Case, Sample
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.readers import image_size, read_case_masks
-from medvid_core.inference.cutting import WindowBatch
+from medvid_core.inference.sliding_windows import WindowBatch
 from medvid_core.metrics import to_classes
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
-from medvid_standard.prompts.read import ModelPrompt, Prompt, from_mask, read_prompts
+from medvid_standard.prompts.read import ModelPrompt, Prompt, read_prompts, simulate_prompts
 
 _MASK_CHUNK_SIZE = 16
 """The number of masks that are read at once."""
@@ -134,7 +134,7 @@ def annotated(case: Case, kind: str) -> Prompted | None:
         for frame, mask in zip(chunk, read_case_masks(case, chunk, size)[0], strict=True):
             labels_in_frame = set(np.bincount(mask.ravel()).nonzero()[0].tolist())
             if labels_in_frame - {0, UNLABELLED, *prompt_by_label}:
-                for prompt in from_mask(mask, frame, kind):
+                for prompt in simulate_prompts(mask, frame, kind):
                     prompt_by_label.setdefault(prompt.label, prompt)
     return Prompted(tuple(prompt_by_label.values()))
 

@@ -30,12 +30,12 @@ from torch.nn import functional as F
 from medvid.measuring.names import respell
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, Point, Source
-from medvid_core.data.geometry import crop_box, make_grid
+from medvid_core.data.geometry import make_grid, recover_crop_box
 from medvid_core.data.readers import image_size, read_masks
 from medvid_core.errors import DataError, did_you_mean
 from medvid_core.specs import OutputSpec
 from medvid_standard import limits
-from medvid_standard.datasets.coordinates import is_fraction, is_inside, may_be_percent, why_outside
+from medvid_standard.datasets.coordinates import explain_outside_points, is_fraction, is_inside, may_be_percent
 from medvid_standard.datasets.tables import respell_path
 from medvid_standard.prompts.file import CaseLookup, parse_number, parse_numbers, read_prompt_entries
 
@@ -84,7 +84,7 @@ class Prompt:
             if not is_inside((x, y), (height, width)):
                 raise DataError(
                     f"{subject}: ({x:g}, {y:g}) lies outside the video, which has {width} x {height} pixels. "
-                    + why_outside(self.coordinates, (height, width))
+                    + explain_outside_points(self.coordinates, (height, width))
                 )
 
     def to_model(self, frame: int, affine: Tensor, size: Sequence[int]) -> ModelPrompt:
@@ -104,7 +104,7 @@ class Prompt:
             model_prompt["box"] = torch.cat([corners.amin(0), corners.amax(0)])
         if self.mask is not None:
             mask = torch.from_numpy(self.mask.astype(np.float32))[None, None]
-            crop = crop_box(affine, size, (self.mask.shape[0], self.mask.shape[1]))
+            crop = recover_crop_box(affine, size, (self.mask.shape[0], self.mask.shape[1]))
             if crop is None:  # the video was turned or padded for the network
                 grid = make_grid(affine.inverse(), size, self.mask.shape)[None]
                 model_prompt["mask"] = F.grid_sample(mask, grid, "nearest", align_corners=False)[0, 0]
@@ -294,7 +294,7 @@ class _Entry:
         return masks_by_path[path]
 
 
-def from_mask(mask: Array, frame: int, kind: str) -> tuple[Prompt, ...]:
+def simulate_prompts(mask: Array, frame: int, kind: str) -> tuple[Prompt, ...]:
     """Return the prompts that an annotator would give, one per class, so that models with prompts can be scored.
 
     Args:

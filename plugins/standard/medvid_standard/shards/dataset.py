@@ -9,14 +9,23 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from medvid.cohort.contents import Content
+from medvid.cohort.contents import CaseContent
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import DataError
 from medvid_core.io.json import parse_json
 from medvid_core.specs import DatasetSpec, OutputSpec, Settings
-from medvid_core.tasks import masks_of
+from medvid_core.tasks import find_mask_output
 from medvid_standard import limits
-from medvid_standard.shards.layout import HEAD, INDEX, PREFIX, ShardsHeader, case_of, digest, read_head, restore_notes
+from medvid_standard.shards.layout import (
+    HEADER_FILE,
+    INDEX_FILE,
+    PREFIX,
+    ShardsHeader,
+    deserialise_case,
+    digest,
+    read_header,
+    restore_notes,
+)
 from medvid_standard.shards.store import read_file
 
 _PHANTOMS = ("echo-phantom", "echo-landmarks", "segment-phantom", "motion-phantom", "gait-phantom")
@@ -41,7 +50,7 @@ def filter_safe_defaults(defaults: Settings) -> Settings:
 
 def can_read(root: Path) -> bool:
     """Return whether ``data pack`` has written to this folder, even if it did not finish."""
-    return (root / HEAD).is_file() or any(root.glob(f"{PREFIX}*.tar"))
+    return (root / HEADER_FILE).is_file() or any(root.glob(f"{PREFIX}*.tar"))
 
 
 def hint(root: Path) -> str:
@@ -53,7 +62,7 @@ def hint(root: Path) -> str:
 
 def _advise_on_single_file(location: str) -> str:
     """Return advice if a path or URL names one of the files that ``data pack`` writes."""
-    match = re.fullmatch(rf"(?:(.*)[/\\])?({PREFIX}\d+\.(?:tar|rows\.gz)|{HEAD}|{INDEX})", location)
+    match = re.fullmatch(rf"(?:(.*)[/\\])?({PREFIX}\d+\.(?:tar|rows\.gz)|{HEADER_FILE}|{INDEX_FILE})", location)
     return f"{match[2]} is only one file of packed data: give the folder, {match[1] or '.'}" if match else ""
 
 
@@ -91,9 +100,9 @@ def _require_header(root: Path | str | None) -> ShardsHeader:
         raise DataError("No shards were given. Name the folder or URL that medvid-run data pack wrote with --data.")
     if advice := _advise_on_single_file(str(root)):
         raise DataError(advice)
-    if (header := read_head(str(root))) is None:
+    if (header := read_header(str(root))) is None:
         raise DataError(
-            f"There is no {HEAD} at {root}. Check the address; if medvid-run data pack was stopped, repeat it. "
+            f"There is no {HEADER_FILE} at {root}. Check the address; if medvid-run data pack was stopped, repeat it. "
             f"{_FOREIGN_SHARDS_ADVICE}"
         )
     return header
@@ -103,7 +112,7 @@ def _iterate_index_rows(content: bytes) -> Iterator[Any]:
     """Yield the rows of a gzipped index. Parsing many lines at once is faster, and lets them share their keys."""
     with gzip.GzipFile(fileobj=io.BytesIO(content)) as file:
         while lines := file.read(2**17) + file.readline(limits.TABLE_BYTES):
-            limits.check_bytes(f"What {INDEX} unpacks to", file.tell(), limits.UNPACKED_BYTES, "Pack fewer cases.")
+            limits.check_bytes(f"What {INDEX_FILE} unpacks to", file.tell(), limits.UNPACKED_BYTES, "Pack fewer cases.")
             yield from parse_json(b"[%b]" % lines.rstrip().replace(b"\n", b","))
 
 
@@ -114,19 +123,19 @@ def _read_index(root: Path | str | None) -> tuple[Index, dict[str, None]]:
     """
     header = _require_header(root)
     url = str(root)
-    content = read_file(f"{url}/{INDEX}")
+    content = read_file(f"{url}/{INDEX_FILE}")
     advice = "Repeat medvid-run data pack, which writes it again."
     if content is None or digest(content) != header.index:
-        raise DataError(f"{url}/{INDEX} is missing, truncated or altered. {advice}")
+        raise DataError(f"{url}/{INDEX_FILE} is missing, truncated or altered. {advice}")
     cases: list[Case] = []
     unlabelled_ids: dict[str, None] = {}
     is_synthetic = header.dataset in _PHANTOMS
     try:
         outputs = tuple(map(OutputSpec.from_dict, header.outputs))
-        mask_output = masks_of(outputs)
-        import_mask_statistics = Content.build_importer(mask_output) if mask_output else None
+        mask_output = find_mask_output(outputs)
+        import_mask_statistics = CaseContent.build_importer(mask_output) if mask_output else None
         for row in _iterate_index_rows(content):
-            case = case_of(row, url)
+            case = deserialise_case(row, url)
             cases.append(case)
             is_synthetic = is_synthetic or row.get("synthetic") is True
             if row.get("unlabelled"):
@@ -134,7 +143,7 @@ def _read_index(root: Path | str | None) -> tuple[Index, dict[str, None]]:
             elif import_mask_statistics is not None:
                 import_mask_statistics(case, row["masks"])
     except (KeyError, TypeError, ValueError, AttributeError, OSError, EOFError, zlib.error) as error:
-        raise DataError(f"{url}/{INDEX} cannot be read ({error!r}). {advice}") from error
+        raise DataError(f"{url}/{INDEX_FILE} cannot be read ({error!r}). {advice}") from error
     notes = restore_notes(header.notes, header.remarks)
     return Index(
         cases=tuple(cases), outputs=outputs, skipped=header.skipped, notes=notes, synthetic=is_synthetic

@@ -20,11 +20,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from medvid.system.hashes import plain
+from medvid.system.hashes import to_plain_data
 from medvid_core.data.cases import UNLABELLED, Case, Source
 from medvid_core.errors import DataError
-from medvid_core.io.json import parse_json, restored
-from medvid_core.io.versions import upgraded
+from medvid_core.io.json import parse_json, restore_dataclass
+from medvid_core.io.versions import upgrade_header
 from medvid_core.remarks import Kind, Note, Remark, as_remark, has_code
 from medvid_standard.shards.store import read_file
 
@@ -32,8 +32,8 @@ FORMAT = 2
 """Cases in format 1 have no pixel aspect, regions, modality, view shown, notes or time stamps, and may have dates."""
 
 PREFIX = "medvid-"
-HEAD = f"{PREFIX}shards.json"
-INDEX = f"{PREFIX}index.jsonl.gz"
+HEADER_FILE = f"{PREFIX}shards.json"
+INDEX_FILE = f"{PREFIX}index.jsonl.gz"
 
 READER = "medvid_standard.shards.reader:read_packed"
 """The reader named in the `Source` of a packed stream."""
@@ -106,7 +106,7 @@ class PackedLocation(NamedTuple):
     digest: str
 
 
-def shard_name(shard_index: int, extension: str = "tar") -> str:
+def format_shard_name(shard_index: int, extension: str = "tar") -> str:
     """Return the file name of a shard."""
     return f"{PREFIX}{shard_index:06d}.{extension}"
 
@@ -116,31 +116,33 @@ def digest(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()[:32]
 
 
-def read_head(root: str) -> ShardsHeader | None:
+def read_header(root: str) -> ShardsHeader | None:
     """Return the header of packed data; None if there is none.
 
     Raises:
         DataError: it is damaged, or of a later version. StoreError: the store fails.
     """
-    content = read_file(f"{root}/{HEAD}")
+    content = read_file(f"{root}/{HEADER_FILE}")
     if not content:
         return None
     try:
         fields = parse_json(content)
         if type(fields["format"]) is not int:
             raise TypeError("its format is no number")
-        return restored(ShardsHeader, upgraded("shards", fields, FORMAT, root, DataError))
+        return restore_dataclass(ShardsHeader, upgrade_header("shards", fields, FORMAT, root, DataError))
     except (ValueError, TypeError, KeyError) as error:
-        raise DataError(f"{root}/{HEAD} is damaged ({error!r}). Remove it, and repeat medvid-run data pack.") from error
+        raise DataError(
+            f"{root}/{HEADER_FILE} is damaged ({error!r}). Remove it, and repeat medvid-run data pack."
+        ) from error
 
 
-def described(case: Case) -> dict[str, Any]:
+def serialise_case(case: Case) -> dict[str, Any]:
     """Return a case without its streams as JSON data. Fields that have their default value are omitted."""
     stored = replace(case, streams={}, aliases=(), is_still=False, notes=tuple(map(str, case.notes)))
     is_relative_time = case.history or re.fullmatch(r"-?\d{1,4}(\.\d*)?", case.visit_time)
     if not is_relative_time:  # a date may identify the patient
         stored = replace(stored, visit_time="")
-    fields: dict[str, Any] = plain(stored)
+    fields: dict[str, Any] = to_plain_data(stored)
     del fields["streams"]
     if informational := list_informational_notes(case.notes):
         fields["remarks"] = informational
@@ -165,11 +167,11 @@ def restore_notes(texts: Sequence[str], informational: Sequence[str]) -> tuple[N
 def serialise_case_in_format_1(case: Case) -> dict[str, Any]:
     """Return a case as format 1 serialises it, so that ``data pack`` can recognise shards of that format."""
     fps, times_s = case.stated_timing
-    fields = plain(replace(case, streams={}, fps=fps, times_s=times_s))
+    fields = to_plain_data(replace(case, streams={}, fps=fps, times_s=times_s))
     return {name: fields[name] for name in _FORMAT_1_FIELDS if name in fields}
 
 
-def case_of(row: Mapping[str, Any], root: str) -> Case:
+def deserialise_case(row: Mapping[str, Any], root: str) -> Case:
     """Return the case for a row of the index. The case takes ownership of the row's dicts, and may modify them.
 
     Raises:

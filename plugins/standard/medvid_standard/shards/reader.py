@@ -17,7 +17,7 @@ from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Source
 from medvid_core.errors import DataError
 from medvid_core.io.json import parse_json
-from medvid_standard.shards.layout import PackedLocation, digest, shard_name
+from medvid_standard.shards.layout import PackedLocation, digest, format_shard_name
 from medvid_standard.shards.store import ByteRange, StoreError, open_filesystem, read_ranges, retry
 
 MERGE_GAP_BYTES = 2**16
@@ -93,7 +93,7 @@ def _fetch_intact(
     They count as damaged data only if the check fails twice, and the shard has the right size. Any other failure is
     attributed to the store.
     """
-    url = f"{root}/{shard_name(location.shard)}"
+    url = f"{root}/{format_shard_name(location.shard)}"
 
     def fetch_size(filesystem: Any, path: str) -> int | None:
         filesystem.invalidate_cache()

@@ -13,8 +13,8 @@ from typing import Any
 
 import fsspec
 
-from medvid.formatting import printable
-from medvid_core.errors import ConfigError, MedvidError, trouble
+from medvid.formatting import escape_control_characters
+from medvid_core.errors import ConfigError, MedvidError, describe_system_error
 
 RETRY_TIMEOUT_VARIABLE = "MEDVID_STORE_PATIENCE_S"
 """The environment variable that sets for how many seconds a failed request is retried; 60 if it is not set."""
@@ -72,7 +72,9 @@ def retry[T](url: str, action: Callable[[Any, str], T], advice: str) -> T:
             raise
         except Exception as error:  # every store's client has errors of its own
             if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS):
-                raise StoreError(f"{trouble(OSError(error.errno, error.strerror, url))}, and try again.") from None
+                raise StoreError(
+                    f"{describe_system_error(OSError(error.errno, error.strerror, url))}, and try again."
+                ) from None
             reason = "it is missing" if _is_missing(error) else f"{type(error).__name__}: {error}".rstrip(".")
             if request_key not in _SUCCEEDED_REQUESTS and _is_permanent_error(error):
                 raise StoreError(f"{url} cannot be used ({reason}). {advice}") from None
@@ -80,7 +82,10 @@ def retry[T](url: str, action: Callable[[Any, str], T], advice: str) -> T:
             if remaining_s <= 0:
                 raise StoreError(f"{url} failed for {timeout_s:g} s ({reason}). {advice}") from None
             if pause_s == 1:  # report once, at the third failure: shorter outages need no message
-                print(printable(f"waiting  up to {remaining_s:.0f} s for {url} ({reason})"), file=sys.stderr)
+                print(
+                    escape_control_characters(f"waiting  up to {remaining_s:.0f} s for {url} ({reason})"),
+                    file=sys.stderr,
+                )
         if filesystem is not None:
             filesystem.clear_instance_cache()  # its connection may be dead
         time.sleep(min(pause_s, remaining_s))

@@ -10,17 +10,17 @@ from typing import IO, Any
 import numpy as np
 from PIL import Image
 
-from medvid.cohort.contents import Content
-from medvid.media.fan import STREAM, fan_box, fan_mask
-from medvid.system.file_names import safe_names
+from medvid.cohort.contents import CaseContent
+from medvid.media.fan import FAN_STREAM, fan_box, find_fan_mask
+from medvid.system.file_names import make_safe_names
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.readers import image_size, read_images, read_masks, read_stream
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import masks_of
+from medvid_core.tasks import find_mask_output
 from medvid_standard.formats.series import is_dicom
-from medvid_standard.shards.layout import described, digest
+from medvid_standard.shards.layout import digest, serialise_case
 from medvid_standard.shards.times import frame_times
 
 MAX_DECODED_BYTES = 100_000_000
@@ -49,21 +49,24 @@ def _write_members(tar: IO[bytes], key: str, case: Case, outputs: Sequence[Outpu
     size = image_size(case.streams["video"])
     constant_streams = _collect_constant_streams(case)
     streams = {name: source for name, source in case.streams.items() if name not in constant_streams}
-    row: dict[str, Any] = {"case": described(case), "streams": {name: source.kind for name, source in streams.items()}}
+    row: dict[str, Any] = {
+        "case": serialise_case(case),
+        "streams": {name: source.kind for name, source in streams.items()},
+    }
     if constant_streams:
         row["numbers"] = constant_streams
     if is_dicom(case.streams["video"]):
         row["dicom"] = True
     if "mask" in streams:
         row["classes"] = max(2, len(streams["mask"].values))
-    if masks_of(outputs) is not None:
-        content = Content.of(case, outputs)
+    if find_mask_output(outputs) is not None:
+        content = CaseContent.from_case(case, outputs)
         if content.problem:
             raise DataError(content.problem)
         row["masks"] = {name: getattr(content, name) for name in ("shares", "presence", "annotated", "digest")}
     _append(tar, f"{key}.json", json.dumps(row).encode())
     entries: dict[str, list[list[int] | None]] = {name: [None] * case.frames for name in streams}
-    for name, field in zip(streams, safe_names(list(streams)), strict=True):
+    for name, field in zip(streams, make_safe_names(list(streams)), strict=True):
         for frame, array in _iterate_frames(case, name, size):
             extension, file = _encode_frame(array)
             offset = _append(tar, f"{key}.{field}.{frame:06d}.{extension}", file)
@@ -91,8 +94,8 @@ def _collect_constant_streams(case: Case) -> dict[str, Any]:
             from_both_ends = read_stream(source, [0, case.frames - 1])
             if np.array_equal(from_first, from_both_ends, equal_nan=True):  # a constant has no frame axis
                 constants[name] = from_first.tolist()
-    if fan_mask(case):
-        constants[STREAM] = fan_box(case, "mask")
+    if find_fan_mask(case):
+        constants[FAN_STREAM] = fan_box(case, "mask")
     return constants
 
 

@@ -14,11 +14,11 @@ rows that are struck out or marked in a column ``exclude`` are refused.
 """
 
 from medvid.measuring.names import id_key
-from medvid_standard.tables.columns import Header, TableColumn, column_key, rows_named
-from medvid_standard.tables.dates import readings
+from medvid_standard.tables.columns import Header, TableColumn, column_key, format_rows
+from medvid_standard.tables.dates import parse_date_candidates
 from medvid_standard.tables.lines import read_lines
 from medvid_standard.tables.numbers import strip_decimal_zeros
-from medvid_standard.tables.ranges import measurements
+from medvid_standard.tables.ranges import read_measurements
 from medvid_standard.tables.table import SUFFIXES, UNKNOWN, Table, is_table, open_table
 from medvid_standard.tables.text import read_label_file
 
@@ -29,13 +29,13 @@ __all__ = [
     "Table",
     "TableColumn",
     "column_key",
+    "format_rows",
     "id_key",
     "is_table",
-    "measurements",
     "open_table",
+    "parse_date_candidates",
     "read_label_file",
     "read_lines",
-    "readings",
-    "rows_named",
+    "read_measurements",
     "strip_decimal_zeros",
 ]

@@ -4,8 +4,8 @@ import re
 from collections import Counter
 from collections.abc import Collection, Iterator
 
-from medvid_core.errors import few
-from medvid_standard.tables.spellings import is_placeholder, listed
+from medvid_core.errors import join_truncated
+from medvid_standard.tables.spellings import is_placeholder, quote_spellings
 
 _AUTOCONVERTED_DATE = re.compile(
     r"\d{4}-\d\d-\d\d( 00:00:00)?|\d\d?[./]\d\d?[./]\d{4}|\d\d?(-|\. ?)(Jan|Feb|M[aä]r|Mrz|Apr|Ma[yi]|Ju[nl]|Aug|Sep"
@@ -26,11 +26,11 @@ def warn_of_suspicious_classes(counts: Counter[str], configured: Collection[str]
     if placeholders := [
         name for name in names if (len(name) > 2 and is_placeholder(name)) or _is_missing_value_code(name, counts)
     ]:
-        yield f"{listed(placeholders)} is taken for a class: empty these cells if the class is not known"
+        yield f"{quote_spellings(placeholders)} is taken for a class: empty these cells if the class is not known"
     if dates := [name for name in names if _AUTOCONVERTED_DATE.fullmatch(name)]:
         yield (
-            f"{listed(dates)} looks like a date, which a spreadsheet makes of 1-2 or 3/4: format the column as text "
-            "and enter it again"
+            f"{quote_spellings(dates)} looks like a date, which a spreadsheet makes of 1-2 or 3/4: "
+            "format the column as text and enter it again"
         )
     synonyms = ([name for name in names if name.casefold() in words] for words in _YES_NO_SYNONYMS)
     similar_groups = [group for group in synonyms if len(group) > 1]
@@ -40,12 +40,12 @@ def warn_of_suspicious_classes(counts: Counter[str], configured: Collection[str]
         if "?" in name and without_question_mark in counts:
             similar_groups.append([without_question_mark, name])
     if similar_groups:
-        groups_text = few([listed(group) for group in similar_groups], 3)
+        groups_text = join_truncated([quote_spellings(group) for group in similar_groups], 3)
         yield f"{groups_text} are kept apart: if they are one class, spell it one way"
     if class_lists := _find_class_lists(names):
         yield (
-            f"{listed(class_lists)} is taken for one class: if a cell lists several, separate them with | and set "
-            "dataset.multilabel=true"
+            f"{quote_spellings(class_lists)} is taken for one class: if a cell lists several, "
+            "separate them with | and set dataset.multilabel=true"
         )
 
 

@@ -10,15 +10,22 @@ from pathlib import Path
 
 from medvid.cohort.identifiers import is_identifying
 from medvid.cohort.notes import reword
-from medvid.measuring.names import id_key, is_gap, plain
-from medvid_core.errors import DataError, few
+from medvid.measuring.names import id_key, is_missing_value, normalise_characters
+from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note
 from medvid_standard.tables.classes import warn_of_suspicious_classes
-from medvid_standard.tables.dates import clock_seconds, readings
-from medvid_standard.tables.numbers import ParsedNumber, factor, normalise_unit, parse, strip_decimal_zeros, why_not
-from medvid_standard.tables.spellings import is_placeholder, listed, loose_key, spellings
+from medvid_standard.tables.dates import clock_seconds, parse_date_candidates
+from medvid_standard.tables.numbers import (
+    ParsedNumber,
+    advise_on_non_number,
+    conversion_factor,
+    normalise_unit,
+    parse_number_cell,
+    strip_decimal_zeros,
+)
+from medvid_standard.tables.spellings import group_spellings, is_placeholder, loose_key, quote_spellings
 
-SHOWN = 60
+MAX_QUOTED_CHARACTERS = 60
 """How much of a cell a message quotes."""
 
 _SCIENTIFIC_NOTATION = re.compile(r"\d(?:[.,]\d+)?[Ee]\+\d\d")
@@ -26,13 +33,13 @@ _SCIENTIFIC_NOTATION = re.compile(r"\d(?:[.,]\d+)?[Ee]\+\d\d")
 _UNIT = re.compile(r"(.+?)(?:[(\[]([^()\[\]]{1,12})[)\]]|(%))")
 
 
-def rows_named(numbers: Iterable[int]) -> str:
+def format_rows(numbers: Iterable[int]) -> str:
     """Return ``row 3`` or ``rows 3, 5, …``."""
     names = [str(number) for number in sorted(set(numbers))]
     if len(names) == 1:
         return f"row {names[0]}"
     total = f" ({len(names)} in all)" if len(names) > 5 else ""
-    return f"rows {few(names)}{total}"
+    return f"rows {join_truncated(names)}{total}"
 
 
 def _is_placeholder_id(text: str) -> bool:
@@ -70,8 +77,8 @@ class TableColumn:
         """Return the cells that are not placeholders such as ``?``; the placeholders get a note."""
         placeholders = {text for text in set(self.texts.values()) if is_unknown(text)}
         if placeholders:
-            rows = rows_named(row for row, text in self.texts.items() if text in placeholders)
-            self.note(f"{listed(sorted(placeholders))} in {rows} taken for unknown")
+            rows = format_rows(row for row, text in self.texts.items() if text in placeholders)
+            self.note(f"{quote_spellings(sorted(placeholders))} in {rows} taken for unknown")
         return {row: text for row, text in self.texts.items() if text not in placeholders}
 
     def numbers(self, unit: str = "") -> dict[int, float]:
@@ -85,11 +92,13 @@ class TableColumn:
             DataError: a cell is not one number, ``1,234`` could mean two, or units do not fit.
         """
         texts = self.known(lambda text: is_placeholder(text) or text.lower() == "none")
-        parsed = {text: parse(text) for text in set(texts.values())}
+        parsed = {text: parse_number_cell(text) for text in set(texts.values())}
         numbers: dict[int, ParsedNumber] = {}
         for row, text in texts.items():
             if (number := parsed[text]) is None:
-                raise DataError(f"{self.where(row)}: {text[:SHOWN]!r} is not a number. {why_not(text)}")
+                raise DataError(
+                    f"{self.where(row)}: {text[:MAX_QUOTED_CHARACTERS]!r} is not a number. {advise_on_non_number(text)}"
+                )
             numbers[row] = number
         return self._convert_units(numbers, self._resolve_separators(numbers), normalise_unit(unit) or unit)
 
@@ -143,7 +152,7 @@ class TableColumn:
                     f"{self.where(row)}: {self.texts[row]!r} has no unit, unlike {self.texts[other_row]!r} in row "
                     f"{other_row}. Write all in {target_unit}."
                 )
-            if (scale := factor(unit, target_unit)) is None:
+            if (scale := conversion_factor(unit, target_unit)) is None:
                 raise DataError(
                     f"{self.where(row)}: the unit of {self.texts[row]!r} is {unit}. Write it in {target_unit}."
                 )
@@ -172,7 +181,7 @@ class TableColumn:
             DataError: a cell is no date, or the order of day and month is unknown.
         """
         texts = self.known()
-        readings_by_text = {text: readings(text) for text in set(texts.values())}
+        readings_by_text = {text: parse_date_candidates(text) for text in set(texts.values())}
         proven_orders = {order for dates in readings_by_text.values() if len(dates) == 1 for order in dates} - {""}
         date_by_row = {}
         for row, text in texts.items():
@@ -209,7 +218,7 @@ class TableColumn:
         configured_names = set(configured)
         canonical = {text: text for text in texts}
         remedy = f"; if they are classes of their own, list all in dataset.{setting}" if setting else ""
-        for group in spellings([*texts, *configured_names]):
+        for group in group_spellings([*texts, *configured_names]):
             configured_spellings = [text for text in group if text in configured_names]
             if len(configured_spellings) > 1:
                 continue
@@ -217,7 +226,7 @@ class TableColumn:
             name = (configured_spellings or group)[0]
             canonical |= dict.fromkeys(used_spellings, name)
             if len(used_spellings) > 1:
-                self.note(f"{listed(used_spellings)} are taken for one, {name!r}{remedy}")
+                self.note(f"{quote_spellings(used_spellings)} are taken for one, {name!r}{remedy}")
         return canonical
 
     def classes(self, configured: Sequence[str] = (), setting: str = "", texts: Sequence[str] = ()) -> dict[str, str]:
@@ -231,12 +240,14 @@ class TableColumn:
         not_placeholders = {text for text in distinct_texts if text.isalpha() and len(text) == 2}  # ND may be a class
         if any(text.startswith("+") for text in distinct_texts):
             not_placeholders.add("-")  # the opposite of +
-        placeholders = {text for text in distinct_texts - configured_names - not_placeholders if is_gap(text)}
+        placeholders = {text for text in distinct_texts - configured_names - not_placeholders if is_missing_value(text)}
         self.known(placeholders.__contains__)  # adds the note on them
         class_by_text = self.unified(configured, setting, texts) | dict.fromkeys(placeholders, "")
         for text, name in class_by_text.items():
-            if name not in configured_names and re.fullmatch(r"-[\d.]+", plain(name)):
-                class_by_text[text] = plain(name)  # with an ordinary minus sign, grades are ordered by value
+            if name not in configured_names and re.fullmatch(r"-[\d.]+", normalise_characters(name)):
+                class_by_text[text] = normalise_characters(
+                    name
+                )  # with an ordinary minus sign, grades are ordered by value
         without_zeros = {text: strip_decimal_zeros(name) for text, name in class_by_text.items() if name}
         are_integers = all(name.lstrip("+-").isdecimal() for name in without_zeros.values())
         for text, name in without_zeros.items():
@@ -257,24 +268,24 @@ class TableColumn:
             DataError: a spreadsheet has rounded an id, so that several may have become one.
         """
         self.check_ids()
-        known_ids = self.known(lambda text: is_gap(text) and not text.isalpha())
-        groups = spellings(known_ids.values(), id_key)
+        known_ids = self.known(lambda text: is_missing_value(text) and not text.isalpha())
+        groups = group_spellings(known_ids.values(), id_key)
         if groups:
             self.note(f"{self._name_spellings(groups)} are taken for one {kind}: spell it in one way")
         canonical = {text: group[0] for group in groups for text in group}
         id_by_row = {row: canonical.get(text, text) for row, text in known_ids.items()}
-        if similar_groups := spellings(id_by_row.values(), loose_key):
+        if similar_groups := group_spellings(id_by_row.values(), loose_key):
             self.note(f"{self._name_spellings(similar_groups)} are kept apart: if one {kind}, spell it one way")
         if placeholders := sorted({text for text in id_by_row.values() if _is_placeholder_id(text)}):
-            self.note(f"all rows with {listed(placeholders)} are taken for one {kind}")
+            self.note(f"all rows with {quote_spellings(placeholders)} are taken for one {kind}")
         return id_by_row
 
     def _name_spellings(self, groups: Sequence[Sequence[str]]) -> str:
         """Return the spellings of the first few ids for a note; only their rows if they identify patients."""
         if not is_identifying(self.name):
-            return few([listed(group) for group in groups], 3)
+            return join_truncated([quote_spellings(group) for group in groups], 3)
         rows_of_ids = ([row for row, text in self.texts.items() if text in group] for group in groups[:4])
-        return few([f"the spellings in {rows_named(rows)}" for rows in rows_of_ids], 3)
+        return join_truncated([f"the spellings in {format_rows(rows)}" for rows in rows_of_ids], 3)
 
     def check_ids(self) -> None:
         """Raise a `DataError` for ids such as ``1.23E+11``, whose last digits a spreadsheet has dropped."""

@@ -3,7 +3,7 @@
 import datetime
 import re
 
-from medvid.measuring.names import plain
+from medvid.measuring.names import normalise_characters
 
 _MONTHS = (
     "january januar jänner janvier enero",
@@ -26,9 +26,9 @@ _MAX_DATE_LENGTH = 60
 _CENTURY_PIVOT = 68  # as in POSIX, two-digit years up to this are 20xx, and later ones 19xx
 
 
-def readings(text: str) -> dict[str, datetime.datetime]:
+def parse_date_candidates(text: str) -> dict[str, datetime.datetime]:
     """Return the dates that a cell may mean, keyed by ``dmy`` and ``mdy`` if the order matters, else by ``""``."""
-    text = plain(text)
+    text = normalise_characters(text)
     if len(text) > _MAX_DATE_LENGTH:
         return {}
     if re.fullmatch(r"(19|20|21|22)\d{12}(\.\d+)?", text):  # DICOM's date and time
@@ -83,7 +83,7 @@ def _split_date(text: str) -> dict[str, tuple[str, str, str]]:
 
 def clock_seconds(text: str) -> float | None:
     """Return the seconds of ``1:05``, ``1:05.5`` or ``0:01:05``; None for anything else."""
-    match = _CLOCK.fullmatch(plain(text))
+    match = _CLOCK.fullmatch(normalise_characters(text))
     if match is None or (match[1] and int(match[2]) > 59):
         return None
     return 3600 * int(match[1] or 0) + 60 * int(match[2]) + float(match[3].replace(",", "."))

@@ -10,11 +10,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from medvid_core.errors import DataError, few
+from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note, Remark
 from medvid_standard import limits
-from medvid_standard.tables.columns import Header, rows_named
-from medvid_standard.tables.text import Line, check_size, clean, decode
+from medvid_standard.tables.columns import Header, format_rows
+from medvid_standard.tables.text import Line, check_size, clean_cell, decode
 
 Synonyms = Mapping[str, Sequence[str]]
 """Each expected column → the names that it may have in a file, the best first."""
@@ -96,11 +96,13 @@ def _read_best_sheet(path: Path, data: bytes, expected_columns: Synonyms, notes:
     best_score, sheet = max(scored_sheets, key=lambda scored: (scored[0], len(scored[1].lines) > 1))
     rivals = [repr(other.name) for score, other in scored_sheets if other is not sheet and (score or not best_score)]
     if rivals:
-        notes.append(f"{path.name}: the sheet {sheet.name!r} was read, not {few(rivals)}: keep all rows in one sheet")
+        notes.append(
+            f"{path.name}: the sheet {sheet.name!r} was read, not {join_truncated(rivals)}: keep all rows in one sheet"
+        )
     if sheet.hidden:
-        notes.append(Remark("note", f"{path.name}: hidden or filtered rows are read too: {rows_named(sheet.hidden)}"))
+        notes.append(Remark("note", f"{path.name}: hidden or filtered rows are read too: {format_rows(sheet.hidden)}"))
     if sheet.struck:
-        cause = f"{path.name}: cells that are struck out are read too: {rows_named(sheet.struck)}"
+        cause = f"{path.name}: cells that are struck out are read too: {format_rows(sheet.struck)}"
         notes.append(Remark("guess", f"{cause}. Delete what is not meant"))
     return sheet.lines
 
@@ -130,7 +132,7 @@ def _parse_text(path: Path, text: str, expected_columns: Synonyms, notes: list[N
         text = re.sub(r"(?<!;);+(?=\r?$)", "", text, flags=re.MULTILINE)  # a spreadsheet's padding for empty columns
     lines = split_lines(path, text, separator)
     if '"' in text and (merged_rows := [number for number, cells in lines if _has_rows_in_cell(cells, separator)]):
-        cause = f"{path.name}: quotation marks join several lines into one cell in {rows_named(merged_rows)}"
+        cause = f"{path.name}: quotation marks join several lines into one cell in {format_rows(merged_rows)}"
         notes.append(Remark("guess", f"{cause}: remove them if these are rows of their own"))
     return lines
 
@@ -201,5 +203,5 @@ def _read_csv(path: Path, text: str, separator: str, strict: bool) -> Iterator[L
 
     reader = csv.reader(iter_checked_lines(), delimiter=separator, strict=strict, skipinitialspace=True)
     for line in reader:
-        if any(cells := [clean(cell) for cell in line]):
+        if any(cells := [clean_cell(cell) for cell in line]):
             yield reader.line_num, cells

@@ -5,7 +5,7 @@ import re
 import unicodedata
 from dataclasses import dataclass
 
-from medvid.measuring.names import plain
+from medvid.measuring.names import normalise_characters
 
 _UNIT_FACTORS = (
     {"mm": 1.0, "cm": 10.0, "m": 1000.0, "μm": 0.001},
@@ -51,7 +51,7 @@ def normalise_unit(text: str) -> str:
     return _UNITS.get(unicodedata.normalize("NFKC", text).casefold().replace(" ", "").replace("^", ""), "")
 
 
-def factor(unit: str, target_unit: str) -> float | None:
+def conversion_factor(unit: str, target_unit: str) -> float | None:
     """Return the factor that converts from one unit to another; None if they are incompatible."""
     if unit == target_unit:
         return 1.0
@@ -60,9 +60,9 @@ def factor(unit: str, target_unit: str) -> float | None:
     )
 
 
-def parse(text: str) -> ParsedNumber | None:
+def parse_number_cell(text: str) -> ParsedNumber | None:
     """Read one finite number, perhaps with a unit; None for anything else."""
-    match = _NUMBER.fullmatch(plain(text).lower()) if len(text) < _MAX_NUMBER_LENGTH else None
+    match = _NUMBER.fullmatch(normalise_characters(text).lower()) if len(text) < _MAX_NUMBER_LENGTH else None
     if match is None:
         return None
     sign, digits, exponent, unit_text = match.groups("")
@@ -94,9 +94,9 @@ def strip_decimal_zeros(text: str) -> str:
     return number[1] if number else text
 
 
-def why_not(text: str) -> str:
+def advise_on_non_number(text: str) -> str:
     """Return advice, for an error message, on a cell that is not a number."""
-    text = plain(text)[:_MAX_NUMBER_LENGTH]
+    text = normalise_characters(text)[:_MAX_NUMBER_LENGTH]
     if re.match(r"[<>≤≥~≈]", text) or text.endswith("+"):
         return "It is a bound or an estimate: write one number, or leave the cell empty."
     if re.fullmatch(r"-?\d{1,3}(\.\d{3}){2,}", text):

@@ -6,10 +6,10 @@ from collections.abc import Iterable, Mapping
 from statistics import median, median_low
 
 from medvid.cohort.new_data import NewData
-from medvid.measuring.quantities import Quantity, quantity, split_unit
-from medvid_core.errors import DataError, few
+from medvid.measuring.quantities import Quantity, find_quantity, split_unit
+from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Remark
-from medvid_standard.tables.columns import TableColumn, rows_named, split_header
+from medvid_standard.tables.columns import TableColumn, format_rows, split_header
 
 _MISSING_VALUE_CODE = re.compile(r"-[1-9]|-?(9+[789]|8{3,}|7{3,}|9{2,}\.9+)|-(77|88)")
 _OTHER_UNIT_FACTOR = 5  # a value this many times larger or smaller than the median may be in another unit
@@ -18,7 +18,7 @@ _MAGNITUDE_FACTOR = 8  # a factor that counts as an order of magnitude
 _NARROW_RANGE_FACTOR = 5  # values within this factor of each other establish the scale of their column
 
 
-def checked(
+def drop_impossible_values(
     column: TableColumn,
     values: Mapping[int, float],
     known_quantity: Quantity | None,
@@ -38,7 +38,10 @@ def checked(
     if units and len(distinct_units := sorted({units[row] for row in values if row in units})) > 1:
         if not NewData.get_current():
             column.note(
-                Remark("guess", f"the rows are in {few(distinct_units)}, which training does not convert: use one unit")
+                Remark(
+                    "guess",
+                    f"the rows are in {join_truncated(distinct_units)}, which training does not convert: use one unit",
+                )
             )
         return dict(values)
     possible = (
@@ -64,15 +67,15 @@ def checked(
     return possible
 
 
-def measurements(column: TableColumn, name: str, unit: str) -> dict[int, float]:
+def read_measurements(column: TableColumn, name: str, unit: str) -> dict[int, float]:
     """Return a column's values of the quantity ``name`` by row, converted to ``unit``, without impossible ones."""
     values = column.numbers(unit)
     converted = TableColumn(column.table, split_header(column.name)[0], column.texts, column.notes)
-    return checked(converted, values, quantity(name))
+    return drop_impossible_values(converted, values, find_quantity(name))
 
 
 def _format_values(values: Mapping[int, float], rows: list[int]) -> str:
-    return f"{few([f'{value:g}' for value in sorted({values[row] for row in rows})])} in {rows_named(rows)}"
+    return f"{join_truncated([f'{value:g}' for value in sorted({values[row] for row in rows})])} in {format_rows(rows)}"
 
 
 def _is_missing_value_code(value: float) -> bool:

@@ -5,7 +5,7 @@ import unicodedata
 from collections import Counter
 from collections.abc import Callable, Iterable
 
-from medvid.measuring.names import id_key, is_gap, name_key, plain
+from medvid.measuring.names import id_key, is_missing_value, name_key, normalise_characters
 
 _ERROR = re.compile(
     r"#{3,}|#[^\W\d_][\w/¡¿ .]{1,16}[!?]|#[¡¿].{1,16}[!?]|Err: ?\d{3}|#(NV|N/[ABDV]|N\.[AD]\.?|NB|Н/Д|SAKNAS|BRAK|YOK)"
@@ -24,17 +24,17 @@ def is_error(text: str) -> bool:
 
 def is_placeholder(text: str) -> bool:
     """Whether a cell holds a sign or a word for a missing value; such a word may also be the name of a class."""
-    return is_gap(text) or bool(_PLACEHOLDER_WORDS.fullmatch(text.lower()))
+    return is_missing_value(text) or bool(_PLACEHOLDER_WORDS.fullmatch(text.lower()))
 
 
 def loose_key(text: str) -> str:
     """Return a key that is equal for ids that may be the same: ``P-01``, ``P01``, ``p1``; ``1,001`` and ``1001``."""
-    if re.fullmatch(r"\d{1,3}([,.' ]\d{3})+", plain(text)):
+    if re.fullmatch(r"\d{1,3}([,.' ]\d{3})+", normalise_characters(text)):
         text = re.sub(r"\D", "", text)
     return " ".join(token.lstrip("0") or "0" for token in re.findall(r"\d+|[^\W\d_]+", id_key(text))) or text
 
 
-def spellings(texts: Iterable[str], key: Callable[[str], str] = name_key) -> list[list[str]]:
+def group_spellings(texts: Iterable[str], key: Callable[[str], str] = name_key) -> list[list[str]]:
     """Return the spellings of each name that has several, the commonest first."""
     counts = Counter(texts)
     groups: dict[str, list[str]] = {}
@@ -47,7 +47,7 @@ def spellings(texts: Iterable[str], key: Callable[[str], str] = name_key) -> lis
     return [group for group in groups.values() if len(group) > 1]
 
 
-def listed(group: Iterable[str]) -> str:
+def quote_spellings(group: Iterable[str]) -> str:
     """Return spellings for a message; those that look alike are written with escapes."""
     names = [name[:60] for name in group]
     look_alike = len({unicodedata.normalize("NFC", name) for name in names}) < len(names)

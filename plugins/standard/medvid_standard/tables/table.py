@@ -9,12 +9,12 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from medvid_core.errors import DataError, did_you_mean, few
+from medvid_core.errors import DataError, did_you_mean, join_truncated
 from medvid_core.remarks import Note, Remark
-from medvid_standard.tables.columns import Header, TableColumn, column_key, rows_named
+from medvid_standard.tables.columns import Header, TableColumn, column_key, format_rows
 from medvid_standard.tables.lines import WIDE_TABLE_COLUMNS, Synonyms, find_header, read_lines
-from medvid_standard.tables.numbers import parse
-from medvid_standard.tables.spellings import is_error, listed
+from medvid_standard.tables.numbers import parse_number_cell
+from medvid_standard.tables.spellings import is_error, quote_spellings
 from medvid_standard.tables.text import Line
 
 SUFFIXES = (".csv", ".tsv", ".xlsx", ".xlsm", ".txt", ".tab")
@@ -69,13 +69,13 @@ class Table:
 
     def listing(self) -> str:
         """Return the names of the columns, for an error."""
-        return few(self.header, _MAX_LISTED_COLUMNS)
+        return join_truncated(self.header, _MAX_LISTED_COLUMNS)
 
     @functools.cached_property
     def _decimal(self) -> str:
         """The decimal mark of the first 20,000 cells, if they use only one."""
         cells = itertools.islice((cell for _, row in self.rows for cell in row.values()), 20_000)
-        numbers = (parse(cell) for cell in cells if "," in cell or "." in cell)
+        numbers = (parse_number_cell(cell) for cell in cells if "," in cell or "." in cell)
         marks = {number.mark for number in numbers if number and number.mark and not number.unsure}
         return marks.pop() if len(marks) == 1 else ""
 
@@ -126,13 +126,13 @@ def open_table(
     if full_rows_above := [
         number for number, cells in lines[:start] if sum(map(bool, cells)) >= max(3, len(table.header))
     ]:
-        notes.append(Remark("note", f"{path.name}: left out above the header: {rows_named(full_rows_above)}"))
+        notes.append(Remark("note", f"{path.name}: left out above the header: {format_rows(full_rows_above)}"))
     body = _drop_non_data_rows(table, body)
     table.rows.extend(_iter_rows(table, header, body, keep or {}, has_header=bool(table.found or not expected_columns)))
     _note_unnamed_columns(table, header, body)
     for name in decimals:
         if name in table.found and (rows := _find_split_numbers(path, header, body, header.index(table.found[name]))):
-            text = f"in {rows_named(rows)} a decimal comma seems to split the number into two cells: write a point"
+            text = f"in {format_rows(rows)} a decimal comma seems to split the number into two cells: write a point"
             table.column(name).note(Remark("guess", text))
     _clear_error_cells(table)
     return table
@@ -167,7 +167,9 @@ def _find_columns(path: Path, header: Sequence[str], expected_columns: Synonyms)
     for name, names in expected_columns.items():
         matches = [column for column in index.matches(names) if column not in taken]
         if len(matches) > 1:
-            raise DataError(f"{path} has the column {name!r} more than once ({listed(matches)}). Rename or remove one.")
+            raise DataError(
+                f"{path} has the column {name!r} more than once ({quote_spellings(matches)}). Rename or remove one."
+            )
         if matches:
             column_by_name[name] = matches[0]
             taken.add(matches[0])
@@ -185,7 +187,7 @@ def _drop_non_data_rows(table: Table, body: Sequence[Line]) -> list[Line]:
         if is_at_end or _is_non_data_row(table, cells, follows_blank_line, is_at_end=False):
             dropped.add(index)
     if dropped:
-        rows = rows_named(body[index][0] for index in dropped)
+        rows = format_rows(body[index][0] for index in dropped)
         table.notes.append(Remark("note", f"{table.path.name}: left out as totals or remarks: {rows}"))
     return [line for index, line in enumerate(body) if index not in dropped]
 
@@ -284,7 +286,9 @@ def _note_unnamed_columns(table: Table, header: Sequence[str], body: Sequence[Li
         if 2 * len(cells) > len(body) and not holds_row_numbers:
             unnamed.append(str(index + 1))
     if unnamed:
-        table.notes.append(f"{table.path.name}: left out for lack of a name in the header: column {few(unnamed)}")
+        table.notes.append(
+            f"{table.path.name}: left out for lack of a name in the header: column {join_truncated(unnamed)}"
+        )
 
 
 def _find_split_numbers(path: Path, header: Sequence[str], body: Sequence[Line], column_index: int) -> list[int]:
@@ -333,5 +337,7 @@ def _clear_error_cells(table: Table) -> None:
                 )
     for name, cells in errors.items():
         if name in table.found:
-            quoted_errors = listed(sorted(set(cells.values())))
-            table.column(name).note(f"{rows_named(cells)} with the spreadsheet error {quoted_errors} taken for unknown")
+            quoted_errors = quote_spellings(sorted(set(cells.values())))
+            table.column(name).note(
+                f"{format_rows(cells)} with the spreadsheet error {quoted_errors} taken for unknown"
+            )

@@ -5,7 +5,7 @@ import json
 import re
 from pathlib import Path
 
-from medvid.measuring.names import INVISIBLE
+from medvid.measuring.names import INVISIBLE_CHARACTERS
 from medvid_core.errors import DataError
 from medvid_core.io.tables import restore_text
 from medvid_core.remarks import Note, Remark
@@ -17,7 +17,7 @@ Line = tuple[int, list[str]]
 _BLANK = (
     " \t\r\n\v\f\x1a\x1c\x1d\x1e\x1f\x85\u00a0\u1680\u2028\u2029\u202f\u205f\u3000"
     + "".join(map(chr, range(0x2000, 0x200B)))
-    + INVISIBLE
+    + INVISIBLE_CHARACTERS
 )
 _QUOTES = {"'": "'", "‘": "’", "’": "’", "“": "”", "”": "”", "„": "“”", "«": "»"}
 _WESTERN = {"cp1252": "Windows-1252", "mac_roman": "Mac Roman", "cp850": "DOS 850", "cp1250": "Windows-1250"}
@@ -28,7 +28,7 @@ _SIGNS = "\u00a0°µ±²³×–—‘’“”„€"
 _SAMPLE_BYTES = 1 << 16
 
 
-def clean(cell: str) -> str:
+def clean_cell(cell: str) -> str:
     """Return a cell without the spaces around it, typographic quotes, and Excel's marks for text: ``'7``, ``="7"``."""
     cell = cell.strip(_BLANK)
     if "'" in cell and not cell[0] == cell[-1] == "'" and (text := restore_text(cell)) != cell:

@@ -23,7 +23,7 @@ from openpyxl.utils.escape import unescape
 
 from medvid_core.errors import DataError, raise_if_unavailable
 from medvid_standard import limits
-from medvid_standard.tables.text import Line, check_size, clean
+from medvid_standard.tables.text import Line, check_size, clean_cell
 
 UNCALCULATED = "=(formula)"
 """The placeholder for a formula whose result the file does not hold."""
@@ -177,7 +177,7 @@ class _Workbook:
         if kind == "d":
             return _format_date_time(from_ISO8601(value))
         if kind != "n":
-            return clean(unescape(value))
+            return clean_cell(unescape(value))
         if not style.is_date:
             return _format_number(float(value), style.number_format)
         try:
@@ -189,7 +189,7 @@ class _Workbook:
 def _read_string(item: Element) -> str:
     """Return the text of a string, which may consist of runs; phonetic guides are not part of it."""
     runs = (*item.iterfind("{*}t"), *item.iterfind("{*}r/{*}t"))
-    return clean(unescape("".join(run.text or "" for run in runs)))
+    return clean_cell(unescape("".join(run.text or "" for run in runs)))
 
 
 _LOCAL_FORMATS = dict.fromkeys((*range(27, 37), *range(50, 59), *range(71, 82)), "yyyy-mm-dd") | {79: "[h]:mm:ss"}

@@ -14,12 +14,12 @@ import numpy.typing as npt
 from medvid.formatting import UNDEFINED, joined
 from medvid.formatting import number as as_text
 from medvid.measuring.reasons import IMPLAUSIBLE
-from medvid.measuring.vocabulary import find_normal, names_ejection_fraction, rate_health
+from medvid.measuring.vocabulary import find_normal, is_ejection_fraction_name, rate_health
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import Case
-from medvid_core.metrics import WEIGHTED, ScoredCase
+from medvid_core.metrics import WEIGHTED_SUFFIX, ScoredCase
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import Cells, Task, ends, index, numbers
+from medvid_core.tasks import Cells, Task, list_column_suffixes, parse_class_index, parse_numbers
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -86,8 +86,8 @@ class Classification(Task):
 
     def read(self, output: OutputSpec, row: Cells, frames: Sequence[Cells]) -> tuple[Floats, Floats, Floats | None]:
         """Read probabilities and the true class."""
-        true = np.array(index(row[f"true/{output.name}"], output.classes))
-        return numbers(row, f"p/{output.name}", self.labels(output)), true, None
+        true = np.array(parse_class_index(row[f"true/{output.name}"], output.classes))
+        return parse_numbers(row, f"p/{output.name}", self.labels(output)), true, None
 
     def words(self, output: OutputSpec, case: ScoredCase) -> list[str]:
         """Return the predicted class with its probability, and the true one."""
@@ -223,8 +223,8 @@ class Multilabel(Task):
 
     def read(self, output: OutputSpec, row: Cells, frames: Sequence[Cells]) -> tuple[Floats, Floats, Floats | None]:
         """Read probability and ground truth of each label."""
-        predicted = numbers(row, f"p/{output.name}", output.classes)
-        true = numbers(row, f"true/{output.name}", output.classes)
+        predicted = parse_numbers(row, f"p/{output.name}", output.classes)
+        true = parse_numbers(row, f"true/{output.name}", output.classes)
         return predicted, true, None
 
     def words(self, output: OutputSpec, case: ScoredCase) -> list[str]:
@@ -276,7 +276,7 @@ class Regression(Task):
 
     def choose_metrics(self, output: OutputSpec) -> tuple[str, ...]:
         """Return the default metrics, without those that use ejection fraction thresholds unless a target is an EF."""
-        if any(map(names_ejection_fraction, (output.name, *output.classes))):
+        if any(map(is_ejection_fraction_name, (output.name, *output.classes))):
             return self.metrics
         return tuple(name for name in self.metrics if name not in ("auroc-below", "auroc-worsened"))
 
@@ -306,19 +306,19 @@ class Regression(Task):
 
     def columns(self, output: OutputSpec, case: ScoredCase) -> dict[str, Any]:
         """Return ``true/``, ``predicted/`` for every number; for a forecast, also ``last/`` and its interval."""
-        from medvid_core.inference.running import INTERVAL
+        from medvid_core.inference.running import INTERVAL_SUFFIX
 
         name = output.name
         true = case.true.get(name)
         last = case.last.get(name)
         row: dict[str, Any] = {}
-        for target_index, suffix in enumerate(ends(output)):
+        for target_index, suffix in enumerate(list_column_suffixes(output)):
             row[f"true/{suffix}"] = math.nan if true is None else float(true[target_index])
             row[f"predicted/{suffix}"] = float(case.predicted[name][target_index])
             if last is not None:
                 row[f"last/{suffix}"] = float(last[target_index])
-            if name + INTERVAL in case.predicted:
-                row[f"lower/{suffix}"], row[f"upper/{suffix}"] = case.predicted[name + INTERVAL].tolist()
+            if name + INTERVAL_SUFFIX in case.predicted:
+                row[f"lower/{suffix}"], row[f"upper/{suffix}"] = case.predicted[name + INTERVAL_SUFFIX].tolist()
             warning = _check_plausibility(output, target_index, row[f"predicted/{suffix}"])
             if warning:
                 row[IMPLAUSIBLE + suffix] = warning
@@ -326,13 +326,17 @@ class Regression(Task):
 
     def read(self, output: OutputSpec, row: Cells, frames: Sequence[Cells]) -> tuple[Floats, Floats, Floats | None]:
         """Read predicted and true numbers."""
-        return numbers(row, "predicted", ends(output)), numbers(row, "true", ends(output)), None
+        return (
+            parse_numbers(row, "predicted", list_column_suffixes(output)),
+            parse_numbers(row, "true", list_column_suffixes(output)),
+            None,
+        )
 
     def words(self, output: OutputSpec, case: ScoredCase) -> list[str]:
         """Return a line for every number."""
         row = self.columns(output, case)
         lines = []
-        for suffix in ends(output):
+        for suffix in list_column_suffixes(output):
             true = row[f"true/{suffix}"]
             predicted = row[f"predicted/{suffix}"]
             truth_text = "" if math.isnan(true) else f", truly {format_short(true)}"
@@ -351,7 +355,7 @@ class Regression(Task):
     def cells(self, output: OutputSpec, row: Mapping[str, Any]) -> list[str]:
         """Return true and predicted numbers."""
         cells = []
-        for suffix in ends(output)[:_MAX_REPORTED_NUMBERS]:
+        for suffix in list_column_suffixes(output)[:_MAX_REPORTED_NUMBERS]:
             true, predicted = (as_text(row.get(f"{kind}/{suffix}", math.nan)) for kind in ("true", "predicted"))
             cells += [true, predicted + _format_warning_suffix(row, suffix)]
         return cells
@@ -370,7 +374,7 @@ def format_short(value: float) -> str:
 
 def _list_weighted(output: OutputSpec, case: ScoredCase) -> dict[str, float]:
     """Return the columns ``weighted/<output>/<class>``, if decisions use re-weighted probabilities."""
-    weighted = case.predicted.get(output.name + WEIGHTED, ())
+    weighted = case.predicted.get(output.name + WEIGHTED_SUFFIX, ())
     return {f"weighted/{output.name}/{name}": float(p) for name, p in zip(output.classes, weighted, strict=False)}
 
 
@@ -402,4 +406,4 @@ def _check_plausibility(output: OutputSpec, target_index: int, value: float) -> 
     """Return why a predicted number is impossible or unusual; empty if it is not. Metrics still count its error."""
     from medvid.measuring import gate
 
-    return str(gate.learnt(output, target_index, value).reason) if math.isfinite(value) else ""
+    return str(gate.validate_predicted_number(output, target_index, value).reason) if math.isfinite(value) else ""

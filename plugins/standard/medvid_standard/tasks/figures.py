@@ -6,12 +6,12 @@ from collections.abc import Sequence
 import numpy as np
 from markupsafe import Markup
 
-from medvid.evaluation.decisions import confusion_of, known_frames, questions
-from medvid.evaluation.gather import together
-from medvid.formatting import joined, number, printable
+from medvid.evaluation.decisions import count_class_confusions, list_binary_problems, select_annotated_frames
+from medvid.evaluation.gather import stack_predictions
+from medvid.formatting import escape_control_characters, joined, number
 from medvid.prediction.alarm_rule import AlarmRule
+from medvid.prediction.class_order import find_order
 from medvid.prediction.colours import palette, to_hex
-from medvid.prediction.order import find_order
 from medvid.prediction.segments import make_timelines
 from medvid.reports.render import figures
 from medvid.reports.render.figures import Curve, render_agreement, render_figures
@@ -22,7 +22,7 @@ from medvid_core.metrics import ScoredCase
 from medvid_core.models.training_videos import ClassOrder
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
-from medvid_standard.metrics.alarms import compute_alarm_ratios, trace_alarms
+from medvid_standard.metrics.alarms import compute_alarm_curve, compute_alarm_ratios
 from medvid_standard.metrics.anomaly import list_labelled_videos, pool_labelled_frames
 from medvid_standard.metrics.point_distances import compute_point_distances, get_distance_unit
 
@@ -54,7 +54,7 @@ def _list_colours(output: OutputSpec) -> list[str]:
 
 def render_class_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
     """Return confusion matrix and ROC curves for classes or grades."""
-    predicted, true = together(cases, output)
+    predicted, true = stack_predictions(cases, output)
     if not len(true):
         return render_figures([f"No case with a known {output.name}."])
     curves = _make_roc_curves(output, predicted, true)
@@ -62,7 +62,9 @@ def render_class_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Mar
     caption = "Rows are true, columns predicted: cases, and their share of the true class."
     return render_figures(
         [caption, _describe_positive_class(output, curves), _describe_missing_curves(curves)],
-        figures.confusion_plot(confusion_of(output, cases), output.classes, "Confusion", f"Confusion matrix of {name}"),
+        figures.confusion_plot(
+            count_class_confusions(output, cases), output.classes, "Confusion", f"Confusion matrix of {name}"
+        ),
         figures.roc_plot(curves, "ROC", f"ROC curves of {name}"),
     )
 
@@ -73,7 +75,7 @@ def _make_roc_curves(output: OutputSpec, predicted: Floats, true: Floats) -> lis
     if output.task == "ordinal":
         names = [f"above {grade}" for grade in output.classes[:-1]]
         return [Curve(name, predicted[:, k], true > k, colours[k]) for k, name in enumerate(names)]
-    binary_tasks = questions(output, predicted, true)
+    binary_tasks = list_binary_problems(output, predicted, true)
     if len(binary_tasks) == 1:  # the positive one of two classes, or the only label
         _, scores, is_positive = binary_tasks[0]
         binary_tasks = [(task_of(output).list_findings(output)[-1], scores, is_positive)]
@@ -97,21 +99,21 @@ def _describe_positive_class(output: OutputSpec, curves: Sequence[Curve]) -> str
 def _describe_missing_curves(curves: Sequence[Curve]) -> str:
     """Return a sentence on which curves are missing, and why; empty if none is."""
     undefined = [curve.name for curve in curves if math.isnan(curve.area)]
-    num_omitted = len(curves) - len(undefined) - figures.MOST_CURVES
+    num_omitted = len(curves) - len(undefined) - figures.MAX_CURVES
     caption = f"No curve for {joined(undefined)}: all of these cases have it, or none." if undefined else ""
-    return f"{caption} The first {figures.MOST_CURVES} curves are drawn.".strip() if num_omitted > 0 else caption
+    return f"{caption} The first {figures.MAX_CURVES} curves are drawn.".strip() if num_omitted > 0 else caption
 
 
 def render_label_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
     """Return the ROC curves of labels."""
-    curves = _make_roc_curves(output, *together(cases, output))
+    curves = _make_roc_curves(output, *stack_predictions(cases, output))
     plot = figures.roc_plot(curves, "ROC", f"ROC curves of {output.name}")
     return render_figures([_describe_positive_class(output, curves), _describe_missing_curves(curves)], plot)
 
 
 def render_regression_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
     """Return the scatter plot of predicted against true, and the Bland-Altman plot, for every number."""
-    predicted, true = together(cases, output)
+    predicted, true = stack_predictions(cases, output)
     sections = []
     for column, label in enumerate(output.classes):
         known = np.isfinite(true[:, column]) & np.isfinite(predicted[:, column])
@@ -149,7 +151,7 @@ def _render_alarm_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Ma
     """Return the events found against the false alarms, as a curve and as a table from which to choose a threshold."""
     if not AlarmRule.find(cases[0].alarms, output.name):
         return Markup()
-    points = trace_alarms(cases, output)
+    points = compute_alarm_curve(cases, output)
     if not len(points):
         return Markup()
     ratios = compute_alarm_ratios(cases, output)
@@ -164,7 +166,7 @@ def _render_alarm_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Ma
     )
     rows = [
         [f"{threshold:g}", f"{detected:.0%}", number(rate, 1), f"{time:.1%}"]
-        for threshold, detected, rate, time in points[figures.few(len(points), 10)]
+        for threshold, detected, rate, time in points[figures.subsample_indices(len(points), 10)]
     ]
     table = Table("Thresholds", ["threshold", "events found", "false alarms an hour", "normal time under alarm"], rows)
     advice = "A lower threshold finds more events. To choose another: medvid-run calibrate RUN --threshold SCORE."
@@ -173,7 +175,7 @@ def _render_alarm_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Ma
 
 def render_frame_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Markup:
     """Return the confusion matrix of frames, and timelines of ground truth above prediction for some cases."""
-    counts = confusion_of(output, cases)
+    counts = count_class_confusions(output, cases)
     if not counts.sum():
         return render_figures([f"No frame with a known {output.name}."])
     shown_cases = _select_cases_by_rank(output, cases)
@@ -187,7 +189,8 @@ def render_frame_figures(output: OutputSpec, cases: Sequence[ScoredCase]) -> Mar
         "all cases" if len(shown_cases) == len(cases) else f"{len(shown_cases)} cases from the worst to the best"
     )
     timelines_html = render_legend(timelines[0]) + Markup().join(
-        Markup("<h3>{}</h3>").format(printable(case.case_id)) + render_timeline(timeline, has_lanes=False)
+        Markup("<h3>{}</h3>").format(escape_control_characters(case.case_id))
+        + render_timeline(timeline, has_lanes=False)
         for case, timeline in zip(shown_cases, timelines, strict=True)
     )
     if timelines[0].is_instant:  # a confusion matrix would count a neighbouring frame as wrong
@@ -204,8 +207,8 @@ def _select_cases_by_rank(output: OutputSpec, cases: Sequence[ScoredCase]) -> li
     """Return at most `MAX_TIMELINES` cases with known frames, evenly spaced from worst to best."""
 
     def compute_accuracy(case: ScoredCase) -> float:
-        true, predicted = known_frames(case, output)
+        true, predicted = select_annotated_frames(case, output)
         return float((true == predicted).mean())
 
     ranked = sorted((case for case in cases if output.name in case.true_frames), key=compute_accuracy)
-    return [ranked[index] for index in figures.few(len(ranked), MAX_TIMELINES)]
+    return [ranked[index] for index in figures.subsample_indices(len(ranked), MAX_TIMELINES)]

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from medvid.cohort.targets import of_frames
+from medvid.cohort.targets import collect_frame_labels
 from medvid.formatting import UNDEFINED
 from medvid.formatting import number as as_text
 from medvid.measuring.vocabulary import find_background
@@ -17,8 +17,8 @@ from medvid_core.arrays import Floats
 from medvid_core.data.cases import Case
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import Cells, Task, Track, index, number, numbers
-from medvid_standard.metrics.anomaly import choose_alarms, compute_video_scores
+from medvid_core.tasks import Cells, Task, Track, parse_class_index, parse_number, parse_numbers
+from medvid_standard.metrics.anomaly import choose_alarm_thresholds, compute_video_scores
 from medvid_standard.tasks.clips import Classification, format_short
 
 
@@ -40,11 +40,11 @@ class FrameClassification(Classification):
 
     def classes_in(self, case: Case, output: OutputSpec) -> Collection[str]:
         """Return the classes that occur in any frame."""
-        return {output.classes[int(value)] for value in of_frames([case], output)}
+        return {output.classes[int(value)] for value in collect_frame_labels([case], output)}
 
     def known_values(self, cases: Sequence[Case], output: OutputSpec) -> Floats:
         """Return the classes of all frames."""
-        return of_frames(cases, output)
+        return collect_frame_labels(cases, output)
 
     def fit(self, output: OutputSpec, case: ScoredCase) -> float:
         """Return the mean probability of the true classes."""
@@ -69,8 +69,8 @@ class FrameClassification(Classification):
 
     def read(self, output: OutputSpec, row: Cells, frames: Sequence[Cells]) -> tuple[Floats, Floats, Floats | None]:
         """Read probabilities and the true class of every frame."""
-        predicted = np.array([numbers(frame_row, f"p/{output.name}", output.classes) for frame_row in frames])
-        true = np.array([index(frame_row[f"true/{output.name}"], output.classes) for frame_row in frames])
+        predicted = np.array([parse_numbers(frame_row, f"p/{output.name}", output.classes) for frame_row in frames])
+        true = np.array([parse_class_index(frame_row[f"true/{output.name}"], output.classes) for frame_row in frames])
         return predicted, np.array(math.nan), true
 
     def words(self, output: OutputSpec, case: ScoredCase) -> list[str]:
@@ -128,7 +128,9 @@ class Anomaly(Task):
     def classes_in(self, case: Case, output: OutputSpec) -> Collection[str]:
         """Return which of ``normal`` and ``abnormal`` occur among a case's video and frame labels."""
         video_labels = np.ravel(np.asarray(case.targets.get(output.name, ()), np.float64))
-        return {"abnormal" if value > 0 else "normal" for value in (*video_labels, *of_frames([case], output))}
+        return {
+            "abnormal" if value > 0 else "normal" for value in (*video_labels, *collect_frame_labels([case], output))
+        }
 
     def stratum(self, case: Case, output: OutputSpec) -> str:
         """Decide whether a video is ``normal``, ``abnormal`` or ``unknown``. One abnormal frame makes it abnormal."""
@@ -145,7 +147,7 @@ class Anomaly(Task):
 
     def known_values(self, cases: Sequence[Case], output: OutputSpec) -> Floats:
         """Return the labels of all frames, or those of the cases if no frame has one."""
-        frames = of_frames(cases, output)
+        frames = collect_frame_labels(cases, output)
         return frames if len(frames) else super().known_values(cases, output)
 
     def constant(self, output: OutputSpec, known: Floats) -> Floats:
@@ -165,7 +167,7 @@ class Anomaly(Task):
 
     def choose_alarms(self, output: OutputSpec, cases: Sequence[ScoredCase]) -> dict[str, float]:
         """Return the scores that 95 % of normal frames, and of normal videos, do not exceed."""
-        return choose_alarms(output, cases)
+        return choose_alarm_thresholds(output, cases)
 
     def _fit(self, predicted: Floats, true: Floats) -> float:
         return float(predicted.max() if true > 0 else -predicted.max())
@@ -185,9 +187,9 @@ class Anomaly(Task):
     def read(self, output: OutputSpec, row: Cells, frames: Sequence[Cells]) -> tuple[Floats, Floats, Floats | None]:
         """Read scores and labels of the frames, and the label of the video."""
         name = output.name
-        predicted = np.array([number(frame_row[f"score/{name}"]) for frame_row in frames])
-        true = np.array([number(frame_row[f"true/{name}"]) for frame_row in frames])
-        return predicted, np.array(number(row[f"true/{name}"])), true
+        predicted = np.array([parse_number(frame_row[f"score/{name}"]) for frame_row in frames])
+        true = np.array([parse_number(frame_row[f"true/{name}"]) for frame_row in frames])
+        return predicted, np.array(parse_number(row[f"true/{name}"])), true
 
     def words(self, output: OutputSpec, case: ScoredCase) -> list[str]:
         """Return the score of the video, and whether it is abnormal."""

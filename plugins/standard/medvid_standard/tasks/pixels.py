@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from medvid.measuring.vocabulary import LESION_METRICS, term
+from medvid.measuring.vocabulary import LESION_METRICS, find_term
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Task
 
@@ -36,7 +36,7 @@ class Segmentation(Task):
         frames. The ejection fraction also needs a long-axis view in every case: a short-axis slice gives no volume.
         """
         lesion_metrics = LESION_METRICS if output.lesions else ()
-        terms = [term(name, "structure") for name in self.classes(output)]
+        terms = [find_term(name, "structure") for name in self.classes(output)]
         structures = [structure.name for structure in terms if structure]
         annotated_cases = [case for case in cases if self.is_known(case, output)]
         if structures.count("lv") != 1 or not annotated_cases:
@@ -83,4 +83,4 @@ def _shows_long_axis(case: Case, with_atrium: bool) -> bool:
     """Whether the view is apical; if it is not known, whether the left atrium is annotated beside the ventricle."""
     from medvid.measuring import gate
 
-    return not gate.view_obstacle(case) and (with_atrium or bool(gate.view_of(case)))
+    return not gate.view_obstacle(case) and (with_atrium or bool(gate.get_view(case)))

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from medvid.measuring.vocabulary import names_sides
+from medvid.measuring.vocabulary import has_laterality
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import Case, Sample
 from medvid_core.metrics import ScoredCase, mean
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import Cells, Task, number
+from medvid_core.tasks import Cells, Task, parse_number
 from medvid_standard.metrics.point_distances import compute_point_distances, get_distance_unit
 from medvid_standard.tasks.clips import format_short
 
@@ -55,7 +55,7 @@ class Points(Task):
     def may_mirror(self, output: OutputSpec) -> bool:
         """Whether flipping is safe: no name implies a side, as ``left_knee`` does, or ``pawLH`` beside ``pawRH``."""
         names = {re.sub(r"\d", "", name.lower()) for name in output.classes}
-        return not names_sides([output]) and len({name.replace("l", "r") for name in names}) == len(names)
+        return not has_laterality([output]) and len({name.replace("l", "r") for name in names}) == len(names)
 
     def is_known(self, case: Case, output: OutputSpec) -> bool:
         """Whether any frame has a point."""
@@ -87,14 +87,14 @@ class Points(Task):
 
     def activate(self, raw: Tensor) -> Tensor:
         """Return x and y [B,T,K,2], even if a network returned maps."""
-        from medvid_standard.tasks.maps import expected_points, locate_peaks
+        from medvid_standard.tasks.heatmaps import locate_peaks, soft_argmax
 
-        locate = locate_peaks if self.locates_peaks else expected_points
+        locate = locate_peaks if self.locates_peaks else soft_argmax
         return locate(raw) if raw.ndim == _HEATMAP_NDIM else raw
 
     def estimate_confidence(self, raw: Tensor) -> Tensor | None:
         """Return how much of each map lies near its point. Plain positions have no confidence."""
-        from medvid_standard.tasks.maps import measure_concentration
+        from medvid_standard.tasks.heatmaps import measure_concentration
 
         return measure_concentration(raw, self.activate(raw)) if raw.ndim == _HEATMAP_NDIM else None
 
@@ -141,7 +141,7 @@ class Points(Task):
 
         def read_points(kind: str) -> Floats:
             columns = [f"{kind}/{output.name}/{label}" for label in self.labels(output)]
-            coordinates = [[number(frame_row[column]) for column in columns] for frame_row in frames]
+            coordinates = [[parse_number(frame_row[column]) for column in columns] for frame_row in frames]
             return np.array(coordinates).reshape(len(frames), -1, 2)
 
         return read_points("predicted"), np.array(math.nan), read_points("true")
@@ -159,18 +159,18 @@ class Points(Task):
         """Draw predicted points as discs, or as rings if their confidence is low, and true ones as crosses."""
         from PIL import ImageDraw
 
-        from medvid.prediction.cautions import LEAST_CONFIDENCE
+        from medvid.prediction.cautions import MIN_POINT_CONFIDENCE
         from medvid.prediction.colours import palette
         from medvid.reports.render.draw import font
-        from medvid_core.inference.running import CONFIDENCE
+        from medvid_core.inference.running import CONFIDENCE_SUFFIX
 
         black = (0, 0, 0)
         white = (255, 255, 255)
         pen = ImageDraw.Draw(picture)
         points = case.predicted[output.name][frame]
-        confidence = case.predicted.get(output.name + CONFIDENCE)
+        confidence = case.predicted.get(output.name + CONFIDENCE_SUFFIX)
         are_confident = (
-            np.full(len(points), True) if confidence is None else confidence[frame, :, 0] >= LEAST_CONFIDENCE
+            np.full(len(points), True) if confidence is None else confidence[frame, :, 0] >= MIN_POINT_CONFIDENCE
         )
         colours = palette(len(output.classes) + 1)[1:]
         for name, position, colour, is_confident in zip(output.classes, points, colours, are_confident, strict=True):

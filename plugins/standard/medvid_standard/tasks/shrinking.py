@@ -11,10 +11,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from medvid.settings.parsing import quoted_setting
+from medvid.settings.parsing import quote_setting
 from medvid.statistics.forecasting import Forecaster, unpack_course
 from medvid_core.errors import DataError
-from medvid_core.inference.running import INTERVAL
+from medvid_core.inference.running import INTERVAL_SUFFIX
 from medvid_core.specs import OutputSpec
 
 
@@ -30,7 +30,7 @@ def shrink(output: OutputSpec, values: Tensor, fit: Mapping[str, Any], batch: Ma
     if output.name not in batch.get("history", {}):
         raise DataError(
             f"The forecast {output.name} starts from the values of earlier visits, which these data lack. Give a "
-            f"table of visits, with {quoted_setting('dataset.progression', output.name.removeprefix('next_'))}."
+            f"table of visits, with {quote_setting('dataset.progression', output.name.removeprefix('next_'))}."
         )
     forecaster = Forecaster(**fit["forecast"])
     trajectories = [unpack_course(history) for history in batch["history"][output.name]]
@@ -44,4 +44,7 @@ def shrink(output: OutputSpec, values: Tensor, fit: Mapping[str, Any], batch: Ma
         [[forecaster.estimate_widening(trajectory) if trajectory else math.nan] for trajectory in trajectories]
     )
     half_width = forecaster.half_width * widening
-    return {output.name: values, output.name + INTERVAL: torch.cat([values - half_width, values + half_width], 1)}
+    return {
+        output.name: values,
+        output.name + INTERVAL_SUFFIX: torch.cat([values - half_width, values + half_width], 1),
+    }

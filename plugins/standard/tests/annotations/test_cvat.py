@@ -16,7 +16,7 @@ from PIL import Image
 
 from medvid.cohort.fingerprints import fingerprint
 from medvid.prediction.videos import find_videos
-from medvid.settings.datasets import datasets_for, detect_dataset
+from medvid.settings.datasets import detect_dataset, find_matching_datasets
 from medvid_core import OutputSpec, create_model, save_model
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.data.readers import read_masks
@@ -28,7 +28,7 @@ from medvid_standard.annotations.dataset import AnnotationsConfig, index, index_
 from medvid_standard.annotations.videos import read_annotated_videos
 from medvid_standard.datasets.layouts import class_folders
 from medvid_standard.datasets.layouts.class_folders import ClassFoldersConfig
-from medvid_standard.datasets.layouts.unlabelled import listed
+from medvid_standard.datasets.layouts.unlabelled import list_videos_at
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.formats import nrrd_storage
 
@@ -382,7 +382,7 @@ def test_the_fingerprint_follows_the_shapes_and_not_the_file(root):
 
 def test_other_layouts_keep_their_folders(root, vtus):
     def layouts(path):
-        return [spec.name for spec in datasets_for(registry(), path)]
+        return [spec.name for spec in find_matching_datasets(registry(), path)]
 
     (root / "other.xml").write_text("<annotation><object/></annotation>")
     assert layouts(root) == []
@@ -412,7 +412,7 @@ def test_a_round_trip_loses_nothing(tmp_path, seed):
         video(tmp_path / "data" / f"{name}.mp4", 6) if seed % 4 < 2 else images(
             tmp_path / "data" / name, [f"{n}.png" for n in range(8, 14)]
         )
-    case = listed(tmp_path / "data", nested=True).cases[1]
+    case = list_videos_at(tmp_path / "data", nested=True).cases[1]
     values = [0, 1] if len(classes) == 1 else [0, 1, 3]
     truth = rng.choice(values, (6, HEIGHT // 2, WIDTH // 2)).repeat(2, 1).repeat(2, 2).astype(np.uint8)
     truth[0], truth[1], truth[2, rng.integers(1, HEIGHT) :] = 0, 1, 0
@@ -446,12 +446,12 @@ def test_predictions_for_dicom_come_with_frames_and_find_their_cine_again(medvid
         "cavity",
         "no-object",
     ]
-    assert datasets_for(registry(), data) == []
+    assert find_matching_datasets(registry(), data) == []
     (case,) = cases(data, annotations="predictions").values()
     assert np.array_equal(masks(case), [np.asarray(Image.open(path)) for path in sorted(file.parent.glob("masks/*"))])
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_an_export_is_checked_packed_trained_on_and_cross_validated(medvid, root, tmp_path, capsys):
     rows = ["case_id,group_id"]
@@ -520,10 +520,10 @@ def test_nrrd_volumes_are_clips_only_where_there_are_no_others(tmp_path):
         nrrd_storage.write(path, frames, frames.shape, (1, 1), {})
     assert class_folders.can_read(tmp_path)
     assert names(class_folders.index(tmp_path, ClassFoldersConfig())) == [*volumes, "well/f/v"]
-    assert names(listed(tmp_path / "ill")) == ["v", "w"]
+    assert names(list_videos_at(tmp_path / "ill")) == ["v", "w"]
     video(tmp_path / "ill" / "a.mp4")
     images(tmp_path / "well" / "f", ["0.png", "1.png"])
     assert not class_folders.can_read(tmp_path)  # a clip in each folder
     assert names(class_folders.index(tmp_path, ClassFoldersConfig())) == ["ill/a", "well/f"]
-    assert names(listed(tmp_path, nested=True)) == ["ill/a", "well/f"]
-    assert names(listed(tmp_path / "ill", volumes=True)) == ["a", "v", "w"]
+    assert names(list_videos_at(tmp_path, nested=True)) == ["ill/a", "well/f"]
+    assert names(list_videos_at(tmp_path / "ill", volumes=True)) == ["a", "v", "w"]

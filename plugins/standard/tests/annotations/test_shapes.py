@@ -35,7 +35,7 @@ def test_boxes_and_ellipses_turn_clockwise_on_the_screen():
 @pytest.mark.parametrize("share", [0, 0.02, 0.5, 1])
 def test_runs_keep_every_pixel(share):
     pixels = np.random.default_rng(0).random(SIZE) < share
-    assert np.array_equal(Mask.of(pixels).pixels(SIZE), pixels)
+    assert np.array_equal(Mask.from_pixels(pixels).pixels(SIZE), pixels)
 
 
 @pytest.mark.parametrize(("top", "left", "count"), [(-1, -2, 4), (19, 28, 2), (-5, 0, 0), (0, 40, 0)])

@@ -266,8 +266,8 @@ def item(**elements):
 
 def ultrasound(path, pixels, **elements):
     made = pydicom.Dataset()
-    made.update({f"{level}InstanceUID": pydicom.uid.generate_uid() for level in ("Study", "Series", "SOP")})
-    made.update({"SOPClassUID": pydicom.uid.UltrasoundMultiFrameImageStorage, "Modality": "US", "FrameTime": 40})
+    made.update({f"{level}InstanceUID": pydicom.make_uid.generate_uid() for level in ("Study", "Series", "SOP")})
+    made.update({"SOPClassUID": pydicom.make_uid.UltrasoundMultiFrameImageStorage, "Modality": "US", "FrameTime": 40})
     made.update(
         dict.fromkeys(("PatientBirthDate", "PatientSex", "StudyID", "StudyDate", "StudyTime", "AccessionNumber"), "")
     )
@@ -287,7 +287,7 @@ def test_cines_and_their_dicom_segmentations(tmp_path, algorithm, kind):
     seg.set_pixel_data(pixels, "MONOCHROME2", 8)
     seg.update(
         {
-            "SOPClassUID": pydicom.uid.SegmentationStorage,
+            "SOPClassUID": pydicom.make_uid.SegmentationStorage,
             "Modality": "SEG",
             "SegmentationType": kind,
             "MaximumFractionalValue": 1,
@@ -322,7 +322,7 @@ def test_cines_and_their_dicom_segmentations(tmp_path, algorithm, kind):
 @pytest.mark.parametrize("crop", [False, True])
 def test_a_dicom_series_that_slicer_has_loaded_as_a_volume(tmp_path, crop):
     (tmp_path / "clip").mkdir()
-    same = {"SOPClassUID": pydicom.uid.MRImageStorage, "Modality": "MR", "PixelSpacing": [1.25, 1.5]}
+    same = {"SOPClassUID": pydicom.make_uid.MRImageStorage, "Modality": "MR", "PixelSpacing": [1.25, 1.5]}
     same |= {"StudyInstanceUID": "1.2", "SeriesInstanceUID": "1.3", "ImagePositionPatient": [-20, 31, 44]}
     for frame, pixels in enumerate(noise()):
         own = {"ImageOrientationPatient": [0.6, 0.8, 0, 0, 0, -1], "TriggerTime": 40 * frame}
@@ -357,6 +357,8 @@ def test_predictions_are_read_back(tmp_path, medvid, tiny_run, name):
 
 def test_a_dicom_segmentation_that_is_out_of_reach_for_a_moment_is_read_again(tmp_path, monkeypatch):
     found = SimpleNamespace(labels={1: "nodule"}, instances={"cine"})
-    monkeypatch.setattr(dicom_seg, "header", Mock(side_effect=[TransientError("The drive is away."), found]))
+    monkeypatch.setattr(
+        dicom_seg, "read_segmentation_header", Mock(side_effect=[TransientError("The drive is away."), found])
+    )
     (drawing,) = read_drawings(AnnotationFile(tmp_path / "IM2"), "dicom_seg")
     assert drawing.classes == ("nodule",)

@@ -6,7 +6,7 @@ import torch
 from PIL import Image
 
 from medvid import open_dataset
-from medvid.statistics.mixed_model import fit
+from medvid.statistics.mixed_model import fit_mixed_model
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case
 from medvid_core.specs import OutputSpec
@@ -104,26 +104,26 @@ def courses():
 
 def test_the_mixed_model_is_that_of_statsmodels():
     """As statsmodels 0.14 fits them (MixedLM with random levels and slopes, REML), whatever the unit of time."""
-    fitted = fit(list(courses()))
+    fitted = fit_mixed_model(list(courses()))
     assert fitted.mean == pytest.approx([60.32349, -0.0160482], rel=1e-4)
     assert fitted.spread == pytest.approx(np.array([[85.4451, 0.0322716], [0.0322716, 3.152386e-4]]), rel=1e-3)
     assert fitted.noise == pytest.approx(18.43368, rel=1e-4)
-    seconds = fit([[(86_400 * day, value) for day, value in course] for course in courses()])
+    seconds = fit_mixed_model([[(86_400 * day, value) for day, value in course] for course in courses()])
     course = [(0.0, 60.0), (180.0, 50.0)]
     ahead = seconds.forecast([(86_400 * day, value) for day, value in course], 86_400 * 400)
     assert fitted.forecast(course, 400) == pytest.approx(ahead, rel=1e-3)
-    assert fit(list(courses())[:9]) is None
+    assert fit_mixed_model(list(courses())[:9]) is None
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_the_mixed_model_of_patients_who_follow_straight_lines(seed):
     rng = np.random.default_rng(seed)
     lines = [rng.normal([60, -5], [9, 4]) for _ in range(30)]
-    fitted = fit([[(t, round(float(a + b * t), 1)) for t in range(5)] for a, b in lines])
+    fitted = fit_mixed_model([[(t, round(float(a + b * t), 1)) for t in range(5)] for a, b in lines])
     assert fitted.forecast([(0, 50), (1, 45), (2, 40)], 4) == pytest.approx(30, abs=0.3)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_mixed_model_foresees_better_than_the_last_value():
     index = open_dataset("motion-phantom", question="progression", patients=400)
     training, scored, name = index.cases[:200], index.cases[200:], index.outputs[0].name

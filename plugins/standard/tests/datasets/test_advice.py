@@ -27,7 +27,7 @@ from medvid_core.errors import MedvidError
 from medvid_core.plugins import registry
 from medvid_core.specs import DatasetSpec, resolve
 from medvid_standard.datasets.layouts import class_folders
-from medvid_standard.datasets.layouts.unlabelled import listed
+from medvid_standard.datasets.layouts.unlabelled import list_videos_at
 
 CODE = [Path(package.__file__).parent for package in (medvid, medvid_standard)]
 INSIDE = np.zeros((24, 32), np.uint8)
@@ -282,7 +282,7 @@ def test_fan_masks_that_do_not_fit(tmp_path):
     frames = tmp_path / "a"
     save(frames / "1.png", INSIDE * 90)
     save(frames / "fan.png", np.ones((12, 16), np.uint8))
-    (case,) = listed(frames).cases
+    (case,) = list_videos_at(frames).cases
     with pytest.raises(MedvidError, match=r"Draw it on a frame of the clip, or set clip\.fan_crop=estimate"):
         check_fans([case], "auto")
     assert fan_box(case, "estimate") is not None
@@ -297,7 +297,7 @@ def test_fan_masks_that_do_not_fit(tmp_path):
 # --- all of them ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_every_setting_that_a_text_names_exists():
     """Those of data sets in some data set, all others in the configuration of every run."""
     known = {name: {field.name for field in dataclasses.fields(section)} for name, section in SECTIONS.items()}

@@ -10,7 +10,7 @@ from PIL import Image
 
 import medvid
 from medvid.cohort.splits import split_cases
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.settings.split import SplitConfig
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import ConfigError, DataError
@@ -62,7 +62,7 @@ def test_without_diagnoses_there_are_masks_alone(tmp_path):
 def test_it_is_recognised_by_its_folders(tmp_path):
     for name in ("benign/a", "benign/b", "malignant/c"):
         lesion(tmp_path, name)
-    assert compose(registry(), "unet", str(tmp_path)).dataset.name == "buv"
+    assert resolve_config(registry(), "unet", str(tmp_path)).dataset.name == "buv"
 
 
 def test_what_does_not_fit_is_refused(tmp_path):
@@ -103,7 +103,7 @@ def download(root: Path, train: list[str], val: list[str], unlisted: tuple[str, 
 
 def test_the_download_gives_its_diagnoses_on_the_published_split(tmp_path):
     download(tmp_path, ["benign/a", "malignant/b"], ["benign/c", "malignant/d"], unlisted=("benign/e",))
-    assert compose(registry(), "unet", str(tmp_path)).dataset.name == "buv"
+    assert resolve_config(registry(), "unet", str(tmp_path)).dataset.name == "buv"
     found = index(tmp_path)
     assert [output.name for output in found.outputs] == ["diagnosis"]
     assert {case.case_id: (case.split, case.targets["diagnosis"], list(case.streams)) for case in found.cases} == {
@@ -145,7 +145,7 @@ def test_a_missing_or_damaged_list_of_the_split_is_refused_by_name(tmp_path, tex
         index(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_model_of_masks_is_sent_to_annotate_which_reads_the_boxes(tmp_path):
     data = download(tmp_path / "data", ["benign/a", "malignant/b"], ["benign/c"])
     with pytest.raises(ConfigError, match="medvid-run annotate"):

@@ -32,11 +32,11 @@ from medvid_standard.datasets.layouts.videos import VideosConfig
 from medvid_standard.datasets.layouts.vos import VOSConfig
 from medvid_standard.datasets.layouts.vtus import VTUSConfig
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
-from medvid_standard.datasets.masks.masks import MaskConfig, plan
+from medvid_standard.datasets.masks.masks import MaskConfig, make_mask_plan
 from medvid_standard.phantoms.echo import EchoPhantomConfig
 from medvid_standard.tables import UNKNOWN
 from medvid_standard.tables.spellings import is_error
-from medvid_standard.tables.text import clean
+from medvid_standard.tables.text import clean_cell
 
 SHARED = Path(__file__).resolve().parents[4].parent / "shared" / "data"
 needs_shared = pytest.mark.skipif(not SHARED.is_dir(), reason="the test data ../shared/data is not on this machine")
@@ -84,7 +84,7 @@ def test_natural_order():
     assert sorted(names, key=natural_key) == ["9", "10", "a", "F1", "f01", "f2", "f2b", "f10"]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @settings(deadline=None)
 @given(st.lists(st.text(st.characters(codec="utf-8"), max_size=12), max_size=8))
 def test_natural_order_is_total_and_stable(names):
@@ -131,7 +131,7 @@ def test_files_that_differ_in_their_ending_alone():
     ],
 )
 def test_classes_and_values(config, classes, values):
-    settled = plan(MaskConfig(**config))
+    settled = make_mask_plan(MaskConfig(**config))
     assert (settled.classes, settled.values) == (classes, values)
     assert settled.output().task == "segmentation"
 
@@ -148,7 +148,7 @@ def test_classes_and_values(config, classes, values):
 )
 def test_classes_and_values_that_do_not_fit(config, message):
     with pytest.raises(ConfigError, match=message):
-        plan(MaskConfig(**config))
+        make_mask_plan(MaskConfig(**config))
 
 
 @pytest.mark.parametrize("config", [VTUSConfig, VOSConfig, VideosConfig, ManifestConfig])
@@ -899,11 +899,11 @@ def test_metadata_survives_quoting(clips, notes):
         writer.writerow(["file", "label", "note"])
         writer.writerows([["a.avi", "x", notes[0]], ["b.avi", "y", notes[1]]])
     found = manifest.index(path, ManifestConfig())
-    expected = ["" if note in UNKNOWN or is_error(note) else note for note in map(clean, notes)]
+    expected = ["" if note in UNKNOWN or is_error(note) else note for note in map(clean_cell, notes)]
     assert [case.metadata["note"] for case in found.cases] == expected
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @needs_shared
 def test_polyp_by_manifest(tmp_path):
     folder = SHARED / "seg_colonoscopy_polyp"
@@ -927,7 +927,7 @@ def test_polyp_by_manifest(tmp_path):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 @needs_shared
 def test_every_polyp_mask(tmp_path):
     folder = SHARED / "seg_colonoscopy_polyp"
@@ -988,7 +988,7 @@ def test_index_does_not_depend_on_the_order_of_the_file_system(objects, monkeypa
     assert vos.index(objects, VOSConfig()) == first
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_indexing_imports_no_torch():
     modules = "vtus, vos, videos, echo_phantom, echonet, cardiac_udc, class_folders, unlabelled"
     code = (

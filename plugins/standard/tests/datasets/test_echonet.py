@@ -17,7 +17,7 @@ from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Array, Case, drop_masks
 from medvid_core.data.loader import ClipPlan, load_sample
 from medvid_core.data.readers import read_images, read_masks
-from medvid_core.data.sampling import covering_starts, random_start, window
+from medvid_core.data.sampling import draw_random_start, get_window_indices, list_covering_starts
 from medvid_core.errors import DataError
 from medvid_core.plugins import registry
 from medvid_core.specs import ClipSpec, DatasetSpec, NoSettings
@@ -347,7 +347,7 @@ def test_clips_hold_the_same_frames_and_zeros(cases, golden):
         case, clip = cases[entry["file"]], settings_of(entry)
         assert entry["shape"][-3] == clip.frames
         for frames in (entry["first_clip_frames"], entry["last_clip_frames"]):
-            indices, real = window(frames[0], case.frames, clip)
+            indices, real = get_window_indices(frames[0], case.frames, clip)
             assert np.where(real, indices, 0).tolist() == frames
             if clip.frames > 32 or entry["kw"]["clips"] == 3:
                 continue  # the window says it all: frames are read for a few clips of each video
@@ -362,7 +362,7 @@ def test_all_clips_of_a_video(cases, golden):
     entries = [entry for entry in golden["cases"] if entry["kw"]["clips"] == "all"]
     assert [entry["n_clips"] for entry in entries] == [18, 2, 138]
     for entry in entries:
-        starts = covering_starts(cases[entry["file"]].frames, settings_of(entry), overlap=31)
+        starts = list_covering_starts(cases[entry["file"]].frames, settings_of(entry), overlap=31)
         assert starts == list(range(entry["n_clips"]))
         assert (starts[0], starts[-1]) == (entry["first_clip_frames"][0], entry["last_clip_frames"][0])
 
@@ -374,7 +374,7 @@ def published_starts(frames: int, clip: ClipConfig) -> set[int]:
 
 def drawn_starts(case: Case, clip: ClipConfig) -> set[int]:
     rng = np.random.default_rng(0)
-    return {random_start(drop_masks(case), clip, rng) for _ in range(2500)}
+    return {draw_random_start(drop_masks(case), clip, rng) for _ in range(2500)}
 
 
 def test_random_clips_start_where_the_published_ones_do(cases, golden):
@@ -403,9 +403,9 @@ def test_window_shifted_in_a_border_of_zeros(cases, golden):
     spec = ClipSpec(mean=tuple(m / 255 for m in (30, 31, 32)), std=tuple(s / 255 for s in (50, 51, 52)))
     seed = next(seed for seed in range(10_000) if np.random.default_rng(seed).integers(24, size=2).tolist() == [i, j])
     padded = (RandomChanges(AugmentConfig(pad=12)), seed)
-    moved = load_sample(drop_masks(case), *window(start, 50, clip), ClipPlan(clip, spec), padded)["video"].transpose(
-        0, 1
-    )
+    moved = load_sample(drop_masks(case), *get_window_indices(start, 50, clip), ClipPlan(clip, spec), padded)[
+        "video"
+    ].transpose(0, 1)
     assert list(moved.shape) == probe["shape"]
     np.testing.assert_allclose(moved.flatten()[probe["idx"]], probe["val"], atol=2e-5)
     found = [moved.double().mean(), moved.double().std(correction=0), moved.abs().max()]

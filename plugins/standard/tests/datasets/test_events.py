@@ -12,14 +12,14 @@ import pytest
 from medvid import open_dataset
 from medvid.cohort.new_data import NewData
 from medvid.prediction.segments import make_timelines
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.settings.run import TOP_LEVEL
 from medvid.system.progress import Progress
 from medvid_core import DataError
 from medvid_core.io.tables import write_rows
 from medvid_core.plugins import registry
 from medvid_core.tasks.scored_case import ScoredCase
-from medvid_standard.tools.check.look import check_data
+from medvid_standard.tools.check.findings import check_data
 from medvid_standard.tools.check.page import write_findings
 
 FRAMES, FPS = 40, 10
@@ -157,9 +157,9 @@ def test_a_stored_configuration_keeps_its_meaning(root):
     read(root, "5-9:a;20-24:b")
     lines = ["dataset: {name: manifest, frame_classes: []}"]
     for more, meaning in (((), "auto"), (TOP_LEVEL, "unknown")):
-        values = compose(registry(), "unet", str(root), ["preset=tiny"]).settings
+        values = resolve_config(registry(), "unet", str(root), ["preset=tiny"]).settings
         file = write(root / "config.yaml", *lines, *(f"{key}: {values[key]!r}" for key in more))
-        assert compose(registry(), "unet", str(root), config_file=file).settings["dataset.unmarked"] == meaning
+        assert resolve_config(registry(), "unet", str(root), config_file=file).settings["dataset.unmarked"] == meaning
     assert list_names(read(root, "5-9:a;20-24:b", unmarked="unknown"))[0] == "?"
 
 

@@ -13,7 +13,7 @@ from PIL import Image
 from medvid_core import Case, DataError
 from medvid_core.data.readers.info import CineInfo
 from medvid_standard.datasets.manifest import index
-from medvid_standard.datasets.manifest_parts.events.forms import read_cell
+from medvid_standard.datasets.manifest_parts.events.table_formats import read_cell
 from medvid_standard.datasets.manifest_parts.frame_column import add_frame_labels
 from medvid_standard.datasets.manifest_parts.frame_labels import read_anomaly
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig

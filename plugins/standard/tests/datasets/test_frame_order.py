@@ -8,10 +8,10 @@ from PIL import Image
 
 from medvid.system.file_names import natural_key
 from medvid_core.errors import DataError
-from medvid_standard.datasets.frame_order import frame_order, order_notes
+from medvid_standard.datasets.frame_order import check_frame_order, sort_frame_names
 from medvid_standard.datasets.media import locate
 from medvid_standard.datasets.recordings import group_series
-from medvid_standard.tools.stream.live import live_frames
+from medvid_standard.tools.stream.live import iterate_live_frames
 
 
 def files(stems):
@@ -19,7 +19,7 @@ def files(stems):
 
 
 def ordered(names):
-    return frame_order(sorted(names, key=natural_key))
+    return sort_frame_names(sorted(names, key=natural_key))
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def ordered(names):
 def test_order_without_doubt(stems):
     names = files(stems)
     assert ordered(names) == names
-    assert order_notes(names) == ()
+    assert check_frame_order(names) == ()
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,7 @@ def test_order_without_doubt(stems):
     ],
 )
 def test_doubt_is_said(stems, note):
-    (found,) = order_notes(ordered(files(stems)))
+    (found,) = check_frame_order(ordered(files(stems)))
     assert note in found
 
 
@@ -86,7 +86,7 @@ def test_doubt_is_said(stems, note):
 )
 def test_a_file_that_is_no_frame_of_the_sequence(other, cause):
     with pytest.raises(DataError, match=cause):
-        order_notes(ordered([*files(f"frame_{n}" for n in range(5)), other]))
+        check_frame_order(ordered([*files(f"frame_{n}" for n in range(5)), other]))
 
 
 @pytest.mark.parametrize(
@@ -110,4 +110,4 @@ def test_folders_patterns_and_streams_agree(tmp_path):
         Image.fromarray(np.full((4, 4), grey, np.uint8)).save(tmp_path / name)
     for text in (".", "*.png"):
         assert [path.name for path in locate(tmp_path, text).paths] == names
-    assert [frame.image[0, 0, 0] for frame in live_frames(str(tmp_path), idle_s=0.01)] == list(range(5))
+    assert [frame.image[0, 0, 0] for frame in iterate_live_frames(str(tmp_path), idle_s=0.01)] == list(range(5))

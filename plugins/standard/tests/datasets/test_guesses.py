@@ -12,7 +12,7 @@ from PIL import Image
 import medvid
 from medvid.cohort.index import index_data
 from medvid.cohort.new_data import NewData
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid_core import OutputSpec, plugins
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import DataError
@@ -100,12 +100,12 @@ def test_videos_that_are_only_predicted_on_need_no_clear_masks(tmp_path):
 def test_a_run_of_an_earlier_release_reads_its_data_as_it_did(tmp_path):
     (data := tmp_path / "data").mkdir()
     write_numbered(data, (3, 8))
-    stored = compose(
+    stored = resolve_config(
         plugins.registry(), "unet", str(data), ["preset=tiny", "dataset.mask_sparse=true"]
     ).config.to_dict()
     del stored["dataset"]["accept_guesses"]
     (tmp_path / "config.yaml").write_text(yaml.safe_dump(json.loads(json.dumps(stored))))
-    index = index_data(compose(plugins.registry(), config_file=tmp_path / "config.yaml"))
+    index = index_data(resolve_config(plugins.registry(), config_file=tmp_path / "config.yaml"))
     assert list_rows(index.cases[0]) == {3: [1], 8: [2]}
 
 

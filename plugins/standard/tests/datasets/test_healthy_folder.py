@@ -9,7 +9,7 @@ from PIL import Image
 
 import medvid
 from medvid.cohort.splits import split_cases
-from medvid.runs.cautions import NO_HEALTHY_FRAMES
+from medvid.runs.model_warnings import NO_HEALTHY_FRAMES
 from medvid.settings.split import SplitConfig
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import ConfigError

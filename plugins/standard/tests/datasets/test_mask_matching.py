@@ -14,9 +14,9 @@ from pydicom.dataset import Dataset, FileMetaDataset
 from pydicom.uid import DeflatedExplicitVRLittleEndian, ExplicitVRLittleEndian, generate_uid
 
 from medvid.cohort.index import open_data
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.settings.stored import format_config
-from medvid.system.hashes import hash_of
+from medvid.system.hashes import hash_value
 from medvid.system.progress import Progress
 from medvid_core import limits
 from medvid_core.data.cases import UNLABELLED
@@ -25,10 +25,10 @@ from medvid_core.errors import DataError
 from medvid_core.plugins import registry
 from medvid_standard.datasets import manifest
 from medvid_standard.datasets.layouts import class_folders, ovarian, videos, vos, vtus
-from medvid_standard.datasets.layouts.unlabelled import _find
+from medvid_standard.datasets.layouts.unlabelled import _find_cases
 from medvid_standard.formats import dicom_seg, nifti, series
-from medvid_standard.tools.check.look import check_data
-from medvid_standard.tools.check.page import lines
+from medvid_standard.tools.check.findings import check_data
+from medvid_standard.tools.check.page import format_findings
 
 FRAMES, SIZE = 5, (13, 18)  # the bits of a frame do not fill whole bytes
 RIGHT, DOWN = np.array([0.6, 0.8, 0]), np.array([0, 0, -1.0])
@@ -38,7 +38,7 @@ SPACE = generate_uid()
 
 def find_cases(path, nested=False):
     """Return the cases at a path, and why others cannot be read, under their own names and not under pseudonyms."""
-    found, skipped = _find(path, nested)
+    found, skipped = _find_cases(path, nested)
     return [case for case, _ in found], {name: reason for name, (reason, _) in skipped.items()}
 
 
@@ -159,7 +159,7 @@ def opened(root, *rows, **settings):
 
 
 def masks_of(case):
-    hash_of(case.streams), hash(case.streams["mask"])  # runs and caches need both
+    hash_value(case.streams), hash(case.streams["mask"])  # runs and caches need both
     return read_case_masks(case, range(case.frames), SIZE)[0]
 
 
@@ -251,7 +251,7 @@ def as_stack(root, rng, drawn):
 
 @pytest.mark.parametrize(
     "seeds",
-    [range(6), pytest.param(range(6, 60), marks=[pytest.mark.slow, pytest.mark.exhaustive])],
+    [range(6), pytest.param(range(6, 60), marks=[pytest.mark.is_slow, pytest.mark.exhaustive])],
     ids=["few", "more"],
 )
 @pytest.mark.parametrize("write", [as_segmentation, as_volume, as_phases, as_dicom_images, as_images, as_stack])
@@ -271,7 +271,7 @@ def test_each_frame_gets_its_own_mask(tmp_path, write, seeds):
         wanted = {only(truth(level), drawn).tobytes() for level in levels}
         assert {masks_of(case).tobytes() for case in cases} == wanted, seed
         for case in cases if levels == (0, 1, 2) else ():
-            (plane,) = {frame.position for frame in series.frames_of(case.streams["video"])}
+            (plane,) = {frame.position for frame in series.list_frames_metadata(case.streams["video"])}
             level = round(np.linalg.norm(plane - ORIGIN) / GAP)
             np.testing.assert_array_equal(masks_of(case), only(truth(level), drawn))
 
@@ -344,7 +344,7 @@ def test_limits_come_from_the_header(tmp_path, monkeypatch):
     segmentation(tmp_path / "m.dcm", [(1, truth()[0] == 1, None, {})])
     nibabel.save(volume(truth()[None]), tmp_path / "m.nii")
     monkeypatch.setattr(limits, "FRAME_PIXELS", 200)
-    for read, name in ((dicom_seg.header, "m.dcm"), (nifti.probe, "m.nii"), (nifti.layout, "m.nii")):
+    for read, name in ((dicom_seg.read_segmentation_header, "m.dcm"), (nifti.probe, "m.nii"), (nifti.layout, "m.nii")):
         with pytest.raises(DataError, match="the limit is 200 pixels"):
             read(str(tmp_path / name))
 
@@ -548,7 +548,7 @@ def test_black_files(tmp_path, layout, config, frames, masks):
     assert labelled(mask_sparse=True, mask_empty="unlabelled") == (0, 3)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_stored_runs_keep_their_empty_images_and_the_header_counts_masks(tmp_path):
     for name in "abcdef":
         for frame, mask in enumerate(only(truth(), (0, 3), 0)):
@@ -556,12 +556,12 @@ def test_stored_runs_keep_their_empty_images_and_the_header_counts_masks(tmp_pat
             save(tmp_path / f"{name}_m/{frame}.png", 255 * np.uint8(mask > 0))
     opened(tmp_path, *(f"{name},{name}_m" for name in "abcdef"))
     written = format_config(
-        compose(registry(), "unet", str(tmp_path), ["dataset.mask_sparse=true", "preset=tiny"]).config
+        resolve_config(registry(), "unet", str(tmp_path), ["dataset.mask_sparse=true", "preset=tiny"]).config
     )
 
     def notes(text, *settings):
         (tmp_path / "config.yaml").write_text(text)
-        return open_data(compose(registry(), overrides=settings, config_file=tmp_path / "config.yaml")).notes
+        return open_data(resolve_config(registry(), overrides=settings, config_file=tmp_path / "config.yaml")).notes
 
     assert notes(written)[-1] == "12 of 30 frames have masks; the others are unlabelled"
     earlier = re.sub(r" *(mask_empty|mask_first_frame|format):.*\n", "", written)
@@ -570,7 +570,7 @@ def test_stored_runs_keep_their_empty_images_and_the_header_counts_masks(tmp_pat
 
 
 def checked(root, *settings):
-    return "\n".join(lines(check_data(str(root), settings, False, Progress(enabled=False))))
+    return "\n".join(format_findings(check_data(str(root), settings, False, Progress(enabled=False))))
 
 
 def test_the_check_doubts_mostly_empty_masks(tmp_path):

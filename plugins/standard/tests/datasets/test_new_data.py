@@ -254,7 +254,7 @@ def test_exchanged_labels_are_noticed_but_no_constant_answer(task, truths, answe
     assert len([*warn_of_exchanged_classes(rows, [OutputSpec(name="x", task=task, classes=("a", "b"))])]) == notes
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_copy_is_read_as_in_training_and_healthy_controls_are_scored(medvid, new, tmp_path, capsys):
     for name in "abcde":
         write_masked(tmp_path / "own", [255], name=name)
@@ -262,7 +262,7 @@ def test_a_copy_is_read_as_in_training_and_healthy_controls_are_scored(medvid, n
     medvid("--model", "unet", "--data", tmp_path / "own", *words, "--out", tmp_path / "run")
     moved = shutil.move(tmp_path / "own", tmp_path / "moved")
     found = plan_evaluation(Predictor.load(tmp_path / "run").stored, str(moved), None, (), ())
-    assert (found.own, found.cases[0].labelled) == (True, (0,))
+    assert (found.is_training_data, found.cases[0].labelled) == (True, (0,))
     write_masked(new, [], "vtus")
     write(new / "Test" / "bare" / "#.png")
     medvid("evaluate", tmp_path / "run", "--data", new, "evaluate.map=[foreground:nodule]")

@@ -7,7 +7,7 @@ import pytest
 from PIL import Image
 
 from medvid.media.fan import fan_box
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import DataError
@@ -148,7 +148,7 @@ def test_a_table_says_whose_the_cases_are(tmp_path):
 def test_it_is_recognised_and_cut_into_windows_as_the_fork_does(tmp_path):
     for name in ("a", "b"):
         scan(tmp_path, name, drawn(2))
-    found = compose(registry(), "unet", str(tmp_path))
+    found = resolve_config(registry(), "unet", str(tmp_path))
     assert found.dataset.name == "ovarian"
     assert found.config.clip.sampling == "all"
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid_core.data.readers import read_images, read_masks
 from medvid_core.errors import DataError
 from medvid_core.plugins import registry
@@ -74,7 +74,7 @@ def test_it_is_recognised_by_its_folders(tmp_path):
     nested(tmp_path / "Train", "7", "1", "2")
     nested(tmp_path / "Train", "8", "1", "2")
     beside(tmp_path / "Test", "3", "1", "2")
-    assert compose(registry(), "unet", str(tmp_path)).dataset.name == "polyps"
+    assert resolve_config(registry(), "unet", str(tmp_path)).dataset.name == "polyps"
 
 
 def test_a_test_set_alone_and_a_video_alone(tmp_path):
@@ -147,7 +147,7 @@ def test_sun_segs_frames_are_in_the_authors_order_and_its_weak_labels_are_no_mas
     beside(tmp_path / "TrainDataset", "case1_1", *names)
     for kind in ("Edge", "Polygon", "Scribble"):
         images(tmp_path / "TrainDataset" / kind / "case1_1", ".png", *names, value=255)
-    assert compose(registry(), "unet", str(tmp_path)).dataset.name == "polyps"
+    assert resolve_config(registry(), "unet", str(tmp_path)).dataset.name == "polyps"
     cases = index(tmp_path).cases
     assert [(case.case_id, case.group_id) for case in cases] == [
         (f"TrainDataset/case1_1/a{cut}", "case1") for cut in (2, 9, 10)
@@ -183,6 +183,6 @@ def test_without_the_training_videos_their_frames_are_stills_that_stay_together(
 def test_sun_segs_annotations_without_their_frames_are_refused(tmp_path):
     for kind in ("GT", "Edge", "Scribble"):
         images(tmp_path / "TrainDataset" / kind / "case1_1", ".png", "1", value=255)
-    assert compose(registry(), "unet", str(tmp_path)).dataset.name == "polyps"
+    assert resolve_config(registry(), "unet", str(tmp_path)).dataset.name == "polyps"
     with pytest.raises(DataError, match="TrainDataset has no folder Frame"):
         index(tmp_path)

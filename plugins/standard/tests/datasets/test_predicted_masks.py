@@ -10,7 +10,7 @@ from PIL import Image
 from medvid.cohort.index import index_dataset
 from medvid.prediction.blocks import FrameBlock
 from medvid.runs.flaws import MODEL_LABELLED_NOTE
-from medvid.settings.composition import compose_data
+from medvid.settings.composition import resolve_dataset_config
 from medvid_core import OutputSpec, create_model, save_model
 from medvid_core.data.readers import read_case_masks
 from medvid_core.errors import DataError
@@ -66,7 +66,7 @@ def project(originals, tmp_path):
 
 
 def opened(path, *settings):
-    index = index_dataset(*compose_data(registry(), str(path), settings))
+    index = index_dataset(*resolve_dataset_config(registry(), str(path), settings))
     return {case.case_id: case for case in index.cases}, index
 
 
@@ -193,7 +193,7 @@ def scored_frames(folder):
     return {row["case_id"]: int(row["scored_frames"]) for row in StoredRun(folder).table()}
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_only_drawn_frames_are_scored(project, medvid, capsys):
     root = project(SEVERAL)
     correct(root / "out" / "b" / "masks" / "00001.png", "RGB")
@@ -214,7 +214,7 @@ def test_only_drawn_frames_are_scored(project, medvid, capsys):
     assert MODEL_LABELLED_NOTE.text in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_without_a_drawn_frame_the_scores_come_with_a_caution(project, medvid):
     root = project(ONE)
     medvid(*TINY, "--data", root / "out", "--out", root / "run")

@@ -10,8 +10,8 @@ import yaml
 from PIL import Image
 
 from medvid import open_dataset, read_images
-from medvid.cohort.concealing import conceal_id
 from medvid.cohort.index import find_loose_videos
+from medvid.cohort.pseudonymisation import pseudonymise_id
 from medvid.media.whole_folders import keep_folders
 from medvid.system.file_names import natural_key
 from medvid_core.data.readers import read_masks
@@ -20,7 +20,7 @@ from medvid_standard.annotated import AnnotatedFolder, KnownVideo
 from medvid_standard.annotations.picture_clips import divide_folder
 from medvid_standard.datasets.clips import Media
 from medvid_standard.datasets.recordings import drop_other_streams, find_recordings, group_series
-from medvid_standard.tools.stream.live import live_frames
+from medvid_standard.tools.stream.live import iterate_live_frames
 
 
 def name_files(patterns, numbers=range(1, 5)):
@@ -231,7 +231,7 @@ def test_a_list_takes_as_many_frames_as_it_says(tmp_path):
         open_dataset(tmp_path / "train.txt")
 
 
-@pytest.mark.parametrize("spell", [str, conceal_id])
+@pytest.mark.parametrize("spell", [str, pseudonymise_id])
 def test_a_folder_that_was_annotated_whole_stays_whole(tmp_path, spell):
     folder = AnnotatedFolder(tmp_path / "out", lay_out(tmp_path / "data", "polyps"))
     assert len(folder.list_source().cases) == 8
@@ -364,20 +364,20 @@ def test_a_visit_with_several_recordings_equals_one_with_a_row_for_each(tmp_path
 
 def test_a_stream_refuses_several_recordings_also_if_one_comes_later(tmp_path):
     write_series(tmp_path, NAMES[:3], fade(3))
-    frames = live_frames(str(tmp_path), idle_s=0.05)
+    frames = iterate_live_frames(str(tmp_path), idle_s=0.05)
     assert [next(frames).number for _ in range(3)] == [0, 1, 2]
     write_series(tmp_path, NAMES[3:], fade(3))
-    for stream in (frames, live_frames(str(tmp_path), idle_s=0.05)):
+    for stream in (frames, iterate_live_frames(str(tmp_path), idle_s=0.05)):
         with pytest.raises(DataError, match=r"2 recordings \(exam_a9_image.*exam_a10_image\).*medvid-run predict"):
             next(stream)
 
 
 def test_a_stream_takes_a_timed_video_without_its_optical_flow(tmp_path):
     write_series(tmp_path / "timed", name_times(range(56, 64)), fade(8))
-    assert len(list(live_frames(str(tmp_path / "timed"), idle_s=0.05))) == 8
+    assert len(list(iterate_live_frames(str(tmp_path / "timed"), idle_s=0.05))) == 8
     stems = [path.stem for path in name_files("img_{}|flow_x_{}|flow_y_{}")]
     write_series(tmp_path / "flow", stems, fade(12))
-    assert len(list(live_frames(str(tmp_path / "flow"), idle_s=0.05))) == 4
+    assert len(list(iterate_live_frames(str(tmp_path / "flow"), idle_s=0.05))) == 4
 
 
 def test_annotate_divides_an_export_as_training_does_unless_it_was_annotated_whole(tmp_path):
@@ -416,7 +416,7 @@ def test_the_videos_in_the_split_of_an_export(stems, expected, of_stored_runs):
         assert [clip.label for clip in divide_folder(media)] == of_stored_runs
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_run_of_an_earlier_release_keeps_its_cases(medvid, tmp_path):
     data, run = lay_out(tmp_path / "data", "polyps"), tmp_path / "run"
     words = "--model unet preset=tiny train.max_steps=1 train.workers=0 split.keep_folders=true"

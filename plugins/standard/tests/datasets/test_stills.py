@@ -21,7 +21,7 @@ from medvid_core.remarks import as_remark
 from medvid_standard.datasets.layouts import paired
 from medvid_standard.datasets.layouts.videos import VideosConfig
 from medvid_standard.layers.pyramid import Pyramid
-from medvid_standard.tools.check.look import check_data
+from medvid_standard.tools.check.findings import check_data
 
 
 @pytest.fixture(autouse=True)
@@ -232,13 +232,13 @@ def test_stills_with_an_annotation_file(data):
 def test_a_run_without_the_setting_keeps_its_frames(tmp_path, monkeypatch):
     monkeypatch.setattr("medvid.settings.stored.TOP_LEVEL", {})  # so that the file counts as complete
     (tmp_path / "config.yaml").write_text("dataset:\n  name: annotations\n")
-    assert UserLayers((), tmp_path / "config.yaml").plain().get("dataset.stills") is False
+    assert UserLayers((), tmp_path / "config.yaml").to_dict().get("dataset.stills") is False
 
 
 def test_a_run_of_release_0_7_keeps_its_clips_and_patients(data, tmp_path, monkeypatch):
     monkeypatch.setattr("medvid.settings.stored.TOP_LEVEL", {})
     (tmp_path / "config.yaml").write_text("dataset:\n  stills: null\ntrain:\n  lesions: []\n")
-    stills = UserLayers((), tmp_path / "config.yaml").plain().get("dataset.stills")
+    stills = UserLayers((), tmp_path / "config.yaml").to_dict().get("dataset.stills")
     folders = [f"{kind}/p{patient}" for kind in ("train/a", "train/b") for patient in range(2)]
     for number, folder in enumerate(folders):
         save_stills(data / folder, numbers=range(3 * number, 3 * number + 3))
@@ -353,7 +353,7 @@ def test_colour_tiff_that_states_grey(data):
     np.testing.assert_array_equal(read_images(find_loose_videos(path).cases[0].streams["video"], [0])[0], pixels)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_videos_keep_their_temporal_stage_beside_stills(data, capsys):
     save_stills(data, numbers=range(30))
     for seed in (41, 42, 43):
@@ -362,7 +362,7 @@ def test_videos_keep_their_temporal_stage_beside_stills(data, capsys):
     assert "model.temporal_stage=true" in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_encoders_of_a_fixed_size_adapt_or_name_it():
     frames = torch.zeros(2, 3, 64, 96)
     assert Pyramid("swin_tiny_patch4_window7_224", 3, 8)(frames)[0].shape == (2, 8, 16, 24)

@@ -8,7 +8,7 @@ from PIL import Image
 from medvid_core import DataError
 from medvid_standard.datasets.manifest import index, unlabelled
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
-from medvid_standard.shards.layout import described
+from medvid_standard.shards.layout import serialise_case
 
 
 def read(folder, *times, header="visit_time", values=(50, 51, 52)):
@@ -97,5 +97,5 @@ def test_a_date_of_zeros_is_unknown(tmp_path):
 
 def test_shards_keep_days_but_no_dates(tmp_path):
     (history,) = read(tmp_path, "20201231", "20210107").cases
-    assert described(history)["visit_time"] == str(7 * 86400)
-    assert not any("visit_time" in described(case) for case in unlabelled(tmp_path, ManifestConfig()).cases)
+    assert serialise_case(history)["visit_time"] == str(7 * 86400)
+    assert not any("visit_time" in serialise_case(case) for case in unlabelled(tmp_path, ManifestConfig()).cases)

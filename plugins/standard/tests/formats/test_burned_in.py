@@ -9,14 +9,14 @@ from PIL import Image, ImageDraw
 from pydicom import uid
 
 import medvid_core
-from medvid.media.text import read_shown
+from medvid.media.text import read_redacted_frame
 from medvid.prediction.videos import plan_clips
 from medvid.testing.parity import load_module
 from medvid_core.data.loader import load_sample
 from medvid_core.data.readers import read_images
-from medvid_core.data.sampling import window
+from medvid_core.data.sampling import get_window_indices
 from medvid_core.errors import DataError
-from medvid_core.models.build import planned
+from medvid_core.models.build import make_model_info
 from medvid_core.models.info import ModelInfo
 from medvid_standard.datasets.media import locate
 from medvid_standard.formats import dicom
@@ -97,12 +97,12 @@ def test_still_tissue_stays_if_the_header_lists_only_the_colour_box(tmp_path, fr
 def test_dim_text_in_a_still_is_hidden_in_pictures(tmp_path):
     video = np.where(letters(), 100, cine(1))
     case = case_of(tmp_path / "a", video, SequenceOfUltrasoundRegions=[files.region((0, 0, 319, 239))])
-    assert np.array_equal(read_shown(case, 0)[None, ..., 0], video * SECTOR)
+    assert np.array_equal(read_redacted_frame(case, 0)[None, ..., 0], video * SECTOR)
 
 
 def test_text_over_the_sector_is_hidden_in_pictures_but_not_from_the_network(tmp_path):
     case = case_of(tmp_path / "a", video := cine(place=(130, 150)))
-    assert not any(read_shown(case, frame)[letters((130, 150))].any() for frame in range(4))
+    assert not any(read_redacted_frame(case, frame)[letters((130, 150))].any() for frame in range(4))
     assert np.array_equal(read(case), video)
 
 
@@ -136,19 +136,21 @@ def test_a_file_per_frame_within_joined_visits(tmp_path):
 def test_older_models_and_echoprime_read_what_they_always_did(tmp_path):
     def sees_the_recording(info):
         clips, _ = plan_clips(info, info.clip_config(), [])
-        one, other = (load_sample(case, *window(0, 4, clips.config), clips)["video"] for case in (ultrasound, plain))
+        one, other = (
+            load_sample(case, *get_window_indices(0, 4, clips.config), clips)["video"] for case in (ultrasound, plain)
+        )
         return one.equal(other)
 
     ultrasound = case_of(tmp_path / "a", cine())
     plain = case_of(tmp_path / "b", cine(), SOPClassUID=uid.XRayAngiographicImageStorage)
     outputs = [medvid_core.OutputSpec(name="label", task="classification", classes=("a", "b"))]
-    new = planned("cnn", outputs, "tiny", {})
+    new = make_model_info("cnn", outputs, "tiny", {})
     assert not sees_the_recording(new)
     assert sees_the_recording(ModelInfo.from_dict({k: v for k, v in new.to_dict().items() if k != "black_out"}))
-    echoprime = planned("probe", outputs, "full", {"encoder": "echoprime"})
+    echoprime = make_model_info("probe", outputs, "full", {"encoder": "echoprime"})
     assert not echoprime.black_out
     assert sees_the_recording(echoprime)
-    assert planned("probe", outputs, "full", {"encoder": "echoprime", "crop": "whole"}).black_out
+    assert make_model_info("probe", outputs, "full", {"encoder": "echoprime", "crop": "whole"}).black_out
 
 
 OUTLINES = {  # of the sectors, x and y as fractions, model-labelled
@@ -159,7 +161,7 @@ OUTLINES = {  # of the sectors, x and y as fractions, model-labelled
 }
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @files.needs_shared
 @pytest.mark.parametrize("pattern", OUTLINES)
 def test_no_pixel_of_a_real_sector_is_changed(pattern):
@@ -167,7 +169,7 @@ def test_no_pixel_of_a_real_sector_is_changed(pattern):
     assert paths
     for path in paths:
         case = locate(path.parent, path.name).case("a")
-        source, frames = case.streams["video"], dicom.looked_at(case.frames)
+        source, frames = case.streams["video"], dicom.choose_sample_frames(case.frames)
         before = read_images(replace(source, as_recorded=True), frames)
         after = read_images(source, frames) if path.suffix == ".dcm" else Marks.find(before).black_out(before.copy())
         inside = Image.new("1", before.shape[2:0:-1])

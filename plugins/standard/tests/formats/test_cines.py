@@ -16,7 +16,7 @@ from pydicom.dataset import Dataset, FileMetaDataset
 
 from medvid import open_dataset
 from medvid.cohort import fingerprints
-from medvid.cohort.identity import identify
+from medvid.cohort.identity import identify_patients
 from medvid.cohort.index import find_loose_videos
 from medvid.cohort.pseudonyms import pseudonym
 from medvid.cohort.recordings import video_fingerprint
@@ -24,12 +24,12 @@ from medvid_core.data.readers import read_images, read_masks
 from medvid_core.errors import DataError
 from medvid_standard.datasets import manifest
 from medvid_standard.datasets.layouts import class_folders
-from medvid_standard.datasets.layouts.unlabelled import _find, listed
+from medvid_standard.datasets.layouts.unlabelled import _find_cases, list_videos_at
 from medvid_standard.formats import cines, dicom, series
 from medvid_standard.formats.dicom_frames import Frame, instance_name
 from medvid_standard.formats.dicom_notes import patient_id_notes
 from medvid_standard.formats.joined import join
-from medvid_standard.tools.stream.live import live_frames
+from medvid_standard.tools.stream.live import iterate_live_frames
 
 AXIAL, SAGITTAL = (1, 0, 0, 0, 1, 0), (0, 1, 0, 0, 0, -1)
 WINDOW = {"WindowCenter": 128, "WindowWidth": 256}  # shows each value as it is
@@ -38,7 +38,7 @@ STACK = [[50 * z + t for t in range(4)] for z in range(3)]
 
 def find_cases(path, nested=False):
     """Return the cases at a path, and why others cannot be read, under their own names and not under pseudonyms."""
-    found, skipped = _find(path, nested)
+    found, skipped = _find_cases(path, nested)
     return [case for case, _ in found], {name: reason for name, (reason, _) in skipped.items()}
 
 
@@ -118,7 +118,7 @@ def test_a_series_in_several_folders_is_joined(tmp_path):
         spread(tmp_path / name / "a", PatientID=name)
     shutil.copytree(tmp_path / "x" / "a" / "0", tmp_path / "x" / "a" / "copy")
     in_classes = class_folders.index(tmp_path, class_folders.ClassFoldersConfig()).cases
-    for cases in (listed(tmp_path).cases, in_classes, rows(tmp_path, "file", "x/a", "y/a").cases):
+    for cases in (list_videos_at(tmp_path).cases, in_classes, rows(tmp_path, "file", "x/a", "y/a").cases):
         assert [greys(case) for case in cases] == STACK + STACK
         assert len({case.case_id for case in cases}) == 6
 
@@ -161,7 +161,7 @@ def test_a_stack_is_one_cine_a_slice_everywhere(tmp_path, make):
     make(tmp_path / "y" / "a")
     in_classes = class_folders.index(tmp_path, class_folders.ClassFoldersConfig()).cases[:3]
     in_table = rows(tmp_path, "file", "x/a").cases
-    for cases in (find_cases(path)[0], listed(path.parent).cases, in_classes, in_table):
+    for cases in (find_cases(path)[0], list_videos_at(path.parent).cases, in_classes, in_table):
         assert [greys(case) for case in cases] == STACK
         assert {(case.fps, case.notes, case.group_id) for case in cases} == {(25, (), cases[0].group_id)}
         assert len({case.case_id for case in cases}) == len(set(map(video_fingerprint, cases))) == 3
@@ -170,7 +170,7 @@ def test_a_stack_is_one_cine_a_slice_everywhere(tmp_path, make):
     both = join([case.streams["video"] for case in in_table[1:]], [4, 4])
     assert read_images(both, range(8))[:, 0, 0, 0].tolist() == STACK[1] + STACK[2]
     with pytest.raises(DataError, match=r"holds 3 cines \(slice-01"):
-        next(live_frames(str(path)))
+        next(iterate_live_frames(str(path)))
     with pytest.raises(DataError, match="has no cine 'slice-07', but slice-01"):
         rows(tmp_path, "file,cine", "x/a,slice-07")
     with pytest.raises(DataError, match="names 3 cines, but the row describes one slice"):
@@ -180,7 +180,7 @@ def test_a_stack_is_one_cine_a_slice_everywhere(tmp_path, make):
 def test_each_frame_knows_where_it_is_stored(tmp_path):
     path = enhanced(tmp_path / "a.dcm", SOPInstanceUID="1.5")
     case = find_cases(path)[0][2]
-    frames = series.frames_of(case.streams["video"])
+    frames = series.list_frames_metadata(case.streams["video"])
     assert [frame.stored for frame in frames] == [8, 11, 2, 5]
     assert {(frame.instance, frame.position) for frame in frames} == {(instance_name("1.5"), (0, 0, 16))}
     assert (case.spacing, case.pixel_aspect) == ((3, 2), 2 / 3)
@@ -205,7 +205,7 @@ def test_one_slice_keeps_its_name_and_reader(tmp_path):
         "a": ("dicom", None),
         "b": (series.READER, None),
     }
-    assert [frame.image[0, 0, 0] for frame in live_frames(str(tmp_path / "b"))] == STACK[0]
+    assert [frame.image[0, 0, 0] for frame in iterate_live_frames(str(tmp_path / "b"))] == STACK[0]
 
 
 def test_a_file_for_each_slice_or_for_each_time(tmp_path):
@@ -287,7 +287,7 @@ def test_a_localiser_beside_a_cine_is_told_of_once(tmp_path):
 def test_each_header_is_read_once(tmp_path, monkeypatch):
     folder, file, read, real = classic(tmp_path / "a"), enhanced(tmp_path / "b.dcm"), [], pydicom.dcmread
     monkeypatch.setattr(pydicom, "dcmread", lambda *words, **more: read.append(1) or real(*words, **more))
-    listed(folder)
+    list_videos_at(folder)
     assert len(read) == 12
     for case in find_cases(file)[0]:
         for frame in range(4):
@@ -412,13 +412,13 @@ def test_an_id_with_two_issuers(tmp_path):
 def test_a_placeholder_is_one_patient_unless_nobody_else_is_left(tmp_path):
     for number, (name, patient) in enumerate(zip("abcde", ["Anonymous"] * 3 + ["P1", "P2"], strict=True)):
         write(tmp_path / name, [0, number + 1], PatientID=patient, StudyInstanceUID=f"1.{max(number, 1)}", **WINDOW)
-    cases = identify(rows(tmp_path, "file", *"abcde")).cases
+    cases = identify_patients(rows(tmp_path, "file", *"abcde")).cases
     assert {case.group_id for case in cases[:3]} == {pseudonym("patient", "Anonymous")}
     assert [["one patient" in note for note in map(str, case.notes)] for case in cases] == [[True]] * 3 + [[]] * 2
-    cases = identify(rows(tmp_path, "file", *"abc")).cases
+    cases = identify_patients(rows(tmp_path, "file", *"abc")).cases
     assert cases[0].group_id == cases[1].group_id != cases[2].group_id
     assert [["both sides of a split" in note for note in map(str, case.notes)] for case in cases] == [[True]] * 3
-    cases = identify(rows(tmp_path, "file,group_id", "a,1", "c,1")).cases
+    cases = identify_patients(rows(tmp_path, "file,group_id", "a,1", "c,1")).cases
     assert [(case.group_id, case.notes) for case in cases] == [("1", ())] * 2
 
 

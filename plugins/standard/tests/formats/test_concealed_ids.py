@@ -13,16 +13,16 @@ from PIL import Image
 
 from medvid import open_dataset
 from medvid.cli.main import main
-from medvid.cohort.concealing import conceal_id, conceal_ids, name_frames
 from medvid.cohort.folds import Folds
-from medvid.cohort.identity import identify
+from medvid.cohort.identity import identify_patients
 from medvid.cohort.index import index_data, open_data
-from medvid.cohort.memory import Memory
+from medvid.cohort.memory import CaseMemory
+from medvid.cohort.pseudonymisation import name_frames, pseudonymise_id, pseudonymise_index
 from medvid.cohort.pseudonyms import is_pseudonym
 from medvid.cohort.recognition import recognise_patients
 from medvid.cohort.unlabelled import add_unlabelled
 from medvid.prediction.videos import list_videos
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid.system.console import keep_log
 from medvid.testing.parity import load_module
 from medvid_core.data.cases import Case, Index, Source
@@ -86,9 +86,9 @@ def naming(folder):
 )
 def test_which_ids_are_renamed(tmp_path, name, number, given, is_renamed):
     path = write_cine(tmp_path / "a", SpecificCharacterSet="ISO_IR 192", PatientName=name, PatientID=number)
-    index = conceal_ids(Index(cases=(case_of(path, given),), outputs=()))
+    index = pseudonymise_index(Index(cases=(case_of(path, given),), outputs=()))
     (case,) = index.cases
-    assert case.case_id == case.group_id == (conceal_id(given) if is_renamed else given)
+    assert case.case_id == case.group_id == (pseudonymise_id(given) if is_renamed else given)
     assert index.paths == ({case.case_id: str(path)} if is_renamed else {})
 
 
@@ -96,7 +96,9 @@ def test_studies_other_files_of_the_patient_and_notes_follow(tmp_path):
     path = write_cine(tmp_path / "a", PatientName="Roe^Anna", PatientID="884001")
     film = Case(case_id="Roe/b", group_id="884001", frames=1, streams={"video": Source(reader="video", paths=("b",))})
     cases = (case_of(path, "Roe/a", group_id="884001", study_id="884001-2"), film)
-    index = conceal_ids(Index(cases=cases, outputs=(), skipped={"Poe/c": "it is cut"}, notes=("see Roe/a, Roe.pdf",)))
+    index = pseudonymise_index(
+        Index(cases=cases, outputs=(), skipped={"Poe/c": "it is cut"}, notes=("see Roe/a, Roe.pdf",))
+    )
     first, second = index.cases
     assert all(map(is_pseudonym, (first.study_id, first.group_id, second.case_id)))
     assert first.group_id == second.group_id
@@ -122,19 +124,21 @@ def test_a_file_of_folds_may_name_cases_as_the_user_does(export, tmp_path):
     folds = [{"test": part, "val": []} for part in (given[:4], given[4:])]
     (tmp_path / "folds.json").write_text(json.dumps({"folds": folds}))
     cases = open_dataset(export).cases
-    tested = Folds.read(tmp_path / "folds.json", cases).parts(cases, 0)["test"]
+    tested = Folds.read(tmp_path / "folds.json", cases).get_splits(cases, 0)["test"]
     assert sorted(Path(case.streams["video"].paths[0]).stem for case in tested) == NAMES[:4]
 
 
 def test_a_run_that_kept_a_patients_number_knows_its_pseudonym(tmp_path):
     path = write_cine(tmp_path / "a", PatientID="884001")
-    memory = Memory.from_dict(json.loads("".join(Memory.json_of([case_of(path, "first", group_id="884001")], {}))))
-    later = conceal_ids(Index(cases=(case_of(path, "later", group_id="884001"),), outputs=())).cases
+    memory = CaseMemory.from_dict(
+        json.loads("".join(CaseMemory.stream_json([case_of(path, "first", group_id="884001")], {})))
+    )
+    later = pseudonymise_index(Index(cases=(case_of(path, "later", group_id="884001"),), outputs=())).cases
     assert is_pseudonym(later[0].group_id)
     assert recognise_patients(memory, later, ["first"], False, True).known == {"later"}
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_only_the_private_table_names_patients(export, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     commands = {
@@ -152,7 +156,7 @@ def test_only_the_private_table_names_patients(export, tmp_path, monkeypatch):
     assert not naming(tmp_path / "packed")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_cv_from_before_pseudonyms_goes_on_with_its_ids(export, tmp_path):
     command = [*f"cv {QUICK} --folds 2 --resamples 100".split(), "--data", str(export), "--out", str(tmp_path / "cv")]
     main([*command, "--max-folds", "1", "split.keep_ids=true"])
@@ -182,24 +186,24 @@ def numbered(tmp_path):
 
 
 def test_record_numbers_that_name_the_patients_are_concealed_in_unlabelled_videos_too(numbered):
-    composed = compose(registry(), "unet", str(numbered), ["dataset.group_column=MRN"])
+    composed = resolve_config(registry(), "unet", str(numbered), ["dataset.group_column=MRN"])
     data = add_unlabelled(composed, open_data(composed))
-    assert [case.group_id for case in data.unlabelled] == [conceal_id("884004"), conceal_id("884005")]
+    assert [case.group_id for case in data.unlabelled] == [pseudonymise_id("884004"), pseudonymise_id("884005")]
     assert all(is_pseudonym(case.case_id) for case in data.unlabelled)
     assert "cannot be matched" not in str(data.notes)
 
 
 def test_record_numbers_that_name_the_patients_are_concealed_in_predictions(numbered):
-    index = list_videos(compose(registry(), "unet", str(numbered), ["dataset.group_column=MRN"]))
-    assert [case.group_id for case in index.cases] == [conceal_id(f"88400{number}") for number in range(6)]
+    index = list_videos(resolve_config(registry(), "unet", str(numbered), ["dataset.group_column=MRN"]))
+    assert [case.group_id for case in index.cases] == [pseudonymise_id(f"88400{number}") for number in range(6)]
     assert "88400" not in str([(case.case_id, case.metadata) for case in index.cases])
 
 
 def test_a_row_without_its_record_number_is_concealed_like_the_others(numbered):
     table = numbered / "manifest.csv"
     table.write_text(table.read_text().replace("mask.png,884003", "mask.png,"))
-    index = list_videos(compose(registry(), "unet", str(numbered), ["dataset.group_column=MRN"]))
-    assert [case.case_id for case in index.cases] == [conceal_id(f"88400{number}_a") for number in range(6)]
+    index = list_videos(resolve_config(registry(), "unet", str(numbered), ["dataset.group_column=MRN"]))
+    assert [case.case_id for case in index.cases] == [pseudonymise_id(f"88400{number}_a") for number in range(6)]
     assert all(is_pseudonym(case.group_id) for case in index.cases)
     assert [name_frames(case) for case in index.cases] == [["00000"]] * 6
 
@@ -208,7 +212,7 @@ def test_a_row_without_its_record_number_is_concealed_like_the_others(numbered):
 def test_any_image_that_names_the_patient_makes_masks_numbered(middle, second):
     source = Source(reader="frames", paths=tuple(f"clip/{name}.png" for name in ("a", middle, "c")))
     case = Case(case_id="clip", group_id="p1", frames=3, streams={"video": source}, metadata={"MRN": "884001"})
-    (concealed,) = conceal_ids(Index(cases=(case,), outputs=())).cases
+    (concealed,) = pseudonymise_index(Index(cases=(case,), outputs=())).cases
     assert name_frames(concealed)[1] == second
 
 
@@ -229,10 +233,10 @@ def list_rows(names, **columns):
 def test_every_cell_is_concealed_but_no_category_or_number_that_is_spelt_alike():
     columns = {"patient_name": ["Justin Case", "Bo", "Test"], "mrn": ["1", "2", "1234567890123456"]}
     others = {"arm": ["case", "case", "control"], "ed_frame": ["1", "2", "3"]}
-    index = conceal_ids(Index(cases=list_rows(["va", "vb", "vc"], **columns, **others), outputs=()))
+    index = pseudonymise_index(Index(cases=list_rows(["va", "vb", "vc"], **columns, **others), outputs=()))
     assert [case.case_id for case in index.cases] == ["va", "vb", "vc"]
     for column, cells in columns.items():
-        assert [case.metadata[column] for case in index.cases] == list(map(conceal_id, cells))
+        assert [case.metadata[column] for case in index.cases] == list(map(pseudonymise_id, cells))
     for column, cells in others.items():
         assert [case.metadata[column] for case in index.cases] == cells
 
@@ -242,10 +246,11 @@ def test_messages_keep_their_words_and_counts():
         ["Case", "1", "vc"], patient_name=["Justin Case", "Anonymous", "Test Patient"], mrn=["7", "1", "x"]
     )
     ordinary = "1 case of a patient is unknown in the test, such as Anonymous: set split.test or the column case_id"
-    index = conceal_ids(Index(cases=cases, outputs=(), notes=(ordinary, "Case and vc are Justin Case, not '1'")))
+    index = pseudonymise_index(Index(cases=cases, outputs=(), notes=(ordinary, "Case and vc are Justin Case, not '1'")))
     assert index.notes == (
         ordinary,
-        f"{conceal_id('Case')} and {index.cases[2].case_id} are {conceal_id('Justin Case')}, not '{conceal_id('1')}'",
+        f"{pseudonymise_id('Case')} and {index.cases[2].case_id} are {pseudonymise_id('Justin Case')}, "
+        f"not '{pseudonymise_id('1')}'",
     )
 
 
@@ -255,7 +260,7 @@ def test_an_anonymisers_constant_joins_nobody_after_it_is_concealed(numbered):
     (numbered / "manifest.csv").write_text("\n".join(["file,label,patient_name", *rows]))
     index = open_dataset(numbered)
     assert "Anonymous" not in str([case.metadata for case in index.cases])
-    for cases in (index.cases, identify(index).cases):  # as when shards are read
+    for cases in (index.cases, identify_patients(index).cases):  # as when shards are read
         groups = [case.group_id for case in cases]
         assert (len(set(groups)), groups[2]) == (5, groups[3])
 
@@ -263,44 +268,44 @@ def test_an_anonymisers_constant_joins_nobody_after_it_is_concealed(numbered):
 @pytest.mark.parametrize(("named", "is_renamed"), [(["Roe", "Poe", "Doe"], True), (["Roe", "vb", "vc"], False)])
 def test_a_name_in_another_spelling_is_concealed_if_most_files_are_named_after_patients(named, is_renamed):
     cases = list_rows([*named, "WangFang"], surname=["Roe", "Poe", "Doe", "王"])
-    assert is_pseudonym(conceal_ids(Index(cases=cases, outputs=())).cases[3].case_id) == is_renamed
+    assert is_pseudonym(pseudonymise_index(Index(cases=cases, outputs=())).cases[3].case_id) == is_renamed
 
 
 def test_an_unreadable_case_keeps_its_id_only_if_it_is_named_like_the_others():
     cases = list_rows(["clip1", "clip2"], surname=["Roe", "Poe"])
-    index = conceal_ids(Index(cases=cases, outputs=(), skipped={"clip3": "it is cut", "Doe": "Doe is cut"}))
-    assert index.skipped == {"clip3": "it is cut", conceal_id("Doe"): f"{conceal_id('Doe')} is cut"}
-    assert index.paths == {conceal_id("Doe"): "Doe"}
+    index = pseudonymise_index(Index(cases=cases, outputs=(), skipped={"clip3": "it is cut", "Doe": "Doe is cut"}))
+    assert index.skipped == {"clip3": "it is cut", pseudonymise_id("Doe"): f"{pseudonymise_id('Doe')} is cut"}
+    assert index.paths == {pseudonymise_id("Doe"): "Doe"}
 
 
 def test_an_error_keeps_a_word_after_which_a_folder_of_frames_is_named(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     source = Source(reader="frames", paths=tuple(str(tmp_path / "case" / name) for name in ("0.png", "1.png")))
     case = Case(case_id="case", group_id="p", frames=2, streams={"video": source}, metadata={"surname": "Case"})
-    conceal_ids(Index(cases=(case,), outputs=()), tmp_path)
-    label = f"<{conceal_id('case')}/video"
+    pseudonymise_index(Index(cases=(case,), outputs=()), tmp_path)
+    label = f"<{pseudonymise_id('case')}/video"
     error = DataError(f"In this case, {tmp_path / 'case'} lacks case/1.png.")
     assert str(error) == f"In this case, {label}> lacks {label}/1>."
 
 
 def test_an_error_names_a_file_only_if_the_ids_are_kept(numbered):
-    for word, name in (("false", f"<{conceal_id('884000_a')}/video>"), ("true", "884000_a.png")):
-        case = index_data(compose(registry(), "unet", str(numbered), [f"split.keep_ids={word}"])).cases[0]
+    for word, name in (("false", f"<{pseudonymise_id('884000_a')}/video>"), ("true", "884000_a.png")):
+        case = index_data(resolve_config(registry(), "unet", str(numbered), [f"split.keep_ids={word}"])).cases[0]
         hidden = (numbered / "884000_a.png").rename(numbered.with_name("away"))
         with pytest.raises(DataError, match=name):
             read_images(case.streams["video"], [0])
         hidden.rename(numbered / "884000_a.png")
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_runs_that_show_some_names_go_on_with_them(export, tmp_path, monkeypatch):
     rows = [f"{'ab'[number % 2]}/{name}.dcm,{'ab'[number % 2]},Ann {name}" for number, name in enumerate(NAMES)]
     (export / "manifest.csv").write_text("\n".join(["file,label,group_id", *rows]))
     shown = {"a/Achterberg", "b/Bellweather", "Ann Achterberg", "Ann Cavanaugh"}
     command = [*f"cv {QUICK} --folds 2 --resamples 100".split(), "--data", str(export), "--out", str(tmp_path / "cv")]
     with monkeypatch.context() as patch:  # as release 0.9.0, which took some names for placeholders
-        conceal_others = functools.partial(conceal_ids, shown=set(map(conceal_id, shown)))
-        patch.setattr("medvid.cohort.index.conceal_ids", lambda index, root, _: conceal_others(index, root))
+        conceal_others = functools.partial(pseudonymise_index, always_shown=set(map(pseudonymise_id, shown)))
+        patch.setattr("medvid.cohort.index.pseudonymise_index", lambda index, root, _: conceal_others(index, root))
         main([*command, "--max-folds", "1"])
     fold = tmp_path / "cv/fold0"
     splits = (fold / "splits.json").read_text("utf-8")

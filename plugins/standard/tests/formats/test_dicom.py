@@ -26,9 +26,9 @@ from medvid_core.data.cases import Source
 from medvid_core.data.readers import image_size, read_images, read_masks
 from medvid_core.errors import DataError
 from medvid_standard.datasets import manifest
-from medvid_standard.datasets.layouts.unlabelled import _find
+from medvid_standard.datasets.layouts.unlabelled import _find_cases
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
-from medvid_standard.formats import dicom, dicom_header, silent
+from medvid_standard.formats import dicom, dicom_header, silence_pydicom
 
 SHARED = Path(__file__).resolve().parents[4].parent / "shared" / "data"
 needs_shared = pytest.mark.skipif(not SHARED.is_dir(), reason="the test data ../shared/data is not on this machine")
@@ -38,7 +38,7 @@ NAME, ID, BIRTH = "Doe^Jane", "SECRET-4711", "19610203"
 
 def find_cases(path, nested=False):
     """Return the cases at a path, and why others cannot be read, under their own names and not under pseudonyms."""
-    found, skipped = _find(path, nested)
+    found, skipped = _find_cases(path, nested)
     return [case for case, _ in found], {name: reason for name, (reason, _) in skipped.items()}
 
 
@@ -178,7 +178,7 @@ def test_mr_without_a_window_gets_one_range_for_all_frames(tmp_path):
 
 def test_a_remembered_header_is_the_same_and_holds_no_identifier(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr("medvid.cohort.known_files.FEWEST", 1)
+    monkeypatch.setattr("medvid.cohort.file_cache.MIN_CACHED_ENTRIES", 1)
     folder = write_series(tmp_path / "Miller")
     dicom.release()
     first = find_loose_videos(folder)
@@ -380,7 +380,7 @@ def test_nothing_identifies_the_patient(tmp_path, recwarn, caplog):
         assert not [text for text in said if secret in text]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_pydicom_is_imported_when_it_is_needed():
     code = (
         "import sys, medvid_core.data.readers, medvid_standard.datasets.manifest;"
@@ -627,7 +627,7 @@ def lengths_before_the_patient(content: bytes) -> list[int]:
     return places
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_damaged_lengths_name_nobody(tmp_path, caplog):
     """Where one value swallows those that follow, no text may quote it: neither medvid's nor pydicom's."""
     content = whole_file(tmp_path / "whole.dcm")
@@ -667,7 +667,7 @@ def test_frame_times_of_a_long_cine_take_no_time(tmp_path):
     dataset = Dataset()
     steps = [Counted(10 + number % 3) for number in range(count)]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(dicom_header, "numbers", lambda value: steps)
+        patch.setattr(dicom_header, "parse_numbers", lambda value: steps)
         times = dicom_header.read_timing(dataset, count).times_s
     assert times == pytest.approx(np.cumsum([0, *steps[1:]]) / 1000)
     assert Counted.additions <= 3 * count
@@ -802,7 +802,7 @@ def test_a_reading_thread_silences_its_own_warnings_only_and_blocks_no_other(tmp
     path = write(tmp_path / "a.dcm", np.full((2, 8, 8), 7, np.uint8))
     dicom.probe(str(path))  # imports may add filters
     before = list(warnings.filters)
-    block = silent()
+    block = silence_pydicom()
     with ThreadPoolExecutor(1) as other:
         other.submit(block.__enter__).result()
         assert (dicom.read(str(path), [1]) == 7).all()

@@ -13,7 +13,7 @@ from medvid_core.data.cases import Source
 from medvid_core.data.readers import image_size, read_images, read_masks
 from medvid_core.errors import DataError
 from medvid_standard.datasets import manifest
-from medvid_standard.datasets.layouts.unlabelled import _find
+from medvid_standard.datasets.layouts.unlabelled import _find_cases
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
 from medvid_standard.formats import nifti
 
@@ -23,7 +23,7 @@ needs_shared = pytest.mark.skipif(not SHARED.is_dir(), reason="the test data ../
 
 def find_cases(path, nested=False):
     """Return the cases at a path, and why others cannot be read, under their own names and not under pseudonyms."""
-    found, skipped = _find(path, nested)
+    found, skipped = _find_cases(path, nested)
     return [case for case, _ in found], {name: reason for name, (reason, _) in skipped.items()}
 
 

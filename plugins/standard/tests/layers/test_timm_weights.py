@@ -9,7 +9,7 @@ import timm
 import torch
 from safetensors.torch import save_file
 
-from medvid.hub.published import _has_keys, find
+from medvid.hub.published import _has_keys, find_weights
 from medvid_core import Card, CheckpointError, ModelSpec
 from medvid_standard.pretrained import RESNET18, RESNET50, TIMM
 
@@ -19,24 +19,28 @@ MODEL = ModelSpec(name="m", tasks=(), build="", recognises=TIMM, card=Card(weigh
 
 @pytest.mark.parametrize("name", ["resnet18", "timm/resnet18", "timm/resnet18.a1_in1k"])
 def test_a_listed_repository_stays_pinned(name):
-    assert find([MODEL], Path(name)).listed == LISTED
+    assert find_weights([MODEL], Path(name)).description == LISTED
 
 
 def test_a_repository_brings_encoder_normalisation_size_and_terms():
-    found = find([MODEL], Path("timm/tf_efficientnet_lite0.in1k"))
-    assert (found.named, found.source, found.listed.repository) == (True, "timm", "timm/tf_efficientnet_lite0.in1k")
+    found = find_weights([MODEL], Path("timm/tf_efficientnet_lite0.in1k"))
+    assert (found.is_named, found.source, found.description.repository) == (
+        True,
+        "timm",
+        "timm/tf_efficientnet_lite0.in1k",
+    )
     half = (0.5, 0.5, 0.5)
-    assert found.listed.settings == {"model.encoder": "tf_efficientnet_lite0", "clip.mean": half, "clip.std": half}
-    assert (found.listed.megabytes, found.listed.restricted) == (19, False)
-    assert find([MODEL], Path("timm/convnextv2_atto.fcmae")).listed.restricted
+    assert found.description.settings == {"model.encoder": "tf_efficientnet_lite0", "clip.mean": half, "clip.std": half}
+    assert (found.description.megabytes, found.description.restricted) == (19, False)
+    assert find_weights([MODEL], Path("timm/convnextv2_atto.fcmae")).description.restricted
     with pytest.raises(CheckpointError, match=r"no pretrained network 'resnet18\.a1_in1x'\. Did you mean"):
-        find([MODEL], Path("timm/resnet18.a1_in1x"))
+        find_weights([MODEL], Path("timm/resnet18.a1_in1x"))
 
 
 def test_a_file_is_known_by_its_config_or_its_name(tmp_path):
     def settings(name, source=None):
         save_file({"w": torch.ones(1)}, tmp_path / name)
-        return find([MODEL], tmp_path / name, source).listed.settings
+        return find_weights([MODEL], tmp_path / name, source).description.settings
 
     config = {"architecture": "resnet34", "pretrained_cfg": {"mean": [0.1] * 3, "std": [0.2] * 3}}
     (tmp_path / "config.json").write_text(json.dumps(config))

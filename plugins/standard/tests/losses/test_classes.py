@@ -7,7 +7,7 @@ import torch
 from torchvision.ops import sigmoid_focal_loss
 
 from medvid import create_loss
-from medvid.testing.samples import make_sample, random_outputs, total
+from medvid.testing.samples import compute_total_loss, make_random_outputs, make_sample
 from medvid_core import ConfigError, OutputSpec
 from medvid_core.data.batches import collate
 
@@ -26,7 +26,7 @@ def make_batch(output):
 
 def compute(name, output, **settings):
     batch = make_batch(output)
-    return total(create_loss(name, [output], **settings), random_outputs(output, batch), batch).item()
+    return compute_total_loss(create_loss(name, [output], **settings), make_random_outputs(output, batch), batch).item()
 
 
 @pytest.mark.parametrize("task", TASKS)
@@ -76,10 +76,10 @@ def test_focal_of_labels_and_of_grades_is_that_of_torchvision():
 def test_earlier_stages_are_trained(name):
     output = make_output("frame_classification")
     batch = make_batch(output)
-    last, first = (random_outputs(output, batch, seed)["x"] for seed in (0, 1))
+    last, first = (make_random_outputs(output, batch, seed)["x"] for seed in (0, 1))
     loss = create_loss(name, [output])
-    expected = total(loss, {"x": last}, batch) + total(loss, {"x": first}, batch)
-    torch.testing.assert_close(total(loss, {"x": last, "x/stage0": first}, batch), expected)
+    expected = compute_total_loss(loss, {"x": last}, batch) + compute_total_loss(loss, {"x": first}, batch)
+    torch.testing.assert_close(compute_total_loss(loss, {"x": last, "x/stage0": first}, batch), expected)
 
 
 @pytest.mark.parametrize(
@@ -95,11 +95,11 @@ def test_the_losses_of_masks_and_labels_add_up(name, parts):
     label = make_output("classification", "dice")
     outputs = (MASK, label, OutputSpec(name="second", task="segmentation", classes=("a",)))
     batch = make_batch(label)
-    predicted = {output.name: random_outputs(output, batch)[output.name] for output in outputs}
+    predicted = {output.name: make_random_outputs(output, batch)[output.name] for output in outputs}
     loss = create_loss(name, outputs)
     assert loss(predicted, batch).keys() == loss.counts(batch).keys() == parts
-    expected = sum(total(create_loss(name, [output]), predicted, batch) for output in outputs)
-    torch.testing.assert_close(total(loss, predicted, batch), expected)
+    expected = sum(compute_total_loss(create_loss(name, [output]), predicted, batch) for output in outputs)
+    torch.testing.assert_close(compute_total_loss(loss, predicted, batch), expected)
 
 
 @pytest.mark.parametrize("name", ["auto", "cross-entropy", "focal"])

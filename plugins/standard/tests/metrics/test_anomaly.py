@@ -12,11 +12,11 @@ from hypothesis.extra import numpy as hnp
 from sklearn import metrics as sk
 
 from medvid import create_metric
-from medvid.evaluation.gather import Drawn
+from medvid.evaluation.gather import ResampledCases
 from medvid_core import OutputSpec
 from medvid_core.metrics import ScoredCase
 from medvid_standard.losses.classes import top_k_mean
-from medvid_standard.metrics.anomaly import choose_alarms, compute_video_scores, find_video_label
+from medvid_standard.metrics.anomaly import choose_alarm_thresholds, compute_video_scores, find_video_label
 
 STALL = OutputSpec(name="stall", task="anomaly", classes=("stall",))
 ALL = (
@@ -143,7 +143,7 @@ def test_detection_by_hand():
 def test_thresholds_that_validation_chose_stay():
     """Whatever the scored cases are like: those of other models raise other alarms, and none may choose again."""
     validation = case(range(20), "0" * 20), case([7], "0"), case([40], "1")
-    alarms = {"stall": choose_alarms(STALL, validation)}
+    alarms = {"stall": choose_alarm_thresholds(STALL, validation)}
     assert alarms == {"stall": {"frame": 18.0, "video": 18.5}}  # of 21 frames, 20 lie at or below 18
     made = [
         replace(one, alarms=alarms)
@@ -164,7 +164,7 @@ def test_thresholds_that_validation_chose_stay():
     assert score("sensitivity-at-95-specificity", *own)["sensitivity-at-95-specificity"] == 0  # the highest normal: 31
     other = replace(made[2], alarms={"stall": {"frame": 17.5, "video": 17.5}})  # another model's: its own threshold
     assert score("sensitivity-at-95-specificity", *made[:2], other)["sensitivity-at-95-specificity"] == 2 / 4
-    assert choose_alarms(STALL, [case([1, 2], "11")]) == {}
+    assert choose_alarm_thresholds(STALL, [case([1, 2], "11")]) == {}
 
 
 @given(st.lists(VIDEO, min_size=1, max_size=5), st.data())
@@ -176,10 +176,10 @@ def test_a_draw_is_scored_as_the_cases_it_holds(name, fixed, videos, data):
     alarms = {"stall": {"frame": 2.0, "video": 2.0}} if fixed else {}
     made = [replace(case(*video, fps=5.0, name=f"c{n}"), alarms=alarms) for n, video in enumerate(videos)]
     places = data.draw(st.lists(st.integers(0, len(made) - 1), min_size=1, max_size=8))
-    metric, pool = create_metric(name, [STALL]), Drawn(made)
+    metric, pool = create_metric(name, [STALL]), ResampledCases(made)
     for chosen in (places, places[::-1]):
         expected = metric.summarise([replace(made[place]) for place in chosen])
-        np.testing.assert_equal(metric.summarise(pool.draw(chosen)), expected)
+        np.testing.assert_equal(metric.summarise(pool.resample(chosen)), expected)
 
 
 @given(st.lists(VIDEO, min_size=1, max_size=5))

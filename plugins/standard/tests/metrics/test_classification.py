@@ -10,11 +10,11 @@ from hypothesis.extra import numpy as hnp
 from sklearn import metrics as sk
 
 from medvid import create_metric
-from medvid.statistics.curves import alarm_threshold, auroc, average_precision, share_above
+from medvid.statistics.curves import auroc, average_precision, find_alarm_threshold, fraction_above
 from medvid_core import OutputSpec
 from medvid_core.metrics import ScoredCase
 from medvid_core.plugins import registry
-from medvid_core.tasks import task_named
+from medvid_core.tasks import get_task
 from medvid_standard.catalogue.common import TASKS
 
 BINARY = OutputSpec(name="ill", task="classification", classes=("no", "yes"))
@@ -130,7 +130,7 @@ def test_kappa_and_grades_by_hand():
     assert score("accuracy", GRADES, predicted, true) == {"accuracy": pytest.approx(2 / 3)}
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @given(classified())
 @settings(max_examples=25)
 def test_classes_as_in_scikit_learn(drawn):
@@ -167,7 +167,7 @@ def test_kappa_as_in_scikit_learn(drawn):
         assert found == pytest.approx(sk.cohen_kappa_score(true, called, labels=range(4), weights="quadratic"))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @given(classified(classes=2))
 @settings(max_examples=25)
 def test_labels_are_averaged(drawn):
@@ -234,8 +234,8 @@ def test_monotone_transforms_leave_areas(drawn):
 def test_sensitivity_is_a_point_of_the_curve(drawn):
     """The highest sensitivity whose false positives are at most 5 %."""
     scores, positive = drawn[0][:, 1], drawn[1] == 1
-    limit = alarm_threshold(scores[~positive])
-    found = share_above(scores[positive], np.full(positive.sum(), limit))
+    limit = find_alarm_threshold(scores[~positive])
+    found = fraction_above(scores[positive], np.full(positive.sum(), limit))
     if positive.all() or not positive.any():
         assert math.isnan(found)
     else:
@@ -245,9 +245,9 @@ def test_sensitivity_is_a_point_of_the_curve(drawn):
 
 def test_alarm_threshold_by_hand():
     """Of 20 normal ones, 19 lie at or below it; of 10, all must, since 9 are only 90 %."""
-    assert alarm_threshold(np.arange(20.0)) == 18
-    assert alarm_threshold(np.arange(10.0)) == 9
-    assert math.isnan(alarm_threshold(np.zeros(0)))
+    assert find_alarm_threshold(np.arange(20.0)) == 18
+    assert find_alarm_threshold(np.arange(10.0)) == 9
+    assert math.isnan(find_alarm_threshold(np.zeros(0)))
 
 
 def test_one_class_and_no_case():
@@ -266,8 +266,8 @@ def test_a_score_that_is_nan_is_not_a_rank():
     scores, positive = np.array([0.1, math.nan]), np.array([False, True])
     assert math.isnan(auroc(scores, positive))
     assert math.isnan(average_precision(scores, positive))
-    assert math.isnan(share_above(scores, np.zeros(2)))
-    assert math.isnan(share_above(np.zeros(2), scores))
+    assert math.isnan(fraction_above(scores, np.zeros(2)))
+    assert math.isnan(fraction_above(np.zeros(2), scores))
 
 
 def test_unknown_targets_are_left_out():
@@ -304,7 +304,7 @@ def test_several_outputs_are_told_apart():
 
 @pytest.mark.parametrize("task", TASKS)
 def test_defaults_exist_and_fit_their_task(task):
-    specs = [registry().find("metric", name).spec for name in task_named(task).metrics]
+    specs = [registry().find("metric", name).spec for name in get_task(task).metrics]
     assert specs
     assert all(task in spec.tasks for spec in specs)
     output = OutputSpec(name="o", task=task, classes=("a", "b", "c"))

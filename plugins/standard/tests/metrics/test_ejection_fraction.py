@@ -8,15 +8,15 @@ import pytest
 import torch
 
 from medvid import create_metric
-from medvid.evaluation.analysis.withheld import withheld_warnings
-from medvid.measuring.ventricle import DISCS, discs, left_ventricle
-from medvid.reports.ranking import best_and_worst
-from medvid.statistics.agreement import agreement
+from medvid.evaluation.analysis.withheld import list_withheld_warnings
+from medvid.measuring.ventricle import NUM_DISCS, find_left_ventricle_class, measure_discs
+from medvid.reports.ranking import select_best_and_worst
+from medvid.statistics.agreement import compute_agreement
 from medvid_core import Case, ConfigError, OutputSpec, Source
 from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.metrics.base import ScoredFrames
 from medvid_standard.metrics.ejection_fraction import QUANTITIES
-from medvid_standard.phantoms.echo import EchoPhantomConfig, draw_case, render_case
+from medvid_standard.phantoms.echo import EchoPhantomConfig, render_case, sample_echo_case
 
 LV = OutputSpec(name="mask", task="segmentation", classes=("lv",))
 NAMES = ("ejection-fraction", "ejection-fraction-area-length")
@@ -39,8 +39,8 @@ def volume(length, width, cut=1.0) -> float:
 
 
 def measured(name, mask, spacing, other=None) -> float:
-    one = discs(mask, spacing)
-    return create_metric(name, [LV]).compute_volume_ml(one, one if other is None else discs(other, spacing))
+    one = measure_discs(mask, spacing)
+    return create_metric(name, [LV]).compute_volume_ml(one, one if other is None else measure_discs(other, spacing))
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -62,16 +62,16 @@ def test_a_ventricle_ends_at_the_mitral_plane(angle, cut):
     """A truncated ellipsoid by summation of discs, its base at either end of the picture; length and diameters too."""
     mask = ellipse(42, 21, angle, cut=cut)
     assert measured("ejection-fraction", mask, (0.5, 0.5)) == pytest.approx(volume(42, 21, cut), rel=0.025)
-    found = discs(mask, (0.5, 0.5))
-    assert found[DISCS] == pytest.approx(42 * (1 + cut), rel=0.02)
-    middles = -1 + (np.arange(DISCS)[::-1] + 0.5) / DISCS * (1 + cut)  # from base to apex
-    assert found[1 : DISCS - 1] == pytest.approx((42 * np.sqrt(1 - middles**2))[1:-1], abs=1.5)
+    found = measure_discs(mask, (0.5, 0.5))
+    assert found[NUM_DISCS] == pytest.approx(42 * (1 + cut), rel=0.02)
+    middles = -1 + (np.arange(NUM_DISCS)[::-1] + 0.5) / NUM_DISCS * (1 + cut)  # from base to apex
+    assert found[1 : NUM_DISCS - 1] == pytest.approx((42 * np.sqrt(1 - middles**2))[1:-1], abs=1.5)
 
 
 def test_a_tilted_mitral_plane_is_halved_in_its_middle():
     """The long axis ends there, and leans a little; the volume hardly changes."""
     straight, tilted = (ellipse(42, 21, cut=0.4, tilt=tilt) for tilt in (0, 15))
-    found = [discs(mask, (0.5, 0.5))[DISCS] for mask in (straight, tilted)]
+    found = [measure_discs(mask, (0.5, 0.5))[NUM_DISCS] for mask in (straight, tilted)]
     assert found[1] == pytest.approx(found[0], rel=0.02)
     volumes = [measured("ejection-fraction", mask, (0.5, 0.5)) for mask in (straight, tilted)]
     assert volumes[1] == pytest.approx(volumes[0], rel=0.03)
@@ -87,8 +87,8 @@ def test_two_views_of_an_ellipsoid_with_three_axes():
 
 
 def test_of_two_lengths_discs_take_the_longer_and_areas_the_shorter():
-    one, other = np.full(DISCS + 1, 30.0), np.full(DISCS + 1, 40.0)
-    one[DISCS], other[DISCS] = 80, 90
+    one, other = np.full(NUM_DISCS + 1, 30.0), np.full(NUM_DISCS + 1, 40.0)
+    one[NUM_DISCS], other[NUM_DISCS] = 80, 90
     simpson, area_length = (create_metric(name, [LV]).compute_volume_ml(one, other) for name in NAMES)
     assert simpson == pytest.approx(math.pi / 4 * 90 * 30 * 40 / 1000)
     assert area_length == pytest.approx(8 * (30 * 80) * (40 * 90) / (3 * math.pi * 80) / 1000)
@@ -98,22 +98,22 @@ def test_small_islands_are_not_the_ventricle():
     clean = ellipse(40, 20)
     dirty = clean.copy()
     dirty[3:9, 3:9] = True
-    assert (discs(clean, (0.5, 0.5)) == discs(dirty, (0.5, 0.5))).all()
+    assert (measure_discs(clean, (0.5, 0.5)) == measure_discs(dirty, (0.5, 0.5))).all()
 
 
 def test_an_empty_mask_has_no_discs_and_a_pixel_has():
-    assert np.isnan(discs(np.zeros((5, 5), bool), (1, 1))).all()
+    assert np.isnan(measure_discs(np.zeros((5, 5), bool), (1, 1))).all()
     dot = np.zeros((5, 5), bool)
     dot[2, 3] = True
-    assert discs(dot, (2.0, 1.0))[DISCS] == 2
-    assert discs(dot, (2.0, 1.0))[:DISCS] == pytest.approx(np.ones(DISCS))
+    assert measure_discs(dot, (2.0, 1.0))[NUM_DISCS] == 2
+    assert measure_discs(dot, (2.0, 1.0))[:NUM_DISCS] == pytest.approx(np.ones(NUM_DISCS))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_phantom_measures_what_it_was_drawn_with():
     """Volumes and ejection fraction of the drawn hearts, from their masks."""
     for number in range(6):
-        case = draw_case(EchoPhantomConfig(cases=6, size=(160, 160)), number)
+        case = sample_echo_case(EchoPhantomConfig(cases=6, size=(160, 160)), number)
         masks = render_case(case)[1] == 1
         edv, esv = (
             measured("ejection-fraction", masks[frame], case.spacing_mm) for frame in (case.ed_frame, case.es_frame)
@@ -136,7 +136,7 @@ def test_the_phantom_measures_what_it_was_drawn_with():
     ],
 )
 def test_the_class_of_the_ventricle_is_known_by_its_name(classes, number):
-    assert left_ventricle(OutputSpec(name="mask", task="segmentation", classes=classes)) == number
+    assert find_left_ventricle_class(OutputSpec(name="mask", task="segmentation", classes=classes)) == number
 
 
 @pytest.mark.parametrize("name", [*NAMES, "temporal-consistency"])
@@ -282,11 +282,11 @@ def test_summary_by_hand():
 
 def test_agreement_of_few_cases():
     """None: undefined. One: no limits. Equal values: no correlation."""
-    assert all(math.isnan(value) for value in agreement("x", np.empty((0, 2))).values())
-    one = agreement("x", np.array([[50.0, 52.0]]))
+    assert all(math.isnan(value) for value in compute_agreement("x", np.empty((0, 2))).values())
+    one = compute_agreement("x", np.array([[50.0, 52.0]]))
     assert (one["x"], one["x/bias"], one["x/undefined"]) == (2, 2, 0)
     assert math.isnan(one["x/lower"])
-    alike = agreement("x", np.array([[50.0, 52.0], [50.0, 51.0]]))
+    alike = compute_agreement("x", np.array([[50.0, 52.0], [50.0, 51.0]]))
     assert math.isfinite(alike["x/lower"])
     assert math.isnan(alike["x/correlation"])
 
@@ -305,7 +305,7 @@ def test_an_impossible_prediction_enters_no_mean_and_is_counted():
     rows, found = completed((case_of([1, 2]), [SMALL, BIG], [BIG, SMALL]), (case_of([1, 2]), *[[BIG, SMALL]] * 2))
     assert (found["ejection-fraction"], found["ejection-fraction/undefined"]) == (0, 0.5)
     assert [row.get("withheld/ejection-fraction") for row in rows] == ["predicted EF: the value is impossible", None]
-    assert withheld_warnings(rows) == [
+    assert list_withheld_warnings(rows) == [
         "EF from masks: values of 1 of 2 cases are withheld and enter no mean, so the model looks better than it is. "
         "Reasons: predicted EF: the value is impossible (1)."
     ]
@@ -319,14 +319,14 @@ def test_a_model_gains_nothing_by_failing():
     assert criterion(failing) == 50
     assert criterion(steady) == steady["ejection-fraction"] > 0
     rows = [CaseRow(row, case_id=name, scored_frames=2) for row, name in zip(rows, "ab", strict=True)]
-    assert best_and_worst(rows, "ejection-fraction", False, 2) == (["b"], ["a"])
+    assert select_best_and_worst(rows, "ejection-fraction", False, 2) == (["b"], ["a"])
 
 
 def test_exchanged_frames_are_named():
     masks = [SMALL, BIG]
     (row,), _ = completed((case_of([1, 2], metadata={"ed_frame": 1, "es_frame": 2}), masks, masks))
     assert row["ejection-fraction/true"] == pytest.approx(EF, abs=1)
-    (warning,) = withheld_warnings([row | {"case_id": "a"}])
+    (warning,) = list_withheld_warnings([row | {"case_id": "a"}])
     assert warning.startswith("In 1 case (a), the annotated ventricle is larger in the frame named end systole")
 
 
@@ -368,7 +368,7 @@ def test_a_fully_annotated_clip_must_hold_a_beat_unless_its_ends_are_named():
 def test_data_without_a_scale_get_no_warning():
     rows, _ = completed((case_of([1, 2]), [BIG, SMALL], [BIG, SMALL], None))
     assert rows[0]["withheld/ejection-fraction"] == "true volumes: the pixel spacing is unknown"
-    assert withheld_warnings(rows) == []
+    assert list_withheld_warnings(rows) == []
 
 
 # --- two views ----------------------------------------------------------------------------------------------------

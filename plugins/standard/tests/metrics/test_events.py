@@ -10,7 +10,7 @@ from medvid.prediction.segments import make_timelines
 from medvid.reports.render.timeline import render_cards, render_timeline
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.sampling import draw_rare_start, window
+from medvid_core.data.sampling import draw_rare_start, get_window_indices
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
@@ -99,7 +99,7 @@ def test_sampling_finds_five_seconds_in_forty_minutes(frames, first):
     labels[first : first + 125] = 1
     streams = {"video": Source(reader="video")}
     case = Case(case_id="a", group_id="a", frames=frames, streams=streams, frame_targets={"a": tuple(labels)})
-    windows = [window(draw_rare_start(case, clip, rng), frames, clip) for _ in range(30)]
+    windows = [get_window_indices(draw_rare_start(case, clip, rng), frames, clip) for _ in range(30)]
     assert sum(labels[indices[real]].any() for indices, real in windows) >= 25
 
 

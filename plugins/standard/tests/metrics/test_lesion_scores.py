@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from medvid.components import build_metric
-from medvid.evaluation.analysis.withheld import withheld_warnings
+from medvid.evaluation.analysis.withheld import list_withheld_warnings
 from medvid.fitting.lesions import LevelCurves, choose_level, choose_threshold
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.blocks import FrameBlock
@@ -151,7 +151,7 @@ def test_specks_are_named_and_are_no_missed_lesions(side, speck, lesions):
     true[:, -speck:, -speck:] = 1
     row = score("lesions-found", true, found, 0.5)
     assert row["lesions-found/total"] == lesions
-    assert sum("stray pixels" in line for line in withheld_warnings([row])) == 2 - lesions
+    assert sum("stray pixels" in line for line in list_withheld_warnings([row])) == 2 - lesions
 
 
 def test_healthy_frames_keep_only_a_few_numbers():

@@ -12,10 +12,10 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import brier_score_loss, precision_score, roc_curve
 
 from medvid import create_metric
-from medvid.evaluation.analysis.calibration import operating_points
+from medvid.evaluation.analysis.calibration import compute_operating_points
 from medvid.evaluation.findings import Finding
 from medvid.statistics import decisions
-from medvid.statistics.calibration import adaptive_ece, bins_of, ece, ece_by_chance, intercept, slope
+from medvid.statistics.calibration import adaptive_ece, assign_bins, ece, ece_by_chance, intercept, slope
 from medvid_core import OutputSpec
 from medvid_core.tasks.scored_case import ScoredCase
 
@@ -30,7 +30,7 @@ def test_ece():
     assert adaptive_ece(P[:200], Y[:200]) == pytest.approx(np.abs(observed - predicted).mean())
     assert math.isnan(adaptive_ece(P[:199], Y[:199]))
     assert ece_by_chance(np.full(100, 0.5)) == pytest.approx(0.05 * (2 / math.pi) ** 0.5, rel=0.15)
-    assert bins_of(np.array([0, 0.1, 0.3, 0.31, 1])).tolist() == [0, 0, 2, 3, 9]
+    assert assign_bins(np.array([0, 0.1, 0.3, 0.31, 1])).tolist() == [0, 0, 2, 3, 9]
 
 
 def test_intercept_and_slope():
@@ -60,7 +60,7 @@ def test_thresholds(p):
     false, true, _ = roc_curve(Y, p, drop_intermediate=False)
     places = np.argmax(true >= 0.9), np.argmax(true - false)
     for threshold, at in zip(decisions.choose_thresholds(p, Y).values(), places, strict=True):
-        rates = decisions.rates(p, Y, threshold)
+        rates = decisions.compute_sensitivity_specificity(p, Y, threshold)
         assert rates == pytest.approx((true[at], 1 - false[at]))
         wanted = precision_score(Y, p >= threshold), precision_score(~Y, p < threshold)
         assert decisions.predictive_values(*rates, Y.mean()) == pytest.approx(wanted)
@@ -68,7 +68,9 @@ def test_thresholds(p):
 
 def test_ten_patients_without_an_error_are_no_proof():
     y = np.arange(40) < 20
-    values = operating_points(Finding("ill", 1, y * 0.9, y, np.arange(40) // 2), {"rule": 0.5}, 0.01)[0]["values"]
+    values = compute_operating_points(Finding("ill", 1, y * 0.9, y, np.arange(40) // 2), {"rule": 0.5}, 0.01)[0][
+        "values"
+    ]
     assert values["sensitivity"] == pytest.approx([1, 10 / (10 + 1.96**2), 1], abs=1e-4)
     assert math.isnan(values["ppv@0.01"][1])
 

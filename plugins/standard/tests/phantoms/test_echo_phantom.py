@@ -10,21 +10,21 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from medvid_core.errors import ConfigError
-from medvid_standard.phantoms import echo, kept
+from medvid_standard.phantoms import cache, echo
 from medvid_standard.phantoms.echo import (
     CLASSES,
     VENDORS,
     EchoPhantomConfig,
-    draw_case,
     render_case,
     render_masks,
     render_video,
+    sample_echo_case,
 )
 from medvid_standard.phantoms.heart import valve_opening, volume_curve
 
 CONFIG = EchoPhantomConfig()
 render, masks_of = inspect.unwrap(render_video), inspect.unwrap(render_masks)  # these draw anew
-SOME = [draw_case(CONFIG, index) for index in range(10)]
+SOME = [sample_echo_case(CONFIG, index) for index in range(10)]
 
 
 def simpson_ml(mask, spacing_mm, discs=20):
@@ -49,9 +49,9 @@ def areas(mask, label):
 @settings(max_examples=8, deadline=None)
 def test_a_case_is_a_pure_function_of_config_and_index(index, seed):
     config = EchoPhantomConfig(seed=seed, frames=3, size=(48, 64))
-    case = draw_case(config, index)
-    assert case == draw_case(EchoPhantomConfig(seed=seed, frames=3, size=(48, 64)), index)
-    assert hash(case) == hash(draw_case(config, index))
+    case = sample_echo_case(config, index)
+    assert case == sample_echo_case(EchoPhantomConfig(seed=seed, frames=3, size=(48, 64)), index)
+    assert hash(case) == hash(sample_echo_case(config, index))
     for draw in (render, masks_of):
         np.testing.assert_array_equal(draw(case), draw(case))
 
@@ -59,7 +59,7 @@ def test_a_case_is_a_pure_function_of_config_and_index(index, seed):
 def test_cases_seeds_and_frames_differ():
     video, _ = render_case(SOME[0])
     assert not np.array_equal(video, render_case(SOME[1])[0])
-    assert not np.array_equal(video, render_case(draw_case(EchoPhantomConfig(seed=1), 0))[0])
+    assert not np.array_equal(video, render_case(sample_echo_case(EchoPhantomConfig(seed=1), 0))[0])
     assert all(not np.array_equal(video[k], video[k + 1]) for k in range(len(video) - 1))
 
 
@@ -69,7 +69,7 @@ def test_the_length_of_the_chunks_does_not_change_the_masks(monkeypatch):
     np.testing.assert_array_equal(mask, masks_of(SOME[0]))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @given(
     frames=st.integers(1, 9),
     height=st.integers(32, 90),
@@ -81,7 +81,7 @@ def test_the_length_of_the_chunks_does_not_change_the_masks(monkeypatch):
 @settings(max_examples=25, deadline=None)
 def test_any_config_gives_clips_of_the_promised_kind(frames, height, width, fps, vendor, rate):
     config = EchoPhantomConfig(frames=frames, size=(height, width), fps=fps, vendor=vendor, heart_rate_bpm=(rate, rate))
-    case = draw_case(config, 3)
+    case = sample_echo_case(config, 3)
     video, mask = render_case(case)
     assert video.shape == mask.shape == (frames, height, width)
     assert video.dtype == mask.dtype == np.uint8
@@ -117,7 +117,7 @@ def test_ejection_fraction_measured_on_masks_is_the_stated_one(case):
 
 
 def test_ejection_fraction_spreads_over_patients_and_goes_with_the_abnormal_wall():
-    cases = [draw_case(EchoPhantomConfig(cases=200), index) for index in range(200)]
+    cases = [sample_echo_case(EchoPhantomConfig(cases=200), index) for index in range(200)]
     healthy = [c.ejection_fraction for c in cases if not c.abnormal]
     ill = [c.ejection_fraction for c in cases if c.abnormal]
     assert len(ill) == pytest.approx(80, abs=2)
@@ -157,12 +157,12 @@ def test_healthy_myocardium_thickens_in_systole():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("vendor", VENDORS)
 def test_black_outside_the_sector_and_the_heart_lies_inside(vendor):
     config = EchoPhantomConfig(vendor=vendor)
     for index in range(4):
-        case = draw_case(config, index)
+        case = sample_echo_case(config, index)
         video, mask = render_case(case)
         inside = case.sector.inside()
         assert not video[:, ~inside].any()
@@ -174,8 +174,8 @@ def test_black_outside_the_sector_and_the_heart_lies_inside(vendor):
 
 
 def test_vendors_differ_in_style_but_not_in_the_heart():
-    clips = [render_case(draw_case(EchoPhantomConfig(vendor=vendor), 0))[0] for vendor in VENDORS]
-    cases = [draw_case(EchoPhantomConfig(vendor=vendor), 0) for vendor in VENDORS]
+    clips = [render_case(sample_echo_case(EchoPhantomConfig(vendor=vendor), 0))[0] for vendor in VENDORS]
+    cases = [sample_echo_case(EchoPhantomConfig(vendor=vendor), 0) for vendor in VENDORS]
     assert len({c.ventricle for c in cases}) == 1
     levels = [clip.mean() for clip in clips]
     assert min(abs(a - b) for i, a in enumerate(levels) for b in levels[:i]) > 0.5
@@ -185,7 +185,7 @@ def test_vendors_differ_in_style_but_not_in_the_heart():
 @pytest.mark.parametrize("index", range(4))
 def test_the_wall_can_be_told_from_the_cavity(vendor, index):
     """Smoothed over a few pixels, as the eye does, wall and cavity are apart in every style."""
-    video, mask = render_case(draw_case(EchoPhantomConfig(vendor=vendor), index))
+    video, mask = render_case(sample_echo_case(EchoPhantomConfig(vendor=vendor), index))
     kernel = np.ones(3) / 3
     smoothed = np.apply_along_axis(np.convolve, 2, video.astype(float), kernel, "same")
     smoothed = np.apply_along_axis(np.convolve, 1, smoothed, kernel, "same")
@@ -197,12 +197,12 @@ def test_the_wall_can_be_told_from_the_cavity(vendor, index):
 
 def test_speckle_moves_with_the_tissue():
     """At equal material points the pattern of the septum is kept from frame to frame."""
-    case = replace(draw_case(EchoPhantomConfig(vendor="aster", size=(160, 160), fps=40.0), 0))
+    case = replace(sample_echo_case(EchoPhantomConfig(vendor="aster", size=(160, 160), fps=40.0), 0))
     video, mask = render_case(case)
     first, later = video[case.ed_frame].astype(float), video[case.ed_frame + 1].astype(float)
     wall = (mask[case.ed_frame] == 2) & (mask[case.ed_frame + 1] == 2)
     assert np.corrcoef(first[wall], later[wall])[0, 1] > 0.6
-    other = render_case(draw_case(EchoPhantomConfig(vendor="aster", size=(160, 160), fps=40.0, seed=5), 0))[0]
+    other = render_case(sample_echo_case(EchoPhantomConfig(vendor="aster", size=(160, 160), fps=40.0, seed=5), 0))[0]
     assert np.corrcoef(first[wall], other[case.ed_frame][wall].astype(float))[0, 1] < 0.5
 
 
@@ -255,7 +255,7 @@ def test_a_bad_setting_is_named_with_what_is_allowed(settings_, text):
 
 def test_a_case_that_does_not_exist():
     with pytest.raises(IndexError, match="case 40 does not exist; there are 40 cases"):
-        draw_case(CONFIG, 40)
+        sample_echo_case(CONFIG, 40)
 
 
 def test_what_was_drawn_is_kept_while_there_is_room(monkeypatch):
@@ -264,10 +264,10 @@ def test_what_was_drawn_is_kept_while_there_is_room(monkeypatch):
     np.testing.assert_array_equal(render_masks(SOME[0]), mask)  # one cache for several functions
     with pytest.raises(ValueError, match="read-only"):
         mask[0] = 1
-    monkeypatch.setattr(kept, "_CACHE", RRCache(1000, getsizeof=len))
+    monkeypatch.setattr(cache, "_CACHE", RRCache(1000, getsizeof=len))
     drawn = []
 
-    @kept.kept
+    @cache.cache_rendering
     def draw(size):
         drawn.append(size)
         return np.zeros(size, np.uint8)

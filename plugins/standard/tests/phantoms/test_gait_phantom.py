@@ -18,8 +18,15 @@ from medvid_core.specs import ClipSpec
 from medvid_core.tasks import has_target
 from medvid_standard.datasets.layouts.gait_phantom import index, read_gait
 from medvid_standard.phantoms import gait, walker
-from medvid_standard.phantoms.gait import CLASSES, GaitPhantomConfig, compute_body_joints, draw_patient, render, truth
-from medvid_standard.phantoms.walker import STANCE, Style, joints
+from medvid_standard.phantoms.gait import (
+    CLASSES,
+    GaitPhantomConfig,
+    compute_body_joints,
+    compute_ground_truth,
+    render,
+    sample_patient_walks,
+)
+from medvid_standard.phantoms.walker import STANCE, GaitStyle, joints
 
 PHASE = np.arange(400) / 200
 SMALL = (48, 72)
@@ -36,7 +43,7 @@ def flexion_deg(found, side):
 
 def walks(patients=2, **settings):
     config = GaitPhantomConfig(patients=patients, **settings)
-    return [walk for number in range(patients) for walk in draw_patient(config, number)]
+    return [walk for number in range(patients) for walk in sample_patient_walks(config, number)]
 
 
 def one(**settings):
@@ -54,7 +61,7 @@ def accuracy(features, walks_):
 
 @pytest.mark.parametrize("reach", [0.72, 0.87, 1.02])
 def test_feet_on_the_ground_stay_there_and_no_foot_sinks_in(reach):
-    found = joints(PHASE, Style(reach=reach))
+    found = joints(PHASE, GaitStyle(reach=reach))
     for side, late in (("right", 0.0), ("left", 0.5)):
         stride, within = np.divmod(PHASE - late, 1.0)
         for number in (0, 1):
@@ -74,7 +81,7 @@ def test_feet_on_the_ground_stay_there_and_no_foot_sinks_in(reach):
 
 def test_joint_angles_keep_near_the_normative_curves():
     """Hip and knee of natural cadence (Winter 1991): mean difference, range, and the knee bent most in early swing."""
-    found = joints(PHASE, Style())
+    found = joints(PHASE, GaitStyle())
     hip, knee = flexion_deg(found, "right")
     wanted_hip, wanted_knee, _ = walker.leg_angles(PHASE)
     assert np.abs(hip - wanted_hip).mean() < 4
@@ -87,7 +94,7 @@ def test_joint_angles_keep_near_the_normative_curves():
 
 
 def test_the_body_goes_on_without_jumps_and_its_bones_keep_their_length():
-    style = Style(lean_deg=12.0)
+    style = GaitStyle(lean_deg=12.0)
     found = joints(PHASE, style)
     assert found["hips"][-1, 0] - found["hips"][0, 0] == pytest.approx(style.stride * PHASE[-1], abs=0.03)
     assert np.diff(found["hips"][:, 0]).min() > 0
@@ -104,7 +111,7 @@ def test_the_body_goes_on_without_jumps_and_its_bones_keep_their_length():
 
 
 def test_arms_swing_against_the_legs():
-    found = joints(PHASE, Style())
+    found = joints(PHASE, GaitStyle())
     arm, leg = (found[f"right_{name}"][:, 0] - found["hips"][:, 0] for name in ("wrist", "ankle"))
     assert np.corrcoef(arm, leg)[0, 1] < -0.8
 
@@ -124,10 +131,10 @@ def test_a_planted_foot_does_not_slide_in_the_picture():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_mask_is_where_the_patient_differs_from_the_room():
     walk = replace(one(assistants=1.0), noise=0.0)
-    real = truth(walk)
+    real = compute_ground_truth(walk)
     video = render(walk).astype(float)
     scene = gait._WalkScene(walk)
     scene.people, scene.joints, scene.grounds = scene.people[:1], scene.joints[:1], scene.grounds[:1]
@@ -148,12 +155,12 @@ def test_the_mask_is_where_the_patient_differs_from_the_room():
         assert (real.mask[np.arange(60), row, column] > 0.5).all(), name
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_the_walker_faces_where_he_goes_and_stays_in_the_picture():
     seen = set()
     for walk in walks(8):
-        real = truth(walk)
+        real = compute_ground_truth(walk)
         assert real.box[:, 0].min() > 0
         assert real.box[:, 2].max() < walk.size[1]
         assert real.box[:, 1].min() > 0
@@ -197,7 +204,7 @@ def test_frames_are_drawn_one_by_one_and_kept(size, monkeypatch):
 
 def test_people_and_rooms_differ_between_patients_and_rooms_are_shared_by_videos():
     config = GaitPhantomConfig(videos_per_patient=(2, 2), assistants=0.0)
-    (first, again), (other, _) = (draw_patient(config, number) for number in (0, 1))
+    (first, again), (other, _) = (sample_patient_walks(config, number) for number in (0, 1))
     assert first.patient.looks == again.patient.looks != other.patient.looks
     rooms = [gait._WalkScene(walk).room for walk in (first, again, other)]
     np.testing.assert_array_equal(rooms[0], rooms[1])
@@ -253,7 +260,7 @@ def test_a_case_is_a_pure_function_of_the_configuration():
 
 
 def test_in_the_laboratory_the_arms_move_with_the_trunk_alone():
-    found = joints(PHASE, Style(lean_deg=10.0, arms_held=True))
+    found = joints(PHASE, GaitStyle(lean_deg=10.0, arms_held=True))
     trunk = np.arctan2(*(found["shoulders"] - found["hips"]).T)
     for side in ("right", "left"):
         for name in ("elbow", "wrist", "fingers"):
@@ -264,7 +271,7 @@ def test_in_the_laboratory_the_arms_move_with_the_trunk_alone():
             assert np.ptp(ahead) < 1e-9
             assert ahead.min() > 0
     legs = [name for name in found if name.endswith(("knee", "ankle", "toe"))]
-    swings = joints(PHASE, Style(lean_deg=10.0))
+    swings = joints(PHASE, GaitStyle(lean_deg=10.0))
     assert all(np.array_equal(found[name], swings[name]) for name in legs)
 
 
@@ -306,7 +313,7 @@ def chance(cases, sigmas=2.6):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("frames", [slice(None), slice(14, 46, 2)], ids=["video", "clip"])
 def test_the_dynamic_cue_is_in_the_order_of_the_frames_and_not_in_the_frames(frames):
     made = walks(400, cue="dynamic", videos_per_patient=(1, 1))
@@ -315,7 +322,7 @@ def test_the_dynamic_cue_is_in_the_order_of_the_frames_and_not_in_the_frames(fra
     assert accuracy([steps(walk, frames) for walk in made], made) > 0.93
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_with_the_dynamic_cue_alone_all_that_a_frame_shows_is_drawn_alike():
     made = walks(600, cue="dynamic", videos_per_patient=(1, 1))
@@ -343,7 +350,7 @@ def test_with_the_dynamic_cue_alone_all_that_a_frame_shows_is_drawn_alike():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_with_the_static_cue_alone_only_the_lean_differs():
     made = walks(400, cue="static", videos_per_patient=(1, 1))
     low, high = chance(len(made))
@@ -356,7 +363,7 @@ def test_with_the_static_cue_alone_only_the_lean_differs():
     assert lean[label == 1].mean() == pytest.approx(12.0, abs=0.5)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_both_cues_are_there_by_default_and_less_of_them_where_it_is_difficult():
     easy, hard = (walks(300, videos_per_patient=(1, 1), difficulty=level) for level in (0.0, 1.0))

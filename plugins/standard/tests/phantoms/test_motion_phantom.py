@@ -19,9 +19,9 @@ from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import ClipSpec
 from medvid_core.tasks import has_target
 from medvid_standard.datasets.layouts import motion_phantom
-from medvid_standard.datasets.layouts.motion_phantom import OUTPUTS, index, read_film, shuffled
+from medvid_standard.datasets.layouts.motion_phantom import OUTPUTS, index, read_film, sample_shuffled_order
 from medvid_standard.phantoms import motion
-from medvid_standard.phantoms.motion import DEFAULT_CLIP_LENGTHS, MotionPhantomConfig, draw_anatomy
+from medvid_standard.phantoms.motion import DEFAULT_CLIP_LENGTHS, MotionPhantomConfig, sample_anatomy
 
 SMALL = (32, 32)
 render = inspect.unwrap(motion.render)  # draws anew
@@ -117,7 +117,7 @@ def test_a_case_is_a_pure_function_of_the_configuration(question):
 
 def test_what_a_single_frame_shows_is_drawn_apart_from_the_ejection_fraction():
     """The mean volume of a heart, over its beat, does not go with how much it ejects, nor does its wall."""
-    anatomy = draw_anatomy(np.random.default_rng(0), MotionPhantomConfig())
+    anatomy = sample_anatomy(np.random.default_rng(0), MotionPhantomConfig())
     weak, strong = anatomy.ventricle(30.0), anatomy.ventricle(70.0)
     for ventricle, wanted in ((weak, 30.0), (strong, 70.0)):
         edv, esv = ventricle.volume_ml(np.array([0.0, 1.0], np.float32))
@@ -178,7 +178,7 @@ def test_an_order_clip_is_a_whole_beat_from_anywhere():
 @given(frames=st.integers(8, 64), seed=st.integers(0, 2**32))
 @settings(max_examples=60, deadline=None)
 def test_a_shuffled_order_is_no_beat_at_any_speed_from_any_start(frames, seed):
-    order = shuffled(np.random.default_rng(seed), frames)
+    order = sample_shuffled_order(np.random.default_rng(seed), frames)
     assert sorted(order) == list(range(frames))
     for step in range(1, frames):  # 1: as it was; -1: reversed; others: faster
         kept = sum((b - a) % frames == step for a, b in itertools.pairwise(order))
@@ -186,7 +186,7 @@ def test_a_shuffled_order_is_no_beat_at_any_speed_from_any_start(frames, seed):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_order_is_at_chance_without_time_and_above_with_it():
     made = cases("order", 40, size=SMALL, ejection_fraction=(50.0, 70.0))
     clips, groups = [video(case) for case in made], [case.group_id for case in made]
@@ -204,7 +204,7 @@ def test_order_is_at_chance_without_time_and_above_with_it():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_ejection_fraction_is_read_off_motion_not_off_frames():
     made = cases("ejection_fraction", 100, size=SMALL)
     clips, groups = [video(case) for case in made], [case.group_id for case in made]

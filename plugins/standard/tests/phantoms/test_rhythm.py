@@ -14,7 +14,7 @@ from medvid_standard.phantoms.heart import systole_s, valve_opening, volume_curv
 def test_a_regular_rhythm_repeats_the_beat_of_the_echo_phantom(rate, phase):
     interval = 60.0 / rate
     times = np.linspace(0.0, 3 * interval, 301)
-    beats = rhythm.regular(rate, 3, phase)
+    beats = rhythm.make_regular_rhythm(rate, 3, phase)
     since = times + phase * interval
     np.testing.assert_allclose(beats.fullness(times), volume_curve(since, rate), atol=1e-9)
     # The phantom's valve looks at the volume a moment before and after, which at the R peak lies in the next beat.
@@ -32,7 +32,7 @@ def test_a_regular_rhythm_repeats_the_beat_of_the_echo_phantom(rate, phase):
 )
 @settings(max_examples=50, deadline=None)
 def test_any_rhythm_fills_and_empties_without_jumps(rate, intervals, phase):
-    beats = rhythm.from_intervals(rate, intervals, phase)
+    beats = rhythm.make_rhythm_from_intervals(rate, intervals, phase)
     times = np.linspace(0.0, beats.r_peaks_s[-1] - 1e-9, 4000)
     fullness, opening = beats.fullness(times), beats.opening(times)
     step = times[1]
@@ -53,4 +53,4 @@ def test_the_beat_is_not_its_own_reverse_from_any_start():
 
 def test_times_outside_the_beats_are_refused():
     with pytest.raises(ValueError, match="Times must lie from"):
-        rhythm.regular(60.0, 1, 0.0).fullness(np.array([5.0]))
+        rhythm.make_regular_rhythm(60.0, 1, 0.0).fullness(np.array([5.0]))

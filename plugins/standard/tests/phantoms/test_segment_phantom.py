@@ -5,7 +5,7 @@ import pytest
 
 from medvid import open_dataset
 from medvid_core.data.readers import read_images, read_masks
-from medvid_standard.phantoms.segments import CLASSES, SEGMENTS, SegmentPhantomConfig, draw_ventricle
+from medvid_standard.phantoms.segments import CLASSES, SEGMENTS, SegmentPhantomConfig, sample_segmented_ventricle
 
 
 def radii(ventricle, activation: float) -> np.ndarray:
@@ -16,26 +16,26 @@ def radii(ventricle, activation: float) -> np.ndarray:
 
 @pytest.mark.parametrize("still", range(len(SEGMENTS)))
 def test_one_segment_stands_still(still):
-    ventricle = draw_ventricle(np.random.default_rng(still), still)
+    ventricle = sample_segmented_ventricle(np.random.default_rng(still), still)
     moved = 1 - radii(ventricle, 1.0) / radii(ventricle, 0.0)
     assert moved[still] == 0
     np.testing.assert_allclose(np.delete(moved, still), ventricle.contraction, rtol=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.exhaustive
 def test_what_stands_still_is_as_wide_and_thick_as_the_others_are_on_average():
     """Over many patients; else its size would betray it."""
     rng, ratios = np.random.default_rng(0), []
     for _ in range(3000):
-        ventricle = draw_ventricle(rng, 1)
+        ventricle = sample_segmented_ventricle(rng, 1)
         over_beat = np.mean([np.log(radii(ventricle, a)) for a in np.linspace(0, 1, 5)], 0)
         ratios.append(over_beat[1] - np.delete(over_beat, 1).mean())
     assert abs(np.mean(ratios)) < 0.05 < np.std(ratios)
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_masks_name_the_segment():
     index = open_dataset("segment-phantom", cases=12, frames=12, size=(64, 64), hidden=0.25)
     assert index.outputs[0].classes == CLASSES

@@ -13,12 +13,19 @@ import numpy as np
 import pytest
 import torch
 
-from medvid.system.cache_folder import default_root
+from medvid.system.cache_folder import get_default_cache_root
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.readers import read_images, read_stream
 from medvid_core.errors import CacheError, DataError
 from medvid_standard.prepare.cache import BusyError, Cache
-from medvid_standard.prepare.stages import Made, Stage, all_ready, describe_content, prepare_case, wanted
+from medvid_standard.prepare.stages import (
+    Made,
+    Stage,
+    describe_content,
+    prepare_case,
+    resolve_stage_settings,
+    select_needed_stages,
+)
 
 CPU = torch.device("cpu")
 
@@ -282,21 +289,21 @@ def test_a_stage_must_write_what_it_promises(cache):
 
 def test_only_stages_that_are_needed():
     stages = Counted().stages
-    assert [stage.name for stage in wanted(stages, ["video"])] == ["half"]
-    assert [stage.name for stage in wanted(stages, ["light"])] == ["half", "light"]
-    assert wanted(stages, ["flow"]) == []
+    assert [stage.name for stage in select_needed_stages(stages, ["video"])] == ["half"]
+    assert [stage.name for stage in select_needed_stages(stages, ["light"])] == ["half", "light"]
+    assert select_needed_stages(stages, ["flow"]) == []
 
 
 def test_what_a_stage_finds_at_hand_belongs_to_its_settings():
     stage = replace(Counted().stages[0], ready=lambda: {"weights": "abc"})
-    (ready,) = all_ready([stage])
+    (ready,) = resolve_stage_settings([stage])
     assert ready.settings == {"stride": 2, "weights": "abc"}
     assert ready.ready is None
 
 
 def test_the_usual_place(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    assert default_root() == tmp_path / "medvid" / "prepared"
+    assert get_default_cache_root() == tmp_path / "medvid" / "prepared"
 
 
 def test_a_place_that_cannot_be_written_to(tmp_path):
@@ -337,7 +344,7 @@ def start(forked, tmp_path):
     return lambda pause, *keys: forked.Child("-c", WORKER, tmp_path / "cache", tmp_path / "log", pause, *keys)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_two_processes_never_compute_the_same(tmp_path, start):
     keys = [f"{number:02d}key" for number in range(6)]
     workers = [start(0.2, *keys) for _ in range(2)]
@@ -345,7 +352,7 @@ def test_two_processes_never_compute_the_same(tmp_path, start):
     assert sorted((tmp_path / "log").read_text("utf-8").split()) == keys
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.posix
 def test_a_kill_in_the_middle_loses_one_at_most(tmp_path, start):
     keys = [f"{number:02d}key" for number in range(4)]

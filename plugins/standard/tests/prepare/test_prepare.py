@@ -15,7 +15,7 @@ from medvid.settings.evaluation import EvaluateConfig
 from medvid.settings.split import SplitConfig
 from medvid.settings.training import TrainConfig
 from medvid.system.devices import create_accelerator
-from medvid.system.header import prepare_lines
+from medvid.system.header import format_preparation_lines
 from medvid.system.progress import Progress
 from medvid_core.data.cases import Case, Index, Source
 from medvid_core.errors import CacheError, DataError
@@ -124,7 +124,7 @@ WORKER = textwrap.dedent(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_two_runs_share_the_work(tmp_path, forked):
     """Neither goes in lockstep behind the other: both compute some, none is computed twice, both have all."""
     log = tmp_path / "log"
@@ -151,7 +151,7 @@ def many_cases() -> tuple[list[Case], Staged]:
     return [drawn(f"case {number}", number) for number in range(20)], many
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_other_processors_fill_the_same_cache(tmp_path):
     cases, many = many_cases()
     with run_helpers(cases, many, tmp_path, 2) as done:
@@ -164,7 +164,7 @@ def test_other_processors_fill_the_same_cache(tmp_path):
     assert found.record["from_cache"] == len(cases)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_helpers_end_with_the_process_that_started_them(tmp_path, forked):
     code = """
         import os, sys
@@ -199,9 +199,12 @@ def test_without_helpers_nothing_is_lost(tmp_path, monkeypatch):
 
 def test_remarks_are_shortened_only_where_a_record_holds_them(tmp_path):
     record = prepared([drawn(f"{number}", number) for number in range(7)], lambda _: None, tmp_path).record
-    assert prepare_lines(record)[-2:] == ["note     4: a remark", "note     … and 2 more such remarks, see the record"]
-    assert prepare_lines(record, most=None)[-1] == "note     6: a remark"
-    assert len(prepare_lines(record, most=None)) == 8
+    assert format_preparation_lines(record)[-2:] == [
+        "note     4: a remark",
+        "note     … and 2 more such remarks, see the record",
+    ]
+    assert format_preparation_lines(record, max_remarks=None)[-1] == "note     6: a remark"
+    assert len(format_preparation_lines(record, max_remarks=None)) == 8
 
 
 DIAGNOSIS = OutputSpec(name="diagnosis", task="classification", classes=("normal", "abnormal"))
@@ -278,7 +281,7 @@ def test_a_file_of_folds_stays_as_it_is(tmp_path):
     file.write_text(FOLDS)
     found = data(lost="ja", file=str(file), fold=0)
     assert ids(found) == {"train": "efghi", "val": "d", "test": "bc"}
-    assert found.fallen == ("a",)
+    assert found.unusable_ids == ("a",)
     with pytest.raises(DataError, match="No val case is left, as 2 of 10"):
         data(lost="jd", file=str(file), fold=0)
     with pytest.raises(DataError, match="No test case is left, as 4 of 10"):
@@ -291,4 +294,4 @@ def test_a_run_that_is_gone_on_with_keeps_its_parts():
     recorded = {"train": list("abcdef"), "val": list("gh"), "test": ["i"]}
     found = data(lost="ba", recorded=recorded)
     assert ids(found) == {"train": "cdef", "val": "gh", "test": "i"}, "j was left out when it began"
-    assert found.fallen == ()  # the resumed run keeps their places
+    assert found.unusable_ids == ()  # the resumed run keeps their places

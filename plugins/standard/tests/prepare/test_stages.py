@@ -9,7 +9,7 @@ import torch
 from medvid_core.data.cases import Case, Source
 from medvid_core.errors import ConfigError
 from medvid_standard.prepare.cache import Cache
-from medvid_standard.prepare.stages import Made, Stage, Work, all_ready, prepare_case, wanted
+from medvid_standard.prepare.stages import Made, Stage, Work, prepare_case, resolve_stage_settings, select_needed_stages
 
 
 def draw(source: Source, frames) -> np.ndarray:
@@ -64,8 +64,8 @@ def test_only_what_a_stage_is_told_changes_its_result(tmp_path, details_of, hear
 
 def test_a_stage_brings_those_whose_details_it_reads():
     stages = Three(details_of=("first",)).stages
-    assert [stage.name for stage in wanted(stages, ("third",))] == ["first", "third"]
-    assert [stage.name for stage in wanted(Three(details_of=()).stages, ("third",))] == ["third"]
+    assert [stage.name for stage in select_needed_stages(stages, ("third",))] == ["first", "third"]
+    assert [stage.name for stage in select_needed_stages(Three(details_of=()).stages, ("third",))] == ["third"]
 
 
 def test_all_that_is_missing_is_named_at_once():
@@ -77,6 +77,6 @@ def test_all_that_is_missing_is_named_at_once():
 
     first, second, third = Three().stages
     with pytest.raises(ConfigError, match=r"^first is not at hand\.\nthird is not at hand\.$"):
-        all_ready([replace(first, ready=missing("first")), second, replace(third, ready=missing("third"))])
-    ready = all_ready([replace(first, ready=lambda: {"weights": "abc"}), second])
+        resolve_stage_settings([replace(first, ready=missing("first")), second, replace(third, ready=missing("third"))])
+    ready = resolve_stage_settings([replace(first, ready=lambda: {"weights": "abc"}), second])
     assert ready[0].settings == {"weights": "abc"}

@@ -12,10 +12,10 @@ from PIL import Image
 
 from medvid_core import DataError, OutputSpec
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.geometry import resize_affine
+from medvid_core.data.geometry import make_resize_affine
 from medvid_standard import limits
 from medvid_standard.prompts import follow
-from medvid_standard.prompts.read import Prompt, from_mask, read_prompts
+from medvid_standard.prompts.read import Prompt, read_prompts, simulate_prompts
 
 BINARY = OutputSpec(name="mask", task="segmentation", classes=("lv",))
 SEVERAL = OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "la"))
@@ -197,7 +197,7 @@ def test_a_mask_that_prompts_share_is_held_once(tmp_path):
 
 
 def test_coordinates_follow_the_resize():
-    affine = resize_affine((100, 200), (50, 50))
+    affine = make_resize_affine((100, 200), (50, 50))
     prompt = Prompt(frame=7, label=1, points=((199.0, 99.0),), positive=(True,), box=(0.0, 0.0, 199.0, 99.0))
     found = prompt.to_model(2, affine, (50, 50))
     assert (found["class"], found["frame"]) == (1, 2)
@@ -210,7 +210,7 @@ def test_coordinates_follow_the_resize():
 def test_prompts_of_an_annotation_lie_inside(seed, kind):
     rng = np.random.default_rng(seed)
     mask = rng.choice(np.array([0, 1, 2, 255], np.uint8), (7, 9), p=[0.5, 0.2, 0.2, 0.1])
-    prompts = from_mask(mask, 3, kind)
+    prompts = simulate_prompts(mask, 3, kind)
     assert [p.label for p in prompts] == sorted(set(mask.flatten().tolist()) - {0, 255})
     for prompt in prompts:
         inside = mask == prompt.label

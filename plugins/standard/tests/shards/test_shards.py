@@ -22,8 +22,8 @@ from PIL import Image
 from medvid import open_dataset
 from medvid.cohort.index import open_data
 from medvid.media.fan import check_fans, fan_box
-from medvid.settings.composition import compose
-from medvid.system.hashes import hash_of, hash_of_texts, plain, text_of
+from medvid.settings.composition import resolve_config
+from medvid.system.hashes import hash_json_items, hash_value, to_canonical_json, to_plain_data
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data import sampling
 from medvid_core.data.cases import Case, Index, Source
@@ -164,9 +164,9 @@ def test_streams_of_every_kind_are_kept(tmp_path, monkeypatch):
     kinds = {"video": "image", "flow": "vector", "joints": "points", "person": "mask", "ecg": "numbers"}
     streams = {name: Source(reader=f"{writer.__name__}:drawn", kind=kind) for name, kind in kinds.items()}
     case = Case(case_id="a", group_id="b", frames=5, streams=streams)
-    with open(tmp_path / layout.shard_name(0), "wb") as tar:
+    with open(tmp_path / layout.format_shard_name(0), "wb") as tar:
         row = {**writer.write_case(tar, "0", case, ()), "shard": [0, tar.tell()]}
-    copy = layout.case_of(json.loads(json.dumps(row)), str(tmp_path))
+    copy = layout.deserialise_case(json.loads(json.dumps(row)), str(tmp_path))
     assert_same(Index(cases=(copy,), outputs=()), Index(cases=(case,), outputs=()))
     with pytest.raises(DataError, match="Frame 5 was requested"):
         read_images(copy.streams["video"], [5])
@@ -197,14 +197,14 @@ def requests(by_requests, monkeypatch):
 
 
 def test_start_reads_no_shard_and_a_clip_only_its_frames(packed, requests, monkeypatch):
-    monkeypatch.setattr("medvid.cohort.contents._SCANNED", {})
-    data = open_data(compose(registry(), "unet", str(packed)))
-    assert {name for name, _, _ in requests} == {layout.HEAD, layout.INDEX}
-    original = open_data(compose(registry(), "unet", "echo-phantom", words(ECHO)))
+    monkeypatch.setattr("medvid.cohort.contents._SCAN_CACHE", {})
+    data = open_data(resolve_config(registry(), "unet", str(packed)))
+    assert {name for name, _, _ in requests} == {layout.HEADER_FILE, layout.INDEX_FILE}
+    original = open_data(resolve_config(registry(), "unet", "echo-phantom", words(ECHO)))
     assert [[c.case_id for c in part] for part in data.splits.values()] == [
         [c.case_id for c in part] for part in original.splits.values()
     ]
-    with tarfile.open(packed / layout.shard_name(0)) as tar:
+    with tarfile.open(packed / layout.format_shard_name(0)) as tar:
         spans = {each.name: (each.offset_data, each.offset_data + each.size) for each in tar}
     first, second, fourth = (spans[f"000000001.video.00000{frame}.png"] for frame in (1, 2, 4))
     requests.clear()
@@ -219,10 +219,10 @@ def test_start_reads_no_shard_and_a_clip_only_its_frames(packed, requests, monke
 def test_the_original_data_set_still_suggests_its_settings_and_no_others(vtus, tmp_path):
     root, out = vtus(), tmp_path / "out"
     pack(str(root), [], str(out), 10)
-    head = json.loads((out / layout.HEAD).read_text("utf-8"))
+    head = json.loads((out / layout.HEADER_FILE).read_text("utf-8"))
     defaults = {**head["defaults"], "cache": "elsewhere", "clip.black_out": False}
-    (out / layout.HEAD).write_text(json.dumps({**head, "defaults": defaults}))
-    ours, theirs = (compose(registry(), "unet", str(each)) for each in (out, root))
+    (out / layout.HEADER_FILE).write_text(json.dumps({**head, "defaults": defaults}))
+    ours, theirs = (resolve_config(registry(), "unet", str(each)) for each in (out, root))
     assert replace(ours.config, dataset=theirs.config.dataset, data_root=str(root)) == theirs.config
     assert (ours.config.clip.sampling, ours.original) == ("dense", "vtus")
 
@@ -247,7 +247,7 @@ def test_a_damaged_case_costs_one_case_until_it_is_repaired(table, tmp_path, med
     assert open_dataset(out).skipped == {"(unnamed 1)": packing.SKIPPED_CASE_REASON}
     assert_same(open_dataset(out), replace(original, cases=(original.cases[0], *original.cases[2:])))
     assert b"SECRET" not in everything(out)
-    with tarfile.open(out / layout.shard_name(0)) as tar:
+    with tarfile.open(out / layout.format_shard_name(0)) as tar:
         assert {name[:9] for name in tar.getnames()} == {"000000000", "000000002"}
     file.write_bytes(whole)
     medvid(*command)
@@ -330,10 +330,10 @@ def files(folder):
 
 
 def test_a_stopped_pack_goes_on(echo, packed, monkeypatch):
-    (packed / layout.HEAD).unlink()
-    (packed / layout.shard_name(1)).write_bytes(b"torn")
-    (packed / layout.shard_name(7)).write_bytes(b"of an attempt with smaller shards")
-    (packed / layout.shard_name(2, "rows.gz")).write_bytes(b"\x1f\x8b")
+    (packed / layout.HEADER_FILE).unlink()
+    (packed / layout.format_shard_name(1)).write_bytes(b"torn")
+    (packed / layout.format_shard_name(7)).write_bytes(b"of an attempt with smaller shards")
+    (packed / layout.format_shard_name(2, "rows.gz")).write_bytes(b"\x1f\x8b")
     with pytest.raises(DataError, match="data pack was stopped, repeat it"):
         open_dataset(packed)
     written, write = [], packing._write_shard
@@ -345,9 +345,9 @@ def test_a_stopped_pack_goes_on(echo, packed, monkeypatch):
 
 def test_nothing_else_is_overwritten(packed, tmp_path):
     other = words({**ECHO, "seed": 5, "cases": 1})
-    with pytest.raises(DataError, match=f"holds other data.*remove {layout.HEAD}"):
+    with pytest.raises(DataError, match=f"holds other data.*remove {layout.HEADER_FILE}"):
         pack("echo-phantom", other, str(packed), 2)
-    (packed / layout.HEAD).unlink()
+    (packed / layout.HEADER_FILE).unlink()
     pack("echo-phantom", other, str(packed), 2)
     assert len(open_dataset(packed).cases) == len(list(packed.glob("*.tar"))) == 1
     with pytest.raises(DataError, match="holds something else, such as packed"):
@@ -356,7 +356,7 @@ def test_nothing_else_is_overwritten(packed, tmp_path):
 
 @pytest.mark.parametrize("what", ["000000000.video.000002.png", "000000000.table.json"])
 def test_an_altered_byte_costs_its_case(echo, packed, what):
-    shard = packed / layout.shard_name(0)
+    shard = packed / layout.format_shard_name(0)
     with tarfile.open(shard) as tar:
         place = tar.getmember(what).offset_data + 60
     content = bytearray(shard.read_bytes())
@@ -380,7 +380,7 @@ def test_an_altered_byte_costs_its_case(echo, packed, what):
     ],
 )
 def test_a_shard_that_is_not_whole_is_no_damaged_case(echo, packed, change, said):
-    change(packed / layout.shard_name(0))
+    change(packed / layout.format_shard_name(0))
     with pytest.raises(store.StoreError, match=f"{said}.*No case is counted as damaged") as error:
         read_images(open_dataset(packed).cases[0].streams["video"], [0])
     assert not isinstance(error.value, DataError)
@@ -428,15 +428,15 @@ def test_a_server_without_ranges_or_uploads_fails_at_once(packed, monkeypatch):
             server.shutdown()
 
 
-@pytest.mark.parametrize("name", [layout.shard_name(0), layout.HEAD])
+@pytest.mark.parametrize("name", [layout.format_shard_name(0), layout.HEADER_FILE])
 def test_one_file_of_a_pack_leads_to_its_folder(packed, name):
     for place in (str(packed), "memory://echo"):
         with pytest.raises((ConfigError, DataError)) as error:
-            compose(registry(), "unet", f"{place}/{name}")
+            resolve_config(registry(), "unet", f"{place}/{name}")
         assert any(line.endswith(f"give the folder, {place}") for line in str(error.value).splitlines()[:2])
 
 
-@pytest.mark.parametrize("name", [layout.INDEX, layout.HEAD])
+@pytest.mark.parametrize("name", [layout.INDEX_FILE, layout.HEADER_FILE])
 def test_a_truncated_index_is_noticed_and_can_be_written_again(echo, packed, name):
     (packed / name).write_bytes((packed / name).read_bytes()[:-20])
     with pytest.raises(DataError, match=f"{name} is .*epeat medvid-run data pack"):
@@ -484,14 +484,14 @@ def test_credentials_in_urls_are_refused_and_not_repeated(url, refused, tmp_path
 
 def test_other_urls_and_other_tar_files_get_a_sentence(tmp_path):
     with pytest.raises(ConfigError, match=r"nope://bucket.* cannot be opened"):
-        compose(registry(), "unet", "nope://bucket")
+        resolve_config(registry(), "unet", "nope://bucket")
     with pytest.raises(ConfigError, match="dataset=manifest reads no URL"):
-        compose(registry(), "unet", "memory://echo", ["dataset=manifest"])
+        resolve_config(registry(), "unet", "memory://echo", ["dataset=manifest"])
     (tmp_path / "theirs").mkdir()
     with open(tmp_path / "theirs" / "train-000.tar", "wb") as file, webdataset.TarWriter(file) as tar:
         tar.write({"__key__": "a", "png": np.zeros((8, 8, 3), np.uint8), "cls": 1})
     with pytest.raises(ConfigError, match=r"written by others.*tar -xf"):
-        compose(registry(), "unet", str(tmp_path / "theirs"))
+        resolve_config(registry(), "unet", str(tmp_path / "theirs"))
     with tarfile.open(tmp_path / "theirs" / "train-000.tar") as tar:
         (tmp_path / "a.png").write_bytes(tar.extractfile("a.png").read())
     (tmp_path / "manifest.csv").write_text("file,label\na.png,x\n")
@@ -499,22 +499,24 @@ def test_other_urls_and_other_tar_files_get_a_sentence(tmp_path):
 
 
 def test_the_constant_mask_reads_a_limited_number_of_cases(packed, requests, monkeypatch):
-    monkeypatch.setattr(baselines, "MOST_READ", 3)
+    monkeypatch.setattr(baselines, "MAX_CASES_READ", 3)
     index = open_dataset(packed)
     requests.clear()
     baselines.constant(index.cases, (), index.outputs[:1], ClipConfig(size=(16, 16)))
-    tables = [(layout.shard_name(w.shard), w.offset) for w in (case.streams["mask"].options for case in index.cases)]
+    tables = [
+        (layout.format_shard_name(w.shard), w.offset) for w in (case.streams["mask"].options for case in index.cases)
+    ]
     assert [table in {asked[:2] for asked in requests} for table in tables] == [True, False, True, False, True]
 
 
 def test_an_epoch_is_shuffled_once_and_not_at_every_step(monkeypatch):
-    epochs, order = [], sampling.epoch_order
-    monkeypatch.setattr(sampling, "epoch_order", lambda *given: epochs.append(given[1]) or order(*given))
-    found = [[key.item for key in keys] for keys in sampling.RankBatches(3, 40, 4, 1, 1, 2, 7, 25)]
+    epochs, order = [], sampling.shuffle_epoch
+    monkeypatch.setattr(sampling, "shuffle_epoch", lambda *given: epochs.append(given[1]) or order(*given))
+    found = [[key.item for key in keys] for keys in sampling.RankBatchSampler(3, 40, 4, 1, 1, 2, 7, 25)]
     assert epochs == [0, 1, 2]
     assert found == np.concatenate([order(3, epoch, 40, 4) for epoch in epochs])[7:25, 2:].tolist()
 
 
 @pytest.mark.parametrize("items", [[], [1], [{"b": (1, 2.5), "a": None}, "é", np.arange(3)]])
 def test_items_hashed_one_by_one_have_the_hash_of_their_list(items):
-    assert hash_of_texts(map(text_of, items)) == hash_of(items) == hash_of(plain(items))
+    assert hash_json_items(map(to_canonical_json, items)) == hash_value(items) == hash_value(to_plain_data(items))

@@ -13,7 +13,7 @@ from safetensors.numpy import load_file
 from medvid_core.training import loop
 from medvid_standard.shards import layout, store
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.is_slow
 
 CASES = [*(("Train", name) for name in "abcde"), ("Test", "f"), ("Test", "g")]
 WORDS = ("--model", "unet", "preset=tiny", "train.max_steps=24", "train.batch_size=2", "evaluate.overlays=1")
@@ -127,7 +127,7 @@ def test_an_outage_saves_the_run_and_an_altered_case_is_left_out(original, serve
     with mock.patch.object(loop, "train_step", step_and_go_down):
         refused(*WORDS, "--data", served.url, "--out", "run")
     steps = len((tmp_path / "run" / "metrics.jsonl").read_text("utf-8").splitlines())
-    shard = tmp_path / "packed" / layout.shard_name(0)
+    shard = tmp_path / "packed" / layout.format_shard_name(0)
     shard.write_bytes(shard.read_bytes().replace(b"IDAT", b"IDAX"))
     medvid("train", "--resume", "run", "--data", "packed")
     assert f"resumes  at step {steps}" in capsys.readouterr().err
@@ -139,8 +139,8 @@ def test_two_processes_and_a_killed_one_pack_the_same_bytes(forked, medvid, tmp_
     words = ["data", "pack", "echo-phantom", "dataset.cases=12", "dataset.size=[64,64]", "--cases-per-shard", "1"]
     medvid(*words, "--out", tmp_path / "one")
     command = ("-m", "medvid", *words, "--out", tmp_path / "two")
-    kill(forked.Child(*command), (tmp_path / "two" / layout.shard_name(2)).exists)
-    assert not (tmp_path / "two" / layout.HEAD).exists()
+    kill(forked.Child(*command), (tmp_path / "two" / layout.format_shard_name(2)).exists)
+    assert not (tmp_path / "two" / layout.HEADER_FILE).exists()
     done = forked.run_two(*command)
     assert "12 shards, 2 processes" in done.stderr
     assert "kept " in done.stderr

@@ -9,7 +9,7 @@ from safetensors.numpy import load_file
 
 from medvid_standard.shards import layout, store
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.is_slow
 moto_server = pytest.importorskip("moto.server", reason="needs the dependency group dev")
 serving = pytest.importorskip("werkzeug.serving")
 
@@ -101,9 +101,9 @@ def test_pack_and_train_through_outages_as_from_the_folder(s3, vtus, medvid, ref
 @pytest.mark.exhaustive
 def test_a_wrong_address_or_a_lost_shard_gets_a_sentence(s3, vtus, medvid, refused):
     root = vtus(CASES)
-    assert f"There is no {layout.HEAD} at {URL}" in refused(*WORDS, "--data", URL)
+    assert f"There is no {layout.HEADER_FILE} at {URL}" in refused(*WORDS, "--data", URL)
     assert "Check the address" in refused("data", "pack", root, "--out", "s3://typo/echo")
     assert s3.system.ls("", refresh=True) == ["clinic"]  # no bucket is made: nobody has said who may read it
     medvid("data", "pack", root, "--out", URL)
-    s3.system.rm(f"{URL}/{layout.shard_name(0)}")
+    s3.system.rm(f"{URL}/{layout.format_shard_name(0)}")
     assert "(it is missing). No case is counted as damaged" in refused(*WORDS, "--data", URL)

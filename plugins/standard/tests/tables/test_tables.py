@@ -13,11 +13,11 @@ import openpyxl
 import pytest
 from PIL import Image
 
-from medvid.cohort.identity import identify
+from medvid.cohort.identity import identify_patients
 from medvid.cohort.recognition import Recognition
-from medvid.evaluation.analysis.shortcuts.columns import MOST_COLUMNS, read_columns
-from medvid.evaluation.selection import _Known
-from medvid.evaluation.subgroups import values_by
+from medvid.evaluation.analysis.shortcuts.columns import MAX_COLUMNS, read_columns
+from medvid.evaluation.selection import _TrainingOverlap
+from medvid.evaluation.subgroups import get_subgroup_values
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_standard import limits
@@ -106,7 +106,7 @@ def saved_somehow(rng, header, rows):
     return written(first + text.getvalue(), f"manifest.{rng.choice(['csv', 'tsv', 'txt'])}", encoding)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_ordinary_variants_give_the_clean_result_or_name_the_cause():
     header, refused = ["file", "label", "group_id", "ef", "strain", "visit_time"], 0
     for seed in range(300):
@@ -404,7 +404,7 @@ def test_few_columns_of_a_wide_table_are_tried_as_shortcuts():
     rows = [";".join(["ab"[k % 2], *[str(k)] * 300, "xy"[k % 2]]) for k in range(4)]
     found = indexed(";".join(["label", *(f"c{k}" for k in range(300)), "site"]), *rows)
     tried = set(read_columns(found.cases)) & set(found.cases[0].metadata)
-    assert (len(tried), "site" in tried) == (MOST_COLUMNS, True)
+    assert (len(tried), "site" in tried) == (MAX_COLUMNS, True)
     assert "tried as shortcuts" in str(found.notes[0])
 
 
@@ -472,7 +472,7 @@ def test_one_file_in_two_rows():
 
 
 def test_columns_that_may_name_the_patient_or_the_clip():
-    found = identify(indexed("label;study_id;MRN", "a;s;7", "b;s;7", "a;t;007", "b;u;8"))
+    found = identify_patients(indexed("label;study_id;MRN", "a;s;7", "b;s;7", "a;t;007", "b;u;8"))
     assert [case.group_id for case in found.cases] == ["s", "s", "s", "u"]
     assert len({c.group_id for c in indexed("label;Patient ID", "a;7", "b;7", group_column="patient_id").cases}) == 1
     found = indexed("label;Case ID;Study ID", "a;x;trial", "b;y;trial", "a;z;trial")
@@ -483,8 +483,8 @@ def test_columns_that_may_name_the_patient_or_the_clip():
 def test_a_patient_whom_the_run_did_not_know_is_found_on_both_sides():
     cases = indexed("label;Group ID", "a;p", "b;p", "a;q", "b;r").cases
     splits = {"train": ["0", "3"], "test": ["1", "2"]}
-    known = _Known(splits, {name: name for name in "0123"}, True, [], Recognition(), Recognition())
-    assert known.find_learnt(cases) == {"0", "1", "3"}
+    known = _TrainingOverlap(splits, {name: name for name in "0123"}, True, [], Recognition(), Recognition())
+    assert known.find_seen_cases(cases) == {"0", "1", "3"}
 
 
 def test_rates_and_spacings():
@@ -504,7 +504,7 @@ def test_a_published_table_that_excel_has_saved_again():
 
 def test_subgroups_in_two_spellings():
     cases = [Case(case_id=f"{k}", group_id="", frames=1, streams={}, metadata={"Sex": s}) for k, s in enumerate("FFfM")]
-    assert values_by("sex", cases, {}) == list("FFFM")
+    assert get_subgroup_values("sex", cases, {}) == list("FFFM")
 
 
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])

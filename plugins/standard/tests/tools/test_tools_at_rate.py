@@ -9,18 +9,18 @@ import torch
 from PIL import Image
 from safetensors.torch import load_file
 
-from medvid.media.thinning import thin_videos
+from medvid.media.subsampling import subsample_videos
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.adapting.timeline import CutFinder
 from medvid.prediction.arrays import as_case
+from medvid.prediction.out_of_distribution import warn_of_length
 from medvid.prediction.predictor import Predictor
-from medvid.prediction.resemblance import warn_of_length
 from medvid.prediction.stages.base import LiveFrame
-from medvid.training.feeding.cache import _readers
+from medvid.training.feeding.cache import _list_readers
 from medvid_core import OutputSpec, create_model
 from medvid_core.data.cases import Case, Source
 from medvid_core.io.tables import read_rows
-from medvid_core.models.training_videos import PictureSummary
+from medvid_core.models.training_videos import OodStatistics
 from medvid_standard.tools.explain import explain
 from medvid_standard.tools.stream.stream import _describe_row, stream
 from medvid_standard.tools.stream.streamer import Streamer
@@ -57,7 +57,7 @@ def test_a_stream_gives_the_live_answers_of_predict(kind, tmp_path, monkeypatch)
     streamer.begin(lambda remark: notes.append(remark.text))
     stream(streamer, iter(frames), tmp_path / "stream.csv")
     rows = list(read_rows(tmp_path / "stream.csv"))
-    kept = list(thin_videos(model.medvid, [case])[0].source_frames)
+    kept = list(subsample_videos(model.medvid, [case])[0].source_frames)
     assert [int(row["frame"]) for row in rows] == kept
     np.testing.assert_allclose([float(row["phase/b"]) for row in rows], wanted[kept, 1], atol=1e-5)
     assert ("25 fps" in "".join(notes)) == (kind == "none")
@@ -76,7 +76,7 @@ def test_the_console_names_the_present_class():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_an_explanation_holds_the_analysed_frames_in_bounded_memory(tmp_path, monkeypatch):
     (tmp_path / "clip").mkdir()
     for number, image in enumerate(IMAGES):
@@ -100,10 +100,10 @@ def make_case(frames):
 
 
 def test_the_cache_asks_the_reader_behind_a_thinned_video():
-    assert list(_readers(*thin_videos(build().medvid, [make_case(20)]))) == ["other:read"]
+    assert list(_list_readers(*subsample_videos(build().medvid, [make_case(20)]))) == ["other:read"]
 
 
 def test_a_video_whose_analysed_frames_fill_one_window_is_not_too_long():
-    info = build(pictures=PictureSummary(longest={"seconds": 0.1})).medvid
+    info = build(pictures=OodStatistics(longest={"seconds": 0.1})).medvid
     assert not list(warn_of_length(info, make_case(20)))
     assert list(warn_of_length(info, make_case(21)))

@@ -56,7 +56,10 @@ class BackgroundModel:
         self._max_side = max_side
         self.scale = 1.0
         indices = np.unique(np.linspace(0, num_frames - 1, min(num_frames, _NUM_SAMPLES)).round().astype(int)).tolist()
-        chunks = [self.small(indices[start : start + _CHUNK_FRAMES]) for start in range(0, len(indices), _CHUNK_FRAMES)]
+        chunks = [
+            self.read_downscaled(indices[start : start + _CHUNK_FRAMES])
+            for start in range(0, len(indices), _CHUNK_FRAMES)
+        ]
         samples = np.concatenate(chunks)
         self._background = _blur(np.median(samples, axis=0).astype(np.uint8))
         self._exposure_varies = False
@@ -86,7 +89,7 @@ class BackgroundModel:
         )
         return max(self._usual_foreground_fraction, float((noise > _MIN_THRESHOLD).mean()))
 
-    def small(self, frame_indices: Sequence[int]) -> Array:
+    def read_downscaled(self, frame_indices: Sequence[int]) -> Array:
         """Return downscaled frames, uint8 [T,h,w,3], and set ``scale`` to the factor that was applied."""
         images = self._read(frame_indices)
         height, width = images.shape[1:3]

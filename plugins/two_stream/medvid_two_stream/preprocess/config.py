@@ -18,7 +18,7 @@ SEGMENTERS = (
     "deeplabv3_mobilenet_v3_large",
     "lraspp_mobilenet_v3_large",
 )
-POSES = ("pose_landmarker_full", "pose_landmarker_lite", "pose_landmarker_heavy")
+POSE_MODELS = ("pose_landmarker_full", "pose_landmarker_lite", "pose_landmarker_heavy")
 """MediaPipe's pose landmarkers, each of which detects people and gives their masks and joints."""
 
 DATASET_JOINTS = "data"
@@ -67,16 +67,16 @@ class GaitConfig:
     stride: int = 2
     mask: str = "maskrcnn_resnet50_fpn_v2"
     flow: str = "raft_large"
-    joints: str = POSES[0]
+    joints: str = POSE_MODELS[0]
     rate: float = 0.0
     needs_walk: bool = False
 
     def __post_init__(self) -> None:
-        require_choice("preprocess.person", self.person, (*DETECTORS, *POSES, BACKGROUND, WHOLE_FRAME))
+        require_choice("preprocess.person", self.person, (*DETECTORS, *POSE_MODELS, BACKGROUND, WHOLE_FRAME))
         require_choice("preprocess.who", self.who, PATIENT_RULES)
-        require_choice("preprocess.mask", self.mask, (*SEGMENTERS, *POSES, BACKGROUND))
+        require_choice("preprocess.mask", self.mask, (*SEGMENTERS, *POSE_MODELS, BACKGROUND))
         require_choice("preprocess.flow", self.flow, (*FLOW_NETWORKS, *FLOW_METHODS))
-        require_choice("preprocess.joints", self.joints, (*POSES, DATASET_JOINTS))
+        require_choice("preprocess.joints", self.joints, (*POSE_MODELS, DATASET_JOINTS))
         check_setting(0 <= self.score <= 1, "preprocess.score", self.score, "from 0 to 1")
         check_setting(self.size >= 16, "preprocess.size", self.size, "at least 16 pixels")
         check_setting(self.rate >= 0, "preprocess.rate", self.rate, "0 or more")

@@ -13,9 +13,9 @@ from torch import Tensor, nn
 from medvid_core.arrays import Array
 from medvid_standard.prepare import Made, Work
 from medvid_two_stream.preprocess.config import GaitConfig
-from medvid_two_stream.preprocess.weights import Published
+from medvid_two_stream.preprocess.weights import TorchvisionModel
 
-UPDATES = 12
+NUM_RAFT_UPDATES = 12
 """Number of RAFT's refinement steps (Teed & Deng, ECCV 2020)."""
 
 _MIN_RAFT_SIDE = 128
@@ -23,7 +23,7 @@ _RAFT_SIDE_MULTIPLE = 8
 _CHUNK_PAIRS = 8  # pairs of frames computed together
 
 
-def make_flow(config: GaitConfig, flow_model: Published, work: Work) -> Made:
+def make_flow(config: GaitConfig, flow_model: TorchvisionModel, work: Work) -> Made:
     """Write the stream ``flow``, float [2,size,size] per frame: dx and dy to the next frame, in pixels; 0 for the last.
 
     Raises:
@@ -71,7 +71,7 @@ def compute_raft_flow(network: nn.Module, video: Tensor) -> Tensor:
     if raft_size != size:
         images = F.interpolate(images, size=raft_size, mode="bilinear", align_corners=False)
     with torch.inference_mode():
-        flow: Tensor = network(images[:-1], images[1:], num_flow_updates=UPDATES)[-1]
+        flow: Tensor = network(images[:-1], images[1:], num_flow_updates=NUM_RAFT_UPDATES)[-1]
     if raft_size != size:
         scale = flow.new_tensor([size[1] / raft_size[1], size[0] / raft_size[0]]).view(2, 1, 1)
         flow = F.interpolate(flow, size=size, mode="bilinear", align_corners=False, antialias=True) * scale

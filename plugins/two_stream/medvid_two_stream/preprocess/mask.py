@@ -15,8 +15,8 @@ from medvid_standard.prepare import Made, Work
 from medvid_two_stream.preprocess.background import BackgroundModel
 from medvid_two_stream.preprocess.boxes import MIN_MATCH_IOU, Boxes, compute_iou, crop, map_boxes_to_crops
 from medvid_two_stream.preprocess.config import GaitConfig
-from medvid_two_stream.preprocess.pose import Landmarker, Person, load_patient_poses
-from medvid_two_stream.preprocess.weights import Published
+from medvid_two_stream.preprocess.landmarker import Landmarker, Person, load_patient_poses
+from medvid_two_stream.preprocess.weights import TorchvisionModel
 
 _CHUNK_FRAMES = 8  # frames in memory at once
 _BOX_MARGIN = 0.06  # fraction of the box's height by which the person may reach beyond the tracked box
@@ -27,7 +27,7 @@ _MAX_HOLE_AREA = 0.004  # fraction of the box: smaller holes are closed
 _MIN_MASKED_FRACTION = 0.5  # the smallest fraction of frames that must have a mask of the person
 
 
-def make_masks(config: GaitConfig, segmenter: Published | Landmarker, work: Work) -> Made:
+def make_masks(config: GaitConfig, segmenter: TorchvisionModel | Landmarker, work: Work) -> Made:
     """Write the stream ``person_mask``, uint8 [1,size,size] per frame, 255 where the person is with certainty.
 
     Raises:
@@ -69,7 +69,7 @@ def _segment_by_background(work: Work, person_details: Mapping[str, Any], size: 
     max_side = round(max(height, width) * min(1.0, size / side))  # no finer than the crops need
     background = BackgroundModel(work.read_source, work.source.frames, max_side)
     for start in range(0, len(frames), _CHUNK_FRAMES):
-        for index, image in enumerate(background.small(frames[start : start + _CHUNK_FRAMES]), start):
+        for index, image in enumerate(background.read_downscaled(frames[start : start + _CHUNK_FRAMES]), start):
             mask = select_person_components(background.segment_foreground(image), boxes[index] * background.scale)
             yield crop(255 * mask, squares[index] * background.scale, size)
 
@@ -110,10 +110,10 @@ def _segment_by_pose(people: Iterator[Person | None], size: int) -> Iterator[Arr
         yield empty_mask if person is None else (255 * person.mask).round().astype(np.uint8)
 
 
-def _segment_by_network(segmenter: Published, work: Work, person_details: Mapping[str, Any]) -> Iterator[Array]:
+def _segment_by_network(segmenter: TorchvisionModel, work: Work, person_details: Mapping[str, Any]) -> Iterator[Array]:
     """Yield a network's confidence in the tracked person for each pixel, uint8 [size,size]."""
     network = segmenter.load_network(work.device)
-    person_class = segmenter.class_number("person")
+    person_class = segmenter.get_class_index("person")
     boxes = map_boxes_to_crops(person_details, work.read([0]).shape[1])
     for start in range(0, work.case.frames, _CHUNK_FRAMES):
         images = work.read(range(start, min(start + _CHUNK_FRAMES, work.case.frames)))
@@ -132,7 +132,7 @@ def _segment_by_network(segmenter: Published, work: Work, person_details: Mappin
             yield confidence * _mask_around_box(box, confidence.shape)
 
 
-def _predict_class_probabilities(network: nn.Module, video: Tensor, segmenter: Published) -> Tensor:
+def _predict_class_probabilities(network: nn.Module, video: Tensor, segmenter: TorchvisionModel) -> Tensor:
     """Return the probability of every class, float [T,K,H,W], of frames normalised as the weights were trained."""
     transforms = segmenter.weights_entry.transforms()
     mean = video.new_tensor(transforms.mean).view(3, 1, 1)

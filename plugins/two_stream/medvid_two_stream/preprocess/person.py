@@ -17,7 +17,7 @@ from medvid_standard.prepare import Made, Work
 from medvid_two_stream.preprocess.background import BackgroundModel
 from medvid_two_stream.preprocess.boxes import Boxes, compute_iou, crop, smooth_squares
 from medvid_two_stream.preprocess.config import WHOLE_FRAME, GaitConfig
-from medvid_two_stream.preprocess.pose import Landmarker
+from medvid_two_stream.preprocess.landmarker import Landmarker
 from medvid_two_stream.preprocess.timing import DEFAULT_FPS, read_times
 from medvid_two_stream.preprocess.tracks import (
     MAX_GAP_S,
@@ -29,7 +29,7 @@ from medvid_two_stream.preprocess.tracks import (
     measure_distance_walked,
     stabilise_stationary_track,
 )
-from medvid_two_stream.preprocess.weights import Published
+from medvid_two_stream.preprocess.weights import TorchvisionModel
 
 _CHUNK_FRAMES = 8  # frames in memory at once
 MIN_WALK_DISTANCE = 0.5  # in body heights
@@ -41,7 +41,7 @@ _MAX_INTERVAL_DEVIATION = (
 _MAX_INTERVAL_S = 0.25  # longest time between sampled frames: half a walking step; beyond it the direction is ambiguous
 
 
-def crop_person(config: GaitConfig, detector: Published | Landmarker, work: Work) -> Made:
+def crop_person(config: GaitConfig, detector: TorchvisionModel | Landmarker, work: Work) -> Made:
     """Write the stream ``video``: the walker in a square, uint8 [3,size,size] per frame.
 
     Raises:
@@ -102,7 +102,7 @@ def _interpolate_pose_boxes(patient: Mapping[str, Any], sampled_frames: Sequence
 
 
 def _track_walker(
-    config: GaitConfig, detector: Published, work: Work, sampled_frames: Sequence[int], step_s: float
+    config: GaitConfig, detector: TorchvisionModel, work: Work, sampled_frames: Sequence[int], step_s: float
 ) -> tuple[list[int], Boxes, Made]:
     """Return the frames and the boxes of the walker, and a step result with any note, warnings or rejection."""
     width = work.read([0]).shape[2]
@@ -231,17 +231,18 @@ def _detect_by_background(work: Work, sampled_frames: Sequence[int]) -> list[Box
     detections = []
     for start in range(0, len(sampled_frames), _CHUNK_FRAMES):
         detections += [
-            background.detect_people(image) for image in background.small(sampled_frames[start : start + _CHUNK_FRAMES])
+            background.detect_people(image)
+            for image in background.read_downscaled(sampled_frames[start : start + _CHUNK_FRAMES])
         ]
     return detections
 
 
 def _detect_by_network(
-    config: GaitConfig, detector: Published, work: Work, sampled_frames: Sequence[int]
+    config: GaitConfig, detector: TorchvisionModel, work: Work, sampled_frames: Sequence[int]
 ) -> list[Boxes]:
     """Return the boxes of people detected with sufficient confidence, frame by frame."""
     network = detector.load_network(work.device)
-    person_class = detector.class_number("person")
+    person_class = detector.get_class_index("person")
     detections = []
     for start in range(0, len(sampled_frames), _CHUNK_FRAMES):
         images = torch.from_numpy(work.read(sampled_frames[start : start + _CHUNK_FRAMES])).to(work.device)

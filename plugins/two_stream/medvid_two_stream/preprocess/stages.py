@@ -17,27 +17,34 @@ import PIL
 import torch
 import torchvision
 
-from medvid_standard.prepare import Stage, Staged, in_stages, plain
-from medvid_two_stream.preprocess.assessing import assess_walk, find_poses
-from medvid_two_stream.preprocess.config import BACKGROUND, DATASET_JOINTS, FLOW_METHODS, POSES, WHOLE_FRAME, GaitConfig
+from medvid_standard.prepare import Stage, Staged, in_stages, to_plain_data
+from medvid_two_stream.preprocess.assessment import assess_walk, find_poses
+from medvid_two_stream.preprocess.config import (
+    BACKGROUND,
+    DATASET_JOINTS,
+    FLOW_METHODS,
+    POSE_MODELS,
+    WHOLE_FRAME,
+    GaitConfig,
+)
 from medvid_two_stream.preprocess.flow import make_flow
+from medvid_two_stream.preprocess.landmarker import Landmarker, make_joints
 from medvid_two_stream.preprocess.mask import make_masks
 from medvid_two_stream.preprocess.person import crop_person
-from medvid_two_stream.preprocess.pose import Landmarker, make_joints
-from medvid_two_stream.preprocess.weights import Published
+from medvid_two_stream.preprocess.weights import TorchvisionModel
 
 _PERSON_SETTING_KEYS = ("person", "score", "who", "size", "stride", "rate", "needs_walk")
 
 
-def stages(config: GaitConfig) -> Sequence[Stage]:
+def list_steps(config: GaitConfig) -> Sequence[Stage]:
     """Return the pipeline steps that compute ``video``, ``person_mask``, ``flow`` and ``joints``."""
     person = _make_detector("person", config.person)
     mask = _make_detector("mask", config.mask)
     joints = Landmarker(
         "joints", config.joints, f"If the data have joints, use them: preprocess.joints={DATASET_JOINTS}."
     )
-    flow = Published("flow", config.flow, FLOW_METHODS)
-    changed_settings = plain(config)  # so future options do not invalidate videos prepared without them
+    flow = TorchvisionModel("flow", config.flow, FLOW_METHODS)
+    changed_settings = to_plain_data(config)  # so future options do not invalidate videos prepared without them
     assessment_steps = _list_assessment_steps(config, person) if isinstance(person, Landmarker) else ()
     walk_dependency = ("walk",) if assessment_steps else ()
     return (
@@ -114,7 +121,7 @@ def _list_assessment_steps(config: GaitConfig, landmarker: Landmarker) -> tuple[
 
 def prepare(name: str, config: GaitConfig, streams: Sequence[str]) -> Staged:
     """Return the preprocessing pipeline for a model that reads these streams."""
-    return replace(in_stages(name, config, stages(config), streams), advice=_advise_without_person(config, streams))
+    return replace(in_stages(name, config, list_steps(config), streams), advice=_advise_without_person(config, streams))
 
 
 def _advise_without_person(config: GaitConfig, streams: Sequence[str]) -> str:
@@ -125,14 +132,14 @@ def _advise_without_person(config: GaitConfig, streams: Sequence[str]) -> str:
     return "" if config.person == WHOLE_FRAME else f"{advice}."
 
 
-def _make_detector(key: str, name: str) -> Published | Landmarker:
+def _make_detector(key: str, name: str) -> TorchvisionModel | Landmarker:
     """Return the person detector or segmenter that the setting ``preprocess.KEY`` selects."""
-    if name in POSES:
+    if name in POSE_MODELS:
         return Landmarker(key, name, f"Without it: preprocess.{key}={BACKGROUND}.")
-    return Published(key, name, (BACKGROUND, WHOLE_FRAME) if key == "person" else (BACKGROUND,))
+    return TorchvisionModel(key, name, (BACKGROUND, WHOLE_FRAME) if key == "person" else (BACKGROUND,))
 
 
-def _get_library_versions(model: Published | Landmarker, *other_libraries: ModuleType) -> dict[str, str]:
+def _get_library_versions(model: TorchvisionModel | Landmarker, *other_libraries: ModuleType) -> dict[str, str]:
     """Return the versions of the libraries that a step uses, because other versions may give other results."""
     if isinstance(model, Landmarker):  # its settings contain MediaPipe's version
         model_libraries: tuple[ModuleType, ...] = ()

@@ -12,8 +12,8 @@ import torch
 import torchvision.models  # names are looked up there
 from torch import nn
 
-from medvid_core.errors import CheckpointError, ConfigError, quoted
-from medvid_core.weights import downloads, read_state
+from medvid_core.errors import CheckpointError, ConfigError, shell_quote
+from medvid_core.weights import get_download_folder, read_state
 
 _ZERO_EPSILON_MODELS = ("fasterrcnn_resnet50_fpn", "maskrcnn_resnet50_fpn")
 """Their published weights were trained with a batch norm epsilon of 0, as torchvision also sets it."""
@@ -25,11 +25,11 @@ _AUXILIARY_HEAD_MODELS = ("deeplabv3_resnet50", "deeplabv3_mobilenet_v3_large")
 def advise_fetching(url: str, path: Path) -> str:
     """Return the sentence with the command that downloads a missing file."""
     curl = "curl.exe" if os.name == "nt" else "curl"  # in PowerShell, the short name stands for another program
-    return f"To fetch it, type `{curl} -fL --create-dirs -o {quoted(path)} {quoted(url)}`."
+    return f"To fetch it, type `{curl} -fL --create-dirs -o {shell_quote(path)} {shell_quote(url)}`."
 
 
 @dataclass
-class Published:
+class TorchvisionModel:
     """The value of a preprocessing setting: a pretrained torchvision network, or a method that needs no network.
 
     Attributes:
@@ -40,7 +40,7 @@ class Published:
 
     key: str
     name: str
-    free: Sequence[str]
+    weightless_methods: Sequence[str]
     _built: dict[torch.device, nn.Module] = field(default_factory=dict, repr=False)
 
     def __getstate__(self) -> dict[str, Any]:
@@ -50,7 +50,7 @@ class Published:
     @property
     def needed(self) -> bool:
         """Whether the method is a network, and so needs weights."""
-        return self.name not in self.free
+        return self.name not in self.weightless_methods
 
     @property
     def weights_entry(self) -> Any:
@@ -68,10 +68,10 @@ class Published:
         Raises:
             ConfigError: the file is missing; the message says how to get it, and which methods need none.
         """
-        path = downloads() / self.file
+        path = get_download_folder() / self.file
         if path.is_file():
             return path
-        substitutes = " or ".join(f"preprocess.{self.key}={name}" for name in self.free)
+        substitutes = " or ".join(f"preprocess.{self.key}={name}" for name in self.weightless_methods)
         raise ConfigError(
             f"preprocess.{self.key}={self.name} needs its published weights, the file {self.file} "
             f"({type(self.weights_entry).__module__}.{self.weights_entry}). "
@@ -115,7 +115,7 @@ class Published:
             self._built[device] = model.to(device).eval().requires_grad_(False)
         return self._built[device]
 
-    def class_number(self, label: str) -> int:
+    def get_class_index(self, label: str) -> int:
         """Return the index of the network's class with this name."""
         names: list[str] = self.weights_entry.meta["categories"]
         return names.index(label)

@@ -13,7 +13,7 @@ from medvid_core.weights import read_state
 TILE_SIZE = 224
 TILE_GRID = (3, 6)
 """Rows and columns of tiles into which a map is cut."""
-SHAPES: Mapping[str, tuple[int, ...]] = {
+WEIGHT_SHAPES: Mapping[str, tuple[int, ...]] = {
     "fc.0.weight": (1000, 2 * TILE_SIZE * TILE_SIZE),
     "fc.0.bias": (1000,),
     "fc.2.weight": (32, 1000),
@@ -29,7 +29,7 @@ class Regressor:
     (Borse et al., InverseForm, CVPR 2021; weights ``distance_measures_regressor.pth`` of its release.)
 
     Args:
-        weights: by name, as in `SHAPES`.
+        weights: by name, as in `WEIGHT_SHAPES`.
     """
 
     def __init__(self, weights: Mapping[str, Tensor]) -> None:
@@ -45,14 +45,14 @@ class Regressor:
         state = read_state(path)
         prefixes = [key.removesuffix("fc.0.weight") for key in state if key.endswith("fc.0.weight")]
         for prefix in prefixes:
-            weights = {name: state.get(prefix + name) for name in SHAPES}
+            weights = {name: state.get(prefix + name) for name in WEIGHT_SHAPES}
             present_weights = {name: value for name, value in weights.items() if value is not None}
-            if {name: tuple(value.shape) for name, value in present_weights.items()} == SHAPES:
+            if {name: tuple(value.shape) for name, value in present_weights.items()} == WEIGHT_SHAPES:
                 return cls(present_weights)
         raise CheckpointError(
             f"{path} (loss.regressor) does not hold InverseForm's regressor: fc.0, fc.2 and fc.4 with weights of "
-            f"{', '.join(str(SHAPES[f'fc.{n}.weight']) for n in (0, 2, 4))}. Give distance_measures_regressor.pth of "
-            "its release, or leave loss.regressor out."
+            f"{', '.join(str(WEIGHT_SHAPES[f'fc.{n}.weight']) for n in (0, 2, 4))}. "
+            "Give distance_measures_regressor.pth of its release, or leave loss.regressor out."
         )
 
     def compute_distance(self, predicted: Tensor, target: Tensor) -> Tensor:

@@ -11,7 +11,14 @@ from medvid_core.errors import ConfigError
 from medvid_scan import BidirectionalMixer, MambaMixer, SpatioTemporalMixer
 from medvid_standard.layers import AliasedModule, TemporalStage
 from medvid_vivim.config import VivimConfig
-from medvid_vivim.network.segformer import LAYER_NORM_EPS, DropPath, Grid, GridConv, drop_path_rate, reshape_to_grid
+from medvid_vivim.network.segformer import (
+    LAYER_NORM_EPS,
+    DropPath,
+    Grid,
+    GridConv,
+    compute_drop_path_rate,
+    reshape_to_grid,
+)
 
 _STAGE_STEP_BIAS = -1.0
 """The initial bias of the temporal stage's step sizes, which then start near softplus(-1) = 0.31."""
@@ -94,7 +101,9 @@ def build_mamba_levels(config: VivimConfig, widths: Sequence[int]) -> nn.ModuleL
     for level, width in enumerate(widths, first_level):
         layers = nn.Sequential()
         for layer in range(config.mamba_depths[level]):
-            drop_path = drop_path_rate(config.mamba_drop_path, _get_drop_path_index(config, level, layer), num_layers)
+            drop_path = compute_drop_path_rate(
+                config.mamba_drop_path, _get_drop_path_index(config, level, layer), num_layers
+            )
             # Each layer is wrapped in a Sequential, to match the keys of the original's checkpoints (stages.i.j.0).
             layers.append(nn.Sequential(MambaLayer(config, width, drop_path)))
         levels.append(layers)

@@ -41,7 +41,7 @@ class DropPath(nn.Module):
         return f"{self.probability:.4f}"
 
 
-def drop_path_rate(final_rate: float, block_index: int, num_blocks: int) -> float:
+def compute_drop_path_rate(final_rate: float, block_index: int, num_blocks: int) -> float:
     """Return a block's drop-path probability, which rises linearly from 0 at the first block to ``final_rate``."""
     return final_rate * block_index / max(1, num_blocks - 1)
 
@@ -175,7 +175,7 @@ class MixTransformer(nn.Module):
             PatchEmbedding(in_channels, width, kernel, stride)
             for in_channels, width, (kernel, stride) in zip(input_widths, widths, kernels_and_strides, strict=True)
         )
-        rates = (drop_path_rate(config.encoder_drop_path, block, sum(depths)) for block in range(sum(depths)))
+        rates = (compute_drop_path_rate(config.encoder_drop_path, block, sum(depths)) for block in range(sum(depths)))
         self.block = nn.ModuleList(
             nn.ModuleList(SegformerLayer(width, heads, reduction, next(rates)) for _ in range(depth))
             for width, heads, reduction, depth in zip(widths, config.heads, config.reductions, depths, strict=True)

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from medvid.evaluation.analysis.contrast import RunsCase, Scores
+from medvid.evaluation.analysis.contrast import CaseResults, Scores
 from medvid.evaluation.metric_choice import build_metrics
 from medvid.reports.summary import describe_frames_alone
-from medvid.statistics.intervals import find_wilson_ends
+from medvid.statistics.intervals import compute_wilson_interval
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 
@@ -38,7 +38,7 @@ def classify(output, answers):
                 "predicted": {output.name: np.array(predicted, float)},
                 "true": {output.name: np.array(true, float)},
             }
-            cases.append(RunsCase(**ids, rows=({},), scored=(ScoredCase(**ids, **values),)))
+            cases.append(CaseResults(**ids, rows=({},), scored=(ScoredCase(**ids, **values),)))
     return cases
 
 
@@ -46,7 +46,7 @@ def test_wilsons_ends_are_scipys():
     random = np.random.default_rng(0)
     for total in random.integers(1, 300, 30).tolist():
         for count in (0, int(random.integers(total)), total):
-            low, high = find_wilson_ends(count / total, total)
+            low, high = compute_wilson_interval(count / total, total)
             assert (low, high) == wilson(count, total)
             assert 0 <= low <= count / total <= high <= 1
 
@@ -85,7 +85,7 @@ def test_lesions_and_empty_frames_count_patients():
         lesions, empty_frames = (2, 0) if number < 8 else (0, 100)
         row = make_row("lesions-found", lesions, lesions) | make_row("empty-frames-marked", 0, empty_frames)
         row |= make_row("false-alarms-a-minute", 0, 1) | {"dice": 1.0}
-        cases.append(RunsCase(str(number), str(number), (row,), (None,)))
+        cases.append(CaseResults(str(number), str(number), (row,), (None,)))
     ends = find_ends(cases, ["lesions-found", "empty-frames-marked", "false-alarms-a-minute", "dice"], MASK)
     assert (ends["lesions-found"], ends["empty-frames-marked"]) == (wilson(8, 8), wilson(0, 12))
     assert [ends["false-alarms-a-minute"], ends["dice"]] == [NONE] * 2

@@ -10,11 +10,11 @@ import numpy as np
 import pytest
 
 from medvid import create_metric
-from medvid.evaluation.analysis.breakdown import ALL, break_down
-from medvid.evaluation.subgroups import MAX_SUBGROUPS, UNKNOWN, values_by
-from medvid.reports.breakdown import in_lines, plot_breakdown, tabulate_breakdown, write_breakdowns
+from medvid.evaluation.analysis.breakdown import ALL, analyse_subgroups
+from medvid.evaluation.subgroups import MAX_SUBGROUPS, UNKNOWN, get_subgroup_values
+from medvid.reports.breakdown import format_breakdown, plot_breakdown, tabulate_breakdown, write_breakdowns
 from medvid.reports.render.figures import render_figures
-from medvid.statistics.intervals import cut, mean_interval
+from medvid.statistics.intervals import clip_interval, mean_interval
 from medvid_core import Case, ConfigError, OutputSpec
 from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.tasks.scored_case import ScoredCase
@@ -28,8 +28,8 @@ MIXED = ("--data", "echo-phantom", *DRAWN, "dataset.vendor=mixed", "dataset.case
 @pytest.fixture(autouse=True)
 def small_groups(monkeypatch):
     """Groups of one patient count here; test_subgroups.py holds the real limits."""
-    monkeypatch.setattr("medvid.evaluation.analysis.breakdown.FEWEST_PATIENTS", 1)
-    monkeypatch.setattr("medvid.evaluation.findings.Finding.enough", True)
+    monkeypatch.setattr("medvid.evaluation.analysis.breakdown.MIN_PATIENTS", 1)
+    monkeypatch.setattr("medvid.evaluation.findings.Finding.has_enough_patients", True)
 
 
 @pytest.fixture(scope="module")
@@ -45,7 +45,7 @@ def table(path) -> list[dict[str, str]]:
         return list(csv.DictReader(file))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_model_of_one_vendor_on_those_of_all(medvid, aster_run, tmp_path, capsys):
     """The table, the CSV and the page hold the means of the rows in cases.csv, vendor by vendor."""
     out = tmp_path / "e"
@@ -111,22 +111,22 @@ def test_columns_are_metadata_and_what_a_case_says_itself():
         case(1, metadata={"view": "two"}),
         case(2, stratum="ill", metadata={"site": ""}),
     ]
-    assert values_by("view", cases, {}) == ["4CH", "two", UNKNOWN]
-    assert values_by("site", cases, {}) == ["A", UNKNOWN, UNKNOWN]
-    assert values_by("group", cases, {}) == ["p0", "p0", "p1"]
-    assert values_by("stratum", cases, {}) == [UNKNOWN, UNKNOWN, "ill"]
-    assert values_by("split", cases, {"c0": "test", "c2": "val"}) == ["test", UNKNOWN, "val"]
+    assert get_subgroup_values("view", cases, {}) == ["4CH", "two", UNKNOWN]
+    assert get_subgroup_values("site", cases, {}) == ["A", UNKNOWN, UNKNOWN]
+    assert get_subgroup_values("group", cases, {}) == ["p0", "p0", "p1"]
+    assert get_subgroup_values("stratum", cases, {}) == [UNKNOWN, UNKNOWN, "ill"]
+    assert get_subgroup_values("split", cases, {"c0": "test", "c2": "val"}) == ["test", UNKNOWN, "val"]
 
 
 def test_a_column_of_numbers_is_no_division():
     cases = [case(number, metadata={"weight": str(number)}) for number in range(MAX_SUBGROUPS + 1)]
     with pytest.raises(ConfigError) as error:
-        values_by("weight", cases, {})
+        get_subgroup_values("weight", cases, {})
     assert str(error.value) == (
         "--by weight: the 41 cases have 41 different values; a division has 40 at most. "
         "Add a column with a few bands to the manifest, and name that."
     )
-    assert len(set(values_by("weight", cases[1:], {}))) == MAX_SUBGROUPS
+    assert len(set(get_subgroup_values("weight", cases[1:], {}))) == MAX_SUBGROUPS
 
 
 # --- tables -------------------------------------------------------------------------------------------------------
@@ -145,7 +145,7 @@ def rows_of(dice) -> list[CaseRow]:
 def broken_down(values=("s10", "s2", "s2", "s10", "s2", "lost"), dice=(0.5, 0.8, 0.9, 0.6, 0.7, math.nan)):
     rows = rows_of(dice)
     rows[5] = CaseRow({"case_id": "c5", "group_id": "p2", "scored_frames": 0, "problem": "damaged"})
-    return break_down("site", values, rows, [create_metric("dice", [LV])], {"dice": True}, 50)
+    return analyse_subgroups("site", values, rows, [create_metric("dice", [LV])], {"dice": True}, 50)
 
 
 def test_parts_and_intervals():
@@ -157,15 +157,15 @@ def test_parts_and_intervals():
         ("s2", 3, 3),
         ("s10", 2, 2),
     ]
-    expected = cut(mean_interval({"p0": [0.8], "p1": [0.9], "p2": [0.7]}), (0, 1))
+    expected = clip_interval(mean_interval({"p0": [0.8], "p1": [0.9], "p2": [0.7]}), (0, 1))
     value = found.rows[2].values["dice"]
     assert (value.value, value.low, value.high) == (expected.value, expected.low, expected.high)
     assert found.metrics == {"dice": True}
 
 
 def test_lines_of_text():
-    lines = in_lines(broken_down())
-    whole = cut(mean_interval({"p0": [0.5, 0.8], "p1": [0.9, 0.6], "p2": [0.7]}), (0, 1))
+    lines = format_breakdown(broken_down())
+    whole = clip_interval(mean_interval({"p0": [0.5, 0.8], "p1": [0.9, 0.6], "p2": [0.7]}), (0, 1))
     assert [" ".join(line.split()) for line in lines[:4]] == [
         "by site, with 95 % intervals over patients",
         "site cases patients dice gap to all others",
@@ -210,12 +210,12 @@ def test_metrics_beside_masks_are_divided_too():
         [create_metric(name, [output]) for name in ("auroc", "accuracy")],
         {"auroc": True, "accuracy": True},
     )
-    found = break_down("site", ["a"] * 6 + ["b"] * 6, rows, metrics, higher, 50)
+    found = analyse_subgroups("site", ["a"] * 6 + ["b"] * 6, rows, metrics, higher, 50)
     assert {part.label: part.values["auroc"].value for part in found.rows} == {ALL: 0.5, "a": 1.0, "b": 0.0}
-    assert not any("holds" in line for line in in_lines(found))
-    found = break_down("site", ["ill" if k % 2 else "well" for k in range(6)], rows[:6], metrics, higher, 50)
+    assert not any("holds" in line for line in format_breakdown(found))
+    found = analyse_subgroups("site", ["ill" if k % 2 else "well" for k in range(6)], rows[:6], metrics, higher, 50)
     assert [part.values["accuracy"].value for part in found.rows] == [1.0, 1.0, 1.0]
-    said = in_lines(found)
+    said = format_breakdown(found)
     assert "no case holds state: normal: the values say nothing about it (ill)" in said
     assert "no case holds state: ill: the values say nothing about it (well)" in said
 
@@ -227,7 +227,7 @@ def test_every_part_has_a_best_threshold_of_its_own():
         row["threshold-max-dice"] = 0.6
         row.curves = {"threshold-max-dice/curve": np.array(curve)}
     metric = create_metric("threshold-max-dice", [LV])
-    found = break_down("site", ["a", "b"], rows, [metric], {"threshold-max-dice": True}, 50)
+    found = analyse_subgroups("site", ["a", "b"], rows, [metric], {"threshold-max-dice": True}, 50)
     values = {part.label: part.values["threshold-max-dice"].value for part in found.rows}
     assert values == {ALL: pytest.approx(0.6), "a": 0.8, "b": 0.9}
 
@@ -236,6 +236,6 @@ def test_a_column_that_one_case_lacks_costs_nothing():
     """Such as those in the row of the first view of a study alone."""
     rows = rows_of([0.5, 0.6, 0.7])
     rows[1]["dice/biplane"] = 0.25
-    found = break_down("site", ["a", "a", "b"], rows, [create_metric("dice", [LV])], {"dice": True}, 50)
+    found = analyse_subgroups("site", ["a", "a", "b"], rows, [create_metric("dice", [LV])], {"dice": True}, 50)
     assert found.rows[1].values["dice/biplane"].value == 0.25
     assert math.isnan(found.rows[2].values["dice/biplane"].value)

@@ -8,11 +8,11 @@ import pytest
 from PIL import Image
 
 from medvid.evaluation.analysis.shortcuts import columns
-from medvid.evaluation.analysis.shortcuts.baselines import rivals
-from medvid.evaluation.analysis.shortcuts.find import find_shortcuts, predict_from_column, shortcut_warnings
+from medvid.evaluation.analysis.shortcuts.baselines import compare_with_shortcuts
+from medvid.evaluation.analysis.shortcuts.find import find_shortcuts, list_shortcut_warnings, predict_from_column
 from medvid.evaluation.metric_choice import build_metrics
 from medvid_core import Case, OutputSpec, Source
-from medvid_core.inference.answers import with_truth
+from medvid_core.inference.scored_cases import make_scored_case
 
 LABEL = OutputSpec(name="label", task="classification", classes=("healthy", "ill"))
 
@@ -48,7 +48,7 @@ def found(cases, output=LABEL):
 def test_site_is_named_with_its_accuracy_but_not_its_values():
     (shortcut,) = find_shortcuts(two_sites(), [LABEL])
     assert (shortcut.column, shortcut.balanced_accuracy, shortcut.chance) == ("site", pytest.approx(0.9), 0.5)
-    (warning,) = shortcut_warnings([shortcut])
+    (warning,) = list_shortcut_warnings([shortcut])
     assert "site 0.90; guessing 0.50" in warning
     assert "Secret" not in warning + str(asdict(shortcut))
 
@@ -72,7 +72,9 @@ def test_grades_numbers_and_labels(task, classes, target, name):
     cases = [case(n, target(n), vendor="xy"[n % 2]) for n in range(30)]
     (shortcut,) = find_shortcuts(cases, [output])
     assert (shortcut.column, shortcut.target) == ("vendor", name)
-    even, odd = predict_from_column(shortcut, cases, [with_truth(each, [output], {}) for each in cases[2:4]], [output])
+    even, odd = predict_from_column(
+        shortcut, cases, [make_scored_case(each, [output], {}) for each in cases[2:4]], [output]
+    )
     assert even.predicted["label"].shape == (len(classes) - (task == "ordinal"),)
     assert odd.predicted["label"][-1] > even.predicted["label"][-1] + 0.8
 
@@ -112,7 +114,7 @@ def random_data(seed, numbers=False):
     return cases
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("output", [LABEL, OutputSpec(name="label", task="regression", classes=("label",))])
 def test_false_alarms_are_rare(output):
     alarms = [bool(found(random_data(seed, output != LABEL), output)) for seed in range(40)]
@@ -123,13 +125,15 @@ def test_the_baseline_learns_from_other_folds_only():
     """In the second fold the sites have changed places, so what is learnt from one fold fails on the other."""
     cases = [case(n, n % 2, site=(n + (n >= 20)) % 2) for n in range(40)]
     (shortcut,) = find_shortcuts(two_sites(), [LABEL])
-    right = [replace(with_truth(c, [LABEL], {}), predicted={"label": np.eye(2)[c.targets["label"]]}) for c in cases]
+    right = [
+        replace(make_scored_case(c, [LABEL], {}), predicted={"label": np.eye(2)[c.targets["label"]]}) for c in cases
+    ]
     metrics = build_metrics(["balanced-accuracy"], (LABEL,))
-    (rival,) = rivals([shortcut], cases, [right[:20], right[20:]], [LABEL], metrics, 100)
+    (rival,) = compare_with_shortcuts([shortcut], cases, [right[:20], right[20:]], [LABEL], metrics, 100)
     assert (rival.value.value, rival.lead.value) == (0, 1)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_check_report_and_cv_warn_and_name_no_site(medvid, tmp_path, capsys):
     """The site adds 30 to a number that the pictures, mere noise, do not show."""
     random, lines = np.random.default_rng(0), ["file,group_id,site,volume"]
@@ -155,7 +159,7 @@ def test_check_report_and_cv_warn_and_name_no_site(medvid, tmp_path, capsys):
     assert not [path for path in out.rglob("*") if path.is_file() and b"Zyxwell" in path.read_bytes()]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_labels_of_merged_classes_are_no_shortcut(medvid, tmp_path):
     random, data = np.random.default_rng(0), tmp_path / "data"
     for n in range(24):

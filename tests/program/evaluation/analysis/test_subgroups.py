@@ -6,9 +6,9 @@ from scipy import stats
 from sklearn.metrics import roc_auc_score
 
 from medvid import create_metric
-from medvid.evaluation.analysis.breakdown import ALL, break_down
-from medvid.evaluation.subgroups import find_test_sets, values_by
-from medvid.reports.breakdown import in_rows, looked_at, tabulate_breakdown
+from medvid.evaluation.analysis.breakdown import ALL, analyse_subgroups
+from medvid.evaluation.subgroups import find_test_sets, get_subgroup_values
+from medvid.reports.breakdown import describe_multiple_comparisons, list_breakdown_rows, tabulate_breakdown
 from medvid_core import OutputSpec
 from medvid_core.data.cases import Case, Index
 from medvid_core.evaluation.scoring import CaseRow
@@ -21,10 +21,10 @@ def of_dice(sites, patients, dice, test_sets=()):
         for k, (patient, value) in enumerate(zip(patients, dice, strict=True))
     ]
     metric = create_metric("dice", [OutputSpec(name="mask", task="segmentation", classes=("lv",))])
-    return break_down("site", list(sites), rows, [metric], {"dice": True}, 1000, test_sets)
+    return analyse_subgroups("site", list(sites), rows, [metric], {"dice": True}, 1000, test_sets)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("size", [40, 400])  # patients are drawn singly, and in bundles
 def test_the_largest_gap_comes_last_with_an_interval_like_welchs(size):
     dice = np.random.default_rng(0).normal([[0.6], [0.8], [0.7]], 0.05, (3, size)) - [[0.1], [0], [0]]
@@ -47,16 +47,16 @@ def test_a_patient_on_both_sides_is_drawn_with_both():
 
 def test_patients_count_and_no_gap_gives_a_small_group_away():
     found = of_dice("a" * 18 + "b" * 10, [*range(9), *range(19)], np.linspace(0, 1, 28))
-    _, small, large = in_rows(found)
+    _, small, large = list_breakdown_rows(found)
     assert small == {"site": "a", "cases": 18, "patients": 9, "too_few": True}
     assert ("dice" in large, "dice:gap" in large) == (True, False)
     assert "Too few: fewer than 10 patients (a)" in tabulate_breakdown(found).after
-    assert looked_at([found, found])[0].startswith("4 groups looked at, 0 compared")
+    assert describe_multiple_comparisons([found, found])[0].startswith("4 groups looked at, 0 compared")
 
 
 def test_a_test_set_is_scored_however_small_with_a_caution_and_without_a_gap():
     found = of_dice("a" + "b" * 3 + "c" * 3 + "d" * 10, range(17), [0.2, 0.4, 0.5, 0.9, *[0.7] * 13], ["a", "b"])
-    rows = {row["site"]: row for row in in_rows(found)}
+    rows = {row["site"]: row for row in list_breakdown_rows(found)}
     assert [rows[site].get("dice") for site in "abcd"] == pytest.approx([0.2, 0.6, None, 0.7])
     assert [site for site, row in rows.items() if "caution" in row] == ["a", "b"]
     assert not any("dice:gap" in row for row in rows.values())
@@ -84,7 +84,10 @@ def test_five_of_either_class():
         rows[k].scored = ScoredCase(case_id=str(k), group_id=str(k), predicted={"y": p[k]}, true={"y": y[k]})
     metric = create_metric("auroc", [OutputSpec(name="y", task="multilabel", classes=("x", "z"))])
     found = {
-        row["site"]: row for row in in_rows(break_down("site", sorted("abc" * 12), rows, [metric], {"auroc": True}, 50))
+        row["site"]: row
+        for row in list_breakdown_rows(
+            analyse_subgroups("site", sorted("abc" * 12), rows, [metric], {"auroc": True}, 50)
+        )
     }
     assert found["b"] == {"site": "b", "cases": 12, "patients": 12, "too_few": True}
     assert (found["a"]["positive/y/x"], [name for name in found["a"] if "/z" in name]) == (5, [])
@@ -94,5 +97,5 @@ def test_five_of_either_class():
 def test_ages_are_grouped_by_decade():
     ages = ["0.5", "69.9", "101", "90+", *map(str, range(20, 70))]
     cases = [Case(case_id=age, group_id=age, frames=1, streams={}, metadata={"age": age}) for age in ages]
-    assert values_by("age", cases, {})[:5] == ["0-9", "60-69", "90+", "90+", "20-29"]
-    assert values_by("age", cases[4:7], {}) == ["20", "21", "22"]
+    assert get_subgroup_values("age", cases, {})[:5] == ["0-9", "60-69", "90+", "90+", "20-29"]
+    assert get_subgroup_values("age", cases[4:7], {}) == ["20", "21", "22"]

@@ -8,9 +8,9 @@ import pytest
 from PIL import Image
 
 from medvid import load_model
-from medvid.evaluation.analysis.shortcuts.find import find_shortcuts, shortcut_warnings
+from medvid.evaluation.analysis.shortcuts.find import find_shortcuts, list_shortcut_warnings
 from medvid.evaluation.cells import read_numbers, unify_cells
-from medvid.evaluation.subgroups import UNKNOWN, find_test_sets, values_by
+from medvid.evaluation.subgroups import UNKNOWN, find_test_sets, get_subgroup_values
 from medvid.measuring.names import name_key
 from medvid_standard.datasets import manifest
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
@@ -106,7 +106,7 @@ def test_a_confounder_that_follows_the_label_is_still_found(folder, columns, set
 
 def test_a_code_that_cannot_be_told_from_a_site_gets_advice(folder):
     index = read(folder, {"label": WORDS, "k": [1, 2]})
-    (warning,) = shortcut_warnings(find_shortcuts(index.cases, index.outputs))
+    (warning,) = list_shortcut_warnings(find_shortcuts(index.cases, index.outputs))
     assert warning.endswith("If 'k' is only another code for 'label', remove that column.")
 
 
@@ -181,15 +181,15 @@ def describe(index):
         "targets": [case.targets for case in index.cases],
         "strata": [name_key(case.stratum) for case in index.cases],
         "shortcuts": shortcuts,
-        "warnings": shortcut_warnings(shortcuts),
-        "sites": list(map(name_key, values_by("site", index.cases, {}))),
-        "spellings of sites": len(set(values_by("site", index.cases, {}))),
-        "ages": values_by("age", index.cases, {}),
+        "warnings": list_shortcut_warnings(shortcuts),
+        "sites": list(map(name_key, get_subgroup_values("site", index.cases, {}))),
+        "spellings of sites": len(set(get_subgroup_values("site", index.cases, {}))),
+        "ages": get_subgroup_values("age", index.cases, {}),
         "test sets": sorted(map(name_key, find_test_sets("site", tested, index, {}))),
     }
 
 
-@pytest.mark.parametrize("seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(5, 15))])
+@pytest.mark.parametrize("seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.is_slow) for seed in range(5, 15))])
 def test_a_messy_table_is_read_as_the_clean_one(folder, seed):
     clean, messy, settings = make_tables(seed)
     expected = describe(read(folder, clean, **settings))
@@ -198,7 +198,7 @@ def test_a_messy_table_is_read_as_the_clean_one(folder, seed):
     assert describe(read(folder, messy, **settings)) == expected
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_run_on_a_messy_table_has_the_results_baselines_and_warnings_of_the_clean_one(medvid, folder, tmp_path):
     brief = (
         "preset=tiny",

@@ -11,7 +11,7 @@ import torch
 from PIL import Image
 
 from medvid.evaluation.mapping.match import match
-from medvid.settings.composition import compose
+from medvid.settings.composition import resolve_config
 from medvid_core.data.cases import Case, Index, Source
 from medvid_core.data.readers import read_case_masks
 from medvid_core.errors import ConfigError, DataError
@@ -44,7 +44,7 @@ def cases(name, values, units=None):
 
 @functools.cache
 def composed(*words):
-    return compose(registry(), "unet", None, ["metrics=[auto]", *words])
+    return resolve_config(registry(), "unet", None, ["metrics=[auto]", *words])
 
 
 def matched(ours, theirs, rules="", known=None, words=()):

@@ -14,7 +14,7 @@ import torch
 import yaml
 
 from medvid.evaluation.analysis import contrast
-from medvid.evaluation.analysis.contrast import RunsCase, Scores
+from medvid.evaluation.analysis.contrast import CaseResults, Scores
 from medvid.evaluation.analysis.finished import read_finished, read_scored
 from medvid.evaluation.metric_choice import build_metrics
 from medvid.evaluation.tables import write_tables
@@ -25,15 +25,15 @@ from medvid.experiments.compare.grouping import group_seeds, read_groups
 from medvid.experiments.compare.operations import ENERGY_CAVEAT
 from medvid.experiments.compare.page import log_comparison, write_comparison
 from medvid.experiments.compare.tables import list_tables
-from medvid.experiments.train_many import Contender, check_folders, train_rows
+from medvid.experiments.train_many import TrainingRow, check_folders, train_rows
 from medvid.reports.render.latex import escape_tex
-from medvid.statistics.intervals import bootstrap, by_group, mean_interval, paired
+from medvid.statistics.intervals import bootstrap, group_by_patient, mean_interval, pair_by_patient
 from medvid.statistics.permutation import swap_test
 from medvid.system.console import open_console
 from medvid.system.progress import Progress
 from medvid_core.errors import ConfigError, DataError, MedvidError
 from medvid_core.evaluation.scoring import CaseRow
-from medvid_core.inference.answers import case_columns
+from medvid_core.inference.scored_cases import make_case_columns
 from medvid_core.io import checkpoint
 from medvid_core.metrics.base import CaseMetric
 from medvid_core.models.info import ModelInfo
@@ -81,7 +81,7 @@ def finish(directory, scored, model="lab/cnn", outputs=(VIEW,), metrics=("accura
     for case in scored:
         row = CaseRow(case_id=case.case_id, group_id=case.group_id, frames=4, scored_frames=4)
         row.scored = case
-        row |= case_columns(case, outputs)
+        row |= make_case_columns(case, outputs)
         for metric in built:
             row |= metric.per_case(case) if isinstance(metric, CaseMetric) else {}
         rows.append(row)
@@ -204,10 +204,12 @@ def test_values_and_intervals_are_those_of_the_statistics(pair, tmp_path):
     found = values(compare(pair, tmp_path / "out", resamples=RESAMPLES), "cnn")
     scored = cases(0.55)
     accuracy, f1 = build_metrics(("accuracy", "f1"), (VIEW,))
-    right = {group: [accuracy.per_case(c)["accuracy"] for c in mine] for group, mine in by_group(scored).items()}
+    right = {
+        group: [accuracy.per_case(c)["accuracy"] for c in mine] for group, mine in group_by_patient(scored).items()
+    }
     wanted = mean_interval(right)
     assert (found["accuracy"].value, found["accuracy"].low) == pytest.approx((wanted.value, wanted.low))
-    drawn = bootstrap(by_group(scored), f1.summarise, RESAMPLES)["f1"]
+    drawn = bootstrap(group_by_patient(scored), f1.summarise, RESAMPLES)["f1"]
     assert (found["f1"].value, found["f1"].low, found["f1"].high) == pytest.approx((drawn.value, drawn.low, drawn.high))
     assert found["f1/plax"].value == pytest.approx(f1.summarise(scored)["f1/plax"])
 
@@ -234,7 +236,7 @@ def test_differences_are_those_of_the_statistics(pair, tmp_path):
     """Drawing places of cases whose arrays stand ready gives, to the bit, what drawing the cases themselves gives."""
     found = compare(pair, tmp_path / "out", resamples=RESAMPLES).rows[1].differences["f1"]
     (f1,) = build_metrics(("f1",), (VIEW,))
-    pairs = paired(cases(0.9, seed=1), cases(0.55))
+    pairs = pair_by_patient(cases(0.9, seed=1), cases(0.55))
 
     def subtract(drawn):
         first, second = (f1.summarise(list(side))["f1"] for side in zip(*drawn, strict=True))
@@ -260,7 +262,7 @@ def test_resampling_does_not_gather_the_cases_anew():
     """Else a difference on a thousand cases takes minutes: what is drawn thousands of times is gathered once."""
     metrics = build_metrics(("f1", "auroc"), (VIEW,))
     scored = [dataclasses.replace(case, predicted=Counted(case.predicted)) for case in cases(0.6)]
-    runs = [RunsCase(case.case_id, case.group_id, ({},), (case,)) for case in scored]
+    runs = [CaseResults(case.case_id, case.group_id, ({},), (case,)) for case in scored]
     Counted.looks = 0
     Scores(runs, metrics, {}, RESAMPLES).estimate_values()
     assert 0 < Counted.looks <= 4 * len(scored)
@@ -282,7 +284,7 @@ def test_patients_stay_paired_if_their_pseudonyms_come_in_another_order():
 
     def score(sign):
         runs = [
-            RunsCase(case.case_id, f"{1000 + sign * number:016x}", ({},), (case,))
+            CaseResults(case.case_id, f"{1000 + sign * number:016x}", ({},), (case,))
             for number, case in enumerate(cases(0.6))
         ]
         return Scores(runs, metrics, {}, RESAMPLES)
@@ -368,7 +370,7 @@ def test_intervals_end_where_the_metric_does(tmp_path):
     first, other = compare(runs, tmp_path / "out", resamples=RESAMPLES).rows
     right = {
         group: [case.predicted["view"].argmax() == case.true["view"] for case in mine]
-        for group, mine in by_group(cases(0.5, patients=3)).items()
+        for group, mine in group_by_patient(cases(0.5, patients=3)).items()
     }
     uncut = mean_interval(right)
     assert uncut.low < 0
@@ -754,7 +756,7 @@ def test_the_load_of_the_machine_is_read_before_our_own(pair, tmp_path, monkeypa
     assert given == [0.25, 0.25]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_time_is_drawn_only_where_it_was_measured(with_cost, pair, tmp_path):
     write_comparison(with_cost, tmp_path / "timed")
     assert "Accuracy of every model against the time of a frame" in read(tmp_path / "timed", "html")
@@ -840,7 +842,7 @@ QUICK += ("evaluate.overlays=0", "split.test=0.5", "metrics=[dice,mae]")
 
 def train_missing(models, data, seeds, settings, out, say):
     check_folders(out, models)
-    runs = train_rows([Contender(model, model, settings) for model in models], data, seeds, out, say)
+    runs = train_rows([TrainingRow(model, model, settings) for model in models], data, seeds, out, say)
     return [run for of_model in runs.values() for run in of_model]
 
 
@@ -860,7 +862,7 @@ def command(*words):
         cli.run(parser.parse_args([str(word) for word in words]))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_models_are_trained_and_masks_compared(trained, tmp_path, capsys):
     """Two seeds on the same split; the values are those the runs report."""
     out, runs, said = trained
@@ -880,7 +882,7 @@ def test_models_are_trained_and_masks_compared(trained, tmp_path, capsys):
     assert "clips/s" not in row
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_finished_runs_are_kept_and_stopped_ones_go_on(trained):
     """Nothing is trained twice; a run that lost its end gets the same end again."""
     out, runs, _ = trained
@@ -904,7 +906,7 @@ def test_finished_runs_are_kept_and_stopped_ones_go_on(trained):
     assert (runs[1] / "cases.csv").read_bytes() == before[1]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_trackers_may_differ(trained):
     """They change nothing of what is learnt: the runs are kept, and are still seeds of one model."""
     out, runs, _ = trained
@@ -960,7 +962,7 @@ def test_no_private_folder_reaches_the_names_of_rows_or_the_latex(tmp_path):
 
 def test_runs_without_a_name_are_called_after_their_model_beside_named_ones(pair, refused, tmp_path):
     words = ("--no-cost", "--resamples", 100, "--out", tmp_path / "out")
-    runs, _ = cli._sort_words([str(pair[0]), f"Ours={pair[1]}"], takes_settings=False)
+    runs, _ = cli._separate_runs_and_settings([str(pair[0]), f"Ours={pair[1]}"], takes_settings=False)
     assert list(read_groups(runs)) == ["cnn", "Ours"]
     assert "Two rows would be called cnn" in refused("compare", pair[0], f"cnn={pair[1]}", *words)
 

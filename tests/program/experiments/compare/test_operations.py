@@ -6,7 +6,7 @@ from torch import nn
 
 from medvid.experiments.compare.operations import ENERGY_CAVEAT, Operations, count_operations
 from medvid_scan import BidirectionalMixer, MambaMixer
-from medvid_scan.backends import BACKENDS, absence
+from medvid_scan.backends import BACKENDS, explain_unavailability
 
 
 def operations(model, batch):
@@ -101,8 +101,8 @@ def test_a_network_that_never_fires_does_not_look_frugal():
 @pytest.mark.parametrize("backend", [name for name in BACKENDS if name in ("reference", "torch", "cpu")])
 @pytest.mark.parametrize("mixer", [MambaMixer, BidirectionalMixer])
 def test_scans_are_counted_whatever_computes_them(backend, mixer):
-    if absence(backend) is not None:
-        pytest.skip(f"scan backend {backend} is not here: {absence(backend)}")
+    if explain_unavailability(backend) is not None:
+        pytest.skip(f"scan backend {backend} is not here: {explain_unavailability(backend)}")
     width, inner, states, rank, kernel = 32, 64, 16, 2, 4
     layer = mixer(width, d_state=states, scan_backend=backend)
     branches = len(mixer.branches)

@@ -73,13 +73,17 @@ def test_rows_of_one_model_get_the_first_plans_clips_and_the_weights(monkeypatch
             plan=Plan((Choice("size", "", {"clip.size": (32 * len(asked),) * 2, "train.epochs": 3}),))
         )
 
-    monkeypatch.setattr(Planner, "settle", plan)
+    monkeypatch.setattr(Planner, "resolve", plan)
     table = Table(summary="", rows=(Row("a"), Row("b", model="unet"), Row("c", {"model.state_size": 4})))
     request = TrainingRequest(data="echo-phantom", settings=["train.minutes=2"])
     plan_contenders(table, ["vivim"], replace(request, weights=Path("random")), tmp_path)
     assert [each.weights for each in asked] == [Path("random"), None, Path("random")]
-    assert [each.given.get("clip.size") and tuple(each.given["clip.size"]) for each in asked] == [None, None, (32, 32)]
-    assert all(each.wants_plan() and each.given["train.minutes"] == 2 for each in asked)
+    assert [each.fixed_settings.get("clip.size") and tuple(each.fixed_settings["clip.size"]) for each in asked] == [
+        None,
+        None,
+        (32, 32),
+    ]
+    assert all(each.wants_plan() and each.fixed_settings["train.minutes"] == 2 for each in asked)
     plan_contenders(table, ["vivim"], request, tmp_path)
     assert asked[-1].wants_plan(), "a row's own network has cost it the plan"
 
@@ -108,7 +112,7 @@ def test_bad_rows_are_refused_before_the_first_run(refused, tmp_path, words, mes
     assert not list(tmp_path.rglob("run.json"))
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_third_partys_table_is_trained_tested_elsewhere_and_resumed(medvid, offer, tmp_path):
     offer(Table(summary="rates", rows=(Row("as usual"), Row("slow", {"optimizer.lr": 1e-5}))))
     words = ("compare", "--models", "unet", "--table", "lab", "--row", "with time: model=vivim", *QUICK)
@@ -129,7 +133,7 @@ def test_a_third_partys_table_is_trained_tested_elsewhere_and_resumed(medvid, of
     assert len(list(tmp_path.glob("test-data/as-usual-*"))) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_difference_that_all_rows_share_is_said_once_and_whole(medvid, tmp_path):
     medvid("compare", "--models", "unet", "--row", "a:", "--row", "b: optimizer.lr=1e-5", *QUICK, "--out", tmp_path)
     departure = "its test clips are not mirrored (Section 3.2)"
@@ -145,7 +149,7 @@ def test_a_difference_that_all_rows_share_is_said_once_and_whole(medvid, tmp_pat
     assert table.count("instead of 5") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_table_of_costs_trains_nothing_and_keeps_its_rows(medvid, offer, monkeypatch, tmp_path):
     offer(Table(summary="memory", rows=(Row("short"),), costs_only=True))
     words = ("compare", "--models", "unet", "--table", "lab", *PHANTOM, "--out", tmp_path)

@@ -2,8 +2,8 @@
 
 import pytest
 
-from medvid.experiments.cv.grid import GridPoint, check_points_comparable, points_of, split_values
-from medvid.settings.composition import compose
+from medvid.experiments.cv.grid import GridPoint, check_points_comparable, expand_grid, split_values
+from medvid.settings.composition import resolve_config
 from medvid_core.errors import ConfigError
 from medvid_core.plugins import registry
 
@@ -27,7 +27,7 @@ def test_commas_outside_of_brackets_divide(text, parts):
 
 
 def test_every_combination_is_a_point():
-    same, points = points_of(["optimizer.lr=1e-3,1e-4", "train.epochs=3", "loss=dice,dice-ce", "clip.size=[32,32]"])
+    same, points = expand_grid(["optimizer.lr=1e-3,1e-4", "train.epochs=3", "loss=dice,dice-ce", "clip.size=[32,32]"])
     assert same == ["train.epochs=3", "clip.size=[32,32]"]
     assert [point.name for point in points] == [
         "lr=1e-3_loss=dice",
@@ -35,17 +35,17 @@ def test_every_combination_is_a_point():
         "lr=1e-4_loss=dice",
         "lr=1e-4_loss=dice-ce",
     ]
-    assert points[1].words == ("optimizer.lr=1e-3", "loss=dice-ce")
+    assert points[1].overrides == ("optimizer.lr=1e-3", "loss=dice-ce")
 
 
 def test_without_several_values_there_is_one_nameless_point():
-    same, points = points_of(["train.epochs=3"])
+    same, points = expand_grid(["train.epochs=3"])
     assert same == ["train.epochs=3"]
-    assert [(point.name, point.words) for point in points] == [("", ())]
+    assert [(point.name, point.overrides) for point in points] == [("", ())]
 
 
 def test_names_are_folders_and_tell_points_apart():
-    _, points = points_of(["model.scale=1,2", "augment.scale=0.1,0.2", "clip.size=[32,32],[64,64]"])
+    _, points = expand_grid(["model.scale=1,2", "augment.scale=0.1,0.2", "clip.size=[32,32],[64,64]"])
     assert points[0].name.startswith("model.scale=1_augment.scale=0.1_size=_32_32")  # brackets and commas made safe
     assert len({point.name for point in points}) == 8
     assert all("/" not in point.name and "[" not in point.name for point in points)
@@ -65,13 +65,13 @@ def test_names_are_folders_and_tell_points_apart():
 )
 def test_what_cannot_be_searched_over_is_refused(word, text):
     with pytest.raises(ConfigError) as info:
-        points_of([word])
+        expand_grid([word])
     assert text in str(info.value)
 
 
 def test_a_key_given_twice_is_refused():
     with pytest.raises(ConfigError, match=r"optimizer\.lr is given twice"):
-        points_of(["optimizer.lr=1,2", "optimizer.lr=3,4"])
+        expand_grid(["optimizer.lr=1,2", "optimizer.lr=3,4"])
 
 
 ALONE = ("clip.size=[32,32]", "clip.size=[48,48]")
@@ -96,7 +96,7 @@ ALONE = ("clip.size=[32,32]", "clip.size=[48,48]")
 def test_points_that_are_judged_by_different_things_are_refused(values, same, text):
     """Whatever sets them: a preset may set any of these."""
     points = [GridPoint(name, (value,)) for name, value in zip("ab", values, strict=True)]
-    composed = [compose(registry(), "unet", None, [*same, *point.words]) for point in points]
+    composed = [resolve_config(registry(), "unet", None, [*same, *point.overrides]) for point in points]
     if not text:
         check_points_comparable(points, composed)
         return

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from medvid import create_metric
-from medvid.evaluation.decisions import class_results, ranked_results
+from medvid.evaluation.decisions import compute_class_results, compute_class_results_with_auroc
 from medvid.experiments.cv.patients import average_by_patient, select_patient_metrics
 from medvid.testing.parity import read_values
-from medvid_core.metrics import confusion
+from medvid_core.metrics import compute_confusion_matrix
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks.scored_case import ScoredCase
 
@@ -40,13 +40,13 @@ def clips(golden, classes=("ASD", "non-ASD")):
 
 def assert_published(output, cases, expected):
     """Of the positive class, the second: accuracy, precision, recall, F1, AUROC, confusion."""
-    positive = ranked_results(output, cases)[1]
+    positive = compute_class_results_with_auroc(output, cases)[1]
     found = [positive.precision, positive.recall, positive.f1, positive.auroc]
     assert found == pytest.approx([expected[key] for key in ("precision", "recall", "f1", "auroc")], abs=1e-6)
     assert create_metric("accuracy", [output]).summarise(cases)["accuracy"] == pytest.approx(expected["acc"], abs=1e-6)
     assert create_metric("auroc", [output]).summarise(cases)["auroc"] == pytest.approx(expected["auroc"], abs=1e-6)
     true, called = [int(case.true["d"]) for case in cases], [int(case.predicted["d"].argmax()) for case in cases]
-    assert confusion(np.array(true), np.array(called), 2).tolist() == expected["cm"]
+    assert compute_confusion_matrix(np.array(true), np.array(called), 2).tolist() == expected["cm"]
 
 
 def test_pooled_clips_are_scored_as_published(golden):
@@ -67,7 +67,7 @@ def test_patients_are_scored_as_published(golden):
 
 def test_results_of_classes_by_hand():
     """Of 6 a's 4 are found and 1 b is called so; b's precision 1 of 3; c never occurs."""
-    a, b, c = class_results(np.array([[4, 2, 0], [1, 1, 0], [0, 0, 0]]), ("a", "b", "c"))
+    a, b, c = compute_class_results(np.array([[4, 2, 0], [1, 1, 0], [0, 0, 0]]), ("a", "b", "c"))
     assert (a.count, a.precision, a.recall, a.specificity, a.f1) == (6, 4 / 5, 4 / 6, 1 / 2, 8 / 11)
     assert (b.count, b.precision, b.recall, b.specificity) == (2, 1 / 3, 1 / 2, 4 / 6)
     assert c.count == 0
@@ -84,7 +84,7 @@ def scored(case_id, group, **values):
 def test_labels_have_results_of_their_own():
     signs = OutputSpec(name="signs", task="multilabel", classes=("x", "y"))
     cases = [scored("a", "p", signs=([0.9, 0.2], [1, 1])), scored("b", "q", signs=([0.8, 0.7], [0, math.nan]))]
-    x, y = ranked_results(signs, cases)
+    x, y = compute_class_results_with_auroc(signs, cases)
     assert (x.name, x.count, x.precision, x.recall, x.specificity, x.auroc) == ("x", 1, 0.5, 1, 0, 1)
     assert (y.count, y.recall) == (1, 0)
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 import yaml
 
-from medvid.cohort.contents import Content
+from medvid.cohort.contents import CaseContent
 from medvid.cohort.folds import Folds
 from medvid.evaluation.analysis.finished import read_finished
 from medvid.evaluation.metric_choice import build_metrics
@@ -22,7 +22,7 @@ from medvid.experiments.cv.page import write_cv
 from medvid.experiments.cv.pooled import pool_folds
 from medvid.statistics.curves import auroc
 from medvid_core.evaluation.scoring import CaseRow
-from medvid_core.inference.answers import case_columns
+from medvid_core.inference.scored_cases import make_case_columns
 from medvid_core.io import checkpoint
 from medvid_core.metrics.base import CaseMetric
 from medvid_core.models.info import ModelInfo
@@ -45,7 +45,7 @@ def finish(directory, fold, cases):
     for case in cases:
         row = CaseRow(case_id=case.case_id, group_id=case.group_id, frames=4, scored_frames=4)
         row.scored = case
-        row |= case_columns(case, outputs(fold))
+        row |= make_case_columns(case, outputs(fold))
         for metric in built:
             row |= metric.per_case(case) if isinstance(metric, CaseMetric) else {}
         rows.append(row)
@@ -111,7 +111,7 @@ def by_patient():
     return p, np.array([float(mine[0].true["gait"]) for mine in groups.values()])
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_cases_are_pooled(found):
     _, result = found
     everything = [*cases(0), *cases(1)]
@@ -216,8 +216,8 @@ def test_what_was_left_out_and_noted_is_told(tmp_path):
         (directory / "run.json").write_text(json.dumps(record))
         runs.append(read_finished(directory))
     folds = Folds(test=tuple(tuple(run.tested) for run in runs), val=(("v",), ("v",)))
-    contents = {name: Content(frozenset({"gait: healthy"})) for name in runs[0].tested}
-    contents[runs[1].tested[0]] = Content(frozenset({"gait: ill"}))
+    contents = {name: CaseContent(frozenset({"gait: healthy"})) for name in runs[0].tested}
+    contents[runs[1].tested[0]] = CaseContent(frozenset({"gait: ill"}))
     lost = {"lost": frozenset({"gait: healthy"}), "lost1": frozenset({"gait: healthy"})}
     notes = list(map(str, pool_folds(runs, FoldedData(folds, contents, lost), tmp_path, 100).notes))
     assert "3 case(s) are left out (2 × gait: healthy): they cannot be used, e.g. 'lost': no person is seen." in notes

@@ -5,9 +5,9 @@ import pytest
 from PIL import Image
 
 import medvid as api
-from medvid.fitting import form as fitting
-from medvid.prediction.adapting.anatomy import survey_anatomy
-from medvid.prediction.adapting.form import read_form
+from medvid.fitting import training_statistics as fitting
+from medvid.prediction.adapting.anatomy import measure_anatomy
+from medvid.prediction.adapting.form import get_scanner_form
 from medvid_core.models.training_videos import QualityFit
 
 SETTINGS = {"preset": "tiny", "clip.size": [32, 32], "clip.frames": 1, "augment.preset": "none", "optimizer.lr": 0.01}
@@ -42,7 +42,7 @@ def test_anatomy_has_one_piece_even_if_some_slices_miss_it(tmp_path, name, missi
     for file in tmp_path.glob(f"masks/{missing}"):
         Image.fromarray(np.asarray(Image.open(file)) % 2).save(file)
     data = api.open_dataset(str(tmp_path), classes=["background", "lv", name, "la"])
-    anatomy = survey_anatomy(data.cases, data.outputs[0])
+    anatomy = measure_anatomy(data.cases, data.outputs[0])
     assert (anatomy.always, anatomy.in_one_piece) == ((1,), tuple(in_one_piece))
 
 
@@ -57,24 +57,24 @@ def trained(tmp_path_factory):
         ), tried
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_model_of_a_left_and_a_right_structure_is_not_turned_round(trained):
     predictor = api.Predictor.load(trained[0])
-    assert read_form(predictor.info).is_sided  # although no name says so
+    assert get_scanner_form(predictor.info).is_sided  # although no name says so
     for seed in range(100, 110):
         found = predictor(draw_pair(seed, noise=10 + 3 * (seed - 100))[0][:, :, ::-1])
         assert "mirrored" not in found.adaptation.steps
         assert np.nonzero(found.masks == 1)[2].mean() < 16 < np.nonzero(found.masks == 2)[2].mean()
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_estimate_is_fitted_on_validation_patients_alone(trained):
     run, tried = trained
     assert tried == set(run.splits["val"])
-    assert read_form(api.Predictor.load(run).info).quality.patients == 4
+    assert get_scanner_form(api.Predictor.load(run).info).quality.patients == 4
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_the_caution_finds_the_failures_and_evaluate_agrees(trained, tmp_path):
     predictor = api.Predictor.load(trained[0])
     for noise, fails in ((10, False), (250, True)):
@@ -88,5 +88,5 @@ def test_the_caution_finds_the_failures_and_evaluate_agrees(trained, tmp_path):
 def test_the_weights_follow_the_data_and_keep_their_default_without_any():
     random, start = np.random.default_rng(0), QualityFit(usual=(0, 0, 0))
     symptoms = random.uniform(0, 0.1, (2000, 3)) * (1, 1, np.nan)
-    trials = [fitting.Trial(each, 0.9 * np.exp(-2 * each[0] - 0.7 * each[1])) for each in symptoms]
+    trials = [fitting.ClipResult(each, 0.9 * np.exp(-2 * each[0] - 0.7 * each[1])) for each in symptoms]
     assert fitting._fit_weights(start, trials).weights == pytest.approx([2, 0.7, start.weights[2]], abs=0.03)

@@ -14,7 +14,7 @@ import torch
 
 import medvid as api
 from medvid.prediction.adapting.levels import measure_levels, scale_video
-from medvid.prediction.adapting.reading import harmonise_all, survey_files
+from medvid.prediction.adapting.reading import fit_reading, harmonise_all
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.readers import read_images, read_masks
 from medvid_core.specs import OutputSpec
@@ -50,7 +50,7 @@ def save(image, path):
     elif path.suffix == ".dcm":
         file, lengths = pydicom.Dataset(), np.linalg.norm(affine[:3, :2], axis=0)
         file.set_pixel_data(np.ascontiguousarray(values.T), "MONOCHROME2", 8 * values.itemsize)
-        file.SOPClassUID, file.Modality, file.FrameTime = pydicom.uid.MRImageStorage, "MR", 40
+        file.SOPClassUID, file.Modality, file.FrameTime = pydicom.make_uid.MRImageStorage, "MR", 40
         file.ImageOrientationPatient = (affine[:3, :2] / lengths).T.ravel().tolist()
         file.ImagePositionPatient, file.PixelSpacing = affine[:3, 3].tolist(), lengths[::-1].tolist()
         file.WindowCenter, file.WindowWidth = 100, 150
@@ -85,12 +85,12 @@ class Network(torch.nn.Module):
 
 def build(cases=(), output=SIDES, **changes):
     network, info = Network(), api.create_model("unet", outputs=[SIDES], preset="tiny").medvid
-    clip, form = replace(info.clip, mean=(0.0,) * 3, std=(1.0,) * 3), survey_files(info, cases)
+    clip, form = replace(info.clip, mean=(0.0,) * 3, std=(1.0,) * 3), fit_reading(info, cases)
     network.medvid = replace(info, outputs=(output,), clip=clip, size=(32, 48), frames=4, form=form, **changes)
     return api.Predictor.load(network)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("ending", ["nii.gz", "nrrd", "dcm"])
 @pytest.mark.parametrize(("learnt", "kinds"), [(BYTES[3], BYTES), (DEEP[1], BYTES + DEEP)], ids=["bytes", "deep"])
 def test_one_cine_gives_the_same_pictures_and_masks_however_it_is_saved(tmp_path, ending, learnt, kinds):
@@ -153,7 +153,7 @@ def test_training_videos_are_turned_like_the_majority_with_their_masks(tmp_path)
         assert case.spacing == (1.25, 1.5)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_run_learns_the_same_from_files_that_are_stored_in_different_ways(tmp_path):
     settings = {"preset": "tiny", "train.max_steps": 4, "dataset.classes": list(SIDES.classes), "clip.size": [32, 48]}
     runs = []
@@ -222,7 +222,7 @@ def test_deep_ultrasound_is_never_read_past_the_check_for_names(tmp_path):
 
 def test_a_streamed_file_gets_the_answer_of_predict(tmp_path):
     model, frames = api.create_model("cnn-mamba", outputs=[KIND], preset="tiny"), draw(9, frames=12)[0]
-    model.medvid = replace(model.medvid, frames=12, form=survey_files(model.medvid, write_data(tmp_path, DEEP[1])))
+    model.medvid = replace(model.medvid, frames=12, form=fit_reading(model.medvid, write_data(tmp_path, DEEP[1])))
     api.save_model(model, file := tmp_path / "model.safetensors")
     frames[9:] *= 3  # a contrast agent arrives
     path = save(to_image(frames, DEEP[1], ORIENTATIONS[5]), tmp_path / "new.dcm")

@@ -11,15 +11,15 @@ import torch
 from PIL import Image
 
 import medvid as api
-from medvid.measuring.vocabulary import names_sides
+from medvid.measuring.vocabulary import has_laterality
 from medvid.prediction.adapting.appearance import measure_frames
-from medvid.prediction.adapting.form import summarise_form
+from medvid.prediction.adapting.form import summarise_appearances
 from medvid.prediction.adapting.matching import TURNS, match_video
 from medvid.prediction.arrays import as_case
 from medvid.prediction.ensemble import Ensemble
 from medvid_core.data.cases import Source
 from medvid_core.data.readers import read_stream
-from medvid_core.models.training_videos import QualityFit, VideoForm
+from medvid_core.models.training_videos import QualityFit, TrainingStatistics
 from medvid_core.specs import OutputSpec
 from medvid_standard.prompts.read import Prompt
 
@@ -71,10 +71,10 @@ def build(output=MASKS, **changes):
     with as_case(draw(0)[0]) as case:
         videos = [(replace(case, fps=25.0, spacing=(1.0, 1.0)), measure_frames(draw(n)[0][::8])) for n in range(3)]
     fit = QualityFit(dice=0.95, usual=(0, 0, 0), unsure=0.9, always=[1])
-    form = replace(summarise_form(videos, [output]), **{"quality": fit, "turns": list(TURNS), **changes})
+    form = replace(summarise_appearances(videos, [output]), **{"quality": fit, "turns": list(TURNS), **changes})
     clip = replace(info.clip, mean=(0.0,) * 3, std=(1.0,) * 3)
     network.medvid = replace(
-        info, outputs=(output,), clip=clip, size=(96, 128), frames=2, stride=2, form=VideoForm(scanner=form)
+        info, outputs=(output,), clip=clip, size=(96, 128), frames=2, stride=2, form=TrainingStatistics(scanner=form)
     )
     return api.Predictor.load(network)
 
@@ -134,7 +134,7 @@ def test_a_model_of_a_named_side_is_cautioned_instead_of_mirrored():
     [("LeftFold", True), ("kidney_R", True), ("RIGHT lung", True), ("left ventricle", False), ("cleft", False)],
 )
 def test_names_that_say_a_side(name, is_sided):
-    assert names_sides([replace(MASKS, classes=(name,))]) == is_sided
+    assert has_laterality([replace(MASKS, classes=(name,))]) == is_sided
 
 
 def test_a_dark_video_is_brightened():
@@ -234,7 +234,7 @@ def test_predict_agrees_with_the_predictor_and_an_ensemble_and_lists_doubtful_vi
 
 def test_a_model_without_a_form_adapts_only_if_asked():
     predictor, (frames, masks) = build(), put_on_screen(*draw(0), 0)
-    predictor.model.medvid = replace(predictor.info, form=VideoForm())
+    predictor.model.medvid = replace(predictor.info, form=TrainingStatistics())
     found = predictor(frames)
     assert (found.quality, found.adaptation.steps) == (None, ())
     assert dice(predictor(frames, settings=["clip.adapt=true"]).masks > 0, masks) > 0.96
@@ -242,7 +242,9 @@ def test_a_model_without_a_form_adapts_only_if_asked():
 
 def test_the_form_holds_no_exact_value_of_a_recording():
     with as_case(frames := draw(0)[0]) as case:
-        spans = summarise_form([(replace(case, fps=50.793, spacing=(0.663, 0.663)), measure_frames(frames))], []).spans
+        spans = summarise_appearances(
+            [(replace(case, fps=50.793, spacing=(0.663, 0.663)), measure_frames(frames))], []
+        ).spans
     assert (spans["fps"], spans["height_mm"]) == ((51, 51, 51), (64, 64, 64))
 
 

@@ -13,14 +13,14 @@ from PIL import Image
 import medvid as api
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.adapting.appearance import measure_frames
-from medvid.prediction.adapting.form import read_form, summarise_form
+from medvid.prediction.adapting.form import get_scanner_form, summarise_appearances
 from medvid.prediction.adapting.timeline import FLOW_REASON, MIN_CUT_FRAMES, CutFinder, restrict_to_segment, shows_flow
 from medvid.prediction.arrays import as_case
 from medvid.prediction.stages.base import LiveFrame
-from medvid.prediction.stages.judging import Watch
+from medvid.prediction.stages.judging import StreamMonitor
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.readers import read_stream
-from medvid_core.models.training_videos import QualityFit, Span, VideoForm
+from medvid_core.models.training_videos import QualityFit, TrainingStatistics, ValueRange
 from medvid_core.specs import OutputSpec
 from medvid_standard.tools import Streamer
 
@@ -82,12 +82,12 @@ class StreamingNetwork(Network):
 def build(output=LESION, network=Network, usual_dice=0.95, **spans):
     network, info = network(), api.create_model("unet", outputs=[LESION], preset="tiny").medvid
     with as_case(draw()[0]) as case:
-        form = summarise_form([(case, measure_frames(draw(seed=n)[0][::8])) for n in range(3)], [output])
+        form = summarise_appearances([(case, measure_frames(draw(seed=n)[0][::8])) for n in range(3)], [output])
     fit = QualityFit(dice=usual_dice, usual=(0, 0, 0), unsure=0.9, always=[1, 2])
     form = replace(form, quality=fit, turns=(), spans=form.spans | spans)
     clip = replace(info.clip, mean=(0.0,) * 3, std=(1.0,) * 3)
     network.medvid = replace(
-        info, outputs=(output,), clip=clip, size=(64, 80), frames=4, stride=1, form=VideoForm(scanner=form)
+        info, outputs=(output,), clip=clip, size=(64, 80), frames=4, stride=1, form=TrainingStatistics(scanner=form)
     )
     return api.Predictor.load(network)
 
@@ -171,7 +171,7 @@ def test_each_stretch_is_adapted_by_itself_and_no_window_spans_a_cut(tmp_path):
 
 
 def test_stretches_may_have_different_clip_sizes():
-    predictor, (frames, masks) = build(width_mm=Span(80, 80, 80), height_mm=Span(64, 64, 64)), draw()
+    predictor, (frames, masks) = build(width_mm=ValueRange(80, 80, 80), height_mm=ValueRange(64, 64, 64)), draw()
     frames[12:], masks[12:] = put_on_screen(frames[12:]), put_on_screen(masks[12:])
     assert dice(predictor(frames, spacing=1).masks, masks) > 0.95
     assert len({batch["video"].shape[-2:] for batch in predictor.model.batches}) == 2
@@ -227,15 +227,15 @@ def test_a_smaller_picture_at_the_top_of_the_screen_is_found():
 )
 def test_an_empty_video_is_turned_only_in_search_of_anatomy_that_is_always_there(in_one_piece, always, is_turned):
     predictor = build()
-    form = replace(read_form(predictor.info), turns=("mirror", "invert"), in_one_piece=in_one_piece)
+    form = replace(get_scanner_form(predictor.info), turns=("mirror", "invert"), in_one_piece=in_one_piece)
     form = replace(form, quality=replace(form.quality, always=always))
-    predictor.model.medvid = replace(predictor.info, form=VideoForm(scanner=form))
+    predictor.model.medvid = replace(predictor.info, form=TrainingStatistics(scanner=form))
     predictor(draw(centres=())[0])
     assert any(batch["affine"][:, :2, :2].min() < 0 for batch in predictor.model.batches) == is_turned
 
 
 def test_an_adaptation_that_makes_the_model_unsure_is_dropped():
-    predictor, (frames, masks) = build(median=Span(0.58, 0.58, 0.58), bright=Span(1.8, 1.8, 1.8)), draw()
+    predictor, (frames, masks) = build(median=ValueRange(0.58, 0.58, 0.58), bright=ValueRange(1.8, 1.8, 1.8)), draw()
     with as_case(frames) as case:
         assert predictor.choose_adaptations(case, predictor.open([case]).windows)[0].steps == ("matched in brightness",)
     found = predictor(frames)
@@ -266,7 +266,7 @@ def test_a_heart_may_leave_the_view_but_not_be_missing_throughout():
 def test_a_frame_that_is_marked_all_over_is_a_failure():
     frames = draw()[0]
     frames[10:13, :50] = 230
-    found = build(**{"area/1": Span(0.05, 0.07, 0.1)})(frames)
+    found = build(**{"area/1": ValueRange(0.05, 0.07, 0.1)})(frames)
     assert found.doubtful_frames == [10, 11, 12]
     assert found.quality.doubt.startswith("far more of the picture is marked than in any training frame")
 
@@ -318,7 +318,7 @@ def test_colour_flow_is_cautioned_and_tints_and_logos_are_not():
     frames[8:12][masks[8:12] & (Y > 34)] = (40, 120, 250)
     found = build()(frames)
     assert (found.doubtful_frames, found.quality.doubt) == ([8, 9, 10, 11], f"{FLOW_REASON} in some frames")
-    (watched,) = Watch(build().info, print).push(LiveFrame(0, frames[8], None, redrawn=frames[0]))
+    (watched,) = StreamMonitor(build().info, print).push(LiveFrame(0, frames[8], None, normalised_image=frames[0]))
     assert FLOW_REASON in watched.cautions
     classifier = api.create_model(
         "cnn", outputs=[OutputSpec(name="y", task="classification", classes=("a", "b"))], preset="tiny"

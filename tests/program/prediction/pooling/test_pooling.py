@@ -49,7 +49,7 @@ def test_formulas_in_any_order(pool, output, answers, wanted, monkeypatch):
         return {"y": torch.tensor(answers[int(clip.case_id)]).float()}
 
     monkeypatch.setattr(bags, "predict_case", answer)
-    monkeypatch.setattr(bags, "describe", lambda model: SimpleNamespace(pooling={"top": 2}))
+    monkeypatch.setattr(bags, "get_model_info", lambda model: SimpleNamespace(pooling={"top": 2}))
     clips = tuple(video(str(number)) for number in range(len(answers)))
     for order in (clips, clips[::-1]):
         assert getattr(bags, pool)(None, [output], video("s", clips=order), None)["y"].tolist() == pytest.approx(wanted)
@@ -79,7 +79,7 @@ def test_a_classifier_of_views_is_not_pooled():
         choose_pooling(StudyConfig(pool="mean"), videos, [CLASS])
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(
     ("output", "truths", "answers"),
     [
@@ -90,7 +90,7 @@ def test_a_classifier_of_views_is_not_pooled():
     ],
 )
 def test_fits_find_the_video_that_is_right(output, truths, answers, monkeypatch):
-    monkeypatch.setattr(fitted, "STEPS", 40)
+    monkeypatch.setattr(fitted, "NUM_STEPS", 40)
     torch.manual_seed(0)
     studies = []
     for number in range(60):
@@ -99,10 +99,16 @@ def test_fits_find_the_video_that_is_right(output, truths, answers, monkeypatch)
         features = 0.1 * torch.randn(count, 4) + torch.eye(count)[:, :1]
         bag = bags.Bag(torch.ones(count, dtype=bool), ("good", *["bad"] * (count - 1)), {"y": said}, features)
         studies.append((bag, video("s", patient=str(number), targets={"y": truths[number % 2]})))
-    scores = fitted.view_scores(studies, [output])
+    scores = fitted.fit_view_scores(studies, [output])
     assert (scores["good"] - scores["bad"])[0].exp() > 10
-    state = fitted.attention_state(studies[:50], [output], seed=0)
-    assert min(fitted.gated(state, fitted._inputs(bag)).softmax(0)[0, 0] for bag, _ in studies[50:]) > 0.8
+    state = fitted.fit_attention_state(studies[:50], [output], seed=0)
+    assert (
+        min(
+            fitted.compute_gated_attention(state, fitted._make_attention_inputs(bag)).softmax(0)[0, 0]
+            for bag, _ in studies[50:]
+        )
+        > 0.8
+    )
 
 
 @pytest.fixture
@@ -123,9 +129,9 @@ def answers(table):
     return {row["case_id"]: float(row["predicted/ef"]) for row in read_rows(Path(table))}
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_commands_count_studies(words, medvid, refused, monkeypatch):
-    monkeypatch.setattr(fitted, "STEPS", 20)
+    monkeypatch.setattr(fitted, "NUM_STEPS", 20)
     medvid(*words, "--out", "run")
     medvid("evaluate", "run", "study.pool=none", "--out", "videos")
     single = answers("videos/cases.csv")
@@ -163,7 +169,7 @@ def test_a_patient_named_in_one_row_holds_for_the_study(words):
         assert [case.group_id for case in read(Path("merged.csv"), manifest.ManifestConfig()).cases] == ["p", "p", "t"]
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_views_are_never_ignored_in_silence(words, medvid, refused):
     assert "needs one answer per study" in refused(*words, "study.views=[A]", "study.pool=none")
     medvid(*words, "study.views=[a,BB]", "--out", "run")
@@ -174,7 +180,7 @@ def test_views_are_never_ignored_in_silence(words, medvid, refused):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_refit_notices_other_parts(words, medvid):
     medvid(*words, "dataset.label_column=site", "--out", "run")
     refit = ("--config", "run/config.yaml", "train.max_steps=0", "--weights", "run/model.safetensors")
@@ -185,10 +191,10 @@ def test_a_refit_notices_other_parts(words, medvid):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_attention_does_not_depend_on_the_cache_of_features(words, medvid, monkeypatch):
-    uneven = {"w": torch.ones(fitted.WIDTH, 1), "std": torch.ones(1)}
-    monkeypatch.setattr(fitted, "attention_state", lambda *given: next(fitted._course(*given)) | uneven)
+    uneven = {"w": torch.ones(fitted.ATTENTION_WIDTH, 1), "std": torch.ones(1)}
+    monkeypatch.setattr(fitted, "fit_attention_state", lambda *given: next(fitted._train_attention(*given)) | uneven)
     medvid(*words[2:], "--model", "probe", "model.tuning=frozen", "study.pool=attention", "--out", "run")
     for out in ("cold", "warm"):
         medvid("evaluate", "run", "--split", "all", "cache=new", "--out", out)
@@ -196,7 +202,7 @@ def test_attention_does_not_depend_on_the_cache_of_features(words, medvid, monke
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("pool", ["views", "attention"])
 def test_folds_comparisons_and_processes(pool, words, medvid, refused, forked):
     medvid(*words, "train.max_steps=10", "split.test=0", "--out", "first")  # it learns from everybody

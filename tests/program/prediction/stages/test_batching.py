@@ -9,7 +9,7 @@ import torch
 from medvid.prediction.batching import running, sizes
 from medvid.prediction.batching.groups import call_in_network_thread, form_groups, run_in_groups
 from medvid.prediction.windows import Windows
-from medvid.system import helpers
+from medvid.system import helper_threads
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import DataError
@@ -37,7 +37,7 @@ class Doubler(torch.nn.Module):
 
 @pytest.fixture(autouse=True)
 def like_a_gpu(monkeypatch):
-    monkeypatch.setattr(running, "count_filling_windows", lambda clip, device: 8)
+    monkeypatch.setattr(running, "choose_gpu_batch_size", lambda clip, device: 8)
     monkeypatch.setattr("cv2.getNumThreads", lambda: 3)
 
 
@@ -142,14 +142,14 @@ def test_the_error_of_a_single_window_keeps_pytorchs_words():
 def test_a_batch_fits_the_card_and_the_windows(gib, frames, side, windows, monkeypatch):
     card = type("Card", (), {"total_memory": gib * 2**30})
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda device: card)
-    assert sizes.count_filling_windows(ClipConfig(frames=frames, size=(side, side)), torch.device("cuda")) == windows
+    assert sizes.choose_gpu_batch_size(ClipConfig(frames=frames, size=(side, side)), torch.device("cuda")) == windows
 
 
 def test_helpers_keep_the_order_and_use_one_core_each(two_threads):
     def describe(number):
-        return number, torch.get_num_threads(), list(helpers.map_on_cores(abs, [-number]))
+        return number, torch.get_num_threads(), list(helper_threads.map_on_cores(abs, [-number]))
 
-    assert list(helpers.map_on_cores(describe, range(9))) == [(number, 1, [number]) for number in range(9)]
+    assert list(helper_threads.map_on_cores(describe, range(9))) == [(number, 1, [number]) for number in range(9)]
     counts = [torch.get_num_threads()]
     later = threading.Thread(target=lambda: counts.append(torch.get_num_threads()))
     later.start()

@@ -11,7 +11,7 @@ from medvid.prediction.ensemble import Ensemble
 from medvid.prediction.loading import load
 from medvid.prediction.pipeline import predict_case, segment_case
 from medvid.prediction.windows import Windows
-from medvid.runs.weights import weights_named
+from medvid.runs.weights import describe_weights_by_name
 from medvid_core import create_model, save_model
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.loader import ClipPlan
@@ -108,13 +108,13 @@ def test_models_that_differ_are_not_averaged():
 
 def test_folds_are_averaged_although_only_the_later_ones_name_their_initial_weights():
     """As in a cross-validation with --weights FILE that 0.1.0 began."""
-    weights = weights_named("start.safetensors")
+    weights = describe_weights_by_name("start.safetensors")
     assert Ensemble(unets(weights=weights)).medvid.weights == weights
 
 
 def test_models_from_different_initial_weights_are_not_averaged():
-    models = unets(weights=weights_named("start.safetensors"))
-    models[0].medvid = dataclasses.replace(models[0].medvid, weights=weights_named("other.safetensors"))
+    models = unets(weights=describe_weights_by_name("start.safetensors"))
+    models[0].medvid = dataclasses.replace(models[0].medvid, weights=describe_weights_by_name("other.safetensors"))
     with pytest.raises(CheckpointError, match="they differ in weights"):
         Ensemble(models)
 

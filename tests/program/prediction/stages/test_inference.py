@@ -12,13 +12,13 @@ from torch import nn
 from medvid.prediction import windows as sliding
 from medvid.prediction.pipeline import predict_case, segment_case
 from medvid.prediction.windows import Windows
-from medvid.training.epoch import training_items
+from medvid.training.epoch import list_training_items
 from medvid_core import OutputSpec, create_model, load_model, save_model
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.batches import collate, expand_batch
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.loader import ClipPlan
-from medvid_core.data.sampling import centred_starts, window
+from medvid_core.data.sampling import get_window_indices, list_centred_starts
 from medvid_core.errors import ConfigError
 from medvid_core.specs import ClipSpec
 
@@ -69,7 +69,7 @@ def test_each_frame_is_the_centre_of_its_own_window(frames, stride, length):
     middle = (frames - 1) // 2
     for frame in range(length):
         start = frame - stride * middle
-        indices, _ = window(start, length, how.clip)
+        indices, _ = get_window_indices(start, length, how.clip)
         assert indices.tolist() == [min(max(start + stride * i, 0), length - 1) for i in range(frames)]
         logits = model(collate([how.read(case, start)]))
         torch.testing.assert_close(found[frame], logits["mask"][0, middle].sigmoid(), rtol=0, atol=1e-6)
@@ -109,7 +109,7 @@ def test_frames_are_read_once_and_windows_are_what_they_were(monkeypatch, frames
     found = [
         (start, sample) for starts, samples in how.batches(case) for start, sample in zip(starts, samples, strict=True)
     ]
-    assert [start for start, _ in found] == centred_starts(11, how.clip)
+    assert [start for start, _ in found] == list_centred_starts(11, how.clip)
     assert read == list(range(11))
     for start, sample in found:
         equal(expand_batch(sample, SPEC, padding), how.read(case, start))
@@ -184,5 +184,5 @@ def test_a_whole_video_is_scored_and_trained_on_a_few_windows(length, most, star
     torch.testing.assert_close(found["label"], each.mean(0))
     unlimited = replace(how, clips=ClipPlan(replace(clip, windows=0), SPEC))
     assert torch.equal(found["phase"], predict_case(Both(), [PHASE], case, unlimited)["phase"])
-    assert [item.start for item in training_items([case], clip, [label])] == starts
-    assert [item.start for item in training_items([case], clip, [label, PHASE])] == unlimited.starts(length)
+    assert [item.start for item in list_training_items([case], clip, [label])] == starts
+    assert [item.start for item in list_training_items([case], clip, [label, PHASE])] == unlimited.starts(length)

@@ -4,17 +4,17 @@ import numpy as np
 import pytest
 import torch
 
-from medvid.prediction import enlarging
+from medvid.prediction import upsampling
 from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.windows import Windows
 from medvid_core.box import Box
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.batches import expand_batch
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.geometry import crop_affine, to_source
+from medvid_core.data.geometry import make_crop_affine, resample_to_source
 from medvid_core.data.loader import ClipPlan
 from medvid_core.evaluation import masks as scored_masks
-from medvid_core.metrics.base import Metric, ScoredFrames, confusion, to_classes
+from medvid_core.metrics.base import Metric, ScoredFrames, compute_confusion_matrix, to_classes
 from medvid_core.metrics.pixels import count_values
 from medvid_core.runtime.transfers import look_ahead
 from medvid_core.specs import ClipSpec
@@ -37,12 +37,12 @@ def test_masks_are_those_of_argmax_with_its_ties(threads, request):
         if trial % 7 == 0:
             levels[rng.random(levels.shape) < 0.05] = np.nan
         box = Box(0, 0, *source) if trial % 3 else Box(1, 2, source[0] - 3, source[1] - 2)
-        affine = crop_affine(box, size)
+        affine = make_crop_affine(box, size)
         if trial % 11 == 0:
             affine[0, 1] = 0.1
         maps = torch.from_numpy(levels)
         before = maps.clone()
-        values = to_source(maps, affine, source)
+        values = resample_to_source(maps, affine, source)
         wanted = plain_classes(values)
         found = np.stack([mask for _, mask in FrameBlock([0, 1], maps, affine, source).masks()])
         assert found.dtype == np.uint8
@@ -52,12 +52,12 @@ def test_masks_are_those_of_argmax_with_its_ties(threads, request):
         np.testing.assert_array_equal(maps, before)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize("threads", [1, 2])
 def test_masks_computed_along_outlines_are_the_same(threads, request, monkeypatch):
     if threads == 2:
         request.getfixturevalue("two_threads")
-    monkeypatch.setattr(enlarging, "_MAX_BOUNDARY_FRACTION", 1)
+    monkeypatch.setattr(upsampling, "_MAX_BOUNDARY_FRACTION", 1)
     rng, along_outlines = np.random.default_rng(1), 0
     for trial in range(60):
         count, size = (1, 2, 3, 4, 7)[trial % 5], tuple(rng.integers(2, 44, 2).tolist())
@@ -67,10 +67,10 @@ def test_masks_computed_along_outlines_are_the_same(threads, request, monkeypatc
         logits = torch.nn.functional.interpolate(blobs, size, mode="bicubic") * (30, 2, 1e-3, 1e-6)[trial % 4]
         logits = logits.round() if trial % 3 == 0 else logits
         maps = logits.sigmoid() if count == 1 else logits.softmax(1)
-        affine = crop_affine(Box(0, 0, *source), size)
-        wanted = plain_classes(to_source(maps, affine, source))
+        affine = make_crop_affine(Box(0, 0, *source), size)
+        wanted = plain_classes(resample_to_source(maps, affine, source))
         np.testing.assert_array_equal(FrameBlock([0], maps, affine, source).classes(0)[None], wanted, f"trial {trial}")
-        along_outlines += enlarging._upsample_along_boundaries(maps[0], source) is not None
+        along_outlines += upsampling._upsample_along_boundaries(maps[0], source) is not None
     assert along_outlines > 45
 
 
@@ -119,14 +119,14 @@ def test_a_block_is_scored_in_parts(every_frame, monkeypatch):
     monkeypatch.setattr("medvid_core.data.readers.resolve", lambda name: drawn)
     case = Case(case_id="a", group_id="a", frames=8, streams={"mask": source}, labelled=(0, 2, 3, 4, 5, 7))
     maps = torch.randn(8, 5, 8, 8, generator=torch.Generator().manual_seed(0)).softmax(1)
-    block = FrameBlock(list(range(8)), maps, crop_affine(Box(0, 0, 30, 40), (8, 8)), (30, 40))
+    block = FrameBlock(list(range(8)), maps, make_crop_affine(Box(0, 0, 30, 40), (8, 8)), (30, 40))
     metrics = [Seen("annotated", False), Seen("all", True)][: 1 + every_frame]
-    scorer = scored_masks.FrameScorer(case, metrics, 5, "source", pointed_at={0}, together=2 * 30 * 40)
-    tally = scored_masks.Tally.of(5, list(scorer.score(block)))
+    scorer = scored_masks.FrameScorer(case, metrics, 5, "source", prompted_frames={0}, max_chunk_pixels=2 * 30 * 40)
+    tally = scored_masks.MaskScores.concatenate(5, list(scorer.score(block)))
     scored = [2, 4, 5, 7]
-    true, predicted = drawn(source, scored), to_source(maps, block.affine, (30, 40)).argmax(1)[scored].numpy()
+    true, predicted = drawn(source, scored), resample_to_source(maps, block.affine, (30, 40)).argmax(1)[scored].numpy()
     assert (tally.frames, tally.holding.tolist()) == (4, [4, 4, 4, 0, 4])
-    np.testing.assert_array_equal(tally.pixels, confusion(true[true != 255], predicted[true != 255], 5))
+    np.testing.assert_array_equal(tally.pixels, compute_confusion_matrix(true[true != 255], predicted[true != 255], 5))
     np.testing.assert_array_equal(tally.columns["annotated/tp"], ((true == 1) & (predicted == 1)).sum((1, 2)))
     assert tally.columns["annotated"].tolist() == scored
     assert not every_frame or tally.columns["all"].tolist() == list(range(8))

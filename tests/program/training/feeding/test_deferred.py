@@ -17,7 +17,7 @@ from medvid.training.feeding.deferred import DeferredClips, can_defer
 from medvid_core.cases import Case, Source
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.loader import ClipPlan
-from medvid_core.data.sampling import ChosenClip, ClipItem, ClipKey, RankBatches
+from medvid_core.data.sampling import ChosenClip, ClipItem, ClipKey, RankBatchSampler
 from medvid_core.specs import ClipSpec
 
 PLAN = ClipPlan(ClipConfig(frames=1, size=(16, 16)), ClipSpec())
@@ -98,4 +98,4 @@ def test_a_chosen_video_with_the_same_id_is_not_taken_for_the_kept_one(case, cac
 
 @pytest.mark.parametrize("noise", [0, 0.1])
 def test_loading_is_timed_on_both_routes(case, cached_plan, noise):
-    assert time_loading(build(case, cached_plan, noise=noise), RankBatches(0, 1, 2, 1, 0, 1, 0, 10**6), 0.0) > 0
+    assert time_loading(build(case, cached_plan, noise=noise), RankBatchSampler(0, 1, 2, 1, 0, 1, 0, 10**6), 0.0) > 0

@@ -23,7 +23,7 @@ from safetensors.torch import load_file
 
 from medvid.system import peers
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.is_slow
 
 ADDRESSES = {"alder": "10.77.0.1", "birch": "10.77.0.2"}
 UNET = "--model unet preset=tiny dataset.cases=9 dataset.frames=6 dataset.size=[48,48] evaluate.overlays=0"
@@ -257,15 +257,15 @@ def assert_resumes(hosts, run, undisturbed):
 @pytest.mark.parametrize(("dead", "left"), [("birch", "alder"), ("alder", "birch")])
 def test_a_host_that_loses_power_is_named_and_the_run_resumes(hosts, undisturbed, dead, left):
     """No packet tells the other host. Its own kernel counts the silence, however busy the machine is."""
-    assert peers.PROBE_S * (peers.PROBES + 1) + peers.GRACE_S < 60
+    assert peers.PROBE_INTERVAL_S * (peers.MAX_MISSED_PROBES + 1) + peers.GRACE_S < 60
     started = hosts.paused(f"{LONG} --out {dead}", dead)
     hosts.ip(dead, "link set eth0 down")
     hosts.signal(dead, signal.SIGKILL)
-    seconds = hosts.until(lambda: "medvid-run: error" in hosts.said(left))
+    seconds = hosts.until(lambda: "medvid-run: error" in hosts.shown_once(left))
     print(f"\n{dead} was named after {seconds:.0f} s")
     assert started[left].wait(600) != 0
-    assert f"error: Host {dead} has stopped answering" in hosts.said(left)
-    assert f" train --resume {dead}\n" in hosts.said(left)
+    assert f"error: Host {dead} has stopped answering" in hosts.shown_once(left)
+    assert f" train --resume {dead}\n" in hosts.shown_once(left)
     hosts.ip(dead, "link set eth0 up")
     assert "resumes  at step" in assert_resumes(hosts, dead, undisturbed)
 
@@ -275,8 +275,8 @@ def test_a_killed_process_is_named(hosts):
     started = hosts.paused(f"{LONG} --out killed", "birch")
     (worker,) = psutil.Process(started["birch"].pid).children()
     worker.kill()
-    print(f"\nnamed after {hosts.until(lambda: 'medvid-run: error' in hosts.said('alder')):.0f} s")
-    assert "error: Process 1 on host birch was killed" in hosts.said("alder")
+    print(f"\nnamed after {hosts.until(lambda: 'medvid-run: error' in hosts.shown_once('alder')):.0f} s")
+    assert "error: Process 1 on host birch was killed" in hosts.shown_once("alder")
 
 
 @pytest.mark.exhaustive
@@ -285,11 +285,11 @@ def test_a_schedulers_signal_to_every_process_loses_no_step(hosts, undisturbed):
     started = hosts.paused(f"{LONG} train.workers=1 --out timed", "birch")
     for host in ADDRESSES:
         hosts.signal(host, signal.SIGTERM)
-    hosts.until(lambda: "Stopping after this step" in hosts.said("birch"))
+    hosts.until(lambda: "Stopping after this step" in hosts.shown_once("birch"))
     (hosts.folder / "pause").unlink()
     for process in started.values():
         process.wait(600)
-    assert "Stopped at step 32." in hosts.said("alder")
+    assert "Stopped at step 32." in hosts.shown_once("alder")
     assert "resumes  at step 32" in assert_resumes(hosts, "timed", undisturbed)
 
 
@@ -323,4 +323,4 @@ def test_the_slurm_script_of_the_guide_starts_and_resumes(hosts):
         launcher, *words = subprocess.check_output(sbatch, cwd=hosts.folder, text=True).splitlines()
         assert launcher == "torchrun"
         hosts.wait({host: hosts.on(host, ["torch.distributed.run", *words]) for host in ADDRESSES})
-        assert expected in hosts.said("alder")
+        assert expected in hosts.shown_once("alder")

@@ -11,13 +11,13 @@ import torch
 from safetensors.torch import load_file
 
 from medvid.cohort.training_clips import build_training_clips
-from medvid.run import train_settled
-from medvid.settings.composition import compose
+from medvid.run import train_resolved
+from medvid.settings.composition import resolve_config
 from medvid.system.console import open_console
-from medvid.system.memory import peak_bytes
+from medvid.system.memory import measure_peak_bytes
 from medvid.training import batch_size
 from medvid.training.scaling import hosts
-from medvid.training.scaling.launch import surround_command
+from medvid.training.scaling.launch import command_context
 from medvid.training.weights import PlanAndWeights
 from medvid_core import plugins
 from medvid_core.data.batches import collate
@@ -40,10 +40,10 @@ def session(tmp_path_factory, monkeypatch):
         raise InterruptedError(session)
 
     def opened(model, *settings):
-        composed = compose(plugins.registry(), model, None, settings)
+        composed = resolve_config(plugins.registry(), model, None, settings)
         with monkeypatch.context() as patch, pytest.raises(InterruptedError) as caught:  # noqa: PT012
             patch.setattr("medvid.training.outcome.supervise", hand_over)
-            train_settled(composed, PlanAndWeights(), tmp_path_factory.mktemp("run"))
+            train_resolved(composed, PlanAndWeights(), tmp_path_factory.mktemp("run"))
         return caught.value.args[0]
 
     yield opened
@@ -63,7 +63,7 @@ def after_a_step(session):
     return session.network.state_dict()
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.parametrize(
     ("model", "settings"), [("vivim", ECHO), ("cnn-mamba", ("preset=tiny", "dataset.patients=4"))], ids=["vivim", "cnn"]
 )
@@ -103,7 +103,7 @@ def test_the_memory_of_a_step_is_that_of_its_tensors():
         for _ in range(5):
             (kept + 1).view(10, 100).add_(1)
 
-    assert peak_bytes(step, torch.device("cpu")) == 8000
+    assert measure_peak_bytes(step, torch.device("cpu")) == 8000
 
 
 def test_auto_takes_the_largest_batch_that_fits(session, monkeypatch):
@@ -138,7 +138,7 @@ def test_trying_sizes_leaves_no_trace(session):
     torch.testing.assert_close(after_a_step(auto), after_a_step(fixed), rtol=0, atol=0)
 
 
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_resumed_run_keeps_its_batch_size(medvid, tmp_path, monkeypatch):
     run = tmp_path / "run"
     with monkeypatch.context() as patch, pytest.raises(SystemExit):  # noqa: PT012
@@ -163,7 +163,7 @@ def test_one_process_says_that_it_does_not_shard(session):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 @pytest.mark.skipif(not shutil.which("g++"), reason="needs a C++ compiler")
 def test_a_compiled_run_learns_the_same_and_saves_the_same_names(medvid, tmp_path):
     from torch._dynamo.utils import counters
@@ -189,7 +189,7 @@ def test_a_compiled_run_learns_the_same_and_saves_the_same_names(medvid, tmp_pat
 
 
 @pytest.mark.exhaustive
-@pytest.mark.slow
+@pytest.mark.is_slow
 def test_a_missing_compiler_is_a_sentence(command, tmp_path):
     words = [*command, "--model", "unet", *ECHO, "train.max_steps=1", "--out", tmp_path / "run"]
     bare = {**os.environ, "CXX": "absent", "TORCHINDUCTOR_CACHE_DIR": str(tmp_path), "CUDA_VISIBLE_DEVICES": ""}
@@ -215,7 +215,7 @@ def test_accelerates_own_sharding_is_refused(refused, monkeypatch):
 def test_a_launcher_that_joins_no_processes_is_pointed_out(monkeypatch, capsys, environment, advice):
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
-    with open_console("train") as printer, surround_command(Namespace(from_python=True), printer):
+    with open_console("train") as printer, command_context(Namespace(from_python=True), printer):
         assert advice in capsys.readouterr().err
 
 

@@ -12,22 +12,22 @@ from pydantic import BaseModel
 
 from medvid import Prediction
 from medvid.measuring.reasons import Reason
-from medvid.media.formats import clip_suffixes
+from medvid.media.formats import list_clip_suffixes
 from medvid.prediction.agreement import warn_of_measurements
-from medvid.prediction.colours import foreground
+from medvid.prediction.colours import name_foreground_classes
 from medvid.prediction.results import Predicted
 from medvid.reports.card import find_units
-from medvid.runs.cautions import list_model_cautions
+from medvid.runs.model_warnings import list_model_warnings
 from medvid_core import Value
 from medvid_core.data.readers import image_size
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import ends, masks_of, task_of
+from medvid_core.tasks import find_mask_output, list_column_suffixes, task_of
 from medvid_deploy.serve.api import schema
 from medvid_deploy.serve.api.masks import encode_masks
 from medvid_deploy.serve.limits import MAX_CONCURRENT_REQUESTS
 from medvid_deploy.serve.page import NOTICE
-from medvid_deploy.serve.trial import Trial
+from medvid_deploy.serve.service import InferenceService
 
 
 def _encode_json(content: BaseModel) -> bytes:
@@ -39,7 +39,7 @@ def _encode_json(content: BaseModel) -> bytes:
     return content.model_dump_json(by_alias=True, fallback=to_plain).encode()
 
 
-def describe_model(service: Trial, intended_use: str, synthetic: bool) -> schema.Model:
+def describe_model(service: InferenceService, intended_use: str, synthetic: bool) -> schema.Model:
     """Return the API's description of a model. Its settings are omitted, since they may hold paths."""
     info = service.info
     outputs = [
@@ -47,7 +47,7 @@ def describe_model(service: Trial, intended_use: str, synthetic: bool) -> schema
             name=output.name,
             task=output.task,
             belongs_to=task_of(output).belongs_to,
-            classes=list(output.mask_classes if output is masks_of(info.outputs) else output.classes),
+            classes=list(output.mask_classes if output is find_mask_output(info.outputs) else output.classes),
             thresholds={label: dict(rules) for label, rules in info.thresholds(output).items()},
         )
         for output in info.outputs
@@ -58,12 +58,12 @@ def describe_model(service: Trial, intended_use: str, synthetic: bool) -> schema
         intended_use=intended_use or None,
         notice=NOTICE,
         synthetic=synthetic or info.synthetic,
-        cautions=list(list_model_cautions(info)),
+        cautions=list(list_model_warnings(info)),
         weights={key: info.weights[key] or "unknown" for key in ("name", "terms")} if info.weights else None,
         outputs=outputs,
         prompts=service.prompted is not None,
         prepared=bool(info.preprocess),
-        endings=list(clip_suffixes()),
+        endings=list(list_clip_suffixes()),
         limits=schema.Limits(**asdict(service.limits), callers=MAX_CONCURRENT_REQUESTS),
     )
 
@@ -71,7 +71,7 @@ def describe_model(service: Trial, intended_use: str, synthetic: bool) -> schema
 def write_response(file: Path, info: ModelInfo, predicted: Predicted, mask_format: str) -> None:
     """Write the response for a clip as JSON or, if ``mask_format`` is ``png``, as a ZIP. Masks are streamed."""
     response = _build_response(info, predicted)
-    output = masks_of(predicted.outputs)
+    output = find_mask_output(predicted.outputs)
     text = _encode_json(response)
     if mask_format == "png":
         with zipfile.ZipFile(file, "w") as archive:
@@ -93,7 +93,7 @@ def write_response(file: Path, info: ModelInfo, predicted: Predicted, mask_forma
 def _build_response(info: ModelInfo, predicted: Predicted) -> schema.Answer:
     """Return the response for a clip without its masks, which `write_response` appends."""
     case = predicted.case
-    masks = masks_of(predicted.outputs)
+    masks = find_mask_output(predicted.outputs)
     prediction = predicted.prediction
     quality = prediction.quality
     height, width = image_size(case.streams["video"])
@@ -149,7 +149,7 @@ def _describe_areas(masks: OutputSpec, prediction: Prediction) -> schema.Areas:
     return schema.Areas(
         unit="cm²" if pixel_mm2 else "pixels",
         unscaled=None if pixel_mm2 else unscaled_reason,
-        values={name: areas[:, value].tolist() for value, name in foreground(masks.classes).items()},
+        values={name: areas[:, value].tolist() for value, name in name_foreground_classes(masks.classes).items()},
         caveats=replace(prediction, measurements={}).caveats,
     )
 
@@ -159,11 +159,11 @@ def _list_measurements(info: ModelInfo, predicted: Predicted, prediction: Predic
     units = find_units(prediction)
     for output in predicted.outputs:
         if output.task == "regression" and predicted.scored:
-            for column, name in enumerate(ends(output)):
+            for column, name in enumerate(list_column_suffixes(output)):
                 value = prediction.numbers[name]
                 reason = prediction.withheld.get(name, "" if math.isfinite(value) else Reason.NO_ANSWER)
                 yield _describe_value(output, Value(output.classes[column], value, units[name], withheld=reason))
-    source = masks_of(predicted.outputs) or predicted.outputs[0]
+    source = find_mask_output(predicted.outputs) or predicted.outputs[0]
     for measured in prediction.values:
         if measured.title:
             yield _describe_value(source, measured, warn_of_measurements(info.agreement, [measured.column]))

@@ -12,7 +12,7 @@ from fastapi.responses import FileResponse, JSONResponse
 from starlette.exceptions import HTTPException
 from starlette.types import Receive, Scope, Send
 
-from medvid.media.formats import clip_suffixes
+from medvid.media.formats import list_clip_suffixes
 from medvid_deploy.serve import workspace
 from medvid_deploy.serve.api import schema
 from medvid_deploy.serve.api.answer import describe_model, write_response
@@ -20,7 +20,7 @@ from medvid_deploy.serve.api.masks import save_prompt_masks
 from medvid_deploy.serve.api.request import FORM, JSON, UPLOAD_ADVICE, parse_prompts, receive_clip
 from medvid_deploy.serve.calls import RequestPool, handle_disk_error, make_error_response
 from medvid_deploy.serve.clips import detect_suffix, validate_clip
-from medvid_deploy.serve.trial import Trial
+from medvid_deploy.serve.service import InferenceService
 
 MODEL = "/api/v1/model"
 PREDICT = "/api/v1/predict"
@@ -69,7 +69,7 @@ _ENDING_HELP = "The file's format, one of the model's `endings`. Video, DICOM an
 
 
 def create_api(
-    service: Trial, intended_use: str = "", synthetic: bool = False, password: bool = False, token: str = ""
+    service: InferenceService, intended_use: str = "", synthetic: bool = False, password: bool = False, token: str = ""
 ) -> FastAPI:
     """Return the FastAPI application that serves one model.
 
@@ -123,7 +123,7 @@ def create_api(
             raise HTTPException(422, "This model takes no prompts. Leave them out.")
 
         def write(cancelled: threading.Event) -> None:
-            with service.turn(cancelled, service.limits.wait) as scratch:
+            with service.acquire_model(cancelled, service.limits.wait) as scratch:
                 file = upload.rename(scratch / f"clip{ending or ending_in_form or detect_suffix(upload)}")
                 validate_clip(file, service.limits)
                 predicted = service.predict(file, list(save_prompt_masks(entries, scratch, service.limits)))
@@ -156,7 +156,7 @@ async def _check_parameters(request: Request) -> None:
         raise HTTPException(
             400, f"The only parameters are masks, prompts and ending, each at most once. {UPLOAD_ADVICE}"
         )
-    for name, allowed in (("masks", get_args(schema.MaskForm)), ("ending", ("", *clip_suffixes()))):
+    for name, allowed in (("masks", get_args(schema.MaskForm)), ("ending", ("", *list_clip_suffixes()))):
         if name in parameters and parameters[name] not in allowed:
             raise HTTPException(400, f"The parameter {name} must be one of: {' '.join(allowed).strip()}")
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from medvid.cohort.new_data import NewData
-from medvid.faults import together
+from medvid.faults import collect_data_errors
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import DataError
 from medvid_core.io.json import read_json
@@ -20,7 +20,7 @@ from medvid_standard.datasets.folders import list_folders, pair_with_folder, req
 from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.layouts.vos import read_splits
 from medvid_standard.datasets.listing import Listing
-from medvid_standard.datasets.masks.masks import MaskConfig, plan
+from medvid_standard.datasets.masks.masks import MaskConfig, make_mask_plan
 
 LAYOUT = "rawframes/benign|malignant/<case>/*.png, perhaps with masks/benign|malignant/<case>/*.png"
 DIAGNOSES = ("benign", "malignant")
@@ -56,7 +56,7 @@ def index(root: Path | None, config: BUVConfig) -> Index:
     root = require_folder(root, LAYOUT)
     if not can_read(root):
         raise DataError(f"{root} has no folder rawframes with diagnoses or masks. Expected: {LAYOUT}.")
-    mask_plan = plan(config)
+    mask_plan = make_mask_plan(config)
     has_masks = (root / "masks").is_dir()
     case_folders = _list_case_folders(root / "rawframes")
     splits = read_splits(root, [name for name, _ in case_folders], root / "rawframes") or _read_coco_splits(root)
@@ -64,7 +64,7 @@ def index(root: Path | None, config: BUVConfig) -> Index:
     for name in sorted(splits.keys() - dict(case_folders)):
         listing.skipped[name] = f"there is no folder {root / 'rawframes' / name}"
     cases = []
-    with together() as checked:
+    with collect_data_errors() as checked:
         for name, diagnosis in case_folders:
             mask_folder = root / "masks" / name
             frames = listing.list_frames(name, root / "rawframes" / name, mask_folder if has_masks else None)

@@ -27,14 +27,14 @@ import numpy as np
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, Index, Source
 from medvid_core.data.readers import read_masks
-from medvid_core.data.readers.formats import format_spec
+from medvid_core.data.readers.formats import get_format_spec
 from medvid_core.errors import ConfigError, DataError, did_you_mean
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.folders import list_folders, require_folder
 from medvid_standard.datasets.layouts.echonet import EJECTION_FRACTION
 from medvid_standard.datasets.layouts.healthy import add_healthy
 from medvid_standard.datasets.listing import Listing
-from medvid_standard.datasets.masks.written_masks import mark_nifti_predictions
+from medvid_standard.datasets.masks.mask_provenance import mark_nifti_predictions
 from medvid_standard.datasets.tables import read_number
 from medvid_standard.formats import nifti
 from medvid_standard.tables import read_label_file
@@ -155,7 +155,7 @@ def _list_patient_folders(root: Path) -> Iterator[Path]:
 
 def _find_nifti(folder: Path, stem: str) -> Path | None:
     """Return the NIfTI file of this name, compressed or not; None if there is none."""
-    paths = (folder / f"{stem}{suffix}" for suffix in format_spec("nifti").suffixes)
+    paths = (folder / f"{stem}{suffix}" for suffix in get_format_spec("nifti").suffixes)
     return next((path for path in paths if path.is_file()), None)
 
 

@@ -23,20 +23,20 @@ from medvid.formatting import counted
 from medvid.media.frames import SUFFIXES as IMAGES
 from medvid.system.file_names import natural_key
 from medvid_core.data.cases import Case, Index
-from medvid_core.errors import DataError, did_you_mean, few
+from medvid_core.errors import DataError, did_you_mean, join_truncated
 from medvid_core.remarks import Remark
 from medvid_core.specs import OutputSpec
-from medvid_standard.datasets.clips import Media, clips_of, join_folders, list_clips
+from medvid_standard.datasets.clips import Media, group_into_clips, join_folders, list_clips
 from medvid_standard.datasets.folders import list_files, list_folders, order_for_model, require_folder
 from medvid_standard.datasets.layouts import buv, camus, cardiac_udc, echonet, ovarian, polyps, videos, vos, vtus
-from medvid_standard.datasets.layouts.unlabelled import listed
+from medvid_standard.datasets.layouts.unlabelled import list_videos_at
 from medvid_standard.datasets.listing import Listing
-from medvid_standard.datasets.lookalikes import masks_among
-from medvid_standard.datasets.manifest_parts.manifest_rows import manifests_in
+from medvid_standard.datasets.manifest_parts.manifest_rows import find_manifests
+from medvid_standard.datasets.mask_detection import find_masks_among
 from medvid_standard.datasets.masks.mask_names import are_parallel
 from medvid_standard.datasets.media import get_relative_name, is_one_series, join_frames
 from medvid_standard.datasets.recordings import drop_other_streams, group_series
-from medvid_standard.datasets.stills import Stills, divide_stills, join_namesakes
+from medvid_standard.datasets.stills import Stills, divide_stills, merge_same_name_patients
 from medvid_standard.formats import dicom
 from medvid_standard.formats.detect import reader_by_name
 from medvid_standard.formats.series import DICOM_READERS, READER
@@ -98,7 +98,7 @@ def count_clips(root: Path) -> list[int]:
     new_data = NewData.get_current()
     if new_data and new_data.outputs and not new_data.list_classes("classification", "ordinal"):
         return []
-    if not root.is_dir() or manifests_in(root) or any(other.can_read(root) for other in _OTHER_LAYOUTS):
+    if not root.is_dir() or find_manifests(root) or any(other.can_read(root) for other in _OTHER_LAYOUTS):
         return []
     folders = list_folders(root)
     if any(folder.name.lower() in (*_SPLIT_NAMES, *_NON_CLASS_NAMES) for folder in folders):
@@ -170,9 +170,9 @@ def index(root: Path | None, config: ClassFoldersConfig) -> Index:
         masks_across_folders: list[Path] = []
         for class_cases in cases_by_class.values():
             first_files = [Path(case.streams["video"].paths[0]) for case in class_cases]
-            masks_across_folders += masks_among(first_files)
+            masks_across_folders += find_masks_among(first_files)
         masks += sorted(masks_across_folders)
-    mask_examples = few([path.relative_to(root).as_posix() for path in masks], 3)
+    mask_examples = join_truncated([path.relative_to(root).as_posix() for path in masks], 3)
     if masks and may_be_patients:
         raise DataError(
             f"The folders in {root} are numbered and hold clips with masks ({mask_examples}): they look like patients, "
@@ -197,11 +197,12 @@ def index(root: Path | None, config: ClassFoldersConfig) -> Index:
         for label, name in enumerate(names)
         for case in cases_by_class[name]
     ]
-    cases = join_namesakes(cases, root, config.stills)
+    cases = merge_same_name_patients(cases, root, config.stills)
     task = "ordinal" if config.ordinal else "classification"
     if new_data:
         skipped |= {
-            get_relative_name(root, media): "it lies in no folder of a class" for media in clips_of(list_clips(root))
+            get_relative_name(root, media): "it lies in no folder of a class"
+            for media in group_into_clips(list_clips(root))
         }
     unused = [f"{name}/*" for name in folders if name not in class_names]
     listing = Listing(root, LAYOUT, skipped, left_out=dict.fromkeys((*unused, *map(str, masks)), ""))
@@ -239,9 +240,9 @@ def unlabelled(root: Path | None, config: ClassFoldersConfig) -> Index:
     finder = _ClipFinder()
     clips = (media for folder in list_folders(root) for _, _, media in finder.find_clips(folder))
     if not config.classes and (any(media.reader in DICOM_READERS for media in clips) or finder.masks):
-        return listed(root, nested=True)
+        return list_videos_at(root, nested=True)
     if not config.classes and NewData.get_current() and (list_clips(root) or finder.found_empty_folder):
-        return listed(root, nested=True)
+        return list_videos_at(root, nested=True)
     return index(root, config)
 
 
@@ -280,7 +281,7 @@ class _ClipFinder:
     def find_clips(self, folder: Path) -> Iterator[tuple[str, str, Media]]:
         """Yield name, group (empty for none) and files of the clips of one class, in natural order, folders last."""
         files, images, folders = self._list_folder(folder, self.volumes)
-        for media in clips_of(files):
+        for media in group_into_clips(files):
             yield f"{folder.name}/{get_relative_name(folder, media)}", "", media
         series = group_series(drop_other_streams(images))
         for series_name in sorted(series, key=natural_key):
@@ -301,14 +302,17 @@ class _ClipFinder:
         if images:
             yield name, "", join_frames(folder, images)
             return
-        clips = clips_of(files)
+        clips = group_into_clips(files)
         is_one_cine = all(media.origin == folder or media.fault for media in clips)
         for media in clips:
             clip_name = name if media.origin == folder else f"{name}/{get_relative_name(folder, media)}"
             yield clip_name, "" if is_one_cine else folder.name, media
         frames = {subfolder: self._list_folder(subfolder)[1] for subfolder in subfolders}
         nested_clips = [
-            media for subfolder in subfolders if not frames[subfolder] for media in clips_of(list_clips(subfolder))
+            media
+            for subfolder in subfolders
+            if not frames[subfolder]
+            for media in group_into_clips(list_clips(subfolder))
         ]
         cines = [media for media in join_folders(nested_clips) if media.reader == READER or media.label]
         for media in cines:
@@ -323,7 +327,7 @@ class _ClipFinder:
         """Return the files of clips, the images and the subfolders of a folder, without those that hold masks."""
         kinds = list_clips(folder, volumes), list_files(folder, IMAGES), list_folders(folder)
         paths = [path for kind in kinds for path in kind]
-        masks = masks_among(paths)
+        masks = find_masks_among(paths)
         self.masks += [path for path in paths if path in masks]
         clips, images, folders = ([path for path in kind if path not in masks] for kind in kinds)
         return clips, images, folders

@@ -19,8 +19,8 @@ from medvid_core.remarks import Note
 from medvid_standard.datasets.folders import require_folder
 from medvid_standard.datasets.manifest_parts.case_table import read_cases
 from medvid_standard.datasets.manifest_parts.deeplabcut_table import IMAGE_FOLDER
-from medvid_standard.datasets.manifest_parts.manifest_rows import manifests_in
-from medvid_standard.datasets.manifest_parts.points import find_points, keep_in_picture
+from medvid_standard.datasets.manifest_parts.manifest_rows import find_manifests
+from medvid_standard.datasets.manifest_parts.points import drop_points_outside, find_points
 
 _LAYOUT = f"pictures in {IMAGE_FOLDER}, and their points in CollectedData*.csv, as DeepLabCut saves them"
 _UNREAD_FILES = {
@@ -28,9 +28,9 @@ _UNREAD_FILES = {
     "*_labeled/*": "",
     "videos/*": "only pictures have points",
 }
-BLOCKS = 10
+NUM_PSEUDO_PATIENTS = 10
 """The number of blocks into which a single recording is divided, so that it can be split at all."""
-ONE_RECORDING = (
+SINGLE_RECORDING_WARNING = (
     "all pictures lie in one recording's folder, so blocks of consecutive pictures stand in for patients: the test "
     "score holds for this recording, and says nothing about other subjects. For that, label several videos"
 )
@@ -38,7 +38,7 @@ ONE_RECORDING = (
 
 def can_read(root: Path) -> bool:
     """Return whether this is a project with labels, and without a manifest."""
-    return root.is_dir() and bool(_list_tables(root)) and not manifests_in(root)
+    return root.is_dir() and bool(_list_tables(root)) and not find_manifests(root)
 
 
 def _list_tables(root: Path) -> list[Path]:
@@ -79,20 +79,18 @@ def index(root: Path | None, config: object) -> Index:
     is_single_recording = len(set(recordings.values())) == 1
     splits = {folder: "test" if folder in test_folders else "train" for folder in folders}
     has_fixed_split = len(set(splits.values())) > 1 and not is_single_recording
-    notes: list[Note] = [ONE_RECORDING] if is_single_recording else []
+    notes: list[Note] = [SINGLE_RECORDING_WARNING] if is_single_recording else []
     notes += dict.fromkeys(note for file in column.files.values() for note in file.notes)
     patients = read_cases(root, list(folders), notes)
     cases = []
     for folder, labelled in folders.items():
         patient = patients.get(folder, {}).get("group_id") or recordings[folder]
-        folder_cases = build_picture_cases(folder, patient, labelled, BLOCKS if is_single_recording else 1)
+        folder_cases = build_image_cases(folder, patient, labelled, NUM_PSEUDO_PATIENTS if is_single_recording else 1)
         cases += [replace(case, split=splits[folder] if has_fixed_split else None) for case in folder_cases]
     return Index(cases=tuple(cases), outputs=(column.output,), notes=tuple(notes), left_out=_UNREAD_FILES)
 
 
-def build_picture_cases(
-    name: str, patient: str, points: Mapping[Path, tuple[Point, ...]], num_blocks: int
-) -> list[Case]:
+def build_image_cases(name: str, patient: str, points: Mapping[Path, tuple[Point, ...]], num_blocks: int) -> list[Case]:
     """Divide labelled images into consecutive blocks that count as patients, with one case per image size in each."""
     clips: dict[tuple[int, tuple[int, int]], list[Path]] = {}  # (block, image size) → images
     for position, image in enumerate(sorted(points, key=lambda path: natural_key(path.name))):
@@ -102,7 +100,7 @@ def build_picture_cases(
     for number, ((block, size), images) in enumerate(clips.items(), 1):
         notes: list[Note] = []
         keypoints = {frame: points[image] for frame, image in enumerate(images)}
-        keypoints = keep_in_picture(keypoints, size, f"The pictures from {images[0]} on", notes)
+        keypoints = drop_points_outside(keypoints, size, f"The pictures from {images[0]} on", notes)
         case_id = f"{name}/{number:02}" if len(clips) > 1 else name
         group_id = f"{patient}/{block + 1:02}" if num_blocks > 1 else patient
         video = Source(reader="frames", paths=tuple(map(str, images)))

@@ -13,9 +13,9 @@ from medvid_standard.phantoms.echo import (
     LANDMARKS,
     EchoCase,
     EchoPhantomConfig,
-    draw_case,
     render_masks,
     render_video,
+    sample_echo_case,
 )
 from medvid_standard.phantoms.echo import landmarks as echo_landmarks
 from medvid_standard.phantoms.segments import CLASSES as SEGMENT_CLASSES
@@ -44,7 +44,7 @@ def segments(root: Path | None, config: SegmentPhantomConfig) -> Index:
 
 def _make_index(root: Path | None, config: EchoPhantomConfig, name: str, classes: tuple[str, ...]) -> Index:
     reject_folder(root, name)
-    cases = tuple(_make_case(draw_case(config, number), len(classes)) for number in range(config.cases))
+    cases = tuple(_make_case(sample_echo_case(config, number), len(classes)) for number in range(config.cases))
     return Index(cases=cases, outputs=(OutputSpec(name="mask", task="segmentation", classes=classes),), synthetic=True)
 
 

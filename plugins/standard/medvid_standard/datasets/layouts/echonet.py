@@ -20,12 +20,12 @@ from pathlib import Path
 
 import numpy as np
 
-from medvid.faults import together
+from medvid.faults import collect_data_errors
 from medvid.media.files import FileVersion
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, Index, Source, Target
-from medvid_core.data.readers.formats import format_named, format_spec
-from medvid_core.errors import DataError, did_you_mean, few
+from medvid_core.data.readers.formats import get_format_spec, load_format
+from medvid_core.errors import DataError, did_you_mean, join_truncated
 from medvid_core.remarks import Note
 from medvid_core.specs import NoSettings, OutputSpec
 from medvid_standard.datasets.folders import list_files, require_folder
@@ -84,12 +84,12 @@ def index(root: Path | None, config: NoSettings) -> Index:
     table = root / "FileList.csv"
     if not can_read(root):
         raise DataError(f"{root} has no FileList.csv or no folder Videos. Expected: {LAYOUT}.")
-    videos = {path.stem: path for path in list_files(root / "Videos", format_spec("video").suffixes)}
+    videos = {path.stem: path for path in list_files(root / "Videos", get_format_spec("video").suffixes)}
     listing = Listing(table, LAYOUT)
     traces = _read_traces(root / "VolumeTracings.csv", listing.notes)
     rows = read_table(table, ("filename",), optional=("ef", "edv", "esv", "fps", "split"), notes=listing.notes)
     cases: list[Case] = []
-    with together() as checked:
+    with collect_data_errors() as checked:
         for number, row in rows:
             name = _strip_video_suffix(row["filename"])
             location = f"{table}, row {number}"
@@ -100,7 +100,7 @@ def index(root: Path | None, config: NoSettings) -> Index:
                 with listing.skipping(name):
                     cases.append(_make_case(name, videos.get(name), video_row, traces.get(name, ())))
     if orphans := sorted(traces.keys() - videos.keys() - listing.skipped.keys()):
-        listing.inform(f"VolumeTracings.csv traces videos that are not in the folder Videos: {few(orphans)}")
+        listing.inform(f"VolumeTracings.csv traces videos that are not in the folder Videos: {join_truncated(orphans)}")
     outputs = []
     if any("mask" in case.streams for case in cases):
         outputs.append(MASK)
@@ -114,7 +114,7 @@ def index(root: Path | None, config: NoSettings) -> Index:
 def _strip_video_suffix(name: str) -> str:
     """Return the name of a video without its suffix, if that is a known video suffix."""
     path = Path(name)
-    return path.stem if path.suffix.lower() in format_spec("video").suffixes else name
+    return path.stem if path.suffix.lower() in get_format_spec("video").suffixes else name
 
 
 def _read_traces(table: Path, notes: list[Note]) -> dict[str, Traces]:
@@ -170,14 +170,14 @@ def _make_case(name: str, path: Path | None, row: _FileListRow, traces: Traces) 
     """Return a video as a case. Raises `DataError` if it is missing or damaged, or does not match its tracings."""
     if path is None:
         raise DataError("FileList.csv names it, but there is no such video in the folder Videos")
-    info = format_named("video").probe(str(path))
+    info = load_format("video").probe(str(path))
     out_of_range = [frame for frame, _ in traces if not 0 <= frame < info.frames]
     if out_of_range:
         raise DataError(f"frame {out_of_range[0]} is traced, but {path} has {info.frames} frames: it is truncated")
     streams = {"video": Source(reader="video", paths=(str(path),))}
     notes = []
     if traces:
-        size = format_named("video").size(str(path))
+        size = load_format("video").size(str(path))
         traced_size = _infer_traced_size(traces, row.size, size)
         if traced_size != size:
             traces = _scale_traces(traces, size[0] / traced_size[0], size[1] / traced_size[1])
@@ -267,7 +267,7 @@ def read_tracings(source: Source, frames: Sequence[int]) -> Array:
 @functools.lru_cache(maxsize=4096)
 def _read_size(video: FileVersion) -> tuple[int, int]:
     """Return the height and width of a video. The cache avoids decoding its first frame again."""
-    return format_named("video").size(video.path)
+    return load_format("video").size(video.path)
 
 
 def rasterise_tracing(rows: Sequence[Chord], size: tuple[int, int]) -> Array:

@@ -7,7 +7,15 @@ from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, Index, Source
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.folders import reject_folder
-from medvid_standard.phantoms.gait import CLASSES, FPS, GaitPhantomConfig, Walk, draw_patient, render, shown_joints
+from medvid_standard.phantoms.gait import (
+    CLASSES,
+    FPS,
+    GaitPhantomConfig,
+    Walk,
+    compute_joint_stream,
+    render,
+    sample_patient_walks,
+)
 
 
 def index(root: Path | None, config: GaitPhantomConfig) -> Index:
@@ -23,7 +31,7 @@ def index(root: Path | None, config: GaitPhantomConfig) -> Index:
     cases = tuple(
         _make_case(f"walker-{number:05d}", video, walk)
         for number in range(config.patients)
-        for video, walk in enumerate(draw_patient(config, number), start=1)
+        for video, walk in enumerate(sample_patient_walks(config, number), start=1)
     )
     output = OutputSpec(name="diagnosis", task="classification", classes=CLASSES)
     return Index(cases=cases, outputs=(output,), synthetic=True)
@@ -61,7 +69,7 @@ def _make_case(patient: str, video: int, walk: Walk) -> Case:
 
 def read_gait_joints(source: Source, frames: Sequence[int]) -> Array:
     """Return the patient's joints in the requested frames, float32 [T,17,2], in pixels."""
-    return shown_joints(source.options)[list(frames)]
+    return compute_joint_stream(source.options)[list(frames)]
 
 
 def read_gait(source: Source, frames: Sequence[int]) -> Array:

@@ -8,17 +8,17 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from medvid.measuring.vocabulary import names_lesion, names_organ
+from medvid.measuring.vocabulary import is_lesion_name, is_organ_name
 from medvid_core.data.cases import Case, Index
 from medvid_core.remarks import Remark, as_remark
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import masks_of
-from medvid_standard.datasets.folders import is_result, list_folders
+from medvid_core.tasks import find_mask_output
+from medvid_standard.datasets.folders import is_output_folder, list_folders
 from medvid_standard.datasets.layouts.pairing import PairedFolder, list_cases, walk_pairs
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.masks.joined_masks import join_masks
 from medvid_standard.datasets.masks.mask_names import is_healthy
-from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, plan
+from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_mask_plan
 from medvid_standard.datasets.masks.matching import resolve_masks
 from medvid_standard.datasets.name_words import has_mask_word
 from medvid_standard.datasets.stills import DECISIONS
@@ -43,10 +43,10 @@ def _find_healthy_folders(root: Path, cases: Sequence[Case], classes: tuple[str,
     They must not contain any annotation. Data sets of organs often have a folder ``normal``, so that name counts only
     if a class has the name of a lesion.
     """
-    candidates = [folder for folder in list_folders(root) if is_healthy(folder.name) and not is_result(folder)]
-    if any(map(names_organ, classes)) or any(has_mask_word(folder.name) for folder in candidates):
+    candidates = [folder for folder in list_folders(root) if is_healthy(folder.name) and not is_output_folder(folder)]
+    if any(map(is_organ_name, classes)) or any(has_mask_word(folder.name) for folder in candidates):
         return []
-    if not any(map(names_lesion, classes)):
+    if not any(map(is_lesion_name, classes)):
         candidates = [folder for folder in candidates if "healthy" in folder.name.lower()]
     annotated_paths = [Path(path) for case in cases if case.mask_count for path in case.streams["video"].paths[:1]]
     healthy_folders = []
@@ -61,7 +61,7 @@ def _find_healthy_folders(root: Path, cases: Sequence[Case], classes: tuple[str,
 
 def add_healthy(cases: list[Case], outputs: Sequence[OutputSpec], listing: Listing) -> list[Case]:
     """Return the cases plus the clips of a folder ``healthy``. With a fixed split, these default to training."""
-    mask_output = masks_of(outputs)
+    mask_output = find_mask_output(outputs)
     if mask_output is None or not listing.root.is_dir():
         return cases
     folders = _find_healthy_folders(listing.root, cases, mask_output.classes)
@@ -99,5 +99,5 @@ def _find_patient(case: Case, patients: Mapping[str, set[str]]) -> str:
 
 def declare_healthy(case: Case, classes: tuple[str, ...]) -> Case:
     """Return the case with empty masks in all frames, and a note about this assumption."""
-    note = Remark("note", _HEALTHY_NOTE) if any(map(names_lesion, classes)) else f"{_HEALTHY_NOTE}. {_ORGAN_ADVICE}"
-    return join_masks(replace(case, notes=(*case.notes, note)), [], plan(MaskConfig(classes=classes)))
+    note = Remark("note", _HEALTHY_NOTE) if any(map(is_lesion_name, classes)) else f"{_HEALTHY_NOTE}. {_ORGAN_ADVICE}"
+    return join_masks(replace(case, notes=(*case.notes, note)), [], make_mask_plan(MaskConfig(classes=classes)))

@@ -31,10 +31,10 @@ from medvid_standard.phantoms.motion import (
     Anatomy,
     MotionPhantomConfig,
     Recording,
-    draw_anatomy,
     frame_times,
-    record,
+    make_recording,
     render,
+    sample_anatomy,
 )
 
 ORDERS = ("physiologic", "reversed", "shuffled")
@@ -108,7 +108,7 @@ class _Patient:
         self.config = config
         self.number = number
         self.rng = np.random.default_rng([config.seed, number])
-        self.anatomy = draw_anatomy(self.rng, config)
+        self.anatomy = sample_anatomy(self.rng, config)
         self.ejection_fraction = float(self.rng.uniform(*config.ejection_fraction))
         self.phase = float(self.rng.uniform())
         self.name = f"{config.question.replace('_', '-')}-{number:05d}"
@@ -119,7 +119,7 @@ class _Patient:
 
     @property
     def regular_rhythm(self) -> rhythms.Rhythm:
-        return rhythms.regular(self.anatomy.heart_rate_bpm, self.config.length[1], self.phase)
+        return rhythms.make_regular_rhythm(self.anatomy.heart_rate_bpm, self.config.length[1], self.phase)
 
     @property
     def is_abnormal(self) -> bool:
@@ -135,7 +135,9 @@ class _Patient:
         self, rhythm: rhythms.Rhythm, heart_time_s: rhythms.Doubles | None = None, opening: float | None = None
     ) -> Recording:
         """Return one recording of this patient."""
-        return record(self.config, self.anatomy, self.ejection_fraction, rhythm, self.get_seed(), heart_time_s, opening)
+        return make_recording(
+            self.config, self.anatomy, self.ejection_fraction, rhythm, self.get_seed(), heart_time_s, opening
+        )
 
 
 def _make_case(patient: _Patient, name: str, film: Film, **case_fields: Any) -> Case:
@@ -163,14 +165,14 @@ def _make_order_cases(patient: _Patient) -> list[Case]:
     """Return three cases with exactly the same frames, so that only a model that uses their order can separate them."""
     recording = patient.record(patient.regular_rhythm)
     forward = tuple(range(recording.heart.frames))
-    orders = (forward, forward[::-1], shuffled(patient.rng, len(forward)))
+    orders = (forward, forward[::-1], sample_shuffled_order(patient.rng, len(forward)))
     return [
         _make_case(patient, f"{patient.name}-{name}", Film((recording,), order), targets={"order": number})
         for number, (name, order) in enumerate(zip(ORDERS, orders, strict=True))
     ]
 
 
-def shuffled(rng: np.random.Generator, num_frames: int) -> tuple[int, ...]:
+def sample_shuffled_order(rng: np.random.Generator, num_frames: int) -> tuple[int, ...]:
     """Sample a permutation of frames that is not a heartbeat at any speed, direction or start: its steps are unequal.
 
     No step from frame to frame, counted around the beat, covers more than a quarter of the positions (at least two).
@@ -201,10 +203,10 @@ def _make_study_cases(patient: _Patient) -> list[Case]:
         view = str(rng.choice(list(_VIEWS)))
         tilt, miss_probability = _VIEWS[view]
         anatomy = replace(patient.anatomy, tilt_rad=patient.anatomy.tilt_rad + tilt).shifted(rng)
-        rhythm = rhythms.regular(anatomy.heart_rate_bpm, config.length[1], float(rng.uniform()))
+        rhythm = rhythms.make_regular_rhythm(anatomy.heart_rate_bpm, config.length[1], float(rng.uniform()))
         is_missed = rng.random() < miss_probability and number != guaranteed_clip
         # A missed heart gets a constant ejection fraction, so that the noise cannot leak the target.
-        recording = record(
+        recording = make_recording(
             config, anatomy, 50.0 if is_missed else patient.ejection_fraction, rhythm, patient.get_seed(number)
         )
         if is_missed:
@@ -242,7 +244,7 @@ def _make_arrhythmia_cases(patient: _Patient) -> list[Case]:
         intervals[early_beat] = 2.0 - coupling
     elif kind == "irregular":
         intervals = rng.uniform(0.65, 1.35, 2 * beats + 3)
-    rhythm = rhythms.from_intervals(patient.anatomy.heart_rate_bpm, intervals, patient.phase)
+    rhythm = rhythms.make_rhythm_from_intervals(patient.anatomy.heart_rate_bpm, intervals, patient.phase)
     if kind == "irregular":
         is_abnormal = np.ones(len(patient.times_s), bool)
     else:
@@ -334,5 +336,5 @@ def _record_visit(patient: _Patient, number: int, ejection_fraction: float) -> R
     rng = patient.rng
     config = patient.config
     anatomy: Anatomy = patient.anatomy.shifted(rng)
-    rhythm = rhythms.regular(anatomy.heart_rate_bpm, config.length[1], float(rng.uniform()))
-    return record(config, anatomy, ejection_fraction, rhythm, patient.get_seed(number))
+    rhythm = rhythms.make_regular_rhythm(anatomy.heart_rate_bpm, config.length[1], float(rng.uniform()))
+    return make_recording(config, anatomy, ejection_fraction, rhythm, patient.get_seed(number))

@@ -9,7 +9,7 @@ from medvid_core.data.cases import Index
 from medvid_core.plugins import registry
 from medvid_core.specs import DatasetSpec, OutputSpec
 from medvid_standard.datasets.folders import fits_another_layout, require_folder
-from medvid_standard.datasets.layouts.unlabelled import listed
+from medvid_standard.datasets.layouts.unlabelled import list_videos_at
 from medvid_standard.datasets.listing import Listing
 
 LAYOUT = "<clip> or <patient>/<clip>; a clip is a file or a folder of frames"
@@ -31,7 +31,7 @@ def index(root: Path | None, config: object) -> Index:
         DataError: the folder is missing, or holds no clip that can be read.
     """
     root = require_folder(root, LAYOUT)
-    clip_index = listed(root, nested=True)
+    clip_index = list_videos_at(root, nested=True)
     cases = [
         replace(case, targets={_OUTPUT.name: 0}, group_id=case.group_id.split("/")[0]) for case in clip_index.cases
     ]

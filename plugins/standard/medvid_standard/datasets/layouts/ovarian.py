@@ -14,9 +14,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from medvid.cohort.new_data import NewData
-from medvid.faults import together
+from medvid.faults import collect_data_errors
 from medvid.media.frames import SUFFIXES
-from medvid.settings.parsing import quoted_setting
+from medvid.settings.parsing import quote_setting
 from medvid_core.data.cases import Case, Index, Source
 from medvid_core.errors import DataError, did_you_mean
 from medvid_standard.datasets.folders import find_labelled_frames, list_files, list_folders, require_folder
@@ -24,7 +24,7 @@ from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.manifest_parts.case_table import apply_case_row, read_cases
 from medvid_standard.datasets.masks.mask_names import is_healthy
-from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, plan
+from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_mask_plan
 from medvid_standard.formats import class_masks
 
 LAYOUT = "<case>/<number>_frame.png with <number>_<class>.png for each class, or <number>_mask.png"
@@ -93,13 +93,13 @@ def index(root: Path | None, config: OvarianConfig) -> Index:
         foreground = sorted(kinds - {"background"})
         classes = model_classes if set(foreground) <= set(model_classes) else ("background", *foreground)
         config = replace(config, classes=classes)
-    mask_plan = plan(config)
+    mask_plan = make_mask_plan(config)
     names = mask_plan.classes if len(mask_plan.classes) > 1 else ("background", *mask_plan.classes)
     _check_kinds(files, names, root)
     listing = Listing(root, LAYOUT)
     table = read_cases(root, list(files), listing.notes)
     cases = []
-    with together() as checked:
+    with collect_data_errors() as checked:
         for name, case_files in files.items():
             if not case_files.frames:
                 listing.skipped[name] = "the folder holds no <number>_frame images"
@@ -144,7 +144,7 @@ def _check_kinds(files: Mapping[str, _CaseFiles], names: Sequence[str], root: Pa
         kind, name = next(iter(unknown.items()))
         raise DataError(
             f"{root / name} holds masks of {kind!r}, which is not a class.{did_you_mean(kind, names)} Name all "
-            f"classes, background first: {quoted_setting('dataset.classes', [*names, *unknown])}."
+            f"classes, background first: {quote_setting('dataset.classes', [*names, *unknown])}."
         )
     if _INDEX in present_kinds or not present_kinds or NewData.get_current():  # only training needs every class
         return

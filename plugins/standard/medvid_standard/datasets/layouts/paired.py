@@ -6,20 +6,20 @@ from dataclasses import replace
 from pathlib import Path
 
 from medvid.formatting import counted
-from medvid.measuring.vocabulary import names_organ
+from medvid.measuring.vocabulary import is_organ_name
 from medvid.media.frames import SUFFIXES
 from medvid_core.data.cases import Case, Index
-from medvid_core.errors import DataError, few
+from medvid_core.errors import DataError, join_truncated
 from medvid_core.plugins import registry
 from medvid_core.specs import DatasetSpec
 from medvid_standard.datasets.clips import Media
-from medvid_standard.datasets.folders import fits_another_layout, is_result, make_sparse_error, require_folder
+from medvid_standard.datasets.folders import fits_another_layout, is_output_folder, make_sparse_error, require_folder
 from medvid_standard.datasets.layouts.healthy import declare_healthy, index_with_masks
 from medvid_standard.datasets.layouts.pairing import list_cases, walk_pairs
-from medvid_standard.datasets.layouts.unlabelled import listed
+from medvid_standard.datasets.layouts.unlabelled import list_videos_at
 from medvid_standard.datasets.layouts.videos import VideosConfig
 from medvid_standard.datasets.listing import Listing
-from medvid_standard.datasets.manifest_parts.manifest_rows import manifests_in
+from medvid_standard.datasets.manifest_parts.manifest_rows import find_manifests
 from medvid_standard.datasets.masks.joined_masks import join_masks
 from medvid_standard.datasets.masks.mask_names import (
     describe_foreign_masks,
@@ -27,7 +27,7 @@ from medvid_standard.datasets.masks.mask_names import (
     find_suffix,
     is_healthy,
 )
-from medvid_standard.datasets.masks.masks import MaskPlan, plan
+from medvid_standard.datasets.masks.masks import MaskPlan, make_mask_plan
 from medvid_standard.datasets.masks.matching import attach_masks
 from medvid_standard.datasets.media import locate_masks
 from medvid_standard.datasets.stills import divide_stills
@@ -39,7 +39,7 @@ _MAX_PROBED_FOLDERS = 200
 
 def can_read(root: Path) -> bool:
     """Return whether something in the first folders has a mask, and no other layout fits."""
-    if not root.is_dir() or manifests_in(root) or is_result(root):
+    if not root.is_dir() or find_manifests(root) or is_output_folder(root):
         return False
     if not any(folder.masks for folder in itertools.islice(walk_pairs(root), _MAX_PROBED_FOLDERS)):
         return False
@@ -57,16 +57,17 @@ def index(root: Path | None, config: VideosConfig) -> Index:
     masks = {path: mask_files for folder in folders for path, mask_files in folder.masks.items()}
     if orphans := sorted({path for folder in folders for path in folder.mask_candidates}.difference(*masks.values())):
         raise DataError(
-            f"No picture was found for {counted(len(orphans), 'mask')}: {few(list(map(str, orphans)), 3)}. Begin the "
-            "name of each with that of its picture, remove them, or pair the files in a manifest."
+            f"No picture was found for {counted(len(orphans), 'mask')}: "
+            f"{join_truncated(list(map(str, orphans)), 3)}. Begin the name of each with that of its picture, "
+            "remove them, or pair the files in a manifest."
         )
     suffixes = {find_suffix(path, mask) for path, mask_files in masks.items() for mask in mask_files}
-    mask_plan = plan(config)
+    mask_plan = make_mask_plan(config)
     listing = Listing(root, LAYOUT)
     cases = []
     clip_files = [path for folder in folders for path in (*folder.images, *folder.videos)]
     listing.notes += describe_foreign_masks(clip_files, masks) or describe_spare_masks(masks)
-    has_organs = any(map(names_organ, mask_plan.classes))  # healthy people have them too
+    has_organs = any(map(is_organ_name, mask_plan.classes))  # healthy people have them too
     for case, media in list_cases(listing, folders, config.stills):
         if any(path in masks for path in media.paths):
             cases.append(_add_masks(case, media, [masks.get(path, []) for path in media.paths], mask_plan, suffixes))
@@ -86,7 +87,7 @@ def list_unlabelled(root: Path | None, config: VideosConfig) -> Index:
     listing = Listing(root, LAYOUT)
     cases = [case for case, _ in list_cases(listing, list(walk_pairs(root)), config.stills)]
     if any(case.streams["video"].reader in DICOM_READERS for case in cases):
-        return listed(root, nested=True, divide=lambda media: divide_stills(media, root, config.stills))
+        return list_videos_at(root, nested=True, divide=lambda media: divide_stills(media, root, config.stills))
     return listing.make_index(cases)
 
 
@@ -97,7 +98,9 @@ def _add_masks(
     files = [path for frame_masks in masks for path in frame_masks]
     are_images = all(path.suffix.lower() in SUFFIXES for path in files)
     if len({path.parent for path in files}) > 1 or (len(files) > 1 and not are_images):
-        raise DataError(f"{media} has masks in several places: {few(list(map(str, files)), 3)}. Keep those of one.")
+        raise DataError(
+            f"{media} has masks in several places: {join_truncated(list(map(str, files)), 3)}. Keep those of one."
+        )
     if media.reader != "frames" or not are_images:
         mask_media = Media("frames", tuple(files)) if are_images else locate_masks(files[0].parent, files[0].name)
         return attach_masks(case, mask_media, mask_plan, media)

@@ -11,16 +11,16 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from medvid.media.formats import stem
+from medvid.media.formats import strip_media_suffix
 from medvid.media.frames import SUFFIXES
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
-from medvid_standard.datasets.clips import Media, clips_of, list_clips
-from medvid_standard.datasets.folders import is_result, list_files, list_folders
+from medvid_standard.datasets.clips import Media, group_into_clips, list_clips
+from medvid_standard.datasets.folders import is_output_folder, list_files, list_folders
 from medvid_standard.datasets.listing import Listing
-from medvid_standard.datasets.lookalikes import masks_among
 from medvid_standard.datasets.manifest_parts.case_table import read_cases
 from medvid_standard.datasets.manifest_parts.manifest_rows import SPLITS
+from medvid_standard.datasets.mask_detection import find_masks_among
 from medvid_standard.datasets.masks.mask_names import (
     find_owners,
     find_owners_by_number,
@@ -31,7 +31,7 @@ from medvid_standard.datasets.masks.mask_names import (
 from medvid_standard.datasets.media import get_relative_name
 from medvid_standard.datasets.name_words import has_mask_word, split_words
 from medvid_standard.datasets.recordings import drop_other_streams, find_recordings
-from medvid_standard.datasets.stills import Stills, divide_stills, find_numbered_folder, join_namesakes
+from medvid_standard.datasets.stills import Stills, divide_stills, find_numbered_folder, merge_same_name_patients
 
 _MAX_DEPTH = 6
 _NUM_INSPECTED = 5
@@ -54,10 +54,13 @@ def walk_pairs(folder: Path, mask_folders: Sequence[Path] = (), depth: int = _MA
         mask_folders: folders elsewhere that hold its masks, in the same directory structure.
         depth: how many more levels to descend.
     """
-    subfolders = [path for path in list_folders(folder) if not is_result(path)]
+    subfolders = [path for path in list_folders(folder) if not is_output_folder(path)]
     images = list_files(folder, SUFFIXES)
     videos = list_clips(folder)
-    names = {(), *(strip_roles(stem(path)) for path in (*subfolders, *videos) if not has_mask_word(path.name))}
+    names = {
+        (),
+        *(strip_roles(strip_media_suffix(path)) for path in (*subfolders, *videos) if not has_mask_word(path.name)),
+    }
     mask_subfolders = [path for path in subfolders if has_mask_word(path.name) and strip_roles(path.name) in names]
     # A folder that is only called "masks" serves everything here, and "a_masks" only the folder or video "a".
     generic_mask_folders = [*mask_folders, *(path for path in mask_subfolders if not strip_roles(path.name))]
@@ -102,13 +105,13 @@ def _find_masks_beside(files: Sequence[Path]) -> set[Path]:
     owners = find_owners(files, files)
     by_suffix: dict[str, list[Path]] = {}
     for path, owner in owners.items():
-        if not has_mask_word(stem(path)):  # a_left_mask does not show that b_left is a mask
+        if not has_mask_word(strip_media_suffix(path)):  # a_left_mask does not show that b_left is a mask
             by_suffix.setdefault(find_suffix(owner, path), []).append(path)
     images = set(owners.values()) - owners.keys()
-    masks = {path for path in files if owners and has_mask_word(stem(path))} - images
+    masks = {path for path in files if owners and has_mask_word(strip_media_suffix(path))} - images
     for suffix, paths in by_suffix.items():
         sample = paths[:: 1 + len(paths) // _NUM_INSPECTED]
-        if suffix and any(path in masks_among([owners[path], path]) for path in sample):
+        if suffix and any(path in find_masks_among([owners[path], path]) for path in sample):
             masks.update(paths)
     return masks | {path for path, owner in owners.items() if owner in masks}
 
@@ -155,7 +158,7 @@ def list_cases(
     for case, _ in clips:
         row = table.get(case.case_id, {})
         cases.append(replace(case, group_id=row.get("group_id") or case.group_id, stratum=row.get("stratum", "")))
-    yield from zip(join_namesakes(cases, root, stills), (media for _, media in clips), strict=True)
+    yield from zip(merge_same_name_patients(cases, root, stills), (media for _, media in clips), strict=True)
 
 
 def _list_clips(folder: PairedFolder) -> list[Media]:
@@ -167,4 +170,4 @@ def _list_clips(folder: PairedFolder) -> list[Media]:
     if not all(re.search("[0-9]", name) for name in series):
         series = {"": images}
     image_clips = [Media("frames", tuple(paths), label=name) for name, paths in series.items() if paths]
-    return [*clips_of(folder.videos), *image_clips]
+    return [*group_into_clips(folder.videos), *image_clips]

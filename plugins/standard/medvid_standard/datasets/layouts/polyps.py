@@ -18,13 +18,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 
-from medvid.faults import together
+from medvid.faults import collect_data_errors
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import DataError
 from medvid_standard.datasets.folders import list_folders, pair_with_folder, require_folder
 from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.listing import Listing
-from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, plan
+from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_mask_plan
 from medvid_standard.datasets.stills import find_hospital
 
 LAYOUT = "<video>/Frame/*.jpg with <video>/GT/*.png, or Frame/<video>/*.jpg with GT/<video>/*.png"
@@ -85,12 +85,12 @@ def index(root: Path | None, config: PolypsConfig) -> Index:
         ConfigError: if class names and mask values do not fit.
     """
     root = require_folder(root, LAYOUT)
-    mask_plan = plan(config)
+    mask_plan = make_mask_plan(config)
     videos = [video for folder in _find_pair_folders(root, _MAX_DEPTH) for video in _list_videos(folder, root)]
     has_fixed_split = any(_TRAINING.search(video.name.as_posix()) for video in videos)
     listing = Listing(root, LAYOUT, left_out=dict(_WEAK_LABELS))
     cases: list[Case] = []
-    with together() as checked:
+    with collect_data_errors() as checked:
         for video in videos:
             components = {component.lower() for component in video.name.parts}
             if ("seen" in components and not config.seen) or ("unseen" in components and config.seen):

@@ -18,10 +18,10 @@ from medvid.cohort.recordings import video_fingerprint
 from medvid.formatting import counted
 from medvid.media.frames import SUFFIXES
 from medvid.media.whole_folders import keep_folders
-from medvid.settings.composition import compose_data
-from medvid.settings.datasets import datasets_for
+from medvid.settings.composition import resolve_dataset_config
+from medvid.settings.datasets import find_matching_datasets
 from medvid_core.data.cases import Case, Index, drop_masks
-from medvid_core.errors import ConfigError, DataError, few
+from medvid_core.errors import ConfigError, DataError, join_truncated
 from medvid_core.io.json import read_json
 from medvid_core.io.tables import read_rows
 from medvid_core.plugins import registry
@@ -36,12 +36,12 @@ from medvid_standard.datasets.folders import (
     require_folder,
 )
 from medvid_standard.datasets.layouts.healthy import index_with_masks
-from medvid_standard.datasets.layouts.unlabelled import listed
+from medvid_standard.datasets.layouts.unlabelled import list_videos_at
 from medvid_standard.datasets.listing import Listing
-from medvid_standard.datasets.manifest_parts.manifest_rows import manifests_in
+from medvid_standard.datasets.manifest_parts.manifest_rows import find_manifests
 from medvid_standard.datasets.masks.mask_names import is_healthy
 from medvid_standard.datasets.masks.mask_numbers import pair_by_frame_number
-from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, plan
+from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_mask_plan
 from medvid_standard.datasets.masks.model_masks import are_numbered, are_predicted
 from medvid_standard.datasets.stills import divide_stills
 
@@ -86,7 +86,9 @@ def can_read(root: Path) -> bool:
     folders = [folder for folder in list_folders(root) if not folder.name.startswith("_")]
     if not all((folder / "made.json").is_file() or is_healthy(folder.name) for folder in folders):
         return False
-    return any((folder / "masks").is_dir() for folder in folders) and not (manifests_in(root) or list_clips(root, True))
+    return any((folder / "masks").is_dir() for folder in folders) and not (
+        find_manifests(root) or list_clips(root, True)
+    )
 
 
 @NewData.read_as(None)  # the predictions name their classes, and their videos are found as before
@@ -104,7 +106,7 @@ def index(root: Path | None, config: PredictedConfig) -> Index:
         location = f"in {config.videos}" if config.videos else "beside it"
         raise DataError(
             f"The videos of the {counted(len(predictions), 'prediction')} in {root} were not found {location}: "
-            f"{few([prediction.name for prediction in predictions])}. Name what was given to predict with "
+            f"{join_truncated([prediction.name for prediction in predictions])}. Name what was given to predict with "
             "dataset.videos=PATH; converted copies do not count."
         )
     files = {prediction.name: list_files(prediction.folder / "masks", SUFFIXES) for prediction in predictions}
@@ -117,7 +119,7 @@ def index(root: Path | None, config: PredictedConfig) -> Index:
     objects = next(iter(unrecorded.values()), ())
     if objects and not (config.classes or config.mask_nonzero):
         config = replace(config, classes=objects if len(objects) == 1 else ("background", *objects))
-    mask_plan = plan(config)
+    mask_plan = make_mask_plan(config)
     listing = Listing(root, LAYOUT)
     cases = []
     for prediction in predictions:
@@ -218,15 +220,15 @@ def _list_videos_at(path: Path) -> Iterator[Sequence[Case]]:
 
 def _list_in_each_way(path: Path) -> Iterator[Sequence[Case]]:
     """Yield the videos at a path as each matching layout lists them, and then as loose files."""
-    for spec in datasets_for(registry(), path):
+    for spec in find_matching_datasets(registry(), path):
         if spec.index != f"{__name__}:index":
             with suppress(ConfigError, DataError):
-                _, root, config = compose_data(registry(), str(path), [f"dataset={spec.name}"])
+                _, root, config = resolve_dataset_config(registry(), str(path), [f"dataset={spec.name}"])
                 yield resolve(spec.unlabelled or spec.index)(root, config).cases
     for nested in (False, True) if path.is_dir() else (False,):
         with suppress(DataError):
-            yield listed(path, nested).cases
-            yield listed(path, nested, divide=lambda media: divide_stills(media, path, stills=True)).cases
+            yield list_videos_at(path, nested).cases
+            yield list_videos_at(path, nested, divide=lambda media: divide_stills(media, path, stills=True)).cases
 
 
 def _search_nearby(

@@ -12,21 +12,21 @@ from pathlib import Path
 from medvid.cohort.pseudonyms import pseudonym
 from medvid.formatting import counted
 from medvid.media import frames
-from medvid.settings.datasets import datasets_for
+from medvid.settings.datasets import find_matching_datasets
 from medvid.system.file_names import natural_key
 from medvid_core.data.cases import Case, Index
-from medvid_core.data.readers.formats import format_spec
+from medvid_core.data.readers.formats import get_format_spec
 from medvid_core.errors import DataError
 from medvid_core.plugins import registry
-from medvid_core.remedies import for_path
-from medvid_standard.datasets.clips import Media, clips_of, join_folders, list_clips
-from medvid_standard.datasets.folders import is_result, list_files, list_folders, require_folder
+from medvid_core.remedies import advise_on_path
+from medvid_standard.datasets.clips import Media, group_into_clips, join_folders, list_clips
+from medvid_standard.datasets.folders import is_output_folder, list_files, list_folders, require_folder
 from medvid_standard.datasets.frame_order import sort_frame_paths
 from medvid_standard.datasets.layouts.ovarian import list_frames
 from medvid_standard.datasets.layouts.videos import LAYOUT, VideosConfig
 from medvid_standard.datasets.listing import Listing
-from medvid_standard.datasets.lookalikes import masks_among
-from medvid_standard.datasets.manifest_parts.manifest_rows import manifests_in
+from medvid_standard.datasets.manifest_parts.manifest_rows import find_manifests
+from medvid_standard.datasets.mask_detection import find_masks_among
 from medvid_standard.datasets.media import are_dicom, get_relative_name, join_frames, locate_all
 from medvid_standard.datasets.stills import STILLS, divide_stills
 from medvid_standard.formats import series
@@ -37,47 +37,49 @@ Divide = Callable[[Media], list[Media]]
 
 
 def index(root: Path | None, config: VideosConfig) -> Index:
-    """List the videos of a folder and its subfolders, with or without masks next to them: see `listed`.
+    """List the videos of a folder and its subfolders, with or without masks next to them: see `list_videos_at`.
 
     Raises:
         DataError: there are no videos.
     """
     root = require_folder(root, LAYOUT)
-    return listed(root, nested=True, divide=functools.partial(divide_stills, root=root, stills=config.stills))
+    return list_videos_at(root, nested=True, divide=functools.partial(divide_stills, root=root, stills=config.stills))
 
 
-def is_loose(path: Path, settings: Sequence[str]) -> bool:
+def has_no_layout(path: Path, settings: Sequence[str]) -> bool:
     """Return whether a path exists, matches no data set's layout, and no ``dataset…`` setting requires a layout."""
     has_dataset_setting = any(
         setting.startswith("dataset") and not setting.startswith("dataset.stills=") for setting in settings
     )
-    return not has_dataset_setting and path.exists() and not datasets_for(registry(), path, needs_labels=False)
+    return (
+        not has_dataset_setting and path.exists() and not find_matching_datasets(registry(), path, needs_labels=False)
+    )
 
 
 def find_loose(path: Path, stills: bool | None = None, chosen: Sequence[Path] = ()) -> Index:
     """List the videos at a path. Subfolders are searched only if there are no others; otherwise a note mentions them.
 
-    ``stills`` is the setting ``dataset.stills``. For ``chosen``, see `listed`.
+    ``stills`` is the setting ``dataset.stills``. For ``chosen``, see `list_videos_at`.
     """
     divide = functools.partial(divide_stills, root=_find_base(path), stills=stills)
     if chosen:
-        return listed(path, divide=divide, chosen=chosen)
+        return list_videos_at(path, divide=divide, chosen=chosen)
     subfolders = [] if _is_disc(path) or not path.is_dir() else _list_input_folders(path)
-    suffixes = format_spec("video").suffixes + format_spec("nifti").suffixes
+    suffixes = get_format_spec("video").suffixes + get_format_spec("nifti").suffixes
     subfolders = [
         folder for folder in subfolders if any(file.name.lower().endswith(suffixes) for file in folder.glob("*"))
     ]
     try:
-        video_index = listed(path, divide=divide)
+        video_index = list_videos_at(path, divide=divide)
     except DataError:
         if not subfolders:
             raise
-        return listed(path, nested=True, divide=divide)
+        return list_videos_at(path, nested=True, divide=divide)
     note = f"the videos in {counted(len(subfolders), 'subfolder')} are left out; predict finds them with dataset=videos"
     return replace(video_index, notes=(note,)) if subfolders else video_index
 
 
-def listed(
+def list_videos_at(
     path: Path,
     nested: bool = False,
     volumes: bool = False,
@@ -87,8 +89,8 @@ def listed(
 ) -> Index:
     """List the clips at a path: a video, DICOM or NIfTI file, a folder of frames, or a folder of any of these.
 
-    Masks are skipped, see `masks_among`. On a disc from a hospital, or if only subfolders hold DICOM, the DICOM files
-    of all subfolders are listed, and nothing else: a disc also holds the images of its viewer program.
+    Masks are skipped, see `find_masks_among`. On a disc from a hospital, or if only subfolders hold DICOM, the DICOM
+    files of all subfolders are listed, and nothing else: a disc also holds the images of its viewer program.
 
     DICOM files get pseudonyms, since exports name files and folders after patients. A pseudonym stands for the study
     and the path within ``path``, so it stays the same if the folder is moved.
@@ -104,7 +106,7 @@ def listed(
     Raises:
         DataError: nothing exists there, or nothing readable.
     """
-    readable, unreadable = _find(path, nested, volumes, divide, chosen)
+    readable, unreadable = _find_cases(path, nested, volumes, divide, chosen)
     base = _find_base(path)
     cases = []
     skipped = {}
@@ -137,7 +139,7 @@ def listed(
     return Index(cases=tuple(cases), outputs=(), skipped=skipped, paths=paths)
 
 
-def _find(
+def _find_cases(
     path: Path, nested: bool, volumes: bool = False, divide: Divide = lambda media: [media], chosen: Sequence[Path] = ()
 ) -> tuple[list[tuple[Case, Media]], dict[str, tuple[str, Media]]]:
     """Return the readable cases, not yet pseudonymised, and the error of each unreadable clip, with their files."""
@@ -194,7 +196,9 @@ def _match_pattern(pattern: Path) -> list[Path]:
     base = _find_base(pattern)
     names = glob.glob(str(pattern.relative_to(base)), root_dir=base, recursive=True)
     if not names:
-        raise DataError(f"There is no file or folder {pattern} to predict on. {for_path(pattern, 'Check the path.')}")
+        raise DataError(
+            f"There is no file or folder {pattern} to predict on. {advise_on_path(pattern, 'Check the path.')}"
+        )
     return [base / name for name in names]
 
 
@@ -204,17 +208,17 @@ def _list_chosen(paths: Sequence[Path], is_explicit: bool) -> list[Media]:
     Single images and folders of videos count only if the user chose these paths explicitly, or there are no clips.
     """
     paths = sorted(paths, key=lambda path: natural_key(str(path)))
-    masks = masks_among(paths)
+    masks = find_masks_among(paths)
     files = [path for path in paths if path.is_file() and clip_reader(path) and path not in masks]
     folders = [path for path in paths if path.is_dir() and list_files(path, frames.SUFFIXES) and path not in masks]
-    clips = [*clips_of(files), *map(_make_frames_clip, folders)]
+    clips = [*group_into_clips(files), *map(_make_frames_clip, folders)]
     images_by_folder: dict[Path, list[Path]] = {}
     if clips and not is_explicit:
         return list(dict.fromkeys(clips))
     for path in paths:
-        if path in masks or path in folders or is_result(path):
+        if path in masks or path in folders or is_output_folder(path):
             continue
-        if manifests_in(path):
+        if find_manifests(path):
             raise DataError(f"{path} has a manifest, which is not read beside other paths. Give it alone.")
         if path.is_dir():
             clips += _walk_clips(path, nested=True)
@@ -243,8 +247,8 @@ def _walk_clips(folder: Path, nested: bool, volumes: bool = False, ancestors: tu
                 frame_folders[subfolder] = clips
         elif not (nested and list_clips(subfolder, volumes)):
             frame_folders[subfolder] = [_make_frames_clip(subfolder)]
-    masks = masks_among([*files, *folders])
-    yield from clips_of([file for file in files if file not in masks])
+    masks = find_masks_among([*files, *folders])
+    yield from group_into_clips([file for file in files if file not in masks])
     for subfolder, clips in frame_folders.items():
         if subfolder not in masks:
             yield from clips
@@ -262,19 +266,19 @@ def _walk_clips(folder: Path, nested: bool, volumes: bool = False, ancestors: tu
 
 def _list_input_folders(folder: Path) -> list[Path]:
     """List the subfolders, except those of earlier results, whose overlays would pass for videos."""
-    return [subfolder for subfolder in list_folders(folder) if not is_result(subfolder)]
+    return [subfolder for subfolder in list_folders(folder) if not is_output_folder(subfolder)]
 
 
 def _list_dicom_clips(folder: Path) -> list[Media]:
     """Return the clips of a folder if all are DICOM."""
     files = list_clips(folder)
-    return clips_of(files) if are_dicom(files) else []
+    return group_into_clips(files) if are_dicom(files) else []
 
 
 def _make_frames_clip(folder: Path) -> Media:
     """Return the images of a folder as a clip."""
     files = list_frames(folder) or list_files(folder, frames.SUFFIXES)
-    masks = masks_among(files)
+    masks = find_masks_among(files)
     return join_frames(folder, [file for file in files if file not in masks] or files)
 
 

@@ -12,20 +12,20 @@ from pathlib import Path
 from typing import Literal
 
 from medvid.cohort.new_data import NewData
-from medvid.media.formats import stem
+from medvid.media.formats import strip_media_suffix
 from medvid.media.frames import SUFFIXES as IMAGES
 from medvid.system.file_names import natural_key
 from medvid_core.data.cases import Case, Index
-from medvid_core.data.readers.formats import format_spec
+from medvid_core.data.readers.formats import get_format_spec
 from medvid_core.errors import DataError
 from medvid_core.plugins import registry
 from medvid_core.specs import DatasetSpec
-from medvid_standard.datasets.clips import clips_of
+from medvid_standard.datasets.clips import group_into_clips
 from medvid_standard.datasets.folders import fits_another_layout, list_folders, require_folder
 from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.listing import Listing
-from medvid_standard.datasets.manifest_parts.manifest_rows import manifests_in
-from medvid_standard.datasets.masks.masks import MaskConfig, plan
+from medvid_standard.datasets.manifest_parts.manifest_rows import find_manifests
+from medvid_standard.datasets.masks.masks import MaskConfig, make_mask_plan
 from medvid_standard.datasets.masks.matching import attach_masks, require_readable
 from medvid_standard.datasets.media import locate_masks
 from medvid_standard.formats.detect import reader_by_name
@@ -57,10 +57,13 @@ class VideosConfig(MaskConfig):
 
 def can_read(root: Path) -> bool:
     """Return whether there is a video with masks next to it, and no manifest, which would be more precise."""
-    if not root.is_dir() or manifests_in(root):
+    if not root.is_dir() or find_manifests(root):
         return False
     pairs = _find_pairs(root, ("video",))
-    return any(masks and stem(masks).removeprefix(stem(path)) in MASK_SUFFIXES for path, masks in pairs)
+    return any(
+        masks and strip_media_suffix(masks).removeprefix(strip_media_suffix(path)) in MASK_SUFFIXES
+        for path, masks in pairs
+    )
 
 
 def recognises(root: Path) -> bool:
@@ -79,23 +82,25 @@ def index(root: Path | None, config: VideosConfig) -> Index:
         ConfigError: if class names and mask values do not fit.
     """
     root = require_folder(root, LAYOUT)
-    mask_plan = plan(config)
+    mask_plan = make_mask_plan(config)
     cases: list[Case] = []
     listing = Listing(root, LAYOUT)
     # Next to annotated video files, files in other formats are usually their originals, and are ignored.
     pairs = list(_find_pairs(root, ("video",) if can_read(root) and not NewData.get_current() else _READERS))
     readers = {"video", *(reader_by_name(path.name) for path, mask_path in pairs if mask_path)}
-    video_names = {path.with_name(stem(path)) for path, _ in pairs if reader_by_name(path.name) == "video"}
+    video_names = {
+        path.with_name(strip_media_suffix(path)) for path, _ in pairs if reader_by_name(path.name) == "video"
+    }
     for path, mask_path in pairs:
         reader = reader_by_name(path.name)
-        base_path = path.with_name(stem(path))
+        base_path = path.with_name(strip_media_suffix(path))
         if reader not in readers or (reader != "video" and base_path in video_names):
             continue
         name = base_path.relative_to(root).as_posix()
         if mask_path is None:
             listing.skip_unannotated(name, f"no mask beside {path.name}")
             continue
-        for images in clips_of([path]):
+        for images in group_into_clips([path]):
             try:
                 masks = locate_masks(root, str(mask_path.relative_to(root)))
                 case = images.case(name)
@@ -115,14 +120,16 @@ def _find_pairs(
     if resolved in ancestors:
         return
     folders = list_folders(folder)
-    suffixes = tuple(suffix for reader in readers for suffix in format_spec(reader).suffixes)
+    suffixes = tuple(suffix for reader in readers for suffix in get_format_spec(reader).suffixes)
     files = [path for path in folder.iterdir() if not path.name.startswith(".")]
     clips = [path for path in files if path.name.lower().endswith(suffixes) and path.is_file()]
     by_name = {path.name.lower(): path for path in folders}
     if clips:  # of several possible masks with one name, a folder is preferred, then the earliest of these formats
-        for suffix in (*format_spec("video").suffixes, *IMAGES, *format_spec("nifti").suffixes):
-            by_name = {stem(path).lower(): path for path in files if path.name.lower().endswith(suffix)} | by_name
-    names = {path: stem(path).lower() for path in sorted(clips, key=lambda path: natural_key(path.name))}
+        for suffix in (*get_format_spec("video").suffixes, *IMAGES, *get_format_spec("nifti").suffixes):
+            by_name = {
+                strip_media_suffix(path).lower(): path for path in files if path.name.lower().endswith(suffix)
+            } | by_name
+    names = {path: strip_media_suffix(path).lower() for path in sorted(clips, key=lambda path: natural_key(path.name))}
     masks_by_clip = {
         path: [by_name[name + suffix] for suffix in _ALL_MASK_SUFFIXES if name + suffix in by_name]
         for path, name in names.items()

@@ -13,16 +13,16 @@ from pathlib import Path
 import numpy as np
 
 from medvid.cohort.new_data import NewData
-from medvid.faults import together
+from medvid.faults import collect_data_errors
 from medvid.media.frames import SUFFIXES, is_lossy, read_raw_mask
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Index
-from medvid_core.data.readers.masks import colour_error, squares
+from medvid_core.data.readers.masks import find_flat_blocks, make_colour_error
 from medvid_core.errors import DataError, did_you_mean
 from medvid_standard.datasets.folders import list_files, list_folders, pair_masks_with_frames, require_folder
 from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.listing import Listing
-from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_default_classes, plan
+from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_default_classes, make_mask_plan
 from medvid_standard.datasets.masks.model_masks import are_predicted
 from medvid_standard.datasets.recordings import drop_other_streams
 from medvid_standard.datasets.tables import respell_path
@@ -86,7 +86,7 @@ def index(root: Path | None, config: VOSConfig) -> Index:
         listing.unwanted = {name: "no list of a split names them" for name in frames if splits and name not in splits}
         listing.left_out = {f"*/{other}/*": "" for other in _RESOLUTIONS if other != resolution}
     masks: dict[str, tuple[str, ...]] = {}
-    with together() as checked:
+    with collect_data_errors() as checked:
         for name in frames:
             if name in listing.unwanted:
                 continue
@@ -102,7 +102,9 @@ def index(root: Path | None, config: VOSConfig) -> Index:
     if config.mask_ignore in config.mask_values:  # the user's mask values override the default of 255
         config = replace(config, mask_ignore=-1)
     mask_plan = (
-        plan(config) if config.mask_values or NewData.get_current() else _infer_mask_plan(config, masks, listing)
+        make_mask_plan(config)
+        if config.mask_values or NewData.get_current()
+        else _infer_mask_plan(config, masks, listing)
     )
     cases = [mask_plan.make_case(name, frames[name], masks[name], splits.get(name)) for name in masks]
     return index_with_masks(listing, cases, mask_plan, config)
@@ -179,7 +181,7 @@ def _infer_mask_plan(config: VOSConfig, masks: dict[str, tuple[str, ...]], listi
                 "it is not, or dataset.mask_nonzero=true if every non-zero pixel is the one class."
             )
     if config.mask_nonzero or not objects:
-        return plan(config)
+        return make_mask_plan(config)
     classes = classes or make_default_classes(len(objects))
     if objects[-1] < len(classes):  # class numbers, some of them perhaps in no annotation
         objects = list(range(1, len(classes)))
@@ -189,7 +191,7 @@ def _infer_mask_plan(config: VOSConfig, masks: dict[str, tuple[str, ...]], listi
             f"dataset.classes={list(classes)}. Name background and every class, set dataset.mask_values=[…], "
             "or set dataset.mask_nonzero=true to make one class of all."
         )
-    return plan(replace(config, classes=classes, mask_values=(0, *objects)))
+    return make_mask_plan(replace(config, classes=classes, mask_values=(0, *objects)))
 
 
 def _read_mask_values(paths: Sequence[str], nonzero: bool) -> list[set[int]]:
@@ -211,7 +213,7 @@ def _read_grey_mask(path: str, nonzero: bool) -> Array:
     raw = read_raw_mask(path)
     if raw.ndim == 3:
         if not nonzero:
-            raise colour_error(path)
+            raise make_colour_error(path)
         raw = raw.max(axis=-1)
     return raw * np.uint8(_WHITE) if raw.dtype == np.bool_ else raw
 
@@ -236,7 +238,7 @@ def _drop_noise_values(values: set[int], paths: Sequence[str], subject: str, con
     for path in paths[:: 1 + len(paths) // _NUM_SAMPLED_MASKS]:
         raw = _read_grey_mask(path, nonzero=True).astype(np.uint8)
         pixel_counts += np.bincount(raw.ravel(), minlength=_WHITE + 1)
-        square_counts += np.bincount(raw[1:, 1:][squares(raw)], minlength=_WHITE + 1)
+        square_counts += np.bincount(raw[1:, 1:][find_flat_blocks(raw)], minlength=_WHITE + 1)
     greys = np.flatnonzero(pixel_counts[1:_WHITE]) + 1
     area_values = greys[4 * square_counts[greys] >= pixel_counts[greys]]
     are_few = len(greys) <= _MAX_GREY_CLASSES and np.diff([0, *greys, _WHITE]).min() > _MAX_NOISE_DISTANCE

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from medvid.cohort.new_data import NewData
-from medvid.faults import together
+from medvid.faults import collect_data_errors
 from medvid_core.data.cases import Index
 from medvid_core.errors import DataError
 from medvid_standard.datasets.folders import list_folders, pair_with_folder, require_folder
 from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.listing import Listing
-from medvid_standard.datasets.masks.masks import MaskConfig, plan
+from medvid_standard.datasets.masks.masks import MaskConfig, make_mask_plan
 
 LAYOUT = "Train/<case>/*.jpg with Train_GT/<case>/*.png, and Test/ with Test_GT/ likewise"
 _SPLITS = {"Train": "train", "Test": "test"}
@@ -39,10 +39,10 @@ def index(root: Path | None, config: VTUSConfig) -> Index:
         ConfigError: if class names and mask values do not fit.
     """
     root = require_folder(root, LAYOUT)
-    mask_plan = plan(config)
+    mask_plan = make_mask_plan(config)
     listing = Listing(root, LAYOUT)
     cases = []
-    with together() as checked:
+    with collect_data_errors() as checked:
         for split_folder, split in _SPLITS.items():
             if not (root / split_folder).is_dir():
                 continue

@@ -13,7 +13,7 @@ from pathlib import Path, PureWindowsPath
 
 from medvid.cohort.new_data import NewData
 from medvid.formatting import counted
-from medvid.media.formats import stem
+from medvid.media.formats import strip_media_suffix
 from medvid.media.frames import SUFFIXES as IMAGES
 from medvid.media.whole_folders import are_folders_kept
 from medvid_core.errors import DataError
@@ -25,7 +25,7 @@ from medvid_standard.datasets.clips import Media
 from medvid_standard.datasets.folders import list_files
 from medvid_standard.datasets.manifest_parts.listed_videos import index_files
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
-from medvid_standard.datasets.manifest_parts.manifest_rows import FILE_ALIASES, SPLITS, Row, manifests_in
+from medvid_standard.datasets.manifest_parts.manifest_rows import FILE_ALIASES, SPLITS, Row, find_manifests
 from medvid_standard.datasets.name_words import split_words
 from medvid_standard.datasets.recordings import drop_other_streams
 from medvid_standard.datasets.tables import respell_path
@@ -61,7 +61,7 @@ def find_lists(root: Path) -> dict[Path, str]:
     """Return the split of each list. ``root`` is one list, or a folder with a training list and no manifest."""
     if root.is_file():
         return {root: ""} if root.suffix.lower() in _LIST_SUFFIXES and _read_first_lines(root) else {}
-    paths = list_files(root, _LIST_SUFFIXES) if root.is_dir() and not manifests_in(root) else []
+    paths = list_files(root, _LIST_SUFFIXES) if root.is_dir() and not find_manifests(root) else []
     splits = {path: split for path in paths if (split := _find_split(path))}
     # A file that is called exactly val.csv is never ignored: if it is not a valid list, reading it reports why.
     lists = [path for path in splits if path.stem.lower() in SPLITS or _read_first_lines(path)]
@@ -213,7 +213,7 @@ def take_listed_frames(images: Media, row: Row) -> Media:
 def _name_case(video: Path, base: Path) -> str:
     """Return a video's path without its ending, from the lowest folder that it shares with the lists."""
     common_folder = next((folder for folder in video.parents if base.is_relative_to(folder)), video.parent)
-    return video.with_name(stem(video)).relative_to(common_folder).as_posix()
+    return video.with_name(strip_media_suffix(video)).relative_to(common_folder).as_posix()
 
 
 def _name_classes(rows: list[Row], table: Table, config: ManifestConfig) -> tuple[list[Row], Table, ManifestConfig]:

@@ -8,7 +8,7 @@ from medvid_core.errors import DataError, did_you_mean
 from medvid_core.remarks import Note
 from medvid_standard.datasets.folders import order_for_model
 from medvid_standard.tables import TableColumn, strip_decimal_zeros
-from medvid_standard.tables.spellings import listed
+from medvid_standard.tables.spellings import quote_spellings
 
 
 def list_classes(
@@ -58,7 +58,7 @@ def match_frame_class(label: str, spellings: Mapping[str, str], notes: list[Note
         notes.append(f"frames labelled {label!r} are taken for unlabelled")
     elif strip_decimal_zeros(name) != strip_decimal_zeros(label):
         notes.append(
-            f"the frame labels {listed([name, label])} are taken for one class; if they are two, list all in "
+            f"the frame labels {quote_spellings([name, label])} are taken for one class; if they are two, list all in "
             "dataset.frame_classes"
         )
     return name

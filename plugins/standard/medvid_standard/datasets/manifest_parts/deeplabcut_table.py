@@ -14,7 +14,7 @@ from medvid_core.errors import DataError
 from medvid_core.remarks import Note
 from medvid_standard.tables import UNKNOWN, Table, column_key
 from medvid_standard.tables.lines import read_lines
-from medvid_standard.tables.numbers import parse
+from medvid_standard.tables.numbers import parse_number_cell
 from medvid_standard.tables.table import check_width
 from medvid_standard.tables.text import Line
 
@@ -39,7 +39,7 @@ def open_body_parts(path: Path) -> tuple[dict[str, Table], dict[int, Path]]:
     body_parts = _find_columns(path, header, coords, body)
     frames = {row: "/".join(filter(None, cells[: coords.index("x")])).replace("\\", "/") for row, cells in body}
     images = {}
-    if not any(map(parse, frames.values())):
+    if not any(map(parse_number_cell, frames.values())):
         is_next_to_images = path.parent.parent.name == IMAGE_FOLDER
         images = {row: path.parent / (Path(name).name if is_next_to_images else name) for row, name in frames.items()}
     tables = {name: Table(path, [], {key: f"{name} {key}" for key in "xy"}, [], notes) for name in body_parts}
@@ -48,7 +48,7 @@ def open_body_parts(path: Path) -> tuple[dict[str, Table], dict[int, Path]]:
         filled_cells = {position: cell.replace(",", ".") for position, cell in enumerate(cells) if cell not in UNKNOWN}
         for name, columns in body_parts.items():
             point = {key: filled_cells.get(position, "") for key, position in columns.items()}
-            visible = parse(point.get("visible", ""))
+            visible = parse_number_cell(point.get("visible", ""))
             if visible is None or visible.value == 2:  # unlike COCO, Lightning Pose ignores where a hidden point lies
                 tables[name].rows.append((row, point | {"point": name, "frame": str(row) if images else frames[row]}))
     return tables, images

@@ -6,18 +6,24 @@ from dataclasses import replace
 from pathlib import Path
 
 from medvid.cohort.new_data import NewData
-from medvid.faults import together
+from medvid.faults import collect_data_errors
 from medvid.measuring.names import id_key
 from medvid_core.data.cases import Case
 from medvid_core.data.readers.info import CineInfo
-from medvid_core.errors import DataError, few
+from medvid_core.errors import DataError, join_truncated
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.manifest_parts.class_names import find_frame_classes, list_classes, match_frame_class
 from medvid_standard.datasets.manifest_parts.events.files import is_table_path
-from medvid_standard.datasets.manifest_parts.events.forms import TimeTable, read_cell, read_time_table
-from medvid_standard.datasets.manifest_parts.events.marks import BACKGROUND, OVERRUN_S, UNKNOWN, Track, place_track
+from medvid_standard.datasets.manifest_parts.events.marks import (
+    BACKGROUND,
+    OVERRUN_S,
+    UNKNOWN,
+    Track,
+    convert_track_to_marks,
+)
 from medvid_standard.datasets.manifest_parts.events.outputs import FRAME_LABEL, label_frames
 from medvid_standard.datasets.manifest_parts.events.spans import Span, list_table_notes
+from medvid_standard.datasets.manifest_parts.events.table_formats import TimeTable, read_cell, read_time_table
 from medvid_standard.datasets.manifest_parts.events.unmarked import MarkedVideo
 from medvid_standard.datasets.manifest_parts.frame_labels import check_label_units
 from medvid_standard.datasets.manifest_parts.labels import LabelConfig
@@ -50,12 +56,14 @@ def add_frame_labels(
     labels: list[tuple[int, str]] = []
     is_timed = False
     reader = _CellReader(manifest.path, config)
-    with together() as checked:
+    with collect_data_errors() as checked:
         for text, videos in by_cell.items():
             with checked():
                 for video, raw_track in reader.read(text, videos, marked[videos[0]].location):
                     track = raw_track if config.unmarked == "unknown" else _split_labels(raw_track)
-                    marked[video].marks += place_track(track, video.clip, marked[video].location, video.notes)
+                    marked[video].marks += convert_track_to_marks(
+                        track, video.clip, marked[video].location, video.notes
+                    )
                     implicit_names = ("", BACKGROUND) if track.kind == "flag" else ("",)
                     labels += [(video.row, span.name) for span in track.spans if span.name not in implicit_names]
                     is_timed |= any(isinstance(span.start, float) for span in track.spans)
@@ -113,7 +121,7 @@ class _CellReader:
             if missing := [name for name in getattr(self._config, setting) if id_key(name) not in keys]:
                 raise DataError(
                     f"{self._manifest}: no row has {missing[0]!r} of dataset.{setting}. Check the names; the tables "
-                    f"have {few(sorted(names)) or 'none'}."
+                    f"have {join_truncated(sorted(names)) or 'none'}."
                 )
 
     def _compare_units(self, table: TimeTable, videos: Sequence[Video]) -> None:

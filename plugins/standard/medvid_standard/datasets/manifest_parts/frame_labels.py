@@ -10,7 +10,7 @@ from medvid_core.data.cases import Case
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note, Remark
-from medvid_standard.datasets.manifest_parts.events.marks import OVERRUN_S, Track, paint_frames, place_track
+from medvid_standard.datasets.manifest_parts.events.marks import OVERRUN_S, Track, convert_track_to_marks, paint_frames
 from medvid_standard.datasets.manifest_parts.events.spans import parse_spans
 
 _DATE = re.compile(r"\d{4}-\d\d-\d\d|\d\d?[./]\d\d?[./]\d{2,4}|\d\d?[-. ]+[^\W\d]{3}|[^\W\d]{3}[- ]\d\d")
@@ -40,7 +40,9 @@ def read_anomaly(text: str, clip: CineInfo, location: str, notes: list[Note]) ->
         )
     if not (spans := parse_spans(text, location, has_labels=False)):
         raise DataError(f"{location}: {text!r} names no frames. Write 0, 1, or frames such as 10-20.")
-    marks = place_track(Track([span._replace(name="abnormal") for span in spans], "bout"), clip, location, notes)
+    marks = convert_track_to_marks(
+        Track([span._replace(name="abnormal") for span in spans], "bout"), clip, location, notes
+    )
     return 1, paint_frames(marks, {"abnormal": 1.0}, [0.0] * clip.frames, location, notes)
 
 

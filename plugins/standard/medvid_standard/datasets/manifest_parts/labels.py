@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from medvid.cohort.new_data import NewData
-from medvid.measuring.vocabulary import term
+from medvid.measuring.vocabulary import find_term
 from medvid_core.data.cases import Target
 from medvid_core.data.readers.info import CineInfo
-from medvid_core.errors import ConfigError, DataError, did_you_mean, few
+from medvid_core.errors import ConfigError, DataError, did_you_mean, join_truncated
 from medvid_core.remarks import Note
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.manifest_parts.class_names import list_classes
@@ -137,10 +137,11 @@ def _find_label_column(rows: NumberedRows, config: LabelConfig, table: Path) -> 
 
 def make_column_error(table: Path, name: str, setting: str, columns: Sequence[str]) -> DataError:
     """Return the error for a setting that names none of the columns of a table."""
-    synonyms = [column for column in columns if term(name) and term(column) is term(name)]
+    synonyms = [column for column in columns if find_term(name) and find_term(column) is find_term(name)]
     hint = f" Here it is called {synonyms[0]!r}: name that instead." if synonyms else did_you_mean(name, columns)
     return DataError(
-        f"{table} has no column {name!r}, which dataset.{setting} names.{hint} Columns found: {few(columns, 40)}."
+        f"{table} has no column {name!r}, which dataset.{setting} names.{hint} Columns found: "
+        f"{join_truncated(columns, 40)}."
     )
 
 

@@ -12,24 +12,24 @@ from typing import TYPE_CHECKING
 from medvid.cohort.identifiers import is_identifying
 from medvid.cohort.identity import names_patients
 from medvid.cohort.new_data import NewData
-from medvid.evaluation.analysis.shortcuts.columns import MOST_COLUMNS
-from medvid.measuring.names import id_key, plain
-from medvid.measuring.quantities import quantity
+from medvid.evaluation.analysis.shortcuts.columns import MAX_COLUMNS
+from medvid.measuring.names import id_key, normalise_characters
+from medvid.measuring.quantities import find_quantity
 from medvid.media.files import FileVersion
-from medvid.media.formats import stem
-from medvid.settings.parsing import quoted_setting
+from medvid.media.formats import strip_media_suffix
+from medvid.settings.parsing import quote_setting
 from medvid_core.data.cases import Case
-from medvid_core.errors import DataError, did_you_mean, few
+from medvid_core.errors import DataError, did_you_mean, join_truncated
 from medvid_core.remarks import Remark
 from medvid_standard.datasets.manifest_parts.events.files import MEDIA_COLUMN
 from medvid_standard.datasets.manifest_parts.labels import make_column_error, split_labels
 from medvid_standard.datasets.manifest_parts.listed_videos import list_videos
 from medvid_standard.datasets.tables import respell_path
 from medvid_standard.tables import Table, TableColumn, column_key, is_table, open_table
-from medvid_standard.tables.columns import rows_named, split_header
-from medvid_standard.tables.numbers import factor, parse
-from medvid_standard.tables.ranges import checked, note_other_scale
-from medvid_standard.tables.spellings import is_placeholder, listed
+from medvid_standard.tables.columns import format_rows, split_header
+from medvid_standard.tables.numbers import conversion_factor, parse_number_cell
+from medvid_standard.tables.ranges import drop_impossible_values, note_other_scale
+from medvid_standard.tables.spellings import is_placeholder, quote_spellings
 from medvid_standard.tables.table import OTHER_SUFFIXES, SUFFIXES
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ class Row:
     extra: dict[str, str] = field(default_factory=dict)
 
 
-def manifests_in(folder: Path) -> list[Path]:
+def find_manifests(folder: Path) -> list[Path]:
     """Return the tables of a folder that are called ``manifest``, the preferred format first."""
     suffixes = [variant for suffix in (*SUFFIXES, *OTHER_SUFFIXES) for variant in (suffix, suffix.upper())]
     paths = (folder / f"{name}{suffix}" for suffix in suffixes for name in ("manifest", "Manifest", "MANIFEST"))
@@ -145,11 +145,9 @@ def read_rows(path: Path, config: ManifestConfig, annotated: bool = True) -> tup
     if is_identifying(config.group_column):  # as metadata, its cells are pseudonymised wherever the cases go
         for cells in rows.values():
             cells[config.group_column] = cells["group_id"]
-    if annotated and len(table.header) - len(table.found) > MOST_COLUMNS:
+    if annotated and len(table.header) - len(table.found) > MAX_COLUMNS:
         table.notes.append(
-            Remark(
-                "note", f"{path.name}: only the {MOST_COLUMNS} columns with the fewest values are tried as shortcuts"
-            )
+            Remark("note", f"{path.name}: only the {MAX_COLUMNS} columns with the fewest values are tried as shortcuts")
         )
     planned_visits = [(number, cells) for number, cells in table.rows if not cells["file"]]
     recorded = _drop_duplicate_rows(table, ["label", *_ID_COLUMNS, "split", *numeric_columns])
@@ -226,7 +224,7 @@ def _complete_files(table: Table) -> None:
             for path in folder.iterdir():
                 if is_table(path):
                     continue
-                for key in (path.name, stem(path)):
+                for key in (path.name, strip_media_suffix(path)):
                     names.setdefault(key.casefold(), set()).add(path.name)
                     if key.isdecimal():  # a spreadsheet turns 007 into 7
                         names.setdefault(key.lstrip("0") or "0", set()).add(path.name)
@@ -242,7 +240,7 @@ def _complete_files(table: Table) -> None:
                 completed[number] = cells["file"] = path.with_name(*matches).as_posix()
     if completed:
         table.column("file").note(
-            f"in {rows_named(completed)} the only file with that name, apart from ending, case and leading zeros, "
+            f"in {format_rows(completed)} the only file with that name, apart from ending, case and leading zeros, "
             "was taken"
         )
 
@@ -274,7 +272,7 @@ def _normalise_ids(column: TableColumn, kind: str, rows: Mapping[int, Mapping[st
             spellings = column.texts[other], column.texts[number]
             if rows[other]["split"] != split and spellings[0] != spellings[1]:
                 raise DataError(
-                    f"{column.where(number)}: {listed(spellings)} look like one {kind}, but are in "
+                    f"{column.where(number)}: {quote_spellings(spellings)} look like one {kind}, but are in "
                     f"{rows[other]['split']} (row {other}) and {split}. Put both on one side, or give them ids that "
                     "differ in more than case and zeros."
                 )
@@ -302,14 +300,14 @@ def _normalise_numbers(table: Table, name: str, is_only_number: bool) -> dict[in
     column = table.column(name)
     candidates = (f"{name}_unit".lower(), "unit" if is_only_number else "")
     unit_columns = [candidate for candidate in candidates if candidate in table.rows[0][1]]
-    known_quantity = quantity(name) or quantity(column.name)
+    known_quantity = find_quantity(name) or find_quantity(column.name)
     units = {}
     if unit_columns:
         units = {number: text.lower() for number, text in table.column(unit_columns[0]).texts.items()}
     if unit_columns == ["unit"]:  # it may also mean a hospital ward
         units = {number: unit for number, unit in units.items() if known_quantity and unit in known_quantity.sizes}
     texts = {}
-    for number, value in checked(column, column.numbers(), known_quantity, units).items():
+    for number, value in drop_impossible_values(column, column.numbers(), known_quantity, units).items():
         text = column.texts[number]
         texts[number] = text if text.isascii() and text.isdecimal() else repr(value)
     return texts
@@ -333,10 +331,14 @@ def _parse_positive_numbers(text: str, max_values: int, unit: str, header_unit: 
     """
     if header_unit == "fps" and (ratio := re.fullmatch(r"([1-9]\d{0,8})/([1-9]\d{0,8})", text)):
         return [int(ratio[1]) / int(ratio[2])]  # as ffprobe prints a rate
-    tokens = [] if is_placeholder(text) else re.split(r",? +(?=[\d.])|[x×\\;]", plain(text).lower().strip("[]()"))
-    numbers = [parse(token.strip()) for token in tokens if token.strip()]
+    tokens = (
+        []
+        if is_placeholder(text)
+        else re.split(r",? +(?=[\d.])|[x×\\;]", normalise_characters(text).lower().strip("[]()"))
+    )
+    numbers = [parse_number_cell(token.strip()) for token in tokens if token.strip()]
     cell_unit = next((number.unit for number in numbers if number and number.unit), header_unit)
-    if (scale := factor(cell_unit, unit)) is None:
+    if (scale := conversion_factor(cell_unit, unit)) is None:
         raise DataError(f"{location}: the unit of {text[:60]!r} is {cell_unit}. Write it in {unit}.")
     # in a frame rate, 1,000 may be a thousand
     values = [
@@ -356,7 +358,9 @@ def _note_excluded(table: Table) -> None:
             column = table.column(name)
             if rows := [row for row, text in column.texts.items() if text.lower() in ("1", "x", "y", "yes", "true")]:
                 column.note(
-                    Remark("guess", f"marked, but used all the same: {rows_named(rows)}. Remove rows to leave them out")
+                    Remark(
+                        "guess", f"marked, but used all the same: {format_rows(rows)}. Remove rows to leave them out"
+                    )
                 )
 
 
@@ -390,8 +394,8 @@ def _drop_duplicate_rows(table: Table, checked_columns: Sequence[str]) -> list[t
             conflicts = (name for name in table.found if name != "file" and earlier_cells.get(name) != cells.get(name))
             if differing := [table.found[name] for name in conflicts]:
                 raise DataError(
-                    f"{table.path}: rows {earlier} and {number} name the same file but differ in {few(differing)}. "
-                    "Remove one, or give each a case_id if both are meant."
+                    f"{table.path}: rows {earlier} and {number} name the same file but differ in "
+                    f"{join_truncated(differing)}. Remove one, or give each a case_id if both are meant."
                 )
             repeated.append(number)
         elif differing := [
@@ -400,10 +404,10 @@ def _drop_duplicate_rows(table: Table, checked_columns: Sequence[str]) -> list[t
             contradicting.append(f"rows {first} and {number} ({table.found[differing[0]]})")
     if repeated:
         table.notes.append(
-            Remark("note", f"{table.path.name}: left out as repeats of earlier rows: {rows_named(repeated)}")
+            Remark("note", f"{table.path.name}: left out as repeats of earlier rows: {format_rows(repeated)}")
         )
     if contradicting:
-        table.notes.append(f"{table.path.name}: the same file has different values in {few(contradicting)}")
+        table.notes.append(f"{table.path.name}: the same file has different values in {join_truncated(contradicting)}")
     return list(cases.values())
 
 
@@ -428,7 +432,7 @@ def check_patient_ids(table: Table, cases: Sequence[Case]) -> list[str]:
         column = table.found["group_id"]  # NA may be a gap, but also somebody's initials
         notes.append(
             f"{column} is empty or NA for {len(unassigned)} case(s), each taken for a patient of its own: "
-            f"{few(unassigned)}"
+            f"{join_truncated(unassigned)}"
         )
     has_one_clip_per_patient = len({case.group_id for case in cases}) == len(cases)
     for name in table.header:
@@ -444,7 +448,7 @@ def check_patient_ids(table: Table, cases: Sequence[Case]) -> list[str]:
         if not is_patient_column and min_groups <= len(dict(pairs)) < len(pairs):
             notes.append(
                 f"clips with the same {name} count as different patients: the result may be too optimistic. Keep them "
-                f"together with {quoted_setting('dataset.group_column', name)}"
+                f"together with {quote_setting('dataset.group_column', name)}"
             )
             break
         if is_patient_column and has_one_clip_per_patient and not patient_ids and 0 < len(filled) < len(cases):

@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import Any
 
 from medvid.formatting import counted
-from medvid.media.formats import stem
+from medvid.media.formats import strip_media_suffix
 from medvid.system.file_names import natural_key
 from medvid_core.errors import DataError
 from medvid_core.io.json import parse_json, read_json
 from medvid_core.remarks import Note, Remark
 from medvid_standard.datasets.manifest_parts.case_table import read_cases
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
-from medvid_standard.datasets.manifest_parts.manifest_rows import Row, manifests_in
+from medvid_standard.datasets.manifest_parts.manifest_rows import Row, find_manifests
 from medvid_standard.formats.detect import reader_by_name
 from medvid_standard.tables import Table
 
@@ -32,7 +32,7 @@ _FEW = 4
 def can_read(root: Path) -> bool:
     """Return whether there is ``imagesTr``, with ``dataset.json`` or numbered channels, and no manifest."""
     is_nnunet = (root / "dataset.json").is_file() or any(root.glob("imagesTr/*_0000.*"))
-    return (root / "imagesTr").is_dir() and is_nnunet and not manifests_in(root)
+    return (root / "imagesTr").is_dir() and is_nnunet and not find_manifests(root)
 
 
 def read_folder(root: Path, config: ManifestConfig) -> tuple[list[Row], Table, ManifestConfig]:
@@ -67,10 +67,12 @@ def _list_cases(root: Path, description: dict[str, Any], val_cases: Collection[s
     has_stacked_channels = is_decathlon and len(description.get("modality", ())) > 1
     cases: dict[str, dict[str, str]] = {}
     for suffix, split in _SPLIT_BY_SUFFIX.items():
-        masks = {stem(path): f"labels{suffix}/{path.name}" for path in _list_files(root / f"labels{suffix}")}
+        masks = {
+            strip_media_suffix(path): f"labels{suffix}/{path.name}" for path in _list_files(root / f"labels{suffix}")
+        }
         names = set()
         for image in _list_files(root / f"images{suffix}"):
-            name = stem(image) if is_decathlon else _CHANNEL.sub("", stem(image))
+            name = strip_media_suffix(image) if is_decathlon else _CHANNEL.sub("", strip_media_suffix(image))
             if name in names or has_stacked_channels:
                 raise DataError(f"{image}: the case has several channels. Keep one, also in dataset.json.")
             names.add(name)

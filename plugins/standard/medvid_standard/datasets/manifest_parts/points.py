@@ -15,7 +15,7 @@ from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import DataError, did_you_mean
 from medvid_core.remarks import Note, Remark
 from medvid_core.specs import OutputSpec
-from medvid_standard.datasets.coordinates import is_fraction, is_inside, may_be_percent, why_outside
+from medvid_standard.datasets.coordinates import explain_outside_points, is_fraction, is_inside, may_be_percent
 from medvid_standard.datasets.manifest_parts.deeplabcut_table import find_frames, open_body_parts
 from medvid_standard.datasets.manifest_parts.events.files import COLUMNS, group_rows
 from medvid_standard.datasets.manifest_parts.events.spans import (
@@ -27,8 +27,8 @@ from medvid_standard.datasets.manifest_parts.events.spans import (
 from medvid_standard.datasets.manifest_parts.labels import NumberedRows
 from medvid_standard.datasets.manifest_parts.video_rows import Video, match_videos
 from medvid_standard.tables import Table, open_table
-from medvid_standard.tables.numbers import parse
-from medvid_standard.tables.spellings import listed, spellings
+from medvid_standard.tables.numbers import parse_number_cell
+from medvid_standard.tables.spellings import group_spellings, quote_spellings
 
 PointsByFrame = dict[int, tuple[Point, ...]]
 """Frame → x and y of each point, NaN if unknown."""
@@ -118,7 +118,7 @@ class PointColumn:
             if may_be_percent(file.coordinates.values(), file.size or size, is_only_video=is_only_video):
                 text = "no point has an x or y above 100: they must be pixels, not percent of the picture"
                 notes.append(text if is_only_video else Remark("guess", text))
-            by_frame = keep_in_picture(
+            by_frame = drop_points_outside(
                 _rescale_points(by_frame, file.size or size, size, location, notes), size, location, notes
             )
         return replace(case, points={self.output.name: by_frame} if by_frame else {}, notes=(*case.notes, *notes))
@@ -150,7 +150,9 @@ def _rescale_points(
     }
 
 
-def keep_in_picture(by_frame: PointsByFrame, size: tuple[int, int], location: str, notes: list[Note]) -> PointsByFrame:
+def drop_points_outside(
+    by_frame: PointsByFrame, size: tuple[int, int], location: str, notes: list[Note]
+) -> PointsByFrame:
     """Drop a few points that lie far outside the image. Raise if there are many, since all are then likely wrong."""
     known_points = [
         (frame, point) for frame, points in by_frame.items() for point in points if not math.isnan(point[0])
@@ -164,7 +166,7 @@ def keep_in_picture(by_frame: PointsByFrame, size: tuple[int, int], location: st
         raise DataError(
             f"{location}: {len(outliers)} of {len(known_points)} points lie outside the picture of {size[1]} x "
             f"{size[0]} pixels, first ({x:g}, {y:g}) in frame {frame}. "
-            f"{why_outside([point for _, point in known_points], size)}"
+            f"{explain_outside_points([point for _, point in known_points], size)}"
         )
     notes.append(
         "some points lie outside the picture, and those far outside are left out: were they placed on a video that was "
@@ -231,7 +233,7 @@ def _unify_point_names(files: Collection[PointFile], configured: Sequence[str]) 
         counts = Counter((frame, keys[name]) for frame, name in file.coordinates)
         distinct_keys |= {key for (_, key), count in counts.items() if count > 1}
     canonical = {name: name for name in used_names}
-    for group in spellings([*used_names, *configured], keys.__getitem__):
+    for group in group_spellings([*used_names, *configured], keys.__getitem__):
         configured_names = [name for name in group if name in configured]
         if len(configured_names) == 1 or (not configured_names and keys[group[0]] not in distinct_keys):
             canonical |= dict.fromkeys(group, (configured_names or group)[0])
@@ -248,8 +250,8 @@ def _group_by_frame(file: PointFile, canonical: Mapping[str, str], names: Sequen
             )
         if canonical[name] != name:
             file.notes.append(
-                f"the spellings {listed([canonical[name], name])} are taken for one point; if they are two, list both "
-                "in dataset.points"
+                f"the spellings {quote_spellings([canonical[name], name])} are taken for one point; "
+                "if they are two, list both in dataset.points"
             )
     coordinates = {(frame, canonical[name]): point for (frame, name), point in file.coordinates.items()}
     if len(coordinates) < len(file.coordinates):
@@ -368,7 +370,7 @@ def _read_flags(table: Table, name: str, notes: list[Note]) -> dict[int, float]:
     for row, text in column.texts.items():
         if text.lower() in _FLAGS:
             values[row] = _FLAGS[text.lower()]
-        elif (number := parse(text)) is not None:
+        elif (number := parse_number_cell(text)) is not None:
             values[row] = number.value
         else:
             notes.append(f"the column {column.name} has cells that are no number, true or false: their points are used")

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from medvid.cohort.concealing import conceal_message
-from medvid.media.formats import stem
+from medvid.cohort.pseudonymisation import pseudonymise_message
+from medvid.media.formats import strip_media_suffix
 from medvid_core.data.cases import Case, Source
 from medvid_core.errors import DataError
 from medvid_standard.datasets.manifest_parts.events.files import MEDIA_COLUMN
@@ -15,8 +15,8 @@ from medvid_standard.datasets.manifest_parts.manifest_rows import (
     FILE_ALIASES,
     KNOWN_COLUMNS,
     PATH_COLUMNS,
+    find_manifests,
     is_manifest,
-    manifests_in,
 )
 from medvid_standard.formats.detect import clip_reader
 from medvid_standard.tables import open_table
@@ -29,7 +29,7 @@ def pseudonymise_errors(root: Path | None) -> Iterator[None]:
         yield
     except DataError as error:
         if root is not None and (cases := _list_rows(root)):
-            error.args = (conceal_message(str(error), cases, root),)
+            error.args = (pseudonymise_message(str(error), cases, root),)
         raise
 
 
@@ -37,7 +37,7 @@ def _list_rows(root: Path) -> dict[str, Case]:
     """Return a provisional case for each row, keyed by ``row N``; empty if there is no readable manifest."""
     paths = []
     if root.is_dir():
-        paths = manifests_in(root)
+        paths = find_manifests(root)
     elif root.is_file() and is_manifest(root):
         paths = [root]
     if not paths:
@@ -61,7 +61,7 @@ def _make_unchecked_case(cells: dict[str, str], folder: Path) -> Case:
     video = Path(files.pop("file"))
     reader = clip_reader(folder / video) if os.path.isfile(folder / video) else ""
     streams = {column: Source(reader="", paths=(str(folder / file),)) for column, file in files.items()}
-    name = cells.get("case_id") or (video.parent / stem(video)).as_posix()
+    name = cells.get("case_id") or (video.parent / strip_media_suffix(video)).as_posix()
     return Case(
         case_id=name,
         group_id=cells.get("group_id") or name,

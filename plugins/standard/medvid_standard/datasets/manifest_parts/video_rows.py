@@ -6,19 +6,19 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path, PureWindowsPath
 
 from medvid.measuring.names import id_key
-from medvid.media.formats import stem
-from medvid.settings.parsing import quoted_setting
+from medvid.media.formats import strip_media_suffix
+from medvid.settings.parsing import quote_setting
 from medvid_core.data.readers.info import CineInfo
-from medvid_core.errors import DataError, few
+from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note
 from medvid_standard.datasets.manifest_parts.events.files import group_rows
-from medvid_standard.datasets.manifest_parts.events.forms import TimeTable, list_other_columns, read_tracks
 from medvid_standard.datasets.manifest_parts.events.marks import OVERRUN_S, UNKNOWN, Track, list_times
 from medvid_standard.datasets.manifest_parts.events.spans import Span, is_image_name
+from medvid_standard.datasets.manifest_parts.events.table_formats import TimeTable, list_other_columns, read_tracks
 from medvid_standard.datasets.manifest_parts.labels import LabelConfig
 from medvid_standard.tables import Table
-from medvid_standard.tables.columns import rows_named
-from medvid_standard.tables.numbers import parse
+from medvid_standard.tables.columns import format_rows
+from medvid_standard.tables.numbers import parse_number_cell
 
 
 @dataclass(eq=False)
@@ -47,14 +47,18 @@ class FileFinder:
             (self._files[path_suffix] for path_suffix in _list_path_suffixes(name) if path_suffix in self._files), {""}
         )
         if len(files) > 1 and name not in files:
-            raise DataError(f"{table}: {name!r} may be any of {few(sorted(files))}. Write its whole path.")
+            raise DataError(f"{table}: {name!r} may be any of {join_truncated(sorted(files))}. Write its whole path.")
         return name if name in files else min(files)
 
 
 def _list_path_suffixes(path: str) -> list[tuple[str, ...]]:
     """Return the trailing components of a path, the longest first, each with and without the file's extension."""
     *folders, name = map(id_key, path.replace("\\", "/").rstrip("/").split("/"))
-    return [(*folders[first:], last) for first in range(len(folders) + 1) for last in (name, id_key(stem(Path(name))))]
+    return [
+        (*folders[first:], last)
+        for first in range(len(folders) + 1)
+        for last in (name, id_key(strip_media_suffix(Path(name))))
+    ]
 
 
 def read_table(table: TimeTable, videos: Sequence[Video], config: LabelConfig) -> Iterator[tuple[Video, Track]]:
@@ -75,7 +79,7 @@ def read_table(table: TimeTable, videos: Sequence[Video], config: LabelConfig) -
             if config.unmarked != "unknown" and not config.observers:
                 raise DataError(
                     f"{table.path}: one video has the marks of several observers or observations: "
-                    f"{few(sorted(observers))}. Name those to read with dataset.observers=[…]."
+                    f"{join_truncated(sorted(observers))}. Name those to read with dataset.observers=[…]."
                 )
             table.column(observer).note("the marks of several observers of a video are joined")
         if owners[name] and not config.subjects and len(set(rows.column("subject").texts.values())) > 1:
@@ -101,7 +105,7 @@ def select_rows[AnyTable: Table](table: AnyTable, setting: str, names: Collectio
     if column not in table.found:
         raise DataError(
             f"{table.path}: dataset.{setting} cannot be applied, since no column names the {setting}. Call their "
-            f"column {column!r}, or set {quoted_setting(f'dataset.{setting}', [])}. Columns found: {table.listing()}."
+            f"column {column!r}, or set {quote_setting(f'dataset.{setting}', [])}. Columns found: {table.listing()}."
         )
     if not all(cells[column] for _, cells in table.rows):
         table.column(column).note(f"dataset.{setting} leaves out the rows in which it is empty")
@@ -125,7 +129,9 @@ def match_videos(table: Table, videos: Sequence[Video]) -> dict[str, list[Video]
             column.note("it names another video than the manifest does: check that the two belong together")
         elif len(by_file) > 1 and table.rows and not column.texts:
             for other in list_other_columns(table):
-                matched_files = {finder.find(text, table.path) for text in set(other.texts.values()) if not parse(text)}
+                matched_files = {
+                    finder.find(text, table.path) for text in set(other.texts.values()) if not parse_number_cell(text)
+                }
                 if len(matched_files - {""}) > 1:
                     raise DataError(f"{table.path}: the column {other.name!r} names several videos. Call it 'video'.")
             column.note("it is missing or empty, so every row labels all the videos that name this table")
@@ -140,7 +146,7 @@ def match_videos(table: Table, videos: Sequence[Video]) -> dict[str, list[Video]
                 "manifest. Correct the name, or remove its rows."
             )
         column.note(
-            f"left out, because their video is unusable or does not name this table: {rows_named(unmatched_rows)}"
+            f"left out, because their video is unusable or does not name this table: {format_rows(unmatched_rows)}"
         )
     return owners
 
@@ -190,7 +196,7 @@ def _read_observation(
 def _read_player_values(table: Table, column: str) -> list[float]:
     """Return the numbers in the first row of a column, one for each video of BORIS's first player."""
     entries = table.rows[0][1].get(column, "").partition("|")[0].split(";")
-    return [number.value for entry in entries if (number := parse(entry))]
+    return [number.value for entry in entries if (number := parse_number_cell(entry))]
 
 
 def _compare_recordings(table: Table, video: Video) -> None:

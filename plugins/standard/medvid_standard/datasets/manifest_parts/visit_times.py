@@ -9,8 +9,8 @@ from medvid_core.errors import ConfigError, DataError
 from medvid_core.remarks import Remark
 from medvid_standard.tables import TableColumn, strip_decimal_zeros
 from medvid_standard.tables.columns import split_header
-from medvid_standard.tables.dates import readings
-from medvid_standard.tables.numbers import parse
+from medvid_standard.tables.dates import parse_date_candidates
+from medvid_standard.tables.numbers import parse_number_cell
 
 YEAR_S = 365.25 * DAY_S
 
@@ -37,10 +37,14 @@ def read_visit_seconds(column: TableColumn) -> dict[int, float]:
         DataError: a cell is neither a date nor a time span, the column mixes both, or its numbers cannot be days.
     """
     texts = replace(column, texts=column.known()).known(lambda text: bool(_NO_DATE.fullmatch(text)))
-    dates = {row: _convert_dicom_date(text) for row, text in texts.items() if readings(_convert_dicom_date(text))}
+    dates = {
+        row: _convert_dicom_date(text)
+        for row, text in texts.items()
+        if parse_date_candidates(_convert_dicom_date(text))
+    }
     numbers = {row: text for row, text in texts.items() if row not in dates}
     for row, text in numbers.items():
-        if parse(text) is None:
+        if parse_number_cell(text) is None:
             raise DataError(f"{column.where(row)}: it is neither a date such as 2021-03-04 nor a number of days.")
     seconds = _parse_durations(replace(column, texts=numbers))
     if dates and numbers:
@@ -57,11 +61,11 @@ def read_horizon(text: str, column: TableColumn) -> tuple[float, bool]:
     Raises:
         ConfigError: it is neither a date nor a time span, or it is a date and the column holds none.
     """
-    if re.fullmatch(r"\d{4}-\d\d-\d\d", text) and readings(text):
-        if not any(readings(_convert_dicom_date(cell)) for cell in column.texts.values()):
+    if re.fullmatch(r"\d{4}-\d\d-\d\d", text) and parse_date_candidates(text):
+        if not any(parse_date_candidates(_convert_dicom_date(cell)) for cell in column.texts.values()):
             raise ConfigError(f"dataset.horizon is a date, but {column.table} has none. Give a time, such as 6months.")
         return datetime.datetime.fromisoformat(text).replace(tzinfo=datetime.UTC).timestamp(), True
-    span = parse(text)
+    span = parse_number_cell(text)
     if span is None or span.unit not in _SECONDS_PER_UNIT or span.value <= 0:
         raise ConfigError(
             "dataset.horizon cannot be read. Give a date, such as 2030-12-31, or a time above 0 with its unit, such "
@@ -95,7 +99,9 @@ def _parse_dates(column: TableColumn) -> dict[int, float]:
 def _parse_durations(column: TableColumn) -> dict[int, float]:
     """Read numbers of days, or of the unit that the header or the cells name."""
     values = column.numbers()
-    cell_units = {row: number.unit for row in values if (number := parse(column.texts[row])) and number.unit}
+    cell_units = {
+        row: number.unit for row in values if (number := parse_number_cell(column.texts[row])) and number.unit
+    }
     header_unit = split_header(column.name)[1]
     unit = header_unit or next(iter(cell_units.values()), "")
     for row, value in values.items():

@@ -9,13 +9,13 @@ import numpy as np
 
 from medvid.statistics.forecasting import DAY_S, SERIES
 from medvid_core.data.cases import Case
-from medvid_core.errors import DataError, few
+from medvid_core.errors import DataError, join_truncated
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.manifest_parts.visit_times import YEAR_S, read_horizon, read_visit_seconds
 from medvid_standard.formats.joined import join
 from medvid_standard.tables import TableColumn
-from medvid_standard.tables.columns import rows_named
+from medvid_standard.tables.columns import format_rows
 
 _NO_HORIZON_NOTE = (
     "to forecast a visit that has not happened, add dataset.horizon=6months or a date, or a row with only its "
@@ -133,7 +133,9 @@ def list_histories(
         listing.inform(_NO_HORIZON_NOTE)
     if cases and with_one_visit:
         count = len(with_one_visit)
-        listing.inform(f"there is no later visit to forecast for {count} of the series: {few(with_one_visit)}")
+        listing.inform(
+            f"there is no later visit to forecast for {count} of the series: {join_truncated(with_one_visit)}"
+        )
     return cases
 
 
@@ -190,8 +192,9 @@ def _check_gaps(timed: _TimedClips, column: TableColumn) -> None:
     for (before, first, _), (after, second, _) in itertools.pairwise(timed):
         if after - before > _LONG_GAP_S:
             text = (
-                f"a patient's visits in {rows_named((first, second))} are {(after - before) / YEAR_S:.0f} years apart: "
-                "if one is a placeholder for an unknown date, empty it, and write all in one form, with the full year"
+                f"a patient's visits in {format_rows((first, second))} are {(after - before) / YEAR_S:.0f} years "
+                "apart: if one is a placeholder for an unknown date, empty it, and write all in one form, "
+                "with the full year"
             )
             if after - before > _LONGEST_GAP_S:
                 raise DataError(f"{column.table}, column {column.name}: {text}.")
@@ -224,9 +227,9 @@ def _is_hourly(patients: Mapping[str, _TimedClips], target: str, column: TableCo
         for first, second in itertools.pairwise(entry for entry in timed if _collect_values([entry], target)):
             if starts[second[0]] <= first[0] < second[0] and len(_collect_values([first, second], target)) > 1:
                 column.note(
-                    f"{rows_named((first[1], second[1]))} are only hours apart but differ in {target}, so each time of "
-                    "day counts as a visit. If such clips are of one examination, its number would be forecast from "
-                    "itself: give them one date and one number"
+                    f"{format_rows((first[1], second[1]))} are only hours apart but differ in {target}, "
+                    "so each time of day counts as a visit. If such clips are of one examination, "
+                    "its number would be forecast from itself: give them one date and one number"
                 )
                 return True
     return False
@@ -258,8 +261,9 @@ def _make_visit(timed: _TimedClips, target: str, column: TableColumn) -> Visit:
     values = _collect_values(timed, target)
     if len(values) > 1:
         raise DataError(
-            f"{column.table}, {rows_named(row for _, row, _ in timed)}: the clips of one patient and visit_time differ "
-            f"in {target}: {' and '.join(f'{value:g}' for value in sorted(values))}. A visit has one. "
+            f"{column.table}, {format_rows(row for _, row, _ in timed)}: "
+            f"the clips of one patient and visit_time differ in {target}: "
+            f"{' and '.join(f'{value:g}' for value in sorted(values))}. A visit has one. "
             "If they show two eyes or lesions, name the column that says which with dataset.series_column."
         )
     return Visit(timed[0][0], tuple(clip for *_, clip in timed), values.pop() if values else None)

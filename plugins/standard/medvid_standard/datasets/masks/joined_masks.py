@@ -14,7 +14,7 @@ from medvid_core.remarks import Remark
 from medvid_standard.datasets.masks.mask_names import find_suffix
 from medvid_standard.datasets.masks.masks import MaskPlan
 from medvid_standard.datasets.name_words import split_words
-from medvid_standard.formats.placed_masks import Stack
+from medvid_standard.formats.placed_masks import MaskStack
 
 READER = f"{__name__}:read_mask_union"
 _UNION_NOTE = Remark(
@@ -23,7 +23,7 @@ _UNION_NOTE = Remark(
 
 
 @dataclass(frozen=True)
-class Layers(Stack):
+class Layers(MaskStack):
     """The options of a union of masks: the frame and class index of each file.
 
     The class comes from the suffix of the file's name. It is 0 if the file's pixel values give the classes instead.

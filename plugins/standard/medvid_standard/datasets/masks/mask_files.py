@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING
 from medvid_core.data.cases import Source
 from medvid_core.errors import DataError
 from medvid_standard.datasets.folders import make_sparse_error, parse_frame_numbers
-from medvid_standard.datasets.masks.mask_places import (
+from medvid_standard.datasets.masks.mask_alignment import (
     MaskAlignment,
     OtherSliceError,
     align_nifti_mask,
     align_with_stack,
-    images_of,
+    read_frame_geometry,
 )
 from medvid_standard.formats import dicom, nifti, series
-from medvid_standard.formats.planes import Turn, turn_between
+from medvid_standard.formats.planes import Turn, find_alignment
 
 if TYPE_CHECKING:
     from medvid_standard.datasets.clips import Media
@@ -42,7 +42,7 @@ def place_volumes(paths: Sequence[str], video: Source, size: tuple[int, int]) ->
         DataError: a mask holds several times or lies elsewhere, or the masks differ in their geometry.
     """
     path_by_placement: dict[MaskAlignment, str] = {}
-    for path, image in zip(paths, images_of(video, len(paths)), strict=True):
+    for path, image in zip(paths, read_frame_geometry(video, len(paths)), strict=True):
         if not path:
             continue
         times = nifti.layout(path).shape[3]
@@ -71,9 +71,9 @@ def pair_dicom(
         DataError: they lie elsewhere, or it is unknown which frames they belong to.
     """
     notes = masks.notes
-    mask_frames = series.frames_of(masks.source())
-    masks.measure()  # raises if the masks are unreadable
-    video_frames = series.frames_of(video) if video.reader in series.DICOM_READERS else ()
+    mask_frames = series.list_frames_metadata(masks.source())
+    masks.read_header()  # raises if the masks are unreadable
+    video_frames = series.list_frames_metadata(video) if video.reader in series.DICOM_READERS else ()
     frame_by_time = {
         frame.trigger_ms: number for number, frame in enumerate(video_frames) if frame.trigger_ms is not None
     }
@@ -99,14 +99,14 @@ def pair_dicom(
 
 def _find_orientation(masks: Media, video: Source, num_frames: int, size: tuple[int, int]) -> Turn:
     """Return the flip or rotation that aligns DICOM masks with their clip; the identity without image planes."""
-    plane = images_of(video, num_frames)[0].plane
-    mask_plane = images_of(masks.source(), len(masks.paths))[0].plane
+    plane = read_frame_geometry(video, num_frames)[0].plane
+    mask_plane = read_frame_geometry(masks.source(), len(masks.paths))[0].plane
     if plane is None or mask_plane is None:
         return Turn()
     mask_size = dicom.size(str(masks.paths[0]))
     if not plane.holds(mask_plane, mask_size):
         raise OtherSliceError(f"The masks {masks} lie on another slice than their clip, by the headers of both.")
-    turn = turn_between(plane.steps_of(mask_plane)[:2], mask_size, size)
+    turn = find_alignment(plane.steps_of(mask_plane)[:2], mask_size, size)
     if turn is None:
         raise DataError(f"The masks {masks} do not lie where their clip does. Export them with the clip's geometry.")
     return turn

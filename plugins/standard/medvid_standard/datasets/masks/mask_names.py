@@ -8,8 +8,8 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
-from medvid.media.formats import stem
-from medvid_core.errors import few
+from medvid.media.formats import strip_media_suffix
+from medvid_core.errors import join_truncated
 from medvid_core.remarks import Note, Remark
 from medvid_standard.datasets.name_words import MASK_WORD, Words, has_mask_word, split_words
 
@@ -34,11 +34,11 @@ def are_parallel(folders: Sequence[Path]) -> bool:
 
 def find_owners(images: Sequence[Path], masks: Sequence[Path]) -> dict[Path, Path]:
     """Return the image of each mask that has one. The longest matching name wins, and no file is its own mask."""
-    by_stem = {stem(path): path for path in images}
+    by_stem = {strip_media_suffix(path): path for path in images}
     by_words = {strip_roles(name): by_stem[name] for name in sorted(by_stem, key=has_mask_word, reverse=True)}
     owners = {}
     for mask in masks:
-        name = stem(mask)
+        name = strip_media_suffix(mask)
         words = strip_roles(name)
         candidates = [by_stem.get(prefix) for prefix in _list_prefixes(name)]
         candidates += [by_words.get(words[:end]) for end in range(len(words) or 1, 0, -1)]
@@ -52,19 +52,24 @@ def describe_foreign_masks(images: Sequence[Path], masks: Mapping[Path, Iterable
 
     If there is an image ``b_2``, the mask ``a_2`` is likely that of an image ``a_2``, and not a second mask of ``a``.
     """
-    patterns = {path: _to_pattern(stem(path)) for path in images}
+    patterns = {path: _to_pattern(strip_media_suffix(path)) for path in images}
     image_patterns = set(patterns.values())
     endings = {patterns[path].removeprefix(patterns[owner]) for path, owner in find_owners(images, images).items()}
     foreign = []
     for image, image_masks in masks.items():
-        length = len(strip_roles(stem(image)))
+        length = len(strip_roles(strip_media_suffix(image)))
         for mask in image_masks:
-            longer = {_to_pattern(prefix) for prefix in _list_prefixes(stem(mask)) if len(strip_roles(prefix)) > length}
+            longer = {
+                _to_pattern(prefix)
+                for prefix in _list_prefixes(strip_media_suffix(mask))
+                if len(strip_roles(prefix)) > length
+            }
             if longer & image_patterns or {pattern.removeprefix(patterns[image]) for pattern in longer} & endings:
                 foreign.append(f"{mask.name} to {image.name}")
     text = (
-        f"masks that are named after another picture would be given to one with a shorter name: {few(foreign, 3)}. "
-        "Remove them, or give them their own pictures. A further mask of NAME.png can be called NAME_mask_2.png"
+        "masks that are named after another picture would be given to one with a shorter name: "
+        f"{join_truncated(foreign, 3)}. Remove them, or give them their own pictures. "
+        "A further mask of NAME.png can be called NAME_mask_2.png"
     )
     return [Remark("guess", text)] if foreign else []
 
@@ -73,14 +78,16 @@ def describe_spare_masks(masks: Mapping[Path, Sequence[Path]]) -> list[Note]:
     """Return a warning for a mask ``a_2`` next to a mask ``a``: it may be a second lesion, or of a deleted image."""
     spare = []
     for image, image_masks in masks.items():
-        words = strip_roles(stem(image))
-        unmarked = [mask for mask in image_masks if not has_mask_word(stem(mask)) and not find_suffix(image, mask)]
-        numbered = [mask for mask in unmarked if strip_roles(stem(mask)) != words]
+        words = strip_roles(strip_media_suffix(image))
+        unmarked = [
+            mask for mask in image_masks if not has_mask_word(strip_media_suffix(mask)) and not find_suffix(image, mask)
+        ]
+        numbered = [mask for mask in unmarked if strip_roles(strip_media_suffix(mask)) != words]
         if len(numbered) < len(unmarked):
             spare += [mask.name for mask in numbered]
     text = (
-        f"masks with a further number may be of a removed picture, and would be joined to another: {few(spare, 3)}. "
-        "Remove them, or call a further mask of NAME.png NAME_mask_2.png"
+        "masks with a further number may be of a removed picture, and would be joined to another: "
+        f"{join_truncated(spare, 3)}. Remove them, or call a further mask of NAME.png NAME_mask_2.png"
     )
     return [Remark("guess", text)] if spare else []
 
@@ -99,7 +106,8 @@ def _to_pattern(name: str) -> str:
 def find_owners_by_number(images: Sequence[Path], masks: Sequence[Path]) -> dict[Path, Path]:
     """Pair ``bus_7`` with ``mask_7`` and so on, provided that the numbers in all names match one to one."""
     by_image, by_mask = (
-        {tuple(filter(str.isdecimal, split_words(stem(path)))): path for path in paths} for paths in (images, masks)
+        {tuple(filter(str.isdecimal, split_words(strip_media_suffix(path)))): path for path in paths}
+        for paths in (images, masks)
     )
     is_one_to_one = by_image.keys() == by_mask.keys() and len(by_image) == len(images) == len(masks) > 1
     return {mask: by_image[numbers] for numbers, mask in by_mask.items()} if is_one_to_one else {}
@@ -107,5 +115,5 @@ def find_owners_by_number(images: Sequence[Path], masks: Sequence[Path]) -> dict
 
 def find_suffix(image: Path, mask: Path) -> str:
     """Return what a mask's name adds to that of its image, without numbers: ``cyst`` for ``a_cyst_2``."""
-    added = strip_roles(stem(mask))[len(strip_roles(stem(image))) :]
+    added = strip_roles(strip_media_suffix(mask))[len(strip_roles(strip_media_suffix(image))) :]
     return "_".join(word for word in added if not word.isdecimal())

@@ -11,11 +11,18 @@ import numpy as np
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Source
 from medvid_core.errors import DataError
-from medvid_standard.datasets.masks.mask_places import images_of
+from medvid_standard.datasets.masks.mask_alignment import read_frame_geometry
 from medvid_standard.formats import nifti, nrrd
-from medvid_standard.formats.nrrd_segments import OFFSET, Placement, damaged, read_times, reference, time_axis
+from medvid_standard.formats.nrrd_segments import (
+    OFFSET,
+    Placement,
+    make_damage_error,
+    read_reference_geometry,
+    read_times,
+    time_axis,
+)
 from medvid_standard.formats.nrrd_storage import Header, header
-from medvid_standard.formats.planes import NEAR, turn_between
+from medvid_standard.formats.planes import SAME_SLICE_MM, find_alignment
 
 _TIME_FIRST = ((2, 1, 0), (1, 2, 0))
 """The axes of x, y and time in arrays that programs write without transposing them."""
@@ -42,7 +49,7 @@ def place_nrrd(mask_header: Header, video: Source, num_frames: int, size: tuple[
         DataError: it has another size or length, or lies elsewhere.
     """
     path = mask_header.file[0]
-    grid = grid_of(mask_header)
+    grid = find_reference_grid(mask_header)
     target = _read_clip_affine(video, num_frames)
     items = _list_item_frames(mask_header, video, num_frames)
     if target is not None and mask_header.affine is not None:
@@ -55,7 +62,7 @@ def place_nrrd(mask_header: Header, video: Source, num_frames: int, size: tuple[
             and (grid.lengths or (0, 0, num_frames))[2] == num_frames > 1
         ):
             start = np.linalg.solve(grid.steps[:, :3], -grid.steps[:, 3])  # a cine that was loaded as a volume
-            steps[2] = grid.steps[2] if abs(steps[2] @ (*start, 1)) <= NEAR else np.nan
+            steps[2] = grid.steps[2] if abs(steps[2] @ (*start, 1)) <= SAME_SLICE_MM else np.nan
             is_depth_time = True
         sizes_agree = grid.lengths is None or not is_depth_time or sorted(grid.lengths) == sorted((*size, num_frames))
         if sizes_agree and (placement := _fit_placement(mask_header, steps, num_frames, size, is_depth_time, items)):
@@ -85,11 +92,11 @@ def place_nrrd(mask_header: Header, video: Source, num_frames: int, size: tuple[
     )
 
 
-def grid_of(mask_header: Header) -> _Grid:
+def find_reference_grid(mask_header: Header) -> _Grid:
     """Return the position of a segmentation in its reference volume. Raises `DataError` if its header is damaged."""
     if len(mask_header.spatial) != 3:
-        raise damaged(mask_header, f"it has {len(mask_header.spatial)} axes in space, not 3")
-    reference_volume = reference(mask_header)
+        raise make_damage_error(mask_header, f"it has {len(mask_header.spatial)} axes in space, not 3")
+    reference_volume = read_reference_geometry(mask_header)
     affine = mask_header.affine
     if reference_volume and affine is not None:
         matrix, lengths = reference_volume
@@ -101,7 +108,7 @@ def grid_of(mask_header: Header) -> _Grid:
     try:
         offset = np.array([int(value) for value in mask_header.fields.get(OFFSET, "0 0 0").split()]).reshape(3)
     except ValueError:
-        raise damaged(mask_header, "its offset is not three integers") from None
+        raise make_damage_error(mask_header, "its offset is not three integers") from None
     is_placed = affine is not None and bool((affine[:3, 3] - affine[:3, :3] @ offset).round(3).any())
     sizes = None if OFFSET in mask_header.fields else tuple(mask_header.sizes[axis] for axis in mask_header.spatial)
     return _Grid(np.column_stack([np.eye(3), offset]), sizes, is_placed)
@@ -118,14 +125,14 @@ def _read_clip_affine(video: Source, num_frames: int) -> tuple[Array, bool] | No
     """
     if video.reader == "nrrd":
         clip_header = header(video.paths[0])
-        x, y, time = nrrd.axes_of(clip_header)
+        x, y, time = nrrd.identify_axes(clip_header)
         if clip_header.affine is None:
             return None
         order = [clip_header.spatial.index(x), clip_header.spatial.index(y)]
         return clip_header.affine[:, [*order, 3 - sum(order), 3]], time in clip_header.spatial
     if video.reader == "nifti" and (layout := nifti.layout(video.paths[0])).affines and layout.shape[3] == 1:
         return layout.affines[0], True
-    plane = images_of(video, num_frames)[0].plane
+    plane = read_frame_geometry(video, num_frames)[0].plane
     return None if plane is None else (np.linalg.inv(plane.to_pixels()), False)
 
 
@@ -161,11 +168,11 @@ def _fit_placement(
     x, y = (axis for axis in range(3) if axis != depth_axis)
     axes: Sequence[int] = mask_header.spatial
     lengths = [mask_header.sizes[axis] for axis in axes]
-    turn = turn_between(steps[:2, [x, y, 3]], (lengths[y], lengths[x]), size, exact=True)
+    turn = find_alignment(steps[:2, [x, y, 3]], (lengths[y], lengths[x]), size, exact=True)
     step = steps[2, depth_axis]
     start = steps[2, 3]
     tilt = abs(steps[2, x]) * lengths[x] + abs(steps[2, y]) * lengths[y]
-    if turn is None or turn.size((lengths[y], lengths[x])) != size or tilt > NEAR or not step:
+    if turn is None or turn.size((lengths[y], lengths[x])) != size or tilt > SAME_SLICE_MM or not step:
         return None
     time = time_axis(mask_header)
     if is_depth_time:
@@ -180,7 +187,9 @@ def _fit_placement(
             else None
         )
     slice_index = min(max(round(-start / step), 0), lengths[depth_axis] - 1)
-    if abs(start + slice_index * step) > NEAR or (1 if time is None else mask_header.sizes[time]) != len(items):
+    if abs(start + slice_index * step) > SAME_SLICE_MM or (1 if time is None else mask_header.sizes[time]) != len(
+        items
+    ):
         return None
     if time is None:
         return Placement(

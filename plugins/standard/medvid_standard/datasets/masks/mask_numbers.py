@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
-from medvid.media.formats import stem
-from medvid_core.errors import DataError, few
+from medvid.media.formats import strip_media_suffix
+from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note, Remark
 from medvid_standard.datasets.folders import make_sparse_error, parse_frame_numbers
 
@@ -77,8 +77,9 @@ def infer_frame_numbers(masks: Sequence[Path], num_frames: int, clip: str) -> li
     if count > 1:
         duplicates = [path.name for path, mask_number in zip(masks, numbers, strict=True) if mask_number == number]
         raise DataError(
-            f"{masks[0].parent}: the frame numbers of the masks repeat: {few(duplicates, 3)} all belong to frame "
-            f"{number}. Merge the masks of each frame into one file, with one value for each class."
+            f"{masks[0].parent}: the frame numbers of the masks repeat: "
+            f"{join_truncated(duplicates, 3)} all belong to frame {number}. "
+            "Merge the masks of each frame into one file, with one value for each class."
         )
     return numbers
 
@@ -91,7 +92,7 @@ def _is_counter(varied: Sequence[Sequence[int]], rows: Sequence[Sequence[int]]) 
     return max(first) - min(first) + 1 == len(first) <= len(rows) / 2
 
 
-def first_frame(numbers: Sequence[int], num_frames: int) -> int | None:
+def infer_first_frame(numbers: Sequence[int], num_frames: int) -> int | None:
     """Return whether frame numbers start at 0 or at 1, if only one of these fits; else None."""
     if min(numbers) == 0:
         return 0
@@ -124,7 +125,7 @@ def pair_by_frame_number(
     Raises:
         DataError: two masks belong to one frame, one to none, or a frame lacks one although ``sparse`` is off.
     """
-    numbers = infer_frame_numbers(masks, num_frames, stem(video))
+    numbers = infer_frame_numbers(masks, num_frames, strip_media_suffix(video))
     mismatch = (
         f"{masks[0] if len(masks) == 1 else masks[0].parent}: {len(masks)} masks do not match the {num_frames} frames"
     )
@@ -133,14 +134,14 @@ def pair_by_frame_number(
     if len(masks) > num_frames or numbers is None or (len(masks) < num_frames and not sparse):
         fault = f"{mismatch} of {video}. Give one mask per frame, named by the number of its frame, as in frame_12.png"
         raise make_sparse_error(fault) if len(masks) < num_frames and not sparse else DataError(f"{fault}.")
-    known_first = first if first >= 0 else first_frame(numbers, num_frames)
+    known_first = first if first >= 0 else infer_first_frame(numbers, num_frames)
     start = known_first or 0
     if out_of_range := [
         path.name for path, number in zip(masks, numbers, strict=True) if not 0 <= number - start < num_frames
     ]:
         raise DataError(
             f"{mismatch} of {video}, numbered {start} to {start + num_frames - 1}: there is no frame for "
-            f"{few(out_of_range, 3)}. Name each mask after the number of its frame in this video."
+            f"{join_truncated(out_of_range, 3)}. Name each mask after the number of its frame in this video."
         )
     paths = {number - start: str(path) for path, number in zip(masks, numbers, strict=True)}
     notes: tuple[Note, ...] = (COUNTED_FROM_0,) if known_first is None else ()

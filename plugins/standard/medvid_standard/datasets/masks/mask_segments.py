@@ -15,15 +15,15 @@ from medvid.cohort.new_data import NewData
 from medvid.faults import SettingNeededError
 from medvid.measuring.names import term_key
 from medvid_core.data.cases import UNLABELLED, Case, Source
-from medvid_core.errors import DataError, few
+from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note, Remark
 from medvid_standard.datasets.masks.joined_masks import is_declared_healthy
-from medvid_standard.datasets.masks.mask_places import FrameGeometry, OtherSliceError
-from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, plan
+from medvid_standard.datasets.masks.mask_alignment import FrameGeometry, OtherSliceError
+from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_mask_plan
 from medvid_standard.formats import dicom_seg
 from medvid_standard.formats.dicom_seg import Layer, Segmentation
-from medvid_standard.formats.placed_masks import SEGMENTS, Part, Segments, class_areas
-from medvid_standard.formats.planes import Plane, Turn, turn_between
+from medvid_standard.formats.placed_masks import SEGMENTS, SegmentationFrame, SegmentationMasks, class_areas
+from medvid_standard.formats.planes import Plane, Turn, find_alignment
 
 _UNREFERENCED_WARNING = (
     "frames that the DICOM Segmentation does not refer to are unlabelled: set dataset.mask_sparse=true if they were "
@@ -43,7 +43,7 @@ _DUPLICATE_WARNING = (
 )
 
 
-def segments_source(
+def make_segments_source(
     paths: Sequence[str], images: Sequence[FrameGeometry], size: tuple[int, int], mask_plan: MaskPlan
 ) -> tuple[Source, tuple[int, ...] | None, tuple[Note, ...]]:
     """Match Segmentations to the frames of a clip. `assign_segment_classes` later assigns a class to each segment.
@@ -54,15 +54,17 @@ def segments_source(
     Raises:
         DataError: they belong to another clip, do not identify their frames, or have another size.
     """
-    layers_by_frame: list[list[Part]] = [[] for _ in images]
+    layers_by_frame: list[list[SegmentationFrame]] = [[] for _ in images]
     notes: list[Note] = []
     slice_errors = []
     for file, path in enumerate(paths):
-        segmentation = dicom_seg.header(path)
+        segmentation = dicom_seg.read_segmentation_header(path)
         try:
             for layer, frame in _match_layers(segmentation, images, notes):
                 layers_by_frame[frame].append(
-                    Part(file, layer, _find_orientation(segmentation, layer, images[frame], size, mask_plan.resize))
+                    SegmentationFrame(
+                        file, layer, _find_orientation(segmentation, layer, images[frame], size, mask_plan.resize)
+                    )
                 )
         except OtherSliceError as error:
             slice_errors.append(error)
@@ -73,7 +75,7 @@ def segments_source(
         labelled = tuple(frame for frame, layers in enumerate(layers_by_frame) if layers)
     if labelled is not None and not mask_plan.sparse and not mask_plan.empty:
         notes.append(_UNREFERENCED_WARNING)
-    options = Segments(tuple(map(tuple, layers_by_frame)), size)
+    options = SegmentationMasks(tuple(map(tuple, layers_by_frame)), size)
     return Source(reader=SEGMENTS, paths=tuple(paths), options=options), labelled, tuple(dict.fromkeys(notes))
 
 
@@ -187,7 +189,7 @@ def _find_orientation(
             "it at the size of the frames.",
             "dataset.mask_resize",
         )
-    turn = turn_between(image.plane.steps_of(plane)[:2], segmentation.size, size, exact=True)
+    turn = find_alignment(image.plane.steps_of(plane)[:2], segmentation.size, size, exact=True)
     if turn is None:
         raise DataError(
             "The pixels of the DICOM Segmentation do not lie on those of the frames that it refers to, by the position "
@@ -210,7 +212,7 @@ def assign_segment_classes(
     sources = [case.streams["mask"] for case in cases if "mask" in case.streams and not is_declared_healthy(case)]
     segment_sources = [source for source in sources if source.reader == SEGMENTS]
     labels_by_file = [
-        dicom_seg.header(path).labels
+        dicom_seg.read_segmentation_header(path).labels
         for path in dict.fromkeys(path for source in segment_sources for path in source.paths)
     ]
     if not labels_by_file:
@@ -226,14 +228,16 @@ def assign_segment_classes(
         model_keys -= {"background"}
         if model_keys.isdisjoint(names):  # labels such as Segment 1 do not identify a class
             config = replace(config, **new_data.inherit("classes", "mask_values"))
-            mask_plan = plan(config)
+            mask_plan = make_mask_plan(config)
     if not (config.classes or config.mask_values or config.mask_nonzero) and len(segment_sources) == len(sources):
         foreground = tuple(label for key, label in names.items() if key != "background")
-        mask_plan = plan(replace(config, classes=foreground if len(foreground) < 2 else ("background", *foreground)))
+        mask_plan = make_mask_plan(
+            replace(config, classes=foreground if len(foreground) < 2 else ("background", *foreground))
+        )
         if len(foreground) > 1 and all(len(labels) == 1 for labels in labels_by_file):
             notes.append(
-                f"the DICOM Segmentations have one segment each, and each label is a class: {few(foreground)}. If they "
-                "all mean the same, set dataset.mask_nonzero=true"
+                "the DICOM Segmentations have one segment each, and each label is a class: "
+                f"{join_truncated(foreground)}. If they all mean the same, set dataset.mask_nonzero=true"
             )
     class_map = _map_segments_to_classes(segments, names, mask_plan, bool(config.mask_values), notes)
     return [_apply_class_map(case, class_map, mask_plan, config, notes) for case in cases], mask_plan
@@ -251,11 +255,13 @@ def _map_segments_to_classes(
         return dict.fromkeys(segments, 1)
     num_classes = max(2, len(mask_plan.classes))
     class_by_key = {term_key(name): number for number, name in enumerate(mask_plan.classes[1 - num_classes :], 1)}
-    segment_list = few([f"{number} {label!r}" for number, label in segments], 8)
+    segment_list = join_truncated([f"{number} {label!r}" for number, label in segments], 8)
     if names.keys() <= class_by_key.keys() or class_by_key.keys() <= names.keys():
         if unused := [label for key, label in names.items() if key not in class_by_key and key != "background"]:
             notes.append(
-                Remark("note", f"segments that dataset.classes does not name count as background: {few(unused)}")
+                Remark(
+                    "note", f"segments that dataset.classes does not name count as background: {join_truncated(unused)}"
+                )
             )
         return {segment: class_by_key.get(term_key(segment[1]), 0) for segment in segments}
     if len(names) == 1 and num_classes == 2:
@@ -287,7 +293,7 @@ def _apply_class_map(
     source = case.streams.get("mask")
     if source is None or source.reader != SEGMENTS:
         return case
-    segmentations = [dicom_seg.header(path) for path in source.paths]
+    segmentations = [dicom_seg.read_segmentation_header(path) for path in source.paths]
     classes = tuple(
         tuple((segment[0], class_map[segment]) for segment in segmentation.labels.items())
         for segmentation in segmentations
@@ -310,7 +316,7 @@ def _apply_class_map(
     )
 
 
-def _is_plain(segments: Segments, segmentation: Segmentation, mask_plan: MaskPlan) -> bool:
+def _is_plain(segments: SegmentationMasks, segmentation: Segmentation, mask_plan: MaskPlan) -> bool:
     """Return whether a Segmentation gives the same masks if it is read as an ordinary DICOM cine.
 
     That simpler source is then used, because stored runs identify the masks by it.
@@ -318,18 +324,20 @@ def _is_plain(segments: Segments, segmentation: Segmentation, mask_plan: MaskPla
     if (
         len(segments.classes) > 1
         or segmentation.threshold
-        or segmentation.grounds - {0}
+        or segmentation.background_values - {0}
         or segmentation.size != segments.size
     ):
         return False
     if (
-        not segmentation.grounds and segmentation.size[0] * segmentation.size[1] % 8
+        not segmentation.background_values and segmentation.size[0] * segmentation.size[1] % 8
     ):  # pydicom needs frames of whole bytes
         return False
-    raw = [(number if segmentation.grounds else 1, class_index) for number, class_index in segments.classes[0]]
+    raw = [
+        (number if segmentation.background_values else 1, class_index) for number, class_index in segments.classes[0]
+    ]
     return (
         len(segmentation.layers) == len(segments.parts)
-        and all(parts == (Part(0, frame, Turn()),) for frame, parts in enumerate(segments.parts))
+        and all(parts == (SegmentationFrame(0, frame, Turn()),) for frame, parts in enumerate(segments.parts))
         and (
             mask_plan.nonzero
             or all(dict(enumerate(mask_plan.values)).get(class_index) == value for value, class_index in raw)

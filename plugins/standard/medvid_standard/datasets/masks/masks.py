@@ -8,11 +8,11 @@ from pathlib import Path
 
 from medvid.cohort.new_data import NewData
 from medvid.media import video
-from medvid.media.frames import class_colours, is_lossy, palette_of
+from medvid.media.frames import is_lossy, read_class_colours, read_palette
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Case, Source
 from medvid_core.data.readers import image_size, read_masks
-from medvid_core.data.readers.masks import LEAST_WHITE, white_of
+from medvid_core.data.readers.masks import MIN_WHITE, get_white_value
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.folders import find_labelled_frames
@@ -124,7 +124,7 @@ class MaskPlan:
 
 def _holds_class_indices(masks: MaskPlan | Source) -> bool:
     """Return whether raw values are class numbers, not black and white."""
-    return not masks.nonzero and white_of(masks.values) < LEAST_WHITE
+    return not masks.nonzero and get_white_value(masks.values) < MIN_WHITE
 
 
 def _is_lossy(reader: str, path: str) -> bool:
@@ -134,7 +134,7 @@ def _is_lossy(reader: str, path: str) -> bool:
     return reader == "frames" and is_lossy(path)
 
 
-def plan(config: MaskConfig) -> MaskPlan:
+def make_mask_plan(config: MaskConfig) -> MaskPlan:
     """Validate the mask settings, and fill in the default class names and pixel values.
 
     Raises:
@@ -220,12 +220,12 @@ def _require_one_palette(sources: Sequence[Source]) -> None:
     """
     numbered = [source for source in sources if source.reader == "frames" and _holds_class_indices(source)]
     paths = [path for source in numbered for path in source.paths if path]
-    if len({palette_of(path) for path in paths} - {b""}) < 2:
+    if len({read_palette(path) for path in paths} - {b""}) < 2:
         return
     # Indices and colours must map one to one, so both directions are recorded, each with the first file that has it.
     counterparts: dict[int | bytes, tuple[int | bytes, str]] = {}
     for path in paths:
-        for index, colour in class_colours(path).items():
+        for index, colour in read_class_colours(path).items():
             for key, value in ((index, colour), (colour, index)):
                 first_value, first_path = counterparts.setdefault(key, (value, path))
                 if first_value != value:

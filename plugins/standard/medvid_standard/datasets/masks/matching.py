@@ -15,36 +15,36 @@ from medvid.cohort.new_data import NewData
 from medvid.faults import SettingNeededError
 from medvid.formatting import counted
 from medvid.media import frames as frame_files
-from medvid.media.formats import stem
+from medvid.media.formats import strip_media_suffix
 from medvid_core.data.cases import UNLABELLED, Case, Source
 from medvid_core.data.readers import image_size, read_masks
-from medvid_core.data.readers.formats import format_named, format_spec
+from medvid_core.data.readers.formats import get_format_spec, load_format
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note, Remark, as_remark, has_code
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.folders import find_labelled_frames, make_sparse_error, pair_masks_with_frames
 from medvid_standard.datasets.masks.joined_masks import is_declared_healthy, join_masks
+from medvid_standard.datasets.masks.mask_alignment import (
+    MaskAlignment,
+    OtherSliceError,
+    align_nifti_mask,
+    align_with_stack,
+    read_frame_geometry,
+)
 from medvid_standard.datasets.masks.mask_files import is_one_per_frame, pair_dicom, place_volumes
 from medvid_standard.datasets.masks.mask_names import find_owners
 from medvid_standard.datasets.masks.mask_nrrd import place_nrrd
 from medvid_standard.datasets.masks.mask_numbers import (
     COUNTED_FROM_0,
-    first_frame,
+    infer_first_frame,
     infer_frame_numbers,
     pair_by_frame_number,
 )
-from medvid_standard.datasets.masks.mask_places import (
-    MaskAlignment,
-    OtherSliceError,
-    align_nifti_mask,
-    align_with_stack,
-    images_of,
-)
-from medvid_standard.datasets.masks.mask_segments import assign_segment_classes, segments_source
+from medvid_standard.datasets.masks.mask_segments import assign_segment_classes, make_segments_source
+from medvid_standard.datasets.masks.mask_values import adopt_only_value, fit_to_model
 from medvid_standard.datasets.masks.masks import ABSENT_IN_IMAGES, MaskConfig, MaskPlan, check_masks, read_mask_chunks
-from medvid_standard.datasets.masks.masks import plan as plan_masks
+from medvid_standard.datasets.masks.masks import make_mask_plan as plan_masks
 from medvid_standard.datasets.masks.model_masks import apply_model_masks, are_predicted
-from medvid_standard.datasets.masks.new_masks import adopt_only_value, fit_to_model
 from medvid_standard.formats import class_masks, dicom, dicom_seg, nifti, nrrd_segments, nrrd_storage, series
 from medvid_standard.formats.placed_masks import (
     DICOM_FILES,
@@ -53,8 +53,8 @@ from medvid_standard.formats.placed_masks import (
     SEGMENTS,
     SLICES,
     VOLUME,
-    Stack,
-    Volume,
+    MaskStack,
+    NrrdMaskVolume,
     count_pages,
 )
 from medvid_standard.formats.planes import Turn
@@ -100,9 +100,9 @@ def require_readable(masks: Media) -> None:
         nrrd_storage.header(str(masks.paths[0]))
     elif _are_segmentations(masks):
         for path in masks.paths:
-            dicom_seg.header(str(path))
+            dicom_seg.read_segmentation_header(str(path))
     else:
-        masks.measure()
+        masks.read_header()
 
 
 def _are_segmentations(masks: Media) -> bool:
@@ -143,9 +143,11 @@ def _match(images: Media, num_frames: int, masks: Media, plan: MaskPlan) -> _Mat
     paths = tuple(map(str, masks.paths))
     if _are_segmentations(masks):
         return _Match(
-            *segments_source(list(dict.fromkeys(paths)), images_of(video, num_frames), image_size(video), plan)
+            *make_segments_source(
+                list(dict.fromkeys(paths)), read_frame_geometry(video, num_frames), image_size(video), plan
+            )
         )
-    if masks.reader == series.READER or (masks.reader == "dicom" and masks.measure().frames == 1 < num_frames):
+    if masks.reader == series.READER or (masks.reader == "dicom" and masks.read_header().frames == 1 < num_frames):
         size = image_size(video)
         paths, alignment = pair_dicom(masks, video, num_frames, size, sparse=plan.sparse)
         return _match_files(DICOM_FILES, paths, alignment, size, plan)
@@ -162,20 +164,20 @@ def _match(images: Media, num_frames: int, masks: Media, plan: MaskPlan) -> _Mat
     if masks.reader == "frames" and pages == 1:
         paths, notes = _pair_by_name(images, num_frames, masks, plan)
         return _Match(plan.source("frames", paths), find_labelled_frames(paths), notes)
-    _require_count(images, num_frames, masks, pages if pages > 1 else masks.measure().frames)
+    _require_count(images, num_frames, masks, pages if pages > 1 else masks.read_header().frames)
     if pages > 1:
-        return _Match(_make_stack_source(PAGES, paths, Stack(plan.source("frames", ()), image_size(video)), plan))
-    if images.reader == masks.reader and format_spec(masks.reader).located:
+        return _Match(_make_stack_source(PAGES, paths, MaskStack(plan.source("frames", ()), image_size(video)), plan))
+    if images.reader == masks.reader and get_format_spec(masks.reader).located:
         paths = (*paths, str(images.paths[0]))
-        format_named(masks.reader).size(*paths)  # raises if the mask is at another position
+        load_format(masks.reader).size(*paths)  # raises if the mask is at another position
     has_other_rate = masks.reader == "video" and _describe_rate_mismatch(images, masks)
     return _Match(plan.source(masks.reader, paths), notes=(_FRAME_RATE_NOTE,) if has_other_rate else ())
 
 
 def _describe_rate_mismatch(images: Media, masks: Media) -> str:
     """Return a sentence on the frame rates of a clip and its masks if they differ."""
-    mask_fps = masks.measure().fps
-    clip_fps = images.measure().fps
+    mask_fps = masks.read_header().fps
+    clip_fps = images.read_header().fps
     are_different = mask_fps and clip_fps and abs(mask_fps / clip_fps - 1) > 0.01
     return f" The masks have {mask_fps:.4g} frames a second, the clip {clip_fps:.4g}." if are_different else ""
 
@@ -193,7 +195,7 @@ def _require_count(images: Media, num_frames: int, masks: Media, num_masks: int)
     )
 
 
-def _make_stack_source(reader: str, paths: tuple[str, ...], stack: Stack, plan: MaskPlan) -> Source:
+def _make_stack_source(reader: str, paths: tuple[str, ...], stack: MaskStack, plan: MaskPlan) -> Source:
     values = tuple(range(max(2, len(plan.classes))))
     return Source(reader=reader, paths=paths, values=values, ignore=UNLABELLED, configured=True, options=stack)
 
@@ -203,12 +205,12 @@ def _match_nifti(video: Source, num_frames: int, path: str, plan: MaskPlan) -> _
     size = image_size(video)
     shape = nifti.layout(path).shape
     positions, depth_axis, turn, notes = align_with_stack(path, video, num_frames) or align_nifti_mask(
-        path, images_of(video, num_frames), size
+        path, read_frame_geometry(video, num_frames), size
     )
     as_stored = tuple((number, time) for number in range(shape[2]) for time in range(shape[3]))
     if (positions, depth_axis, turn) == (as_stored, 2, Turn()):
         return _Match(plan.source("nifti", (path,)), notes=notes)
-    stack = Stack(plan.source("nifti", ()), size, positions, depth_axis, turn)
+    stack = MaskStack(plan.source("nifti", ()), size, positions, depth_axis, turn)
     return _Match(_make_stack_source(SLICES, (path,), stack, plan), notes=notes)
 
 
@@ -216,19 +218,20 @@ def _match_nrrd(video: Source, num_frames: int, path: str, plan: MaskPlan) -> _M
     """Match an NRRD label map or segmentation, whose values are read like those of any other mask."""
     header = nrrd_storage.header(path)
     size = image_size(video)
-    segments = nrrd_segments.segments(header)
+    segments = nrrd_segments.read_segment_list(header)
     if any(segment.layer for segment in segments):
         raise DataError(
             f"The segments of {path} overlap, so their values are no classes. Give --data a folder without a "
             "manifest, in which each segmentation has the name of its clip: each segment's name is then a class."
         )
-    volume = Volume(plan.source("nrrd", ()), size, placement=place_nrrd(header, video, num_frames, size))
+    volume = NrrdMaskVolume(plan.source("nrrd", ()), size, placement=place_nrrd(header, video, num_frames, size))
     source = _make_stack_source(VOLUME, (path,), volume, plan)
     if not segments:  # the frames between the items of a sequence are unlabelled
         has_gaps = nrrd_segments.time_axis(header) is not None and len(volume.placement.frames) < num_frames
         return _Match(source, tuple(sorted(volume.placement.frames)) if has_gaps else None)
     is_predicted_by_frame = {
-        frame: is_predicted for frame, _, is_predicted in nrrd_segments.labelled(header, volume.placement, num_frames)
+        frame: is_predicted
+        for frame, _, is_predicted in nrrd_segments.iter_labelled_frames(header, volume.placement, num_frames)
     }
     labelled = (
         None if len(is_predicted_by_frame) == num_frames or plan.empty == "absent" else tuple(is_predicted_by_frame)
@@ -242,7 +245,7 @@ def _match_files(
     reader: str, paths: tuple[str, ...], alignment: MaskAlignment, size: tuple[int, int], plan: MaskPlan
 ) -> _Match:
     """Return masks that have a NIfTI or DICOM file for each frame."""
-    stack = Stack(plan.source("frames", ()), size, alignment.places, alignment.across, alignment.turn)
+    stack = MaskStack(plan.source("frames", ()), size, alignment.places, alignment.across, alignment.turn)
     return _Match(_make_stack_source(reader, paths, stack, plan), find_labelled_frames(paths), alignment.notes)
 
 
@@ -273,8 +276,8 @@ def _pair_by_name(
 
 def _pair_by_dicom_name(files: Sequence[Path], masks: Sequence[Path]) -> tuple[str, ...]:
     """Return the mask of each frame if all masks are named after DICOM files of one frame each; else nothing."""
-    frames = {name: frame for frame, path in enumerate(files) for name in (path.name, stem(path))}
-    if not 1 < len({stem(path) for path in files}) == len(files):
+    frames = {name: frame for frame, path in enumerate(files) for name in (path.name, strip_media_suffix(path))}
+    if not 1 < len({strip_media_suffix(path) for path in files}) == len(files):
         return ()
     mask_by_frame = {}
     for mask in masks:
@@ -386,8 +389,8 @@ def _unify_first_frame(cases: Sequence[Case]) -> list[Case]:
         is_paired_by_number = _has_file_per_frame(case) and case.streams["mask"].reader != DICOM_FILES
         if is_paired_by_number and case.streams["video"].reader not in ("frames", series.READER) and case.frames > 1:
             files = [Path(path) for path in case.streams["mask"].paths if path]
-            numbers = infer_frame_numbers(files, case.frames, stem(Path(case.streams["video"].paths[0])))
-            first_numbers.add(first_frame(numbers, case.frames) if numbers else None)
+            numbers = infer_frame_numbers(files, case.frames, strip_media_suffix(Path(case.streams["video"].paths[0])))
+            first_numbers.add(infer_first_frame(numbers, case.frames) if numbers else None)
     known_firsts = first_numbers - {None}
     if not known_firsts and (new_data := NewData.get_current()) and new_data.of_run.get("mask_first_frame") in (0, 1):
         known_firsts = set(new_data.inherit("mask_first_frame").values())
@@ -458,9 +461,9 @@ def _has_exif_mismatch(case: Case) -> bool:
     if video.reader != "frames" or not _are_images(case) or not any(masks.paths):
         return False
     try:
-        orientation = frame_files.orientation(video.paths[(case.labelled or (0,))[0]])
+        orientation = frame_files.read_exif_orientation(video.paths[(case.labelled or (0,))[0]])
         # EXIF orientations 2 to 4 flip or rotate by 180 degrees. 5 to 8 swap the axes, which only a square hides.
         keeps_size = 1 < orientation < 5 or (orientation >= 5 and len(set(image_size(video))) == 1)
-        return keeps_size and frame_files.orientation(next(filter(None, masks.paths))) == 1
+        return keeps_size and frame_files.read_exif_orientation(next(filter(None, masks.paths))) == 1
     except DataError:
         return False

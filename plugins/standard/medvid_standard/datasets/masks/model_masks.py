@@ -15,19 +15,19 @@ from typing import NamedTuple
 
 import numpy as np
 
-from medvid.cohort.concealing import number_frames
-from medvid.media.frames import class_colours, read_raw_mask
+from medvid.cohort.pseudonymisation import number_frames
+from medvid.media.frames import read_class_colours, read_raw_mask
 from medvid.prediction.colours import palette
-from medvid.settings.parsing import quoted_setting
+from medvid.settings.parsing import quote_setting
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Case, Source
 from medvid_core.data.readers import image_size, read_masks
-from medvid_core.data.readers.masks import fit, to_classes
+from medvid_core.data.readers.masks import fit_mask_to_frame, to_classes
 from medvid_core.errors import DataError
 from medvid_core.io.json import parse_json, read_json
 from medvid_standard.datasets.masks.joined_masks import Layers, is_declared_healthy
-from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, plan
-from medvid_standard.datasets.masks.written_masks import ANNOTATE_MARK, is_propagated, mark_nifti_predictions
+from medvid_standard.datasets.masks.mask_provenance import ANNOTATE_MARK, is_propagated, mark_nifti_predictions
+from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, make_mask_plan
 
 READER = f"{__name__}:read_corrected"
 
@@ -202,7 +202,7 @@ def _adopt_model_classes(
     names = tuple(dict.fromkeys(name for classes in models for name in _get_foreground(classes)))
     classes = models[0] if len(set(models)) == 1 else ("background", *names)
     if are_all_predicted and not config.mask_values and not config.mask_nonzero:
-        return plan(replace(config, classes=classes))
+        return make_mask_plan(replace(config, classes=classes))
     return replace(mask_plan, classes=classes) if len(names) == len(_get_foreground(mask_plan.classes)) else mask_plan
 
 
@@ -221,7 +221,7 @@ def _map_model_classes(case: Case, classes: Classes, mask_plan: MaskPlan) -> tup
         return tuple(range(len(data_names) + 1))
     raise DataError(
         f"The masks of case {case.case_id!r} were predicted for the classes {list(classes)}, but the data have "
-        f"{list(mask_plan.classes)}. Set {quoted_setting('dataset.classes', classes)}, or dataset.mask_nonzero=true "
+        f"{list(mask_plan.classes)}. Set {quote_setting('dataset.classes', classes)}, or dataset.mask_nonzero=true "
         "for one class."
     )
 
@@ -254,7 +254,7 @@ def _decode_colours(path: str, raw: Array, num_classes: int) -> Array | None:
             mask[(raw == colour).all(-1)] = number
         return None if (mask == UNLABELLED).any() else mask
     index_by_colour = {colour.tobytes(): index for index, colour in enumerate(colours)}
-    file_colours = class_colours(path)
+    file_colours = read_class_colours(path)
     if not file_colours or not index_by_colour.keys() >= set(file_colours.values()):
         return None
     table = np.full(256, UNLABELLED, np.uint8)
@@ -284,5 +284,5 @@ def read_corrected(source: Source, frames: Sequence[int]) -> Array:
                 "pencil: a brush blends them."
             )
         classes = to_classes(raw, options.drawn, path) if mask is None else table[mask]
-        masks[position] = fit(classes, options.size, options.drawn, path, frame)
+        masks[position] = fit_mask_to_frame(classes, options.size, options.drawn, path, frame)
     return masks

@@ -10,10 +10,10 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from medvid.experiments.compare.compare import Comparison, Entry, compare
+from medvid.experiments.compare.compare import Comparison, ComparisonRow, compare
 from medvid.experiments.compare.grouping import read_groups
 from medvid.experiments.compare.page import write_comparison
-from medvid.experiments.train_many import Contender, check_folders, train_rows
+from medvid.experiments.train_many import TrainingRow, check_folders, train_rows
 from medvid.formatting import counted, number
 from medvid.reports.render.tables import Table, as_markdown
 from medvid.reports.result_tables import name_with_arrow, tabulate_rows
@@ -151,7 +151,7 @@ def write_board(
         overrides = ["preset=small", *question.settings, *settings, f"metrics=[{question.metric}]"]
         runs, failures = _train_models(eligible_models, data, seeds, overrides, out / name, log)
         try:
-            comparison = compare(read_groups(runs), say=log) if runs else None
+            comparison = compare(read_groups(runs), log=log) if runs else None
         except MedvidError as error:
             comparison = None
             failures["The comparison"] = _summarise_error(error)
@@ -180,7 +180,7 @@ def _train_models(
     for model in models:
         try:
             check_folders(out, [model])
-            runs += train_rows([Contender(model, model, overrides)], data, seeds, out, log)[model]
+            runs += train_rows([TrainingRow(model, model, overrides)], data, seeds, out, log)[model]
         except StoppedError:
             raise
         except Exception as error:  # whatever a plugin raises
@@ -253,7 +253,7 @@ def _tabulate_question(question: BenchmarkQuestion, comparison: Comparison, fail
     """Return the table of one question, the best model first."""
     metric = question.metric
     ranked = sorted(comparison.rows, key=lambda entry: entry[metric].value, reverse=comparison.is_higher_better(metric))
-    columns: dict[str, Callable[[Entry], str]] = {
+    columns: dict[str, Callable[[ComparisonRow], str]] = {
         "minutes": lambda entry: f"{statistics.fmean(run.record['seconds'] for run in entry.runs) / 60:.1f}",
         "parameters, M": lambda entry: f"{entry.trained.record['model']['parameters'] / 1e6:.2f}",
     }

@@ -32,9 +32,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Run ``board``."""
-    from medvid.experiments.showing import say_table
+    from medvid.experiments.presentation import log_table
     from medvid.system.devices import create_accelerator
-    from medvid.system.folder import reserved
+    from medvid.system.folder import reserve_folder
     from medvid.system.progress import Progress
     from medvid_standard.tools.board.board import write_board
 
@@ -46,9 +46,9 @@ def run(arguments: argparse.Namespace) -> None:
     models = [name for name in arguments.models.split(",") if name]
     accelerator = create_accelerator()
     progress = Progress(accelerator.is_main_process)
-    with reserved(accelerator, arguments.out) as out:
+    with reserve_folder(accelerator, arguments.out) as out:
         tables = write_board(questions, models, arguments.seeds, arguments.settings, data, out, progress.say)
     for table in tables:
         progress.say(f"\n{table.title}", stdout=True)
-        say_table(progress, table)
+        log_table(progress, table)
     progress.say(f"wrote    {arguments.out / 'board.md'}")

@@ -43,7 +43,9 @@ def _parse_prevalence(text: str) -> tuple[str, float]:
 
 def run(arguments: argparse.Namespace) -> None:
     """Run ``calibrate``."""
-    from medvid.fitting.calibration import Aims, calibrate
+    from medvid.fitting.calibration import CalibrationGoals, calibrate
 
-    aims = Aims(arguments.sensitivity, dict(arguments.prevalence), arguments.threshold, arguments.false_alarms)
+    aims = CalibrationGoals(
+        arguments.sensitivity, dict(arguments.prevalence), arguments.threshold, arguments.false_alarms
+    )
     calibrate(arguments.run_directory, arguments.data, arguments.settings, aims, arguments.name)

@@ -21,17 +21,17 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> None:
     """Carry out ``data check``."""
     from medvid.cohort.pseudonyms import write_paths
-    from medvid.settings.datasets import check_words
+    from medvid.settings.datasets import require_dataset_overrides
     from medvid.system.abandoned import is_empty, remove_abandoned
-    from medvid.system.file_names import safe_names
+    from medvid.system.file_names import make_safe_names
     from medvid.system.progress import Progress
     from medvid_core.errors import DataError
-    from medvid_standard.tools.check.look import check_data
-    from medvid_standard.tools.check.page import is_of_other_data, lines, write_findings
+    from medvid_standard.tools.check.findings import check_data
+    from medvid_standard.tools.check.page import format_findings, is_of_other_data, write_findings
 
-    check_words(arguments.settings)
+    require_dataset_overrides(arguments.settings)
     data = Path(arguments.data).resolve()
-    out = arguments.out or Path(*safe_names([f"check-{data.name}"]))
+    out = arguments.out or Path(*make_safe_names([f"check-{data.name}"]))
     if data in out.resolve().parents:
         raise DataError(f"{out} would lie among the data. Choose a folder elsewhere with --out.")
     remove_abandoned(out)
@@ -39,7 +39,7 @@ def run(arguments: argparse.Namespace) -> None:
         raise DataError(f"{out} holds something else. Choose another --out.")  # such as the cases.csv of a run
     progress = Progress()
     findings = check_data(arguments.data, arguments.settings, arguments.quick, progress)
-    progress.say("\n".join(lines(findings)), stdout=True)
+    progress.say("\n".join(format_findings(findings)), stdout=True)
     if arguments.out is None:  # folders in different places may have the same name
         folders = (out.with_name(f"{out.name}-{number}") if number > 1 else out for number in itertools.count(1))
         out = next(folder for folder in folders if not is_of_other_data(folder, findings))

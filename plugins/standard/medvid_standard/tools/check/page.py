@@ -13,12 +13,12 @@ import numpy as np
 from PIL import Image
 
 from medvid.cohort.contents import read_in_parallel
-from medvid.formatting import counted, printable
-from medvid.media.text import read_shown
-from medvid.prediction.drawing import resize_image, with_prediction
-from medvid.prediction.order import has_segments
+from medvid.formatting import counted, escape_control_characters
+from medvid.media.text import read_redacted_frame
+from medvid.prediction.class_order import has_segments
+from medvid.prediction.drawing import overlay_prediction, resize_image
 from medvid.prediction.segments import make_timelines
-from medvid.reports.render.draw import as_webp, data_uri, fitted_size
+from medvid.reports.render.draw import as_webp, compute_display_size, data_uri
 from medvid.reports.render.pages import render
 from medvid.reports.render.tables import Table, as_plain_text
 from medvid.reports.render.timeline import render_legend, render_timeline
@@ -30,8 +30,8 @@ from medvid_core.io.files import write_text
 from medvid_core.io.tables import write_rows
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import has_target, masks_of, task_of
-from medvid_standard.tools.check.look import Findings
+from medvid_core.tasks import find_mask_output, has_target, task_of
+from medvid_standard.tools.check.findings import Findings
 from medvid_standard.tools.check.reading import CaseInspection
 
 MAX_THUMBNAILS = 120
@@ -43,7 +43,7 @@ _THUMBNAIL_SIDE = 240  # pixels of the longer side of a picture
 
 def summarise_cases(findings: Findings) -> dict[str, str]:
     """Return the overview of a data set as label → text: cases, frames, masks, image size, frame rate, pixel size."""
-    cases = [inspection.case for inspection in findings.seen]
+    cases = [inspection.case for inspection in findings.inspections]
     if not cases:
         return {}
     frames = sorted(case.frames for case in cases)
@@ -55,9 +55,9 @@ def summarise_cases(findings: Findings) -> dict[str, str]:
     return {
         "cases": f"{len(cases)} of {counted(patients, 'patient')}",
         "frames": f"{sum(frames):,}, {frames[0]} to {frames[-1]} a case",
-        **({"masks": masks} if masks_of(findings.outputs) else {}),
+        **({"masks": masks} if find_mask_output(findings.outputs) else {}),
         "size": _format_counts(
-            f"{inspection.size[1]}x{inspection.size[0]}" for inspection in findings.seen if any(inspection.size)
+            f"{inspection.size[1]}x{inspection.size[0]}" for inspection in findings.inspections if any(inspection.size)
         ),
         "frame rate": _format_counts("unknown" if not case.fps else f"{case.fps:.4g} fps" for case in cases),
         "pixel size": _format_counts("known" if case.spacing else "unknown" for case in cases),
@@ -75,7 +75,7 @@ def _format_counts(values: Iterable[str], max_values: int = 4) -> str:
 
 def tabulate_balance(findings: Findings) -> Table:
     """Return a row for each class: how many cases and patients hold it and, for masks, how much of them it covers."""
-    rows = [row for output in findings.outputs for row in _tabulate_output(output, findings.seen)]
+    rows = [row for output in findings.outputs for row in _tabulate_output(output, findings.inspections)]
     header = list(dict.fromkeys(name for row in rows for name in row))
     cells = [[row.get(name, "") for name in header] for row in rows]
     styles = ["text" if name == "class" else "" for name in header]
@@ -95,7 +95,7 @@ def _tabulate_output(output: OutputSpec, inspections: Sequence[CaseInspection]) 
             inspection.case for inspection in inspections if f"{output.name}: {name}" in inspection.content.classes
         ]
         coverage = {}
-        if output == masks_of([output]):
+        if output == find_mask_output([output]):
             annotated = [inspection.content for inspection in inspections if inspection.content.annotated]
             weights = [content.annotated for content in annotated]
             for key, attribute in (("frames", "presence"), ("pixels", "shares")):
@@ -115,7 +115,7 @@ def _make_class_row(output: OutputSpec, name: str, cases: Sequence[Case]) -> dic
     return {"output": output.name, "class": name, "cases": str(len(cases)), "patients": str(len(patients))}
 
 
-def lines(findings: Findings) -> list[str]:
+def format_findings(findings: Findings) -> list[str]:
     """Return the findings as text."""
     text_lines = [f"{findings.name}{f' at {findings.root}' if findings.root else ''}"]
     text_lines += [f"  {name:<10}  {value}" for name, value in summarise_cases(findings).items()]
@@ -148,7 +148,7 @@ def is_of_other_data(folder: Path, findings: Findings) -> bool:
     if not (page := folder / "check.html").is_file():
         return folder.is_file() or (folder.is_dir() and not is_empty(folder))
     text = html.unescape(page.read_text("utf-8", "replace"))
-    return findings.root is not None and f">{printable(findings.root)} · " not in text
+    return findings.root is not None and f">{escape_control_characters(findings.root)} · " not in text
 
 
 def write_findings(folder: Path, findings: Findings) -> Path:
@@ -162,7 +162,7 @@ def write_findings(folder: Path, findings: Findings) -> Path:
     page = render(
         "medvid_standard/tools/check/page.html",
         found=replace(findings, problems=findings.recorded_problems or findings.problems),
-        num_cases=len(findings.seen),
+        num_cases=len(findings.inspections),
         verdict=_format_verdict(findings),
         overview=summarise_cases(findings),
         balance=tabulate_balance(findings),
@@ -175,14 +175,14 @@ def write_findings(folder: Path, findings: Findings) -> Path:
     )
     path = folder / "check.html"
     write_text(path, page)
-    if findings.seen:  # after the page, by which a repeated check knows its folder
-        write_rows(folder / "cases.csv", [_make_case_row(inspection) for inspection in findings.seen])
+    if findings.inspections:  # after the page, by which a repeated check knows its folder
+        write_rows(folder / "cases.csv", [_make_case_row(inspection) for inspection in findings.inspections])
     return path
 
 
 def _choose_shown(findings: Findings) -> list[CaseInspection]:
-    unusable = [inspection for inspection in findings.seen if inspection.problem]
-    usable = [inspection for inspection in findings.seen if not inspection.problem]
+    unusable = [inspection for inspection in findings.inspections if inspection.problem]
+    usable = [inspection for inspection in findings.inspections if not inspection.problem]
     num_free = max(0, (MAX_QUICK_THUMBNAILS if findings.quick else MAX_THUMBNAILS) - len(unusable))
     indices = np.linspace(0, len(usable) - 1, min(len(usable), num_free)).astype(int)
     return [*unusable[:MAX_THUMBNAILS], *(usable[index] for index in indices)]
@@ -200,7 +200,7 @@ def _make_case_row(inspection: CaseInspection) -> dict[str, Any]:
         "fps": "" if case.fps is None else case.fps,
         "annotated_frames": inspection.content.annotated,
         "classes": "; ".join(sorted(inspection.content.classes)),
-        **({"blacked_out": round(inspection.marks.share, 4)} if inspection.marks else {}),
+        **({"blacked_out": round(inspection.marks.fraction, 4)} if inspection.marks else {}),
         "problem": inspection.problem,
         "black_frames": len(inspection.black_frames),
     }
@@ -209,17 +209,17 @@ def _make_case_row(inspection: CaseInspection) -> dict[str, Any]:
 def _render_thumbnail(inspection: CaseInspection, outputs: Sequence[OutputSpec]) -> str:
     """Return the middle frame, of those that are annotated if any are, as a ``data:`` URL; empty if unreadable."""
     case = inspection.case
-    masks = masks_of(outputs)
+    masks = find_mask_output(outputs)
     frames = case.annotated or range(case.frames)
     frame = frames[len(frames) // 2] if inspection.preview_frame is None else inspection.preview_frame
     try:
-        image = read_shown(case, frame)
+        image = read_redacted_frame(case, frame)
         height, width = image.shape[:2]
-        size = fitted_size(height, width, 1, _THUMBNAIL_SIDE, case.shown_aspect)
+        size = compute_display_size(height, width, 1, _THUMBNAIL_SIDE, case.shown_aspect)
         image = resize_image(image, size)
         if masks is not None and "mask" in case.streams:
             mask = read_case_masks(case, [frame], (height, width))[0][0]
-            image = with_prediction(image, np.where(mask == UNLABELLED, 0, mask), len(masks.classes))
+            image = overlay_prediction(image, np.where(mask == UNLABELLED, 0, mask), len(masks.classes))
     except DataError:  # the caption has the problem
         return ""
     return data_uri(as_webp(Image.fromarray(image)), "image/webp")

@@ -4,14 +4,14 @@ import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from medvid.cohort.contents import Content
+from medvid.cohort.contents import CaseContent
 from medvid.media.video import list_keyframes
 from medvid_core.data.cases import UNLABELLED, Case
 from medvid_core.data.readers import image_size, read_case_masks, read_images
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
-from medvid_standard.datasets.lookalikes import looks_like_mask
-from medvid_standard.formats.dicom_notes import marks_of
+from medvid_standard.datasets.mask_detection import looks_like_mask
+from medvid_standard.formats.dicom_notes import find_marks
 from medvid_standard.formats.marks import Marks
 
 MAX_DECODED_BYTES = 100_000_000
@@ -41,7 +41,7 @@ class CaseInspection:
 
     case: Case
     size: tuple[int, int]
-    content: Content
+    content: CaseContent
     problem: str = ""
     marks: Marks | None = None
     has_mask_like_frames: bool = False
@@ -52,7 +52,9 @@ class CaseInspection:
 
 def read_case(case: Case, outputs: Sequence[OutputSpec], quick: bool) -> CaseInspection:
     """Read the frames of a case and their masks; if ``quick``, at most three of each."""
-    inspection = CaseInspection(case, (0, 0), _sample_content(case, outputs) if quick else Content.of(case, outputs))
+    inspection = CaseInspection(
+        case, (0, 0), _sample_content(case, outputs) if quick else CaseContent.from_case(case, outputs)
+    )
     black_frames: list[int] = []
     mask_hashes: set[int] = set()
     annotated_frame_hashes: set[int] = set()
@@ -80,7 +82,7 @@ def read_case(case: Case, outputs: Sequence[OutputSpec], quick: bool) -> CaseIns
                     if len(mask_hashes) < 2 and (mask != UNLABELLED).any():
                         mask_hashes.add(zlib.crc32(mask.tobytes()))
                         annotated_frame_hashes.add(zlib.crc32(image.tobytes()))
-        marks = marks_of(case)
+        marks = find_marks(case)
     except DataError as error:
         return replace(inspection, problem=str(error))
     is_copied = (
@@ -99,12 +101,12 @@ def _pick_first_middle_last(frames: Sequence[int]) -> list[int]:
     return sorted({frames[0], frames[len(frames) // 2], frames[-1]}) if frames else []
 
 
-def _sample_content(case: Case, outputs: Sequence[OutputSpec]) -> Content:
+def _sample_content(case: Case, outputs: Sequence[OutputSpec]) -> CaseContent:
     """Return what a case holds, as far as its first, middle and last mask show."""
     if "mask" not in case.streams or case.streams["mask"].url:  # shards have stored it
-        return Content.of(case, outputs)
+        return CaseContent.from_case(case, outputs)
     sampled = _pick_first_middle_last(range(case.frames) if case.labelled is None else case.labelled)
-    content = Content.of(replace(case, labelled=tuple(sampled), model_labelled=()), outputs)
+    content = CaseContent.from_case(replace(case, labelled=tuple(sampled), model_labelled=()), outputs)
     return replace(content, annotated=case.mask_count if content.annotated else 0)
 
 

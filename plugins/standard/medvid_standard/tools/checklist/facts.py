@@ -12,11 +12,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from medvid.evaluation.findings import FEWEST_PATIENTS
-from medvid.formatting import as_float, counted, in_brackets, metric_name
+from medvid.evaluation.findings import MIN_PATIENTS
+from medvid.formatting import as_float, counted, format_with_interval, metric_name
 from medvid.runs.records import read_omitted, read_validation_metric
-from medvid.settings.defaults import default_settings
-from medvid_core.config.settings import with_lists
+from medvid.settings.defaults import list_default_settings
+from medvid_core.config.settings import tuples_to_lists
 from medvid_core.runs.stored import StoredRun
 from medvid_standard.datasets.tables import read_table
 from medvid_standard.tables import read_lines
@@ -32,7 +32,7 @@ _SLASHES = {"/", "\\"}
 
 def _format_values(values: Mapping[str, Any]) -> str:
     """Return the settings that have a value, without anything that may be a path."""
-    texts = {key: str(with_lists(value)) for key, value in values.items() if value not in (None, "", [], (), {})}
+    texts = {key: str(tuples_to_lists(value)) for key, value in values.items() if value not in (None, "", [], (), {})}
     return ", ".join(f"{key}={'(not shown)' if _SLASHES & {*text} else text}" for key, text in texts.items())
 
 
@@ -41,7 +41,7 @@ def _format_settings(evidence: RunEvidence, *prefixes: str) -> str:
 
 
 def _format_interval(values: Sequence[Any]) -> str:
-    return in_brackets(*map(as_float, values))
+    return format_with_interval(*map(as_float, values))
 
 
 def describe_sources(evidence: RunEvidence) -> Facts:
@@ -199,11 +199,11 @@ def describe_training(evidence: RunEvidence) -> Facts:
         yield f"The batch size that was chosen: {evidence.run.record['batch_size']}", RUN
     for section in ("loss.", "optimizer.", "schedule."):
         yield _format_settings(evidence, section), CONFIG
-    defaults = {key: value for key, value in default_settings({}).items() if key.startswith("augment.")}
+    defaults = {key: value for key, value in list_default_settings({}).items() if key.startswith("augment.")}
     changed = {
         key: value
         for key, value in evidence.run.settings.items()
-        if key in defaults and with_lists(value) != defaults[key]
+        if key in defaults and tuples_to_lists(value) != defaults[key]
     }
     yield _format_values(changed) or "No augmentation", CONFIG
 
@@ -255,7 +255,8 @@ def describe_uncertainty(evidence: RunEvidence) -> Facts:
 def _describe_result(evaluation: Evaluation) -> Facts:
     values = {name: value for name, value in evaluation.values.items() if not math.isnan(value.value)}
     scores = "; ".join(
-        f"{metric_name(name)} {in_brackets(value.value, value.low, value.high)}" for name, value in values.items()
+        f"{metric_name(name)} {format_with_interval(value.value, value.low, value.high)}"
+        for name, value in values.items()
     )
     sentences = [f"{evaluation.name}, {_format_scored_counts(evaluation)}: {scores}"]
     sentences += dict.fromkeys(f"Caution: {value.note}" for value in values.values() if value.note)
@@ -333,9 +334,9 @@ def _iterate_subgroups(evidence: RunEvidence) -> Iterator[tuple[Evaluation, str,
     """Yield for each ``--by`` column: the evaluation, the column, groups large enough to name, a note on the others."""
     for evaluation in evidence.evaluations:
         for column, (_, *rows) in evaluation.record.get("subgroups", {}).items():
-            large_groups = [row for row in rows if row["patients"] >= FEWEST_PATIENTS]
+            large_groups = [row for row in rows if row["patients"] >= MIN_PATIENTS]
             small_groups_note = (
-                f"{counted(len(rows) - len(large_groups), 'group')} of fewer than {FEWEST_PATIENTS} patients"
+                f"{counted(len(rows) - len(large_groups), 'group')} of fewer than {MIN_PATIENTS} patients"
             )
             yield evaluation, column, large_groups, small_groups_note if len(large_groups) < len(rows) else ""
 
@@ -378,7 +379,7 @@ def describe_site_results(evidence: RunEvidence) -> Facts:
 def describe_site_method(evidence: RunEvidence) -> Facts:
     """How sites were compared, if they were."""
     if any(describe_site_results(evidence)):
-        yield f"Each site of {FEWEST_PATIENTS} or more patients was scored separately, with intervals", SUMMARY
+        yield f"Each site of {MIN_PATIENTS} or more patients was scored separately, with intervals", SUMMARY
 
 
 def _iterate_calibration_fits(evidence: RunEvidence) -> Iterator[dict[str, Any]]:

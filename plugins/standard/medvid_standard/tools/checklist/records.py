@@ -6,14 +6,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from medvid.cohort.memory import Memory
-from medvid.evaluation.analysis.contrast import Scores, cases_of
+from medvid.cohort.memory import CaseMemory
+from medvid.evaluation.analysis.contrast import Scores, collect_case_results
 from medvid.evaluation.analysis.finished import FinishedRun, read_finished
 from medvid.evaluation.metric_choice import build_metrics
 from medvid.evaluation.results import Value
 from medvid.prediction.predictor import Predictor
 from medvid.runs.records import read_identities
-from medvid.runs.weights import weights_hash
+from medvid.runs.weights import hash_weights
 from medvid.system.progress import Progress
 from medvid_core.errors import DataError
 from medvid_core.plugins import registry
@@ -49,7 +49,9 @@ class Evaluation:
         outputs = self.tables.info.outputs
         metrics = build_metrics(list(self.record["metrics"]), outputs)
         higher_is_better = {spec.name: spec.higher_is_better for spec in registry().specs(MetricSpec)}
-        estimates = Scores(cases_of([self.tables], metrics), metrics, higher_is_better, RESAMPLES).estimate_values()
+        estimates = Scores(
+            collect_case_results([self.tables], metrics), metrics, higher_is_better, RESAMPLES
+        ).estimate_values()
         output_names = {"", *(output.name for output in outputs if len(outputs) > 1)}
         return {name: value for name, value in estimates.items() if name.partition("/")[2] in output_names}
 
@@ -67,7 +69,7 @@ class RunEvidence:
         stored = read_identities(self.run.stored)
         if not stored:
             return {}
-        cases = Memory.from_dict(stored).cases
+        cases = CaseMemory.from_dict(stored).cases
         return {split: {cases[name].patient for name in ids if name in cases} for split, ids in self.run.splits.items()}
 
 
@@ -82,7 +84,7 @@ def read_records(directory: Path, extra_folders: Sequence[Path]) -> RunEvidence:
     requested_folders = [folder.resolve() for folder in extra_folders]
     inner_folders = sorted(path.parent.resolve() for path in directory.glob(f"*/{StoredRun.SUMMARY}"))
     folders = dict.fromkeys([*inner_folders, *requested_folders])
-    weights = weights_hash(Predictor.load(directory, device="cpu").model) if folders else ""
+    weights = hash_weights(Predictor.load(directory, device="cpu").model) if folders else ""
     evaluations = [Evaluation(f"the run ({run.record['split']} cases)", run)]
     for folder in folders:
         record = StoredRun(folder).evaluation_record

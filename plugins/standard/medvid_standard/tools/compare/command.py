@@ -56,7 +56,7 @@ def run(arguments: argparse.Namespace) -> None:
     """Run ``compare``."""
     named_models = (argument.rpartition("=") for argument in (arguments.models or "").split(",") if argument)
     models = [Row(name.strip(), model=model.strip()) for name, _, model in named_models]
-    runs, settings = _sort_words(arguments.settings, takes_settings=bool(models or arguments.row))
+    runs, settings = _separate_runs_and_settings(arguments.settings, takes_settings=bool(models or arguments.row))
     load_average = os.getloadavg()[0] if hasattr(os, "getloadavg") else None  # now, before our own work adds load
     from medvid.experiments.compare.experiment import CompareOptions, train_and_compare
 
@@ -73,10 +73,12 @@ def run(arguments: argparse.Namespace) -> None:
         resamples=arguments.resamples,
         load_average=load_average,
     )
-    train_and_compare(replace(TrainingRequest.of(arguments), settings=settings, out=None), options, arguments.out)
+    train_and_compare(
+        replace(TrainingRequest.from_arguments(arguments), settings=settings, out=None), options, arguments.out
+    )
 
 
-def _sort_words(arguments: list[str], takes_settings: bool) -> tuple[dict[str, list[Path]], list[str]]:
+def _separate_runs_and_settings(arguments: list[str], takes_settings: bool) -> tuple[dict[str, list[Path]], list[str]]:
     """Return the run directories by the name of their row, and the overrides.
 
     Unless ``takes_settings``, an argument ``NAME=FOLDER`` names a row.

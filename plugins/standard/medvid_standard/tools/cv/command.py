@@ -10,7 +10,7 @@ import argparse
 from pathlib import Path
 
 from medvid.cli.options import add_options
-from medvid.formatting import printable
+from medvid.formatting import escape_control_characters
 from medvid.training.request import TrainingRequest
 
 
@@ -45,7 +45,7 @@ def run(arguments: argparse.Namespace) -> None:
     from medvid.experiments.cv.cv import cross_validate, explain
     from medvid.experiments.cv.options import CvOptions
 
-    request = TrainingRequest.of(arguments)
+    request = TrainingRequest.from_arguments(arguments)
     options = CvOptions(
         folds=arguments.folds,
         max_folds=arguments.max_folds,
@@ -54,6 +54,6 @@ def run(arguments: argparse.Namespace) -> None:
         resamples=arguments.resamples,
     )
     if arguments.print_config:
-        print(printable(explain(request, options)))
+        print(escape_control_characters(explain(request, options)))
     else:
         cross_validate(request, options)

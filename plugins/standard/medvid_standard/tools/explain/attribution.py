@@ -16,7 +16,7 @@ from captum import attr
 from torch import Tensor, nn
 
 from medvid.measuring.names import respell
-from medvid.prediction.abilities import find_abilities
+from medvid.prediction.capabilities import detect_capabilities
 from medvid_core.data.cases import Batch
 from medvid_core.errors import ConfigError, did_you_mean
 from medvid_core.models.info import ModelInfo
@@ -218,7 +218,7 @@ class GradCam:
     def __init__(self, scorer: TargetScorer, info: ModelInfo) -> None:
         self.scorer = scorer
         self.info = info
-        self.layers = find_abilities(scorer.model).attribution_layers
+        self.layers = detect_capabilities(scorer.model).attribution_layers
         if not self.layers:
             raise ConfigError(
                 f"{info.name} names no layer for Grad-CAM (the attribute attribution_layer of its network). "

@@ -16,20 +16,20 @@ from torch import Tensor, nn
 
 from medvid.own.copying import copy_module
 from medvid.prediction.adaptation import Adaptation
-from medvid.prediction.cautions import note_adapted, unlike_training
-from medvid.prediction.gate import Withheld
-from medvid.prediction.pipeline import thin_and_adapt
+from medvid.prediction.cautions import describe_adaptation, detect_distribution_shift
+from medvid.prediction.pipeline import subsample_and_normalise
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.windows import Windows
-from medvid.settings.datasets import check_words
+from medvid.prediction.withholding import Withheld
+from medvid.settings.datasets import require_dataset_overrides
 from medvid.system.progress import Progress
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import Case
-from medvid_core.data.geometry import resize_affine
-from medvid_core.errors import ConfigError, did_you_mean, quoted
-from medvid_core.inference.blending import Blend
+from medvid_core.data.geometry import make_resize_affine
+from medvid_core.errors import ConfigError, did_you_mean, shell_quote
+from medvid_core.inference.blending import WindowBlender
 from medvid_core.io.json import write_json
-from medvid_core.metrics import WEIGHTED
+from medvid_core.metrics import WEIGHTED_SUFFIX
 from medvid_standard.tools.explain.attribution import (
     COMPLETENESS_TOLERANCE,
     METHODS,
@@ -133,7 +133,7 @@ def explain(
         CheckpointError: the model cannot be loaded. DataError: nothing to explain; or ``out`` holds explanations of
             some of the cases; or, raised after all others are written, some cases cannot be read.
     """
-    check_words(
+    require_dataset_overrides(
         [override for override in settings if not override.startswith("clip.adapt=")]
     )  # before the model is loaded
     predictor = _load_single_model(model_or_run)
@@ -164,9 +164,9 @@ def explain(
         predictions = predictor.answers(case, windows, [output_spec])
         predicted = predictions[output_spec.name]
         scorer.target = target or choose_predicted_target(
-            output_spec, predictions.get(output_spec.name + WEIGHTED, predicted)
+            output_spec, predictions.get(output_spec.name + WEIGHTED_SUFFIX, predicted)
         )
-        subsampled = thin_and_adapt(predictor.info, case, windows)
+        subsampled = subsample_and_normalise(predictor.info, case, windows)
         explanation = explain_case(
             scorer, attributor, subsampled.video, subsampled.windows, predicted, target is None, progress
         )
@@ -177,7 +177,7 @@ def explain(
         progress.say(f"{case.case_id}: {describe_prediction(explanation)}{_format_map_sizes(explanation)}")
         for line in _list_notes(case, explanation):
             progress.note(f"{case.case_id}: {line}")
-        if ood_warning := unlike_training(predictor.info, case, [adaptation]).caution:
+        if ood_warning := detect_distribution_shift(predictor.info, case, [adaptation]).caution:
             progress.say(f"caution  {case.case_id}: {ood_warning}")
         cautions = [*predictor.cautions(decides=False), *filter(None, [ood_warning])]
         extra_record = {"model": info.name, "overlap": overlap, "cautions": cautions}
@@ -196,20 +196,22 @@ def _choose_adaptation(predictor: Predictor, case: Case, windows: Windows) -> Ad
 
 def _withhold_prediction(explanation: Explanation, withheld: Withheld) -> Explanation:
     """Return the explanation without its predicted value, if ``predict`` withholds that. The maps are kept."""
-    names = Withheld.name_answers(explanation.target.output)
+    names = Withheld.list_value_names(explanation.target.output)
     reason = withheld.get(names[explanation.target.index if len(names) > 1 else 0])
     return replace(explanation, prediction=math.nan, withheld=reason) if reason else explanation
 
 
 def _list_notes(case: Case, explanation: Explanation) -> list[str]:
-    return list(filter(None, [note_adapted(case, explanation.adaptation.summary), *list_map_warnings(explanation)]))
+    return list(
+        filter(None, [describe_adaptation(case, explanation.adaptation.summary), *list_map_warnings(explanation)])
+    )
 
 
 def _load_single_model(model_or_run: nn.Module | Path | str) -> Predictor:
     """Load a private copy of the model, which may be hooked and needs no gradients of its parameters."""
     predictor = Predictor.load(copy_module(model_or_run), progress=True)
     if predictor.is_ensemble:
-        remedy = f"Name one run: {quoted(predictor.stored.runs[0])}" if predictor.loaded else "Choose one of them"
+        remedy = f"Name one run: {shell_quote(predictor.stored.runs[0])}" if predictor.loaded else "Choose one of them"
         raise ConfigError(f"One model is explained, not the mean of several. {remedy}.")
     predictor.model.requires_grad_(False)
     return predictor
@@ -242,7 +244,7 @@ def explain_case(
     starts = windows.starts(case.frames)
     weights = windows.weights
     size = _choose_map_size(case, windows)
-    blends: dict[str, Blend] = {}
+    blends: dict[str, WindowBlender] = {}
     sums: list[tuple[float, float]] = []
     sample: dict[str, Any] = {}
     for start in progress.track(starts, f"windows of {case.case_id}"):
@@ -255,7 +257,9 @@ def explain_case(
                 if size == windows.clip.size
                 else _downscale_maps(maps, size, keeps_sum=attribution.attributed is not None)
             )
-            blends.setdefault(name, Blend()).add_window(start, window_maps, weights, case.frames, windows.clip.stride)
+            blends.setdefault(name, WindowBlender()).add_window(
+                start, window_maps, weights, case.frames, windows.clip.stride
+            )
         if attribution.attributed is not None and attribution.difference is not None:
             sums.append((attribution.attributed, attribution.difference))
     height, width = sample["source_size"].tolist()
@@ -264,7 +268,7 @@ def explain_case(
         prediction=scorer.target.select_prediction(predicted),
         predicted=is_predicted_target,
         maps={name: _collect_frame_maps(blend, case, windows.clip.stride) for name, blend in blends.items()},
-        affine=resize_affine(windows.clip.size, size) @ sample["affine"],
+        affine=make_resize_affine(windows.clip.size, size) @ sample["affine"],
         source_size=(height, width),
         windows=len(starts),
         map_sizes=attribution.sizes,
@@ -294,7 +298,7 @@ def _downscale_maps(maps: Tensor, size: tuple[int, int], keeps_sum: bool) -> Ten
     return rows.T @ maps @ columns
 
 
-def _collect_frame_maps(blend: Blend, case: Case, stride: int) -> Tensor:
+def _collect_frame_maps(blend: WindowBlender, case: Case, stride: int) -> Tensor:
     """Return the blended maps of all frames, [T,h,w].
 
     With ``clip.windows``, a frame that the stride skips keeps the map before it, and frames between windows have none.
@@ -342,7 +346,7 @@ def list_map_warnings(explanation: Explanation) -> list[str]:
         )
     if not any(bool(maps.any()) for maps in explanation.maps.values()):
         opposite = replace(explanation.target, negated=not explanation.target.negated)
-        opposite_option = quoted(f"--class={opposite.label}")  # a class such as -ve must not become an option
+        opposite_option = shell_quote(f"--class={opposite.label}")  # a class such as -ve must not become an option
         lines.append(
             f"nothing speaks for {explanation.target.label}; ask what speaks against it with {opposite_option}"
         )
@@ -399,14 +403,14 @@ def write_explanation(
     Raises:
         DataError: a frame cannot be read.
     """
-    from medvid.system.file_names import safe_names
-    from medvid_standard.tools.explain.heat import HeatMap, write_heat
+    from medvid.system.file_names import make_safe_names
+    from medvid_standard.tools.explain.heat_map import HeatMap, write_heat
 
     folder.mkdir(parents=True, exist_ok=True)
     target = explanation.target
     streams: dict[str, Any] = {}
     suffixes = [f"-{stream}" if len(explanation.maps) > 1 else "" for stream in explanation.maps]
-    names = safe_names([f"{target.label}-{method}{suffix}".replace(" ", "-") for suffix in suffixes])
+    names = make_safe_names([f"{target.label}-{method}{suffix}".replace(" ", "-") for suffix in suffixes])
     for name, (stream, maps) in zip(names, explanation.maps.items(), strict=True):
         heat = HeatMap(
             maps, attributor.signed, explanation.affine, explanation.source_size, adaptation=explanation.adaptation

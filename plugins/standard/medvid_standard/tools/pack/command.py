@@ -18,11 +18,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Carry out ``data pack``."""
-    from medvid.settings.datasets import check_words
+    from medvid.settings.datasets import require_dataset_overrides
     from medvid_core.errors import ConfigError
     from medvid_standard.tools.pack.pack import pack
 
-    check_words(arguments.settings)
+    require_dataset_overrides(arguments.settings)
     if arguments.cases_per_shard < 1:
         raise ConfigError(f"--cases-per-shard {arguments.cases_per_shard} cannot be used: it must be at least 1.")
     if pack(arguments.data, arguments.settings, arguments.out, arguments.cases_per_shard):

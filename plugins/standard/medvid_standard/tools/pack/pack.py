@@ -15,44 +15,44 @@ from typing import IO, Any
 
 from accelerate import Accelerator
 
-from medvid.cohort.concealing import conceal_alike
-from medvid.cohort.identity import identify
+from medvid.cohort.identity import identify_patients
 from medvid.cohort.index import find_loose_videos, index_dataset
-from medvid.cohort.notes import case_notes, reword
+from medvid.cohort.notes import collect_case_notes, reword
+from medvid.cohort.pseudonymisation import pseudonymise_consistently
 from medvid.cohort.recordings import video_fingerprint
 from medvid.faults import describe_failures
 from medvid.formatting import counted
-from medvid.media.fan import fan_mask
+from medvid.media.fan import find_fan_mask
 from medvid.media.files import FileVersion
-from medvid.media.formats import format_notes
-from medvid.settings.composition import compose_data
-from medvid.settings.datasets import located
+from medvid.media.formats import collect_format_notes
+from medvid.settings.composition import resolve_dataset_config
+from medvid.settings.datasets import parse_location
 from medvid.system.abandoned import remove_abandoned
 from medvid.system.devices import create_accelerator
-from medvid.system.hashes import hash_of
+from medvid.system.hashes import hash_value
 from medvid.system.progress import Progress
 from medvid_core.data.cases import Case, Index
-from medvid_core.errors import ConfigError, DataError, StoppedError, quoted
+from medvid_core.errors import ConfigError, DataError, StoppedError, shell_quote
 from medvid_core.io.files import atomic_write
 from medvid_core.io.json import parse_json
 from medvid_core.plugins import registry
 from medvid_core.remarks import as_remark
 from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_core.specs import DatasetSpec, resolve
-from medvid_standard.datasets.layouts.unlabelled import is_loose
+from medvid_standard.datasets.layouts.unlabelled import has_no_layout
 from medvid_standard.shards.dataset import filter_safe_defaults
 from medvid_standard.shards.layout import (
     FORMAT,
-    HEAD,
-    INDEX,
+    HEADER_FILE,
+    INDEX_FILE,
     PREFIX,
     ShardsHeader,
-    described,
     digest,
+    format_shard_name,
     list_informational_notes,
-    read_head,
+    read_header,
+    serialise_case,
     serialise_case_in_format_1,
-    shard_name,
 )
 from medvid_standard.shards.store import read_file, retry
 from medvid_standard.shards.writer import TAR_END_MARKER, write_case
@@ -83,7 +83,7 @@ class Shard:
     @property
     def source_hash(self) -> str:
         """A hash of what the shard is made from."""
-        return hash_of([self.first_case_index, *self.versions.values()])
+        return hash_value([self.first_case_index, *self.versions.values()])
 
     @functools.cached_property
     def in_format_1(self) -> Shard:
@@ -92,7 +92,7 @@ class Shard:
 
     def hash_video_files(self) -> str:
         """Return a hash of the video files' sizes and modification times. A fingerprint samples only some bytes."""
-        return hash_of([FileVersion.of(path).stamp for case in self.cases for path in case.streams["video"].paths])
+        return hash_value([FileVersion.of(path).stamp for case in self.cases for path in case.streams["video"].paths])
 
 
 def pack(data: str, settings: Sequence[str], out: str, cases_per_shard: int) -> dict[str, str]:
@@ -109,12 +109,12 @@ def pack(data: str, settings: Sequence[str], out: str, cases_per_shard: int) -> 
 
     Raises:
         DataError: no case can be read, or ``out`` holds something else. StoreError: it fails.
-        ConfigError: as in `compose_data`; or the processes see different data.
+        ConfigError: as in `resolve_dataset_config`; or the processes see different data.
     """
     accelerator = create_accelerator()
-    root = str(located(out))
+    root = str(parse_location(out))
     progress = Progress(accelerator.is_main_process)
-    spec, index = _open(data, settings)
+    spec, index = _open_dataset(data, settings)
     cases = [_embed_file_metadata(case) for case in (*index.cases, *index.unlabelled)]
     cases = [case for case in cases if case.case_id not in index.skipped]
     shards = _plan_shards(cases, cases_per_shard)
@@ -128,18 +128,20 @@ def pack(data: str, settings: Sequence[str], out: str, cases_per_shard: int) -> 
         )
     layout_text = f"{counted(len(shards), 'shard')}, {counted(accelerator.num_processes, 'process')}"
     progress.say(f"packing  {counted(len(cases), 'case')} of {spec.name} into {layout_text}")
-    for note in dict.fromkeys((*index.notes, *case_notes(cases), *format_notes(cases))):
+    for note in dict.fromkeys((*index.notes, *collect_case_notes(cases), *collect_format_notes(cases))):
         progress.note(str(note))
     if index.paths:
-        progress.say(f"private  shards hold no paths; medvid-run data check {quoted(data)} lists the file of each id")
+        progress.say(
+            f"private  shards hold no paths; medvid-run data check {shell_quote(data)} lists the file of each id"
+        )
     if is_repair and accelerator.is_main_process:
         progress.say(f"replaces the shards at {root}, which lacked cases; all that they hold is packed again or kept")
-        _remove(f"{root}/{HEAD}")  # its index is about to be wrong
+        _remove(f"{root}/{HEADER_FILE}")  # its index is about to be wrong
     process_shards = shards[accelerator.process_index :: accelerator.num_processes]
     failures = _gather_from_processes(accelerator, _write_missing_shards(root, process_shards, index, progress))
     skipped = {**index.skipped, **failures}
     all_failed = len(failures) == len(cases)
-    for line in describe_failures(skipped, most=5 if all_failed else None):
+    for line in describe_failures(skipped, max_cases=5 if all_failed else None):
         progress.say(f"left out {line}")
     if all_failed:
         raise DataError("Nothing was packed: no case can be read. Mend files or settings, and repeat the command.")
@@ -166,18 +168,18 @@ def _gather_from_processes(accelerator: Accelerator, local_results: Mapping[str,
     return gather_results(local_results, accelerator.num_processes, create_waiting_group(accelerator.num_processes))
 
 
-def _open(data: str, settings: Sequence[str]) -> tuple[DatasetSpec, Index]:
+def _open_dataset(data: str, settings: Sequence[str]) -> tuple[DatasetSpec, Index]:
     """Return the data set and its cases, with the data folder's path removed from the notes.
 
     A video whose annotation cannot be read is among ``skipped``, and may be among ``unlabelled`` too.
     """
-    if is_loose(Path(data), settings):
-        videos = identify(find_loose_videos(Path(data), settings))
+    if has_no_layout(Path(data), settings):
+        videos = identify_patients(find_loose_videos(Path(data), settings))
         return DatasetSpec(name="videos", tasks=(), index=""), replace(videos, cases=(), unlabelled=videos.cases)
-    spec, root, config = compose_data(registry(), data, settings)
-    index = index_dataset(spec, root, config, unlabelled=True, given=Path(data))
+    spec, root, config = resolve_dataset_config(registry(), data, settings)
+    index = index_dataset(spec, root, config, unlabelled=True, user_path=Path(data))
     if index.unlabelled:  # the index no longer says why these have no annotation
-        listed = conceal_alike(resolve(spec.index)(root, config), index, root)
+        listed = pseudonymise_consistently(resolve(spec.index)(root, config), index, root)
         damaged = {name: reason for name, reason in listed.skipped.items() if name not in listed.unannotated}
         index = replace(index, skipped={**index.skipped, **damaged})
     folder = str(root.parent if isinstance(root, Path) and root.is_file() else root)
@@ -191,7 +193,7 @@ def _plan_shards(cases: Sequence[Case], cases_per_shard: int) -> list[Shard]:
     shards = []
     for shard_index, first in enumerate(range(0, len(cases), cases_per_shard)):
         shard_cases = cases[first : first + cases_per_shard]
-        versions = _hash_cases(shard_cases, lambda case: described(replace(case, notes=(), sketch="")))
+        versions = _hash_cases(shard_cases, lambda case: serialise_case(replace(case, notes=(), sketch="")))
         shards.append(Shard(shard_index, first, shard_cases, versions))
     return shards
 
@@ -201,8 +203,8 @@ def _hash_cases(cases: Sequence[Case], describe: Callable[[Case], Mapping[str, A
 
     def hash_case(case: Case) -> str:
         other_paths = [path for name, source in case.streams.items() if name != "video" for path in source.paths]
-        return hash_of(
-            [describe(case), case.streams, [FileVersion.of(path).stamp for path in (*other_paths, fan_mask(case))]]
+        return hash_value(
+            [describe(case), case.streams, [FileVersion.of(path).stamp for path in (*other_paths, find_fan_mask(case))]]
         )
 
     return {case.case_id: hash_case(case) for case in cases}
@@ -210,7 +212,7 @@ def _hash_cases(cases: Sequence[Case], describe: Callable[[Case], Mapping[str, A
 
 def _hash_source(index: Index, shards: Sequence[Shard]) -> str:
     """Return a hash of everything that the shards are made from, to be stored as `ShardsHeader.original`."""
-    return hash_of([index.outputs, [shard.source_hash for shard in shards]])
+    return hash_value([index.outputs, [shard.source_hash for shard in shards]])
 
 
 def _list_file_names(root: str) -> list[str]:
@@ -238,7 +240,7 @@ def _check_destination(root: str, index: Index, shards: Sequence[Shard]) -> bool
     names = _list_file_names(root)
     if others := [name for name in names if not name.startswith(PREFIX)]:
         raise DataError(f"{root} holds something else, such as {others[0]}. Choose another --out.")
-    if (head := read_head(root)) is None or head.original == _hash_source(index, shards):
+    if (head := read_header(root)) is None or head.original == _hash_source(index, shards):
         return False
     format_1_shards = [shard.in_format_1 for shard in shards]
     if head.original == _hash_source(index, format_1_shards):
@@ -249,7 +251,7 @@ def _check_destination(root: str, index: Index, shards: Sequence[Shard]) -> bool
         return True
     raise DataError(
         f"{root} holds other data, or these as they were before a change, or in shards of another size. Choose "
-        f"another --out; or remove {HEAD} there, and the shards that differ are replaced."
+        f"another --out; or remove {HEADER_FILE} there, and the shards that differ are replaced."
     )
 
 
@@ -279,7 +281,7 @@ def _read_listing(url: str) -> dict[str, Any] | None:
 
 def _read_matching_listing(root: str, shard: Shard) -> dict[str, Any] | None:
     """Return the listing of a shard; None if it is missing, truncated or made from other data."""
-    listing = _read_listing(f"{root}/{shard_name(shard.index, 'rows.gz')}")
+    listing = _read_listing(f"{root}/{format_shard_name(shard.index, 'rows.gz')}")
     if listing and (listing["original"] == shard.source_hash or listing["original"] == shard.in_format_1.source_hash):
         return listing
     return None
@@ -290,7 +292,7 @@ def _is_complete(root: str, shard: Shard) -> bool:
     listing = _read_matching_listing(root, shard)
     if listing is None or len(listing["rows"]) < len(shard.cases) or listing["videos"] != shard.hash_video_files():
         return False
-    url = f"{root}/{shard_name(shard.index)}"
+    url = f"{root}/{format_shard_name(shard.index)}"
     size = retry(url, lambda system, path: system.exists(path) and system.size(path), _RETRY_ADVICE)
     return bool(size == listing["rows"][0]["shard"][1])
 
@@ -334,9 +336,9 @@ def _store_shard(root: str, shard: Shard, tar: IO[bytes], rows: Sequence[Mapping
             while block := tar.read(2**24):
                 file.write(block)
 
-    url = f"{root}/{shard_name(shard.index, 'rows.gz')}"
+    url = f"{root}/{format_shard_name(shard.index, 'rows.gz')}"
     _write_file(url, b"")  # an earlier shard's listing must not survive if the copy is interrupted
-    retry(f"{root}/{shard_name(shard.index)}", copy, _RETRY_ADVICE)
+    retry(f"{root}/{format_shard_name(shard.index)}", copy, _RETRY_ADVICE)
     _write_file(url, gzip.compress(json.dumps(listing).encode(), mtime=0))
 
 
@@ -377,17 +379,17 @@ def _write_index_and_header(root: str, shards: Sequence[Shard], header: ShardsHe
     for shard in shards:
         if (listing := _read_matching_listing(root, shard)) is None:
             raise DataError(
-                f"{shard_name(shard.index)} has not arrived at {root}. Give all processes one folder or URL that they "
-                "share, and repeat the command."
+                f"{format_shard_name(shard.index)} has not arrived at {root}. "
+                "Give all processes one folder or URL that they share, and repeat the command."
             )
         cases = {case.case_id: case for case in shard.cases}  # a shard in format 1 knows less about them
-        rows = [{**row, "case": described(cases[row["case"]["case_id"]])} for row in listing["rows"]]
+        rows = [{**row, "case": serialise_case(cases[row["case"]["case_id"]])} for row in listing["rows"]]
         chunks.append(gzip.compress("".join(f"{json.dumps(row)}\n" for row in rows).encode(), mtime=0))
         total_bytes += rows[0]["shard"][1] if rows else len(TAR_END_MARKER)
     expected_names = {
-        HEAD,
-        INDEX,
-        *(shard_name(shard.index, ending) for shard in shards for ending in ("tar", "rows.gz")),
+        HEADER_FILE,
+        INDEX_FILE,
+        *(format_shard_name(shard.index, ending) for shard in shards for ending in ("tar", "rows.gz")),
     }
     for name in _list_file_names(root):
         if (
@@ -395,7 +397,7 @@ def _write_index_and_header(root: str, shards: Sequence[Shard], header: ShardsHe
         ):  # of an earlier attempt with more shards
             _remove(f"{root}/{name}")
     content = b"".join(chunks)
-    _write_file(f"{root}/{INDEX}", content)
+    _write_file(f"{root}/{INDEX_FILE}", content)
     header = replace(header, index=digest(content))
-    _write_file(f"{root}/{HEAD}", json.dumps(dataclasses.asdict(header), indent=2).encode())
+    _write_file(f"{root}/{HEADER_FILE}", json.dumps(dataclasses.asdict(header), indent=2).encode())
     return total_bytes

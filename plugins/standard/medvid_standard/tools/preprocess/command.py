@@ -24,6 +24,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Run ``preprocess``."""
-    from medvid_standard.tools.preprocess.ahead import prepare_dataset
+    from medvid_standard.tools.preprocess.prepare_dataset import prepare_dataset
 
     prepare_dataset(arguments.model, arguments.data, arguments.settings, arguments.cache or "", Path(arguments.out))

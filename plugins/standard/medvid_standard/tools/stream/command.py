@@ -41,7 +41,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Run ``stream``."""
-    from medvid.settings.adapt import parse_adapt
+    from medvid.settings.inference_overrides import parse_adapt
     from medvid_standard.tools.stream.stream import predict_stream
 
     predict_stream(

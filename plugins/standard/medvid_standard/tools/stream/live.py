@@ -17,16 +17,16 @@ import numpy as np
 from av.video.reformatter import VideoReformatter
 
 from medvid.media import video
-from medvid.media.containers import decoder_limits, live_stream
+from medvid.media.containers import get_decoder_options, prepare_live_stream
 from medvid.media.frames import SUFFIXES, read_image
 from medvid.prediction.stages.base import LiveFrame
 from medvid.system.file_names import natural_key
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import read_images
-from medvid_core.errors import DataError, few
+from medvid_core.errors import DataError, join_truncated
 from medvid_standard.datasets.folders import is_fan_mask
-from medvid_standard.datasets.frame_order import frame_order, order_notes
+from medvid_standard.datasets.frame_order import check_frame_order, sort_frame_names
 from medvid_standard.datasets.media import holds_dicom_cines, locate
 from medvid_standard.datasets.recordings import drop_other_streams, find_recordings
 from medvid_standard.datasets.timed_frames import UnclearTimesError
@@ -46,7 +46,7 @@ MIN_CONSECUTIVE_FRAMES = 8
 _NUMBERED_NAME = re.compile(r"(.*?)([0-9]+)(\.[^.]+)")
 
 
-def live_frames(path: str, device_format: str | None = None, idle_s: float = 5.0) -> Iterator[LiveFrame]:
+def iterate_live_frames(path: str, device_format: str | None = None, idle_s: float = 5.0) -> Iterator[LiveFrame]:
     """Yield frames as they arrive.
 
     A file gives the same frames and times as when it is read completely. A folder of images has no times.
@@ -62,7 +62,7 @@ def live_frames(path: str, device_format: str | None = None, idle_s: float = 5.0
         DataError: the source cannot be opened, or a frame cannot be read.
     """
     if device_format is not None or not (Path(path).is_file() or Path(path).is_dir()):
-        yield from _decoded(path, device_format)
+        yield from _decode_live_source(path, device_format)
     elif cine := open_cine(Path(path), black_out=True):
         yield from play_cine(cine)
     elif Path(path).is_dir():
@@ -77,7 +77,9 @@ def open_cine(path: Path, black_out: bool) -> Case | None:
     is_complete = path.is_file() or (path.is_dir() and holds_dicom_cines(path))
     if not is_complete or (media := locate(path.parent, path.name)).reader == "video":
         return None
-    return media.measure().case(case_id="stream", streams={"video": replace(media.source(), as_recorded=not black_out)})
+    return media.read_header().case(
+        case_id="stream", streams={"video": replace(media.source(), as_recorded=not black_out)}
+    )
 
 
 def play_cine(cine: Case) -> Iterator[LiveFrame]:
@@ -90,18 +92,18 @@ def play_cine(cine: Case) -> Iterator[LiveFrame]:
         yield LiveFrame(frame_index, read_images(cine.streams["video"], [frame_index])[0], time_s, cine.fps)
 
 
-def _decoded(path: str, device_format: str | None) -> Iterator[LiveFrame]:
+def _decode_live_source(path: str, device_format: str | None) -> Iterator[LiveFrame]:
     """Frames of a device or an address."""
     source_name = f"The device {path} ({device_format})" if device_format else f"The video {path}"
     try:
-        container = av.open(path, format=device_format, options=decoder_limits())
+        container = av.open(path, format=device_format, options=get_decoder_options())
     except (av.error.FFmpegError, OSError, ValueError) as error:
         raise DataError(
             f"{source_name} cannot be opened ({error}). Check its name, and with a device --device-format."
         ) from error
     frame_index = 0
     with container:
-        stream = live_stream(container, source_name)
+        stream = prepare_live_stream(container, source_name)
         reformatter = VideoReformatter()
         try:
             for frame in container.decode(stream):
@@ -109,7 +111,7 @@ def _decoded(path: str, device_format: str | None) -> Iterator[LiveFrame]:
                     raise DataError(
                         f"{source_name} is damaged at frame {frame_index}; all frames before it are predicted."
                     )
-                yield LiveFrame(frame_index, video.upright(frame, reformatter, source_name), frame.time)
+                yield LiveFrame(frame_index, video.convert_to_upright_rgb(frame, reformatter, source_name), frame.time)
                 frame_index += 1
         except MemoryError:
             raise
@@ -122,7 +124,7 @@ def _decoded(path: str, device_format: str | None) -> Iterator[LiveFrame]:
 
 
 def _watch_folder(folder: Path, idle_s: float) -> Iterator[LiveFrame]:
-    """Frames of a folder in `frame_order`, each as soon as it is complete; names must be added in ascending order.
+    """Frames of a folder in `sort_frame_names`, each as soon as it is complete; names must be added in ascending order.
 
     Listing a folder takes longer the more files it contains. Therefore, while frames arrive with rising numbers, the
     next one is looked up by its name.
@@ -172,13 +174,13 @@ def _list_new_images(folder: Path, last_name: str, num_read: int) -> tuple[list[
     with os.scandir(folder) as entries:
         images = {entry.name for entry in entries if entry.name.lower().endswith(SUFFIXES) and entry.name[0] != "."}
     images = {name for name in images if "fan." not in name or not is_fan_mask(Path(name))}
-    names = frame_order(sorted(images | ({last_name} if last_name else set()), key=natural_key))
+    names = sort_frame_names(sorted(images | ({last_name} if last_name else set()), key=natural_key))
     frames = {path.name for path in drop_other_streams([folder / name for name in names])}
     names = [name for name in names if name in frames or name == last_name]
     numbered = [folder / name for name in names if any(map(str.isdigit, name))]
     if not last_name:
         _require_one_recording(numbered)
-        order_notes(list(map(str, numbered)))
+        check_frame_order(list(map(str, numbered)))
     elif names[-1] != last_name:
         with suppress(UnclearTimesError):  # a clock that has just filled another minute
             _require_one_recording(numbered)
@@ -197,8 +199,9 @@ def _require_one_recording(paths: list[Path]) -> None:
     recordings = find_recordings(paths)
     if len(recordings) > 1:
         raise DataError(
-            f"{paths[0].parent} holds the frames of {len(recordings)} recordings ({few(list(recordings))}), but a "
-            "stream is one. Give each recording a folder of its own, or use medvid-run predict, which takes them all."
+            f"{paths[0].parent} holds the frames of {len(recordings)} recordings "
+            f"({join_truncated(list(recordings))}), but a stream is one. Give each recording a folder of its own, "
+            "or use medvid-run predict, which takes them all."
         )
 
 

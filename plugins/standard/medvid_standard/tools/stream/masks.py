@@ -7,19 +7,19 @@ from dataclasses import replace
 from pathlib import Path
 from typing import IO
 
-from medvid.media.text import Text
-from medvid.prediction.drawing import resize_image, with_prediction
+from medvid.media.text import BurnedInText
+from medvid.prediction.drawing import overlay_prediction, resize_image
 from medvid.prediction.lesion_list import Lesion
 from medvid.prediction.stages.base import LiveFrame
 from medvid.prediction.writing import save_mask
-from medvid.reports.render.draw import SHORTEST, fitted_size
-from medvid.reports.render.video import VideoWriter, shown_fps
+from medvid.reports.render.draw import MIN_VIDEO_SIDE, compute_display_size
+from medvid.reports.render.video import VideoWriter, choose_display_fps
 from medvid_core.arrays import Array
 from medvid_core.io.tables import write_lines
 from medvid_core.specs import OutputSpec
 
 MASK_FOLDER = "masks"
-OVERLAY = "overlay.webm"
+OVERLAY_FILE = "overlay.webm"
 
 _MAX_OVERLAY_SIDE = 640
 """A larger overlay would take longer to encode than a network takes to segment the frame."""
@@ -33,13 +33,13 @@ def record_masks(folder: Path, output: OutputSpec) -> Iterator[Callable[[LiveFra
     """Yield a function that writes an analysed frame's mask at once. The overlay is complete when the block ends."""
     (folder / MASK_FOLDER).mkdir(parents=True)
     searched_images = deque[Array](maxlen=2)
-    text = Text()
+    text = BurnedInText()
     first: LiveFrame | None = None  # drawn only when the second frame arrives, which determines the frame rate
 
     def draw(frame: LiveFrame, first: LiveFrame) -> None:
         height, width = first.image.shape[:2]
-        image = resize_image(frame.image, fitted_size(height, width, SHORTEST, _MAX_OVERLAY_SIDE))
-        overlay.append(with_prediction(image, frame.answers[output.name].numpy(), len(output.classes)))
+        image = resize_image(frame.image, compute_display_size(height, width, MIN_VIDEO_SIDE, _MAX_OVERLAY_SIDE))
+        overlay.append(overlay_prediction(image, frame.answers[output.name].numpy(), len(output.classes)))
 
     def record(frame: LiveFrame) -> None:
         nonlocal text, first
@@ -48,18 +48,18 @@ def record_masks(folder: Path, output: OutputSpec) -> Iterator[Callable[[LiveFra
         unfinished.replace(folder / MASK_FOLDER / f"{frame.number:06}.png")
         if first is None or overlay.frames % _TEXT_SEARCH_INTERVAL == _TEXT_SEARCH_INTERVAL - 1:
             searched_images.appendleft(frame.image.copy())
-            text = Text.find(list(searched_images))
+            text = BurnedInText.find(list(searched_images))
         frame = replace(frame, image=text.black_out(frame.image))
         if first is None:
             first = frame
             return
         if not overlay.frames:
             step_s = (frame.time_s or 0.0) - (first.time_s or 0.0)
-            overlay.fps = shown_fps(1 / step_s if step_s else None)
+            overlay.fps = choose_display_fps(1 / step_s if step_s else None)
             draw(first, first)
         draw(frame, first)
 
-    with VideoWriter(folder / OVERLAY) as overlay:
+    with VideoWriter(folder / OVERLAY_FILE) as overlay:
         yield record
         if first and not overlay.frames:
             draw(first, first)

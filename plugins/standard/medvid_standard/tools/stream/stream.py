@@ -21,28 +21,28 @@ from medvid.formatting import counted
 from medvid.media.video import probe_fps
 from medvid.prediction.adapting.levels import scale_video
 from medvid.prediction.adapting.reading import get_reading, harmonise_video
-from medvid.prediction.adapting.unusable import list_cautions
+from medvid.prediction.adapting.unusable import list_input_warnings
 from medvid.prediction.agreement import warn_of_measurements
 from medvid.prediction.calibration import Decision
 from medvid.prediction.lesion_list import Lesion
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.stages.base import LiveFrame
-from medvid.prediction.stages.judging import ALARM, SO_FAR
+from medvid.prediction.stages.judging import ALARM, STREAM_SUBJECT
 from medvid.system.progress import Progress
 from medvid_core.data.cases import Case
-from medvid_core.errors import ConfigError, DataError, quoted
-from medvid_core.inference.running import CONFIDENCE
+from medvid_core.errors import ConfigError, DataError, shell_quote
+from medvid_core.inference.running import CONFIDENCE_SUFFIX
 from medvid_core.io.json import write_json
 from medvid_core.io.tables import write_lines
-from medvid_core.metrics import WEIGHTED
+from medvid_core.metrics import WEIGHTED_SUFFIX
 from medvid_core.models.info import ModelInfo
-from medvid_core.models.training_videos import Reading
+from medvid_core.models.training_videos import StorageStatistics
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import ends, masks_of, task_of
+from medvid_core.tasks import find_mask_output, list_column_suffixes, task_of
 from medvid_standard.datasets.media import locate
-from medvid_standard.tools.stream.figures import StreamResult
-from medvid_standard.tools.stream.live import live_frames, open_cine, play_cine
-from medvid_standard.tools.stream.masks import MASK_FOLDER, OVERLAY, record_lesions, record_masks
+from medvid_standard.tools.stream.latency import StreamResult
+from medvid_standard.tools.stream.live import iterate_live_frames, open_cine, play_cine
+from medvid_standard.tools.stream.masks import MASK_FOLDER, OVERLAY_FILE, record_lesions, record_masks
 from medvid_standard.tools.stream.streamer import Streamer as Streamer
 
 TABLE_FILE = "stream.csv"
@@ -66,7 +66,7 @@ def predict_stream(
 ) -> None:
     """Run the command: predict on a file, a growing folder or a device, and write into the folder ``out``.
 
-    For the other arguments, see `live_frames`, `stream`, `Streamer` and `Predictor.load`.
+    For the other arguments, see `iterate_live_frames`, `stream`, `Streamer` and `Predictor.load`.
 
     Raises:
         ConfigError: the model cannot stream, or a setting cannot be used. DataError: the source cannot be read, or
@@ -76,10 +76,10 @@ def predict_stream(
         raise ConfigError("--queue and --frames must be at least 1.")
     predictor = Predictor.load(model_or_run, progress=True, precision=precision)
     if predictor.loaded and (runs := predictor.loaded.runs):
-        raise ConfigError(f"A stream is predicted by one model, not by several. Name one run: {quoted(runs[0])}.")
+        raise ConfigError(f"A stream is predicted by one model, not by several. Name one run: {shell_quote(runs[0])}.")
     streamer = Streamer(predictor.model, predictor.device, adapt=adapt)
-    predictor.announce(SO_FAR)
-    if mask_output := masks_of(predictor.info.outputs):
+    predictor.announce(STREAM_SUBJECT)
+    if mask_output := find_mask_output(predictor.info.outputs):
         areas = [f"area/{name}" for name in mask_output.mask_classes[1:]]
         predictor.say("note", warn_of_measurements(predictor.info.agreement, areas))
     predictor.say("note", list(streamer.list_notes()))
@@ -88,7 +88,7 @@ def predict_stream(
     if is_stored and (video := open_cine(Path(path), streamer.info.black_out)):
         frames = play_cine(_normalise_cine(streamer, video, predictor))
     else:
-        frames = live_frames(path, device_format, idle_s)
+        frames = iterate_live_frames(path, device_format, idle_s)
         video = _probe_video(Path(path)) if is_stored and mask_output and mask_output.lesions else None
     streamer.warm_up()
     streamer.begin(lambda remark: predictor.say(remark.kind, [remark.text]), video)
@@ -108,7 +108,7 @@ def predict_stream(
                     table,
                     result,
                     drop=drop,
-                    waiting=queue_size,
+                    queue_size=queue_size,
                     max_frames=max_frames,
                     show=console.show,
                 )
@@ -123,7 +123,7 @@ def _remove_outputs_on_failure(folder: Path) -> Iterator[None]:
     """Remove what was written before the disk or the memory ran out, so that the command can be repeated."""
     new_paths = [
         folder / name
-        for name in (TABLE_FILE, LATENCY_FILE, MASK_FOLDER, OVERLAY, Lesion.TABLE)
+        for name in (TABLE_FILE, LATENCY_FILE, MASK_FOLDER, OVERLAY_FILE, Lesion.TABLE)
         if not (folder / name).exists()
     ]
     try:
@@ -140,14 +140,14 @@ def _remove_outputs_on_failure(folder: Path) -> Iterator[None]:
 def _normalise_cine(streamer: Streamer, cine: Case, predictor: Predictor) -> Case:
     """Return a cine with the intensity scale and orientation of the training data; turn off the streamer's scaling."""
     info = streamer.info
-    adapts = info.adapts(streamer.clip.adapt)
+    adapts = info.uses_test_time_normalisation(streamer.clip.adapt)
     keeps_pixels = any(output.task in ("points", "segmentation") for output in info.outputs)  # those of the file
     with suppress(DataError):  # the frames before a damaged one are still predicted
-        predictor.say("caution", list(list_cautions(info, cine, adapts and not keeps_pixels)))
+        predictor.say("caution", list(list_input_warnings(info, cine, adapts and not keeps_pixels)))
     if not adapts:
         return cine
     if info.form.reading:
-        streamer.info = replace(info, form=replace(info.form, reading=Reading()))
+        streamer.info = replace(info, form=replace(info.form, reading=StorageStatistics()))
     return scale_video(cine, get_reading(info).stretches) if keeps_pixels else harmonise_video(info, cine)[0]
 
 
@@ -156,7 +156,7 @@ def _probe_video(file: Path) -> Case | None:
     if not (file.is_file() and probe_fps(str(file))):
         return None
     media = locate(file.parent, file.name)
-    return media.measure().case(case_id="stream", streams={"video": media.source()})
+    return media.read_header().case(case_id="stream", streams={"video": media.source()})
 
 
 def stream(
@@ -166,7 +166,7 @@ def stream(
     result: StreamResult | None = None,
     *,
     drop: bool = False,
-    waiting: int = 8,
+    queue_size: int = 8,
     max_frames: int | None = None,
     show: Callable[[LiveFrame, Row], None] = lambda frame, row: None,
 ) -> StreamResult:
@@ -181,7 +181,7 @@ def stream(
         path: the table to write: frame, time_s, the predictions and decisions, work_ms, latency_ms, cautions.
         result: receives the statistics, which are then available even if the source breaks off.
         drop: drop the oldest waiting frame if the queue is full, instead of making the source wait.
-        waiting: length of the queue, in frames.
+        queue_size: length of the queue, in frames.
         max_frames: stop after so many predictions.
         show: called with each analysed frame and its line.
 
@@ -192,10 +192,10 @@ def stream(
         DataError: the table already exists; or a frame could not be read: all frames before it are predicted and
             written.
     """
-    mask_output = masks_of(streamer.info.outputs)
+    mask_output = find_mask_output(streamer.info.outputs)
     output_paths = [path]
     if mask_output:
-        output_paths += [path.with_name(name) for name in (MASK_FOLDER, OVERLAY, Lesion.TABLE)]
+        output_paths += [path.with_name(name) for name in (MASK_FOLDER, OVERLAY_FILE, Lesion.TABLE)]
     for output_path in output_paths:
         if output_path.exists():
             raise DataError(f"{output_path} is there already. Choose another --out.")
@@ -203,7 +203,7 @@ def stream(
         raise DataError(f"{path.parent} is a file; it must be a folder. Choose another --out.")
     result = result or StreamResult()
     arrivals = (replace(frame, arrived_s=time.perf_counter()) for frame in frames)
-    intake = _FrameReader(streamer.admit(arrivals), waiting, drop)
+    intake = _FrameReader(streamer.admit(arrivals), queue_size, drop)
     intake.start()
     started_s = time.perf_counter()
     with ExitStack() as files:
@@ -283,13 +283,15 @@ def _tabulate(streamer: Streamer, frame: LiveFrame) -> Row:
         row |= zip(names if len(numbers) > 1 else [output.name], numbers, strict=True)
         if output.name + ALARM in predictions:
             row[f"alarm/{output.name}"] = int(predictions[output.name + ALARM])
-        for kind, suffix in (("weighted", WEIGHTED), ("confidence", CONFIDENCE)):
+        for kind, suffix in (("weighted", WEIGHTED_SUFFIX), ("confidence", CONFIDENCE_SUFFIX)):
             if (values := predictions.get(output.name + suffix)) is not None:
                 names = [f"{kind}/{output.name}/{name}" for name in output.classes]
                 row |= zip(names, values.flatten().tolist(), strict=True)
     for decision in Decision.all_for(streamer.info, predictions):
         row |= decision.columns
-    measured = [name for output in streamer.info.outputs if output.task == "regression" for name in ends(output)]
+    measured = [
+        name for output in streamer.info.outputs if output.task == "regression" for name in list_column_suffixes(output)
+    ]
     return row | {f"withheld/{name}": frame.withheld.get(name, "") for name in (*measured, *frame.withheld)}
 
 
@@ -348,8 +350,8 @@ class _Console:
         write_json(folder / LATENCY_FILE, result.summarise())
         for line in result.describe():
             self._progress.say(line)
-        masks = masks_of(self._info.outputs)
-        beside = f", with {MASK_FOLDER} and {OVERLAY} beside it" if masks else ""
+        masks = find_mask_output(self._info.outputs)
+        beside = f", with {MASK_FOLDER} and {OVERLAY_FILE} beside it" if masks else ""
         self._progress.say(f"wrote    {folder / TABLE_FILE}{beside}")
         if masks and masks.lesions:
             self._progress.say(f"listed   {counted(self._lesion_count, 'lesion')} in {folder / Lesion.TABLE}")

@@ -9,25 +9,25 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from medvid.prediction.abilities import Abilities
-from medvid.prediction.drawing import with_prediction
+from medvid.prediction.capabilities import Capabilities
+from medvid.prediction.drawing import overlay_prediction
 from medvid.prediction.ensemble import Ensemble
-from medvid.prediction.gate import Withheld
 from medvid.prediction.lesion_list import Lesion
 from medvid.prediction.pipeline import build_pipeline
 from medvid.prediction.predictor import Predictor
-from medvid.prediction.stages.adapting import FirstFrames
-from medvid.prediction.stages.base import LiveFrame, Pipeline, Say
+from medvid.prediction.stages.adapting import WarmupBuffer
+from medvid.prediction.stages.base import LiveFrame, Pipeline, RemarkCallback
 from medvid.prediction.stages.network import LiveRunner
-from medvid.prediction.stages.pacing import Pacer
+from medvid.prediction.stages.pacing import LiveSubsampler
 from medvid.prediction.windows import Windows
+from medvid.prediction.withholding import Withheld
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
 from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.models.build import describe
+from medvid_core.models.build import get_model_info
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import masks_of, without_masks
+from medvid_core.tasks import find_mask_output, list_non_mask_outputs
 
 
 class Streamer:
@@ -49,7 +49,7 @@ class Streamer:
     def __init__(
         self, model: nn.Module, device: torch.device, *, trained: bool = False, adapt: bool | None = None
     ) -> None:
-        self.info = describe(model)
+        self.info = get_model_info(model)
         self.predictor = Predictor.load(model, device=device, trained=trained)
         self.clip = self.info.clip_config(adapt=adapt)
         self._abilities = self.predictor.abilities
@@ -60,12 +60,12 @@ class Streamer:
         """Forget all frames: the next one starts a new video."""
         self.begin(lambda remark: None)
 
-    def begin(self, say: Say, video: Case | None = None) -> None:
+    def begin(self, say: RemarkCallback, video: Case | None = None) -> None:
         """Start a new stream, whose warnings and notes are passed to ``say``. ``video`` provides the pixel spacing."""
-        abilities = replace(self._abilities, other_info=self.info)
+        abilities = replace(self._abilities, info_override=self.info)
         windows = Windows(ClipPlan(self.clip, self.info.clip), 1, self.predictor.device)
         pacer, *later_steps = build_pipeline(abilities, self.info.outputs, windows, video, live=say).stages
-        assert isinstance(pacer, Pacer)
+        assert isinstance(pacer, LiveSubsampler)
         self.pacer = pacer  # the command runs it in another thread, so that skipped frames never wait in its queue
         self._later_stages = Pipeline[LiveFrame](later_steps)
         self._frame_numbers = itertools.count()
@@ -119,7 +119,7 @@ class Streamer:
     def admit(self, frames: Iterator[LiveFrame]) -> Iterator[LiveFrame]:
         """Yield the frames to analyse: those of the first pass, after any buffering for test-time normalisation."""
         self.pacer.makes_one_pass = True
-        buffering_steps = [FirstFrames(self.info)] if self.info.adapts(self.clip.adapt) else []
+        buffering_steps = [WarmupBuffer(self.info)] if self.info.uses_test_time_normalisation(self.clip.adapt) else []
         intake = Pipeline[LiveFrame]([*buffering_steps, self.pacer])
         try:
             for frame in frames:
@@ -148,18 +148,18 @@ class Streamer:
 
     def draw_overlay(self, image: Array, found: Mapping[str, Tensor]) -> Array:
         """Return a frame with its mask drawn over it, given the result of `push`. ConfigError: it has no mask."""
-        return with_prediction(image, found[self._mask_output.name].numpy(), len(self._mask_output.classes))
+        return overlay_prediction(image, found[self._mask_output.name].numpy(), len(self._mask_output.classes))
 
     @property
     def _mask_output(self) -> OutputSpec:
-        if (output := masks_of(self.info.outputs)) is None:
+        if (output := find_mask_output(self.info.outputs)) is None:
             raise ConfigError(f"Model {self.info.spec.name!r} predicts no masks. Use the values that push returns.")
         return output
 
 
-def _require_streaming(abilities: Abilities) -> None:
+def _require_streaming(abilities: Capabilities) -> None:
     """Raise `ConfigError` if the model needs more than the frames received so far."""
-    info = describe(abilities.model)
+    info = get_model_info(abilities.model)
     model = f"Model {info.spec.name!r}"
     if info.preprocess:
         raise ConfigError(
@@ -178,7 +178,7 @@ def _require_streaming(abilities: Abilities) -> None:
     if isinstance(abilities.model, Ensemble):
         raise ConfigError("A stream is predicted by one model, not by several. Name one run.")
     supports_single_frames = info.frames == 1 or abilities.temporal_stage is not None
-    if not abilities.is_causal and (without_masks(info.outputs) or not supports_single_frames):
+    if not abilities.is_causal and (list_non_mask_outputs(info.outputs) or not supports_single_frames):
         if info.spec.base:
             raise ConfigError(
                 f"{model} cannot stream: frame by frame, its changed network does not give the answers for a whole "

@@ -14,9 +14,9 @@ from pydicom.dataset import FileDataset, FileMetaDataset
 
 from medvid_core.data.readers import read_images
 from medvid_core.errors import DataError
-from medvid_standard.datasets.layouts.unlabelled import listed
+from medvid_standard.datasets.layouts.unlabelled import list_videos_at
 from medvid_standard.tools.stream import live
-from medvid_standard.tools.stream.live import live_frames
+from medvid_standard.tools.stream.live import iterate_live_frames
 
 FRAMES = 12
 
@@ -88,11 +88,11 @@ FILES = {
 def test_a_file_streams_what_it_holds(tmp_path, kind):
     """Frames and times are those that `predict` and training work with."""
     path = FILES[kind](tmp_path)
-    index = listed(path)
+    index = list_videos_at(path)
     (case,) = index.cases
     skipped = index.skipped
     assert not skipped
-    found = list(live_frames(str(path)))
+    found = list(iterate_live_frames(str(path)))
     assert [frame.number for frame in found] == list(range(FRAMES)) == list(range(case.frames))
     np.testing.assert_array_equal(
         np.stack([frame.image for frame in found]), read_images(case.streams["video"], range(FRAMES))
@@ -105,9 +105,9 @@ def test_a_file_is_decoded_as_it_is_used(tmp_path, monkeypatch):
     """One frame after the other, whatever is asked of it: each is decoded once, and none ahead."""
     path = write_video(tmp_path / "a.mpg", "mpeg2video", rate=25)
     made = []
-    real = live.video.upright
-    monkeypatch.setattr(live.video, "upright", lambda *a: made.append(1) or real(*a))
-    for number, _ in enumerate(live_frames(str(path)), start=1):
+    real = live.video.convert_to_upright_rgb
+    monkeypatch.setattr(live.video, "convert_to_upright_rgb", lambda *a: made.append(1) or real(*a))
+    for number, _ in enumerate(iterate_live_frames(str(path)), start=1):
         assert len(made) == number
 
 
@@ -118,27 +118,27 @@ def test_a_file_cut_short_is_refused(tmp_path, ending):
     path = write_video(tmp_path / f"a.{ending}", *kinds[ending])
     path.write_bytes(path.read_bytes()[: path.stat().st_size // 2])
     with pytest.raises(DataError, match=r"it is truncated|contains damaged frames"):
-        list(live_frames(str(path)))
+        list(iterate_live_frames(str(path)))
 
 
 def test_a_file_that_is_no_video(tmp_path):
     (tmp_path / "a.mp4").write_bytes(b"hello" * 100)
     with pytest.raises(DataError, match=r"The video .*a\.mp4 cannot be decoded"):
-        list(live_frames(str(tmp_path / "a.mp4")))
+        list(iterate_live_frames(str(tmp_path / "a.mp4")))
     (tmp_path / "a.csv").write_text("frame,label")
     with pytest.raises(DataError, match=r"a\.csv is of unknown type \(known endings: \.mp4"):
-        list(live_frames(str(tmp_path / "a.csv")))
+        list(iterate_live_frames(str(tmp_path / "a.csv")))
 
 
 def test_an_address_that_breaks_off_is_not_one_that_cannot_be_opened(tmp_path, monkeypatch):
     """An address goes to FFmpeg as it is; what was opened and fails later is told so, with the frame."""
     address = f"file:{turn(write_video(tmp_path / 'a.mp4'))}"
-    found = list(live_frames(address))
+    found = list(iterate_live_frames(address))
     assert [frame.image.shape for frame in found] == [(48, 32, 3)] * FRAMES
     assert found[1].time_s == pytest.approx(0.05)
     real = av.open
     monkeypatch.setattr(live.av, "open", lambda *a, **k: _Breaking(real(*a, **k)))
-    stream = live_frames(address)
+    stream = iterate_live_frames(address)
     assert [next(stream).number for _ in range(3)] == [0, 1, 2]
     with pytest.raises(DataError, match=r"a\.mp4 broke off at frame 3 \(.*Invalid data.*\); all frames before it are"):
         next(stream)
@@ -192,13 +192,13 @@ def test_a_folder_in_batches_is_in_natural_order(tmp_path, monkeypatch):
     save(tmp_path, *reversed(names), "g.txt", ".hidden.png")
     monkeypatch.setattr(live, "MAX_NAMES_PER_LISTING", 3)
     monkeypatch.setattr(live, "MIN_CONSECUTIVE_FRAMES", 10**6)
-    assert values(live_frames(str(tmp_path), idle_s=0.1)) == [sum(name.encode()) % 256 for name in names]
+    assert values(iterate_live_frames(str(tmp_path), idle_s=0.1)) == [sum(name.encode()) % 256 for name in names]
 
 
 def test_numbered_frames_are_taken_without_listing_the_folder(tmp_path, listings):
     """The cost of a frame does not grow with the folder, nor does what is remembered."""
     save(tmp_path, *(f"f{number:03}.png" for number in range(live.MIN_CONSECUTIVE_FRAMES + 1)))
-    frames = live_frames(str(tmp_path), idle_s=5)
+    frames = iterate_live_frames(str(tmp_path), idle_s=5)
     for _ in range(live.MIN_CONSECUTIVE_FRAMES + 1):
         next(frames)
     before = len(listings)
@@ -213,14 +213,14 @@ def test_numbered_frames_are_taken_without_listing_the_folder(tmp_path, listings
 def test_a_number_left_out_is_no_end(tmp_path, listings):
     """After a moment the folder is listed for a frame of another name."""
     save(tmp_path, *(f"f{number:03}.png" for number in (*range(20), 22, 23)), "x.png")
-    assert len(list(live_frames(str(tmp_path), idle_s=0.5))) == 23
+    assert len(list(iterate_live_frames(str(tmp_path), idle_s=0.5))) == 23
 
 
 @pytest.mark.parametrize("start", [3, live.MIN_CONSECUTIVE_FRAMES + 5])
 def test_a_frame_that_comes_late_is_refused(tmp_path, start):
     """A file was added to … after … was taken, but comes before it by name. … number the files as they are written."""
     save(tmp_path, *(f"f{number}.png" for number in range(10, 10 + start)))
-    frames = live_frames(str(tmp_path), idle_s=0.5)
+    frames = iterate_live_frames(str(tmp_path), idle_s=0.5)
     for _ in range(start):
         next(frames)
     save(tmp_path, "f9.png")
@@ -230,7 +230,7 @@ def test_a_frame_that_comes_late_is_refused(tmp_path, start):
 
 def test_frames_that_are_removed_behind_the_stream_do_not_matter(tmp_path):
     save(tmp_path, *(f"f{number}.png" for number in range(10)))
-    frames = live_frames(str(tmp_path), idle_s=0.3)
+    frames = iterate_live_frames(str(tmp_path), idle_s=0.3)
     for _ in range(10):
         next(frames)
     for number in range(8):
@@ -242,7 +242,7 @@ def test_frames_that_are_removed_behind_the_stream_do_not_matter(tmp_path):
 def test_a_damaged_frame_is_refused_once_the_next_is_there(tmp_path):
     """A half-written frame is waited for, but not after another was begun."""
     save(tmp_path, *(f"f{number:03}.png" for number in range(20)))
-    frames = live_frames(str(tmp_path), idle_s=60)
+    frames = iterate_live_frames(str(tmp_path), idle_s=60)
     for _ in range(20):
         next(frames)
     (tmp_path / "f020.png").write_bytes((tmp_path / "f000.png").read_bytes()[:40])
@@ -256,4 +256,4 @@ def test_a_damaged_frame_is_refused_once_the_next_is_there(tmp_path):
 def test_a_device_of_16_bits_is_refused():
     """As a file of them is: it does not say which value is white."""
     with pytest.raises(DataError, match=r"The device testsrc,format=gray16le \(lavfi\) has 16 bits per channel"):
-        next(live_frames("testsrc,format=gray16le", device_format="lavfi"))
+        next(iterate_live_frames("testsrc,format=gray16le", device_format="lavfi"))

@@ -89,7 +89,7 @@ def test_a_full_disk_does_not_cost_what_a_pipe_or_a_device_has_shown(tmp_path, m
         yield from (LiveFrame(number, FRAMES[number], number / 20) for number in range(3))
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("medvid_standard.tools.stream.stream.live_frames", record)
+    monkeypatch.setattr("medvid_standard.tools.stream.stream.iterate_live_frames", record)
     with pytest.raises(OSError, match="No space"):
         predict_stream(build("unet"), os.devnull, tmp_path)
     assert sorted(os.listdir(tmp_path / "masks")) == ["000000.png", "000001.png", "000002.png"]

@@ -12,8 +12,8 @@ from medvid import Predictor
 from medvid.prediction.stages.base import LiveFrame
 from medvid_core import OutputSpec, create_model
 from medvid_core.io.tables import read_rows
-from medvid_core.models.training_videos import ScannerForm, Span, VideoForm
-from medvid_standard.tools.stream.live import live_frames
+from medvid_core.models.training_videos import AppearanceStatistics, TrainingStatistics, ValueRange
+from medvid_standard.tools.stream.live import iterate_live_frames
 from medvid_standard.tools.stream.stream import stream
 from medvid_standard.tools.stream.streamer import Streamer
 
@@ -26,8 +26,8 @@ CPU = torch.device("cpu")
 def build(fps, stride=1, name="cnn-gru", output=PHASE, **settings):
     torch.manual_seed(0)
     model = create_model(name, outputs=[output], preset="tiny", **settings).eval()
-    form = ScannerForm(is_grey=True, spans={"fps": Span(fps, fps, fps)})
-    model.medvid = replace(model.medvid, form=VideoForm(scanner=form), size=(32, 32), stride=stride)
+    form = AppearanceStatistics(is_grey=True, spans={"fps": ValueRange(fps, fps, fps)})
+    model.medvid = replace(model.medvid, form=TrainingStatistics(scanner=form), size=(32, 32), stride=stride)
     return model
 
 
@@ -62,7 +62,7 @@ def test_every_source_keeps_the_pace_of_predict(fps, stride, images, step, tmp_p
     model, file = build(fps, stride), write_video(tmp_path / "clip.mkv", images, 40 * np.arange(12))
     wanted = Predictor.load(model)(file).scored.predicted["phase"][:, 1]
     camera = [LiveFrame(number, image, 5000.1 + number / 25) for number, image in enumerate(images)]
-    for name, frames in {"file": live_frames(str(file)), "camera": camera}.items():
+    for name, frames in {"file": iterate_live_frames(str(file)), "camera": camera}.items():
         found = follow(model, frames, tmp_path / f"{name}.csv")
         assert found == pytest.approx({number: wanted[number] for number in range(0, 12, step)}, abs=1e-5)
     streamer = Streamer(model, CPU)
@@ -72,7 +72,7 @@ def test_every_source_keeps_the_pace_of_predict(fps, stride, images, step, tmp_p
 def test_a_file_whose_frame_rate_varies_has_one_pace(tmp_path):
     model, file = build(5), write_video(tmp_path / "clip.mkv", IMAGES, np.cumsum([0, *[100] * 4, *[20] * 7]))
     wanted = Predictor.load(model)(file).scored.predicted["phase"][:, 1]
-    found = follow(model, live_frames(str(file)), tmp_path / "stream.csv")
+    found = follow(model, iterate_live_frames(str(file)), tmp_path / "stream.csv")
     assert len(found) > 1
     assert found == pytest.approx({number: wanted[number] for number in found}, abs=1e-5)
 

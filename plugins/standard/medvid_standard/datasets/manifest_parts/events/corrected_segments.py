@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from medvid.statistics.segments import segments
+from medvid.statistics.segments import find_segments
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note
 from medvid_standard.datasets.manifest_parts.events.marks import OVERRUN_S, ROUNDING_S, Kind
@@ -77,7 +77,9 @@ def read_corrected_segments(
         notes.append("a row of the segments is left out, because corrected rows cover all of its frames")
     if kind == "phase" and (owners < 0).any():
         notes.append("the corrected segments leave gaps, whose frames are unlabelled")
-    return [(int(number), int(first), int(after) - 1) for number, first, after in zip(*segments(owners), strict=True)]
+    return [
+        (int(number), int(first), int(after) - 1) for number, first, after in zip(*find_segments(owners), strict=True)
+    ]
 
 
 def _read_row(

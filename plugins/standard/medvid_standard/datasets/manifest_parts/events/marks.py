@@ -61,7 +61,7 @@ class Mark(NamedTuple):
     tier: str = ""
 
 
-def place_track(track: Track, clip: CineInfo, location: str, notes: list[Note]) -> list[Mark]:
+def convert_track_to_marks(track: Track, clip: CineInfo, location: str, notes: list[Note]) -> list[Mark]:
     """Return the sorted marks of a track. Raises `DataError` if they do not fit the clip."""
     spans, kind, tier = track
     if kind == "start":

@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from medvid.cohort.new_data import NewData
-from medvid_core.errors import ConfigError, few
+from medvid_core.errors import ConfigError, join_truncated
 from medvid_core.remarks import Note, Remark
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.manifest_parts.events.marks import (
@@ -59,7 +59,7 @@ def label_frames(
         model_outputs = [output for output in new_data.outputs if output.task in ("frame_classification", "instants")]
     if all(len({mark.tier for mark in video.marks if mark.name}) <= 1 for video in videos):
         return _label_tier(videos, classes, "", unmarked, model_outputs, notes)
-    tier_names = few(sorted(tier or few(sorted(names)) for tier, names in tiers.items()))
+    tier_names = join_truncated(sorted(tier or join_truncated(sorted(names)) for tier, names in tiers.items()))
     notes.append(f"each tier is an output: {tier_names}. If they are observers or subjects, keep only one")
     outputs = []
     for tier, names in sorted(tiers.items()):
@@ -169,7 +169,7 @@ def _describe_gaps(
     if num_unmarked <= (0 if has_background else SLACK_FRAMES):
         return []
     if has_background:
-        names = few([output.name for output in outputs])
+        names = join_truncated([output.name for output in outputs])
         return [
             Remark("note", f"{prefix} background in {names}; if nobody has labelled them, set dataset.unmarked=unknown")
         ]

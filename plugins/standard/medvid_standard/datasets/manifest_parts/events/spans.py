@@ -5,14 +5,14 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from medvid.cohort.notes import reword
-from medvid.measuring.names import plain
+from medvid.measuring.names import normalise_characters
 from medvid.media.frames import SUFFIXES
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note
 from medvid_standard.tables import Table, TableColumn
-from medvid_standard.tables.columns import SHOWN
+from medvid_standard.tables.columns import MAX_QUOTED_CHARACTERS
 from medvid_standard.tables.dates import clock_seconds
-from medvid_standard.tables.numbers import factor, parse
+from medvid_standard.tables.numbers import conversion_factor, parse_number_cell
 
 FRAME_COLUMN = ("frame_number", "frame_index", "frame_idx", "frame_id", "frame_no", "frame_nr")
 """Other names of a column ``frame``."""
@@ -80,7 +80,7 @@ def parse_spans(text: str, location: str, has_labels: bool) -> list[Span]:
     """
     text = re.sub(r"[^\S\n]+", " ", text)
     # Typographic dashes and the like are replaced one for one, so that labels can be cut from the original text.
-    normalised = "".join(sign if len(sign := plain(char)) == 1 else char for char in text)
+    normalised = "".join(sign if len(sign := normalise_characters(char)) == 1 else char for char in text)
     spans = []
     stop = 0
     while first := _NO_SEPARATOR.search(normalised, stop):
@@ -88,7 +88,7 @@ def parse_spans(text: str, location: str, has_labels: bool) -> list[Span]:
         patterns = (_LABELLED_RANGE, _LABELLED_TIME_POINT) if has_labels else (_RANGE,)
         match = next(filter(None, (pattern.match(normalised, position) for pattern in patterns)), None)
         if match is None:
-            excerpt = re.split("[;\n]", text[position : position + SHOWN])[0]
+            excerpt = re.split("[;\n]", text[position : position + MAX_QUOTED_CHARACTERS])[0]
             form = "frames and a label such as 10-20:systole" if has_labels else "0, 1, or frames such as 10-20"
             raise DataError(
                 f"{location}: {excerpt!r} is not {form}. Frames count from 0, times are written as 0:04-1:30 or "
@@ -96,7 +96,7 @@ def parse_spans(text: str, location: str, has_labels: bool) -> list[Span]:
             )
         following = _LABEL_END.search(normalised, match.end()) if has_labels else None
         stop = following.start() if following else match.end()
-        shown = repr(text[position:stop].strip()[:SHOWN])
+        shown = repr(text[position:stop].strip()[:MAX_QUOTED_CHARACTERS])
         start, end = _parse_ends(match[1], match[2] or match[1], f"{location}: {shown}")
         name = text[match.end() : stop].strip()
         if re.match(rf"(?:\d\d(?:[:.,]\d+)*{_TO})?\d+:\d\d(?:[-:]|$)", normalised[match.end() : stop]) and not match[2]:
@@ -107,7 +107,7 @@ def parse_spans(text: str, location: str, has_labels: bool) -> list[Span]:
 
 def _parse_ends(first: str, last: str, subject: str) -> tuple[TimePoint, TimePoint]:
     """Read both ends of a range; a unit behind the second holds for both."""
-    unit = number.unit if (number := parse(last)) else ""
+    unit = number.unit if (number := parse_number_cell(last)) else ""
     start = _parse_time_point(first, unit, subject)
     end = _parse_time_point(last, "", subject)
     if type(start) is not type(end) or first.count(":") > last.count(":"):
@@ -123,8 +123,8 @@ def _parse_time_point(text: str, unit: str, subject: str) -> TimePoint:
         return timecode
     if (seconds := clock_seconds(text)) is not None:
         return seconds
-    number = parse(text)
-    if number is not None and (scale := factor(number.unit or unit, "s")):
+    number = parse_number_cell(text)
+    if number is not None and (scale := conversion_factor(number.unit or unit, "s")):
         return number.value * scale
     if not text.isdecimal():
         raise DataError(
@@ -147,8 +147,8 @@ def read_frame_numbers(column: TableColumn) -> dict[int, int]:
         if value < 0 or not value.is_integer():
             advice = " It may be a time in seconds." if value > 0 else ""
             raise DataError(
-                f"{column.where(row)}: {column.texts[row][:SHOWN]!r} is not the number of a frame, counted from 0."
-                f"{advice}"
+                f"{column.where(row)}: "
+                f"{column.texts[row][:MAX_QUOTED_CHARACTERS]!r} is not the number of a frame, counted from 0.{advice}"
             )
     return {row: int(value) for row, value in values.items()}
 

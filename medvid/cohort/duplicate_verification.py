@@ -1,0 +1,266 @@
+"""Verify near-duplicate candidates: tell copies of one recording from two subjects in front of the same camera.
+
+Both have nearly the same thumbnails (see `medvid.cohort.near_duplicates` for sketches and probes). But a copy differs
+from its original slightly everywhere, while two subjects differ strongly in one region and only by noise elsewhere.
+Overlays on a copy, such as calipers, are local too, but they are static and thin. So a candidate pair shows two
+subjects if:
+
+- something moves in one video, but not in the other; or
+- nothing moves, and they differ in a region wider than a stroke, or in any region if many cases share the scene.
+
+A pair is verified only if the data list it as two patients, or if it shares its scene with much of the data set. Other
+pairs, such as neighbouring frames of one examination, count as copies.
+
+A stored run has only thumbnails, in which a stroke cannot be told from a region. There, a static subject is detected
+because it uncovers one region and covers another, whereas overlays only cover. And for a fixed camera, thumbnails
+override a listed patient id only if they are much closer to each other than to the empty scene.
+"""
+
+import functools
+from collections import Counter
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+from PIL import Image
+
+from medvid.cohort.file_cache import compute_cached
+from medvid.cohort.near_duplicates import choose_probes, decode_sketch, find_common_scenes, find_copies
+from medvid.media.files import FileVersion
+from medvid_core.arrays import Array
+from medvid_core.data.cases import Case
+from medvid_core.data.readers import image_size, read_images
+from medvid_core.errors import DataError
+
+_FIXED_CAMERA_FRACTION = 0.25
+"""A scene that this fraction of the cases shares comes from a fixed camera, and not from one examination."""
+_MAX_IMAGE_SIDE = 256
+_NEIGHBOUR_FRAMES = 2
+"""In long videos, this many frames on each side of a probe are read, since a copy may have another frame rate."""
+_MAX_REFUTATIONS = 4
+"""After this many candidates of a case prove to be other subjects, less similar ones are assumed to be, for speed."""
+
+_SCENE_SAMPLE_SIZE = 32
+_SCENE_NEIGHBOURS = 5
+"""The empty scene is the median of this many most similar thumbnails, from a sample of the fixed-camera cases."""
+_SCENE_DISTANCE_RATIO = 2
+
+_NOISE_QUANTILE = 0.95
+_NOISE_FACTOR = 5
+_EDGE_TOLERANCE = 0.5
+"""Compression and resizing change an edge that both images have by up to this fraction of its contrast."""
+_MAX_STROKE_FRACTION = 0.02
+"""The widest stroke of a caliper or a letter, as a fraction of the image's side."""
+
+
+class _ComparisonScale(NamedTuple):
+    """How images are compared: ``blur`` and ``edge_width`` are in pixels, ``min_contrast`` in grey levels."""
+
+    blur: float
+    edge_width: int
+    min_contrast: float
+
+
+_FRAME_SCALE = _ComparisonScale(blur=1.5, edge_width=7, min_contrast=12)
+_THUMBNAIL_SCALE = _ComparisonScale(blur=0, edge_width=1, min_contrast=4)
+
+
+class _Differences(NamedTuple):
+    """Where some probes differ from the frames nearest to them.
+
+    Attributes:
+        has_motion: whether something moves in only one of the two.
+        brighter: where all probes are brighter, bool [H,W]; all False if the same thing moves in both.
+        darker: the same for where all probes are darker.
+    """
+
+    has_motion: bool
+    brighter: Array
+    darker: Array
+
+
+class VerifiedCopies(NamedTuple):
+    """The result of verifying the near-duplicate candidates among some cases.
+
+    Attributes:
+        pairs: indices of cases, the lower first, that connect all copies of a recording.
+        misleading: indices of the cases whose thumbnails cannot be told from those of another subject.
+    """
+
+    pairs: list[tuple[int, int]]
+    misleading: set[int]
+
+
+def find_copied_cases(cases: Sequence[Case], has_given_ids: Sequence[bool]) -> VerifiedCopies:
+    """Return the copies among sketched cases of different groups.
+
+    ``has_given_ids`` marks the cases whose group is a real patient id.
+    """
+    sketches = [case.sketch for case in cases]
+    candidates = [
+        (first, second) for first, second in find_copies(sketches) if cases[first].group_id != cases[second].group_id
+    ]
+    common_scenes = find_common_scenes(sketches) if candidates else {}
+    fixed_camera_indices = {index for index, fraction in common_scenes.items() if fraction >= _FIXED_CAMERA_FRACTION}
+    pairs_to_verify = [
+        pair
+        for pair in candidates
+        if fixed_camera_indices.intersection(pair) or all(has_given_ids[index] for index in pair)
+    ]
+    refuted: set[tuple[int, int]] = set()
+    misleading: set[int] = set()
+    refutations: Counter[int] = Counter()
+    distances = {
+        (first, second): _measure_distance(sketches[first], sketches[second]) for first, second in pairs_to_verify
+    }
+    for first, second in sorted(pairs_to_verify, key=distances.__getitem__):
+        if refutations[second] >= _MAX_REFUTATIONS:
+            refuted.add((first, second))
+        elif _files_show_two_subjects(cases[first], cases[second], first in common_scenes or second in common_scenes):
+            refuted.add((first, second))
+            refutations[second] += 1
+            if not _sketches_show_two_subjects(sketches[first], sketches[second]):
+                misleading.update((first, second))
+    return VerifiedCopies([pair for pair in candidates if pair not in refuted], misleading)
+
+
+def find_copied_sketches(
+    earlier: Sequence[str], later: Sequence[Case], has_given_ids: Sequence[bool]
+) -> list[tuple[int, int]]:
+    """Return (index in ``earlier``, index in ``later``) for each copy, when only sketches of the earlier files exist.
+
+    ``has_given_ids`` marks the later cases whose group is a real patient id.
+    """
+    sketches = [*earlier, *(case.sketch for case in later)]
+    candidates = [(first, second) for first, second in find_copies(sketches) if first < len(earlier) <= second]
+    common_scenes = find_common_scenes(sketches) if candidates else {}
+    fixed_camera_indices = [index for index, fraction in common_scenes.items() if fraction >= _FIXED_CAMERA_FRACTION]
+    sample = {
+        index: _get_probes(sketches[index])
+        for index in sorted(fixed_camera_indices)[:: 1 + len(fixed_camera_indices) // _SCENE_SAMPLE_SIZE]
+    }
+
+    def is_copy(first: int, second: int) -> bool:
+        is_common_scene = first in common_scenes or second in common_scenes
+        has_given_id = has_given_ids[second - len(earlier)]
+        if not is_common_scene and not has_given_id:
+            return True
+        if _sketches_show_two_subjects(sketches[first], sketches[second], may_have_marks=not is_common_scene):
+            return False
+        scenes = [probes[0] for index, probes in sample.items() if index not in (first, second)]
+        if has_given_id and common_scenes.get(first, 0) >= _FIXED_CAMERA_FRACTION and scenes:
+            return _share_a_subject(sketches[first], sketches[second], np.stack(scenes))
+        return True
+
+    return [(first, second - len(earlier)) for first, second in candidates if is_copy(first, second)]
+
+
+def _get_probes(sketch: str) -> Array:
+    clip = decode_sketch(sketch)
+    return clip[choose_probes(len(clip))]
+
+
+def _measure_distance(sketch: str, other_sketch: str) -> float:
+    """Return how far the probes of one sketch are from the frames of the other."""
+    return min(
+        _measure_peak(_get_probes(first), decode_sketch(second))
+        for first, second in ((sketch, other_sketch), (other_sketch, sketch))
+    )
+
+
+def _measure_peak(probes: Array, frames: Array) -> float:
+    """Return the largest difference between some probes and the frames nearest to them."""
+    probes, nearest = _match_probes(probes, frames)
+    return float(np.abs(probes - nearest).max())
+
+
+def _share_a_subject(sketch: str, other_sketch: str, scenes: Array) -> bool:
+    """Whether two sketches agree on something that is not in their scene, given thumbnails [N,H,W] of other cases."""
+    probes = _get_probes(sketch)
+    matched_scenes = np.concatenate([_match_probes(probes[:1], scene[None])[1] for scene in scenes])
+    nearest = np.argsort(np.square(matched_scenes - probes[0]).sum((1, 2)))[:_SCENE_NEIGHBOURS]
+    empty_scene = np.median(matched_scenes[nearest], axis=0, keepdims=True)
+    return _SCENE_DISTANCE_RATIO * _measure_distance(sketch, other_sketch) < _measure_peak(probes, empty_scene)
+
+
+def _sketches_show_two_subjects(sketch: str, other_sketch: str, may_have_marks: bool = False) -> bool:
+    """Whether the thumbnails of a candidate pair show two subjects. ``may_have_marks`` tolerates overlays."""
+
+    def differ(probes: Array, frames: Array) -> bool:
+        differences = _find_differences(probes, frames, _THUMBNAIL_SCALE)
+        if may_have_marks:
+            return differences.has_motion or bool(differences.brighter.any() and differences.darker.any())
+        return differences.has_motion or bool(differences.brighter.any() or differences.darker.any())
+
+    return differ(_get_probes(sketch), decode_sketch(other_sketch)) and differ(
+        _get_probes(other_sketch), decode_sketch(sketch)
+    )
+
+
+def _files_show_two_subjects(first: Case, second: Case, is_common_scene: bool) -> bool:
+    """Whether the frames of a candidate pair show two subjects. An unreadable pair counts as copies."""
+
+    def compare() -> bool:
+        sizes = [image_size(case.streams["video"]) for case in (first, second)]
+        height, width = np.min([*sizes, (_MAX_IMAGE_SIDE, _MAX_IMAGE_SIDE)], axis=0).tolist()
+        stroke = 0 if is_common_scene else round(_MAX_STROKE_FRACTION * max(height, width))
+        probes, frames = _read_grey(first, height, width)
+        other_probes, other_frames = _read_grey(second, height, width)
+        differ = functools.partial(_differ_in_a_spot, stroke=stroke)
+        return differ(probes, other_frames) and differ(other_probes, frames)  # either may be a part of the other
+
+    query = (
+        f"two subjects {first.recording} {second.recording} {len(first.sketch)} {len(second.sketch)} {is_common_scene}"
+    )
+    try:
+        return compute_cached(query, FileVersion.of(first.streams["video"].paths[0]), bool, compare)
+    except DataError:
+        return False
+
+
+def _read_grey(case: Case, height: int, width: int) -> tuple[Array, Array]:
+    """Return the probes of a case, and the frames among which to look for another's, as uint8 [T,H,W]."""
+    probes = choose_probes(case.frames)
+    indices: Sequence[int] = range(case.frames)
+    if len(decode_sketch(case.sketch)) < case.frames:
+        nearby = {probe + offset for probe in probes for offset in range(-_NEIGHBOUR_FRAMES, _NEIGHBOUR_FRAMES + 1)}
+        indices = sorted(index for index in nearby if index in indices)
+    images = (Image.fromarray(image).convert("L") for image in read_images(case.streams["video"], indices))
+    frames = np.stack([np.asarray(image.resize((width, height), Image.Resampling.BILINEAR)) for image in images])
+    return frames[[indices.index(probe) for probe in probes]], frames
+
+
+def _match_probes(probes: Array, frames: Array) -> tuple[Array, Array]:
+    """Return the probes, and the frame nearest to each, with the brightness and contrast of that probe."""
+    probes = probes.astype(np.float32)
+    nearest = []
+    centred = frames - frames.mean((1, 2), np.float32, keepdims=True)
+    standardised = centred / centred.std((1, 2), keepdims=True).clip(min=1)
+    for probe in probes:
+        rescaled = standardised * probe.std() + probe.mean()
+        nearest.append(rescaled[np.square(rescaled - probe).sum((1, 2)).argmin()])
+    return probes, np.stack(nearest)
+
+
+def _differ_in_a_spot(probes: Array, frames: Array, stroke: int) -> bool:
+    """Whether probes [T,H,W] show a subject that the nearest frames lack. Marks of ``stroke`` pixels may differ."""
+    from scipy import ndimage
+
+    differences = _find_differences(probes, frames, _FRAME_SCALE)
+    return differences.has_motion or bool(
+        ndimage.minimum_filter(differences.brighter | differences.darker, stroke + 1, mode="constant").any()
+    )
+
+
+def _find_differences(probes: Array, frames: Array, scale: _ComparisonScale) -> _Differences:
+    """Return where probes [T,H,W] differ from the nearest frames by more than noise and compression explain."""
+    from scipy import ndimage  # it loads slowly, and most data have no look-alikes
+
+    pair = ndimage.gaussian_filter(np.stack(_match_probes(probes, frames)), scale.blur, axes=(2, 3))
+    difference = pair[0] - pair[1]
+    noise = max(scale.min_contrast, _NOISE_FACTOR * np.quantile(np.abs(difference), _NOISE_QUANTILE))
+    shared_edges = ndimage.morphological_gradient(pair, (1, 1, scale.edge_width, scale.edge_width)).min(0)
+    tolerance = noise + _EDGE_TOLERANCE * shared_edges
+    moves = bool((np.abs(difference - np.median(difference, axis=0)) > tolerance).any())
+    is_still = np.ptp(pair, axis=1).min(0).max() <= 2 * noise
+    return _Differences(moves, is_still & (difference > tolerance).all(0), is_still & (difference < -tolerance).all(0))

@@ -1,0 +1,256 @@
+"""Near-duplicate detection: images and videos that were recompressed, resized, brightened or trimmed.
+
+The *sketch* of a case is a base64 string of 16x16 grey thumbnails of its frames. Its *probes* are the three frames at
+its quartiles. One case is a copy of another if its probes all occur among the other's frames, with the same motion
+between them. Still images are also compared after subtracting the median still, which finds mirrored and slightly
+cropped copies. Thumbnails lose small details, so `medvid.cohort.duplicate_verification` verifies the pairs that are
+found here.
+"""
+
+import base64
+import functools
+import math
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+from PIL import Image
+
+from medvid.cohort.contents import read_in_parallel
+from medvid.cohort.file_cache import compute_cached
+from medvid.media.files import FileVersion
+from medvid_core.arrays import Array
+from medvid_core.data.cases import Case
+from medvid_core.data.readers import image_size, read_images
+from medvid_core.errors import DataError
+
+_THUMBNAIL_SIZE = 16
+_MAX_DATASET_FRAMES = 50_000
+_MAX_VIDEO_PIXELS = 2**24
+"""Above these limits (frames in the data set, pixels in one video), a sketch contains only the probes."""
+
+# Differences are in standard deviations of a thumbnail's grey values.
+_DETAIL_SATURATION = 0.1
+"""Larger details (mixed second differences) saturate, so that an ultrasound sector's edge does not outweigh tissue."""
+_MIN_STRONG_DETAILS = 25
+"""Images with fewer strong details are weak evidence of a copy, so their similarity is scaled down."""
+_MIN_SIMILARITY = 0.7
+_MAX_DIFFERENCE = 0.7
+_MAX_LOCAL_DIFFERENCE = 0.4
+"""Calipers drawn on a copy stay below this. A person in front of a fixed camera does not."""
+_LOCAL_PEAK_RATIO = 5
+"""A difference is local if its peak exceeds its root mean square by this factor."""
+_MOTION_NOISE = 0.2
+
+# Stills are often cut from a screen by hand, and annotated, so their copies differ more.
+_STILL_DETAIL_SATURATION = 0.3
+_MAX_STILL_DIFFERENCE = 1.25
+_MAX_STILL_VARIANCE = 0.1
+"""The limit on the variance of the difference between two stills. Different patients in the same sector exceed it."""
+_MIN_TEXTURE_FRACTION = 1 / 3
+"""The fraction of a still that must have strong details. Plain shapes on a flat background look alike by chance."""
+_CROP_MARGINS = (0.025, 0.05)
+"""The fractions of a still that a crop may have removed from each side."""
+
+_MIN_CASES_IN_SCENE = 6
+"""This many similar cases more likely come from a fixed camera than from copying."""
+
+# Locality-sensitive hashing; see `_list_blocks`.
+_HASH_ROUNDS = 16
+_BLOCK_SIZE = 512
+_HASH_BITS = 24
+
+
+def sketch_cases(cases: Sequence[Case]) -> list[str]:
+    """Return the sketch of each case; empty if it has no fingerprint, or its files cannot be read."""
+    is_small_dataset = sum(case.frames for case in cases) <= _MAX_DATASET_FRAMES
+
+    def sketch(case: Case) -> str:
+        paths = case.streams["video"].paths
+        if case.sketch or not (case.recording and paths):
+            return case.sketch
+        file = FileVersion.of(paths[0])
+        try:
+            return compute_cached(
+                f"sketch {case.recording} {is_small_dataset}",
+                file,
+                str,
+                functools.partial(_compute_sketch, case, is_small_dataset),
+            )
+        except DataError:  # reported later, when the frames are read
+            return ""
+
+    return list(read_in_parallel(sketch, cases))
+
+
+def keep_probes(sketch: str) -> str:
+    """Return a sketch reduced to its probes, which is the form that is stored."""
+    if not sketch:
+        return ""
+    frames = decode_sketch(sketch)
+    return base64.b64encode(frames[choose_probes(len(frames))].tobytes()).decode()
+
+
+def find_copies(sketches: Sequence[str]) -> list[tuple[int, int]]:
+    """Return index pairs, the lower first, that connect all copies of a recording. Empty sketches are ignored."""
+    clips = {index: decode_sketch(sketch) for index, sketch in enumerate(sketches) if sketch}
+    if len(clips) < 2:
+        return []
+    case_indices = np.repeat(list(clips), [len(clip) for clip in clips.values()])
+    pairs = {
+        (first, second)
+        for first, second in _find_candidates(np.concatenate(list(clips.values())), case_indices)
+        if _contains_probes(clips[first], clips[second]) or _contains_probes(clips[second], clips[first])
+    }
+    still_indices = [index for index, clip in clips.items() if len(clip) == 1 and _has_texture(clip)]
+    if len(still_indices) > 1:
+        stills = np.concatenate([clips[index] for index in still_indices])
+        pairs.update((still_indices[first], still_indices[second]) for first, second in _find_copied_stills(stills))
+    return sorted(pairs)
+
+
+def find_common_scenes(sketches: Sequence[str]) -> dict[int, float]:
+    """Find the sketches whose middle frame resembles many others. Return index → the fraction that it resembles."""
+    indices = np.flatnonzero([bool(sketch) for sketch in sketches])
+    clips = (decode_sketch(sketch) for sketch in sketches if sketch)
+    descriptors = _compute_descriptors(_standardise(np.stack([clip[len(clip) // 2] for clip in clips])))
+    common: dict[int, float] = {}
+    for block in _list_blocks(descriptors):
+        num_similar = (descriptors[block] @ descriptors[block].T >= _MIN_SIMILARITY).sum(1)
+        is_common = num_similar >= _MIN_CASES_IN_SCENE
+        for index, count in zip(indices[block[is_common]].tolist(), num_similar[is_common].tolist(), strict=True):
+            common[index] = max(count / len(block), common.get(index, 0))
+    return common
+
+
+def choose_probes(frames: int) -> list[int]:
+    """Return the frames at the quarters of a video, since its ends may be black or show a title."""
+    return sorted({frames // 4, frames // 2, 3 * frames // 4})
+
+
+def _compute_sketch(case: Case, is_small_dataset: bool) -> str:
+    source = case.streams["video"]
+    uses_all_frames = (
+        is_small_dataset and case.frames > 1 and case.frames * math.prod(image_size(source)) <= _MAX_VIDEO_PIXELS
+    )
+    images = read_images(source, range(case.frames) if uses_all_frames else choose_probes(case.frames))
+    return base64.b64encode(b"".join(map(_make_thumbnail, images))).decode()
+
+
+def _make_thumbnail(image: Array) -> bytes:
+    """Return the thumbnail of an image.
+
+    It is resized to four times the size first: averaging whole pixels directly would shift the cell boundaries
+    differently for each image size.
+    """
+    grey = Image.fromarray(image).convert("L")
+    return grey.resize((4 * _THUMBNAIL_SIZE, 4 * _THUMBNAIL_SIZE), Image.Resampling.BILINEAR).reduce(4).tobytes()
+
+
+def decode_sketch(sketch: str) -> Array:
+    """Return the thumbnails of a sketch, uint8 [T,16,16]."""
+    return np.frombuffer(base64.b64decode(sketch), np.uint8).reshape(-1, _THUMBNAIL_SIZE, _THUMBNAIL_SIZE)
+
+
+def _standardise(frames: Array) -> Array:
+    """Return thumbnails [T,H,W] with mean 0 and standard deviation 1, whatever their brightness and contrast."""
+    centred = frames - frames.mean((1, 2), np.float32, keepdims=True)
+    return np.asarray(centred / centred.std((1, 2), keepdims=True).clip(min=1))
+
+
+def _compute_descriptors(frames: Array, saturation: float = _DETAIL_SATURATION) -> Array:
+    """Return descriptors [T,D] of standardised thumbnails' details. Their dot product measures similarity."""
+    details = np.tanh(np.diff(np.diff(frames, axis=1), axis=2) / saturation).reshape(-1, (_THUMBNAIL_SIZE - 1) ** 2)
+    return np.asarray(details / np.linalg.norm(details, axis=1, keepdims=True).clip(min=math.sqrt(_MIN_STRONG_DETAILS)))
+
+
+def _are_close(thumbnails: Array, other_thumbnails: Array) -> Array:
+    """Return, for pairs of standardised thumbnails, whether they differ nowhere by more than copies do."""
+    difference = np.abs(thumbnails - other_thumbnails)
+    tolerance = _LOCAL_PEAK_RATIO * np.sqrt(np.square(difference).mean((1, 2)))
+    return np.asarray(difference.max((1, 2)) <= tolerance.clip(_MAX_LOCAL_DIFFERENCE, _MAX_DIFFERENCE))
+
+
+def _list_blocks(descriptors: Array) -> Iterator[Array]:
+    """Yield blocks of frame indices. Comparing only within blocks takes nearly linear time in the number of frames.
+
+    Each round sorts the frames by a random locality-sensitive hash of their descriptors, and cuts that order into
+    blocks.
+    """
+    num_blocks = math.ceil(len(descriptors) / _BLOCK_SIZE)
+    mean_descriptor = descriptors.mean(0)  # shared content, such as a sector, would give all frames the same hash
+    rng = np.random.default_rng(0)
+    for _ in range(_HASH_ROUNDS if num_blocks > 1 else 1):
+        planes = rng.standard_normal((len(mean_descriptor), _HASH_BITS), np.float32)
+        hashes = (descriptors @ planes > mean_descriptor @ planes) @ 2 ** np.arange(_HASH_BITS)
+        yield from np.array_split(np.argsort(hashes, kind="stable"), num_blocks)
+
+
+def _find_candidates(frames: Array, case_indices: Array) -> set[tuple[int, int]]:
+    """Return the pairs of cases that have a frame in common. ``case_indices`` [T] gives the case of each frame."""
+    chunks = np.array_split(frames, math.ceil(len(frames) / _BLOCK_SIZE))
+    descriptors = np.concatenate([_compute_descriptors(_standardise(chunk)) for chunk in chunks])
+    pairs: set[tuple[int, int]] = set()
+    for block in _list_blocks(descriptors):
+        is_earlier = case_indices[block] < case_indices[block, None]
+        similarity = descriptors[block] @ descriptors[block].T * is_earlier
+        is_alike = similarity.max(1) >= _MIN_SIMILARITY
+        later = block[is_alike]
+        earlier = block[similarity[is_alike].argmax(1)]
+        is_close = _are_close(_standardise(frames[earlier]), _standardise(frames[later]))
+        pairs.update(zip(case_indices[earlier[is_close]].tolist(), case_indices[later[is_close]].tolist(), strict=True))
+    return pairs
+
+
+def _has_texture(thumbnails: Array) -> bool:
+    details = np.diff(np.diff(_standardise(thumbnails), axis=1), axis=2)
+    return bool((np.abs(details) > _DETAIL_SATURATION).mean() >= _MIN_TEXTURE_FRACTION)
+
+
+def _find_copied_stills(thumbnails: Array) -> Iterator[tuple[int, int]]:
+    """Yield index pairs, the lower first, in which one still matches the other, its mirror image or its centre crop."""
+    stills = _standardise(thumbnails)
+    background = np.median(stills, axis=0)  # a sector, captions, or the background of a fixed camera
+    descriptors = _compute_descriptors(stills - background, _STILL_DETAIL_SATURATION)
+    centre_crops = [_standardise(_crop(thumbnails, margin)) for margin in _CROP_MARGINS]
+    for variants in (stills, stills[:, :, ::-1], stills[:, ::-1], *centre_crops):
+        variant_descriptors = _compute_descriptors(variants - background, _STILL_DETAIL_SATURATION)
+        for block in _list_blocks(np.concatenate([descriptors, variant_descriptors])):
+            original_indices = block[block < len(stills)]
+            variant_indices = block[block >= len(stills)] - len(stills)
+            similarity = descriptors[original_indices] @ variant_descriptors[variant_indices].T
+            for is_compared in (
+                original_indices[:, None] < variant_indices,
+                original_indices[:, None] > variant_indices,
+            ):
+                compared = similarity * is_compared
+                is_alike = compared.max(1, initial=0) >= _MIN_SIMILARITY
+                for first, row in zip(original_indices[is_alike].tolist(), compared[is_alike], strict=True):
+                    second = int(variant_indices[row.argmax()])
+                    difference = stills[first] - variants[second]
+                    if np.abs(difference).max() <= _MAX_STILL_DIFFERENCE and difference.var() <= _MAX_STILL_VARIANCE:
+                        yield min(first, second), max(first, second)
+
+
+def _crop(thumbnails: Array, margin: float) -> Array:
+    """Return thumbnails with the fraction ``margin`` cropped from each side, resized to the original size."""
+    start = margin * _THUMBNAIL_SIZE
+    middle = (start, start, _THUMBNAIL_SIZE - start, _THUMBNAIL_SIZE - start)
+    images = map(Image.fromarray, thumbnails)
+    return np.stack(
+        [
+            np.asarray(image.resize((_THUMBNAIL_SIZE, _THUMBNAIL_SIZE), Image.Resampling.LANCZOS, middle))
+            for image in images
+        ]
+    )
+
+
+def _contains_probes(clip: Array, other: Array) -> bool:
+    """Whether a clip contains another's probes with the same motion, which a shared fixed background cannot explain."""
+    probes = _standardise(other[choose_probes(len(other))])
+    frames = _standardise(clip)
+    nearest = frames[[np.square(frames - probe).sum((1, 2)).argmin() for probe in probes]]
+    is_alike = (_compute_descriptors(probes) * _compute_descriptors(nearest)).sum(1) >= _MIN_SIMILARITY
+    motion = probes - probes.mean(0)
+    other_motion = nearest - nearest.mean(0)
+    move_alike = np.abs(motion - other_motion).max() <= max(_MOTION_NOISE, np.abs(motion).max() / 3)
+    return bool(move_alike and (is_alike & _are_close(probes, nearest)).any())

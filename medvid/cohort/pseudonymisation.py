@@ -1,0 +1,433 @@
+"""Pseudonymisation of a data set: replace patient identifiers, and the ids and paths that contain them.
+
+Identifiers are names, record numbers and birth dates. `medvid.cohort.identifiers` takes them from file headers and from
+columns such as ``patient_name``. Which cases belong to the same patient is decided earlier, on the original values, by
+`medvid.cohort.identity`.
+"""
+
+import os
+import re
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence, Set
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from pathlib import Path
+
+from medvid.cohort.identifiers import (
+    find_header_spellings,
+    has_dicom_header,
+    is_distinctive,
+    is_identifying,
+    list_identifying_cells,
+    list_naming_words,
+    list_phrases,
+    list_spellings,
+    select_repeated,
+    split_words,
+)
+from medvid.cohort.identity import is_placeholder_id
+from medvid.cohort.private_paths import (
+    find_paths,
+    hide_paths,
+    list_last_words,
+    mark_private,
+    mark_public,
+    replace_phrases,
+)
+from medvid.cohort.pseudonyms import is_pseudonym, pseudonym, pseudonyms
+from medvid_core.data.cases import Case, Index, replace_fields
+from medvid_core.remarks import Note, Remark, has_code
+
+ID_FIELDS = ("case_id", "group_id", "listed_group", "study_id")
+"""The fields of a `Case` that identify it, its patient and its study in outputs."""
+
+_FILE_NAME = re.compile(r"""(?<![^\s,:;()'"])[^\s,:;()'"<>]*\w[./\\_^]\w[^\s,:;()'"<>]*""")
+_SETTING_OR_COLUMN = re.compile(r"(dataset|split|train)\.\w+(=|\.?$)|[a-z]+_id\.?$")
+_NAMED_IMAGES = Remark(
+    "note", "the names of its images identify the patient, so predicted masks are named by number", code="named_images"
+)
+
+
+def pseudonymise_id(given_id: str) -> str:
+    """Return the pseudonym of an id. A patient's number gets the same one as in a DICOM header without an issuer."""
+    return pseudonym("patient", given_id)
+
+
+def has_identifiers(index: Index) -> bool:
+    """Whether some case has a DICOM header or an identifying column."""
+    videos = () if index.synthetic else _list_videos(index)
+    return any(has_dicom_header(video) or list_identifying_cells(video) for video in videos)
+
+
+def pseudonymise_index(
+    index: Index,
+    root: Path | str | None = None,
+    always_shown: Set[str] = frozenset(),
+    always_hidden: Set[str] = frozenset(),
+) -> Index:
+    """Return the index with a pseudonym for everything that identifies a patient. ``paths`` maps these to their files.
+
+    As a side effect, later error messages refer to the files of such cases by case id: see
+    `medvid.cohort.private_paths`.
+
+    Args:
+        index: the data as their layout lists them.
+        root: the folder or table that the user gave. Its own name is not pseudonymised.
+        always_shown: the pseudonyms of ids that must stay unchanged, because other results show the original id.
+        always_hidden: the pseudonyms of ids that must be replaced, because other results show the pseudonym.
+    """
+    if not has_identifiers(index):
+        return index
+    videos = _list_videos(index)
+    search = _IdentifierSearch.run(videos, _find_data_folder(videos, root))
+    renamed = _make_pseudonyms(search.ids | _select_skipped_ids(index.skipped, search))
+    if always_hidden:
+        names = {*index.skipped, *(name for video in videos for name in _list_ids(video))}
+        renamed |= {name: alias for name, alias in _make_pseudonyms(names).items() if alias in always_hidden}
+    renamed = {name: alias for name, alias in renamed.items() if alias not in always_shown}
+    paths = {renamed[name]: name for name in index.skipped if name in renamed}
+    for video in videos:
+        case_id = renamed.get(video.case_id, video.case_id)
+        if video.case_id in renamed:
+            paths[case_id] = next(iter(video.streams["video"].paths), video.case_id)
+        if is_pseudonym(case_id) or video.case_id in search.cases_with_identifying_paths:
+            mark_private(_label_files(video, case_id, search))
+    for name, reason in index.skipped.items():
+        case_id = renamed.get(name, name)
+        if files := [file for file in find_paths(reason) if search.may_name_patient(file, is_pseudonym(case_id))]:
+            mark_private(dict.fromkeys(files, f"<{case_id}/file>"))
+            paths[case_id] = index.paths.get(case_id) or os.path.abspath(files[0])
+    pseudonymiser = _Pseudonymiser(search, renamed, _make_pseudonyms(search.cells), {*index.skipped, *search.case_ids})
+    return replace(
+        index,
+        cases=tuple(map(pseudonymiser.pseudonymise_case, index.cases)),
+        unlabelled=tuple(map(pseudonymiser.pseudonymise_case, index.unlabelled)),
+        skipped={
+            renamed.get(name, name): pseudonymiser.pseudonymise_text(reason) for name, reason in index.skipped.items()
+        },
+        unannotated=frozenset(renamed.get(name, name) for name in index.unannotated),
+        notes=tuple(map(pseudonymiser.pseudonymise_note, index.notes)),
+        paths={**index.paths, **paths},
+    )
+
+
+def pseudonymise_consistently(listing: Index, index: Index, root: Path | str | None = None) -> Index:
+    """Apply `pseudonymise_index` to another listing, so that the ids it shares with ``index`` get the same form."""
+    if not has_identifiers(listing):
+        return listing
+    names = {*index.skipped, *(name for video in _list_videos(index) for name in _list_ids(video))}
+    hidden = set(filter(is_pseudonym, names))
+    return pseudonymise_index(listing, root, set(pseudonyms("patient", names - hidden)), hidden)
+
+
+def pseudonymise_message(text: str, cases: Mapping[str, Case], root: Path) -> str:
+    """Remove patient identifiers from the error message of a data set that cannot be opened.
+
+    No ``paths.csv`` will exist to look pseudonyms up in, so each case is labelled by its key in ``cases``, such as
+    ``row 3``.
+    """
+    videos = list(cases.values())
+    if not has_identifiers(Index(cases=tuple(videos), outputs=())):
+        return text
+    search = _IdentifierSearch.run(videos, _find_data_folder(videos, root))
+    ids = dict[str, str]()
+    cells = dict[str, str]()
+    files = dict[str, str]()
+    has_named_ids = not search.ids.isdisjoint(search.case_ids)
+    for key, case in cases.items():
+        ids |= {name: f"<{key}>" for name in _list_ids(case) if name in search.ids and name not in ids}
+        cells |= {cell: f"<{key}>" for cell in case.metadata.values() if cell in search.cells and cell not in cells}
+        if has_named_ids:  # the header of this case may be unreadable, so all are treated alike
+            ids[case.case_id] = f"<{key}>"
+        if search.cases_with_identifying_paths:
+            files |= {os.path.abspath(path): label for path, label in _label_files(case, key, search).items()}
+    return _Pseudonymiser(search, ids, cells, search.case_ids).pseudonymise_text(hide_paths(text, files))
+
+
+def reveal_paths(index: Index) -> Index:
+    """Return the index unchanged, and let error messages show its paths again if an earlier call has hidden them."""
+    mark_public(path for video in _list_videos(index) for source in video.streams.values() for path in source.paths)
+    mark_public(path for reason in index.skipped.values() for path in find_paths(reason))
+    return index
+
+
+def name_frames(case: Case) -> list[str]:
+    """Return the names for a case's masks: those of its image files if they are unique and safe, else frame numbers."""
+    names = [] if has_code(case.notes, _NAMED_IMAGES.code) else _list_image_names(case)
+    return names if len({name.lower() for name in names}) == case.frames else number_frames(case.frames)
+
+
+def number_frames(count: int) -> list[str]:
+    """Return zero-padded frame numbers, the names of masks that are not named after images."""
+    return [f"{frame:05d}" for frame in range(count)]
+
+
+def may_name_files(videos: Sequence[Case], files: Iterable[str]) -> bool:
+    """Whether a report may show the names of further files.
+
+    It may if the case ids already show file names, and there is no sign of identifiers: no DICOM file, study UID or
+    identifying column.
+    """
+    return (
+        all(re.search(r"\.(?!dcm|dicom|ima)[a-z]\w*$", file.lower()) for file in files)
+        and all(video.case_id.split("/")[0] in "".join(video.streams["video"].paths[:1]) for video in videos)
+        and not any(video.study_uid or list_identifying_cells(video) for video in videos)
+    )
+
+
+@dataclass
+class _IdentifierSearch:
+    """The ids, table cells and paths of a data set that contain a patient identifier.
+
+    A spelling is a normalised form of an identifier; see `list_spellings`.
+
+    Attributes:
+        folder: the absolute path of the data. Only path components below it are searched.
+        case_ids: the ids of all cases.
+        ids: the case, patient and study ids that get pseudonyms.
+        cells: the cell values that get pseudonyms, in any column.
+        repeating_cells: (column, value) of the cells that contain an identifier outside the identifying columns.
+        spellings: the distinctive spellings of all identifying cells, and of the DICOM tags found in an id or path.
+        cases_with_identifying_paths: the ids of the cases whose paths contain an identifier.
+        harmless_words: the words in the ids and paths of all other cases.
+        folder_counts: by folder, the number of sources whose first file is in it.
+    """
+
+    folder: str
+    case_ids: set[str]
+    ids: set[str] = field(default_factory=set)
+    cells: set[str] = field(default_factory=set)
+    repeating_cells: set[tuple[str, str]] = field(default_factory=set)
+    spellings: set[str] = field(default_factory=set)
+    cases_with_identifying_paths: set[str] = field(default_factory=set)
+    harmless_words: set[str] = field(default_factory=set)
+    folder_counts: Counter[str] = field(default_factory=Counter)
+
+    @classmethod
+    def run(cls, videos: Sequence[Case], folder: str) -> _IdentifierSearch:
+        """Search each case for its own patient's identifiers, then extend the findings to the other cases."""
+        search = cls(folder, {video.case_id for video in videos})
+        categories = set[tuple[str, str]]()
+        for video in videos:
+            categories |= search._search_case(video)
+        search.repeating_cells -= categories  # a patient may be called like a hospital or a diagnosis
+        search.cells.update(cell for _, cell in search.repeating_cells)
+        search._add_related_ids(videos)
+        for video in videos:
+            files = search._list_files(video)
+            if video.case_id in search.ids or any(map(search.contains_identifier, files)):
+                search.cases_with_identifying_paths.add(video.case_id)
+            elif video.case_id not in search.cases_with_identifying_paths and not is_pseudonym(video.case_id):
+                search.harmless_words |= list_naming_words(" ".join([video.case_id, *files]))
+            search.folder_counts.update(os.path.dirname(path) for path in _list_first_paths(video))
+        return search
+
+    def contains_identifier(self, text: str) -> bool:
+        """Whether a text contains an identifier that was found in any case."""
+        return bool(self.spellings) and not self.spellings.isdisjoint(list_phrases(text))
+
+    def has_unknown_word(self, text: str) -> bool:
+        """Whether a text has a word outside ``harmless_words``, which may be the name of an unknown patient."""
+        return not list_naming_words(text) <= self.harmless_words
+
+    def may_name_patient(self, path: str, is_pseudonymised: bool) -> bool:
+        """Whether a path in the error of an unreadable case must be hidden. The data folder and manifest never are."""
+        path = os.path.abspath(path)
+        if Path(self.folder).is_relative_to(path) or Path(path).stem.lower() == "manifest":
+            return False
+        return is_pseudonymised or self.has_unknown_word(self.make_relative(path))
+
+    def _search_case(self, case: Case) -> set[tuple[str, str]]:
+        """Record where a case repeats its identifiers. Return (column, value) of its cells that are free of them."""
+        cells = list_identifying_cells(case)
+        if not case.streams["video"].paths:  # packed data, such as a shard, were pseudonymised when they were written
+            cells = [cell for cell in cells if not is_pseudonym(cell)]
+        ids = [name for name in _list_ids(case) if name in cells or not is_pseudonym(name)]
+        files = self._list_files(case)
+        other_cells = {(column, cell) for column, cell in case.metadata.items() if not is_identifying(column)}
+        texts = [*ids, *files, *sorted(cell for _, cell in other_cells)]
+        spellings = set[str]().union(*map(list_spellings, cells))
+        self.spellings.update(filter(is_distinctive, spellings))
+        if has_dicom_header(case) and (ids or any(map(str.isdigit, _list_ids(case)))):
+            spellings |= find_header_spellings(case, [*_list_ids(case), *texts])
+            ids += [name for name in _list_ids(case) if name.lstrip("0") in spellings]  # a number of 16 digits
+        distinctive = set(filter(is_distinctive, spellings))
+        self.cells.update(filter(None, cells))
+        if not spellings:
+            return other_cells
+        repeating_ids = {name for name in ids if select_repeated(spellings, name)}
+        self.ids |= repeating_ids
+        if any(select_repeated(spellings, file) for file in files):
+            self.cases_with_identifying_paths.add(case.case_id)
+        repeating = {(column, cell) for column, cell in other_cells if _repeats_in_cell(distinctive, cell)}
+        self.repeating_cells |= repeating
+        for text in (*repeating_ids, *files):
+            self.spellings |= select_repeated(distinctive, text)
+        return other_cells - repeating
+
+    def _add_related_ids(self, videos: Sequence[Case]) -> None:
+        """Add the ids whose own identifiers are unknown, or that spell an identifier in an unrecognised way."""
+        for id_field in ID_FIELDS:
+            names = {getattr(video, id_field) for video in videos} - {""}
+            names = {name for name in names if name in self.ids or not is_pseudonym(name)}
+            self.ids.update(filter(self.contains_identifier, names - self.ids))
+            if id_field != "case_id":
+                names -= self.case_ids
+            if 2 * len(names & self.ids) > len(names):  # most ids of this field identify patients, so assume all do
+                self.ids |= names
+        if not self.ids.isdisjoint(self.case_ids):
+            ids_with_blank_cells = (video.case_id for video in videos if "" in list_identifying_cells(video))
+            self.ids.update(name for name in ids_with_blank_cells if not is_pseudonym(name))
+
+    def _list_files(self, case: Case) -> list[str]:
+        return [self.make_relative(path) for path in _list_first_paths(case)]
+
+    def make_relative(self, path: str) -> str:
+        """Return a path without the data's folder, and without the folders that it shares with that."""
+        path = os.path.abspath(path)
+        return path.removeprefix(_find_common_folder([path, self.folder]))
+
+
+@dataclass(frozen=True)
+class _Pseudonymiser:
+    """Replaces the identifiers that a search has found, in cases, notes and messages.
+
+    Attributes:
+        search: the result of the search.
+        ids: id → its pseudonym.
+        cells: cell value → its pseudonym.
+        case_ids: the ids of all cases, including the skipped ones.
+    """
+
+    search: _IdentifierSearch
+    ids: Mapping[str, str]
+    cells: Mapping[str, str]
+    case_ids: set[str]
+
+    @cached_property
+    def _last_words(self) -> set[str]:
+        return list_last_words([*self.ids, *self.cells])
+
+    def pseudonymise_case(self, case: Case) -> Case:
+        """Replace a case's ids and cells, and note if the name of one of its images identifies a patient."""
+        return replace_fields(
+            case,
+            notes=(*case.notes, _NAMED_IMAGES) if self._has_named_images(case) else case.notes,
+            **{name: self.ids.get(getattr(case, name), getattr(case, name)) for name in ID_FIELDS},
+            metadata={column: self._pseudonymise_cell(case, column, cell) for column, cell in case.metadata.items()},
+            clips=tuple(map(self.pseudonymise_case, case.clips)),
+        )
+
+    def pseudonymise_note(self, note: Note) -> Note:
+        """Replace the paths, ids and cells that a note quotes."""
+        if isinstance(note, str):
+            return self.pseudonymise_text(note)
+        cases = tuple(self.ids.get(case_id) or self.pseudonymise_text(case_id) for case_id in note.cases)
+        return replace(note, text=self.pseudonymise_text(note.text), cases=cases)
+
+    def pseudonymise_text(self, text: str) -> str:
+        """Replace the paths, ids and cells in a message, and keep its ordinary words and its counts."""
+        text = replace_phrases(hide_paths(text), self._pseudonymise_phrase, self._last_words)
+        return _FILE_NAME.sub(self._hide_file_name, text)
+
+    def _pseudonymise_phrase(self, phrase: str, is_quoted: bool) -> str | None:
+        """Return the replacement of an id or cell value; None if it could also be a count or an ordinary word."""
+        replacement = self.ids.get(phrase) or self.cells.get(phrase)
+        if is_quoted:
+            is_respelt = "".join(split_words(phrase)).lstrip("0") in self.search.spellings
+            return replacement or ("..." if is_respelt else None)
+        if replacement:
+            is_count = re.fullmatch(r"[1-9]\d{0,2}|0", phrase)
+            is_word = re.fullmatch("[A-Za-z]" if phrase in self.case_ids else "[A-Za-z]+", phrase)
+            if is_count or is_word or not any(map(str.isalnum, phrase)):
+                return None
+        return replacement
+
+    def _hide_file_name(self, match: re.Match[str]) -> str:
+        name = self.search.make_relative(match[0]) if os.path.isabs(match[0]) else match[0]
+        return "..." if not _SETTING_OR_COLUMN.match(name) and self.search.contains_identifier(name) else match[0]
+
+    def _pseudonymise_cell(self, case: Case, column: str, cell: str) -> str:
+        if is_identifying(column):
+            # a pseudonym of "unknown" would pass for the id of one patient when a copy of the data is read
+            return "" if is_placeholder_id(cell) else self.cells.get(cell, cell)
+        if (column, cell) in self.search.repeating_cells:
+            return self.cells[cell]
+        return self.ids[cell] if cell in self.ids and cell in _list_ids(case) and list_naming_words(cell) else cell
+
+    def _has_named_images(self, case: Case) -> bool:
+        images = _list_image_names(case)
+        if not images or has_code(case.notes, _NAMED_IMAGES.code):
+            return False
+        if any(map(self.search.contains_identifier, images)):
+            return True
+        if case.case_id not in self.ids or self.search.contains_identifier(case.case_id):
+            return False
+        words = list_naming_words(case.case_id)  # these may be the patient's name in an unrecognised spelling
+        name = Path(case.case_id).name
+        return any(image == name or words & list_naming_words(image) for image in images)
+
+
+def _repeats_in_cell(spellings: set[str], cell: str) -> bool:
+    """Whether a cell repeats an identifier. A number may be a measurement, so only a long one counts."""
+    return any(not spelling.isdigit() or list_naming_words(spelling) for spelling in select_repeated(spellings, cell))
+
+
+def _select_skipped_ids(skipped: Iterable[str], search: _IdentifierSearch) -> set[str]:
+    """Return the ids of the unreadable cases that get pseudonyms. Their patients' identifiers could not be read."""
+    names = {name for name in skipped if name not in search.case_ids and not is_pseudonym(name)}
+    return set(filter(search.has_unknown_word, names)) if search.ids.isdisjoint(search.case_ids) else names
+
+
+def _make_pseudonyms(names: set[str]) -> dict[str, str]:
+    return dict(zip(names, pseudonyms("patient", names), strict=True))
+
+
+def _label_files(case: Case, case_id: str, search: _IdentifierSearch) -> dict[str, str]:
+    """Return path → label in error messages, for a case's files and for folders that contain only its frames."""
+    labels = {}
+    for stream, source in case.streams.items():
+        if len(source.paths) == 1:
+            labels[source.paths[0]] = f"<{case_id}/{stream}>"
+            continue
+        for frame, path in enumerate(source.paths):
+            if path:
+                labels.setdefault(path, f"<{case_id}/{stream}/{frame}>")
+        folder = os.path.dirname(next(filter(None, source.paths), ""))
+        if search.folder_counts[folder] <= len(case.streams) and search.may_name_patient(folder, is_pseudonymised=True):
+            labels[folder] = f"<{case_id}/{stream}>"
+    return labels
+
+
+def _find_data_folder(videos: Sequence[Case], root: Path | str | None) -> str:
+    """Return the folder of the data, or else the deepest one that holds all their files."""
+    if isinstance(root, Path):
+        return os.path.abspath(root if root.is_dir() else root.parent)
+    paths = (os.path.abspath(path) for video in videos for path in _list_first_paths(video))
+    return _find_common_folder(set(map(os.path.dirname, paths)))
+
+
+def _find_common_folder(paths: Iterable[str]) -> str:
+    try:
+        return os.path.commonpath(list(paths))
+    except ValueError:  # there are none, or they lie on several drives
+        return ""
+
+
+def _list_videos(index: Index) -> list[Case]:
+    return [video for case in (*index.cases, *index.unlabelled) for video in (case, *case.clips)]
+
+
+def _list_ids(case: Case) -> list[str]:
+    return [name for id_field in ID_FIELDS if (name := getattr(case, id_field))]
+
+
+def _list_first_paths(case: Case) -> list[str]:
+    """Return the first file of each stream that has any."""
+    return [path for source in case.streams.values() if (path := next(filter(None, source.paths), ""))]
+
+
+def _list_image_names(case: Case) -> list[str]:
+    """Return the file names of a case's images without extensions; empty if the video is not a series of images."""
+    source = case.streams["video"]
+    return [Path(path).stem for path in source.paths] if source.reader == "frames" else []

@@ -1,0 +1,117 @@
+"""Sample the augmentations that ``augment.…`` configures. They are sampled once per clip, for all of its frames."""
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+
+import numpy as np
+from torch import Tensor
+
+from medvid.media.augmenting import anatomy, movements
+from medvid.media.augmenting.changes import Change, Random
+from medvid.media.augmenting.colours import COLOUR_CHANGES, sample_colour_changes
+from medvid.media.augmenting.scanners import SCANNER_CHANGES, Shape
+from medvid.media.augmenting.settings import WIDE_RANGE_FACTOR, AugmentConfig
+from medvid_core.box import Box
+
+ORDER: tuple[type[Change], ...] = (
+    anatomy.MarkRegion,
+    movements.Mirroring,
+    movements.Enlargement,
+    anatomy.Deformation,
+    anatomy.Contraction,
+    anatomy.FindSector,
+    movements.Warp,
+    anatomy.RefillSector,
+    anatomy.Effusion,
+    *SCANNER_CHANGES,
+    *COLOUR_CHANGES,
+)
+"""The order in which augmentations are applied to a clip, each at most once."""
+
+_EFFUSION_PROBABILITY = 0.3
+"""The probability that a clip whose anatomy is moved within its sector also gets an effusion."""
+
+
+def make_generator(seed: int) -> Random:
+    """Return the generator of a clip's augmentations. Its stream differs from that of `RandomChanges.shift`."""
+    return np.random.default_rng((seed, 1))
+
+
+def drop_equal_channels(video: Tensor) -> Tensor:
+    """Return a video [T,3,H,W] with a single channel if it is grey."""
+    is_grey = all((frame[1:] == frame[0]).all() for frame in video.numpy())
+    return video[:, :1] if is_grey else video
+
+
+def sample_changes(
+    shape: Shape, list_labels: Callable[[], Sequence[int]], config: AugmentConfig, random: Random
+) -> Iterator[Change]:
+    """Yield a clip's augmentations: flips and crop, deformation, affine movement, scanner artefacts, and colour.
+
+    Args:
+        shape: the shape of the frames, [T,C,H,W], with C = 1 if they are grey.
+        list_labels: returns the classes in the masks. It is called only if an anatomical augmentation is sampled.
+        config: the settings.
+        random: the random number generator.
+    """
+    size = shape[-2], shape[-1]
+    flips = random.random() < config.horizontal_flip, random.random() < config.vertical_flip
+    if any(flips):
+        yield movements.Mirroring(*flips)
+    if random.random() < config.crop:
+        yield movements.Enlargement.from_box(_sample_crop(size, config.crop_side, random), size)
+    if random.random() < config.deform:
+        if config.contraction:
+            yield anatomy.Contraction.sample(list_labels(), config.contraction, random)
+        else:
+            yield anatomy.Deformation.sample(list_labels(), random)
+    if config.moves_clips and random.random() < config.affine:
+        yield from _sample_movement(size, list_labels, config, random)
+    for change_class in SCANNER_CHANGES:
+        if random.random() < config.scanner:
+            change = change_class.sample(shape, random)
+            if change is not None:
+                yield change
+    yield from sample_colour_changes(config, shape[0], random)
+
+
+def _sample_crop(size: tuple[int, int], sides: tuple[float, float], random: Random) -> Box:
+    """Return a rectangle with the proportions of the frames, whose side is a fraction of theirs within ``sides``."""
+    fraction = random.uniform(*sides)
+    height, width = (max(1, round(fraction * side)) for side in size)
+    top, left = random.integers((size[0] - height + 1, size[1] - width + 1)).tolist()
+    return Box(top, left, height, width)
+
+
+def _sample_movement(
+    size: tuple[int, int], list_labels: Callable[[], Sequence[int]], config: AugmentConfig, random: Random
+) -> Iterator[Change]:
+    """Rotate, zoom and shift the clip. Some wide movements leave the ultrasound sector in its place."""
+    is_wide = random.random() < config.wide
+    movement = _sample_affine(config, size, is_wide, random)
+    if not (is_wide and random.random() < config.sector):
+        # Unless the border is black anyway, a black one would be the strongest edge.
+        yield movements.Warp(*movement, repeats_border=not config.sector)
+        return
+    yield anatomy.FindSector.sample(random)
+    yield movements.Warp(*movement, repeats_border=False)
+    yield anatomy.RefillSector.sample(size, random)
+    if random.random() < _EFFUSION_PROBABILITY and list_labels():
+        yield anatomy.Effusion.sample(random)
+
+
+def _sample_affine(config: AugmentConfig, size: tuple[int, int], is_wide: bool, random: Random) -> movements.Movement:
+    factor = WIDE_RANGE_FACTOR if is_wide else 1
+    angle = math.radians(factor * config.rotation_deg * random.uniform(-1, 1))
+    if is_wide:  # zooming in cuts the structures off, so the range grows more on the other side
+        zoom = random.uniform(
+            (1 + config.scale) ** -(WIDE_RANGE_FACTOR + 1), (1 + config.scale) ** (WIDE_RANGE_FACTOR - 1)
+        )
+    else:
+        zoom = random.uniform(1 - config.scale, 1 + config.scale)
+    cos = zoom * math.cos(angle)
+    sin = zoom * math.sin(angle)
+    max_shift = min(1.0, factor * config.translate)
+    # Shifts are whole pixels, which need no interpolation.
+    shift = [round(max_shift * random.uniform(-1, 1) * side) for side in size[::-1]]
+    return movements.Movement(np.array([[cos, -sin], [sin, cos]]), np.array(shift, float))

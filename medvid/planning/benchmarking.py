@@ -1,0 +1,271 @@
+"""Benchmark the machine for a plan, from a cheap network up to the one that is chosen, and cache the timings."""
+
+import json
+import math
+import platform
+import time
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any
+
+import torch
+from accelerate import Accelerator
+
+import medvid_core
+from medvid.own.cost import describe_layers
+from medvid.own.fingerprints import is_editable
+from medvid.planning.budget import Schedule
+from medvid.planning.machine import Machine, Timing, round_coarsely
+from medvid.planning.request import PlanRequest
+from medvid.settings.plan import Plan
+from medvid.system.cache_folder import find_cache_root
+from medvid.system.hashes import hash_value
+from medvid_core.data.cases import Case
+from medvid_core.errors import MedvidError
+from medvid_core.io.json import read_json, write_json
+from medvid_core.plugins import registry
+from medvid_core.specs import ModelSpec, OutputSpec
+
+_BENCHMARK_FRACTION = 1 / 20
+_MIN_BENCHMARK_S = 20.0
+"""Benchmarking may take this fraction of the budget, or this many seconds if that is more."""
+
+_STEPS_FRACTION = {"cpu": 1 / 40, "gpu": 1 / 200}
+"""The fraction of the budget for one benchmark's steps. A short run loses more by waiting than by a rough timing."""
+
+_MAX_STEPS_S = 3.0
+"""The absolute limit on the steps of one benchmark, in seconds."""
+
+_FIRST_CORE_MINUTES = {"cpu": 3.0, "gpu": 1000.0}
+"""The first benchmark times the plan for this many minutes of one core. Smaller steps say little about a GPU."""
+
+_FIRST_STEPS_FRACTION = {"cpu": 0.0, "gpu": 0.2}
+"""The fraction of the budget that slow first steps may count for. A GPU loads and chooses its kernels in each run."""
+
+_PROBE_S = {"cpu": 0.5, "gpu": 0.15}
+"""The duration of each load probe. With a GPU, the host's speed matters less."""
+
+_REFERENCE_PROBE_S = 0.0038
+"""The ``host_s`` that `probe_load` measures on the reference core, for which costs are declared."""
+
+_LOAD_TOLERANCE = 0.12
+"""Cached timings are reused if the load probes differ from those stored with them by less than this fraction."""
+
+Timer = Callable[[Plan, Sequence[Case], float], Mapping[str, float]]
+"""Runs real steps of a plan on a few cases for the given seconds, without side effects. All processes call it together.
+
+It returns the costs of one process:
+
+- per clip: ``training_s``, ``loading_s`` and ``clip_gb`` (infinite if the memory runs out);
+- per window: ``reading_s`` and ``forward_s``;
+- per frame: ``encoding_s`` and ``preparing_s``; for masks also ``scoring_s`` and ``testing_s``, the total time of a
+  frame in a validation and in the test;
+- per micro-batch: ``overhead_s``, the time that does not depend on its size, which is included in ``training_s``;
+- once: ``weights_gb``, and ``compiling_s`` for the extra time of the first steps.
+
+On a CPU with bfloat16, ``training_bf16_s`` and ``encoding_bf16_s`` repeat two costs in that precision. A GPU has only
+the latter.
+"""
+
+PlanChooser = Callable[[Machine], tuple[Schedule, Plan]]
+"""Returns what would be planned for a machine."""
+
+
+def measure_machine(
+    request: PlanRequest, machine: Machine, choose: PlanChooser, time_step: Timer, accelerator: Accelerator
+) -> Machine:
+    """Return the machine with its timings. All processes call this together, and the slowest decides."""
+    start_time = time.monotonic()
+
+    def reduce_max(values: Mapping[str, float]) -> dict[str, float]:
+        all_values = accelerator.gather_objects(values)
+        return {
+            name: max(process_values[name] for process_values in all_values if name in process_values)
+            for name in set().union(*all_values)
+        }
+
+    layers = _describe_editable_networks(request, lambda: choose(machine)[0].data.outputs)
+    load = reduce_max(probe_load(accelerator.device))
+    cached = None
+    # A missing or damaged cache file is ignored, since it only saves time.
+    with suppress(MedvidError, OSError, KeyError, TypeError, ValueError, AttributeError):
+        stored = read_json(_get_cache_path(request, machine, accelerator.device, layers))
+        if all(math.isclose(stored["load"][name], load[name], rel_tol=_LOAD_TOLERANCE) for name in load):
+            is_same_plan = machine.device == "cpu" or stored["minutes"] == machine.minutes
+            planning_s = float(stored["planning_s"]) if is_same_plan else machine.planning_s
+            cached = stored["load"], planning_s, tuple(map(_read_timing, stored["timings"]))
+    load, planning_s, timings = accelerator.gather_objects(cached or (load, machine.planning_s, machine.timings))[0]
+    slowness = round_coarsely(load["host_s"] / _REFERENCE_PROBE_S)
+    with_cached_timings = replace(machine, slowness=slowness, planning_s=planning_s, timings=timings)
+    measured = run_benchmarks(time_step, with_cached_timings, choose, lambda: time.monotonic() - start_time, reduce_max)
+    # Such timings are not cached: another job may have filled the GPU.
+    ran_out_of_memory = any("training_s" not in timing.measured for timing in measured.timings)
+    if measured.timings != timings and not ran_out_of_memory and accelerator.is_main_process:
+        with suppress(MedvidError, OSError):
+            path = _get_cache_path(request, machine, accelerator.device, layers)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            record = {name: asdict(measured)[name] for name in ("minutes", "planning_s", "timings")}
+            write_json(path, {"load": load, **record})
+    return measured
+
+
+def _read_timing(stored: Mapping[str, Any]) -> Timing:
+    timing = Timing(**stored)
+    declared = (timing.declared[name.replace("_bf16", "")] for name in timing.measured)
+    if min(declared) < 0 or timing.clips < 1 or not all(0 < cost < math.inf for cost in timing.measured.values()):
+        raise ValueError("a cost is out of range")
+    return timing
+
+
+def run_benchmarks(
+    time_step: Timer,
+    machine: Machine,
+    choose: PlanChooser,
+    read_clock: Callable[[], float],
+    reduce_max: Callable[[Mapping[str, float]], Mapping[str, float]] = dict,
+) -> Machine:
+    """Benchmark the plan that the timings so far lead to, and repeat until it is already timed or time runs out.
+
+    Args:
+        time_step: benchmarks a plan.
+        machine: the machine, with any timings that are already known.
+        choose: makes the plan for a machine.
+        read_clock: returns the seconds that benchmarking has taken so far.
+        reduce_max: combines the values of all processes.
+    """
+    budget_s = 60 * machine.minutes
+    allowed_s = max(_MIN_BENCHMARK_S, _BENCHMARK_FRACTION * budget_s)
+    before_s = 0.0 if machine.timings and machine.device == "cpu" else machine.planning_s
+    max_steps_s = min(_MAX_STEPS_S, _STEPS_FRACTION[machine.kind] * budget_s)
+    compiling_s = 0.0  # only the first run on a machine compiles, so a plan pays for little of that
+    while True:
+        benchmark = _find_next_benchmark(machine, choose)
+        # All processes stop together, even if their hosts or their data lead them to different plans.
+        end_s = read_clock() - compiling_s + benchmark[0].benchmark_s if benchmark else math.inf
+        spare_s = allowed_s - reduce_max({"end_s": end_s})["end_s"]
+        if benchmark is None or spare_s < 0:
+            return machine
+        schedule, plan = benchmark
+        is_chosen = _get_benchmark_key(schedule) == _get_benchmark_key(choose(machine)[0])
+        seconds = min(spare_s / 2, allowed_s / (5 if is_chosen else 14), max_steps_s)
+        try:
+            costs = time_step(plan, schedule.data.typical, seconds)
+            problem = "another process failed"
+        except Exception as error:  # the run will raise it too, and can explain it better
+            costs = {"failed": 1.0}
+            problem = str(error).partition("\n")[0].rstrip(".") or type(error).__name__
+        costs = dict(reduce_max(costs))
+        if "failed" in costs:
+            if schedule.machine.precision == "no" or "train.precision" in schedule.fixed:
+                works_in_float32 = machine.half_problem and machine.valid_timings
+                return replace(machine, problem=problem, half_problem=machine.half_problem if works_in_float32 else "")
+            machine = replace(machine, half_problem=problem)
+            allowed_s += reduce_max({"spent_s": read_clock()})["spent_s"]  # float32 gets the full time again
+            continue
+        compiling_s += costs.pop("compiling_s", 0.0)
+        if math.isinf(costs["clip_gb"]):
+            costs["clip_gb"] = machine.memory_gb / schedule.micro_batch_size
+            costs.pop("training_s", None)  # marks the timing as out of memory, so that it is not cached
+        network, batch = _get_benchmark_key(schedule)
+        measured = {name: round_coarsely(cost) for name, cost in sorted(costs.items())}
+        timing = Timing(
+            network=network,
+            batch=batch,
+            declared=schedule.declared_costs,
+            measured=measured,
+            clips=schedule.micro_batch_size,
+            precision=schedule.machine.precision,
+        )
+        spent_s = min(allowed_s, reduce_max({"spent_s": read_clock()})["spent_s"] - compiling_s)
+        planning_s = round_coarsely(
+            before_s + spent_s + min(compiling_s, _FIRST_STEPS_FRACTION[machine.kind] * budget_s)
+        )
+        machine = replace(machine, timings=(*machine.timings, timing), planning_s=planning_s)
+
+
+def _find_next_benchmark(machine: Machine, choose: PlanChooser) -> tuple[Schedule, Plan] | None:
+    """Return the next plan to benchmark; None if everything that could change the choice has been timed."""
+    # Other declared costs show that the videos or the user's network have changed since a timing was stored.
+    timed = [(timing.network, timing.batch, timing.declared, timing.precision) for timing in machine.timings]
+    for schedule, plan in _list_benchmarks(machine, choose):
+        is_new = (*_get_benchmark_key(schedule), schedule.declared_costs, schedule.machine.precision) not in timed
+        if is_new and schedule.fits_memory:
+            return schedule, plan
+    return None
+
+
+def _list_benchmarks(machine: Machine, choose: PlanChooser) -> Iterator[tuple[Schedule, Plan]]:
+    """Yield the plans that need a timing. The first is a modest one, in case the machine is slow.
+
+    Small steps leave much of a device idle, and so make larger ones look too slow. Unless that overhead is known, the
+    plan for a longer time is tried too. On a CPU, it also finds the networks that only bfloat16 makes affordable.
+    """
+    if not machine.valid_timings:
+        minutes = _FIRST_CORE_MINUTES[machine.kind] / machine.speed
+        yield choose(replace(machine, minutes=min(minutes, machine.minutes) if machine.device == "cpu" else minutes))
+        return
+    schedule, plan = choose(machine)
+    yield schedule, plan
+    if not schedule.overhead_s:
+        cpu_factor = 2 if machine.bf16 else 1.5
+        budget_factor = cpu_factor if machine.device == "cpu" else 4
+        yield choose(replace(machine, minutes=budget_factor * machine.minutes))
+    is_compared = any(timing.precision == "no" for timing in machine.timings)
+    if machine.precision == "fp16" and not is_compared and "train.precision" not in schedule.fixed:
+        choices = tuple(choice for choice in plan.choices if choice.topic != "precision")
+        in_float32 = tuple(replace(timing, precision="no") for timing in machine.timings)  # the best guess so far
+        yield (
+            replace(schedule, machine=replace(machine, fp16=False, timings=in_float32)),
+            replace(plan, choices=choices),
+        )
+
+
+def _get_benchmark_key(schedule: Schedule) -> tuple[str, str]:
+    sides = (schedule.micro_batch_size, schedule.frames, *(schedule.patch or schedule.size))
+    return schedule.candidate.summary, " x ".join(map(str, sides))
+
+
+def probe_load(device: torch.device) -> dict[str, float]:
+    """Time two fixed pieces of work, one on a core and one on the device. They take longer on a busy machine."""
+    numbers = list(range(6000))
+    matrix = torch.ones((384, 384) if device.type == "cpu" else (2048, 2048), device=device)
+    duration_s = _PROBE_S["cpu" if device.type == "cpu" else "gpu"]
+    probes: dict[str, Callable[[], object]] = {
+        "host_s": lambda: zlib.compress(json.dumps([number * number % 9973 for number in numbers]).encode()),
+        "device_s": lambda: (matrix @ matrix).sum().item(),
+    }
+    load = {}
+    for name, work in probes.items():
+        work()
+        start_time = time.perf_counter()
+        repeats = 0
+        while (spent := time.perf_counter() - start_time) < duration_s or not repeats:
+            work()
+            repeats += 1
+        load[name] = spent / repeats
+    return load
+
+
+def _describe_editable_networks(request: PlanRequest, get_outputs: Callable[[], tuple[OutputSpec, ...]]) -> list[str]:
+    """Describe the layers of networks whose source is editable, so that an edit invalidates their cached timings."""
+    names = (request.draft.config.model.name, *(relative.model for relative in request.relatives))
+    editable = [registry().get(ModelSpec, name) for name in names if is_editable("model", name)]
+    return [describe_layers(model, request.draft, get_outputs()) for model in editable]
+
+
+def _get_cache_path(request: PlanRequest, machine: Machine, device: torch.device, layers: Sequence[str] = ()) -> Path:
+    """Return the cache file for the timings of this machine, model, data and settings."""
+    draft = request.draft
+    device_name = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
+    settings = {key: value for key, value in draft.settings.items() if key not in ("seed", "train.minutes")}
+    hardware = platform.node(), device_name, machine.processes, machine.cores, machine.count_loaders(), machine.bf16
+    route = (machine.is_experimental,) if machine.device != "cpu" else ()  # replayed steps take other times
+    models: list[object] = [(draft.model.name, draft.model.candidates)]
+    for relative in request.relatives:
+        spec = registry().get(ModelSpec, relative.model)
+        models.append((relative, spec.candidates, spec.overrides))
+    key = repr((hardware, *route, torch.__version__, medvid_core.__version__, settings, models, layers))
+    return find_cache_root(draft.config.cache) / "timings" / f"{hash_value(key)[:32]}.json"

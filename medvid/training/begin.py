@@ -1,0 +1,301 @@
+"""Begin or resume a run: write its first files or load its checkpoint, and print its header and its notes.
+
+The *record* is the JSON file in the run's folder that describes the run: model, data, status, notes and results.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
+
+from medvid.cohort.fingerprints import (
+    fingerprint,
+    fingerprint_annotations,
+    fingerprint_files,
+    fingerprint_for_training,
+    fingerprint_recordings,
+    fingerprint_test,
+    fingerprint_test_annotations,
+    salt_annotation_hashes,
+    salt_file_hashes,
+)
+from medvid.cohort.memory import CaseMemory
+from medvid.cohort.model_labels import count_masks
+from medvid.cohort.pseudonyms import key_fingerprint, write_paths
+from medvid.cohort.splits import has_predefined_splits
+from medvid.cohort.unlabelled import count_patients
+from medvid.fitting.session import Session
+from medvid.fitting.steps import uses_validation_for_blending
+from medvid.hub.published import warn_if_unfinished
+from medvid.own.callback_fingerprints import accept_repaired_callback, fingerprint_callbacks
+from medvid.own.fingerprints import describe_unchecked_code, fingerprint_code, fingerprint_metrics
+from medvid.own.heads import require_trained_heads
+from medvid.own.recipes import record_recipe
+from medvid.runs.experiment import describe_experiment
+from medvid.runs.flaws import collect_flaws
+from medvid.runs.weights import read_initial_weights
+from medvid.settings.heads import describe_disabled_heads
+from medvid.settings.method import summarise_method
+from medvid.settings.origins import DEFAULT
+from medvid.settings.stored import format_config
+from medvid.system.environment import describe_environment, format_now, get_command_line
+from medvid.system.header import show_notes
+from medvid.system.nvidia import format_gpu_warning
+from medvid.system.sharing import pause_gc
+from medvid.training.advice import list_data_notes, list_training_notes
+from medvid.training.checkpoint import restore_session
+from medvid.training.followed_method import describe_followed_method
+from medvid.training.header import print_header, print_import_report
+from medvid.training.loss_module import describe_loss_parameters
+from medvid.training.pretrained import must_refit, record_initial_hashes
+from medvid.training.run_setup import RunSetup
+from medvid.training.trial import try_custom_code
+from medvid_core.io.files import atomic_write, write_text
+from medvid_core.io.json import write_json
+from medvid_core.models.info import INFERENCE_FLAG_FIELDS
+from medvid_core.remarks import Note, Remark, make_remarks
+from medvid_core.runs.stored import FORMAT, StoredRun
+
+
+def begin_run(setup: RunSetup, session: Session, notes: Sequence[Note]) -> None:
+    """Write the first record, or load the checkpoint of a resumed run. ``notes`` come from the set-up so far.
+
+    All checks run before anything is written, so that a retry with the same ``--out`` finds no run in the way.
+    """
+    is_new = setup.resume_state is None
+    notes = [*notes, *list_training_notes(session, setup)]
+    if is_new:
+        notes += [*describe_loss_parameters(session.loss), *try_custom_code(session)]
+        loaded_keys = session.import_report.loaded if session.import_report else ()
+        require_trained_heads(session.composed, session.network, session.loss, loaded_keys)
+        notes += describe_disabled_heads(session.composed)
+        notes += _fingerprint_code(session)
+    notes += warn_if_unfinished(setup.weights and StoredRun.of_model(setup.weights).path)
+    if not is_new:
+        restore_session(session)
+        accept_repaired_callback(session.run.record)
+        update_metric_fingerprints(session)
+    first_notes = _write_first_record(session, is_new)
+    if session.import_report is not None:
+        print_import_report(session.progress, session.import_report, is_published=bool(setup.source))
+    if is_new:
+        record_initial_hashes(session)
+        notes += _record_fitting_options(session, setup)
+    if session.base is not None:
+        session.run.update(base=asdict(session.base))
+    recorded_notes = session.run.record["notes"]
+    new_notes = {str(note): note for note in notes if str(note) not in recorded_notes}
+    session.run.update(notes=[*recorded_notes, *new_notes], flaws=collect_flaws(notes, session.run.record))
+    show_notes(session.progress, [*first_notes, *new_notes.values()])
+
+
+def _fingerprint_code(session: Session) -> list[str]:
+    """Add hashes of user-defined code to the record in memory. Return notes on code that cannot be hashed."""
+    metrics = [metric.name for metric in session.scorer.metrics]
+    function_names = session.config.optimizer.name, session.config.augment.transform
+    if fingerprints := fingerprint_code(session.info, session.composed.loss_terms, metrics, *function_names):
+        session.run.record["fingerprints"] = fingerprints
+    if recipe := record_recipe(session.composed.model):
+        session.run.record["derived_model"] = recipe
+    session.run.record["callbacks"] = fingerprint_callbacks()
+    return list(describe_unchecked_code(fingerprints))
+
+
+def update_metric_fingerprints(session: Session) -> None:
+    """Update the hashes of user-defined metrics in a stored run's record, as they may have been replaced or edited."""
+    record = session.run.record
+    metrics = fingerprint_metrics(session.info.outputs, [metric.name for metric in session.scorer.metrics])
+    if metrics or record.get("fingerprints"):
+        record["fingerprints"] = {"model": session.info.to_dict(), **record.get("fingerprints", {}), "metrics": metrics}
+
+
+@pause_gc()
+def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
+    """Write the settings, the splits and the record, and print the header. Return the notes in the record."""
+    run = session.run
+    config = session.config
+    data = session.data
+    split_ids = _list_case_ids(session)
+    unlabelled = {"unlabelled": [case.case_id for case in data.unlabelled]} if data.unlabelled else {}
+    extra_ids = unlabelled | ({"omitted": sorted(data.omitted)} if data.omitted else {})
+    # All processes hash the files, because the others could time out while they wait for the main one.
+    files = _fingerprint_files(session) if is_new else {}
+    if run.main:
+        _write_settings_and_cases(session, split_ids | extra_ids, files, is_new)
+    if run.main and data.index.paths:
+        session.progress.say(write_paths(run.directory, data.index.paths))
+    parameters = list(session.network.parameters())
+    method = describe_followed_method(session)
+    variant = summarise_method(method) if method else session.info.variant
+    # A resumed run has shown its notes before, so only its log repeats them.
+    notes = make_remarks("note", run.record["notes"]) if "notes" in run.record else list_data_notes(session)
+    experiment = describe_experiment(run.directory)
+    run.update(
+        format=FORMAT,
+        status="running",
+        directory=str(run.directory),
+        preset=config.preset,
+        **({"form": session.info.form.to_dict()} if session.info.form else {}),
+        **{name: True for name in INFERENCE_FLAG_FIELDS if getattr(session.info, name)},
+        seed=config.seed,
+        precision=config.train.precision,
+        batch_size=session.batches.batch_size,
+        started=run.record.get("started", format_now()),
+        model={
+            "name": session.info.name,
+            "version": session.info.version,
+            "parameters": sum(parameter.numel() for parameter in parameters),
+            "trained_parameters": sum(parameter.numel() for parameter in parameters if parameter.requires_grad),
+            "trainable": session.config.train.trainable,
+            **({"variant": variant} if variant else {}),
+        },
+        **({"method": method} if method else {}),
+        **({"experiment": experiment} if experiment else {}),
+        dataset=describe_dataset(session),
+        key_fingerprint="" if data.index.synthetic else key_fingerprint(),
+        weights=read_initial_weights(session.info.weights, run.record),
+        scan=session.backend,
+        preprocess=session.prepared,
+        metrics=describe_metrics(session),
+        **describe_environment(session.registry, session.accelerator.device, session.accelerator.num_processes),
+        # a resumed run keeps the command that began it
+        command=run.record.get("command", get_command_line()),
+        plan=run.record.get("plan", session.composed.plan and session.composed.plan.to_dict()),
+        origins=run.record.get("origins", {key: str(origin) for key, origin in session.composed.origins.items()}),
+        notes=list(map(str, notes)),
+        flaws=collect_flaws(notes, run.record),
+    )
+    print_header(session.progress, run.record)
+    for line in format_gpu_warning(session.accelerator.device):
+        session.progress.say(line, "once")
+    if session.state.step:
+        session.progress.say(f"resumes  at step {session.state.step}")
+    return notes
+
+
+def describe_metrics(session: Session) -> dict[str, bool]:
+    """Return the entry ``metrics`` of the record: for each, whether higher is better."""
+    return {metric.name: session.higher_is_better(metric.name) for metric in session.scorer.metrics}
+
+
+def describe_dataset(session: Session) -> dict[str, object]:
+    """Return the entry ``dataset`` of the record: the sizes of the splits, the outputs, and hashes of the data."""
+    record = session.run.record
+    config = session.config
+    data = session.data
+    split_ids = _list_case_ids(session)
+    omitted = {split: len(data.omitted.intersection(ids)) for split, ids in split_ids.items()} if data.omitted else {}
+    num_model_labelled, num_masks = count_masks(data.splits["train"])
+    shared = record.get("dataset", {}).get("shared", list(data.shared))
+    return {
+        "name": config.dataset.name,
+        "root": config.data_root,
+        "synthetic": data.index.synthetic,
+        "cases": {split: len(cases) for split, cases in data.splits.items()},
+        **({"omitted": omitted} if omitted else {}),
+        "classes": list(session.info.outputs[0].classes),
+        "outputs": [output.to_dict() for output in session.info.outputs],
+        # a resumed run does not look at masks again
+        "skipped": {**(record.get("dataset") or {}).get("skipped", {}), **data.index.skipped},
+        **({"shared": shared} if shared else {}),
+        "fingerprint": data.fingerprint or fingerprint(data.index),
+        **_fingerprint_splits(session, split_ids),
+        "has_random_split": not config.split.file and not has_predefined_splits(data.index.cases),
+        "recordings": fingerprint_recordings(data.index),
+        "test_fingerprint": fingerprint_test(data, session.info.outputs),
+        **({"training_masks": {"all": num_masks, "model_labelled": num_model_labelled}} if num_model_labelled else {}),
+        **({"unlabelled": count_patients(data)} if data.unlabelled else {}),
+    }
+
+
+def _list_case_ids(session: Session) -> dict[str, list[str]]:
+    return {split: [case.case_id for case in cases] for split, cases in session.data.splits.items()}
+
+
+def _fingerprint_splits(session: Session, split_ids: Mapping[str, Sequence[str]]) -> dict[str, str]:
+    """Return separate hashes of the training data and the test labels. If only the latter change, a run is rescored."""
+    index = session.data.index
+    outputs = session.composed.outputs(index.outputs)
+    return {
+        "training_fingerprint": fingerprint_for_training(index, {*split_ids["train"], *split_ids["val"]}),
+        "test_annotations": fingerprint_test_annotations(index, outputs, set(split_ids["test"])),
+    }
+
+
+def _fingerprint_files(session: Session) -> dict[str, tuple[str, ...]]:
+    """Return hashes of the files of each case that the run uses."""
+    data = session.data
+    config = session.config
+    used_ids = {case.case_id for cases in data.splits.values() for case in cases} - data.omitted
+    cases = [case for case in data.index.cases if case.case_id in used_ids]  # as they are before any preprocessing
+    return fingerprint_files(cases, config.clip.fan_crop, config.data_root)
+
+
+def _write_settings_and_cases(
+    session: Session,
+    split_ids: Mapping[str, Sequence[str]],
+    file_fingerprints: Mapping[str, Sequence[str]],
+    is_new: bool,
+) -> None:
+    """Write the settings, the case ids of each split, and the hashes by which the run recognises its cases later.
+
+    A resumed run keeps the last two files. A new run overwrites any that a killed attempt has left.
+    """
+    folder = session.run.directory
+    session.run.checkpoints.mkdir(parents=True, exist_ok=True)
+    write_text(folder / StoredRun.CONFIG, format_config(session.config))
+    if is_new or not (folder / StoredRun.SPLITS).is_file():
+        write_json(folder / StoredRun.SPLITS, split_ids)
+    if is_new or not (folder / StoredRun.IDENTITIES).is_file():  # not indented: that is slow, and only medvid reads it
+        with (
+            atomic_write(folder / StoredRun.IDENTITIES, private=True) as path,
+            open(path, "w", encoding="utf-8") as file,
+        ):
+            file.writelines(_list_identities(session, file_fingerprints))
+            file.write("\n")
+
+
+def _list_identities(session: Session, file_fingerprints: Mapping[str, Sequence[str]]) -> Iterator[str]:
+    """Yield, in chunks, the JSON text of the salted hashes by which the run recognises its cases later."""
+    splits = session.data.splits
+    clips_per_case = Counter(splits["train"][item.case].case_id for item in session.items)
+    cases = [case for split_cases in splits.values() for case in split_cases]
+    index = session.data.index
+    hashes = fingerprint_annotations(index, session.composed.outputs(index.outputs))
+    train_and_val_ids = {case.case_id for case in (*splits["train"], *splits["val"])}
+
+    def describe_contents(memory: CaseMemory) -> dict[str, object]:
+        annotations = salt_annotation_hashes(
+            hashes, (case for case in index.cases if case.case_id in train_and_val_ids), memory.salt
+        )
+        return {"annotations": annotations, "files": salt_file_hashes(file_fingerprints, memory.salt)}
+
+    if session.data.unlabelled:
+        train_ids = {case.case_id for case in splits["train"]}
+        cases += [case for case in session.data.unlabelled if case.case_id not in train_ids]
+    yield from CaseMemory.stream_json(cases, clips_per_case, index.synthetic, describe_contents)
+
+
+def _record_fitting_options(session: Session, setup: RunSetup) -> list[Note]:
+    """Record which post-training fits a new run repeats or inherits, and if it keeps its last weights. Return notes."""
+    notes: list[Note] = []
+    is_threshold_set = setup.resolved.origins["train.lesion_threshold"] != DEFAULT
+    may_fit_threshold = session.config.train.lesion_threshold is None or not is_threshold_set
+    if may_fit_threshold and (lesions := getattr(session.import_report, "lesions", None)):
+        session.run.update(earlier_lesions=lesions)
+    if must_refit(setup.resolved, session.import_report):
+        session.run.update(fits_anew=True)
+    elif setup.weights and session.config.train.max_steps == 0:
+        earlier_record = StoredRun.of_model(setup.weights).training_record
+        inherited_entries = {
+            key: earlier_record[key] for key in ("caveat", "fitted_on_validation") if key in earlier_record
+        }
+        session.run.update(inherits=True, **inherited_entries)
+        for fit in getattr(session.import_report, "lost_fits", ()):
+            notes.append(f"not taken from --weights, since your classes or settings differ: the {fit}")
+    if uses_validation_for_blending(session) and session.config.train.patience:
+        notes.append("with train.patience, the patients who judge the network also choose it, and flatter it")
+    elif uses_validation_for_blending(session):
+        session.run.update(keeps_last=True)
+        text = "the last weights are kept, so that the validation patients can judge the network fairly"
+        notes.append(Remark("note", text))
+    return notes

@@ -1,0 +1,540 @@
+"""Benchmark a run on a few real videos before it exists, to plan its size; see `medvid.planning.benchmarking.Timer`.
+
+The network has random weights, all caches are temporary, and every random generator is restored afterwards. Each
+process takes real training steps without exchanging gradients. All take equally many, since a network may communicate.
+"""
+
+import gc
+import inspect
+import itertools
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from medvid.cohort.index import index_data
+from medvid.cohort.preparation import Preparation
+from medvid.cohort.split_data import SplitData
+from medvid.evaluation.scorer import drop_extra_metrics
+from medvid.fitting.session import Session
+from medvid.own.loss_sum import copy_loss
+from medvid.own.probing import copy_for_trial, preserve_random_state
+from medvid.prediction.batching.sizes import choose_gpu_batch_size
+from medvid.settings.resolved import ResolvedConfig
+from medvid.settings.run import RunConfig
+from medvid.system import devices
+from medvid.system.bfloat16 import has_bfloat16
+from medvid.system.clocks import Clock, read_steady_clock
+from medvid.system.devices import create_accelerator
+from medvid.system.gpu_errors import is_out_of_memory
+from medvid.system.memory import measure_peak_bytes
+from medvid.system.private import open_private_folder
+from medvid.system.progress import Progress, announce_compiling
+from medvid.training.cohort import Cohort
+from medvid.training.epoch import plan_batches
+from medvid.training.feeding.cuda import build_feeder, prepare_feeder, time_loading, uses_cuda_feeder
+from medvid.training.inputs import build_model_info, plan_reading
+from medvid.training.replay import STEPS_UNTIL_REPLAY, replay_steps
+from medvid.training.run_setup import RunSetup
+from medvid.training.scaling.strategies import enable_checkpointing
+from medvid.training.setup import assemble_session, build_learner
+from medvid.training.trainer import build_single_process_trainer, cache_frames, choose_method
+from medvid_core.cases import Batch, Case
+from medvid_core.data.batches import collate, expand_batch, select_clips, to_device
+from medvid_core.data.loader import ClipPlan
+from medvid_core.data.training_clips import start_loader
+from medvid_core.errors import DataError
+from medvid_core.evaluation.scoring import score_cases
+from medvid_core.optional_methods import find_optional_methods
+from medvid_core.runs.record import Run
+from medvid_core.runtime.processes import Accelerator
+from medvid_core.runtime.stopping import StopControl
+from medvid_core.tasks import drop_unneeded_masks
+from medvid_core.training.feeder import BatchFeeder
+from medvid_core.training.method import TrainingMethod
+from medvid_core.training.step import compute_gradients, train_step
+from medvid_core.training.trainer import TrainingState
+from medvid_core.training.values import StepValues
+
+PLACEHOLDER_STEP_COUNT = 10**6
+"""A placeholder for a run's number of steps, which is not yet known. A plugin may allocate an array of this length."""
+
+
+_OPTIMIZER_STATE_COPIES = {"sgd": 1, "madgrad": 3}
+"""The size of an optimiser's state, in copies of the weights; Adam keeps two."""
+
+_TIMED_PIXELS = {"cpu": 100_000, "gpu": 1_000_000}
+"""A frozen encoder and the forward pass are timed on about this many pixels at once. Fewer are inefficient."""
+
+# Scoring on a GPU is timed on about this many frames, from at most this many cases.
+_SCORED_FRAMES = 64
+_MAX_SCORED_CASES = 16
+
+_PREPROCESSING_TRIAL_S = 2
+"""Preprocessing is timed until it has taken this long."""
+
+_SMALL_BATCH_DIVISOR = 4
+"""A GPU's step is timed again with its batch size divided by this, which reveals the fixed overhead of a step."""
+
+_LONG_STEP_S = 0.3
+"""A micro-batch that takes longer keeps a GPU busy, so that it is not worth timing as a CUDA graph."""
+
+_BFLOAT16 = partial(torch.autocast, dtype=torch.bfloat16)
+
+_UNLABELLED_ID = "unlabelled/rehearsal"
+"""With ``train.unlabelled``, every other clip of a benchmark gets this case id, and so is treated as unlabelled."""
+
+
+class TrialStep:
+    """A training step in this process alone, at a learning rate of 0, to measure time or memory. It is not recorded.
+
+    Attributes:
+        session: the session of the run, or of the plan that is benchmarked.
+        local_session: has the same network, loss and optimiser, but no other processes, record or display.
+        trainer: takes the step. It uses the run's training method only if ``with_method`` is true.
+    """
+
+    def __init__(self, session: Session, with_method: bool = False) -> None:
+        self.session = session
+        process_batch_size = session.batches.batch_size // session.accelerator.num_processes
+        batches = plan_batches(session.config, session.data.splits["train"], session.items, process_batch_size)
+        self.local_session = replace(
+            session,
+            accelerator=_SingleProcessAccelerator(
+                session.accelerator.device.type == "cpu", session.config.train.precision
+            ),
+            run=Run(Path(), main=False),
+            progress=Progress(enabled=False),
+            batches=replace(batches, last_step=PLACEHOLDER_STEP_COUNT),
+            stop=StopControl(),
+            state=TrainingState(
+                step=PLACEHOLDER_STEP_COUNT // 2
+            ),  # after the checks of the first step, and after a training method's warm-up
+        )
+        self.local_session.accelerator.scaler = None  # the optimiser is not prepared for scaled gradients
+        method = choose_method(self.local_session) if with_method else TrainingMethod()
+        self.trainer = build_single_process_trainer(self.local_session, method)
+        self._pending_values: StepValues | None = None
+
+    @property
+    def held_bytes(self) -> float:
+        """The memory held between steps: the weights, their average, the optimiser's state, and DDP's buckets."""
+        config = self.session.config
+        frozen_copies = 2 if config.train.ema else 1
+        trained_copies = frozen_copies + _OPTIMIZER_STATE_COPIES.get(config.optimizer.name, 2)
+        if self.session.accelerator.num_processes > 1:
+            trained_copies += 1
+        weights = self.session.network.parameters()
+        return sum(weight.nbytes * (trained_copies if weight.requires_grad else frozen_copies) for weight in weights)
+
+    def copy(self) -> TrialStep:
+        """Return a step for measuring memory. It has a copy of the loss, and of a network that trains in phases."""
+        network = self.session.network
+        network = copy_for_trial(network) if find_optional_methods(network).has_step_hooks else network
+        return TrialStep(replace(self.session, network=network, loss=copy_loss(self.session.loss)))
+
+    def enter_last_phase(self) -> None:
+        """Put the network and the loss into the training phase of the last step, which usually costs most."""
+        for component in (self.session.network, inspect.unwrap(self.session.loss)):
+            find_optional_methods(component).call_before_step(PLACEHOLDER_STEP_COUNT - 1, PLACEHOLDER_STEP_COUNT)
+
+    def measure_bytes(self, load: Callable[[], Batch]) -> float:
+        """Return the peak memory of a micro-batch and its gradients; infinite if the GPU runs out of memory."""
+        try:
+            return measure_peak_bytes(lambda: self.compute_gradients(load()), self.session.accelerator.device)
+        except RuntimeError as error:
+            if not is_out_of_memory(error):
+                raise
+            return math.inf
+        finally:
+            self.session.network.zero_grad()
+
+    def compute_gradients(self, batch: Batch) -> None:
+        """Pass a micro-batch forward and backward."""
+        self.trainer.run_passes(partial(compute_gradients, self.trainer), [batch])
+
+    def take(self, batch: Batch) -> None:
+        """Take a whole step, with the same clips in each of its micro-batches. A GPU's loss is read a step late.
+
+        Raises:
+            MedvidError: the loss is not finite.
+        """
+        values, _ = train_step(self.trainer, [batch] * self.session.config.train.accumulate, lr=0.0, stop=False)
+        due: StepValues | None = values
+        if self.session.accelerator.device.type != "cpu":
+            due = self._pending_values
+            self._pending_values = values
+        if due is not None:
+            due.read()
+
+    @contextmanager
+    def replaying(self, load: Callable[[], Batch]) -> Iterator[None]:
+        """Replay the block's steps as CUDA graphs, if the run will. The steps before the capture are taken first."""
+        eager = self.trainer
+        with replay_steps(self.session, eager) as self.trainer:
+            try:
+                if self.trainer is not eager:
+                    for _ in range(STEPS_UNTIL_REPLAY):
+                        self.take(load())
+                yield
+            finally:
+                self.trainer = eager
+
+    def take_in_bfloat16(self, batch: Batch) -> None:
+        """Take a step as ``train.precision=bf16`` does on a CPU."""
+        self.trainer.accelerator.autocast = partial(_BFLOAT16, "cpu")  # Accelerate has one precision for the process
+        try:
+            self.take(batch)
+        finally:
+            del self.trainer.accelerator.autocast
+
+
+def build_trial_session(resolved: ResolvedConfig, cases: Sequence[Case]) -> Session:
+    """Return a single-process session on a few cases, with random weights. It prints and records nothing."""
+    config = resolved.config
+    accelerator = devices.create_accelerator(config.train.precision)
+    index = index_data(resolved)
+    info = build_model_info(resolved, index.outputs, index.cases)
+    cases = [drop_unneeded_masks(case, info.outputs) for case in cases]
+    clips, preparation = plan_reading(resolved, info, SplitData(index, {}))
+    prepared: dict[str, float] = {}
+    if preparation is not None:
+        cases, prepared = _prepare_for_trial(preparation, cases, config, accelerator.device)
+    cases = [case for case in cases if _is_readable(case, clips)]
+    if not cases:
+        raise DataError("none of the videos that it tried can be used")
+    setup = RunSetup(resolved=resolved, directory=Path(), accelerator=accelerator, progress=Progress(enabled=False))
+    cohort = Cohort(SplitData(index, {"train": list(cases), "val": [], "test": []}), info, clips, prepared=prepared)
+    learner = build_learner(setup, cohort, is_trial=True)
+    learner.network.to(accelerator.device)
+    session = assemble_session(setup, cohort, learner)
+    enable_checkpointing(session)
+    return session
+
+
+class _SingleProcessAccelerator(Accelerator):
+    """The device and the precision of a run, without its other processes."""
+
+    num_processes = 1
+    process_index = 0
+
+
+def _prepare_for_trial(
+    preparation: Preparation, cases: Sequence[Case], config: RunConfig, device: torch.device
+) -> tuple[list[Case], dict[str, float]]:
+    """Preprocess some cases; return those that succeed, and the speed without the first, which includes loading."""
+    local_accelerator = devices.create_local_accelerator(device)
+    prepared_cases = list[Case]()
+    seconds = 0.0
+    frames = 0.0
+    for case in cases:
+        with suppress(DataError):
+            clock = Clock()
+            prepared_cases += preparation.prepare(
+                [case], config.cache, local_accelerator, Progress(enabled=False)
+            ).select([case])
+            if len(prepared_cases) > 1:
+                seconds += clock.seconds()
+                frames += case.frames / getattr(config.preprocess.config, "stride", 1)  # with a stride, few are kept
+        if seconds > _PREPROCESSING_TRIAL_S:
+            break
+    speed = {"seconds_per_frame": seconds / frames} if frames else {}
+    return prepared_cases, speed
+
+
+def _is_readable(case: Case, clips: ClipPlan) -> bool:
+    with suppress(DataError):  # the run itself reports damaged cases
+        return bool(clips.read(case, *clips.window(case)))
+    return False
+
+
+class _Lockstep:
+    """Keeps the processes of a benchmark in step. Once one has left, all others stop at their next synchronisation."""
+
+    def __init__(self, accelerator: Accelerator) -> None:
+        self._accelerator = accelerator
+        self._is_over = False
+
+    def synchronise(self, is_done: bool = False) -> bool:
+        """Wait for the others, and return whether any is done. Raises InterruptedError if one has left."""
+        any_done, any_left = self._accelerator.reduce_max([int(is_done), 0])
+        self._is_over = bool(any_left)
+        if self._is_over:
+            raise InterruptedError
+        return bool(any_done)
+
+    def agree(self, is_willing: bool) -> bool:
+        """Wait for the others, and return whether all are willing."""
+        return not self.synchronise(not is_willing)
+
+    def leave(self) -> None:
+        """Signal to the others that this process has finished or failed, unless one of them has done so first."""
+        if not self._is_over:
+            self._accelerator.reduce_max([0, 1])
+
+
+def benchmark_run(resolved: ResolvedConfig, cases: Sequence[Case], seconds: float) -> dict[str, float]:
+    """Measure the time and memory of a run with these settings; see `medvid.planning.benchmarking.Timer`.
+
+    The keys end in their units, such as ``training_s`` and ``clip_gb``. Each timing lasts at most about ``seconds``.
+    """
+    accelerator = create_accelerator(resolved.config.train.precision)
+    prepare_feeder(accelerator.device, resolved.config.train.workers)  # for the run that follows
+    lockstep = _Lockstep(accelerator)
+    costs: dict[str, float] = {}
+    try:
+        with preserve_random_state(), open_private_folder(resolved.config.cache) as folder, suppress(InterruptedError):
+            train = replace(resolved.config.train, save="all")
+            resolved = replace(resolved, config=replace(resolved.config, cache=str(folder), train=train))
+            costs.update(_measure(build_trial_session(resolved, cases), seconds, lockstep))
+    except RuntimeError as error:
+        if not is_out_of_memory(error):
+            raise
+        if "training_s" not in costs:  # if only scoring has failed, the run will divide its batches
+            costs["clip_gb"] = math.inf
+    finally:
+        lockstep.leave()
+        gc.collect()  # the next network needs the memory
+        if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            torch.cuda.empty_cache()
+            torch.cuda.reset_peak_memory_stats()  # the run records its own peak
+        elif torch.backends.mps.is_available():
+            torch.mps.empty_cache()
+    return costs
+
+
+def _measure(session: Session, seconds: float, lockstep: _Lockstep) -> Iterator[tuple[str, float]]:
+    """Yield each cost by name as soon as it is measured, so that the earlier ones survive an out-of-memory error."""
+    if session.prepared:
+        yield "preparing_s", session.prepared["seconds_per_frame"]
+    cases = session.training_cases
+    frame_plan = session.scorer.clips  # reads frames, never cached features
+    device = session.accelerator.device
+    window = frame_plan.read(cases[0], *frame_plan.window(cases[0]))
+    case_cycle = itertools.cycle(cases)
+
+    def read_next_case() -> object:
+        case = next(case_cycle)
+        return frame_plan.read(case, *frame_plan.window(case), masks=False)
+
+    yield "reading_s", _time(read_next_case, seconds / 15)
+    if session.config.train.unlabelled:
+        unlabelled = [replace(cases[0], case_id=_UNLABELLED_ID)]
+        session = replace(session, data=replace(session.data, unlabelled=unlabelled))
+    step = TrialStep(session, with_method=True)
+    dataset = step.trainer.dataset
+    scoring_plan = frame_plan.adapt_to(session.network.eval())
+    if hasattr(scoring_plan.features, "encode"):
+        yield from _time_encoder(window["video"][None].to(device), (scoring_plan, dataset.clips), seconds / 2)
+    with cache_frames(step.local_session, step.trainer) as caching_trainer:
+        feeder = build_feeder(
+            replace(caching_trainer, state=TrainingState(), method=TrainingMethod())
+        )  # of labelled clips alone
+        batch, loading_s = _time_loading(feeder, seconds)
+    yield "loading_s", loading_s
+    if session.config.train.unlabelled:
+        batch["case_id"] = [
+            _UNLABELLED_ID if position % 2 else case_id for position, case_id in enumerate(batch["case_id"])
+        ]
+
+    def load() -> Batch:
+        moved = feeder.send(batch)  # a GPU may augment it
+        return expand_batch(moved, dataset.clips.spec, frame_plan.config.padding) if dataset.compact else moved
+
+    yield from _time_steps(step, load, seconds, lockstep)
+    yield "forward_s", _time_forward(session, scoring_plan, seconds / 10)
+    if device.type != "cpu" and session.scorer.masks is not None:
+        yield from _time_scoring(session, scoring_plan)
+
+
+def _time_scoring(session: Session, clips: ClipPlan) -> Iterator[tuple[str, float]]:
+    """Yield the seconds per frame of validation and of testing, unless the cases' first frames have no masks."""
+    short_cases = [_truncate_case(case) for case in session.training_cases]
+    short_cases = [case for case in short_cases if case.annotated != ()]
+    if not short_cases:
+        return
+    count = min(_MAX_SCORED_CASES, math.ceil(_SCORED_FRAMES / short_cases[0].frames))
+    repeated = itertools.islice(itertools.cycle(short_cases), count)
+    cases = [replace(case, case_id=f"{case.case_id}/{index}") for index, case in enumerate(repeated)]
+    test_scorer = replace(session.scorer, clips=clips)
+    validation_scorer = drop_extra_metrics(test_scorer, session.config.metrics)
+    with suppress(DataError):  # the run itself reports damaged cases
+        score_cases(session.network, cases, test_scorer)  # loads the kernels and the libraries of the metrics
+        for name, scorer in (("scoring_s", validation_scorer), ("testing_s", test_scorer)):
+            scoring_s = _time(partial(score_cases, session.network, cases, scorer), 0.0, session.accelerator.device)
+            yield name, scoring_s / sum(case.frames for case in cases)
+
+
+def _truncate_case(case: Case) -> Case:
+    frames = min(case.frames, _SCORED_FRAMES)
+    labelled = case.labelled and tuple(frame for frame in case.labelled if frame < frames)
+    targets = {name: values[:frames] for name, values in case.frame_targets.items()}
+    return replace(case, frames=frames, labelled=labelled, frame_targets=targets, times_s=case.times_s[:frames])
+
+
+@torch.no_grad()
+def _time_forward(session: Session, clips: ClipPlan, seconds: float) -> float:
+    """Return the seconds that the network takes for a window, in a batch such as scoring makes."""
+    case = session.training_cases[0]
+    device = session.accelerator.device
+    pixels = clips.config.frames * math.prod(clips.config.size)
+    max_windows = math.ceil(_TIMED_PIXELS["cpu" if device.type == "cpu" else "gpu"] / pixels)
+    windows_per_case = len(session.scorer.windows.group_starts(case.frames)[0])
+    count = min(max_windows, max(windows_per_case, choose_gpu_batch_size(clips.config, device)))
+    windows = to_device(collate([clips.read(case, *session.scorer.clips.window(case))] * count), device)
+    session.network.eval()(windows)
+    return _time(lambda: session.network(windows), seconds, device) / count
+
+
+def _time_steps(
+    step: TrialStep, load: Callable[[], Batch], seconds: float, lockstep: _Lockstep
+) -> Iterator[tuple[str, float]]:
+    """Yield the memory of training, the seconds per clip of a step, and the one-off time for compiling."""
+    session = step.session
+    num_clips = len(load()["case_id"])
+    step.enter_last_phase()
+    gradient_bytes = sum(weight.nbytes for weight in session.network.train().parameters() if weight.requires_grad)
+    lockstep.synchronise()
+    with announce_compiling(Progress(enabled=session.accelerator.is_main_process)):
+        clock = Clock()
+        peak = step.measure_bytes(load)
+        yield "weights_gb", (step.held_bytes + gradient_bytes) / 1e9
+        yield "clip_gb", max(peak - gradient_bytes, peak / 2) / num_clips / 1e9
+        lockstep.synchronise()
+        step.take(load())  # the optimiser makes its state, and cuDNN chooses its kernels
+        lockstep.synchronise()
+    first_steps_s = clock.seconds()
+    if session.accelerator.device.type == "cpu":
+        times = _time_cpu_steps(step, load, seconds, lockstep)
+    else:
+        times = _time_gpu_steps(step, load, seconds, lockstep)
+    for name, step_s in times.items():
+        divisor = 1 if name == "overhead_s" else num_clips  # the overhead is per micro-batch, the rest per clip
+        yield name, step_s / (session.config.train.accumulate * divisor)
+    yield "compiling_s", max(0.0, first_steps_s - 2 * times["training_s"])
+
+
+def _time_cpu_steps(
+    step: TrialStep, load: Callable[[], Batch], seconds: float, lockstep: _Lockstep
+) -> dict[str, float]:
+    """Return the seconds of a step, and of one in bfloat16 if that may be faster."""
+    device = step.session.accelerator.device
+    workloads = {"training_s": lambda: step.take(load())}
+    may_gain = step.session.config.train.precision == "no" and has_bfloat16(device)
+    if lockstep.agree(may_gain) and lockstep.agree(_succeeds(lambda: step.take_in_bfloat16(load()))):
+        workloads["training_bf16_s"] = lambda: step.take_in_bfloat16(load())
+    return _time_interleaved(workloads, seconds, device, lockstep.synchronise)
+
+
+def _time_gpu_steps(
+    step: TrialStep, load: Callable[[], Batch], seconds: float, lockstep: _Lockstep
+) -> dict[str, float]:
+    """Return the seconds of a step, and its fixed overhead, extrapolated from a step with fewer clips."""
+    device = step.session.accelerator.device
+    train = step.session.config.train
+
+    def time_step(load: Callable[[], Batch], seconds: float) -> float:
+        return _time_interleaved({"step": lambda: step.take(load())}, seconds, device, lockstep.synchronise)["step"]
+
+    may_replay = not train.compile and time_step(load, 0.0) < _LONG_STEP_S * train.accumulate
+
+    def time_as_in_run(load: Callable[[], Batch], seconds: float) -> float:
+        with step.replaying(load) if may_replay else nullcontext():
+            return time_step(load, seconds)
+
+    step_s = time_as_in_run(load, seconds)
+    num_clips = len(load()["case_id"])
+    small_size = max(2, num_clips // _SMALL_BATCH_DIVISOR)
+    if not lockstep.agree(small_size < num_clips):
+        return {"training_s": step_s}
+    small_batch = select_clips(load(), slice(small_size))
+    step.take(small_batch)
+    clip_s = max(0.0, step_s - time_as_in_run(lambda: small_batch, seconds / 3)) / (num_clips - small_size)
+    return {"training_s": step_s, "overhead_s": max(0.0, step_s - num_clips * clip_s)}
+
+
+def _succeeds(workload: Callable[[], object]) -> bool:
+    """Return whether a workload runs without error. A network that fails in bfloat16 stays in float32."""
+    with suppress(Exception):
+        workload()
+        return True
+    return False
+
+
+@torch.no_grad()
+def _time_encoder(video: Tensor, plans: Sequence[ClipPlan], seconds: float) -> Iterator[tuple[str, float]]:
+    """Yield a frozen encoder's seconds per frame. Then replace it in ``plans`` by a stub that repeats its output."""
+    features = vars(plans[0].features)
+    frames = math.ceil(_TIMED_PIXELS["cpu" if video.is_cpu else "gpu"] / math.prod(video.shape[-2:]))
+    encode = features["encode"]
+    video = video[:, : features["window"] if features["window"] > 1 else frames]
+    encoded: Tensor = encode(video)
+
+    def repeat_encoded(other: Tensor) -> Tensor:
+        return encoded[:, torch.arange(other.shape[1] * encoded.shape[1] // video.shape[1]) % encoded.shape[1]]
+
+    for plan in plans:
+        if plan.features is not None:
+            vars(plan.features)["encode"] = repeat_encoded
+    workloads = {"encoding_s": lambda: encode(video)}
+    if has_bfloat16(video.device):
+        encode_in_bfloat16 = _BFLOAT16(video.device.type)(workloads["encoding_s"])
+        if _succeeds(encode_in_bfloat16):
+            workloads["encoding_bf16_s"] = encode_in_bfloat16
+    for name, clip_s in _time_interleaved(workloads, seconds, video.device).items():
+        yield name, clip_s / video.shape[1]
+
+
+def _time_loading(feeder: BatchFeeder, seconds: float) -> tuple[Batch, float]:
+    """Return a micro-batch, and the seconds that one loader takes for a clip whose frames are in the cache."""
+    dataset, batches = feeder.trainer.dataset, feeder.trainer.batches
+    is_cuda = feeder.device.type == "cuda"
+    loaded = start_loader(feeder.build_loader(workers=0, pin=is_cuda))
+    batch = next(loaded)
+    if uses_cuda_feeder(feeder.device) and dataset.clips.features is None:
+        return batch, time_loading(dataset, batches, seconds / 10)
+    return batch, _time(lambda: next(loaded), seconds / 10) / batches.micro_batch_size
+
+
+def _time(workload: Callable[[], object], seconds: float, device: torch.device | None = None) -> float:
+    """Return the mean duration of a single workload; see `_time_interleaved`."""
+    return _time_interleaved({"work": workload}, seconds, device)["work"]
+
+
+def _time_interleaved(
+    workloads: Mapping[str, Callable[[], object]],
+    seconds: float,
+    device: torch.device | None,
+    should_stop: Callable[[bool], bool] = bool,
+) -> dict[str, float]:
+    """Repeat workloads for about ``seconds``, and return the mean duration of each.
+
+    They are interleaved, so that a changing load on the machine slows all alike. ``should_stop`` receives whether this
+    process has measured enough, and returns whether to stop. With a single workload, the GPU is not synchronised
+    between repeats, as in a real run.
+    """
+
+    def read_clock(waits: bool) -> float:
+        if waits and device is not None and device.type != "cpu":
+            torch.get_device_module(device).synchronize()
+        return read_steady_clock()
+
+    total_seconds = dict.fromkeys(workloads, 0.0)
+    read_clock(waits=True)
+    clock = Clock()
+    repeats = 0
+    # Stop once half of another repeat would exceed the time.
+    while not repeats or not should_stop(clock.seconds() * (1 + 0.5 / repeats) >= seconds):
+        for name, workload in workloads.items():
+            started_at = read_clock(waits=False)
+            workload()
+            total_seconds[name] += read_clock(waits=len(workloads) > 1) - started_at
+        repeats += 1
+    started_at = read_clock(waits=False)
+    pending_s = read_clock(waits=True) - started_at
+    return {name: (total + pending_s) / repeats for name, total in total_seconds.items()}

@@ -1,0 +1,227 @@
+"""Extract the predictions for a CardioBench task from the tables that training, evaluation or prediction wrote."""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from medvid.evaluation.analysis.finished import read_scored
+from medvid.evaluation.mapping.units import infer_unit_from_range
+from medvid.formatting import as_float
+from medvid.measuring import gate
+from medvid.measuring.quantities import find_quantity, split_unit
+from medvid.measuring.vocabulary import find_term
+from medvid.runs.model_warnings import describe_prediction_unit
+from medvid.statistics.decisions import YOUDEN
+from medvid_clinic.cardiobench.formats import FINDINGS, VIEWS, parse_view
+from medvid_clinic.datasets.echonet_lvh import POINTS
+from medvid_core.errors import ConfigError, DataError, join_truncated
+from medvid_core.io.tables import read_rows
+from medvid_core.runs.stored import StoredRun
+from medvid_standard.metrics.point_distances import compute_line_lengths
+
+Predictions = dict[str, dict[str, Any]]
+"""Case id → CardioBench's columns, without the key."""
+
+_POSITIVE_CLASS_NAMES = ("1", "yes", "true", "positive", "present")
+
+
+@dataclass(frozen=True)
+class ResultTable:
+    """The predictions in a folder of results.
+
+    Attributes:
+        folder: the folder of results.
+        record: the JSON record of the run or evaluation; empty for the output of ``predict``.
+        rows: one for each video or study that has a prediction.
+        unpooled: whether the rows are the single videos from which per-study predictions were pooled.
+        notes: messages for the user, collected while predictions are extracted.
+    """
+
+    folder: Path
+    record: Mapping[str, Any]
+    rows: Sequence[Mapping[str, str]]
+    unpooled: bool
+    notes: list[str] = field(default_factory=list)
+
+    def list_columns(self, prefix: str) -> list[str]:
+        """Return the columns with a prefix, such as ``p`` or ``predicted``."""
+        return [name for name in self.rows[0] if name.startswith(f"{prefix}/")]
+
+    def sum_columns(self, columns: Sequence[str]) -> dict[str, float]:
+        """Return the sum of some columns by case id, where it is a number. ConfigError: there is no such column."""
+        for column in columns:
+            if column not in self.rows[0] or column.startswith("true/"):
+                available = join_truncated([*self.list_columns("p"), *self.list_columns("predicted")], 20)
+                raise ConfigError(f"--column {column}: {self.folder} has no such prediction. It has: {available}.")
+        sums = {row["case_id"]: math.fsum(as_float(row[column]) for column in set(columns)) for row in self.rows}
+        return {name: value for name, value in sums.items() if math.isfinite(value)}
+
+
+def read_results(folder: Path, is_per_study: bool) -> ResultTable:
+    """Read a folder of results. For pooled predictions, the single videos are read unless ``is_per_study``.
+
+    Raises:
+        DataError: the folder holds no predictions, or those of several models.
+    """
+    run = StoredRun(folder)
+    table = next((path for path in (run / run.CASES, folder / "predictions.csv") if path.is_file()), None)
+    rows = [row for row in read_rows(table) if not row.get("problem")] if table else []
+    if not rows:
+        raise DataError(f"{folder} holds no answers. Name the folder of a finished run, of evaluate or of predict.")
+    if len({row.get("model") for row in rows}) > 1:
+        raise DataError(f"{table} mixes the predictions of several models. Predict again with a new --out.")
+    clip_tables = dict.fromkeys(folder / row.get("folder", "") / "clips.csv" for row in rows)
+    clips = [row for path in clip_tables if not is_per_study and path.is_file() for row in read_rows(path)]
+    record = run.evaluation_record or run.training_record
+    notes = ["each video has its own, uncalibrated answer, not that of its study"] if clips else []
+    return ResultTable(folder, record, clips or rows, bool(clips), notes)
+
+
+def _find_task_column(results: ResultTable, task: str) -> str:
+    """Return the only column whose name matches a task."""
+    candidates = results.list_columns("p" if task in FINDINGS else "predicted")
+    matches = []
+    for column in candidates:
+        *_, parent, last = column.split("/")
+        name = parent if last.lower() in _POSITIVE_CLASS_NAMES else split_unit(last)[0]
+        if find_term(name) == find_term(task):
+            matches.append(column)
+    if len(matches) != 1:
+        raise ConfigError(
+            f"It is not clear which column of {results.folder} answers {task}. Name it with --column; several classes "
+            f"are added up. The model's answers: {join_truncated(candidates, 20) or 'none of this kind'}."
+        )
+    return matches[0]
+
+
+def get_numeric_predictions(results: ResultTable, task: str, columns: Sequence[str]) -> Predictions:
+    """Return a predicted number or, from a model of points on EchoNet-LVH, the length of a line in cm."""
+    if not columns and f"{task}_start" in POINTS.classes and "mm/row" in results.rows[0]:
+        values = _measure_lengths(results, task)
+    else:
+        values = _convert_units(results, task, results.sum_columns(columns or [_find_task_column(results, task)]))
+    known_quantity = find_quantity(task)
+    num_implausible = 0
+    if known_quantity:
+        num_implausible = sum(bool(gate.validate_value(known_quantity.name, value).reason) for value in values.values())
+    if num_implausible:
+        results.notes.append(
+            f"{num_implausible} of {len(values)} answers are implausible; they stay, so that they are scored"
+        )
+    return {name: {f"{task}_pred": value} for name, value in values.items()}
+
+
+def _convert_units(results: ResultTable, task: str, values: Mapping[str, float]) -> dict[str, float]:
+    """Convert predictions to % or cm. Tables hold them in the model's unit, which is inferred from their median."""
+    median = float(np.median([*values.values()])) if values else math.nan
+    unit, factor = infer_unit_from_range(task, median)
+    if factor != 1:
+        results.notes.append(
+            f"judged by their median, {median:.3g}, the answers' unit is {unit}: multiplied by {factor:g}"
+        )
+    return {name: value * factor for name, value in values.items()}
+
+
+def _measure_lengths(results: ResultTable, line: str) -> dict[str, float]:
+    """Return the length in cm of a line between predicted points, in the first annotated frame of each case."""
+    if not results.record:
+        raise DataError("Predicted points do not say in which frame to measure. Use the folder that evaluate writes.")
+    results.notes.append("lengths are measured between predicted points; frame and scale come from the annotation")
+    lengths_cm = {}
+    for case in read_scored(results.folder, [POINTS]):
+        predicted = compute_line_lengths(POINTS, case, case.predicted[POINTS.name])[line]
+        annotated = compute_line_lengths(POINTS, case, case.true_frames[POINTS.name])[line]
+        measured_mm = predicted[~np.isnan(annotated)]
+        if len(measured_mm) and not np.isnan(case.spacing).any():
+            lengths_cm[case.case_id] = float(measured_mm[0]) / 10
+    return lengths_cm
+
+
+def get_binary_predictions(
+    results: ResultTable, task: str, columns: Sequence[str], threshold: float | None
+) -> Predictions:
+    """Return the probability of a finding and the binary decision. Without a threshold, the calibrated one is used.
+
+    Raises:
+        ConfigError: the columns are ambiguous or hold no probability, or there is no threshold.
+    """
+    columns = columns or [_find_task_column(results, task)]
+    values = results.sum_columns(columns)
+    if not all(0 <= p <= 1 + 1e-4 for p in values.values()):
+        raise ConfigError(f"--column: {' + '.join(columns)} is not between 0 and 1, so it is no probability.")
+    origin = f"{YOUDEN} on validation cases" if threshold is None else "--threshold"
+    cutoff = _find_calibrated_threshold(results, columns) if threshold is None else threshold
+    results.notes.append(f"positive if {' + '.join(columns)} is at least {cutoff:.4g} ({origin})")
+    word = task.lower()
+    return {name: {f"{word}_pred": int(p >= cutoff), f"prob_{word}": min(p, 1.0)} for name, p in values.items()}
+
+
+def _find_calibrated_threshold(results: ResultTable, columns: Sequence[str]) -> float:
+    """Return the threshold that ``calibrate`` chose on validation cases for exactly these probabilities."""
+    model = results.record.get("model", {})
+    calibrations = () if results.unpooled else model.get("calibration", ())
+    for fit in calibrations:
+        for label, threshold in _get_thresholds(results.record, fit).items():
+            if [f"p/{fit['output']}/{label}"] == list(columns) and fit["answers"] == describe_prediction_unit(
+                model["pooling"]
+            ):
+                return threshold
+    if model.get("calibration"):
+        raise ConfigError(
+            f"The model has no threshold from validation for {' + '.join(columns)}: merged classes and differently "
+            "pooled answers have none. Choose one on validation cases, and give it with --threshold."
+        )
+    raise ConfigError(
+        "CardioBench scores only the decision, 0 or 1, and these results hold no threshold from validation. Give one "
+        "with --threshold, or run medvid-run calibrate RUN and evaluate the calibrated model."
+    )
+
+
+def _get_thresholds(record: Mapping[str, Any], fit: Mapping[str, Any]) -> dict[str, float]:
+    """Return the thresholds of a calibration under the names that its classes have after a mapping."""
+    thresholds = {label: float(rules[YOUDEN]) for label, rules in fit["thresholds"].items()}
+    output_mapping = record.get("mapping", {}).get("outputs", {}).get(fit["output"])
+    if output_mapping is None:
+        return thresholds
+    return {
+        name: thresholds[label]
+        for name, sides in output_mapping["classes"].items()
+        for label in thresholds
+        if sides["model"] == [label]
+    }
+
+
+def get_view_predictions(results: ResultTable, columns: Sequence[str]) -> Predictions:
+    """Return the probabilities of CardioBench's five views, not renormalised: it takes the remainder as ``Other``.
+
+    Raises:
+        ConfigError: no output, or more than one, has such classes.
+    """
+    column_views = {column: parse_view(column.rpartition("/")[2]) for column in columns or results.list_columns("p")}
+    # A class that is merely numbered 4 is not the four-chamber view.
+    column_views = {column: "" if column.endswith("/4") else view for column, view in column_views.items()}
+    outputs = {column.split("/")[1] for column, view in column_views.items() if view}
+    if len(outputs) != 1:
+        raise ConfigError(
+            f"The task view needs one output with classes such as {', '.join(VIEWS)}, not {len(outputs)}."
+        )
+    if other_columns := [
+        column for column, view in column_views.items() if not view and column.split("/")[1] in outputs
+    ]:
+        results.notes.append(f"counted as Other: {', '.join(other_columns)}")
+    sums = {
+        view: results.sum_columns([column for column in column_views if column_views[column] == view]) for view in VIEWS
+    }
+    predictions: Predictions = {}
+    for name in results.sum_columns(list(column_views)):
+        view_probabilities = {view: sums[view][name] for view in VIEWS}
+        with_other = {**view_probabilities, "Other": 1 - sum(view_probabilities.values())}
+        predictions[name] = {
+            "view_pred": max(with_other, key=with_other.__getitem__),
+            **{f"prob_{view}": p for view, p in view_probabilities.items()},
+        }
+    return predictions

@@ -1,0 +1,288 @@
+"""Parse a manifest cell, or an event table in any of its formats, into tracks of labelled intervals (spans)."""
+
+import functools
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+import numpy as np
+
+from medvid.measuring.names import id_key, name_key
+from medvid_core.data.readers.info import CineInfo
+from medvid_core.errors import DataError, join_truncated
+from medvid_core.remarks import Note, Remark
+from medvid_standard.datasets.manifest_parts.events.corrected_segments import read_corrected_segments
+from medvid_standard.datasets.manifest_parts.events.files import (
+    ELAN_TIME,
+    find_time_columns,
+    group_rows,
+    open_time_table,
+)
+from medvid_standard.datasets.manifest_parts.events.marks import BACKGROUND, UNKNOWN, Kind, Track, list_times
+from medvid_standard.datasets.manifest_parts.events.outputs import FRAME_LABEL, INSTANT, name_output
+from medvid_standard.datasets.manifest_parts.events.spans import (
+    Span,
+    Timecode,
+    TimePoint,
+    parse_spans,
+    read_frame_numbers,
+)
+from medvid_standard.tables import Table, TableColumn, column_key
+from medvid_standard.tables.columns import format_rows, split_header
+from medvid_standard.tables.numbers import parse_number_cell
+from medvid_standard.tables.spellings import is_error
+
+_FLAGS = dict.fromkeys(("0", "false", "no", "falsch"), False) | dict.fromkeys(("1", "true", "yes", "wahr", "x"), True)
+_START_STATUSES = ("start", "begin", "onset", "state start")
+_STOP_STATUSES = ("stop", "end", "offset", "state stop")
+_POINT_STATUSES = ("point", "point event", "state point")
+_STATUSES = {*_START_STATUSES, *_STOP_STATUSES, *_POINT_STATUSES, "state"}
+
+
+@dataclass(frozen=True)
+class TimeTable(Table):
+    """An event table, with its format as inferred from all rows. Subsets for one video or observer inherit it.
+
+    Attributes:
+        time_points: for each time column, such as start and end, the frame or the time of each row.
+        status: the column that holds START, STOP or the like, if any.
+        actions: the binary columns, one per action, each with whether it contains explicit zeros.
+    """
+
+    time_points: Sequence[Mapping[int, TimePoint]] = ()
+    status: str = ""
+    actions: Mapping[str, bool] = field(default_factory=dict)
+
+
+def read_time_table(path: Path) -> TimeTable:
+    """Read an event table, and infer its format and its unit. Raises `DataError` if it is unreadable."""
+    opened = open_time_table(path)
+    table = TimeTable(path, opened.header, opened.found, opened.rows, opened.notes)
+    if _is_predicted(table):
+        return table
+    _label_by_tier(table)
+    keys = find_time_columns(table.found)
+    rows = [(row, cells) for row, cells in table.rows if cells.get("label") != "" or keys == ("start",)]
+    if keys:
+        table = replace(table, time_points=list(_read_time_points(replace(table, rows=rows), keys)))
+    if "label" not in table.found:
+        cells = {column.name: set(column.texts.values()) for column in list_other_columns(table)}
+        flags = {name: {_FLAGS.get(id_key(text)) for text in texts} for name, texts in cells.items()}
+        return replace(table, actions={name: False in values for name, values in flags.items() if None not in values})
+    for name in ("status", *(column.name for column in list_other_columns(table))):
+        count = sum(text.lower() in _STATUSES for text in table.column(name).texts.values())
+        if count > (0 if name == "status" else len(rows) / 2):
+            return replace(table, status=name)
+    return table
+
+
+def list_other_columns(table: Table) -> list[TableColumn]:
+    """Return the columns that have no known name."""
+    return [table.column(name) for name in table.header if name not in table.found.values()]
+
+
+def _is_predicted(table: Table) -> bool:
+    return "as_predicted" in table.header or "unusual_order" in table.header
+
+
+def _label_by_tier(table: Table) -> None:
+    """Make the name of a tier the label of its rows, if none of them has a text."""
+    if "tier" in table.found and all(ELAN_TIME.match(column.name) for column in list_other_columns(table)):
+        table.found.setdefault("label", table.found["tier"])
+    for tier, tier_rows in group_rows(table, "tier").items():
+        if tier and "label" in table.found and not tier_rows.column("label").texts:
+            for _, cells in tier_rows.rows:
+                cells.update(label=tier, tier="")
+
+
+def read_cell(text: str, location: str, notes: list[Note]) -> Track:
+    """Return the ranges in a cell of ``frame_labels``. Raises `DataError` if it cannot be parsed."""
+    spans = parse_spans(text, location, has_labels=True)
+    if any(is_error(span.name) for span in spans):
+        notes.append("frames labelled with a spreadsheet error such as #REF! are taken for unlabelled")
+    return Track([span for span in spans if not is_error(span.name)])
+
+
+def read_tracks(table: TimeTable, clip: CineInfo, notes: list[Note]) -> list[Track]:
+    """Return the tracks in some rows of a table. Raises `DataError` if a row lacks its label or its time."""
+    if not table.rows:
+        return []
+    if _is_predicted(table):
+        return list(_read_segments(table, clip, notes))
+    keys = find_time_columns(table.found)
+    others = list_other_columns(table)
+    if "label" not in table.found:
+        if ELAN_TIME.match(table.found.get("start", "")):
+            tiers = [column for column in others if not ELAN_TIME.match(column.name)]
+            notes += _describe_unlabelled(table, tiers)
+            return [Track(_read_spans(table, tier.texts), tier=tier.name) for tier in tiers]
+        if keys and not others and "status" not in table.found:
+            return [Track(_read_spans(table, {row: "event" for row, cells in table.rows if cells[keys[0]]}))]
+        return [_read_flags(table, others, clip)]
+    if len(keys) == 2:
+        notes += _describe_unlabelled(table, [table.column("label")])
+    if table.status:
+        return _read_events(table)
+    if len(keys) == 1 and table.found.keys() & {"end", "duration"}:
+        table.column(keys[0]).note("each row labels one frame. To use its end or duration, call this column start")
+    if not keys:
+        return [Track(_read_spans(table, {row: cells.get("label", "") for row, cells in table.rows}), "line")]
+    tracks = []
+    for tier, rows in group_rows(table, "tier").items():
+        if keys == ("start",):
+            tracks.append(_read_starts(rows, tier))
+        else:
+            tracks.append(Track(_read_spans(rows, rows.column("label").texts), tier=tier))
+    return tracks
+
+
+def _describe_unlabelled(table: Table, labels: Sequence[TableColumn]) -> list[str]:
+    """Return a note on the ranges that have no text in any column of labels."""
+    rows = set(table.column("start").texts).difference(*(column.texts for column in labels))
+    tiers = {tier for row, tier in table.column("tier").texts.items() if row in rows}
+    names = join_truncated(sorted(tiers or (column.name for column in labels)))
+    return [f"ranges without a text ({names}) are left out: fill {format_rows(rows)} of their table"] if rows else []
+
+
+def _read_spans(table: TimeTable, labels: Mapping[int, str], are_instants: bool = False) -> list[Span]:
+    """Return a span for each row in ``labels``. Without a column of time, the rows are the frames."""
+    keys = find_time_columns(table.found)
+    if not keys:
+        return [Span(frame, frame, name, f"row {row}") for frame, (row, name) in enumerate(labels.items())]
+    keys = keys[:1] if are_instants else keys
+    time_points = table.time_points[: len(keys)]
+    times: dict[int, float] = {}
+    with suppress(DataError):  # they only confirm the frames, and may be dates or timecodes
+        times = replace(table.column("time" if keys == ("frame",) else "start_time"), notes=[]).seconds()
+    for key, by_row in zip(keys, time_points, strict=True):
+        if missing := [row for row in labels if row not in by_row]:
+            raise DataError(f"{table.column(key).where(missing[0])}: the row has a label, so this cell must be filled.")
+    spans = []
+    for row, name in labels.items():
+        start = time_points[0][row]
+        end = time_points[-1][row]
+        if type(start) is not type(end):
+            raise DataError(f"{table.path}, row {row}: start and end mix frames and times. Write both in one form.")
+        if "duration" in keys:
+            if isinstance(start, Timecode) or isinstance(end, Timecode):
+                raise DataError(f"{table.path}, row {row}: with timecodes, give the end in place of the duration.")
+            duration = end
+            end = start + duration
+            if isinstance(duration, int) and duration > 0:  # a range of frames includes its end
+                end -= 1
+        spans.append(Span(start, end, name, f"row {row}", times.get(row)))
+    return spans
+
+
+def _read_starts(table: TimeTable, tier: str) -> Track:
+    """Read starts without ends. A row without a label only ends the one before it."""
+    labels = {row: cells.get("label", "") for row, cells in table.rows if cells["start"] or cells.get("label")}
+    advice = "add a column end or, if these are instants, call the column time or frame"
+    if len(labels) > 1 and len(set(labels.values())) == 1:
+        raise DataError(f"{table.path}: the same label starts again and again, and never ends: {advice}.")
+    table.column("start").note(Remark("note", f"each label lasts until the next one starts; otherwise {advice}"))
+    return Track(_read_spans(table, labels), "start", tier)
+
+
+def _read_events(table: TimeTable) -> list[Track]:
+    """Read rows with the status STATE, POINT, START or STOP. A STOP ends the bout of the same subject and behaviour."""
+    labels = table.column("label").texts
+    statuses = {row: text.lower() for row, text in table.column(table.status).texts.items()}
+    points = {row: name for row, name in labels.items() if statuses.get(row) in _POINT_STATUSES}
+    states = {row: name for row, name in labels.items() if row not in points}
+    subjects = table.column("subject").texts
+    bouts = []
+    open_bouts: dict[tuple[str, str], list[Span]] = {}
+    for row, span in zip(states, _read_spans(table, states), strict=True):
+        starts = open_bouts.setdefault((subjects.get(row, ""), name_key(span.name)), [])
+        if len(table.time_points) == 2:
+            bouts.append(span)
+        elif statuses.get(row) in _START_STATUSES:
+            starts.append(span)
+        elif statuses.get(row) in _STOP_STATUSES and starts:
+            bouts.append(starts.pop(0)._replace(end=span.end))
+        else:
+            raise DataError(
+                f"{table.path}, row {row}: {span.name!r} must be a POINT, a START, or a STOP after a START."
+            )
+    if unended := next((starts[-1] for starts in open_bouts.values() if starts), None):
+        raise DataError(f"{table.path}, {unended.shown}: {unended.name!r} has a START but no STOP. Add that row.")
+    instants = _read_spans(table, points, are_instants=True)
+    by_name = ([span for span in instants if span.name == name] for name in dict.fromkeys(points.values()))
+    return [Track(bouts, "bout"), *(Track(spans, "instant") for spans in by_name)]
+
+
+def _read_flags(table: TimeTable, columns: Sequence[TableColumn], clip: CineInfo) -> Track:
+    """Read a column of 0 and 1 for each action. An empty cell is unknown if its column has zeros, and else 0."""
+    actions = [column for column in columns if column.name in table.actions]
+    if not actions or not (table.time_points or len(table.rows) == clip.frames):
+        raise DataError(
+            f"{table.path} has no column 'label'. It must have that, or a column of 0 and 1 for each action; and "
+            f"frame, or start and end, or time, or a row for every frame. Columns found: {table.listing()}."
+        )
+    for column in columns:
+        if column not in actions and len(set(column.texts.values())) > 1:
+            column.note("it holds other values than 0 and 1, and is not taken for an action")
+    rows = dict.fromkeys(dict(table.rows), BACKGROUND)
+    span_by_row = dict(zip(rows, _read_spans(table, rows), strict=True))
+    spans = list(span_by_row.values())
+    for column in actions:
+        flags = {row: _FLAGS[id_key(text)] for row, text in column.texts.items()}
+        spans += [span_by_row[row]._replace(name=column.name) for row, is_set in flags.items() if is_set]
+        if table.actions[column.name]:
+            spans += [span_by_row[row]._replace(name=UNKNOWN) for row in rows if row not in flags]
+    return Track(spans, "flag")
+
+
+def _read_segments(table: Table, clip: CineInfo, notes: list[Note]) -> Iterator[Track]:
+    """Yield a track for each output of a corrected ``segments.csv``."""
+    outputs = {cells["label"]: cells["output"] for _, cells in table.rows if cells.get("output")}
+    names = set(table.column("output").texts.values())
+    for row, cells in table.rows:
+        if cells["label"] and not cells.get("output"):
+            if len(names) > 1 and cells["label"] not in outputs.keys() - {BACKGROUND}:
+                raise DataError(f"{table.path}, row {row}: the table has several outputs, so fill the column output.")
+            cells["output"] = outputs.get(cells["label"], min(names, default=""))
+    get_times = functools.cache(lambda: np.append(*list_times(clip, "a corrected cell")).tolist())
+    for output, rows in group_rows(table, "output").items():
+        labels = rows.column("label").texts
+        kind: Kind = "bout" if BACKGROUND in labels.values() else "phase"
+        if output.partition("_")[0] == INSTANT:
+            kind = "instant"
+        elif output in map(name_output, labels.values()):
+            kind = "action"
+        ranges = read_corrected_segments(rows, clip.frames, get_times, notes, kind)
+        is_tier = kind in ("bout", "phase") and output != FRAME_LABEL and {*labels.values()} != {BACKGROUND}
+        spans = [Span(first, last, labels[row], f"row {row}") for row, first, last in ranges]
+        yield Track(spans, kind, output if is_tier else "")
+
+
+def _read_time_points(table: Table, keys: Sequence[str]) -> Iterator[dict[int, TimePoint]]:
+    """Yield the values of each time column by row: seconds if a header or a cell indicates so, else frames."""
+    columns = [table.column(key) for key in keys]
+    texts = {text for column in columns for text in column.texts.values()}
+    numbers = [number for text in texts if not text.isdecimal() and (number := parse_number_cell(text))]
+    names = [column_key(column.name) for column in columns]
+    is_timed = any(":" in text for text in texts) or any(number.unit for number in numbers)
+    is_timed |= any(split_header(column.name)[1] for column in columns)
+    is_timed |= "time" in keys or any(re.search("time|(?<!frame)s$|sec$", name) for name in names)
+    if not is_timed and "frame" not in names[0] and any(not number.value.is_integer() for number in numbers):
+        is_timed = True
+        columns[0].note("it has decimals, so start and end are taken for seconds: name them start_s and end_s")
+    for column, name in zip(columns, names, strict=True):
+        timecodes = {row: code for row, text in column.texts.items() if ":" in text and (code := Timecode.parse(text))}
+        plain_column = replace(column, texts={row: text for row, text in column.texts.items() if row not in timecodes})
+        if not is_timed:
+            yield dict(read_frame_numbers(plain_column))
+            continue
+        if "frame" in name and (unitless_rows := [row for row, text in plain_column.texts.items() if text.isdecimal()]):
+            raise DataError(
+                f"{column.where(unitless_rows[0])}: the table mixes frames and times. Write all in one form."
+            )
+        if re.search("(?<!ss)(ms|msec)$", name) and not split_header(column.name)[1]:
+            plain_column = replace(plain_column, name=f"{column.name} (ms)")
+        if split_header(plain_column.name)[1] != "ms" and all("," in text for text in plain_column.texts.values()):
+            plain_column = replace(plain_column, decimal=lambda: ",")  # seconds with three decimals, not thousands
+        yield {**plain_column.seconds(), **timecodes}

@@ -1,0 +1,83 @@
+"""Distinguish masks from clips in a folder that contains both, by file name and by content."""
+
+import re
+from collections.abc import Collection, Sequence
+from pathlib import Path
+
+import numpy as np
+
+from medvid.media.formats import strip_media_suffix
+from medvid.media.frames import SUFFIXES
+from medvid_core.arrays import Array
+from medvid_core.data.readers import read_images
+from medvid_core.data.readers.masks import find_flat_blocks
+from medvid_core.errors import DataError
+from medvid_standard.datasets.clips import Media, group_into_clips
+from medvid_standard.datasets.folders import list_files
+from medvid_standard.datasets.name_words import MASK_WORD
+from medvid_standard.formats.detect import clip_reader
+
+_MASK_MARKER = re.compile(rf"(?:^|[-_. ])(?:{MASK_WORD.pattern}|roi)(?:$|[-_. 0-9])", re.IGNORECASE)
+_MASK_SUFFIX = re.compile(r"[-_.](?:gt|masks?)$", re.IGNORECASE)
+_MAX_GREY_LEVELS = 16
+
+
+def find_masks_among(paths: Sequence[Path]) -> set[Path]:
+    """Return the paths, among the entries of one folder, that hold masks rather than clips or frames.
+
+    A path is a mask if it is called ``a_mask`` or ``a_gt`` next to ``a``. It is also one if its name is suspicious and
+    its content looks like a mask. A suspicious name has a word such as seg or label, or extends another name. Only
+    files with such names are opened.
+    """
+    names = {path: strip_media_suffix(path) for path in paths}
+    all_names = set(names.values())
+    if all(_MASK_MARKER.search(name) for name in all_names) and not any(
+        _extends_another_name(name, all_names) for name in all_names
+    ):
+        return set()  # all names have the word, so it distinguishes nothing
+    return {path for path, name in names.items() if _is_mask(path, name, all_names)}
+
+
+def _is_mask(path: Path, name: str, names: Collection[str]) -> bool:
+    if _MASK_SUFFIX.search(name) and _MASK_SUFFIX.sub("", name) in names:
+        return True
+    has_marker = bool(_MASK_MARKER.search(name))
+    try:
+        images = _read_sample_frames(path) if has_marker or _extends_another_name(name, names) else []
+    except DataError:
+        return False
+    non_black = [image for image in images if image.any()]
+    if non_black:
+        return all(map(looks_like_mask, non_black))
+    return has_marker and len(images) > 0
+
+
+def _extends_another_name(name: str, names: Collection[str]) -> bool:
+    """Return whether a name is another one followed by a word."""
+    return any(name[: gap.start()] in names for gap in re.finditer(r"[-_.](?=[^\W\d])", name))
+
+
+def _read_sample_frames(path: Path) -> list[Array]:
+    """Read the first and the middle frame of a file or a folder of images. Raises `DataError` if unreadable."""
+    files = list_files(path, SUFFIXES) if path.is_dir() else [path]
+    if not files:
+        return []
+    reader = clip_reader(files[0]) or "frames"
+    slices = group_into_clips(files) if reader == "nifti" else [Media(reader, tuple(files))]
+    media = slices[len(slices) // 2]
+    return list(read_images(media.source(), sorted({0, media.read_header().frames // 2})))
+
+
+def looks_like_mask(image: Array) -> bool:
+    """Return whether an image uint8 [H,W,3] consists of a few flat areas on black, even after lossy compression."""
+    grey = np.maximum.reduce(list(np.moveaxis(image, -1, 0)))  # ten times as fast as a maximum along the last axis
+    counts = np.bincount(grey.ravel(), minlength=256)
+    has_black_background = counts[:3].sum() >= grey.size / 4
+    if min(grey.shape) < 8 or not has_black_background or counts[0] == grey.size:
+        return False
+    if np.count_nonzero(counts) <= _MAX_GREY_LEVELS:
+        return bool(find_flat_blocks(grey).mean() > 0.7)
+    # Lossy compression adds many grey levels to a binary mask, but its foreground stays nearly white.
+    num_white = counts[240:].sum()
+    num_foreground = counts[32:].sum()
+    return bool(num_foreground > 0 and num_white > 0.85 * num_foreground)

@@ -1,0 +1,247 @@
+"""Align a NIfTI mask with the frames of a clip, by their positions in patient coordinates."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from medvid.faults import SettingNeededError
+from medvid_core.arrays import Array
+from medvid_core.data.cases import Source
+from medvid_core.errors import DataError
+from medvid_core.remarks import Note, Remark
+from medvid_standard.formats import dicom, nifti, series
+from medvid_standard.formats.planes import (
+    SAME_SLICE_MM,
+    Plane,
+    Turn,
+    build_plane,
+    find_alignment,
+    max_distance_from_plane,
+)
+
+PIXEL_ON_PIXEL = (
+    "the NIfTI mask or its clip gives no position in the patient, so the mask's orientation is assumed: x runs right "
+    "and y down, from the top left pixel. Look at the masks on the page of data check"
+)
+ONE_PHASE = (
+    "For NIfTI masks of one phase each, name each file after its frame, as in frame12_gt.nii.gz, give their folder or "
+    "a pattern such as frame*_gt.nii.gz, and set dataset.mask_sparse=true."
+)
+_MIRRORED_WARNING = Remark(
+    "guess",
+    "the clip gives no position in the patient, and the affine of its NIfTI mask is mirrored or turned, as after "
+    "dcm2niix: the mask is used as it is stored, and may be upside down. Save it as the frames are shown, with the "
+    "identity as its affine",
+)
+
+
+class OtherSliceError(DataError):
+    """Masks lie on another slice than their clip."""
+
+
+class FrameGeometry(NamedTuple):
+    """The identity and position of one frame, from the header of its file.
+
+    Attributes:
+        instance: pseudonym of its SOP instance; empty unless it is DICOM.
+        number: its number in the file, from 1.
+        frames: the number of frames in the file.
+        space: pseudonym of its frame of reference; empty if unknown.
+        plane: its image plane in patient coordinates; None if unknown.
+    """
+
+    instance: str
+    number: int
+    frames: int
+    space: str
+    plane: Plane | None
+
+
+class MaskAlignment(NamedTuple):
+    """The alignment of a mask volume with a clip, see `medvid_standard.formats.placed_masks.MaskStack`.
+
+    Attributes:
+        places: the (slice, time) indices in the volume for each frame.
+        across: the axis of the volume that is perpendicular to the frames.
+        turn: the flip or rotation from a slice to a frame.
+        notes: warnings about what was assumed.
+    """
+
+    places: tuple[tuple[int, int], ...]
+    across: int = 2
+    turn: Turn = Turn()
+    notes: tuple[Note, ...] = ()
+
+
+def read_frame_geometry(video: Source, num_frames: int) -> list[FrameGeometry]:
+    """Return the geometry of each frame of a clip: its identity and plane for DICOM, its plane for NIfTI.
+
+    Raises:
+        DataError: a file cannot be read.
+    """
+    if video.reader in series.DICOM_READERS:
+        counts = {path: len(dicom.stored_frames(path)) for path in set(video.paths)}
+        return [
+            FrameGeometry(
+                frame.instance,
+                frame.stored + 1,
+                counts[frame.path],
+                frame.reference,
+                build_plane(frame.position, frame.orientation, frame.spacing),
+            )
+            for frame in series.list_frames_metadata(video)
+        ]
+    plane = None
+    layout = nifti.layout(video.paths[0]) if video.reader in ("nifti", nifti.SLICE_READER) else None
+    if layout is not None and not layout.is_default:
+        across, down, normal, origin = layout.affines[0][:3].T
+        slice_index = (video.options or (0,))[0]
+        origin = origin + normal * slice_index
+        plane = Plane(*(tuple(vector.tolist()) for vector in (origin, across, down)))
+    return [FrameGeometry("", frame + 1, num_frames, "", plane) for frame in range(num_frames)]
+
+
+def align_with_stack(path: str, video: Source, times: int) -> MaskAlignment | None:
+    """Align a mask voxel to voxel if it has the shape of the clip's NIfTI stack, and one of them has no position."""
+    if video.reader != nifti.SLICE_READER:
+        return None
+    mask = nifti.layout(path)
+    stack = nifti.layout(video.paths[0])
+    if mask.shape != (*stack.shape[:3], times) or not (mask.is_default or stack.is_default):
+        return None
+    return MaskAlignment(tuple((video.options[0], time) for time in range(times)))
+
+
+def align_nifti_mask(path: str, images: Sequence[FrameGeometry], size: tuple[int, int]) -> MaskAlignment:
+    """Find the slice and the time of each frame in a NIfTI mask.
+
+    Args:
+        path: the mask.
+        images: the frames of the clip.
+        size: their height and width.
+
+    Raises:
+        DataError: the mask lies elsewhere, has another number of frames, or its header is ambiguous.
+    """
+    layout = nifti.layout(path)
+    alignments: list[MaskAlignment] = []
+    errors: list[DataError] = []
+    affines = layout.affines if all(image.plane for image in images) else ()
+    for affine in affines:
+        try:
+            alignments.append(_align_by_position(path, affine, layout.shape, images, size))
+        except DataError as error:
+            errors.append(error)
+    if len(set(alignments)) > 1:
+        raise DataError(
+            f"The orientation of the mask {path} is ambiguous: its qform and sform contradict each other, and programs "
+            "differ in which they follow. Save it with one affine in both forms."
+        )
+    if alignments and layout.is_default and alignments[0].turn != Turn():  # a default header only fits by chance
+        alignments = []
+    if alignments:
+        return alignments[0]
+    if errors and not layout.is_default:
+        raise errors[0]
+    return _align_as_stored(path, layout, images, size)
+
+
+def _align_as_stored(
+    path: str, layout: nifti.Layout, images: Sequence[FrameGeometry], size: tuple[int, int]
+) -> MaskAlignment:
+    """Align a mask with the frames pixel to pixel, without using positions."""
+    slices, times = layout.shape[2:]
+    if layout.shape[:3] in ((len(images), *size), (len(images), *size[::-1])) and slices != len(images) and times == 1:
+        raise DataError(
+            f"The mask {path} has the shape {layout.shape[:3]}, with time as its first axis. NIfTI has the axes (x, y, "
+            f"time): transpose the array to {(size[1], size[0], len(images))} and save it again."
+        )
+    if slices > 1 and times > 1:
+        raise DataError(
+            f"The mask {path} holds {slices} slices, and it or its clip gives no position in the patient that would "
+            "choose one. Save the mask of each slice as a file of axes (x, y, time)."
+        )
+    indices = _match_time_points(path, slices * times, images)
+    axes = layout.affines[0][:2, :2] if layout.affines else np.eye(2)
+    is_upright = axes[0, 0] * axes[1, 1] > abs(axes[0, 1] * axes[1, 0])
+    positions = tuple((0, number) if times > 1 else (number, 0) for number in indices)
+    return MaskAlignment(positions, notes=(PIXEL_ON_PIXEL if is_upright else _MIRRORED_WARNING,))
+
+
+def _match_time_points(path: str, count: int, images: Sequence[FrameGeometry]) -> list[int]:
+    """Return the mask index of each frame. There is one mask per frame of the clip, or per frame of its whole file."""
+    if count == len(images):
+        return list(range(count))
+    if count == images[0].frames and len({image.instance for image in images}) == 1:
+        return [image.number - 1 for image in images]
+    raise SettingNeededError(
+        f"{path}: {count} masks do not match the {len(images)} frames of their clip, and a NIfTI file does not say "
+        "which frames they belong to. Give one mask per frame; if only some are drawn, leave the others empty and set "
+        f"dataset.mask_sparse=true. {ONE_PHASE}",
+        "dataset.mask_sparse",
+    )
+
+
+def _align_by_position(
+    path: str, affine: Array, shape: Sequence[int], images: Sequence[FrameGeometry], size: tuple[int, int]
+) -> MaskAlignment:
+    """Align a mask by one of its affines: find the slice in each frame's plane, and then the time points."""
+    planes = [image.plane for image in images if image.plane]
+    steps = planes[0].to_pixels() @ affine  # from voxels to column, row, and mm from the plane
+    depth_axis = int(np.argmax(np.abs(steps[2, :3]) / np.linalg.norm(affine[:3, :3], axis=0)))
+    slices = shape[depth_axis]
+    times = shape[3]
+    slice_by_plane = {
+        plane: _find_slice(path, plane.to_pixels() @ affine, shape, depth_axis, size) for plane in dict.fromkeys(planes)
+    }
+    if len(turns := {turn for _, turn in slice_by_plane.values()}) > 1:
+        raise _make_misalignment_error(path)
+    slice_indices = [slice_by_plane[plane][0] for plane in planes]
+    turn = turns.pop()
+    if times > 1:
+        time_indices = _match_time_points(path, times, images)
+        return MaskAlignment(tuple(zip(slice_indices, time_indices, strict=True)), depth_axis, turn)
+    if len(set(slice_indices)) == len(images):  # a sweep, or a single frame
+        return MaskAlignment(tuple((number, 0) for number in slice_indices), depth_axis, turn)
+    if len(set(slice_indices)) > 1 or slice_indices[0] not in (0, slices - 1):
+        raise DataError(
+            f"The mask {path} is a stack of {slices} slices at one time, and does not say which frame of the cine that "
+            f"is. {ONE_PHASE}"
+        )
+    time_indices = _match_time_points(path, slices, images)
+    return MaskAlignment(tuple((abs(slice_indices[0] - number), 0) for number in time_indices), depth_axis, turn)
+
+
+def _find_slice(
+    path: str, steps: Array, shape: Sequence[int], depth_axis: int, size: tuple[int, int]
+) -> tuple[int, Turn]:
+    """Return the index of a volume's slice in an image plane, and the flip or rotation onto the frame there.
+
+    ``steps`` is the affine from voxel indices to (column, row, mm from the plane).
+    """
+    x, y = (axis for axis in range(3) if axis != depth_axis)
+    slice_size = (shape[y], shape[x])
+    slice_spacing = float(steps[2, depth_axis])
+    centre_depth = steps[2, 3] + steps[2, x] * (shape[x] - 1) / 2 + steps[2, y] * (shape[y] - 1) / 2
+    slice_index = min(max(round(-centre_depth / slice_spacing), 0), shape[depth_axis] - 1)
+    slice_affine = np.column_stack([steps[:3, x], steps[:3, y], steps[:3, 3] + slice_index * steps[:3, depth_axis]])
+    turn = find_alignment(slice_affine[:2], slice_size, size)
+    tolerance = max(SAME_SLICE_MM, abs(slice_spacing) / 4)
+    distance_mm = abs(centre_depth + slice_index * slice_spacing)
+    if distance_mm > tolerance and max_distance_from_plane(slice_affine[2], slice_size) < distance_mm + tolerance:
+        raise OtherSliceError(
+            f"The mask {path} lies on another slice, {distance_mm:.3g} mm from its clip, by its affine and the "
+            "position in the clip's header. Pair it with the slice that it was drawn on."
+        )
+    if turn is None or max_distance_from_plane(slice_affine[2], slice_size) > tolerance:
+        raise _make_misalignment_error(path)
+    return slice_index, turn
+
+
+def _make_misalignment_error(path: str) -> DataError:
+    return DataError(
+        f"The mask {path} does not lie where its clip does, by its affine and the position and orientation in the "
+        "clip's header. If it was drawn pixel on pixel, with the first row at the top, save it with the identity as "
+        "its affine; otherwise resample it to the clip."
+    )

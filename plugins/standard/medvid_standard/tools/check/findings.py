@@ -1,0 +1,294 @@
+"""Inspect every video and mask of a data set, and list what would stop a training or bias its result."""
+
+import itertools
+import statistics
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from medvid.cohort.contents import read_in_parallel, warn_of_empty_masks
+from medvid.cohort.index import find_loose_videos, index_dataset, try_splitting
+from medvid.cohort.notes import collect_case_notes, reject_guesses
+from medvid.evaluation.analysis.shortcuts.find import find_shortcuts, list_shortcut_warnings
+from medvid.faults import describe_failures
+from medvid.formatting import counted
+from medvid.media.frames import SUFFIXES
+from medvid.prediction.lesions.classes import find_lesion_classes, has_empty_frames
+from medvid.runs.model_warnings import NO_HEALTHY_FRAMES
+from medvid.settings.composition import resolve_dataset_config
+from medvid.system.private import describe_for_record
+from medvid.system.progress import Progress
+from medvid_core.data.cases import Case, Index
+from medvid_core.errors import ConfigError, DataError, join_truncated
+from medvid_core.plugins import registry
+from medvid_core.remarks import Note, as_remark
+from medvid_core.specs import OutputSpec
+from medvid_core.tasks import find_mask_output, has_target
+from medvid_standard.datasets.folders import list_files
+from medvid_standard.datasets.layouts.unlabelled import has_no_layout
+from medvid_standard.datasets.mask_detection import find_masks_among
+from medvid_standard.datasets.masks.joined_masks import is_declared_healthy
+from medvid_standard.datasets.masks.mask_names import find_owners
+from medvid_standard.formats.dicom_notes import patient_id_notes, text_notes
+from medvid_standard.formats.placed_masks import NIFTI_FILES, SEGMENTS, SLICES
+from medvid_standard.tools.check.reading import CaseInspection, read_case
+
+_SHORT_CLIP_FRAMES = 8
+"""A clip of fewer frames is very short if it also has at most a quarter of the usual number."""
+
+_QUICK_NOTE = "at most three frames of each video were checked"
+
+
+@dataclass(frozen=True)
+class Findings:
+    """The result of a check.
+
+    Attributes:
+        name: of the data set.
+        root: its location; None if it is generated.
+        outputs: what there is to predict.
+        inspections: the result for every case that the data set lists.
+        problems: what would stop a training, or make it skip cases.
+        remarks: notes that the user should read, but need not act on.
+        paths: see `Index`.
+        warnings: shortcuts: metadata columns that predict a label without the video.
+        synthetic: see `Index`.
+        num_suspect_notes: how many of the first remarks report that something was assumed, or may be wrong.
+        quick: whether only a few frames and masks of each video were read.
+        recorded_problems: what the page says in place of ``problems``, if the data cannot be opened.
+    """
+
+    name: str
+    root: Path | str | None
+    outputs: Sequence[OutputSpec]
+    inspections: Sequence[CaseInspection]
+    problems: Sequence[str]
+    remarks: Sequence[str] = ()
+    paths: Mapping[str, str] = field(default_factory=dict)
+    warnings: Sequence[str] = ()
+    synthetic: bool = False
+    num_suspect_notes: int = 0
+    quick: bool = False
+    recorded_problems: Sequence[str] = ()
+
+
+def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progress) -> Findings:
+    """Open a data set as training does, then read its videos and masks.
+
+    Args:
+        data: a data set by name, or a folder or file.
+        settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``.
+        quick: check at most three frames and three masks of each video.
+        progress: shows a bar.
+
+    Raises:
+        ConfigError: there is nothing that can be read, several data sets read the path, or a setting does not fit.
+    """
+    try:
+        spec, root, config = resolve_dataset_config(registry(), data, settings)
+    except ConfigError as error:
+        if not has_no_layout(Path(data), settings):
+            raise
+        return _check_unlabelled(Path(data), settings, str(error), quick, progress)
+    try:
+        index = index_dataset(spec, root, config, user_path=Path(data))
+    except DataError as error:
+        return Findings(spec.name, root, (), (), [str(error)], recorded_problems=[describe_for_record(error)])
+    inspections, problems = _inspect_cases(index, quick, progress)
+    usable = [inspection for inspection in inspections if not inspection.problem]
+    suspect_notes = [note for note in index.notes if as_remark(note).needs_action]
+    if find_mask_output(index.outputs) and not quick:
+        suspect_notes += _describe_empty_masks(usable, config)
+    if not index.synthetic:
+        suspect_notes += [*_describe_mask_like_frames(inspections), *_describe_unusual_clips(usable)]
+        if not quick:
+            suspect_notes += _describe_duplicate_masks(usable)
+    suspect_notes += _describe_unused_masks(index.cases)
+    informative_notes = [note for note in index.notes if not as_remark(note).needs_action]
+    notes = [*suspect_notes, *informative_notes, *_describe_privacy_risks(inspections)]
+    if quick:
+        notes.append(_QUICK_NOTE)
+    try:
+        reject_guesses(suspect_notes, config)
+        notes += _describe_training_setup(index, usable, quick)
+    except DataError as error:
+        problems.append(str(error))
+    warnings = list_shortcut_warnings(find_shortcuts([inspection.case for inspection in usable], index.outputs))
+    return Findings(
+        spec.name,
+        root,
+        index.outputs,
+        inspections,
+        problems,
+        list(map(str, notes)),
+        index.paths,
+        warnings=warnings,
+        synthetic=index.synthetic,
+        num_suspect_notes=len(suspect_notes),
+        quick=quick,
+    )
+
+
+def _check_unlabelled(path: Path, settings: Sequence[str], reason: str, quick: bool, progress: Progress) -> Findings:
+    """Check videos that match no data set layout: they can be used for prediction, but not for training.
+
+    Raises:
+        ConfigError: there are no videos either. Its message is ``reason``, which lists the supported layouts.
+    """
+    try:
+        index = find_loose_videos(path, settings)
+    except DataError:
+        raise ConfigError(reason) from None
+    inspections, problems = _inspect_cases(index, quick, progress)
+    problems.append(f"{reason}\nYou can predict on these videos.")
+    notes = [
+        *index.notes,
+        *collect_case_notes(index.cases),
+        *_describe_mask_like_frames(inspections),
+        *_describe_unusual_clips(inspections),
+        *_describe_privacy_risks(inspections),
+    ]
+    remarks = [*map(str, notes), *([_QUICK_NOTE] if quick else [])]
+    return Findings("videos without annotation", path, (), inspections, problems, remarks, index.paths, quick=quick)
+
+
+def _describe_empty_masks(inspections: Sequence[CaseInspection], config: object) -> list[str]:
+    inspections = [inspection for inspection in inspections if not is_declared_healthy(inspection.case)]
+    contents = {inspection.case.case_id: inspection.content for inspection in inspections}
+    notes = warn_of_empty_masks([inspection.case for inspection in inspections], contents, config)
+    masks = {
+        inspection.case.case_id: inspection.case.streams["mask"]
+        for inspection in inspections
+        if inspection.content.annotated
+    }
+    # the outer slices of a stack show nothing, though the same files have objects on others
+    stacks = {name: source.paths for name, source in masks.items() if source.reader in (SLICES, NIFTI_FILES, SEGMENTS)}
+    nonempty_stacks = {paths for name, paths in stacks.items() if any(contents[name].presence)}
+    empty = [name for name in masks if not any(contents[name].presence) and stacks.get(name) not in nonempty_stacks]
+    if empty and getattr(config, "mask_empty", "") != "absent":
+        notes.append(f"{counted(len(empty), 'case')} with nothing but empty masks: {join_truncated(empty)}")
+    return notes
+
+
+def _describe_unused_masks(cases: Sequence[Case]) -> list[str]:
+    """Return a note on unused files whose names suggest a further mask of a single-image case."""
+    sources = [case.streams["mask"] for case in cases if case.frames == 1 and "mask" in case.streams]
+    masks = [Path(source.paths[0]) for source in sources if source.reader == "frames" and source.paths[0]]
+    used = {path for case in cases for source in case.streams.values() for path in source.paths}
+    names = []
+    for folder, folder_masks in itertools.groupby(sorted(masks), key=lambda path: path.parent):
+        unused = [path for path in list_files(folder, SUFFIXES) if str(path) not in used]
+        names += [path.name for path, mask in find_owners(list(folder_masks), unused).items() if mask.stem in path.stem]
+    if not names:
+        return []
+    return [
+        f"further masks seem to be left out: {join_truncated(names)}. To use them, "
+        "write a pattern such as NAME_mask*.png"
+    ]
+
+
+def _describe_mask_like_frames(inspections: Sequence[CaseInspection]) -> list[str]:
+    names = [
+        inspection.case.case_id
+        for inspection in inspections
+        if inspection.has_mask_like_frames or _has_masks_as_frames(inspection.case)
+    ]
+    if not names:
+        return []
+    return [
+        f"frames of {counted(len(names), 'case')} look like masks, by their content or names: "
+        f"{join_truncated(names)}. If they are, remove them from the clips, "
+        "or name them in the column mask of a manifest"
+    ]
+
+
+def _describe_unusual_clips(inspections: Sequence[CaseInspection]) -> list[str]:
+    """Return a note for each of black frames, very short clips, and masks that do not follow their frames."""
+    notes = []
+    median_frames = statistics.median_high([inspection.case.frames for inspection in inspections] or [0])
+    videos = [
+        inspection.case
+        for inspection in inspections
+        if inspection.case.frames > 1 or inspection.case.streams["video"].reader != "frames"
+    ]
+    clips = (
+        videos if len(inspections) - len(videos) > 1 else [inspection.case for inspection in inspections]
+    )  # a lone still may be a mistake
+    black = [
+        f"{inspection.case.case_id} (frame {join_truncated(list(map(str, inspection.black_frames)), 3)})"
+        for inspection in inspections
+        if inspection.black_frames
+    ]
+    if black:
+        notes.append(f"{counted(len(black), 'case')} with black frames: {join_truncated(black)}")
+    if short := [case for case in clips if case.frames < _SHORT_CLIP_FRAMES and 4 * case.frames <= median_frames]:
+        names = join_truncated([f"{case.case_id} ({counted(case.frames, 'frame')})" for case in short])
+        notes.append(f"{counted(len(short), 'very short clip')}, where {median_frames} frames are usual: {names}")
+    if copied := [inspection.case.case_id for inspection in inspections if inspection.has_identical_masks]:
+        notes.append(
+            f"{counted(len(copied), 'case')} whose masks are identical although the frames differ: "
+            f"{join_truncated(copied)}. That is right only if the object stands still; "
+            "otherwise keep the mask of the frame that was drawn on"
+        )
+    return notes
+
+
+def _describe_duplicate_masks(inspections: Sequence[CaseInspection]) -> list[str]:
+    """Return a note if different recordings have the very same masks."""
+    recordings: dict[str, dict[str, str]] = {}
+    for inspection in inspections:
+        if any(inspection.content.presence) and inspection.case.recording:
+            recordings.setdefault(inspection.content.digest, {})[inspection.case.recording] = inspection.case.case_id
+    shared = [list(names.values()) for names in recordings.values() if len(names) > 1]
+    return [f"{join_truncated(names)} have identical masks, although their videos differ" for names in shared[:3]]
+
+
+def _has_masks_as_frames(case: Case) -> bool:
+    video = case.streams["video"]
+    return video.reader == "frames" and bool(find_masks_among([Path(path) for path in video.paths]))
+
+
+def _describe_privacy_risks(inspections: Sequence[CaseInspection]) -> list[str]:
+    marks = {inspection.case.case_id: inspection.marks for inspection in inspections if inspection.marks}
+    cases = [inspection.case for inspection in inspections]
+    return [*text_notes(marks), *patient_id_notes(cases)]
+
+
+def _inspect_cases(index: Index, quick: bool, progress: Progress) -> tuple[list[CaseInspection], list[str]]:
+    """Inspect all cases; return the results, and the reason for each case that cannot be used."""
+    results = read_in_parallel(lambda case: read_case(case, index.outputs, quick), index.cases)
+    with progress:
+        inspections = [
+            inspection for _, inspection in zip(progress.track(index.cases, "checking"), results, strict=True)
+        ]
+    failures = {name: reason for name, reason in index.skipped.items() if name not in index.unannotated}
+    failures |= {inspection.case.case_id: inspection.problem for inspection in inspections if inspection.problem}
+    return inspections, describe_failures(failures)
+
+
+def _describe_training_setup(index: Index, inspections: Sequence[CaseInspection], quick: bool) -> list[Note]:
+    """Split the usable cases as training does by default; return notes on what the splits lack, and on outliers.
+
+    Raises:
+        DataError: the cases cannot be split, or there is nothing to learn.
+    """
+    if not inspections:
+        raise DataError("No case can be used.")
+    cases = [inspection.case for inspection in inspections]
+    contents = {inspection.case.case_id: inspection.content for inspection in inspections}
+    notes = []
+    masks = find_mask_output(index.outputs)
+    if masks and not quick and (lesions := find_lesion_classes(masks, cases)):
+        notes.append(
+            f"training takes these classes for lesions, unless you set train.lesions: {join_truncated(lesions)}"
+        )
+        if not has_empty_frames(replace(masks, lesions=lesions), contents.values()):
+            notes.append(NO_HEALTHY_FRAMES)
+    if names := [name for name in index.skipped if name in index.unannotated]:
+        notes.append(
+            f"{counted(len(names), 'video')} without masks, which a planned run can learn from: "
+            f"{join_truncated(names)}. The check has not read them"
+        )
+    if unannotated_ids := [case.case_id for case in cases if not has_target(case, *index.outputs)]:
+        notes.append(f"{counted(len(unannotated_ids), 'case')} without annotation: {join_truncated(unannotated_ids)}")
+    return [*notes, *try_splitting(cases, index.outputs, contents, quick and bool(masks))]

@@ -1,0 +1,219 @@
+"""The choice of gait preprocessing under ``preset=auto``, based on whether a sample of the videos shows walks."""
+
+import importlib.util
+import math
+import statistics
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Literal
+
+import numpy as np
+
+from medvid_core import read_images
+from medvid_core.data.cases import Case
+from medvid_core.errors import CheckpointError, ConfigError, DataError
+from medvid_core.plan import Choice
+from medvid_core.specs import Settings, Weights
+from medvid_core.weights import get_download_folder
+from medvid_two_stream.preprocess.assessment import analyse_people, describe_people
+from medvid_two_stream.preprocess.background import BackgroundModel
+from medvid_two_stream.preprocess.boxes import Boxes, compute_centres
+from medvid_two_stream.preprocess.config import BACKGROUND, POSE_MODELS, WHOLE_FRAME, GaitConfig
+from medvid_two_stream.preprocess.landmarker import Landmarker
+from medvid_two_stream.preprocess.person import is_walk
+from medvid_two_stream.preprocess.timing import DEFAULT_FPS
+from medvid_two_stream.preprocess.tracks import MAX_GAP_S, choose_patient_track, interpolate_track, link_detections
+from medvid_two_stream.pretrained import POSE
+from medvid_two_stream.walk.measures import MIN_WALK_STEPS
+
+# Background subtraction inspects this many videos, at about this frame rate and for at most this long.
+_NUM_VIDEOS = 12
+_INSPECTION_FPS = 12
+_MAX_DURATION_S = 10
+
+MIN_ASPECT_RATIO = 1.2
+"""A walker's box is at least this many times as tall as it is wide."""
+
+# The pose network is slower, so it inspects less.
+_NUM_POSE_VIDEOS = 6
+_MAX_POSE_DURATION_S = 4
+
+_MIN_POSE_HEIGHT = 100
+"""In pixels. For smaller people and a static camera, background subtraction is more reliable than the pose network."""
+
+_WALK_FPS = 15
+"""The frame rate that a network needs to classify a walk."""
+
+# Legs that walk in place cover more than this fraction of their path again and again within one swing.
+_MIN_REVISITED_FRACTION = 0.9
+_SWING_S = 1.0
+
+
+def choose_framing(
+    cases: Sequence[Case],
+    settings: Settings,
+    lacking: Mapping[str, CheckpointError] | None = None,
+    only_measures: bool = False,
+) -> Choice | None:
+    """Choose how the patient is tracked, and at which frame rate; see `Candidate.inspect`.
+
+    Args:
+        cases: the videos.
+        settings: the settings that are already fixed.
+        lacking: the errors of failed downloads, by the name of the weights.
+        only_measures: whether the gait is only measured, and no network is trained.
+    """
+    requested_method = settings.get("preprocess.person")
+    if only_measures and requested_method and requested_method not in POSE_MODELS:
+        return None
+    landmarker = Landmarker("person", requested_method or POSE.name, "")
+    obstacle = ""
+    if landmarker.name in POSE_MODELS:
+        obstacle = _explain_unavailability(landmarker, (lacking or {}).get(landmarker.name))
+    if only_measures and not obstacle:
+        return Choice("walker", "a pose network follows the patient", {"preprocess.person": landmarker.name})
+    sample = _sample_evenly(cases, _NUM_VIDEOS)
+    method, needs_walk, reasons = _choose_method(sample, landmarker, bool(requested_method), obstacle)
+    needs_walk = bool(settings.get("preprocess.needs_walk", needs_walk))
+    overrides: dict[str, Any] = {"preprocess.person": method}
+    if needs_walk:
+        overrides["preprocess.needs_walk"] = True
+    if method in (*POSE_MODELS, BACKGROUND):
+        overrides["preprocess.mask"] = method
+    if method in POSE_MODELS:
+        overrides["preprocess.joints"] = method
+    summary = "the network sees whole frames" if method == WHOLE_FRAME else "the network follows the walker"
+    if "preprocess.stride" not in settings and (rate := _choose_rate(cases, method == WHOLE_FRAME)):
+        overrides["preprocess.rate"] = settings.get("preprocess.rate", rate)
+        summary += f", {overrides['preprocess.rate']:.3g} times a second"
+    if needs_walk:
+        summary += ". A video without a walk gets no class"
+    return Choice("walker", ". ".join([summary, *reasons]), overrides)
+
+
+def _choose_method(
+    sample: Sequence[Case], landmarker: Landmarker, is_given: bool, obstacle: str
+) -> tuple[str, bool, list[str]]:
+    """Return ``preprocess.person``, whether the videos show walks, and the evidence.
+
+    ``is_given`` is true if the user has chosen the method. ``obstacle`` is why the pose network cannot run, if so.
+    """
+    if is_given and (obstacle or landmarker.name not in POSE_MODELS):
+        return landmarker.name, False, []
+    reason = f"No walk is measured: {obstacle}"
+    pose_choice = None
+    if not obstacle:
+        num_videos, heights, num_walks = _count_people(landmarker, sample)
+        reason = f"A pose network finds people in {len(heights)} of {num_videos} videos, and a walk in {num_walks}"
+        if is_given or 2 * len(heights) > num_videos:
+            shows_walks = num_videos > 0 and 3 * num_walks >= num_videos
+            pose_choice = landmarker.name, shows_walks, [reason]
+            if is_given or statistics.median(heights) >= _MIN_POSE_HEIGHT:
+                return pose_choice
+            reason += f", but it often loses people of under {_MIN_POSE_HEIGHT} pixels"
+    motions = [_classify_motion(case) for case in sample]
+    evidence = f"In {motions.count('crosses')} of {len(sample)} videos, an upright figure crosses a still scene"
+    if 2 * motions.count("crosses") > len(sample):
+        return BACKGROUND, True, [evidence, reason]
+    if num_stationary := motions.count("stays"):
+        evidence += f", and in {num_stationary}, what moves stays in place, as on a treadmill"
+    return pose_choice or (WHOLE_FRAME, False, [evidence, reason])
+
+
+def _sample_evenly(cases: Sequence[Case], max_count: int) -> list[Case]:
+    """Return at most ``max_count`` cases, evenly spread over the list."""
+    count = min(max_count, len(cases))
+    return [cases[index * len(cases) // count] for index in range(count)]
+
+
+def find_missing_network(settings: Settings) -> Weights | None:
+    """Return the pose network if `choose_framing` could use it, but its file is missing."""
+    is_wanted = (settings.get("preprocess.person") or POSE.name) == POSE.name
+    is_missing = is_wanted and not (get_download_folder() / POSE.file).is_file()
+    return POSE if is_missing and importlib.util.find_spec("mediapipe") else None
+
+
+def _explain_unavailability(landmarker: Landmarker, download_error: CheckpointError | None) -> str:
+    """Return why the pose network cannot run, and how to fix that; empty if it can run."""
+    failure = ""
+    if download_error:
+        cause = download_error.__cause__ or download_error
+        failure = f"its download has failed ({getattr(download_error.__cause__, 'reason', cause)}), and "
+    try:
+        landmarker.settings()
+    except (ConfigError, CheckpointError) as error:
+        return failure + str(error).rstrip(". ")
+    return ""
+
+
+def _count_people(landmarker: Landmarker, sample: Sequence[Case]) -> tuple[int, list[float], int]:
+    """Return the number of videos read, the tallest person's height in each that has any, and the number of walks."""
+    num_videos = 0
+    num_walks = 0
+    heights = []
+    for case in _sample_evenly(sample, _NUM_POSE_VIDEOS):
+        fps = case.fps or DEFAULT_FPS
+        first = max(0, math.floor(case.frames - _MAX_POSE_DURATION_S * fps) // 2)
+        frames = list(range(first, case.frames - first, max(1, round(fps / _INSPECTION_FPS))))
+        with suppress(DataError):  # preprocessing later reports why the video cannot be read
+            read = partial(read_images, case.streams["video"])
+            people = analyse_people(describe_people(landmarker, read, frames, [frame / fps for frame in frames]))
+            num_videos += 1
+            if people:
+                heights.append(max(person.height for person in people))
+            if any(person.walk.steps >= MIN_WALK_STEPS for person in people):
+                num_walks += 1
+    return num_videos, heights, num_walks
+
+
+def _choose_rate(cases: Sequence[Case], is_whole: bool) -> float:
+    """Return a rate that takes every n-th frame of the median video; 0 if rates are unknown, or frames are visits."""
+    rates = [case.fps for case in cases if case.fps and case.fps >= 1]
+    if 2 * len(rates) <= len(cases):
+        return 0.0
+    median_fps = statistics.median_low(rates)
+    stride = GaitConfig.stride if is_whole else max(1, round(median_fps / _WALK_FPS))
+    return round(median_fps / stride, 3)
+
+
+def _classify_motion(case: Case) -> Literal["crosses", "stays", "other"]:
+    """Classify a video's motion: an upright figure crosses the scene, the motion stays in place, or anything else."""
+    fps = case.fps or DEFAULT_FPS
+    read = partial(read_images, case.streams["video"])
+    stride = max(1, round(fps / _INSPECTION_FPS))
+    first = max(0, round(case.frames - _MAX_DURATION_S * fps) // 2)
+    frames = range(first, case.frames - first, stride)
+    max_missing = round(MAX_GAP_S * fps / stride)
+    try:
+        background = BackgroundModel(read, case.frames)
+        detections = [background.detect_people(background.read_downscaled([frame])[0]) for frame in frames]
+        track = choose_patient_track(
+            link_detections(detections, max_missing), "walker", len(frames), read([0]).shape[2]
+        )
+    except DataError:  # the camera moves, nothing is tracked, or the file is damaged
+        return "other"
+    _, boxes = interpolate_track(track, max_missing)
+    if _measure_revisits(detections, boxes, round(_SWING_S * fps / stride)) > _MIN_REVISITED_FRACTION:
+        return "stays"
+    width, height = np.median(boxes[:, 2:] - boxes[:, :2], axis=0)
+    crosses = height >= MIN_ASPECT_RATIO * width and is_walk(track, stride / fps)
+    return "crosses" if crosses else "other"
+
+
+def _measure_revisits(detections: Sequence[Boxes], track: Boxes, swing_frames: int) -> float:
+    """Return the fraction of a track's path on which something moves during a typical swing of a leg.
+
+    A body that stays in place becomes part of the background, and each leg then looks like an upright figure. But
+    legs keep coming back, whereas a walker who crosses leaves the path empty.
+    """
+    path = np.arange(track[:, 0].min(), track[:, 2].max())
+    centre_y = np.median(compute_centres(track)[:, 1])
+    is_covered = np.zeros((len(detections), len(path)), bool)
+    for frame, boxes in enumerate(detections):
+        for left, top, right, bottom in boxes:
+            if top <= centre_y <= bottom:
+                is_covered[frame] |= (left <= path) & (path < right)
+    window = max(1, min(swing_frames, len(detections) // 2))
+    is_swept = np.lib.stride_tricks.sliding_window_view(is_covered, window, axis=0).any(-1)
+    return float(is_swept.sum(1).mean() / max(1, int(is_covered.any(0).sum())))

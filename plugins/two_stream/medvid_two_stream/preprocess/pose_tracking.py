@@ -1,0 +1,240 @@
+"""Multi-person pose tracking: a pose network follows each person in a moving window.
+
+Windows of three sizes search the frame for new people, so that distant ones are found too. Each person is tracked to
+the end of the video, and then backwards to its beginning. A pose continues a track only if its position, height and
+colours match. Distances "in heights" are fractions of the person's body height.
+"""
+
+import itertools
+import math
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import cv2
+import numpy as np
+
+from medvid_core.arrays import Array
+from medvid_two_stream.preprocess.boxes import Boxes
+from medvid_two_stream.preprocess.poses import VIEW_SIDE, Pose, cut_view, read_poses, shows_body
+
+Detector = Callable[[Array, int | None], Sequence[tuple[Any, Array]]]
+"""See `PoseProcess.detect`."""
+
+MAX_OCCLUSION_S = 1.0
+"""A person may be hidden for so many seconds, and still be recognised."""
+
+_MAX_PEOPLE = 5
+_WINDOW_SIDE = 1.8  # the side of a person's window, in heights of the person
+_WINDOW_UPDATE_RATE = (
+    0.3  # the fraction of the way to its target that a window moves per frame; more makes the joints jitter
+)
+_SEARCH_PERIOD_S = 1.0  # between two searches of the whole frame; it doubles for each smaller size of window
+_IDLE_SEARCH_SPEEDUP = 4  # while nobody is tracked, searches are this many times as frequent
+_MIN_WINDOW_SIDE = 80  # pixels of the recording
+_POSITION_TOLERANCE = 0.2  # in heights: how far a person may be from the predicted position
+_TOLERANCE_GROWTH_PER_S = 0.6  # in heights per second since the last pose
+_MAX_HEIGHT_RATIO = 1.4  # the largest factor between a person's height and the recent ones
+_MAX_COLOUR_DISTANCE = 30.0  # in CIELAB
+_DUPLICATE_POSE_DISTANCE = 0.12  # in heights: poses that lie this close are those of one person
+_MIN_PERSON_HEIGHT = 0.15  # as a fraction of a window's side: smaller people are left to the smaller windows
+_NUM_RECENT_POSES = 10
+_GRACE_S = 0.1  # a lost person is searched for this long, plus the duration of the track so far
+_MIN_TRACK_S = 0.4
+
+
+@dataclass(eq=False)
+class PoseTrack:
+    """The poses of one person over time.
+
+    Attributes:
+        poses: by their time in seconds, in the order in which they were found.
+        window: the window in which the latest pose was tracked; None if the person is lost, or has just been found.
+    """
+
+    poses: dict[float, Pose] = field(default_factory=dict)
+    window: Boxes | None = None
+
+    @property
+    def latest_s(self) -> float:
+        """The time of the pose that was found last."""
+        return next(reversed(self.poses))
+
+    def predict(self, time_s: float) -> tuple[Array, float, Array]:
+        """Predict the person's centre (at constant velocity), height and colours from the recent poses."""
+        times_s = list(itertools.islice(reversed(self.poses), _NUM_RECENT_POSES))
+        recent = [self.poses[recent_s] for recent_s in times_s]
+        velocity = (recent[0].centre - recent[-1].centre) / (times_s[0] - times_s[-1] or math.inf)
+        height = float(np.median([pose.height for pose in recent]))
+        colours = np.median([pose.colours for pose in recent], axis=0)
+        return recent[0].centre + velocity * (time_s - times_s[0]), height, colours
+
+    def matches(self, pose: Pose, time_s: float) -> bool:
+        """Return whether a pose matches this person's predicted position, height and colours."""
+        centre, height, colours = self.predict(time_s)
+        max_distance = height * (_POSITION_TOLERANCE + _TOLERANCE_GROWTH_PER_S * abs(time_s - self.latest_s))
+        is_near = np.linalg.norm(pose.centre - centre) < max_distance
+        has_similar_height = 1 / _MAX_HEIGHT_RATIO < pose.height / height < _MAX_HEIGHT_RATIO
+        return bool(
+            is_near
+            and has_similar_height
+            and np.linalg.norm(pose.colours - colours, axis=1).max() < _MAX_COLOUR_DISTANCE
+        )
+
+
+def track_poses(detect: Detector, read: Callable[[int], Array], times_s: Sequence[float]) -> list[PoseTrack]:
+    """Return one track for each person, with its poses in the order of time.
+
+    Args:
+        detect: the pose network.
+        read: returns a frame, uint8 [H,W,3], given its index into ``times_s``.
+        times_s: when the frames were taken, rising.
+    """
+    tracker = _PoseTracker(detect)
+    windows = list(_list_windows(*read(0).shape[:2]))
+    search_clock_s = 0.0
+    # The forward pass continues the active tracks, and searches each window whenever its period has elapsed.
+    for index, time_s in enumerate(times_s):
+        previous_clock_s = search_clock_s
+        speedup = 1 if tracker.active_tracks else _IDLE_SEARCH_SPEEDUP
+        search_clock_s += (time_s - times_s[max(0, index - 1)]) * speedup
+        due_windows = [
+            window
+            for window, period_s, phase in windows
+            if index == 0 or (search_clock_s / period_s + phase) // 1 > (previous_clock_s / period_s + phase) // 1
+        ]
+        if due_windows or tracker.active_tracks:
+            image = read(index)
+            tracker.advance(image, time_s)
+            for window in due_windows:
+                tracker.search(image, time_s, window)
+    # The backward pass extends each track from its earliest pose towards the start of the video.
+    tracker.reverse_time()
+    for index, time_s in reversed(list(enumerate(times_s))):
+        if tracker.active_tracks:
+            tracker.advance(read(index), time_s)
+        for track in tracker.tracks:
+            if track.latest_s == time_s and track not in tracker.active_tracks.values():
+                tracker.start(track)
+    long_tracks = (track for track in tracker.tracks if max(track.poses) - min(track.poses) >= _MIN_TRACK_S)
+    return [PoseTrack(dict(sorted(track.poses.items()))) for track in long_tracks]
+
+
+def _list_windows(height: int, width: int) -> Iterator[tuple[Boxes, float, float]]:
+    """Yield the overlapping search windows, each with its period and its phase, which staggers the searches."""
+    for level in range(3):
+        side = max(height, width) / 2**level
+        if level and side < _MIN_WINDOW_SIDE:
+            return
+        corners = list(itertools.product(_list_window_starts(width, side), _list_window_starts(height, side)))
+        for index, (left, top) in enumerate(corners):
+            yield np.array([left, top, left + side, top + side]), _SEARCH_PERIOD_S * 2**level, index / len(corners)
+
+
+def _list_window_starts(length: int, side: float) -> list[float]:
+    """Return the starts of windows that cover an axis and overlap by at least a third; a single window is centred."""
+    if length <= side:
+        return [(length - side) / 2]
+    num_windows = math.ceil(1.5 * (length / side - 1)) + 1
+    return list(np.linspace(0, length - side, num_windows))
+
+
+class _PoseTracker:
+    """The state of tracking: all tracks, and the active ones by the index of their MediaPipe tracker."""
+
+    def __init__(self, detect: Detector) -> None:
+        self.tracks: list[PoseTrack] = []
+        self.active_tracks: dict[int, PoseTrack] = {}
+        self._detect = detect
+        self._idle_trackers: set[int] = set()  # the trackers that have found nobody in their last frame
+
+    def start(self, track: PoseTrack) -> None:
+        """Activate a track, if a MediaPipe tracker is free for it."""
+        free_trackers = set(range(_MAX_PEOPLE)) - self.active_tracks.keys()
+        if free_trackers:
+            self.active_tracks[min(free_trackers)] = track
+            track.window = None
+
+    def reverse_time(self) -> None:
+        """Deactivate all tracks and reverse their order, so that each continues from its earliest pose."""
+        self.active_tracks.clear()
+        for track in self.tracks:
+            track.poses = dict(reversed(track.poses.items()))
+            if len(track.poses) > 1:
+                track.poses.popitem()  # the search may have seen only a part of the person
+
+    def search(self, image: Array, time_s: float, window: Boxes) -> None:
+        """Search a window for new or lost people. The people who are already tracked are masked out."""
+        view = cut_view(image, window)
+        side = window[2] - window[0]
+        for track in self.active_tracks.values():
+            if time_s in track.poses:
+                view[_locate(track.poses[time_s].box, window)] = cv2.mean(view)[:3]
+        bodies = [detection for detection in self._detect(view, None) if shows_body(*detection)]
+        for pose in read_poses(bodies, view, window):
+            is_plausible = pose.is_upright or side >= max(image.shape[:2])  # close up, furniture can look like a body
+            if not is_plausible or pose.height < _MIN_PERSON_HEIGHT * side or self._find_owner(pose, time_s):
+                continue
+            lost_tracks = (track for track in self.active_tracks.values() if time_s not in track.poses)
+            matching_track = next((track for track in lost_tracks if track.matches(pose, time_s)), PoseTrack())
+            if not matching_track.poses:
+                self.tracks.append(matching_track)
+                self.start(matching_track)
+            matching_track.poses[time_s] = pose
+
+    def advance(self, image: Array, time_s: float) -> None:
+        """Find each active track's pose in the next frame. A track that meets an inactive one is merged into it."""
+        for tracker, track in list(self.active_tracks.items()):
+            pose = self._track(tracker, image, time_s)
+            owner = self._find_owner(pose, time_s) if pose else None
+            if pose and not owner:
+                track.poses[time_s] = pose
+                continue
+            track.window = None
+            if owner and owner not in self.active_tracks.values():
+                new_poses = {pose_s: track.poses[pose_s] for pose_s in track.poses if pose_s not in owner.poses}
+                owner.poses = new_poses | owner.poses
+                self.tracks.remove(self.active_tracks.pop(tracker))
+            elif abs(time_s - track.latest_s) > min(MAX_OCCLUSION_S, _GRACE_S + max(track.poses) - min(track.poses)):
+                del self.active_tracks[tracker]
+
+    def _track(self, tracker: int, image: Array, time_s: float) -> Pose | None:
+        """Move a track's window towards the predicted position, and return the matching pose in it, if any."""
+        track = self.active_tracks[tracker]
+        centre, height, _ = track.predict(time_s)
+        window = np.tile(centre, 2) + _WINDOW_SIDE / 2 * height * np.array([-1, -1, 1, 1])
+        is_lost = track.window is None
+        if track.window is not None:
+            window = track.window + _WINDOW_UPDATE_RATE * (window - track.window)
+        track.window = window
+        view = cut_view(image, window)
+        if is_lost:
+            view[:, : VIEW_SIDE // 4] = view[:, -VIEW_SIDE // 4 :] = cv2.mean(view)[:3]  # this hides any neighbour
+            if tracker not in self._idle_trackers:
+                self._detect(np.zeros_like(view), tracker)  # a black frame resets MediaPipe's tracker
+        detections = self._detect(view, tracker)
+        poses = read_poses(detections, view, window)
+        if detections:
+            self._idle_trackers.discard(tracker)
+        else:
+            self._idle_trackers.add(tracker)
+        return next((pose for pose in poses if track.matches(pose, time_s)), None)
+
+    def _find_owner(self, pose: Pose, time_s: float) -> PoseTrack | None:
+        """Return the track that already has this pose, if any."""
+        for track in self.tracks:
+            known_pose = track.poses.get(time_s)
+            if (
+                known_pose
+                and np.median(np.linalg.norm(known_pose.joints - pose.joints, axis=1))
+                < _DUPLICATE_POSE_DISTANCE * known_pose.height
+            ):
+                return track
+        return None
+
+
+def _locate(box: Boxes, window: Boxes) -> tuple[slice, slice]:
+    """Return the rows and the columns of a box in the view of a window."""
+    scale = VIEW_SIDE / (window[2] - window[0])
+    left, top, right, bottom = ((box - np.tile(window[:2], 2)) * scale).clip(0).astype(int)
+    return slice(top, bottom), slice(left, right)
