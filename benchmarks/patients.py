@@ -269,7 +269,7 @@ def report(found: Mapping[Row, float], head: str) -> str:
 
 
 def small(spread: Spread, setting: Setting, truth: Mapping[str, float], repeats: int) -> str:
-    """Coverage with fewer patients, the basis for the library's FEWEST_GROUPS."""
+    """Coverage with fewer patients, the basis for the library's MIN_RELIABLE_GROUPS."""
     found = [shares(spread, partial(coverage, setting._replace(patients=count), truth), repeats) for count in SMALL]
     rows = [
         [name, method, *(percent(each[name, method, unit]) for each in found)]

@@ -121,7 +121,7 @@ INTERNAL_MEMBERS = {
     "PlainLoss": "of counts __call__",
     "Prediction": "stills unused timelines shown_timelines add_measurements add_remarks is_distrusted event_tables "
     "frame_rows scored adaptation agreement",
-    "Predictor": "scan loaded path members stored uncalibrated unused_calibrations announce leave_lineage "
+    "Predictor": "scan loaded path members stored uncalibrated unused_calibrations announce write_lineage "
     "abilities choose_adaptations conclude is_ensemble notes unlike say",
     "ScoredCase": "clips weights uncalibrated label_anomalies",
     "ScoredFrames": "mask_array predicted_array",

@@ -66,7 +66,10 @@ _open_caches: list[_OpenCache] = []  # not a context variable, which the threads
 
 @contextmanager
 def open_file_cache(root: Path | str | None) -> Iterator[None]:
-    """Open a data set's cache for `compute_cached`. New entries are saved at the end, even if the block is interrupted."""
+    """Open a data set's cache for `compute_cached`.
+
+    New entries are saved at the end, even if the block is interrupted.
+    """
     cache = _OpenCache(load_file_cache(root, "headers", bytes))
     _open_caches.append(cache)
     is_complete = False

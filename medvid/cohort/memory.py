@@ -234,6 +234,9 @@ class CaseMemory:
 
 
 def _parse_hashed_case(data: Any) -> HashedCase:
-    """Parse one stored case. With exactly the current fields, it skips `restore_dataclass`, which is slow for millions."""
+    """Parse one stored case.
+
+    With exactly the current fields, it skips `restore_dataclass`, which is slow for millions.
+    """
     has_current_fields = type(data) is dict and tuple(zip(data, map(type, data.values()), strict=True)) == _FIELD_TYPES
     return HashedCase(*data.values()) if has_current_fields else restore_dataclass(HashedCase, data)

@@ -142,7 +142,9 @@ def view_obstacle(case: Case) -> str:
 
 
 def shape_obstacle(elongations: Iterable[float]) -> str:
-    """Return why a ventricle of an unknown view is too round, given its `measure_elongation` at both ends of the beat."""
+    """Return why a ventricle of an unknown view is too round, given its `measure_elongation` at both ends of
+    the beat.
+    """
     return Reason.ROUND if np.mean(list(elongations)) < MIN_ELONGATION else ""
 
 

@@ -76,7 +76,9 @@ def _register_derived_model(model: ModelSpec, out: Path | None, row: Path | None
 def register_model_for_weights(
     stored: os.PathLike[str] | str, model: Network | str | None, out: Path | None = None
 ) -> AbstractContextManager[str | None]:
-    """Like `register_model_temporarily`, under the name that a run, cross-validation or model file has for its network."""
+    """Like `register_model_temporarily`, under the name that a run, cross-validation or model file has for
+    its network.
+    """
     if isinstance(model, str | None):
         return nullcontext(model)
     if isinstance(model, ModelSpec) and model.base:  # it keeps its own name, also with the weights of its base model

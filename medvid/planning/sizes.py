@@ -55,7 +55,7 @@ def fit_frame_size(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     """Return the schedule at the best frame size, and the reason for that size.
 
     Args:
-        draft: a schedule that is complete except for ``size`` and ``most_windows``.
+        draft: a schedule that is complete except for ``size`` and ``max_windows``.
         multiple: height and width must be multiples of this.
     """
     data = draft.data

@@ -131,7 +131,9 @@ class UserLayers(Layers):
         return key in override_values and self.stored.get(key) not in (None, override_values[key])
 
     def drop_safety_opt_outs(self, root: str) -> None:
-        """Remove the `SAFETY_OPT_OUTS` that come from a stored run's file, unless that run used the data at ``root``."""
+        """Remove the `SAFETY_OPT_OUTS` that come from a stored run's file, unless that run used the data at
+        ``root``.
+        """
         stored_root = str(self.stored.get("dataset.root") or "")
         if self.repeats_run and os.path.realpath(stored_root) != os.path.realpath(root):
             for key in SAFETY_OPT_OUTS:

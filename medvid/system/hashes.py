@@ -44,7 +44,9 @@ class Prehashed:
 
 
 def hash_value(value: Any) -> str:
-    """Return a hash of plain data (see `to_plain_data`): equal data have equal hashes, whatever the order of mappings."""
+    """Return a hash of plain data (see `to_plain_data`): equal data have equal hashes, whatever the order of
+    mappings.
+    """
     return hashlib.sha256(_encode_json(to_plain_data(value)).encode()).hexdigest()
 
 

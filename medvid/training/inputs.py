@@ -202,7 +202,10 @@ def list_epoch_items(
     absent: Mapping[str, int],
     omitted: frozenset[str] = frozenset(),
 ) -> list[ClipItem]:
-    """Return the clips of an epoch, from the views in ``study.views``. For ``absent`` and ``omitted``, see `SplitData`."""
+    """Return the clips of an epoch, from the views in ``study.views``.
+
+    For ``absent`` and ``omitted``, see `SplitData`.
+    """
     config = resolved.config
     clip = limit_windows(config.clip, config.train)
     items = list_training_items(subsample_videos(info, cases), clip, info.outputs, absent, resolved.loss.unlabelled)

@@ -24,7 +24,9 @@ def make_crop_affine(box: Box, size: Sequence[int]) -> Tensor:
 
 
 def recover_crop_box(affine: Tensor, size: Sequence[int], source_size: tuple[int, int]) -> Box | None:
-    """Invert `make_crop_affine`: return the crop in a source of (H, W), or None if the map is not a crop and a resize."""
+    """Invert `make_crop_affine`: return the crop in a source of (H, W), or None if the map is not a crop and
+    a resize.
+    """
     (scale_x, _, shift_x), (_, scale_y, shift_y), _ = affine.double().tolist()
     if scale_x <= 0 or scale_y <= 0:
         return None

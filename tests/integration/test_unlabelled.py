@@ -184,14 +184,14 @@ import sys
 from medvid.cli.main import main
 from medvid_core.training import loop
 
-finish_step = loop._Schedule.finish_step
+finish_step = loop._StepScheduler.finish_step
 
 def finish_step_and_stop(schedule, *arguments):
     finish_step(schedule, *arguments)
     if schedule.state.step == 7:
         raise SystemExit(9)
 
-loop._Schedule.finish_step = finish_step_and_stop
+loop._StepScheduler.finish_step = finish_step_and_stop
 main(sys.argv[1:])
 """
 

@@ -75,8 +75,8 @@ def contents(run):
     ("name", "call", "how", "said"),
     [
         ("start_loader", 1, "deaf", "Stopped at step 0."),
-        ("_take", 4, "blocked", "Stopped at step 3."),
-        ("_take", 4, "deaf", "Stopped at step 3."),
+        ("_take_micro_batches", 4, "blocked", "Stopped at step 3."),
+        ("_take_micro_batches", 4, "deaf", "Stopped at step 3."),
         ("score_cases", 1, "blocked", "Stopped at step"),
         ("score_cases", 1, "deaf", "Stopped at step"),
         ("_compute_loss", 5, "deaf", "Resume from its last checkpoint"),
@@ -140,7 +140,7 @@ from medvid.system import signals
 from medvid.cli.main import main
 from medvid_core.training import feeder
 
-signals.GRACE_S, real, calls = 2.0, feeder._take, []
+signals.GRACE_S, real, calls = 2.0, feeder._take_micro_batches, []
 
 def hanging(*given):
     calls.append(None)
@@ -150,7 +150,7 @@ def hanging(*given):
             os.read(os.pipe()[0], 1)
     return real(*given)
 
-feeder._take = hanging
+feeder._take_micro_batches = hanging
 main(sys.argv[1:])
 """
 

@@ -27,7 +27,9 @@ MAX_VALUES = 200_000
 
 
 def estimate_intervals(scored: Scored) -> dict[str, tuple[float, float]]:
-    """Return intervals for the metrics that have a value in each case, for the first one, and for `PER_CLASS_METRICS`."""
+    """Return intervals for the metrics that have a value in each case, for the first one, and for
+    `PER_CLASS_METRICS`.
+    """
     rows = [row for row in scored.rows if row["scored_frames"]]
     num_values = sum(prediction.size for row in rows if row.scored for prediction in row.scored.predicted.values())
     if len({row["group_id"] for row in rows}) < MIN_PATIENTS or num_values > MAX_VALUES:

@@ -49,7 +49,9 @@ def choose_display_fps(fps: float | None) -> float:
 
 
 def compute_timestamps_ms(times_s: Sequence[float], fps: float | None) -> list[int]:
-    """Return strictly increasing timestamps in milliseconds for unevenly spaced frames, played at `choose_display_fps`."""
+    """Return strictly increasing timestamps in milliseconds for unevenly spaced frames, played at
+    `choose_display_fps`.
+    """
     steps = np.diff(times_s)
     display_fps = choose_display_fps(fps)
     steps = np.where(steps < _MAX_PAUSE_S, steps * (fps or display_fps) / display_fps, 1 / display_fps)

@@ -59,7 +59,7 @@ class CnnSchedule(Schedule):
     @property
     def max_encoder_fraction(self) -> float:
         """The largest fraction of the budget that may be spent on the frozen encoder."""
-        return self.candidate.encoder_share or super().encoder_share
+        return self.candidate.encoder_share or super().max_encoder_fraction
 
     @property
     def training_minutes(self) -> float:

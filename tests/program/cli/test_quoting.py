@@ -168,7 +168,7 @@ def test_no_command_holds_an_unquoted_word():
     sources = [path for pattern in ("medvid*/**/*.py", "plugins/*/medvid_*/**/*.py") for path in ROOT.glob(pattern)]
     for path in sources:
         if re.search(r"medvid-run |=\[", source := path.read_text("utf-8")):
-            assert set(find_unquoted(source)) <= OWN_WORDS, f"use quoted or quoted_setting in {path}"
+            assert set(find_unquoted(source)) <= OWN_WORDS, f"use quoted or quote_setting in {path}"
 
 
 @pytest.mark.parametrize("run", ["a b", "Jane's $5", "a"])

@@ -17,19 +17,19 @@ __all__ = [
     "Case",
     "DataError",
     "Source",
-    "each_image",
     "find_crop",
+    "find_mask_output",
     "find_pose",
     "has_deep_values",
     "image_size",
+    "iterate_images",
+    "list_non_mask_outputs",
     "map_on_cores",
-    "masks_of",
-    "portions",
     "read_images",
     "read_stream",
     "resize_frames",
+    "split_into_chunks",
     "task_of",
-    "without_masks",
 ]
 
 Array = np.ndarray[Any, Any]
@@ -77,14 +77,14 @@ def read_stream(source: Source, frames: Sequence[int]) -> Array:
     return values[:, None] if source.kind == "mask" else values
 
 
-def portions(source: Source, frames: Sequence[int], most: int = 16) -> Iterator[Sequence[int]]:
+def split_into_chunks(source: Source, frames: Sequence[int], most: int = 16) -> Iterator[Sequence[int]]:
     """Yield the frame indices in chunks of limited length."""
     return (frames[first : first + most] for first in range(0, len(frames), most))
 
 
-def each_image(source: Source, frames: Sequence[int]) -> Iterator[tuple[list[int], Array]]:
+def iterate_images(source: Source, frames: Sequence[int]) -> Iterator[tuple[list[int], Array]]:
     """Yield each frame's position in ``frames``, as a list of one, and its image."""
-    images = (image for chunk in portions(source, frames) for image in read_images(source, chunk))
+    images = (image for chunk in split_into_chunks(source, frames) for image in read_images(source, chunk))
     return (([position], image) for position, image in enumerate(images))
 
 
@@ -121,11 +121,11 @@ def task_of(output: Any) -> Any:
     return output
 
 
-def masks_of(outputs: Sequence[Any]) -> Any:
+def find_mask_output(outputs: Sequence[Any]) -> Any:
     """Return the output that has a value for every pixel; None if there is none."""
     return next((output for output in outputs if output.of == "pixel"), None)
 
 
-def without_masks(outputs: Sequence[Any]) -> list[Any]:
+def list_non_mask_outputs(outputs: Sequence[Any]) -> list[Any]:
     """Return the outputs that are not segmentation masks."""
     return [output for output in outputs if output.of != "pixel"]

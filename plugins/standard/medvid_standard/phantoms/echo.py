@@ -5,7 +5,7 @@ moves abnormally, so that a model can be trained and evaluated without any data.
 
 Example:
     >>> config = EchoPhantomConfig(cases=4)
-    >>> case = draw_case(config, 0)
+    >>> case = sample_echo_case(config, 0)
     >>> video, mask = render_case(case)   # uint8 [T, H, W] each
 """
 
@@ -232,7 +232,7 @@ def render_case(case: EchoCase) -> tuple[Bytes, Bytes]:
 @cache_rendering
 def render_video(case: EchoCase) -> Bytes:
     """Render only the video of a clip."""
-    rng = np.random.default_rng([case.seed, case.index, 1])  # not the random stream of draw_case
+    rng = np.random.default_rng([case.seed, case.index, 1])  # not the random stream of sample_echo_case
     return _Scene(case, rng).render_all_frames(rng)
 
 
