@@ -1,9 +1,9 @@
 """Fast, exact upsampling of low-resolution probability maps to the label map of a large frame.
 
-The result equals ``to_classes(resample_to_source(maps))`` in every pixel. Bilinear resizing is separable: it interpolates along
-the width, and then between neighbouring rows. If one class leads by a clear margin in two neighbouring rows, it leads
-in all rows between them. So the second step is computed only along class boundaries. Where the margin is within the
-rounding error, PyTorch's own kernel is run, to reproduce its rounding.
+The result equals ``to_classes(resample_to_source(maps))`` in every pixel. Bilinear resizing is separable: it
+interpolates along the width, and then between neighbouring rows. If one class leads by a clear margin in two
+neighbouring rows, it leads in all rows between them. So the second step is computed only along class boundaries. Where
+the margin is within the rounding error, PyTorch's own kernel is run, to reproduce its rounding.
 """
 
 import numpy as np

@@ -261,7 +261,7 @@ def _draw_spans(
     step_spans = np.interp(np.reshape(list(spans), (-1, 2)), timeline.span, (0, _LANE_RESOLUTION)).round().astype(int)
     for start_step, end_step in step_spans:
         is_covered[min(start_step, _LANE_RESOLUTION - min_width) : max(end_step, start_step + min_width)] = 1
-    _, starts, ends = find_runs(is_covered, left_out=0)
+    _, starts, ends = find_runs(is_covered, excluded_class=0)
     return "".join(f"M{start} {top}H{end}V{bottom}H{start}z" for start, end in zip(starts, ends, strict=True))
 
 
