@@ -163,7 +163,7 @@ def find_landmarks(cavity: Bools, spacing: tuple[float, float], surroundings: Su
     if base_direction is None:
         is_upside_down = _count_flat(height, width) < _count_flat(-height, width)
     else:
-        is_upside_down = up @ base_direction < 0
+        is_upside_down = bool(up @ base_direction < 0)
     if is_upside_down:
         height = -height
     corners = points[[(height + _LATERAL_WEIGHT * width).argmax(), (height - _LATERAL_WEIGHT * width).argmax()]]

@@ -71,7 +71,10 @@ def to_canonical_json(value: Any) -> str:
 
 
 def to_canonical_json_items(values: Sequence[Any]) -> Iterable[str]:
-    """Apply `to_canonical_json` to all values. Sources and short tuples are encoded column by column, which is faster."""
+    """Apply `to_canonical_json` to all values.
+
+    Sources and short tuples are encoded column by column, which is faster.
+    """
     kinds = set(map(type, values))
     kind = kinds.pop() if len(kinds) == 1 else object
     if kind in _SCALAR_ENCODERS:
