@@ -165,10 +165,10 @@ class StopRequest(Watchdog, StopControl):
         interrupted: whether `waiting` has ended with an exception other than a `DataError`.
     """
 
-    def __init__(self, alone: bool = True, shards: bool = False) -> None:
+    def __init__(self, is_single_process: bool = True, shards: bool = False) -> None:
         super().__init__()
-        self.is_single_process = alone
-        self.sharded = shards and not alone
+        self.is_single_process = is_single_process
+        self.sharded = shards and not is_single_process
         self.rescue: Callable[[bool], None] = lambda waiting: None
         self.interrupted = False
         self._is_interruptible = self._is_writing = False
