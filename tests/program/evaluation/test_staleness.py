@@ -290,7 +290,7 @@ def test_the_predictions_of_a_module_are_not_kept_after_an_edit(data, tmp_path, 
 
 def test_masks_count_even_if_there_are_too_many_to_look_at(data, monkeypatch):
     for module in ("contents", "fingerprints"):
-        monkeypatch.setattr(f"medvid.cohort.{module}.MAX_MASKS", 2)
+        monkeypatch.setattr(f"medvid.cohort.{module}.MAX_SCANNED_MASKS", 2)
     index = read_inputs(data).data.index
     before = fingerprint_annotations(index, index.outputs)
     redraw(data / "masks/b/1.bmp")
