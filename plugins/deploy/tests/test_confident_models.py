@@ -124,7 +124,7 @@ def exhaustive(*values):
     return pytest.param(*values, marks=pytest.mark.exhaustive)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["cnn", exhaustive("cnn-mamba")])
 def test_classes_findings_grades_numbers_instants_and_scores(name, tmp_path):
     calibrated = {"classification": 3, "multilabel": 3, "ordinal": 2}
@@ -138,7 +138,7 @@ def test_classes_findings_grades_numbers_instants_and_scores(name, tmp_path):
     assert assert_same_values(model, tmp_path)["frame_classification"].min() < 1e-9
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_all_routes_correct_for_class_weights_and_keep_the_decisions(tmp_path):
     tasks = ["classification", "multilabel", "frame_classification"]
     model = build("cnn", tasks)
@@ -151,7 +151,7 @@ def test_all_routes_correct_for_class_weights_and_keep_the_decisions(tmp_path):
     assert after["classification"] == pytest.approx(odds / odds.sum())
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("share_of_mamba", [0.0, exhaustive(0.5)])
 def test_phases_with_a_decoder(share_of_mamba, tmp_path):
     model = build("cnn-mamba", ["frame_classification"], decoder=True, frozen=True, layers=0, motion=False)
@@ -165,7 +165,7 @@ def test_phases_with_a_decoder(share_of_mamba, tmp_path):
     assert assert_same_values(model, tmp_path)["frame_classification"].min() < 1e-9
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", ["memory", "forecast"])
 def test_anomalies(kind, tmp_path):
@@ -177,7 +177,7 @@ def test_anomalies(kind, tmp_path):
     assert np.ptp(assert_same_values(model, tmp_path)["anomaly"]) > 0
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_points(tmp_path):
     model = build("unet-points", ["points"])
     model.medvid = replace(model.medvid, locates_peaks=True)
@@ -185,7 +185,7 @@ def test_points(tmp_path):
     assert np.ptp(assert_same_values(model, tmp_path)["points"], axis=0).max() > 8
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "classes"),
     [

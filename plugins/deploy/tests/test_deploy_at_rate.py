@@ -84,7 +84,7 @@ MODELS = {
 }
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", MODELS)
 def test_the_script_agrees_with_predict(kind, tmp_path):
     model, out = MODELS[kind](), tmp_path / "export"
@@ -130,7 +130,7 @@ def test_the_golden_video_is_short_at_a_low_rate():
     assert info.frames < subsample_videos(info, [case])[0].frames < case.frames < 10
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_server_answers_for_all_frames_and_plays_some_at_their_times(tmp_path, monkeypatch):
     model, video = MODELS["decoder"](), write_video(tmp_path / "clip.mkv", STEADY_MS)
     trial = InferenceService(model, tmp_path, Limits())
@@ -142,7 +142,7 @@ def test_the_server_answers_for_all_frames_and_plays_some_at_their_times(tmp_pat
         assert [frame.time for frame in container.decode(video=0)] == pytest.approx([0, 1.24, 2.48])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rate", "options", "frames"), [(1.0, [], FRAMES_AT_RATE), (0.0, [], 1000), (1.0, ["--max-frames", "1000"], 1000)]
 )
@@ -160,7 +160,7 @@ def test_the_server_takes_long_recordings_for_a_model_with_a_rate(rate, options,
     assert served == [frames]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_trained_decoder_keeps_its_answers_when_published_and_streamed(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("medvid_deploy.publish.card.MIN_PATIENTS", 1)

@@ -47,7 +47,7 @@ def test_the_script_follows_lesions_only_if_they_have_a_threshold():
     assert rules == [None, {"classes": [1], "threshold": 0.9}]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_script_gives_the_masks_of_predict(tmp_path, monkeypatch):
     model = build(0.9, "vivim", encoder="test_resnet", temporal_stage=True, mamba_depths=(0, 0, 0, 0))
     model.temporal_stage.strength.data.fill_(1)

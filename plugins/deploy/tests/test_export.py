@@ -161,7 +161,7 @@ def script(folder, monkeypatch, tmp_path, capsys):
     return run
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_file_is_valid_and_describes_the_model(folder):
     assert [path.name for path in folder.parent.iterdir()] == ["out"]
     assert sorted(path.name for path in folder.iterdir()) == ["golden.npz", "model.onnx", "predict.py"]
@@ -349,7 +349,7 @@ def test_a_folder_in_use_is_left_alone(folder, capsys):
 
 
 def slow(*values):
-    return pytest.param(*values, marks=pytest.mark.is_slow)
+    return pytest.param(*values, marks=pytest.mark.slow)
 
 
 @pytest.mark.parametrize(
@@ -377,7 +377,7 @@ def test_a_refusal_is_one_line_and_leaves_nothing(odd, way, words, tmp_path, cap
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("way", "shape", "words"), [("len", "1, 4", "batch size is fixed"), ("even", "batch, 4", "clip length is fixed")]
 )
@@ -391,7 +391,7 @@ def test_an_axis_that_cannot_vary_is_fixed_and_named(odd, way, shape, words, tmp
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_tolerance_can_be_chosen(odd, tmp_path, capsys):
     save_model(odd("wrong"), tmp_path / "model.safetensors")
     words = ["export", str(tmp_path / "model.safetensors"), "--out", str(tmp_path / "out"), "--tolerance"]
@@ -403,7 +403,7 @@ def test_the_tolerance_can_be_chosen(odd, tmp_path, capsys):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_large_weights_lie_beside_the_graph_and_covariates_are_inputs(odd, tmp_path, monkeypatch):
     monkeypatch.setattr(write, "MAX_EMBEDDED_WEIGHT_BYTES", 1000)
     assert export(odd("age"), tmp_path / "out").about["streams"] == {"video": "image", "age": "numbers"}
@@ -412,7 +412,7 @@ def test_large_weights_lie_beside_the_graph_and_covariates_are_inputs(odd, tmp_p
     assert predict.Model(moved / "model.onnx").check(moved / "golden.npz") < 1e-5
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_shrunk_number_is_exported_and_a_forecast_is_refused(tmp_path):
     output = OutputSpec(name="x", task="regression", classes=("a", "b"), center=(50.0, 5.0), scale=(9.0, 2.0))
     model = create_model("cnn", outputs=[output], preset="tiny")
@@ -423,7 +423,7 @@ def test_a_shrunk_number_is_exported_and_a_forecast_is_refused(tmp_path):
         export(model, tmp_path / "forecast")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "task", "settings", "words"),
     [

@@ -25,7 +25,7 @@ from medvid_deploy.export import predict
 from medvid_deploy.export.graph import ExportError
 from medvid_deploy.export.write import export
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 ALONE = load_module(Path(__file__).with_name("test_export_script.py")).ALONE.replace('"numpy"', '"numpy", "cv2"')
 MASK = OutputSpec(name="mask", task="segmentation", classes=("lv",))
 TIP = OutputSpec(name="tip", task="points", classes=("apex",))

@@ -14,7 +14,7 @@ from medvid_deploy.export.shipping import write_archive
 LEFT_OUT = {
     "adaptation.py": {"replace_fields", "torch"},
     "blocks.py": {"begin_reducing", "classes_at_source", "upsample_masks"},
-    "fan.py": {"frame_files", "stem", "unwrap_subsampled"},
+    "fan.py": {"frame_files", "strip_media_suffix", "unwrap_subsampled"},
     "files.py": {"limits", "raise_if_unavailable"},
     "levels.py": {"read_values"},
     "quality.py": {"read_pixels", "write_pixels"},

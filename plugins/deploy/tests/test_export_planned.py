@@ -17,7 +17,7 @@ TWO_PATHS = {"frozen": True, "linear_probe": True, "probe_stride": 2, "motion": 
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "output", "settings"),
     [

@@ -40,10 +40,10 @@ def on_grid(conv, x):
 
 
 def slow(*values):
-    return pytest.param(*values, marks=pytest.mark.is_slow)
+    return pytest.param(*values, marks=pytest.mark.slow)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("function", "part", "scans"),
     [
@@ -79,7 +79,7 @@ def test_any_length_and_batch(function, part, scans):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_chunks_of_a_fixed_length_carry_a_state_that_hardly_decays():
     torch.manual_seed(0)
     module, x = Calls(bare).eval(), torch.randn(1, 301, 8) / 100
@@ -90,7 +90,7 @@ def test_chunks_of_a_fixed_length_carry_a_state_that_hardly_decays():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_steps_keep_their_precision_from_tiny_to_huge():
     def steps(_, x):
         ones = torch.ones_like(x[:, :1])
@@ -103,7 +103,7 @@ def test_steps_keep_their_precision_from_tiny_to_huge():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_softmax_over_the_classes_of_maps_is_spelled_out():
     module, x = Calls(lambda _, x: (x.softmax(-3), x.softmax(-1))).eval(), 200 * torch.randn(2, 3, 4, 5)
     program = torch.onnx.export(module, (x,), verbose=False)
@@ -114,7 +114,7 @@ def test_a_softmax_over_the_classes_of_maps_is_spelled_out():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_scan_works_without_onnx():
     code = (
         "import sys; sys.modules.update(onnx=None, onnxscript=None, onnx_ir=None); import torch, medvid_scan;"

@@ -136,7 +136,7 @@ def column(file, *names):
     return np.array([[float(row[name]) for name in names] for row in read_rows(file)])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "changes", "words"),
@@ -152,7 +152,7 @@ def test_masks(both, name, changes, words, capsys):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_masks_of_sam_intact(both):
     found, folder = both(taught(built("medivista-sam", [MASK], {"wiring": "sam"})))
     wanted = np.stack([Image.open(file) for file in sorted(folder.glob("masks/*.png"))])
@@ -161,7 +161,7 @@ def test_masks_of_sam_intact(both):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_calibrated_classes_numbers_and_one_causal_pass(both):
     fits = tuple(
         Calibration(output=name, slope=slope, intercept=slope[::-1], prior=slope, cases="", answers="single videos")
@@ -178,7 +178,7 @@ def test_calibrated_classes_numbers_and_one_causal_pass(both):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_linear_probe_on_a_few_windows(both):
     model = built("cnn-mamba", [KIND], {"frozen": True, "linear_probe": True, "motion": True}, stride=2, windows=1)
     model.linear.lines[0].weight.normal_(std=0.1)
@@ -188,7 +188,7 @@ def test_a_linear_probe_on_a_few_windows(both):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_points_in_a_video_shorter_than_a_clip(both):
     tip = OutputSpec(name="tip", task="points", classes=("apex",))
     found, folder = both(built("unet-points", [tip], frames=16, padding="zero"))
@@ -197,7 +197,7 @@ def test_points_in_a_video_shorter_than_a_clip(both):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_folds_of_a_cross_validation_are_averaged(both, tmp_path):
     for seed in range(2):
         (tmp_path / "cv" / str(seed)).mkdir(parents=True)
@@ -208,7 +208,7 @@ def test_the_folds_of_a_cross_validation_are_averaged(both, tmp_path):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_two_stream_takes_mask_flow_and_joints(tmp_path):
     """The export compares the script with medvid on these streams, which need resizing."""
     model = built("two-stream", [KIND], {"inputs": ("masked-rgb", "flow", "skeleton")}, padding="zero", frames=5)
@@ -221,7 +221,7 @@ def test_two_stream_takes_mask_flow_and_joints(tmp_path):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_frames_for_an_encoder_are_not_resized_in_another_way(tmp_path):
     done = export(built("probe", [KIND]), tmp_path / "out")
     assert "as the model's encoder does" in done.about["preparation"]
@@ -232,7 +232,7 @@ def test_frames_for_an_encoder_are_not_resized_in_another_way(tmp_path):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_causal_model_of_fixed_length_blends_windows_only_on_request(tmp_path):
     export(model := built("snn", [PHASE]), tmp_path / "out")
     exported = predict.Model(tmp_path / "out/model.onnx")

@@ -26,7 +26,15 @@ from medvid_core.models.training_videos import (
     ValueRange,
 )
 from medvid_deploy.export.predict import ASPECT, FRAME_POSITIONS, Answers, classes, sample_frames
-from medvid_deploy.export.stand_ins import Array, Case, Source, find_crop, masks_of, read_images, without_masks
+from medvid_deploy.export.stand_ins import (
+    Array,
+    Case,
+    Source,
+    find_crop,
+    find_mask_output,
+    list_non_mask_outputs,
+    read_images,
+)
 
 
 def answer(model: Any, data: Mapping[str, Array], read: Callable[[list[int]], Array], overlap: int) -> Answers:
@@ -44,7 +52,7 @@ def answer(model: Any, data: Mapping[str, Array], read: Callable[[list[int]], Ar
     num_frames = len(data.get(FRAME_POSITIONS, data["video"]))
     video: Any = Case(streams, num_frames, _measure_rate(data), float(data.get(ASPECT, 1)))
     windows: Any = _OnnxWindows(model, data, video, overlap, model.about["batch_size"])
-    masks = masks_of(info.outputs)
+    masks = find_mask_output(info.outputs)
     preview = Preview(type(windows).segment, video, windows) if masks else None
     adaptation = adapt_video(info, video, preview) if info.form else Adaptation()
     answers = Answers({}, _sample_adapted(video, adaptation, info.clip_config()), adaptation.summary)
@@ -60,7 +68,7 @@ def answer(model: Any, data: Mapping[str, Array], read: Callable[[list[int]], Ar
             maps = judge.review(replace(blocks[0], frames=list(range(len(maps))), probabilities=maps)).probabilities
             answers = answers._replace(doubt=judge.conclude().caution)
         answers.arrays[masks.name] = np.concatenate([_restore_masks(maps[block.frames], block) for block in blocks])
-    if other_outputs := without_masks(info.outputs):
+    if other_outputs := list_non_mask_outputs(info.outputs):
         segments = adaptation.stretches if all(output.located for output in other_outputs) else ()
         per_segment = [windows.with_adaptation(segment).predict() for segment in segments or [adaptation]]
         for name in per_segment[0]:
