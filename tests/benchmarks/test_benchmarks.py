@@ -14,7 +14,7 @@ pytestmark = pytest.mark.posix
 FOLDER = Path(__file__).parents[2] / "benchmarks"
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("subject", "rival"),
     [("scan", "step by step"), pytest.param("vivim", "as published", marks=pytest.mark.exhaustive)],

@@ -94,7 +94,7 @@ def test_kth_clips_are_the_middles_of_passes(benchmark_named: Importer, tmp_path
     assert benchmark_named("rivals.small_3d").read_folder(tmp_path, "test")[1] == ["backward"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_rival_tests_each_operation_once(benchmark_named: Importer, tmp_path: Path) -> None:
     for folder in ("videos", "phase_annotations"):
         (tmp_path / folder).mkdir()

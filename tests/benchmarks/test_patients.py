@@ -17,7 +17,7 @@ def patients(monkeypatch):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_runs(patients, capsys):
     assert patients.main(["--quick", "--processes", "1"]) == 0
     text = capsys.readouterr().out

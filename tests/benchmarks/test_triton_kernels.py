@@ -11,7 +11,7 @@ SCRIPT = Path(__file__).parents[2] / "benchmarks" / "triton_kernels.py"
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_gradient_kernel_spills_nothing(monkeypatch, tmp_path):
     pytest.importorskip("triton", "3.9", reason="how registers are allocated depends on the compiler's version")
     monkeypatch.setenv("TRITON_CACHE_DIR", str(tmp_path))

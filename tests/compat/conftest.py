@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 ARCHIVES = sorted(Path(__file__).with_name("stored").glob("*.tar.xz"))
-_IN_BETWEEN = [pytest.param(path, marks=pytest.mark.is_slow) for path in ARCHIVES[1:-1]]
+_IN_BETWEEN = [pytest.param(path, marks=pytest.mark.slow) for path in ARCHIVES[1:-1]]
 
 
 @pytest.fixture(

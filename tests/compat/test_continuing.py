@@ -43,14 +43,14 @@ def plans(checks, *more):
     }
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @STUDIES
 def test_other_recordings_in_the_new_place_are_refused(study, checks, refused):
     Image.fromarray(np.eye(32, dtype=np.uint8)).save("data/masks/JPEGImages/case3/0.png")
     assert "was trained on other recordings of case3" in refused(*checks[study]["words"])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @STUDIES
 def test_other_annotations_in_the_new_place_are_refused(study, checks, refused):
     Path("data/masks/Annotations/case3/1.png").unlink()
@@ -58,7 +58,7 @@ def test_other_annotations_in_the_new_place_are_refused(study, checks, refused):
     assert "was trained on different data" in message or "The masks of 1 case(s), e.g. 'case3', are not" in message
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(("study", "metric"), [("cv", "hd95"), ("phases-cv", "phase-recall")])
 def test_a_metric_is_added_to_the_stored_weights(study, metric, checks, medvid):

@@ -25,7 +25,7 @@ def test_unrelated_pictures_stay_one_clip_in_an_earlier_folder(tmp_path):
     assert [case.frames for case in AnnotatedFolder.open(out).list_source().cases] == [8]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_an_earlier_cv_goes_on_with_its_clips(medvid, tmp_path):
     for number, coarse in enumerate(np.random.default_rng(0).integers(0, 255, (48, 4, 4), np.uint8)):
         (folder := tmp_path / "data" / "ab"[number // 24]).mkdir(parents=True, exist_ok=True)

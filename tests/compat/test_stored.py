@@ -36,7 +36,7 @@ CAUSE_OF_DOUBT = re.compile(r"(?<=masks cannot be trusted), because [^.]+")
 
 
 def slow(name):
-    return pytest.param(name, marks=pytest.mark.is_slow)
+    return pytest.param(name, marks=pytest.mark.slow)
 
 
 def agree(then, now, column, table):
@@ -187,7 +187,7 @@ def test_the_same_joints_give_the_same_measurements_and_classes(name, checks, me
     assert_same_answers(name, checks[name]["writes"])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_cross_validation_continues_and_its_folds_predict_together(checks, medvid):
     finished = Path("cv/fold0/run.json").read_bytes()
     medvid(*checks["cv"]["words"])
@@ -231,7 +231,7 @@ def plugin(stored, monkeypatch):
     forget()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.usefixtures("plugin")
 def test_a_plugin_trains_with_its_data_loss_and_metric(checks, medvid):
     medvid(*checks["plugin"]["words"])

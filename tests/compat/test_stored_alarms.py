@@ -10,7 +10,7 @@ import pytest
 HERE = Path(__file__).parent
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("release", ["0.6.0"])
 def test_the_model_files_give_their_answers(release, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

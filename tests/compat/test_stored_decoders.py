@@ -45,14 +45,14 @@ def test_an_export_with_a_threshold_gives_its_masks(answers):
     assert predict.classes(model.run_network(data)["mask"], (32, 32)).sum() > answers["mask"].sum() > 0
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_model_file_gives_its_answers(answers):
     found = Predictor.load("model.safetensors", device="cpu")(np.load("video.npy")).scored.predicted
     for name in ("phase", "phase:live", "phase:single-frames"):
         np.testing.assert_allclose(found[name], answers[name], atol=1e-3)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_export_gives_its_answers(answers):
     found = predict.Model(Path("onnx/model.onnx")).predict({"video": np.load("video.npy")})
     np.testing.assert_allclose(found["phase"], answers["phase"], atol=1e-3)

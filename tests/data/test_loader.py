@@ -169,7 +169,7 @@ def assert_equal(one, other):
             assert value == other[key]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_spawned_workers_make_the_same_samples_and_no_global_number_is_drawn(cases):
     """Augmented, to the bit; from any step on."""
     dataset = clips(cases)
@@ -200,7 +200,7 @@ def test_an_unforeseen_error_names_the_case():
     assert str(info.value).endswith("could not be loaded: RuntimeError: the sky fell")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_an_error_in_a_worker_is_as_clean_as_one_without(tmp_path):
     """The text of a truncated JPEG read in a spawned worker: no traceback in it, a DataError."""
     for t in range(3):

@@ -149,7 +149,7 @@ def test_a_point_with_another_name_is_refused(folder):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_landmarks_of_the_phantom_lie_on_the_outline_of_the_ventricle():
     """The apex at its top; the hinges of the valve at the ends of its lower border."""
     import medvid

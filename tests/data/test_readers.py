@@ -220,7 +220,7 @@ def write_grey(path: Path, picture: np.ndarray, pixels: str) -> Path:
     return path
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @needs_shared
 @pytest.mark.parametrize("name", COUNTS)
 def test_real_videos_decode_with_their_frame_counts(name):

@@ -133,7 +133,7 @@ def sample_keys(case) -> set[str]:
     return load_sample(case, *get_window_indices(0, case.frames, clip), ClipPlan(clip, ClipSpec())).keys()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_site_builds_without_warning_and_fetches_nothing(docs, tmp_path):
     from mkdocs.commands.build import build
     from mkdocs.config import load_config

@@ -104,7 +104,7 @@ def run_blocks(walked, classifier, tmp_path, monkeypatch):
     return run
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_walk_through_writes_what_the_home_page_says(docs, walked):
     run, listing = walked / "runs/first", docs.text("docs/index.md").blocks("text")[0]
     listed = [list(run.glob(line.split()[0])) for line in listing.splitlines()]
@@ -139,12 +139,12 @@ def test_the_table_of_phases_passes_the_check(docs, medvid, tmp_path, monkeypatc
     assert Path("check/check.html").is_file()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_python_blocks_run(text_with_python, run_blocks):
     assert len(run_blocks(text_with_python)) > 2  # more than __name__ and __builtins__
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("page", RELEASED_WITH_PYTHON)
 def test_python_blocks_of_the_released_manual_run(page, released, run_blocks):
     assert len(run_blocks(released.text(page))) > 2

@@ -20,7 +20,7 @@ for model in ("edge-net", "memory-net"):
 assert any(len(set(clip)) < 3 for clip in frames), "only the sampler repeats a frame"
 """
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")

@@ -24,7 +24,7 @@ def test_it_has_no_outputs():
     assert [(cell["outputs"], cell["execution_count"]) for cell in code] == [([], None)] * len(code)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_it_runs_quietly_and_its_models_learn(tmp_path, monkeypatch):
     nbclient, nbformat, *_ = map(pytest.importorskip, ("nbclient", "nbformat", "ipykernel", "pandas"))
     from jupyter_client import AsyncKernelManager

@@ -65,7 +65,7 @@ def test_the_page_shows_or_names_its_files(docs, home):
     assert (package / "losses.py").is_file()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("is_released", [False, True], ids=["today", "released"])
 def test_the_steps_of_the_page_work(is_released, docs, released, forked, tmp_path):
     """Runs are cut short, and no installer is used. tests/packaging/test_plugin_guide.py follows the page exactly."""
@@ -91,7 +91,7 @@ def test_the_steps_of_the_page_work(is_released, docs, released, forked, tmp_pat
     assert "predicted/area" in (tmp_path / "runs/areas/frames.csv").read_text("utf-8")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_plugin_of_the_readme_trains(docs, forked, tmp_path):
     blocks = docs.text("README.md").blocks("python")
     sources = {block.splitlines()[0].removeprefix("# "): block for block in blocks}
@@ -132,13 +132,13 @@ def test_everything_it_offers_is_listed_without_torch(installed, tmp_path):
     }
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_its_own_tests_pass(home, installed, tmp_path):
     python(installed, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(home / "tests"), cwd=tmp_path)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_it_keeps_the_contract(installed, tmp_path):
     python(installed, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--medvid-plugin", f"medvid-{NAME}", cwd=tmp_path)
 
@@ -164,7 +164,7 @@ def derived(tmp_path_factory) -> Path:
     )
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_derived_plugin_trains_and_is_listed_without_torch(derived, forked, tmp_path):
     listing = "from medvid_core import ModelSpec, plugins; print(plugins.registry().get(ModelSpec, 'a-unet').base)"
     listing += "; import sys; assert 'torch' not in sys.modules"
@@ -178,7 +178,7 @@ def test_a_derived_plugin_trains_and_is_listed_without_torch(derived, forked, tm
     assert "a changed vivim, not the published network" in (tmp_path / "run/report.html").read_text("utf-8")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform != "linux", reason="PyTorch starts several processes this way only on Linux")
 def test_a_derived_plugin_conforms_and_runs_under_accelerate(derived, tmp_path):

@@ -23,7 +23,7 @@ def assert_routes_agree(routes):
     assert routes["device, with workers"]["as_first"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux" or not torch.version.cuda, reason="needs PyTorch for CUDA on Linux")
 def test_batches_on_the_standin_equal_those_of_the_cpu(tmp_path):
     environment = {**os.environ, "CUDA_VISIBLE_DEVICES": ""}

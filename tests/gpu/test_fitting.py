@@ -15,7 +15,7 @@ from medvid_medivista_sam.network.attention import AttentionStage
 from medvid_vivim.config import VivimConfig
 from medvid_vivim.network.mamba import build_temporal_stage
 
-pytestmark = [pytest.mark.gpu, pytest.mark.is_slow]
+pytestmark = [pytest.mark.gpu, pytest.mark.slow]
 
 
 def draw_pulsing_disc(seed):

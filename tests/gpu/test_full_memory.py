@@ -6,7 +6,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import medvid
 
-pytestmark = [pytest.mark.gpu, pytest.mark.is_slow]
+pytestmark = [pytest.mark.gpu, pytest.mark.slow]
 
 CLIP_BYTES = 2**28
 SETTINGS = (

@@ -9,7 +9,7 @@ import torch
 from tests.gpu.test_on_cuda import on_standin
 
 pytestmark = [
-    pytest.mark.is_slow,
+    pytest.mark.slow,
     pytest.mark.skipif(sys.platform != "linux" or not torch.version.cuda, reason="needs PyTorch for CUDA on Linux"),
 ]
 

@@ -24,7 +24,7 @@ from medvid_two_stream.preprocess.config import DETECTORS, FLOW_NETWORKS, SEGMEN
 from medvid_vivim.losses.regressor import WEIGHT_SHAPES
 
 pytestmark = [
-    pytest.mark.is_slow,
+    pytest.mark.slow,
     pytest.mark.exhaustive,
     pytest.mark.skipif(sys.platform != "linux" or not torch.version.cuda, reason="needs PyTorch for CUDA on Linux"),
 ]

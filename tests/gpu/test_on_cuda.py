@@ -14,7 +14,7 @@ import torch
 from medvid import StoredRun
 
 pytestmark = [
-    pytest.mark.is_slow,
+    pytest.mark.slow,
     pytest.mark.skipif(sys.platform != "linux" or not torch.version.cuda, reason="needs PyTorch for CUDA on Linux"),
 ]
 

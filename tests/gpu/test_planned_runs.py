@@ -17,7 +17,7 @@ from medvid import StoredRun
 from medvid.runs.records import read_unlabelled
 from medvid_core.io.tables import read_rows
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 
 needs_standin = pytest.mark.skipif(
     sys.platform != "linux" or not torch.version.cuda, reason="needs PyTorch for CUDA on Linux"

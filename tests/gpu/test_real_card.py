@@ -12,7 +12,7 @@ from medvid import StoredRun
 from medvid_core import hookimpl, plugins
 from medvid_core.io.tables import read_rows
 
-pytestmark = [pytest.mark.gpu, pytest.mark.is_slow]
+pytestmark = [pytest.mark.gpu, pytest.mark.slow]
 
 PATIENTS, FRAMES, HEIGHT, WIDTH = 10, 6, 72, 96
 TINY = "preset=tiny dataset.cases=8 dataset.frames=6 dataset.size=[48,48] train.workers=0 evaluate.overlays=0"

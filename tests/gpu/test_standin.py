@@ -9,7 +9,7 @@ import pytest
 import torch
 
 pytestmark = [
-    pytest.mark.is_slow,
+    pytest.mark.slow,
     pytest.mark.skipif(sys.platform != "linux" or not torch.version.cuda, reason="needs PyTorch for CUDA on Linux"),
 ]
 

@@ -136,7 +136,7 @@ def test_weights_that_call_a_function_are_read_once_they_are_saved_bare(tmp_path
     assert read_state(tmp_path / "bare.safetensors")["a"].tolist() == [1, 1]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_without_its_model_or_with_a_damaged_table_is_resumed(medvid, tiny_run, tmp_path):
     """One command mends both; it can be pasted though the folder's name holds a space."""
     run = tmp_path / "my run"
@@ -160,7 +160,7 @@ def test_a_run_without_its_model_or_with_a_damaged_table_is_resumed(medvid, tiny
     assert read_finished(run).rows == read_finished(tiny_run).rows
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_whose_loss_is_no_number_is_started_anew(medvid, refused, tmp_path):
     """From the best weights so far: after its first step, which is an epoch, the rate rises beyond all bounds."""
     exploding = ("schedule.final_lr=1e30", "train.batch_size=8")

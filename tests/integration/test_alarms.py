@@ -164,7 +164,7 @@ def with_rule(model, rule):
     return model
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_model_file_the_export_and_the_report_have_the_alarms(run):
     predictor = api.Predictor.load(run)
     assert predictor.info.alarms == json.loads((run / "run.json").read_text("utf-8"))["alarm_thresholds"]
@@ -177,7 +177,7 @@ def test_the_model_file_the_export_and_the_report_have_the_alarms(run):
         ModelInfo.from_header(replace(predictor.info, alarms={"stall": {"threshold": "high"}}).to_header())
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_an_ensemble_has_alarms_if_all_its_models_do(run):
     model = api.Predictor.load(run).model
     first, second, without = (with_rule(model, rule) for rule in (RULE, AlarmRule(1.5, 20, 12), None))
@@ -187,7 +187,7 @@ def test_an_ensemble_has_alarms_if_all_its_models_do(run):
     assert "no alarms" in " ".join(api.Predictor.load(Ensemble([first, without])).notes())
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_stream_raises_the_alarms_of_a_prediction(run, tmp_path):
     (video := tmp_path / "video").mkdir()
     for number, frame in enumerate(np.random.default_rng(0).integers(0, 255, (70, 32, 32), np.uint8)):
@@ -204,7 +204,7 @@ def test_a_stream_raises_the_alarms_of_a_prediction(run, tmp_path):
     assert frames == [int(row["frame"]) for row in read_rows(tmp_path / "live/stream.csv") if row["alarm/stall"] == "1"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_no_output_has_an_alarm_until_a_threshold_is_chosen(run, tmp_path):
     (video := tmp_path / "video").mkdir()
     for number, frame in enumerate(np.random.default_rng(0).integers(0, 255, (20, 32, 32), np.uint8)):
@@ -221,7 +221,7 @@ def test_no_output_has_an_alarm_until_a_threshold_is_chosen(run, tmp_path):
     assert all(words in page for words in ("1 moment", "No alarm is raised", f"score {float(moment['score']):g}"))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_another_threshold_needs_no_training_and_a_deaf_one_gets_a_caution(run, medvid, refused, tmp_path):
     medvid("calibrate", run, "--threshold", 50, "--name", "deaf")
     found = api.evaluate(run / "deaf.safetensors", split="all", out=tmp_path / "deaf")
@@ -250,7 +250,7 @@ class Remembering(torch.nn.Linear):
         self.left_out_scores = {"stall": [scored(range(120))]}
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_left_out_scores_need_no_validation_cases(tmp_path):
     api.train(Remembering, None, {"dataset": "motion-phantom", **QUICK, "split.val": 0}, out=tmp_path / "run")
     record = json.loads((tmp_path / "run/run.json").read_text("utf-8"))

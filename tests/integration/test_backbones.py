@@ -84,7 +84,7 @@ def test_the_list_of_weights_has_a_line_for_each_and_details_by_name(capsys):
     assert all(text in details for text in ("dinov2-s-hub", "verified by checksum", *SETTINGS))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "network"),
     [
@@ -116,7 +116,7 @@ def test_a_checkpoint_of_a_training_script_trains_in_each_kind_of_model(tmp_path
     assert trained.medvid.clip.mean == tuple(timm.get_pretrained_cfg(network).mean)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_a_row_has_its_own_weights_and_is_reused_with_their_normalisation(tmp_path):
     torch.save({"net": timm.create_model("test_vit").state_dict()}, tmp_path / "vit.pt")

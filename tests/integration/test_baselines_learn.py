@@ -52,7 +52,7 @@ def baselines() -> list:
         for number, task in enumerate(installed[name].spec.tasks if name in installed else ()):
             for output in make_test_outputs(task):
                 model = ModelUnderTest(registry, installed[name], output)
-                marks = [pytest.mark.is_slow] if number or "trunk" in settings else []
+                marks = [pytest.mark.slow] if number or "trunk" in settings else []
                 found.append(pytest.param(model, settings, id=f"{label}-{task}-{len(output.classes)}", marks=marks))
     return found
 
@@ -94,7 +94,7 @@ def solved(output: OutputSpec, answer: Tensor, batch: Batch) -> bool:
     return torch.allclose(answer[known].double(), truth[known].double().view_as(answer[known]), rtol=0, atol=0.4)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(("model", "settings"), baselines())
 def test_a_baseline_learns_a_few_clips_by_heart(model, settings):

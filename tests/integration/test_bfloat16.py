@@ -98,7 +98,7 @@ def test_the_state_of_a_stream_stays_in_float32(with_bfloat16):
     assert {each.dtype for each in kept if each.is_floating_point()} == {torch.float32}
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_commands_take_the_precision_and_never_mix_it_in_a_folder(medvid, refused, with_bfloat16, vtus, tmp_path):
     save_model(build_vivim(), model := tmp_path / "model.safetensors")
     video = vtus() / "Test" / "d"
@@ -147,7 +147,7 @@ def test_a_cache_keeps_each_precision_apart(vtus, tmp_path):
     assert len(list(tmp_path.glob("features/**/features.safetensors"))) == 3
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(("words", "processes"), [(SAM, 1), (VIVIM, 2)], ids=["features", "two processes"])
 def test_a_killed_run_resumes_to_the_bit(forked, tmp_path, words, processes):
     run = forked.run if processes == 1 else forked.run_two
@@ -161,14 +161,14 @@ def test_a_killed_run_resumes_to_the_bit(forked, tmp_path, words, processes):
     assert {each.dtype for each in whole.values() if each.is_floating_point()} == {torch.float32}
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_reports_the_scores_of_float32(medvid, tmp_path):
     medvid(*SAM, *SHORT, *BOTH, "metrics=[dice,mae]", f"cache={tmp_path / 'one'}", "--out", run := tmp_path / "run")
     scored = api.evaluate(run, settings={"cache": str(tmp_path / "other")})
     assert scored.record["results"]["mae"] == json.loads((run / "run.json").read_text("utf-8"))["results"]["mae"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [("train",), ("cv", "--folds", 2, "--resamples", 100)], ids=["train", "cv"])
 def test_a_planned_run_on_another_processor_says_what_to_type(medvid, refused, vtus, tmp_path, monkeypatch, command):
     plan_bfloat16 = Choice("precision", "as if timed", {"train.precision": "bf16"})
@@ -192,7 +192,7 @@ def test_a_planned_run_on_another_processor_says_what_to_type(medvid, refused, v
     assert {(each["status"], each["precision"]) for each in records if "precision" in each} == {("done", "no")}
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_user_who_asks_for_bfloat16_is_told_that_it_is_emulated(medvid, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(_precision, "has_bfloat16", lambda device: False)
     medvid("--model", "unet", "dataset.cases=5", *SHORT, "train.precision=bf16", "--out", tmp_path / "run")

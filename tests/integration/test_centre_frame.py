@@ -18,7 +18,7 @@ from medvid_core.data.loader import ClipPlan
 from medvid_core.plugins import registry
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_vivim_is_scored_where_it_was_taught(medvid, tmp_path):
     """Of the presets those whose loss teaches the centre alone; the evaluation of a run repeats it, or is told."""
     blends = {}
@@ -41,7 +41,7 @@ def test_vivim_is_scored_where_it_was_taught(medvid, tmp_path):
     assert (tmp_path / "mean" / "cases.csv").read_text("utf-8") != (tmp_path / "run" / "cases.csv").read_text("utf-8")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_overlap_is_judged_against_the_clips_of_the_model(medvid, refused, vtus, tmp_path):
     """Not those of the preset that its data would be trained with: longer clips, of which no centre is taken."""
     output = OutputSpec(name="mask", task="segmentation", classes=("nodule",))

@@ -35,7 +35,7 @@ def test_the_margins_of_the_comparison():
     assert not Gain.measure(np.array([9.0])).is_sufficient(1)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "fit", "part"),
     [(MEMORY, "", "alarms"), ("split.val=0.3", "train.max_steps=1 train.calibrate=true", "calibration")],
@@ -49,7 +49,7 @@ def test_weights_that_learn_nothing_keep_their_parts(task, fit, part, tmp_path):
     assert hash_weights(second.model) == hash_weights(first.model)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_resumed_run_keeps_what_its_weights_brought(tmp_path, monkeypatch):
     first = train(tmp_path / "first", MEMORY)
     with monkeypatch.context() as patched:
@@ -62,7 +62,7 @@ def test_a_resumed_run_keeps_what_its_weights_brought(tmp_path, monkeypatch):
     assert keen.record["alarm_thresholds"]["stall"]["threshold"] == lowest
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_an_overridden_after_training_is_called_once_and_keeps_its_threshold(tmp_path, monkeypatch):
     calls = []
 
@@ -75,7 +75,7 @@ def test_an_overridden_after_training_is_called_once_and_keeps_its_threshold(tmp
     assert calls == [0]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("shrinks", [False, True])
 def test_patients_who_judge_the_network_do_not_choose_its_checkpoint(shrinks, tmp_path, monkeypatch):
     seen = {}

@@ -465,14 +465,14 @@ def check(folder: Path, reader: Reader, kind: str, count: int) -> None:
     assert any(said for _, _, said in found)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "count"), [("clips", 40), ("images", 20), ("prepared", 20)])
 def test_damaged_files_are_read_or_named(tmp_path, reader, kind, count):
     check(tmp_path, reader, kind, count)
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "count"),
     [

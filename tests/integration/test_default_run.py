@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-pytestmark = [pytest.mark.is_slow, pytest.mark.usefixtures("two_threads_in_module")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("two_threads_in_module")]
 
 
 @pytest.fixture(scope="module")

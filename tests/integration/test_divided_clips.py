@@ -37,7 +37,7 @@ def rows(folder):
         return list(csv.DictReader(file))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_divided_clips_are_told_and_counted_as_patients(medvid, table, tmp_path, capsys):
     words = ("--model", "unet", "--data", table, "preset=tiny", "train.max_steps=2", "evaluate.overlays=0")
     runs = [tmp_path / "a", tmp_path / "b"]

@@ -145,7 +145,7 @@ def test_an_earlier_test_case_is_not_kept_if_its_patient_was_learnt_from():
     assert drawn == split_cases(cases, SplitConfig(), seen_ids=learnt)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_added_labels_keep_the_test_patients_and_can_be_compared(tmp_path):
     data = write_patients(tmp_path / "data", 8)
     first = medvid.train("unet", data, QUICK, out=tmp_path / "first")
@@ -163,7 +163,7 @@ def test_added_labels_keep_the_test_patients_and_can_be_compared(tmp_path):
         medvid.compare([first, drawn_anew], out=tmp_path / "refused")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_three_patients_are_all_trained_on_and_the_named_command_tests_each(tmp_path):
     words = ["--model", "unet", "--data", str(write_patients(tmp_path / "data", 3)), *PLANNED]
     main([*words, "split.test=0", "--out", str(tmp_path / "run")])

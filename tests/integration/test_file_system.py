@@ -177,7 +177,7 @@ def test_predict_expands_wildcards(tiny_run, tmp_path):
         medvid.predict(tiny_run, tmp_path / "*.mp4", tmp_path / "out")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.windows
 def test_piped_output_keeps_the_letters_of_a_path(tmp_path):
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONIOENCODING"}

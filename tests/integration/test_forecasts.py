@@ -137,7 +137,7 @@ def test_only_an_ejection_fraction_gets_its_thresholds(name, is_fraction):
     assert ("auroc-below" in resolve_metric_names(["auto"], outputs)) == is_fraction
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_planned_forecast(tmp_path):
     rows = [f"{n}.png,p{n // 3},{100 * (n % 3)},{60 - n + n * n % 5}," for n in range(48)]
     settings = {"preset": "auto", "train.max_steps": 1, "train.workers": 0, "clip.size": [32, 32]}
@@ -175,7 +175,7 @@ def test_a_planned_forecast(tmp_path):
     assert float(row["lower/next_size"]) < float(row["upper/next_size"])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_model_file_holds_the_share(tmp_path):
     table, settings = write_table(tmp_path / "data", NUMBERS), QUICK | {"dataset.targets": ["size"]}
     with pytest.raises(ConfigError, match="one value from 0 to 1"):
@@ -192,7 +192,7 @@ def test_the_model_file_holds_the_share(tmp_path):
     assert not medvid.load_model(undone).medvid.shrinkage
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_probe_proves_itself_without_validation(tmp_path):
     settings = QUICK | {"dataset.targets": ["size"], "model.frozen": True, "model.linear_probe": True, "split.val": 0}
     run = medvid.train("cnn-gru", write_table(tmp_path / "data", NUMBERS), settings, out=tmp_path / "run")
@@ -200,7 +200,7 @@ def test_a_probe_proves_itself_without_validation(tmp_path):
     assert run.record["video_shares"][0] > 0.8
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_final_model_gets_the_mean_share_of_the_folds(tmp_path):
     table, out = write_table(tmp_path / "data", NUMBERS), tmp_path / "cv"
     words = [f"{key}={value}" for key, value in (QUICK | {"dataset.targets": "[size]", "split.val": 0.3}).items()]

@@ -31,7 +31,7 @@ class Network(torch.nn.Module):
         return self.layer(video.amax((2, 3, 4)).relu()[:, None]).mT
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_they_are_learnt_and_counted(tmp_path):
     rows = ["file,fps,frame_labels"]
     for number in range(6):

@@ -68,7 +68,7 @@ def test_one_id_of_two_issuers_is_two_patients():
     assert len({dicom.probe(str(path)).patient for path in paths}) == 2
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_an_export_that_looks_like_class_folders_is_predicted_under_pseudonyms(capfd):
     outputs = [medvid_core.OutputSpec(name="label", task="classification", classes=("a", "b"))]
     model = medvid_core.create_model("cnn", outputs=outputs, preset="tiny")
@@ -110,7 +110,7 @@ predict("run", "export", "out", video=False)
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_processes_must_share_one_key(medvid, forked):
     medvid(*WORDS, "--out", "run")
     forked.run_two("-c", OWN_KEYS)
@@ -118,7 +118,7 @@ def test_processes_must_share_one_key(medvid, forked):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_evaluate_compare_and_cv_with_another_key(medvid, change_key, capsys):
     def said(*words):
         capsys.readouterr()
@@ -144,7 +144,7 @@ def test_evaluate_compare_and_cv_with_another_key(medvid, change_key, capsys):
     assert "only recordings" not in text
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_resumes_to_the_bit_after_all_its_ids_have_changed(medvid, refused, change_key, monkeypatch):
     def save_and_stop(*args, save=checkpoint.save_training, **more):
         save(*args, **more)

@@ -123,7 +123,7 @@ def train(kind, labelled, **settings):
     return np.mean(right), measure_disagreement(network, list(cases.values()), windows)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", OUTPUTS)
 @pytest.mark.parametrize("pattern", TRAINED_PATTERNS)
 def test_every_frame_is_right_wherever_the_labels_lay(kind, pattern):
@@ -132,7 +132,7 @@ def test_every_frame_is_right_wherever_the_labels_lay(kind, pattern):
     assert disagreement < DISAGREEMENT_THRESHOLD
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", OUTPUTS)
 @pytest.mark.parametrize("pattern", TRAINED_PATTERNS)
 def test_shifted_windows_catch_a_model_that_has_learnt_only_some_positions(kind, pattern):
@@ -233,7 +233,7 @@ def test_only_published_methods_and_stored_configurations_keep_their_clips(tmp_p
     assert not compose_config(config_file=stored).clip.balance_positions
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_run_its_report_and_every_use_of_its_model_say_so(tmp_path):
     rows = ["file,mask,group_id"]
     for video in range(16):

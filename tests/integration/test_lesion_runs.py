@@ -110,7 +110,7 @@ def test_every_kind_of_lesion_is_one(classes, are_together, expected, tmp_path):
     assert find_lesion_classes(index.outputs[0], index.cases) == tuple(classes.split(",")[:expected])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_fine_tuning_on_few_patients_keeps_the_lesions_and_their_threshold(data, tmp_path):
     first = medvid.train(Bright(), data, FITTED, out=tmp_path / "first")
     (tmp_path / "few").mkdir()
@@ -121,7 +121,7 @@ def test_fine_tuning_on_few_patients_keeps_the_lesions_and_their_threshold(data,
     assert len(medvid.Predictor.load(tuned, model=Bright())(tmp_path / "few/0.png").lesions) == 1
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_validation_videos_set_a_level_for_faint_pieces_and_pass_the_network_once(tmp_path, monkeypatch):
     disc = np.hypot(*np.mgrid[:32, :32] - 16) < 6
     for video in range(30):
@@ -175,7 +175,7 @@ def test_an_unknown_class_is_refused(data, tmp_path):
         medvid.train(Bright(), data, [*QUICK, "train.lesions=[polyp]"], out=tmp_path / "run")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_validation_patients_set_a_threshold_that_clears_healthy_pictures(data, tmp_path):
     plain = medvid.train(Bright(), data, QUICK, out=tmp_path / "plain")
     fitted = medvid.train(Bright(), data, FITTED, out=tmp_path / "fitted")
@@ -222,7 +222,7 @@ def test_a_threshold_lasts_only_while_its_stage_is_unchanged(strength, kept, mon
     assert session.network.medvid.constants == ("grade",)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_refitted_stage_gets_a_new_threshold(data, tmp_path, monkeypatch):
     network = ["model.encoder=test_resnet", "model.coarsest=8", "model.temporal_stage=true"]
     monkeypatch.setattr(lesions, "_fit_on_validation", lambda session: {"threshold": 0.6})
@@ -235,7 +235,7 @@ def test_a_refitted_stage_gets_a_new_threshold(data, tmp_path, monkeypatch):
     assert [run.record["lesions"]["threshold"] for run in (without_videos, refitted)] == [0.6, 0.8]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_model_of_organs_stays_one_unless_it_is_given_a_threshold(data, tmp_path):
     organ = medvid.train(Bright(), data, [*QUICK, "train.lesions=[]"], out=tmp_path / "organ")
     assert "train.lesions=[]" in list_data_settings(organ.path, None, {})
@@ -244,7 +244,7 @@ def test_a_model_of_organs_stays_one_unless_it_is_given_a_threshold(data, tmp_pa
     assert lesion.record["lesions"]["threshold"] == 0.9
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_model_that_saw_no_healthy_frame_says_so(tmp_path, capsys):
     data = write_stills(tmp_path, [3, 6, 12] * 3)
     main(["data", "check", str(data), "--out", str(tmp_path / "check")])
@@ -261,7 +261,7 @@ def test_a_model_that_saw_no_healthy_frame_says_so(tmp_path, capsys):
     assert "Add healthy videos" not in (tmp_path / "out/predictions.csv").read_text("utf-8")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_two_processes_count_the_same_lesions(data, forked, tmp_path):
     first = medvid.train(
         "unet", data, [*QUICK, "train.max_steps=20", "optimizer.lr=0.01", "train.epochs=9"], out=tmp_path / "first"
@@ -275,7 +275,7 @@ def test_two_processes_count_the_same_lesions(data, forked, tmp_path):
     assert one == two != []
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_folds_of_a_cv_share_their_lesions_and_one_can_get_another_threshold(data, tmp_path):
     words = [
         "--model",

@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 
 from medvid.testing.installed import install
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).with_name("teacher")
 COMMANDS = """

@@ -134,7 +134,7 @@ def write_masks(folder, shown_frames):
     return folder
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shown_frames", "words", "first", "value"),
     [(1, [], "dice-present", 0), (4, [], "dice", 0), (1, ["metrics=[dice]"], "dice", 0.75)],
@@ -164,7 +164,7 @@ class Prior(nn.Module):
         return self.logits.expand(*video.shape[: 1 + self.per_frame], 2).clone()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("per_frame", [False, True])
 def test_class_weights_change_the_decision_but_not_the_probability(tmp_path, per_frame):
     """A fifth is ill. With a weight of eight, the network gives that two thirds."""
@@ -218,7 +218,7 @@ def test_an_ensemble_is_corrected_once_and_decides_as_before():
     assert after.labels == before.labels
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_clips_on_rare_events_do_not_raise_their_probability(tmp_path):
     rows = [f"{cells},0-4:well;5-5:ill;6-9:well" for cells in write_videos(tmp_path / "data", 10, 10)]
     (tmp_path / "data/manifest.csv").write_text("\n".join(["file,group_id,frame_labels", *rows]))

@@ -47,7 +47,7 @@ METHODS = [
 ]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "method"), METHODS)
 def test_a_method_takes_steps_in_two_processes_resumes_and_predicts(forked, medvid, vtus, tmp_path, model, method):
     words = ("--model", model, f"train.method={method}", "--weights", "random", *SMALL[model], *BRIEF, *UNCHECKED)
@@ -72,7 +72,7 @@ def test_a_method_takes_steps_in_two_processes_resumes_and_predicts(forked, medv
     assert len((tmp_path / "predicted" / "predictions.csv").read_text("utf-8").splitlines()) > 1
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_row_may_leave_layers_out_and_further_training_keeps_the_method(medvid, tmp_path):
     rows = ("--row", "no Mamba: model.mamba_depths=[0,0,0,0]")
     words = ("train.method=ovarian", "--weights", "random", *SMALL["vivim"], *BRIEF, *UNCHECKED)
@@ -91,7 +91,7 @@ def test_a_row_may_leave_layers_out_and_further_training_keeps_the_method(medvid
     assert method["differences"][0] == "the initial weights are taken from a trained model instead of segformer-b3"
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform != "linux", reason="PyTorch starts several processes this way only on Linux")
 def test_the_readme_launches_two_processes_with_accelerate(vtus, tmp_path):
@@ -127,7 +127,7 @@ def compose_walks(*words, weights=None):
     ]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_one_error_names_all_substitutes_and_they_become_differences(offline):
     with pytest.raises(CheckpointError, match="raft_large") as refusal:
         compose_walks("train.method=paper")
@@ -139,7 +139,7 @@ def test_one_error_names_all_substitutes_and_they_become_differences(offline):
     assert "preprocess.flow=dis instead of raft_large (command line)" in differences
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_any_plugin_can_declare_a_method_and_python_can_follow_it(monkeypatch, tmp_path):
     registry = plugins.registry()
     provided = registry.find("model", "unet")
@@ -159,7 +159,7 @@ def test_any_plugin_can_declare_a_method_and_python_can_follow_it(monkeypatch, t
     }
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_folds_and_the_final_model_state_the_epochs_and_the_clips_that_they_had(medvid, tmp_path):
     words = ("train.method=paper", "--weights", "random", *SMALL["vivim"], *BRIEF, *UNCHECKED, "clip.per_case=2")
     medvid("cv", "--model", "vivim", *words, "split.val=0", "--folds", "2", "--final", "--out", tmp_path)
@@ -177,7 +177,7 @@ def test_folds_and_the_final_model_state_the_epochs_and_the_clips_that_they_had(
     assert "paper for 0.6 epochs, with " in (tmp_path / "card" / "README.md").read_text("utf-8")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_derived_model_that_stops_early_says_both(tmp_path):
     ours = api.derive("vivim", name="vivim-plain", change=renew_normalisation)
     stalled = ("optimizer.lr=1e-12", "train.epochs=100", "train.patience=1", "clip.per_case=1", "train.batch_size=4")

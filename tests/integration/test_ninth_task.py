@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from safetensors.torch import load_file
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).with_name("ninth")
 COMMANDS = """

@@ -87,7 +87,7 @@ def work():
             assert count_attempts() == counted, words
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive  # .ci/run has it among the tests of the pages, whose libraries it needs
 def test_nothing_but_loopback_is_tried(tmp_path):
     if not shutil.which("unshare") or subprocess.run([*UNSHARE, "true"], capture_output=True).returncode:

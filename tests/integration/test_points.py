@@ -51,7 +51,7 @@ def done(medvid, tmp_path_factory):
     return home, truth
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_they_are_learnt(done):
     """To a pixel or two, in mm; the place where they are on average is far worse."""
     record = json.loads((done[0] / "run" / "run.json").read_text("utf-8"))
@@ -60,7 +60,7 @@ def test_they_are_learnt(done):
     assert "Distance to the true points" in (done[0] / "run" / "report.html").read_text("utf-8")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_they_are_found_in_a_new_video(done):
     home, truth = done
     with open(home / "predicted" / "clip" / "frames.csv", newline="") as file:

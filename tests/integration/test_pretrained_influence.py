@@ -186,10 +186,10 @@ def synthetic():
         for source in spec.importers:
             large = source == "dinov2" or spec.name == "sam2-video"
             if (spec.name, source) not in TRAINED_MEDIVISTA and not (large and spec.name in SIBLINGS):
-                yield pytest.param(spec, source, id=f"{spec.name}-{source}", marks=[pytest.mark.is_slow] * large)
+                yield pytest.param(spec, source, id=f"{spec.name}-{source}", marks=[pytest.mark.slow] * large)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(("spec", "source"), list(synthetic()))
 def test_synthetic_weights(spec, source):
@@ -203,7 +203,7 @@ def test_synthetic_weights(spec, source):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "weights"),
     [
@@ -224,7 +224,7 @@ def test_published_weights(spec, weights):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_wiring_that_bypasses_sams_first_layer_is_caught():
     spec = get_model_spec("medivista-sam")
     found = find_weights([spec], Path("sam-vit-base"))

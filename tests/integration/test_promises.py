@@ -84,7 +84,7 @@ def test_a_rare_structure_is_trained_on_and_tested(medvid, tools, tmp_path, seed
     assert said in record_of(tmp_path / "run")["notes"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_masks_are_read_once_in_a_start(medvid, tools, tmp_path, monkeypatch):
     """A cross-validation divides the cases, checks two folds and trains them: each mask is looked at once."""
     looked, real = [], contents._scan_masks
@@ -94,7 +94,7 @@ def test_masks_are_read_once_in_a_start(medvid, tools, tmp_path, monkeypatch):
     assert sorted(looked) == [f"clip{number}" for number in range(8)]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_too_few_steps_are_told_with_the_setting_that_helps(medvid, vtus, tmp_path):
     words = ("--model", "unet", "--data", vtus(), "preset=tiny", "evaluate.overlays=0", "train.evaluate_every=99")
     medvid(*words, "train.epochs=5", "--out", tmp_path / "few")

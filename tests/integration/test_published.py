@@ -32,7 +32,7 @@ def plan(model, output, *words):
     return composed, build_model_info(composed, (output,), ()).variant
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "output", "weights"),
     [
@@ -54,7 +54,7 @@ def test_the_preset_full_is_no_variant(model, output):
     assert build_model_info(composed, (output,), ()).variant == ""
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "output", "key"),
     [
@@ -72,7 +72,7 @@ def test_a_setting_that_only_the_planned_network_has_keeps_the_plan_and_its_weig
         plan(model, output, "preset=auto", f"{key}=true", "seed=-1")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_plan_does_not_claim_the_weights_that_the_user_has_declined(medvid, capsys):
     words = ("preset=auto", "model.linear_probe=true", "--weights", "random", "--print-config")
     medvid("--model", "cnn", "dataset=motion-phantom", *words)
@@ -92,7 +92,7 @@ def test_a_method_is_no_preset(name):
         resolve_config(plugins.registry(), "vivim", overrides=[f"preset={name}"])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_cv_that_began_with_a_removed_preset_goes_on_as_the_error_says(medvid, refused, tmp_path):
     words = (
         "cv --model vivim --data echo-phantom --folds 2 --resamples 100 dataset.cases=8 dataset.size=[32,32] "
@@ -124,14 +124,14 @@ def test_a_stored_run_keeps_its_settings_and_gets_no_method(preset, tmp_path):
     assert after.settings == {**before.settings, "preset": "auto" if preset == "auto" else "full"}
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_published_network_takes_the_settings_of_the_user():
     words = ["dataset.cases=4", "train.method=paper", "train.minutes=600", "model.details=8"]
     composed = resolve_run(TrainingRequest(model="vivim", data="echo-phantom", settings=words, print_config=True))[0]
     assert (composed.config.train.method, composed.config.model.config.details) == ("paper", 8)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_names_its_variant_and_what_a_setting_has_cost(medvid, capsys, vtus, tmp_path):
     words = ("model.encoder=test_resnet", "clip.size=[32,32]", "clip.frames=2", "train.max_steps=1", "loss=dice-ce")
     medvid(
@@ -162,7 +162,7 @@ def test_a_compiled_model_is_saved_and_loaded(tmp_path, part):
     torch.testing.assert_close(load_model(tmp_path / "model.safetensors").state_dict(), weights, rtol=0, atol=0)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_prediction_overlaps_its_windows_as_the_run_did(medvid, vtus, tmp_path):
     words = ("preset=tiny", "clip.overlap=2", "train.max_steps=1", "evaluate.overlays=0")
     medvid("--model", "vivim", "--data", (data := vtus()), *words, "--out", tmp_path / "run")
@@ -173,7 +173,7 @@ def test_prediction_overlaps_its_windows_as_the_run_did(medvid, vtus, tmp_path):
     assert json.loads((tmp_path / "scores" / "summary.json").read_text("utf-8"))["overlap"] == 2
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_planned_run_without_held_out_cases_scores_few_and_no_baselines(medvid, tmp_path):
     data = ("dataset.cases=12", "dataset.frames=2", "dataset.size=[32,32]", "split.test=0", "split.val=0")
     words = ("preset=auto", "--weights", "random", "train.max_steps=1", "clip.size=[32,32]", "evaluate.overlays=0")

@@ -58,7 +58,7 @@ def test_the_short_name_offers_all_public_names():
         _ = medvid.trian
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_call_trains_as_the_command_does_and_leaves_no_trace(tiny_run, tmp_path, capfd):
     capfd.readouterr()
     with torch.no_grad():
@@ -181,7 +181,7 @@ def test_muted_lines_are_logged_and_a_kept_stream_speaks_again(caplog, capsys):
     assert tuple(capsys.readouterr()) == ("", "later\n")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_ctrl_c_leaves_a_run_that_resumes(tiny_run, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(Progress, "show_step", lambda _, step, loss: step == 1 and signal.raise_signal(signal.SIGINT))
@@ -191,7 +191,7 @@ def test_ctrl_c_leaves_a_run_that_resumes(tiny_run, tmp_path, monkeypatch):
     assert table(medvid.train(resume=tmp_path / "run")) == table(tiny_run)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_planned_run_indexes_once_beside_the_callers_accelerator(vtus, tmp_path, monkeypatch):
     indexed, real = [], index.index_dataset
     monkeypatch.setattr(index, "index_dataset", lambda *given, **named: indexed.append(given) or real(*given, **named))
@@ -203,7 +203,7 @@ def test_a_planned_run_indexes_once_beside_the_callers_accelerator(vtus, tmp_pat
     assert theirs.mixed_precision == "no"
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_script_needs_no_main_guard(tiny_run, tmp_path):
     settings = [*api.to_overrides(TINY), "train.workers=1"]
     (tmp_path / "script.py").write_text(

@@ -57,7 +57,7 @@ def predicted(monkeypatch):
     return names
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_training_and_evaluation_show_the_live_score_and_both_baselines(manifest, predicted, medvid, tmp_path, capsys):
     run, merged = StoredRun(tmp_path / "run"), StoredRun(tmp_path / "merged")
     medvid("--model", "cnn-gru", "--data", manifest, *QUICK, "--out", run)
@@ -72,7 +72,7 @@ def test_training_and_evaluation_show_the_live_score_and_both_baselines(manifest
         assert all(words in page for words in ("this model, live", "position in the video", "from single frames"))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_cross_validation_shows_them_too(manifest, predicted, medvid, tmp_path, capsys):
     cv = StoredRun(tmp_path / "cv")
     medvid("cv", "--model", "cnn-gru", "--data", manifest, *QUICK, "--folds", 2, "--resamples", 100, "--out", cv)
@@ -84,7 +84,7 @@ def test_a_cross_validation_shows_them_too(manifest, predicted, medvid, tmp_path
     assert cv.record["pooled"]["duration-error"]["value"] > 0
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_baselines_leave_out_a_video_that_the_model_could_not_read(manifest, medvid, tmp_path, monkeypatch):
     run = StoredRun(tmp_path / "run")
     answered = set()

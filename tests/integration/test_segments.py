@@ -110,7 +110,7 @@ def test_the_usual_order(labelled, expected):
     assert "".join(find_order("abcd", labels).classes) == expected
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_what_counts_as_an_unusual_order():
     assert not find_order("ab", [[0, 0], [1, 1]]).is_unusual("a", "b")
     order = read_orders(Ensemble([make_model([2, 1]), make_model()]))["phase"]
@@ -158,7 +158,7 @@ def test_frames_are_read_back_in_parts(tmp_path, monkeypatch):
     np.testing.assert_equal(vars(read_scored(tmp_path, [OUTPUT])[0]), vars(row.scored))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("has_video", [True, False])
 def test_predict_at_a_variable_rate(tmp_path, has_video):
     video = write_video(tmp_path / "a.mp4", np.repeat([0, 1, 0], 10), stamps=[*range(10), *range(10, 110, 5)])
@@ -174,7 +174,7 @@ def test_predict_at_a_variable_rate(tmp_path, has_video):
     assert bool(list(folder.glob("*.jpg"))) == ("<video" in page) == has_video
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(("codec", "name"), [("libx264", "recording.mp4"), ("mpeg4", "overlay.webm")])
 def test_a_long_recording_is_not_drawn_on_frame_by_frame(tmp_path, codec, name):
     video = write_video(tmp_path / "a.mp4", USUAL.repeat(40), codec)
@@ -279,7 +279,7 @@ def test_corrections_without_a_rate_or_at_another(tmp_path):
         correct(tmp_path, {0: {"end_s": 2}}, fps=0.5)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_train_on_corrected_segments(tmp_path):
     (folder,) = medvid.predict(make_model(), write_video(tmp_path / "a.mp4", USUAL), tmp_path / "out", progress=False)
     first, second, third = read_rows(folder / "segments.csv")
@@ -294,7 +294,7 @@ def test_train_on_corrected_segments(tmp_path):
     assert "<glue>" not in page
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_masks_and_segments_share_one_video(tmp_path):
     model, mask = make_model(), medvid.OutputSpec(name="mask", task="segmentation", classes=("tool",))
     classify = model.forward

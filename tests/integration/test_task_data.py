@@ -75,7 +75,7 @@ def echonet(tmp_path_factory) -> Path:
     return root
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_ejection_fraction_of_echonet(medvid, echonet, tmp_path, capsys):
     """Its splits, its clips; averaged over every clip of a video on demand."""
     run = tmp_path / "run"
@@ -126,7 +126,7 @@ def cardiac_udc(tmp_path_factory) -> Path:
     return root
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_diagnosis_of_cardiac_udc_with_a_site_held_out(medvid, cardiac_udc, tmp_path):
     run = tmp_path / "run"
     words = ("dataset.held_out_site=R_52", *TINY)
@@ -157,7 +157,7 @@ def test_the_chambers_of_cardiac_udc(medvid, cardiac_udc, tmp_path):
 
 @pytest.mark.exhaustive
 @needs_shared
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_lung_ultrasound_by_patient(medvid, tmp_path):
     """The clips of the table, of fifteen patients: none stands on both sides."""
     table, run = SHARED / "cls_pocus_lung" / "labels.csv", tmp_path / "run"
@@ -172,7 +172,7 @@ def test_lung_ultrasound_by_patient(medvid, tmp_path):
     assert (tmp_path / "e" / "cases.csv").read_bytes() == (run / "cases.csv").read_bytes()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @needs_shared
 def test_stress_echo_of_one_patient_is_refused_unless_clips_are_to_be_divided(refused, medvid, tmp_path):
     """Nothing says whose the clips are but the DICOM files."""
@@ -192,7 +192,7 @@ def test_stress_echo_of_one_patient_is_refused_unless_clips_are_to_be_divided(re
     assert any("on both sides of the split" in note for note in record_of(tmp_path / "run")["notes"])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("ordinal", [True, False])
 def test_a_folder_a_grade(medvid, tmp_path, ordinal):
     """As Nerthus is: what is in a folder is of that grade."""
@@ -225,7 +225,7 @@ def table(clips: Path, head: str, line) -> Path:
     return clips / "table.csv"
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_several_outputs_of_which_some_are_unknown(medvid, clips, tmp_path):
     """A class, two numbers and a video of one frame; then outputs=[ef] alone, short clips filled up with zeros."""
     data = table(clips, "label,ef,edv", lambda n: f"{'ab'[n % 2]},{50 + n if n % 3 else ''},{100 + 10 * n}")
@@ -245,7 +245,7 @@ def test_several_outputs_of_which_some_are_unknown(medvid, clips, tmp_path):
     assert math.isfinite(float(row["predicted/ef"]))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_one_training_case_is_enough_for_a_number(medvid, clips, tmp_path):
     """Without spread there is still a mean."""
     data = table(clips, "ef", lambda n: 50 + n if n in (0, 4, 6, 7) else "")
@@ -254,7 +254,7 @@ def test_one_training_case_is_enough_for_a_number(medvid, clips, tmp_path):
     assert (header["center"], header["scale"]) == ([50.0], [1.0])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_column_that_names_patients_keeps_them_in_one_part(medvid, clips, tmp_path):
     """Clips of one patient on both sides make a result too optimistic; the table knows better."""
     data = table(clips, "label,Patient ID", lambda n: f"{'ab'[n % 2]},{n // 2}")
@@ -265,7 +265,7 @@ def test_a_column_that_names_patients_keeps_them_in_one_part(medvid, clips, tmp_
     assert any("(and 3 more such pairs) have the same patient" in note for note in record_of(tmp_path / "run")["notes"])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("task", ["regression", "multilabel"])
 def test_cases_of_which_one_of_two_numbers_is_known_teach_that_one(medvid, monkeypatch, tmp_path, task):
     """NaN in a target of several is unknown: left out of loss, metrics, mean and spread, never taken for zero."""
@@ -295,7 +295,7 @@ def test_cases_of_which_one_of_two_numbers_is_known_teach_that_one(medvid, monke
     assert all(math.isfinite(line["loss"]) for line in losses if line["kind"] == "train")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_alarm_thresholds_are_those_of_the_validation_cases(medvid, tmp_path):
     """The test cases do not choose what they are judged by; evaluation and comparison take what the run recorded."""
     phantom = ("dataset.question=stall", "dataset.patients=16", "dataset.frames=16", "dataset.size=[32,32]")
@@ -333,7 +333,7 @@ def test_alarm_thresholds_are_those_of_the_validation_cases(medvid, tmp_path):
     assert compared["detection-delay/missed"].value == record["results"]["detection-delay/missed"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_without_validation_cases_it_is_said_that_the_test_chose_its_thresholds(medvid, tmp_path):
     phantom = ("dataset.question=stall", "dataset.patients=8", "dataset.frames=16", "dataset.size=[32,32]")
     words = (*TINY, *phantom, "dataset.beats=2", "split.val=0", "split.test=0.5")
@@ -351,7 +351,7 @@ def test_without_validation_cases_it_is_said_that_the_test_chose_its_thresholds(
     assert not [note for note in record_of(tmp_path / "other")["notes"] if "very cases" in note]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_number_at_the_next_visit(medvid, tmp_path):
     """Visits that a table lists become histories, beside which stand carrying the last value forward and a trend."""
     lines, parts = ["file,group_id,visit_time,ef,split"], ["train"] * 3 + ["val"] + ["test"] * 3

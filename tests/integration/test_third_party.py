@@ -15,7 +15,7 @@ import pytest
 SOURCE = Path(__file__).parents[1] / "plugins" / "acme_video"
 COMMAND = "from medvid.cli.main import main; main()"
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 
 
 def call(words, folder, **environment):

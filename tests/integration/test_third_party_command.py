@@ -71,7 +71,7 @@ def assert_changes(folder, frames, column, answer):
         assert picture.size == (40, 32 + 8)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_masks_of_a_run_and_a_repeated_command(occlude, tiny_run, tmp_path):
     words = (tiny_run, "clips", "--tiles", 2, "--spans", 2, "--device", "cpu")
     assert "caution" in occlude(*words).stderr  # the run has learnt from a phantom
@@ -89,7 +89,7 @@ def test_masks_of_a_run_and_a_repeated_command(occlude, tiny_run, tmp_path):
     assert (first.stat().st_mtime_ns, second.read_text("utf-8")) == (written, table)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_probabilities_of_a_model_file(occlude, tmp_path):
     torch.manual_seed(0)
     output = OutputSpec(name="label", task="classification", classes=("normal", "abnormal"))
@@ -103,7 +103,7 @@ def test_probabilities_of_a_model_file(occlude, tmp_path):
     assert_changes(tmp_path / "occlusions/a", FRAMES[0], "label/abnormal", abnormal)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_its_errors_are_shown_like_those_of_any_command(occlude):
     done = occlude("run", "clips", "--tiles", 0, check=False)
     assert done.returncode == 2

@@ -116,7 +116,7 @@ def test_a_folder_of_that_name_is_no_package(monkeypatch, tmp_path):
         Tracker(resolve_config(plugins.registry(), "unet").config)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_help_listing_and_training_import_none_that_is_not_asked_for():
     code = (
         "import sys, medvid.training.trainer\n"
@@ -278,7 +278,7 @@ def test_observers_of_one_run_are_not_those_of_the_next(tmp_path):
     assert first.calls == []
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_outlives_its_tracker(medvid, monkeypatch, plain, tmp_path):
     class Unreachable(Tracker):
         package = "torch"
@@ -325,7 +325,7 @@ def assert_shown(run):
     assert set(shown) <= {"hp_metric"}
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_tensorboard_shows_steps_done_again_once(medvid, monkeypatch, tmp_path):
     pytest.importorskip("tensorboard")
     out = tmp_path / "run"
@@ -421,7 +421,7 @@ BRIEF = ("preset=tiny", "dataset.cases=6", "dataset.frames=3", "dataset.size=[32
 BRIEF += ("evaluate.overlays=0", "metrics=[dice]", "--resamples", "100", "--folds", "2")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_cross_validation_sends_its_folds_and_its_pooled_result(medvid, monkeypatch, tmp_path):
     accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     started = {}
@@ -450,7 +450,7 @@ def test_a_cross_validation_sends_its_folds_and_its_pooled_result(medvid, monkey
     assert not any(row["case_id"].encode() in written for row in read_rows(out / "cases.csv"))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_comparison_groups_its_rows_seeds_and_folds(wandb, medvid, monkeypatch, tmp_path):
     pytest.importorskip("trackio", reason="trackio is not installed (medvid-standard[trackio])")
     monkeypatch.delenv("TRACKIO_DIR", raising=False)

@@ -129,7 +129,7 @@ def test_no_frame_of_a_held_out_patient_reaches_the_network(medvid, data, tmp_pa
     assert set(trained) < seen <= {*trained, *read_unlabelled(run)}
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_each_fold_learns_only_from_the_videos_of_patients_that_it_does_not_test(medvid, data, tmp_path):
     medvid("cv", "--folds", 2, *TAUGHT, "--data", data, "train.max_steps=2", "--out", tmp_path / "cv")
     runs = StoredRun(tmp_path / "cv").runs
@@ -167,7 +167,7 @@ def assert_same_weights(one, other):
     torch.testing.assert_close(*(load_file(run / "model.safetensors") for run in (one, other)), rtol=0, atol=0)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_killed_run_ends_with_the_same_weights_even_if_videos_are_added(medvid, taught, data, tmp_path, monkeypatch):
     moved = shutil.copytree(data, tmp_path / "data")
     with monkeypatch.context() as patch:
@@ -196,7 +196,7 @@ main(sys.argv[1:])
 """
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "words", [(), pytest.param(("train.shard=true", "train.batch_size=2"), marks=pytest.mark.exhaustive)]
 )
@@ -394,7 +394,7 @@ def test_evaluate_tells_patients_seen_without_labels_from_labelled_ones(medvid, 
     assert "seen_unlabelled" in summary["flaws"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_student_of_predicted_masks_is_not_tested_on_its_teachers_patients(medvid, taught, tmp_path):
     trained = taught.run.splits["train"]
     videos = write_videos(tmp_path / "videos", [], [*trained, *OTHERS[:2], "n0a", "n1a"])
@@ -405,7 +405,7 @@ def test_a_student_of_predicted_masks_is_not_tested_on_its_teachers_patients(med
     assert (tmp_path / "student" / StoredRun.INHERITED).is_file()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_next_round_through_annotate_keeps_the_test_patients_and_can_be_compared(
     medvid, taught, data, tmp_path, capsys
 ):
@@ -467,7 +467,7 @@ def test_a_class_that_was_not_outlined_costs_no_more_than_background():
     assert compute_loss([0.0, 0.0, 9.0], "whole") > 8
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_partial_class_is_scored_only_where_it_was_outlined(medvid, refused, tmp_path):
     both = DISC.copy()
     both[:4] = 2

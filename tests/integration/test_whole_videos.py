@@ -19,7 +19,7 @@ from medvid_deploy.export.write import export
 from medvid_deploy.publish import pack
 from medvid_standard.layers import TemporalStage
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 
 SHORT = "preset=tiny clip.frames=1 model.temporal_stage=true train.max_steps=3 evaluate.overlays=0 split.val=0"
 NETWORKS = {

@@ -14,7 +14,7 @@ from PIL import Image
 
 import medvid
 
-pytestmark = [pytest.mark.is_slow, pytest.mark.windows, pytest.mark.skipif(os.name != "nt", reason="is for Windows")]
+pytestmark = [pytest.mark.slow, pytest.mark.windows, pytest.mark.skipif(os.name != "nt", reason="is for Windows")]
 TINY = ["preset=tiny", "dataset.cases=4", "dataset.frames=6", "evaluate.overlays=1"]
 PIPES = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "encoding": "utf-8"}
 ANNOTATE = """

@@ -135,7 +135,7 @@ def test_a_failure_while_writing_leaves_the_old_file_alone(tmp_path, monkeypatch
     assert os.listdir(tmp_path) == ["x.safetensors"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.posix
 def test_a_kill_while_writing_leaves_a_whole_file(tmp_path, forked):
     """SIGKILL at any moment of endless writing: what is there can be read."""
@@ -239,7 +239,7 @@ def whole(tmp_path_factory) -> bytes:
     return path.read_bytes()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
 def test_any_change_of_the_header_ends_in_words(whole, tmp_path, data):

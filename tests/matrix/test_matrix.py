@@ -73,19 +73,19 @@ def test_a_small_sample(runner, subtests):
     try_cells(cheap[:FAST_CELLS], runner, subtests)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_larger_sample(runner, subtests):
     try_cells(shuffle_design()[-SLOW_CELLS:], runner, subtests)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("model", MODELS)
 def test_all_pairs(model, runner, subtests):
     try_cells([cell for cell in list_design() if cell.model == model], runner, subtests)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_metric_without_anything_to_measure_is_named(runner, tmp_path):
     """These cases have no earlier visit. Of the usual metrics, which nobody has asked for, nothing is said."""
     words, _ = runner.samples.select("camus", "regression")

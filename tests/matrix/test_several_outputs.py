@@ -59,7 +59,7 @@ def model(monkeypatch):
     return medvid.ModelSpec(name="heads", tasks=DATASETS["manifest"], build="heads:build")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_default_loss_trains_all_tasks_at_once(model, samples, tmp_path):
     run = medvid.train(model, None, [*SMALL, *samples.open("manifest", "regression")], out=tmp_path / "run")
     network = medvid.load_model(run, model)
@@ -76,7 +76,7 @@ def test_the_default_loss_trains_all_tasks_at_once(model, samples, tmp_path):
     assert {row["metric"]: row["value"] for row in again.summary} == pytest.approx(scored, nan_ok=True)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["cross-entropy", "focal"])
 def test_a_loss_of_classes_trains_the_outputs_that_its_refusal_names(loss, model, samples, tmp_path):
     words = Request("", (*SMALL, *samples.open("manifest", "regression"), f"loss={loss}"))
@@ -88,7 +88,7 @@ def test_a_loss_of_classes_trains_the_outputs_that_its_refusal_names(loss, model
     assert all(head.weight.any() for head in network.heads)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_comparison_takes_masks_and_a_label(model, samples, tmp_path):
     words = [*SMALL, *samples.open("manifest", "classification"), "outputs=[mask,label]"]
     rows = {"usual": model, "focal": (model, {"loss": "focal"})}
@@ -106,7 +106,7 @@ def test_the_default_loss_follows_the_outputs(outputs, loss, samples):
     assert TrainingRequest(model="segmenter", settings=words).compose(None, None).config.loss.name == loss
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("name", [name for name, tasks in MODELS.items() if len(tasks) > 1])
 def test_an_installed_model_trains_all_its_tasks_at_once(name, samples, tmp_path):

@@ -35,7 +35,7 @@ def test_a_bare_video_is_a_batch(unet):
     assert torch.equal(copy.deepcopy(unet)(VIDEO)["mask"], unet(VIDEO)["mask"])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_frames_are_real_unless_the_batch_says_otherwise():
     model = create_model("cnn-mamba", outputs=[LABEL], preset="tiny").eval()
     whole = model({"video": VIDEO, "frame_real": torch.ones(2, 4, dtype=torch.bool)})["label"]
@@ -83,7 +83,7 @@ def test_a_networks_own_hook_may_convert_the_video(unet, monkeypatch):
     assert build.build_model(unet.medvid)({"video": VIDEO})["mask"].unique().tolist() == [1]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_check_breaks_no_graph(unet):
     compiled = torch.compile(unet, backend="eager", fullgraph=True)
     assert torch.equal(compiled(VIDEO)["mask"], unet(VIDEO)["mask"])

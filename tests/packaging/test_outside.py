@@ -19,7 +19,7 @@ from medvid.cli.main import main
 from medvid.system.packages import PACKAGES
 from medvid_core.installer import CORE
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 TINY = ("--model", "vivim", "preset=tiny", "dataset.cases=4", "dataset.frames=6", "train.max_steps=2", "--out", "run")
 IMPORT_ALL = """

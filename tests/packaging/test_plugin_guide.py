@@ -11,7 +11,7 @@ import pytest
 from medvid.testing.parity import load_module
 from medvid_core.io.tables import read_rows
 
-pytestmark = [pytest.mark.is_slow, pytest.mark.exhaustive]
+pytestmark = [pytest.mark.slow, pytest.mark.exhaustive]
 ROOT = Path(__file__).parents[2]
 guide = load_module(ROOT / "tests/docs/plugin_guide.py")
 

@@ -107,7 +107,7 @@ def locked(uv, call):
     return [(each, tags[f"{each.name}{each.specifier}"]) for each in wanted]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("python", PYTHONS)
 @pytest.mark.parametrize("system", SYSTEMS, ids="-".join)
 def test_a_clone_installs_without_a_compiler(locked, system, python):
@@ -120,7 +120,7 @@ def test_a_clone_installs_without_a_compiler(locked, system, python):
     assert [name for name, tags in needed.items() if not tags & accepted] == []
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_every_library_of_a_clone_is_pinned(locked):
     pins = PROJECTS[CORE]["tool"]["uv"]["constraint-dependencies"]
     assert {each.name for each, _ in locked} - {Requirement(pin).name for pin in pins} == set()

@@ -162,7 +162,7 @@ def test_the_core_imports_neither_the_program_nor_its_libraries():
     assert found == set()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_whole_core_loads_without_the_program():
     """This also sees imports through old paths. Accelerate loads huggingface_hub, so only `av` is ruled out here."""
     paths = [path.relative_to(ROOT).with_suffix("") for path in files(CORE) if path.stem != "__main__"]

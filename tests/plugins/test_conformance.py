@@ -423,7 +423,7 @@ STAGE_CHECKS = {f"preprocessor.py.test_prepared_{end}" for end in ("streams_are_
 UNSOUND_CHECKS = {"plugin.py.test_speaks_the_plugin_api", "plugin.py.test_offers_something"}
 """Broken, these leave nothing to check: see the tests on usage errors."""
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 
 
 def plant(folder, sources):

@@ -37,7 +37,7 @@ def losses(run) -> list[float]:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("unshare"), reason="a small /dev/shm cannot be mounted here")
 def test_little_shared_memory_changes_nothing(command, medvid, tmp_path):
     """One batch takes more than there is."""

@@ -70,7 +70,7 @@ def contents(run):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "call", "how", "said"),
     [
@@ -95,14 +95,14 @@ def test_a_hung_training_ends_and_resumes(medvid, forked, undisturbed, tmp_path,
     assert [path.name for path in (tmp_path / "run").rglob(".*")] == [".lock"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_thread_can_train(medvid, undisturbed, tmp_path):
     with ThreadPoolExecutor() as pool:
         pool.submit(medvid, *WORDS, "--out", tmp_path / "run").result()
     assert contents(tmp_path / "run") == contents(undisturbed)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_one_process_saves_its_step_though_it_is_told_to_shard(medvid, monkeypatch, tmp_path):
     real = step._compute_loss
     monkeypatch.setattr(step, "_compute_loss", lambda *given: signal.raise_signal(signal.SIGTERM) or real(*given))
@@ -156,7 +156,7 @@ main(sys.argv[1:])
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_main_process_saves_while_another_hangs(forked, tmp_path):
     words = (*WORDS, "train.batch_size=2", "train.evaluate_every=100", "--out", "run")
     forked.run_two("-c", ONE_OF_TWO, *words, cwd=tmp_path, check=False)

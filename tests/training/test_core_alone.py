@@ -17,7 +17,7 @@ runpy.run_path(sys.argv.pop(1), run_name="__main__")
 """
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_toy_plugin_is_trained_and_scored_without_medvid(tmp_path):
     command = [sys.executable, "-c", WITHOUT_THE_PROGRAM, Path(__file__).with_name("core_alone.py"), tmp_path]
     ended = subprocess.run(command, capture_output=True, text=True, check=False)

@@ -49,7 +49,7 @@ def same(one, other) -> bool:
     return a.keys() == b.keys() and all(np.array_equal(a[name], b[name]) for name in a)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_damaged_frame_costs_its_case_and_no_run(medvid, damaged, tmp_path, capsys):
     medvid(*WORDS, "--data", damaged, "--out", tmp_path / "run")
     notes = json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))["notes"]
@@ -60,7 +60,7 @@ def test_a_damaged_frame_costs_its_case_and_no_run(medvid, damaged, tmp_path, ca
     assert list(header["state"]["damaged"]) == ["c"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_resumed_run_leaves_out_the_same_clips(medvid, damaged, tmp_path, monkeypatch):
     """To the bit, whether the case is still damaged, whole again, or gone."""
     medvid(*WORDS, "--data", damaged, "--out", tmp_path / "whole")
@@ -86,7 +86,7 @@ def test_a_resumed_run_leaves_out_the_same_clips(medvid, damaged, tmp_path, monk
         assert same(run, tmp_path / "whole"), remedy
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_batch_without_a_readable_clip_teaches_nothing(medvid, damaged, tmp_path):
     """With one clip per step, a damaged clip leaves the weights as they are, apart from the optimiser's momentum."""
     words = (*WORDS, "train.batch_size=1", "optimizer.name=sgd", "optimizer.momentum=0", "optimizer.weight_decay=0")
@@ -97,7 +97,7 @@ def test_a_batch_without_a_readable_clip_teaches_nothing(medvid, damaged, tmp_pa
     assert all(line["grad_norm"] == 0 for line in nothing)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_damaged_validation_cases_do_not_stop_a_run(medvid, vtus, tmp_path):
     """Neither one of several, nor all: then the last weights are kept, as without validation."""
     root = vtus([("Train", name) for name in "abcdef"] + [("Test", "t")])
@@ -113,7 +113,7 @@ def test_damaged_validation_cases_do_not_stop_a_run(medvid, vtus, tmp_path):
         assert any(note.startswith(said) for note in notes), notes
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_validation_that_fails_once_leaves_the_best_weights(medvid, vtus, tmp_path, monkeypatch):
     """The drive was away for a minute; what came before was better than what comes after."""
     summarise = Scorer.summarise
@@ -144,7 +144,7 @@ def test_a_validation_that_fails_once_leaves_the_best_weights(medvid, vtus, tmp_
     assert "validation is not possible, so those of earlier steps stay the best: The drive is away." in record["notes"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_case_damaged_while_a_run_is_stopped_costs_no_more_than_itself(medvid, vtus, tmp_path):
     """And where the last test case has gone, the result is said to be another."""
     root, run = vtus([("Train", name) for name in "abcdefgh"]), tmp_path / "run"
@@ -163,7 +163,7 @@ def test_a_case_damaged_while_a_run_is_stopped_costs_no_more_than_itself(medvid,
     assert "no test cases: the result is that of the val cases, and too optimistic" in record["notes"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_frame_damaged_during_a_cross_validation_costs_its_case(medvid, refused, vtus, tmp_path, monkeypatch):
     """Folds trained before and after it are pooled; and once it is mended, nothing is trained again."""
     root = vtus([("Train", name) for name in "abcdef"])
@@ -209,7 +209,7 @@ def test_data_of_others_under_the_same_names_do_not_resume_a_run(medvid, refused
     )
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_cases_that_come_and_go_change_no_part(medvid, vtus, tmp_path, capsys):
     """A case added in between would move others from test to train, were the data divided again."""
     root = vtus([("Train", name) for name in "abcdefgh"])

@@ -74,7 +74,7 @@ def run_failing(forked, folder, *words):
     return forked.run_two(folder / "failing.py", *words, cwd=folder, check=False)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="needs SIGKILL")
 @pytest.mark.parametrize(
     ("caller", "fault", "ranks", "others"),
@@ -107,7 +107,7 @@ def test_all_processes_end_and_one_says_why(forked, tmp_path, caller, fault, ran
     assert fault == "kill" or ended.returncode != -signal.SIGKILL  # the fixture kills a process that stays
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform == "win32", reason="names are always Unicode there")
 def test_an_error_may_name_a_file_that_is_not_utf_8(forked, tmp_path):
@@ -117,7 +117,7 @@ def test_an_error_may_name_a_file_that_is_not_utf_8(forked, tmp_path):
     assert "Traceback" not in ended.stderr
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_a_script_catches_an_error_in_every_process_and_goes_on(forked, tmp_path):
     ended = run_failing(forked, tmp_path, "loop", "error", "01", "waiting")
@@ -165,7 +165,7 @@ main(sys.argv[1:] if is_script else None)
 """
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(("caller", "left"), [("command", 2), ("script", 0)])
 def test_a_script_that_may_fail_after_a_command_does_not_leave_nccl(forked, tmp_path, caller, left):
     ended = forked.run_two("-c", LEAVING, "--model", "unet", caller, cwd=tmp_path)
@@ -185,7 +185,7 @@ main(["--model", "unet"])
 """
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_process_that_never_starts_is_not_awaited_for_days(forked, tmp_path):
     first = {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2", "RANK": "0", "LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": ""}
     ended = forked.run("-c", ABANDONED, cwd=tmp_path, env=first, check=False)
@@ -304,7 +304,7 @@ def test_the_hint_repeats_the_launcher(monkeypatch, environment, parent, program
     assert launcher.find_program(arguments) == (program or parent)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform == "win32", reason="sends SIGINT")
 def test_after_ctrl_c_the_last_line_resumes_the_run_under_torchrun(tmp_path):
@@ -343,7 +343,7 @@ main(sys.argv[1:])
 """
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform == "win32", reason="sends signals")
 def test_under_a_launcher_that_kills_soon_a_long_step_is_given_up_and_nothing_else(forked, tmp_path):
@@ -389,7 +389,7 @@ if os.environ["RANK"] == "0":
 """
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_every_command_that_shares_its_work_finishes_in_two_processes(forked, tmp_path):
     """None may leave to the main process alone something that waits for the others."""

@@ -11,7 +11,7 @@ import medvid
 from medvid_core.errors import MedvidError
 from medvid_core.training import loop
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 
 CUDA = torch.OutOfMemoryError, "CUDA out of memory."
 APPLE = RuntimeError, "MPS backend out of memory (MPS allocated: 8.90 GiB)."

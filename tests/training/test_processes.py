@@ -12,7 +12,7 @@ import torch
 from medvid.training.scaling.strategies import share_buffers
 from medvid_core.io import files
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 
 WORDS = (
     "--model",

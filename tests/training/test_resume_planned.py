@@ -18,7 +18,7 @@ PYRAMID = ("model.encoder=test_resnet", "model.details=0", "model.coarsest=8", "
 TWO_PATHS = ("model.motion=true", "model.motion_size=16", "model.frozen=true", "model.linear_probe=true")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "words",
     [

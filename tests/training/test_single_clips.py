@@ -8,7 +8,7 @@ from safetensors.torch import load_file
 
 import medvid
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 
 SCRIPT = """
 import os, sys

@@ -87,7 +87,7 @@ def place(tmp_path):
     return {"cwd": tmp_path, "env": {"PYTHONPATH": os.pathsep.join([str(site), os.environ.get("PYTHONPATH", "")])}}
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [pytest.param(1, marks=pytest.mark.exhaustive), 2])
 def test_stages_and_the_loss_learn_and_resume_to_the_bit(forked, place, tmp_path, processes):
     run = forked.run if processes == 1 else forked.run_two
@@ -139,7 +139,7 @@ class FreedHalfway(torch.nn.Module):
         self.history[step - 1] = self.late.detach()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_network_that_is_passed_in_python_trains_in_stages_too(tmp_path):
     settings = (*DATA, "evaluate.overlays=0", "clip.frames=2", "clip.size=[16,16]", "train.max_steps=4", "split.val=0")
     run = medvid.train(FreedHalfway, "echo-phantom", settings, out=tmp_path / "run")
@@ -153,7 +153,7 @@ class WithOwnLoop(FreedHalfway):
         raise AssertionError("only the author's own loop calls this")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_method_with_the_name_of_a_hook_and_other_arguments_is_left_alone(tmp_path):
     settings = (*DATA, "evaluate.overlays=0", "clip.frames=2", "clip.size=[16,16]", "train.max_steps=4", "split.val=0")
     with pytest.warns(UserWarning, match=r"cannot call WithOwnLoop\.before_step: too many positional arguments"):
@@ -179,7 +179,7 @@ class CountingLoss(torch.nn.Module):
         return sum(logits.square().mean() for logits in outputs.values())
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_search_for_a_batch_size_skips_no_stage_and_leaves_the_loss_alone(tmp_path):
     settings = (*DATA, "evaluate.overlays=0", "clip.frames=2", "clip.size=[16,16]", "train.max_steps=4", "split.val=0")
     search = ("train.batch_size=auto", "clip.sampling=random", "clip.per_case=8")

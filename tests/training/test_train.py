@@ -295,7 +295,7 @@ def test_the_loop_is_plain_pytorch_to_the_bit(trained, words):
         assert torch.equal(tensors[f"model/{name}"], expected), name
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_accumulation_changes_nothing(trained):
     """1, 2 or 4 parts: the same losses and gradients, and weights as close as Adam leaves rounding errors."""
     words = ("train.max_steps=4", "train.batch_size=4", "optimizer.clip_norm=100", "optimizer.lr=1e-3")
@@ -312,7 +312,7 @@ def test_accumulation_changes_nothing(trained):
                 assert torch.allclose(tensor, tensors[name], atol=1e-6), name
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_loading_workers_change_nothing(trained):
     """0 and 1 loading processes: the same weights to the bit."""
     words = ("train.max_steps=3", "augment.noise=0.1")
@@ -396,7 +396,7 @@ def test_bfloat16_trains(trained):
     assert all(tensor.dtype == torch.float32 for name, tensor in tensors.items() if name.startswith("model/"))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_starting_from_weights(trained, medvid, tmp_path, refused):
     """--weights FILE: the first loss is that of the given weights."""
     trained("train.max_steps=4", "optimizer.lr=1e-2", name="first")

@@ -376,7 +376,7 @@ def test_the_review_list_has_one_frame_for_each_stretch():
     assert [(each.frame, each.first, each.last) for each in found] == [(20, 10, 39), (70, 65, 75)]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_real_weights_follow_a_square_and_the_result_trains(data, tmp_path):
     from medvid.hub.published import find_weights
     from medvid_annotate.model import DEFAULT_WEIGHTS

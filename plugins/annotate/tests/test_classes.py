@@ -225,7 +225,7 @@ def test_removing_a_correction_leaves_the_frame_as_the_users_file_has_drawn_it(v
     assert (mask.tolist(), origin) == (paint(left=1, right=2).tolist(), "drawn")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_new_class_is_learnt_and_scored_only_where_someone_has_looked(tmp_path, stand_in, capsys):
     rows = ["case_id,file,group_id,split"]
     for number, part in enumerate(["train"] * 5 + ["val", "test", "test"]):

@@ -257,7 +257,7 @@ STEPS = {
 }
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("start", ["nothing", "a file", "a model"])
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(1, 8))])
 def test_taking_a_class_away_changes_no_other_and_a_restart_nothing(tmp_path, stand_in, start, seed):

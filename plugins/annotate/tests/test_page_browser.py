@@ -19,7 +19,7 @@ from medvid import open_dataset
 from medvid.testing.parity import load_module
 from medvid_core.data.readers import read_masks
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 HELPERS = Path(__file__).with_name("test_page.py")
 QUIET = "--disable-gpu --disable-quic --disable-background-networking --disable-component-update --disable-sync"
 PROGRAM = """

@@ -156,7 +156,7 @@ class Session:
             assert set(known.values()) == set().union(*(sheet.settled for sheet in self.sheets))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_no_sequence_of_steps_loses_or_invents_a_drawing(tmp_path, stand_in, seed):
     (folder := tmp_path / "videos" / "a").mkdir(parents=True)

@@ -90,7 +90,7 @@ def code(value, scheme="DCM"):
     return [item(CodeValue=value, CodingSchemeDesignator=scheme)]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_every_file_is_what_its_maker_says(hospital, capsys):
     rows, files = collect(root=hospital / "export")
     truth = list(read_rows(hospital / "truth.csv"))
@@ -380,7 +380,7 @@ def test_only_changed_files_are_read_again(monkeypatch, change_key):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_several_processes_without_a_cache_find_the_same(monkeypatch, capsys):
     names = [write(f"{k}", 1 + k % 9).name for k in range(40)]
     alone = scan.scan(Path("export"), names, Progress())
@@ -426,7 +426,7 @@ def test_folders_of_patients_are_not_taken_for_classes(refusal):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["EF", "label"])
 def test_the_printed_commands_work(name, capsys):
     def printed(*starts):
@@ -445,7 +445,7 @@ def test_the_printed_commands_work(name, capsys):
     assert len([path for path in Path("predictions").iterdir() if path.is_dir()]) == 7
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_processes_that_read_files_import_no_torch():
     assert "torch" not in find_heavy_imports(("medvid_clinic.collect.records",))
 

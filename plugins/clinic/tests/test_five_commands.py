@@ -14,7 +14,7 @@ from medvid_core.io.tables import read_rows
 GUIDE = Path(__file__).parents[3] / "docs/how-to/hospital.md"
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_each_study_gets_a_report_with_its_answer(hospital, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     shutil.copytree(hospital / "export", "export")

@@ -42,7 +42,7 @@ def root(tmp_path, monkeypatch):
     return root
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_synthetic_data_set(hospital):
     root = hospital / "mimic-iv-echo" / "1.0"
     index = open_dataset(root)
@@ -121,7 +121,7 @@ def test_mistakes(root):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_training_and_prediction(root):
     main(["--model", "cnn", "--data", str(root), "preset=tiny", "train.max_steps=1", "--out", "run"])
     main(["predict", "run", str(root), "--out", "predicted"])

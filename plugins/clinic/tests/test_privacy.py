@@ -287,7 +287,7 @@ def write_page(root: Path) -> None:
     Path("page/result.html").write_text(shown, "utf-8")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_no_output_identifies_anyone_and_no_picture_leaves_the_cache(temporary_users, run, tmp_path, caplog, recwarn):
     run(PICTURES | OTHERS)
     assert '"changes"' in Path("prepared/run.json").read_text("utf-8")
@@ -307,7 +307,7 @@ def test_no_output_identifies_anyone_and_no_picture_leaves_the_cache(temporary_u
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_control_without_the_protection_leaks_are_found(run, tmp_path, monkeypatch):
     bare = hashlib.sha256(b"FAKE-0001").hexdigest()
     monkeypatch.setattr(Marks, "black_out", lambda self, images: images)
@@ -334,7 +334,7 @@ def test_control_without_the_protection_leaks_are_found(run, tmp_path, monkeypat
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_ids_that_name_a_patient_are_packed_as_pseudonyms(run, tmp_path):
     rows = [{**row, "group_id": "FAKE-0001", "split": ""} for row in read_rows(tmp_path / "masks.csv")]
     write_rows(tmp_path / "named.csv", rows)
@@ -346,7 +346,7 @@ def test_ids_that_name_a_patient_are_packed_as_pseudonyms(run, tmp_path):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_cached_features_do_not_depend_on_the_name(run, tmp_path):
     """They cannot be searched, so they are made again from the same cine without its text."""
 

@@ -254,12 +254,12 @@ def test_wrong_parts_are_refused(made, setting, said):
         opened(made / "cholect50", f"dataset.test={setting}")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("learnt", "other", "left"),
     [
         ("cholec80", "cholect50", ["VID41", "VID92"]),
-        pytest.param("cholect50", "cholec80", ["video02", "video41"], marks=pytest.mark.is_slow),
+        pytest.param("cholect50", "cholec80", ["video02", "video41"], marks=pytest.mark.slow),
     ],
 )
 def test_operations_learnt_in_one_data_set_are_not_scored_in_the_other(
@@ -281,7 +281,7 @@ def test_operations_learnt_in_one_data_set_are_not_scored_in_the_other(
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "settings"), [("autolaparo", ()), ("cholec80", ("dataset.tools=true",))])
 def test_a_new_operation_is_predicted_at_one_frame_a_second(made, tmp_path, name, settings, capsys):
     run("--model", "cnn", "--data", made / name, *QUICK, *settings, "--out", tmp_path / "run")
@@ -296,7 +296,7 @@ def test_a_new_operation_is_predicted_at_one_frame_a_second(made, tmp_path, name
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "metric", "per_cm"), [("unet-points", "length-error", 10), ("cnn", "mae", 1)])
 def test_thickness_is_scored_from_points_and_from_numbers(made, tmp_path, model, metric, per_cm):
     run("--model", model, "--data", made / "echonet-lvh", *QUICK, "--out", tmp_path / "run")
@@ -308,7 +308,7 @@ def test_thickness_is_scored_from_points_and_from_numbers(made, tmp_path, model,
     )
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_children_are_scored_by_study(made, tmp_path):
     run("--model", "cnn", "--data", made / "echonet-pediatric", *QUICK, "--out", tmp_path / "run")
     assert [row["case_id"] for row in read_rows(tmp_path / "run/cases.csv")] == ["CR0-CRs0", "CR1-CRs1"]
@@ -323,7 +323,7 @@ def test_children_are_scored_by_study(made, tmp_path):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MAKERS)
 def test_conformance(made, tmp_path, name, forked):
     words = ["-m", "pytest", "--medvid-plugin=medvid-clinic", f"--medvid-data={made / name}", "-k", name]

@@ -196,7 +196,7 @@ def unet(tmp_path_factory):
     return path
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("format", ["dicom", "dicom-labelmap"])
 def test_objects_of_a_cine(data, out, format):
     source = cine(data / "a.dcm", FrameTimeVector=[7, 40, 80, 40, 80, 40], ViewName="A4C")
@@ -246,7 +246,7 @@ def test_training_reads_the_results_as_model_labelled(data, out, format):
     assert "SECRET" not in case.case_id + case.group_id
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_volumes_are_those_of_half_an_ellipsoid_and_stages_stay_apart(data, out, tmp_path):
     cine(data / "a.dcm", heart(20), ViewName="4CH", StageNumber=1, StageName="Baseline")
     cine(data / "b.dcm", heart(15), ViewCodeSequence=[make_item(CodeValue="399232001", CodingSchemeDesignator="SCT")])
@@ -459,7 +459,7 @@ def test_classes_grades_and_labels(data, out, tmp_path):
     assert_valid(out)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_pooled_answers_never_mix_stages(data, out, tmp_path):
     sources = [cine(data / f"{n}.dcm", heart(corner=10 * n), StageNumber=1 + n // 2) for n in range(3)]
     table, model = data / "manifest.csv", Known(EF, ef=[50])
@@ -497,7 +497,7 @@ def test_names_in_any_script(data, out, declared, name, label, expected):
     assert_valid(out)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_series_of_a_file_per_frame(data, out):
     mr = {"SOPClassUID": uid.MRImageStorage, "Modality": "MR", "FrameOfReferenceUID": "1.2.826.5", "SliceThickness": 8}
     mr |= {"ImagePositionPatient": [0, 0, 0], "ImageOrientationPatient": [1, 0, 0, 0, 1, 0]}
@@ -514,7 +514,7 @@ def test_series_of_a_file_per_frame(data, out):
     assert_valid(out)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_slices_of_an_enhanced_file_refer_to_their_stored_frames(data, out):
     stored = [(z, t) for t in (3, 4, 5, 0, 1, 2) for z in range(2)]
     groups = [
@@ -547,7 +547,7 @@ def test_slices_of_an_enhanced_file_refer_to_their_stored_frames(data, out):
     assert named == set(map(tuple, taken.values()))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_stopped_predictions_resume_and_reports_grow(data, out, tmp_path, monkeypatch):
     model, write, done = Known(MASKS), DicomWriter.write, []
 
@@ -637,7 +637,7 @@ def test_too_many_bits(data, out, monkeypatch):
     assert predict(Known(MASKS), data, out, format="dicom-labelmap", video=False)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_command_on_a_still_and_a_cine_without_times(data, out, unet):
     cine(data / "a.dcm", FrameTime=None)
     cine(data / "b.dcm", heart()[0], SOPClassUID=uid.MRImageStorage, Modality="MR")
@@ -647,7 +647,7 @@ def test_the_command_on_a_still_and_a_cine_without_times(data, out, unet):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_two_processes_write_one_report(data, out, unet, forked):
     for name in "abc":
         cine(data / f"{name}.dcm")
@@ -675,7 +675,7 @@ def check_all(files, unet, tmp_path, format):
     )
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("format", ["dicom", pytest.param("dicom-labelmap", marks=pytest.mark.exhaustive)])
 def test_the_synthetic_export(hospital, unet, tmp_path, format):
     rows = csv.DictReader((hospital / "truth.csv").read_text("utf-8").splitlines())
@@ -688,7 +688,7 @@ def test_the_synthetic_export(hospital, unet, tmp_path, format):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.skipif(not REAL.is_dir(), reason="needs ../shared/data beside the repository")
 def test_real_cines(unet, tmp_path):
     files = [*sorted(REAL.glob("*dicom*/I_00000[1378].dcm")), REAL / "dicom_cine" / "examples_ybr_color.dcm"]

@@ -75,7 +75,7 @@ def test_a_playback_rate_gives_no_seconds(tmp_path, keyword):
     assert predictor(tmp_path / "a.dcm", fps=50).frame_rows[1]["time_s"] == 0.02
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_explain_gives_no_number_that_predict_withholds(tmp_path, capsys):
     model = create_model("cnn", outputs=(SIZES,), preset="tiny").eval()
     made.cine(tmp_path / "a.dcm", ImageType=["ORIGINAL", "PRIMARY", "", "0002"])

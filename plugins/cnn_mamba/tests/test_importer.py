@@ -147,7 +147,7 @@ def r2plus1d(outputs):
     return create_model("r2plus1d", outputs=outputs).eval()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_kinetics(tmp_path):
     theirs, ours = torchvision_network(400), r2plus1d(VIEW)
     torch.save(theirs.state_dict(), tmp_path / "r2plus1d_18-91a641e6.pth")
@@ -160,7 +160,7 @@ def test_kinetics(tmp_path):
     torch.testing.assert_close(ours.features(clip()), wanted["x"])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_echonet_gives_the_original_s_numbers(tmp_path):
     theirs, ours = torchvision_network(1), r2plus1d(EF)
     torch.nn.init.constant_(theirs.fc.bias, 55.6)
@@ -219,7 +219,7 @@ def test_strictness_changes_nothing():
     assert unchanged(ours, before)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_pictures_are_normalised_as_the_weights_are_used_to(tmp_path):
     """Black and white of a video, as EchoNet-Dynamic's network saw them; where a user says otherwise, as he says."""
     from medvid_core.data.transforms import normalise
@@ -242,7 +242,7 @@ def test_pictures_are_normalised_as_the_weights_are_used_to(tmp_path):
     assert other.medvid.clip.mean == (0.5,)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_training_goes_on_with_the_normalisation_of_a_model_file(tmp_path):
     """Weights imported first and trained on from medvid's own file see the same pictures."""
     from medvid.training.pretrained import load_initial_weights
@@ -263,7 +263,7 @@ def test_dinov2_is_refused_for_another_encoder():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_dinov2_by_name_gives_the_features_of_transformers(tmp_path):
     transformers = pytest.importorskip("transformers")
     more = ("dataset.patients=8", "dataset.frames=8", "clip.frames=1", "clip.windows=1", "train.max_steps=0")

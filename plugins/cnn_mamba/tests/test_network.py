@@ -408,7 +408,7 @@ def test_forecast_leaves_its_encoder_alone():
     assert all(torch.equal(x, before[name]) for name, x in model.frames.encoder.state_dict().items())
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_forecast_learns_what_is_usual():
     """A pattern that alternates: the frame that breaks it scores higher than any other."""
     model = forecaster(motion=False)
@@ -442,7 +442,7 @@ def test_grades_start_in_order():
     assert grade.thresholds.tolist() == [1.0, 0.0, -1.0]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["cnn-mamba", pytest.param("cnn-transformer", marks=pytest.mark.exhaustive)])
 def test_heads_learn_eight_clips(name):
     model = ALL[name]()

@@ -123,7 +123,7 @@ def test_normal_videos_train_no_supervised_model(folder, tmp_path):
         medvid.train("cnn-gru", folder, {"preset": "tiny"}, out=tmp_path / "run")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_from_a_folder_to_an_alarm(folder, tmp_path):
     settings = {"preset": "auto", "model.encoder": "none", "evaluate.changed_cases": 0, "evaluate.overlays": 0}
     settings["train.false_alarms_per_hour"] = 3600  # videos without a frame rate support no lower one
@@ -143,7 +143,7 @@ def test_from_a_folder_to_an_alarm(folder, tmp_path):
     assert "untrained" not in run.record["baselines"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_trained_memory_is_filled_anew_and_validation_may_be_abnormal(folder, tmp_path):
     rows = [f"{folder}/v{n},{cells}" for n, cells in enumerate(["0,train"] * 3 + ["1,val", "0,val", "0,test"])]
     (tmp_path / "manifest.csv").write_text("\n".join(["file,anomaly,split", *rows]))
@@ -161,7 +161,7 @@ def test_a_trained_memory_is_filled_anew_and_validation_may_be_abnormal(folder, 
         assert "features of 3 normal videos" in (tmp_path / name / "log.txt").read_text("utf-8")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_folds_of_a_cv_learn_from_labels_of_videos(folder, tmp_path):
     rows = [f"{folder}/v{number},0" for number in range(6)]
     for number in range(4):
@@ -180,7 +180,7 @@ def test_the_folds_of_a_cv_learn_from_labels_of_videos(folder, tmp_path):
     assert any(each.start_frame <= 65 <= each.end_frame for each in found.segments["anomaly"])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_two_processes_and_an_export_give_the_same_scores(folder, forked, tmp_path):
     from medvid_deploy.export.predict import Model
 

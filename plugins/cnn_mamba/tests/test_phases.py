@@ -44,7 +44,7 @@ def read_weights(run):
     return checkpoint.read(run / "model.safetensors")[0]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("stride", [pytest.param(1, marks=pytest.mark.exhaustive), 2])
 def test_frames_are_encoded_once_and_answers_keep_the_seconds(medvid, operations, tmp_path, monkeypatch, stride):
     encoded, forward = [], FrameEncoder.forward
@@ -68,7 +68,7 @@ def test_frames_are_encoded_once_and_answers_keep_the_seconds(medvid, operations
     assert "analyses 2 frames a second" in " ".join(predictor(film((3, 3, 3), 1, 9), fps=1).notes)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_scoring_each_frame_alone_encodes_none_again(medvid, operations, tmp_path, monkeypatch):
     encoded, forward = [], FrameEncoder.forward
     monkeypatch.setattr(FrameEncoder, "forward", lambda self, x: encoded.append(x.shape[1]) or forward(self, x))
@@ -85,7 +85,7 @@ def test_scoring_each_frame_alone_encodes_none_again(medvid, operations, tmp_pat
     assert sum(encoded) == 6 * 20 * 2
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("network", ["model.frozen=true model.motion_size=16", "clip.frames=1 model.motion=false"])
 def test_a_run_resumes_bit_for_bit_in_training_and_in_fitting(medvid, operations, tmp_path, monkeypatch, network):
     words = ("--data", operations, *TINY, *network.split(), "train.max_steps=4", "train.temporal_steps=3")
@@ -109,7 +109,7 @@ def test_a_run_resumes_bit_for_bit_in_training_and_in_fitting(medvid, operations
     torch.testing.assert_close(read_weights(tmp_path / "cut"), read_weights(tmp_path / "whole"), atol=0, rtol=0)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [0, 2])
 def test_two_processes_fit_the_decoder_of_one(medvid, forked, operations, tmp_path, steps):
     words = ("--data", operations, *PROBED[:-2], "train.temporal_steps=2", f"train.max_steps={steps}")

@@ -46,7 +46,7 @@ def test_names_and_shapes_are_torchvision_s():
     assert sum(x.numel() for x in ours.parameters()) == 31_300_638
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_start_is_torchvision_s():
     torch.manual_seed(0)
     weight = R2Plus1D(R2Plus1DConfig(), TASKS).layer4[1].conv2[0][0].weight

@@ -113,9 +113,7 @@ SLOW = ("ejection_fraction", "arrhythmia")
 
 @pytest.fixture(
     scope="module",
-    params=[
-        pytest.param(q, marks=(pytest.mark.is_slow, pytest.mark.exhaustive) if q in SLOW else ()) for q in QUESTIONS
-    ],
+    params=[pytest.param(q, marks=(pytest.mark.slow, pytest.mark.exhaustive) if q in SLOW else ()) for q in QUESTIONS],
 )
 def asked(request, tmp_path_factory):
     """A question and the run that was trained to answer it."""
@@ -140,7 +138,7 @@ def video(tmp_path_factory) -> Path:
     return folder
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_leaves_what_it_promises(asked):
     """Tables with the columns of their task, every usual metric, the trivial baselines, a report."""
     question, run = asked
@@ -173,7 +171,7 @@ def test_a_run_leaves_what_it_promises(asked):
     assert len(list((run / "overlays").glob("*.webm"))) == 2
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_evaluation_repeats_the_table_and_takes_another_phantom(asked, tmp_path):
     """The run's own test cases give the run's table; another seed draws other patients, of whom none was learnt."""
@@ -190,7 +188,7 @@ def test_evaluation_repeats_the_table_and_takes_another_phantom(asked, tmp_path)
     assert summary["results"].keys() == record_of(run)["results"].keys()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_predictions_on_a_video(asked, video, tmp_path):
     """The columns of the run's tables, ground truth empty; a row per frame; a video to look at."""
     question, run = asked
@@ -239,7 +237,7 @@ def manifest(clips: Path, name: str, anomaly, splits: str = "rrrrvvee") -> Path:
     return clips / name
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_labels_of_whole_videos_are_enough_for_anomaly(clips, tmp_path):
     """Weak supervision: the loss is that of videos, frames are scored and their labels stay unknown."""
     run = tmp_path / "run"
@@ -254,7 +252,7 @@ def test_labels_of_whole_videos_are_enough_for_anomaly(clips, tmp_path):
     assert all(row["score/anomaly"] and not row["true/anomaly"] for row in frames)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_normal_videos_are_enough_for_anomaly(clips, tmp_path):
     """Normal-only: the training videos are normal; the surprise of the next frame is the score, never negative."""
     data = manifest(clips, "normal.csv", lambda n: n % 2 if n > 3 else 0)
@@ -324,7 +322,7 @@ def digest(path: Path) -> str:
     return found.hexdigest()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_stopped_classification_goes_on_to_the_bit(monkeypatch, tmp_path):
     """Broken off before the fourth step, then resumed: weights, moving average, losses and table are the same."""
     whole, run, real = tmp_path / "whole", tmp_path / "run", loop.train_step
@@ -350,7 +348,7 @@ def test_a_stopped_classification_goes_on_to_the_bit(monkeypatch, tmp_path):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("question", ["order", "phase"])
 def test_two_processes_train_and_score_as_one(question, tmp_path, forked):
     """Batch statistics apart, which each process has its own (so they are left alone here): losses within 1e-4."""

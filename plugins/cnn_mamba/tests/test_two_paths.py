@@ -49,7 +49,7 @@ def train(medvid, tmp_path, draw, *words):
     return StoredRun(tmp_path / "run")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_validation_patients_choose_motion_where_it_carries_the_label(medvid, tmp_path):
     words = ("train.epochs=15", "evaluate.frames_alone=99", "augment.translate=0.1")
     run = train(medvid, tmp_path, lambda random, label: draw_cell(random, 8, 2 - 4 * label), *words)
@@ -61,7 +61,7 @@ def test_validation_patients_choose_motion_where_it_carries_the_label(medvid, tm
     assert "with each frame alone" in run.report.read_text("utf-8")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_result_says_so_if_appearance_answers_alone(medvid, tmp_path, capsys):
     run = train(medvid, tmp_path, lambda random, label: draw_cell(random, 8, 0, 240 - 140 * label), "train.epochs=1")
     assert any(note.endswith("Appearance counts 100% and motion 0%") for note in run.notes)
@@ -70,7 +70,7 @@ def test_the_result_says_so_if_appearance_answers_alone(medvid, tmp_path, capsys
     assert "the temporal layers are not used" in run.report.read_text("utf-8")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_refitted_probe_is_that_of_a_run_without_validation(medvid, refused, tmp_path):
     def draw(random, label):
         return draw_cell(random, 8, 0, 240 - 140 * label)
@@ -92,7 +92,7 @@ def test_a_refitted_probe_is_that_of_a_run_without_validation(medvid, refused, t
     assert "needs them unseen" in refused("--model", "cnn-mamba", *words, *TWO_PATHS)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_final_model_weighs_the_paths_as_its_folds_did(medvid, tmp_path):
     data = write_classes(tmp_path / "data", lambda random, label: draw_cell(random, 8, 2 - 4 * label), count=16)
     words = ("--folds", "2", "--final", "--resamples", "100", f"cache={tmp_path}", *TWO_PATHS, "train.epochs=1")
@@ -103,7 +103,7 @@ def test_the_final_model_weighs_the_paths_as_its_folds_did(medvid, tmp_path):
     assert any("train.motion_share weighs it" in note for note in final.notes)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_a_planned_run_finds_two_seconds_in_a_minute(medvid, tmp_path):
     def draw(random, label):

@@ -94,7 +94,7 @@ def amend(file: str, **changes) -> None:
     Path(file).write_text(json.dumps(json.loads(Path(file).read_text("utf-8")) | changes))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_pulled_model_predicts_evaluates_and_trains_on(capsys):
     run("push run/calibrated.safetensors shared --intended-use 'Teaching.'")
     Path("shared/setup.py").write_text("raise SystemExit")
@@ -141,7 +141,7 @@ def test_the_card_holds_the_recorded_numbers_and_invents_nothing(capsys):
     assert "according to the publisher: internal use" in card("stated")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_numbers_belong_to_these_weights_and_to_enough_cases(refused):
     run("evaluate run --data data.csv --split all --out scored")
     run("push run shared --evaluation scored")
@@ -303,7 +303,7 @@ def test_no_other_setting_can_be_changed(refused):
         )
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_advice_for_a_path_works(refused):
     medvid_core.create_model("sam2-video", outputs=[MASK], preset="tiny").net.save_pretrained("Zyxwell")
     model = medvid_core.create_model("sam2-video", outputs=[MASK], preset="tiny", weights="Zyxwell")

@@ -343,7 +343,7 @@ def test_remarks_are_in_words_for_one_clip(answer, monkeypatch):
     assert not re.search("dataset=|data set|255", text)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_prepared_videos_and_features_are_not_kept(answer, held, tmp_path_factory, monkeypatch):
     cache = tmp_path_factory.mktemp("cache")
     monkeypatch.setenv("XDG_CACHE_HOME", str(cache))
@@ -365,7 +365,7 @@ def test_prepared_videos_and_features_are_not_kept(answer, held, tmp_path_factor
     assert not any(held)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_model_that_needs_prompts_shows_the_clip_to_point_at(answer):
     output = medvid_core.OutputSpec(name="mask", task="segmentation", classes=("lv",))
     model, clip = (

@@ -20,7 +20,7 @@ from medvid_deploy.serve.page_routes import RESULT, create_page
 from medvid_deploy.serve.service import InferenceService
 from medvid_standard.hosting import listen
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 pages = load_module(Path(__file__).with_name("test_serve_page.py"))
 made, browser, eventually = pages.made, pages.browser, pages.eventually
 READY, PREDICTING, QUEUED = "Ready", "With the model …", "Waiting for its turn …"

@@ -28,7 +28,7 @@ from medvid.cli.main import main
 from medvid.prediction.colours import palette
 from medvid.testing.parity import load_module
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 made = load_module(Path(__file__).with_name("test_serve.py"))
 PATIENCE_S = 300
 QUIET = "--disable-gpu --disable-quic --disable-background-networking --disable-component-update --disable-sync"

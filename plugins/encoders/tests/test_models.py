@@ -198,7 +198,7 @@ def test_a_broken_torchaudio_is_named(tmp_path, monkeypatch):
         import_library("needs_audio")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_transformers_and_spikingjelly_work_in_one_environment():
     pytest.importorskip("spikingjelly")

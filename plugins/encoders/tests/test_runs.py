@@ -74,7 +74,7 @@ def record(folder):
     return json.loads(Path(folder, "run.json").read_text("utf-8"))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_pretraining_leaves_out_test_patients_and_starts_a_probe(echonet, capsys):
     run("pretrain", "--data", echonet, "--out", "first", *TINY)
     assert sum(record("first")["dataset"]["cases"].values()) == 3
@@ -90,7 +90,7 @@ def test_pretraining_leaves_out_test_patients_and_starts_a_probe(echonet, capsys
     torch.testing.assert_close(load_model("probe").encoder.network.state_dict(), learnt, atol=0, rtol=0)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_own_files_bring_their_settings(echonet, refused):
     run("pretrain", "--data", echonet, "--out", "first", *TINY, "model.window=4", "clip.size=[48,48]", "clip.stride=2")
     words = ("--model", "probe", "--data", echonet, *QUICK, "--weights")
@@ -112,7 +112,7 @@ def test_only_trained_encoders_learn_more_slowly(capsys):
         assert f"optimizer.lr_scale={scale}" in capsys.readouterr().out
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_encodes_each_window_once_and_resumes_to_the_bit(echonet, monkeypatch, refused, capsys):
     calls, encode, step = [], EncoderModel.encode, loop.train_step
     spy = functools.wraps(encode)(lambda self, video: calls.append(len(video)) or encode(self, video))
@@ -147,7 +147,7 @@ def test_a_run_encodes_each_window_once_and_resumes_to_the_bit(echonet, monkeypa
     assert not any("features" in note for note in record("augmented")["notes"])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_one_answer_per_study_from_the_view_that_holds_it(refused):
     """View A is noise, and often missing; only B is bright or dark."""
@@ -198,7 +198,7 @@ def test_refusals(refused, echonet):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["echoprime", "panecho", "echonet"])
 def test_from_a_published_file_to_the_ejection_fraction(name, echonet):
     state = golden.drawn("echoprime_encoder" if name == "echoprime" else name)
@@ -219,7 +219,7 @@ def test_from_a_published_file_to_the_ejection_fraction(name, echonet):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_sizes_are_the_published_ones():
     millions = {"vjepa2-l": 304, "vjepa2-h": 632, "vjepa2-g": 1012, "videomae-s": 22, "videomae-b": 86, "echoclip": 88}
     millions |= {"videomae-g-finetuned": 1012, "dinov3-l": 303, "surgenet-xl": 23, "surgenet-pvtv2": 25, "endovit": 86}
@@ -229,13 +229,13 @@ def test_sizes_are_the_published_ones():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_plugin_conforms():
     subprocess.run([sys.executable, "-m", "pytest", "-q", "--medvid-plugin", "medvid-encoders"], check=True)
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_folds_and_processes_share_the_cache_and_explanations_bypass_it(echonet, forked):
     def entries():
         return len(list(Path("cache").rglob("features.safetensors")))
@@ -255,7 +255,7 @@ def test_folds_and_processes_share_the_cache_and_explanations_bypass_it(echonet,
     run("compare", "one", "--resamples", "100", "--out", "compared")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("sampling", ["random", "all"])
 def test_features_computes_exactly_what_the_training_reads(refused, sampling):
@@ -272,7 +272,7 @@ def test_features_computes_exactly_what_the_training_reads(refused, sampling):
     assert ahead == on_demand != {}
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_features_of_deep_values_are_those_that_the_training_reads():
     nibabel = pytest.importorskip("nibabel")
     for number in range(10):

@@ -54,7 +54,7 @@ def write_checkpoint(source, folder):
 
 
 @pytest.mark.parametrize("wiring", ["paper", "fusion", "sam"])
-@pytest.mark.parametrize("source", ["meta", "timm", pytest.param("hf", marks=pytest.mark.is_slow)])
+@pytest.mark.parametrize("source", ["meta", "timm", pytest.param("hf", marks=pytest.mark.slow)])
 def test_a_checkpoint_gives_the_variant_and_the_weights(source, wiring, tmp_path):
     file, wanted = write_checkpoint(source, tmp_path)
     model = medvid.create_model("medivista-sam", outputs=[MASK], weights=file, wiring=wiring)
@@ -72,7 +72,7 @@ def test_sam_stays_intact_unless_a_preset_is_named(tmp_path):
         assert medvid.create_model("medivista-sam", outputs=[MASK], **options).medvid.config["wiring"] == wiring
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_it_equals_the_model_of_a_run_without_steps(tmp_path):
     file = write_checkpoint("meta", tmp_path)[0]
     words = ["dataset.cases=4", "dataset.frames=4", "train.max_steps=0", "clip.size=[32,32]", "clip.frames=2"]

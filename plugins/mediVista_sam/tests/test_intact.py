@@ -79,7 +79,7 @@ def test_a_new_network_gives_the_masks_of_transformers(classes, config):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @torch.no_grad()
 def test_a_box_gives_the_mask_of_the_real_sam():
     pytest.importorskip("transformers")
@@ -190,7 +190,7 @@ def test_jitter_moves_frames_and_features_alike_and_logits_back():
     torch.testing.assert_close(jitter.invert(frames, x.shape)[middle], ramps[:, :1][middle], rtol=0, atol=1e-4)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_frozen_encoder_sees_each_frame_once(tmp_path, monkeypatch):
     torch.save(layouts.meta_file(), tmp_path / "sam.pth")
     seen, levels = [], SamEncoder.compute_levels
@@ -236,7 +236,7 @@ def test_the_path_at_full_resolution_starts_silent_and_reads_other_frames_only_b
         assert torch.allclose(model(batch)["mask"][0, 0], first, atol=1e-5) != matters
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_a_planned_run_tells_structures_apart_by_colour_alone(tmp_path):
     rng, equally_bright = np.random.default_rng(0), np.uint8([[60, 131, 60], [200, 60, 60]])

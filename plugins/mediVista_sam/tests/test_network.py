@@ -61,7 +61,7 @@ def logits(model, video, **more):
     return model({"video": video, **more})["mask"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @settings(max_examples=12, deadline=None)
 @given(
     st.sampled_from(WIRINGS),
@@ -97,7 +97,7 @@ def test_released_holds_what_reaches_the_output(variant):
     assert without_prompts == 5_964
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 @WIRING
 @pytest.mark.parametrize("variant", VARIANTS)
@@ -168,7 +168,7 @@ def test_nothing_but_padding_is_finite(wiring):
     assert logits(medivista(wiring), clips(1), frame_real=torch.zeros(1, 3, dtype=torch.bool)).isfinite().all()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @WIRING
 @pytest.mark.parametrize("value", [0.0, 0.3, 1.0])
 def test_a_constant_clip_is_finite(wiring, value):

@@ -249,7 +249,7 @@ def test_training_with_prompts_leaves_statistics_to_the_automatic_pass():
         assert torch.equal(x, other), name
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_prompts_are_drawn_in_training_alone():
     model = medivista(prompt_rate=1.0)
     torch.testing.assert_close(model(batch())["mask"], model({"video": batch()["video"]})["mask"])
@@ -263,7 +263,7 @@ def test_prompts_are_drawn_in_training_alone():
     assert not torch.equal(trained(1.0), trained(0.0))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_prompts_work_with_checkpointing():
     plain, lean = (medivista(prompt_rate=1.0, checkpointing=on).train() for on in (False, True))
     for model in (plain, lean):
@@ -276,7 +276,7 @@ def test_prompts_work_with_checkpointing():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.usefixtures("two_threads")
 def test_prompts_can_be_learnt():
     """Two equal squares; the prompt says which of them is meant, and nothing else does."""

@@ -60,7 +60,7 @@ def video(tmp_path_factory):
     return path
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_what_was_trained_alone_is_kept(adapted, sam):
     """The file lacks what SAM's holds, names it, and gives the whole network back."""
     tensors, header = checkpoint.read(adapted / "model.safetensors")
@@ -78,7 +78,7 @@ def test_what_was_trained_alone_is_kept(adapted, sam):
     assert all(torch.equal(state[name], tensor) for name, tensor in best.items())
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_published_file_must_be_at_hand(adapted, sam, tmp_path):
     """Beside the model file it is found; without it, or with another one, it is asked for."""
     shutil.copy(adapted / "model.safetensors", tmp_path)
@@ -96,7 +96,7 @@ def test_the_published_file_must_be_at_hand(adapted, sam, tmp_path):
     )
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_stopped_run_goes_on_with_the_same_file(adapted, sam, tmp_path):
     words = ("train.trainable=adapters", "train.save=trained", "model.wiring=fusion", "train.max_steps=2")
     run("--model", "medivista-sam", *TINY, *words, "--weights", sam, "--source", "meta", "--out", tmp_path / "run")
@@ -133,7 +133,7 @@ def test_nothing_is_left_out_that_cannot_be_had_again(sam, tmp_path, capsys, wor
     assert not any(tmp_path.glob("r/[!.]*"))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_prompts_are_followed_through_a_video(adapted, video, tmp_path, capsys):
     """Longer than a clip: what is pointed at in one frame changes masks in all windows."""
     Image.fromarray(np.full((40, 48), 255, np.uint8)).save(tmp_path / "all.png")
@@ -162,7 +162,7 @@ def test_models_without_prompts_refuse_them(video, tmp_path, capsys):
     assert "takes no prompts" in capsys.readouterr().err
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["point", pytest.param("box", marks=pytest.mark.exhaustive), "mask"])
 def test_annotations_point_and_their_frame_is_not_scored(kind, tmp_path):
     out = tmp_path / "run"
@@ -185,7 +185,7 @@ def test_annotations_point_and_their_frame_is_not_scored(kind, tmp_path):
     assert (tmp_path / "by" / "by_vendor.csv").is_file()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_what_stays_as_drawn_at_random_is_said(tmp_path, capsys):
     """Adapters around a SAM that was never loaded learn little: the record says so."""
     words = ("train.trainable=adapters", "train.max_steps=1")

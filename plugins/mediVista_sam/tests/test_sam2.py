@@ -136,7 +136,7 @@ PROMPTS = {
 kinds = pytest.mark.parametrize("kind", PROMPTS)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @kinds
 @pytest.mark.parametrize(
     "frame", [pytest.param(0, marks=pytest.mark.exhaustive), 2, pytest.param(5, marks=pytest.mark.exhaustive)]
@@ -164,7 +164,7 @@ def test_equals_the_library_with_prompts_on_two_frames(one):
     assert (single[5] - found[5]).abs().max() > 1e-3
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_equals_the_library_on_a_clip_longer_than_its_memory(one):
     """What is forgotten on the way is what the library would not have looked at either."""
     clip, frame = video(frames=60), 30
@@ -174,7 +174,7 @@ def test_equals_the_library_on_a_clip_longer_than_its_memory(one):
         torch.testing.assert_close(found[number, 0], logits, rtol=0, atol=0)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_memory_does_not_grow_with_the_clip(one, monkeypatch):
     """Of a hundred frames the pictures are made one by one, and a fixed number is remembered."""
     kept, asked = [], []
@@ -483,7 +483,7 @@ def test_training_reaches_encoder_memory_and_decoder(folder, kind):
         assert all(parameter.grad is None for parameter in head.parameters())
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_learns(folder):
     """A few steps on a clip halve the loss of the frames that were not prompted."""
     model = SAM2Video(SAM2Config(weights=str(folder)), (ONE,)).train()

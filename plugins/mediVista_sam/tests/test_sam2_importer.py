@@ -151,7 +151,7 @@ def test_unknown_weights_are_not_called_missing(tmp_path, capsys, name, advice):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_from_medsam2_needs_the_file_no_more(state, tmp_path):
     file, out = tmp_path / "MedSAM2_latest.pt", tmp_path / "run"
     torch.save({"model": state}, file)

@@ -73,7 +73,7 @@ def by_hand(net, folder, frames):
     return masks, hidden
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("strict", [False, True])
 def test_equals_the_library_by_hand(model, folder, strict):
     """Also when it withdraws objects that the detector does not confirm."""
@@ -108,7 +108,7 @@ def test_nothing_found_is_absent(model, monkeypatch):
     assert (run(model, pixels(2))[:, 1:] == ABSENT_LOGIT).all()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_training_after_evaluation_leaves_the_tracker_alone(folder):
     model = build(folder)
     run(model, pixels(1))
@@ -136,7 +136,7 @@ def test_missing_files_are_refused(folder, tmp_path):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_keeps_its_words(folder, tmp_path):
     words = ["preset=tiny", "dataset.cases=5", "dataset.frames=4", "evaluate.overlays=0", "train.max_steps=1"]
     words += [f"model.weights={folder}", "model.words=[left ventricle,wall]"]

@@ -69,7 +69,7 @@ def as_one_clip(model, video, prompts=()):
         return model(collate([{**sample, "prompts": given}]))["mask"][0].softmax(1)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("clip", [{"frames": 4}, {"frames": 3, "stride": 2, "blend": "centre"}])
 def test_sam2_knows_no_windows(clip):
     model, prompts = build("sam2-video"), (Prompt(frame=5, label=1, box=BOX), Prompt(frame=2, label=2, box=BOX))
@@ -78,7 +78,7 @@ def test_sam2_knows_no_windows(clip):
     assert found[:, 1].std(0).max() > 0.01
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_sam3_knows_no_windows_and_forgets_nothing_that_it_needs(monkeypatch):
     model, kept = build("sam3-video"), []
     model.net.recondition_every_nth_frame, model.net.hotstart_delay = 3, 2
@@ -125,7 +125,7 @@ def test_sam2_finds_nothing_where_the_annotation_shows_nothing():
         segmented(model, case(2), None, frames=4)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_starts_from_a_folder_at_another_size(tmp_path):
     net = build("sam2-video").net
     net.save_pretrained(tmp_path / "sam")

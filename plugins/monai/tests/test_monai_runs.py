@@ -6,7 +6,7 @@ import pytest
 
 import medvid
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.exhaustive

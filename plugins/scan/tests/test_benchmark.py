@@ -31,7 +31,7 @@ def quick(monkeypatch, tmp_path):
     monkeypatch.setattr(socket.socket, "connect", lambda *_: pytest.fail("nothing may be downloaded"))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_page_has_every_measurement_and_replaces_no_other(medvid, capsys, tmp_path):
     (tmp_path / "medvid-benchmark.md").write_text("earlier")
     medvid("doctor", "--benchmark", "--preset", "tiny", "--models", "cnn-mamba", "--json")
@@ -131,7 +131,7 @@ def test_options_are_checked_first(refused):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_process_that_dies_costs_only_its_row():
     (row,) = ISOLATED(BenchmarkRow(subject="vivim"), os._exit, 9)
     assert (row.subject, row.failed, row.note) == ("vivim", True, "its process was ended: out of memory, or a crash")

@@ -90,7 +90,7 @@ def test_half_precision() -> None:
     assert (y - wanted).abs().max() <= 1e-2 * wanted.abs().max()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_operator_keeps_its_promises() -> None:
     x, weight, bias = (torch.randn(*shape, requires_grad=True) for shape in ((2, 5, 30), (2, 5, 3), (2, 5)))
     order = torch.arange(30, dtype=torch.int32).flip(0).repeat(2, 1)

@@ -30,7 +30,7 @@ def assert_same(x: Tensor, weight: Tensor, bias: Tensor) -> None:
         assert (a - b).abs().max() <= 2e-6 * (1 + b.abs().max())
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(
     st.integers(1, 2),

@@ -150,7 +150,7 @@ def test_a_backend_that_fails_is_named_with_its_error_in_a_line(examined, monkey
     assert line(text, "wrong", "torch") == "wrong    torch on cpu: RuntimeError: no kernel image"
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_every_case_and_the_timing(monkeypatch):
     monkeypatch.setattr(doctor, "CASES", CASES)
     monkeypatch.setattr(doctor, "_measure_speed", SPEED)
@@ -176,7 +176,7 @@ def test_a_wrong_convolution_is_found(examined, monkeypatch):
     assert "relative error 1.0e+00 in y of the convolution at length " in line(text, "wrong", "torch")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_mamba_ssm_is_compared_without_what_it_cannot_do(monkeypatch):
     """It takes no initial state, and passes no gradient through the last one."""
 

@@ -83,8 +83,8 @@ class Scans(torch.utils.data.Dataset[str]):
     "method",
     [
         pytest.param("fork", marks=pytest.mark.posix),
-        pytest.param("spawn", marks=pytest.mark.is_slow),
-        pytest.param("forkserver", marks=[pytest.mark.is_slow, pytest.mark.exhaustive, pytest.mark.posix]),
+        pytest.param("spawn", marks=pytest.mark.slow),
+        pytest.param("forkserver", marks=[pytest.mark.slow, pytest.mark.exhaustive, pytest.mark.posix]),
     ],
 )
 @pytest.mark.usefixtures("forked")  # there is one fork server, and that fixture says what it imports
@@ -103,7 +103,7 @@ def test_in_loading_workers(method: str) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_two_processes_compile_at_once(tmp_path: Path) -> None:
     """Into one empty folder; what they leave there is whole, and used by the next."""
     both = [start(tmp_path) for _ in range(2)]
@@ -115,7 +115,7 @@ def test_two_processes_compile_at_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_no_folder_can_be_written(tmp_path: Path) -> None:
     """The process compiles for itself alone; above all, nothing is left in the package, or taken from there."""
     (tmp_path / "file").touch()
@@ -124,7 +124,7 @@ def test_no_folder_can_be_written(tmp_path: Path) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_damaged_cache_is_made_anew(tmp_path: Path) -> None:
     assert output(start(tmp_path)) == answer()
     for path in tmp_path.rglob("*.nb?"):
@@ -171,7 +171,7 @@ def test_default_type_and_device_change_nothing(kind: torch.dtype) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_compiling_under_another_default_type(tmp_path: Path) -> None:
     """Constants of the machine code are of float32 whatever the default is at that moment."""
     process = subprocess.run(

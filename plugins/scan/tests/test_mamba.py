@@ -180,7 +180,7 @@ def test_backends_agree(mixer: MambaMixer) -> None:
         torch.testing.assert_close(other, found[0], rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_compile_and_export() -> None:
     mixer, tokens = SpatioTemporalMixer(8), torch.randn(1, 12, 8)
     wanted = mixer(tokens, 3)

@@ -127,7 +127,7 @@ def test_tiles_of_any_size_agree(tile: int, monkeypatch: pytest.MonkeyPatch) -> 
     assert_agrees(problem(3, 2, 5, 4, 130), "torch")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", HERE)
 @settings(max_examples=15, deadline=None)
 @given(*SIZES)
@@ -191,7 +191,7 @@ def test_any_strides(backend: str, layout: str) -> None:
     assert_same(run(inputs, backend), wanted, 1e-6)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_gradcheck() -> None:
     inputs = problem(2, 2, 2, 2, 70)
     names = list(inputs)
@@ -421,7 +421,7 @@ def test_compile_and_export(backend: str) -> None:
         torch.testing.assert_close(exported(*tensors), Scan()(*tensors))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("operator", ["selective_scan", "chunked_scan"])
 def test_operators_keep_their_promises(operator: str) -> None:
     """PyTorch's own check of schema, fake shapes and autograd registration."""

@@ -217,14 +217,14 @@ def test_growing_states(device: str) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("sizes", [(1, 2, 20, 16, 80), (1, 1, 9, 64, 66), (1, 1, 1, 1, 4200)])
 def test_larger(device: str, sizes: tuple[int, ...]) -> None:
     assert_agrees(problem(*sizes), shuffled(sizes[1], sizes[-1]))
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_more_elements_than_int32_counts(device: str) -> None:
     """A tensor of more than 2^31 elements: its last batch entry alone gives the same."""
     if torch.cuda.mem_get_info()[0] < 24 * 2**30:
@@ -430,7 +430,7 @@ def interpret(*options: str) -> None:
     assert "skipped" not in process.stdout, process.stdout
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.skipif(is_triton_interpreted(), reason="this is it")
 def test_in_the_interpreter() -> None:
@@ -438,7 +438,7 @@ def test_in_the_interpreter() -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.skipif(is_triton_interpreted(), reason="this is it")
 def test_larger_in_the_interpreter() -> None:
     interpret("-m", "slow and not gpu")
@@ -516,7 +516,7 @@ def compile_all(monkeypatch: pytest.MonkeyPatch, target: tuple[Any, ...], dtype:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.skipif(is_triton_interpreted(), reason="the interpreter compiles nothing")
 def test_kernels_compile_for_hopper(monkeypatch: pytest.MonkeyPatch) -> None:
     """No GPU is needed to compile."""
@@ -524,7 +524,7 @@ def test_kernels_compile_for_hopper(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.skipif(is_triton_interpreted(), reason="the interpreter compiles nothing")
 @pytest.mark.parametrize(("dtype", "full"), [(torch.bfloat16, True), (torch.float16, False)])
 @pytest.mark.parametrize("target", [("cuda", 80, 32), ("cuda", 90, 32), ("hip", "gfx942", 64), ("hip", "gfx1100", 32)])

@@ -278,7 +278,7 @@ def test_a_name_does_not_change_the_advice(monkeypatch, name):
             main(["plugins"])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_full_gpu_gets_its_own_advice_in_training(refused, monkeypatch, tmp_path):
     error = torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB")
     monkeypatch.setattr("medvid_core.training.loop.train_loop", fail_with(error))

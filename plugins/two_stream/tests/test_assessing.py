@@ -95,7 +95,7 @@ def test_preprocess_measures_a_folder_without_labels(with_network, tmp_path):
         main(words)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_cohort_may_grow_but_does_not_replace_another(with_network, tmp_path, monkeypatch, capsys):
     def measure(cohort):
         main(["preprocess", "--model", "two-stream", "--data", cohort])
@@ -135,7 +135,7 @@ def test_both_legs_drawn_on_one_do_not_split_a_step():
     assert bout.cadence == pytest.approx(120 / 1.1, rel=0.02)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_planned_model_shows_the_walk_and_gives_no_class_without_one(
     with_network, checkpoints, tmp_path, monkeypatch
 ):
@@ -176,7 +176,7 @@ def test_a_planned_model_shows_the_walk_and_gives_no_class_without_one(
         server.answer(standing)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_model_without_a_rate_cautions_another_one(checkpoints, tmp_path):
     for number in range(4):
         write(tmp_path / f"data/{'ab'[number % 2]}/v{number}.mp4", "walks", 2 * number)

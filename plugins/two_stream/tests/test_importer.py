@@ -170,7 +170,7 @@ def original_file(path, net):
     return read_state(path)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"flow_trunk": "resnet50"}])
 def test_checkpoints_of_the_original(tmp_path, settings):
     """Nothing but RAFT is left out, and the outputs are those of the network that was saved."""
@@ -211,7 +211,7 @@ def test_checkpoints_that_do_not_fit():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["multi", "single", "multi_single"])
 def test_a_checkpoint_with_all_809_keys(model):
     """Two streams and RAFT, at full width."""

@@ -34,7 +34,7 @@ def train(data: Path, cache: Path, out: Path) -> None:
     main(["--model", "two-stream", "--data", str(data), *GAIT, *TRAIN, f"cache={cache}", "--out", str(out)])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_parts_are_drawn_from_what_is_left(tmp_path, monkeypatch):
     data = videos(tmp_path / "data", autism="wwe", normal="weww")
     train(data, tmp_path / "cache", tmp_path / "run")
@@ -62,7 +62,7 @@ def test_a_class_of_which_nothing_is_left(tmp_path, capsys):
     assert not any(tmp_path.glob("run/[!.]*"))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_folds_are_drawn_from_what_is_left(tmp_path):
     """A model that could use the others is compared on the same folds, without them."""

@@ -75,7 +75,7 @@ NETWORKS = {
 }
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "frames", [1, pytest.param(2, marks=pytest.mark.exhaustive), pytest.param(5, marks=pytest.mark.exhaustive)]
 )
@@ -88,7 +88,7 @@ def test_any_number_of_frames(name, frames):
     assert all(key == "gait" or key.startswith("gait/") for key in outputs)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NETWORKS)
 def test_gradients_reach_every_parameter(name):
     """Of what is trained; and of the decision, which another loss may be of."""
@@ -126,7 +126,7 @@ def test_builds_without_memory(trunk):
     assert {value.device.type for value in net.state_dict().values()} == {"meta"}
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("trunk", TORCHVISION_VIDEO)
 @pytest.mark.parametrize(("frames", "size"), [(1, 40), (5, 64)])
@@ -143,7 +143,7 @@ def test_trunks_of_torchvision(trunk, frames, size):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("trunk", TORCHVISION_VIDEO)
 @torch.no_grad()
 def test_trunks_give_torchvision_s_features(trunk):

@@ -16,7 +16,7 @@ SLOW = ("slow_r50_streams", "baselines, multicue_concat")  # of full width, on p
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
-    "fixture", [pytest.param(name, marks=pytest.mark.is_slow if name in SLOW else ()) for name in golden.FIXTURES]
+    "fixture", [pytest.param(name, marks=pytest.mark.slow if name in SLOW else ()) for name in golden.FIXTURES]
 )
 def test_fixture(fixture):
     assert [row for row in rows_of(golden.FIXTURES, fixture) if not row.holds] == []
@@ -30,7 +30,7 @@ def test_every_file_of_the_networks_is_compared():
     assert files - elsewhere == named
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_every_combination_of_the_original_is_compared():
     rows = {row.what.split(":")[0] for row in golden.fusion_rows()}
     fusions = ("different_loss", "sum_loss")

@@ -87,7 +87,7 @@ def test_the_first_digits_of_a_checksum_refuse_another_file(serve):
         TrainingRequest().fetch(wrong)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(("weights", "options"), [(RAFT, {}), (DETECTOR, {"weights_backbone": None})])
 def test_the_preprocessor_loads_what_was_downloaded(serve, weights, options):
     state = torchvision.models.get_model(weights.name, weights=None, **options).state_dict()
@@ -97,7 +97,7 @@ def test_the_preprocessor_loads_what_was_downloaded(serve, weights, options):
     assert all(torch.equal(loaded[key], value) for key, value in state.items())
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_kinetics_weights_are_known_by_name_and_by_their_keys(serve, tmp_path):
     state = SlowResNet(3, Head(2048, 400), (3, 4, 6, 3), 64).state_dict()
     path = TrainingRequest(yes=True).fetch(serve(KINETICS, {"model_state": state}))
@@ -111,7 +111,7 @@ def test_kinetics_weights_are_known_by_name_and_by_their_keys(serve, tmp_path):
     assert not find_weights([get_model_spec("two-stream")], tmp_path / "deeper.pyth", "slow").description.settings
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_prediction_on_another_machine_says_how_to_get_a_part(serve, tmp_path):
     TrainingRequest().fetch(serve(RAFT, torchvision.models.optical_flow.raft_large().state_dict()))
     model = medvid.create_model("two-stream", outputs=[LABEL], preset="tiny")

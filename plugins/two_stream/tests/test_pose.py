@@ -43,7 +43,7 @@ def inside(case: Case) -> np.ndarray:
     return near[frame, y, x]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_joints_of_the_data_move_with_the_crop(tmp_path):
     case = open_dataset("gait-phantom", patients=1, assistants=0.0, videos_per_patient=[1, 1]).cases[0]
     found = prepared(case, tmp_path, size=128)
@@ -59,7 +59,7 @@ def checkpoints(tmp_path, monkeypatch) -> Path:
     return folder
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.skipif(not POSE.is_file(), reason="the published pose model is absent")
 def test_mediapipe_finds_the_walker_mask_and_joints(checkpoints, tmp_path):
     pytest.importorskip("mediapipe")

@@ -67,7 +67,7 @@ def details(prepared) -> dict:
     return json.loads((folder / "entry.json").read_text("utf-8"))["content"]["details"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_phantom_is_found_followed_and_told_from_the_wall(tmp_path):
     cases = open_dataset("gait-phantom", patients=3, assistants=0.0, videos_per_patient=[1, 1]).cases
     for case in cases:
@@ -88,7 +88,7 @@ def test_the_phantom_is_found_followed_and_told_from_the_wall(tmp_path):
         assert min(kept) > 0.95, "nobody is cut off"
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_the_patient_is_followed_not_the_assistant(tmp_path):
     """Both walk together, now beside one another, now as one blob; the assistant is taller and a step behind."""
@@ -295,7 +295,7 @@ def test_a_network_of_classes_marks_only_the_person_followed(no_cache, tmp_path,
 
 @pytest.mark.exhaustive
 @needs_videos
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_woman_who_walks_not_the_man_who_jumps(tmp_path):
     prepared = prepare(case_of(VIDEOS / "sports2d_demo.mp4"), tmp_path, streams=("video", "person_mask"))
     said = details(prepared)
@@ -331,7 +331,7 @@ def test_the_originals_choice_and_crops():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_raft_gives_the_originals_flow():
     """The original's wrapper on weights made of a hash; 1e-3 pixels."""
     tensors = read_tensors(__file__, "two_stream", "raft_wrapper")
@@ -422,7 +422,7 @@ def test_weights_of_another_network_are_refused(no_cache):
         TorchvisionModel("flow", "raft_small", ("dis",)).load_network(CPU)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_every_detector_loads_a_file_of_its_layout(no_cache):
     """The light ones, from files that the test writes; never at random."""
     for key, name, more in (
@@ -438,7 +438,7 @@ def test_every_detector_loads_a_file_of_its_layout(no_cache):
         assert published.get_class_index("person") > 0
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fasterrcnn_resnet50_fpn", "maskrcnn_resnet50_fpn"])
 def test_the_first_detectors_add_nothing_to_a_variance_and_never_ask_for_that(monkeypatch, name):
     """PyTorch 2.10 refuses an epsilon of 0, with which the published weights were trained."""
@@ -455,7 +455,7 @@ def test_the_first_detectors_add_nothing_to_a_variance_and_never_ask_for_that(mo
     assert torch.equal(normalise(eps, False), normalise(0.0, False))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_a_detector_that_sees_nobody_leaves_the_case_out(no_cache, tmp_path):
     """Through the whole stage, with a network from a file the test writes."""

@@ -42,7 +42,7 @@ def record(folder: Path, name="run.json") -> dict:
     return json.loads((folder / name).read_text("utf-8"))["preprocess"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_training_computes_once(run, cache, tmp_path):
     first = record(run)
     assert (first["cases"], first["from_cache"], first["computed"]) == (4, 0, 4)
@@ -118,7 +118,7 @@ def test_a_model_that_needs_flow_says_how_to_get_it(tmp_path, capsys):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_processes_share_the_work(tmp_path, forked):
     """Two processes compute every case once between them."""
     words = ["preprocess", "--model", "two-stream", "--data", "gait-phantom", *GAIT, *DATA]

@@ -38,7 +38,7 @@ def test_the_original_is_not_normalised():
     assert (clip.mean, clip.std) == ((0.0,) * 3, (1.0,) * 3)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_both_streams_by_default_and_again_from_the_cache(tmp_path, capsys):
     """With nothing but the model's name: the phantom is prepared without weights, once."""
     for name in ("one", "two"):
@@ -49,7 +49,7 @@ def test_both_streams_by_default_and_again_from_the_cache(tmp_path, capsys):
     assert one == two
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_one_stream_from_training_to_a_model_file(tmp_path):
     """Every case gets probabilities that sum to 1, and the network is left in a file that loads."""
     main(["--model", "two-stream", "--out", str(tmp_path / "run"), "model.inputs=[rgb]", *PHANTOM])
@@ -95,7 +95,7 @@ def test_the_original_s_arguments_by_name():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @torch.no_grad()
 def test_the_full_network():
     """slow-R50, twice, on a clip of 17 frames of 224 pixels."""
@@ -125,7 +125,7 @@ CHANCE = 0.5 - 0.2, 0.5 + 0.2
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("cue", ["static", "dynamic"])
 @pytest.mark.usefixtures("two_threads")
 def test_flow_sees_dynamics_alone_and_shuffled_pictures_posture_alone(cue, tmp_path):

@@ -244,7 +244,7 @@ def create_segformer(kind):
     return model
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("is_saved", [False, True])
 @pytest.mark.parametrize(
     "kind", ["SegformerModel", "SegformerForImageClassification", "SegformerForSemanticSegmentation"]
@@ -267,7 +267,7 @@ def test_a_segformer_of_transformers_computes_the_same_after_the_import(tmp_path
         torch.testing.assert_close(ours.decoder(maps[1:]), wanted.logits, rtol=1e-4, atol=1e-4)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(("depth", "is_b3"), [(6, False), (18, True), (27, False)])
 def test_b3_is_recognised_by_the_names_in_transformers(depth, is_b3):
     transformers = pytest.importorskip("transformers")

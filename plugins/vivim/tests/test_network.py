@@ -59,7 +59,7 @@ def test_edge_output_and_grey_video():
     }
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "variant",
     [
@@ -261,7 +261,7 @@ def test_presets_build(preset):
     assert parameters < {"tiny": 20_000, "small": 1_000_000, "full": 60_000_000}[preset]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_learns_two_clips():
     model = vivim(2)
     video = torch.randn(2, 2, 3, 32, 32)

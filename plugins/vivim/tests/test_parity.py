@@ -13,7 +13,7 @@ MISSED = "full network (B3), 5x64x64"  # by its gradients, and no other fixture;
 
 
 @pytest.mark.parametrize(
-    "fixture", [pytest.param(name, marks=pytest.mark.is_slow if name in SLOW else ()) for name in golden.FIXTURES]
+    "fixture", [pytest.param(name, marks=pytest.mark.slow if name in SLOW else ()) for name in golden.FIXTURES]
 )
 def test_fixture(fixture):
     rows = rows_of(golden.FIXTURES, fixture)

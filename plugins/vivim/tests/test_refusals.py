@@ -13,7 +13,7 @@ MASK = OutputSpec(name="mask", task="segmentation", classes=("a",))
 PUBLISHED = "train.method=paper"
 STARTS = [(PUBLISHED,), (PUBLISHED, "preset=auto"), ("preset=tiny",), ("preset=full",)]
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 
 
 def build(*words):

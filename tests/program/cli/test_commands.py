@@ -101,7 +101,7 @@ def test_a_model_file_alone_is_scored_on_named_data(medvid, refused, tiny_run, t
     assert [row["dice"] for row in one] == [row["dice"] for row in other]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_cases_added_after_training_make_no_training_case_a_test_case(medvid, vtus, tmp_path):
     """The test cases are those of the run, whatever was added to the folder since."""
     root = vtus([("Train", name) for name in "bcdefgh"])
@@ -134,7 +134,7 @@ def table_run(medvid, vtus, tmp_path) -> tuple[Path, Path, dict[str, list[str]]]
     return run, table, json.loads((run / "splits.json").read_text("utf-8"))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_cases_of_the_run_are_known_wherever_they_lie(medvid, refused, table_run, tmp_path, capsys):
     """A copy of the data elsewhere, grown and shrunk: no training case becomes a test case, and all is said."""
     run, table, splits = table_run
@@ -164,7 +164,7 @@ def test_cases_of_the_run_are_known_wherever_they_lie(medvid, refused, table_run
     )
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_test_cases_of_a_patient_the_run_trained_on_are_left_out(medvid, table_run, tmp_path):
     """Groups count as well as ids."""
     run, table, splits = table_run
@@ -176,7 +176,7 @@ def test_test_cases_of_a_patient_the_run_trained_on_are_left_out(medvid, table_r
     assert ids(tmp_path / "e") == splits["test"][1:]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_damaged_or_absent_record_of_the_division_is_said(refused, table_run):
     run, _, _ = table_run
     file = run / "splits.json"
@@ -193,7 +193,7 @@ def test_a_damaged_or_absent_record_of_the_division_is_said(refused, table_run):
     )
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_other_data_are_scored_whole_unless_they_fix_test_cases(medvid, vtus, table_run, tmp_path, capsys):
     run, _, _ = table_run
     (tmp_path / "vtus").rename(tmp_path / "first")
@@ -206,7 +206,7 @@ def test_other_data_are_scored_whole_unless_they_fix_test_cases(medvid, vtus, ta
     assert ids(tmp_path / "f") == ["t"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_an_evaluation_is_never_written_over(medvid, refused, table_run, tmp_path):
     """Nor is a folder with anything in it used; what was scored, and how, is on record."""
     run, table, _ = table_run
@@ -236,7 +236,7 @@ def test_evaluate_refuses_settings_that_training_fixed(refused, tiny_run, word):
     )
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_folder_of_test_cases_alone_is_scored(medvid, vtus, tmp_path):
     """An external test set has nothing to train on, and need not."""
     root = vtus([("Test", "x"), ("Test", "y")])
@@ -254,7 +254,7 @@ def test_evaluation_on_other_classes_is_refused(refused, tiny_run, vtus):
     )
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_same_classes_under_other_names(refused, medvid, vtus, tmp_path):
     """The advice is followed."""
     root = vtus([("Test", "x")])
@@ -302,7 +302,7 @@ def test_a_full_gpu_is_a_sentence(refused, tiny_run, monkeypatch, tmp_path):
     assert "The GPU's memory is full." in refused("evaluate", tiny_run, "--out", tmp_path / "e")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_predict_draws_a_phantom_by_its_name(medvid, tiny_run, tmp_path):
     """After the first run there is something to try prediction on."""
     medvid("predict", tiny_run, "echo-phantom", "--out", tmp_path / "masks")
@@ -478,7 +478,7 @@ def test_test_cases_alone_cannot_be_trained_on(refused, vtus, tmp_path):
     assert text == "There is no training case: every case is in val or test."
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_sizes_the_model_cannot_take(refused, tmp_path):
     assert refused(*QUICK, "clip.size=[40,32]", "--out", tmp_path / "run") == (
         "clip.size=[40, 32] does not fit model 'unet': height and width must be multiples of 16."
@@ -498,7 +498,7 @@ def test_sizes_the_model_cannot_take(refused, tmp_path):
 SCANS = ("--model", "vivim", *TINY, "train.max_steps=1", "evaluate.overlays=0")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_backend_of_the_scan_is_on_record(medvid, tiny_run, tmp_path, capsys):
     """In the header, in run.json and in summary.json, with the reason; nothing for a model without scans."""
     medvid(*SCANS, "model.scan_backend=torch", "--out", tmp_path / "run")
@@ -523,7 +523,7 @@ def test_a_scan_backend_that_cannot_be_used_is_refused_before_training(refused, 
     assert not any(tmp_path.glob("run/[!.]*"))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_trained_model_runs_where_its_backend_is_absent(medvid, tmp_path, monkeypatch, capsys):
     """Backends differ by rounding alone: another one is taken, and named, with the reason."""
     medvid(*SCANS, "model.scan_backend=cpu", "--out", tmp_path / "run")
@@ -584,7 +584,7 @@ CLEAR = "\x1b[2J\x07\u202e"
 """Clears a terminal, rings, and writes from right to left."""
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_names_of_others_do_not_steer_the_terminal(medvid, refused, tmp_path, capsys):
     """Neither of columns and classes in an error, nor in what a command says and prints."""
     table, file = tmp_path / "manifest.csv", tmp_path / "model.safetensors"
@@ -617,7 +617,7 @@ def test_mistyped_command(refused):
     assert text.endswith(". Did you mean 'train'?")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_unknown_names_through_a_process_of_its_own(command, tmp_path):
     """The installed command: exit code 2, one line on stderr, nothing on stdout."""
     for words, text in (

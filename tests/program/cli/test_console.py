@@ -59,7 +59,7 @@ def on_terminal(medvid):
     return run
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_training_ends_with_the_table_the_report_and_the_next_command(on_terminal):
     text = on_terminal(*QUICK, "split.test=0.45", "--out", "my run")
     run = StoredRun("my run")
@@ -76,7 +76,7 @@ def test_training_ends_with_the_table_the_report_and_the_next_command(on_termina
         assert detail in (run / "log.txt").read_text("utf-8")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_log_goes_on_after_a_stop_and_scripts_keep_their_lines(medvid, capsys, monkeypatch, tmp_path):
     with monkeypatch.context() as patch:
         patch.setattr(Progress, "show_step", lambda _, step, loss: signal.raise_signal(signal.SIGINT))
@@ -94,7 +94,7 @@ def test_the_log_goes_on_after_a_stop_and_scripts_keep_their_lines(medvid, capsy
     assert [line for line in err.splitlines() if line.removeprefix("medvid-run: ") not in log] == []
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.posix
 def test_two_processes_print_and_log_once(tmp_path):
@@ -106,7 +106,7 @@ def test_two_processes_print_and_log_once(tmp_path):
         assert [text.count(part) for part in ("training unet", "watch  ", "1 test case of", "test dice")] == [1] * 4
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_cross_validation_has_a_line_for_each_fold_and_one_table(on_terminal, tmp_path):
     text = on_terminal("cv", *QUICK, "--folds", "2", "--resamples", "100", "--out", "cv")
     assert [text.count(part) for part in ("test dice", "watch  ", "device  ", "medvid-run predict")] == [2, 2, 1, 1]

@@ -115,7 +115,7 @@ def test_a_device_that_is_not_there_is_refused_first(gpus, refused, monkeypatch,
     assert refused("predict", "no-run", "no-video", "--device", name).startswith(message)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_is_evaluated_on_the_cpu(medvid, tiny_run, tmp_path):
     medvid("evaluate", tiny_run, "--device", "cpu", "--out", tmp_path, "evaluate.overlays=0")
     assert json.loads((tmp_path / "summary.json").read_text("utf-8"))["hardware"]["device_type"] == "cpu"

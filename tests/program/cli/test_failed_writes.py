@@ -57,7 +57,7 @@ def read_files(folder):
     return {path.relative_to(folder): None if path.name in TIMED else path.read_bytes() for path in files}
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["predict", "data pack", "stream"])
 def test_a_repeated_command_gives_the_files_of_a_clean_run(
     medvid, refused, tiny_run, vtus, tmp_path, monkeypatch, command

@@ -43,7 +43,7 @@ def posix_only(text: str):
             yield from {*named} & {*MODULES}
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_nothing_that_only_posix_has_is_taken_for_granted():
     assert len(FILES) > 200
     found = {str(path.relative_to(ROOT)): [*posix_only(path.read_text("utf-8"))] for path in FILES}
@@ -120,7 +120,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_every_command_runs_without_what_only_posix_has(tmp_path):
     """Through the entry point, with all plugins and a loading process, on a console without ≤ and →."""

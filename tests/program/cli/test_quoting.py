@@ -88,7 +88,7 @@ def test_cmd_hands_on_every_word(on_windows):
     assert not re.search(r"%\w+%", line)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("pwsh"), reason="PowerShell is not installed")
 def test_powershell_hands_on_every_word(on_windows, tmp_path):
     drawn = draw_words(1000, [part for part in PARTS if part not in '"*?[]~'])  # outside Windows, it expands wildcards
@@ -163,7 +163,7 @@ def test_an_unquoted_word_is_found():
     assert list(find_unquoted(source)) == ["one", "two"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_no_command_holds_an_unquoted_word():
     sources = [path for pattern in ("medvid*/**/*.py", "plugins/*/medvid_*/**/*.py") for path in ROOT.glob(pattern)]
     for path in sources:

@@ -36,7 +36,7 @@ def list_imports(*words, **options):
     return {line.rpartition("|")[2].strip() for line in done.stderr.splitlines() if line.startswith("import time:")}
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_predict_imports_only_what_it_needs(tiny_run, tmp_path):
     (tmp_path / "clip").mkdir()
     for number, frame in enumerate(np.random.default_rng(0).integers(0, 255, (4, 48, 48), np.uint8)):
@@ -47,7 +47,7 @@ def test_predict_imports_only_what_it_needs(tiny_run, tmp_path):
     assert not [name for name in imported for each in UNNEEDED if f"{name}.".startswith(f"{each}.")]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_report_is_written_without_torch(tiny_run, tmp_path):
     run = shutil.copytree(tiny_run, tmp_path / "run")
     imported = list_imports("-m", "medvid", "report", run)
@@ -55,12 +55,12 @@ def test_a_report_is_written_without_torch(tiny_run, tmp_path):
     assert "torch" not in imported
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_figures_of_other_tasks_than_masks_need_no_torch():
     assert "torch" not in list_imports("-c", "import medvid_standard.tasks.figures")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_data_are_checked_without_torch(tmp_path):
     (data := tmp_path / "data").mkdir()
     for number, frame in enumerate(np.random.default_rng(0).integers(0, 255, (8, 48, 48), np.uint8)):

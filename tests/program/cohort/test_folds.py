@@ -107,7 +107,7 @@ def test_no_patient_straddles_and_every_case_is_tested_once(rows, count, seed, v
         assert len(owners[1]) == wanted or (len(owners[1]) < wanted and needed)  # training keeps every class
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @settings(deadline=None, max_examples=15)
 @given(st.integers(0, 100), st.integers(2, 5))
 def test_classes_are_spread_as_evenly_as_they_can_be(seed, count):

@@ -61,7 +61,7 @@ def test_the_test_part_keeps_its_size_without_learnt_patients(seed):
         assert split_cases(cases, config, seen_ids={case.case_id for case in learnt}) == usual
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_third_generation_knows_everyone_after_the_folders_are_gone(family, tmp_path):
     first, second, learnt = family
     parent, pooled = shutil.copytree(second, tmp_path / "parent"), write_hospital(tmp_path / "pooled", range(6, 20))
@@ -87,7 +87,7 @@ def test_a_third_generation_knows_everyone_after_the_folders_are_gone(family, tm
         )
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_folds_test_only_strangers_and_their_mean_remembers(family, tmp_path):
     _, second, learnt = family
     data, strangers = write_hospital(tmp_path / "pooled", range(8, 20)), set(range(8, 20)) - learnt
@@ -99,7 +99,7 @@ def test_folds_test_only_strangers_and_their_mean_remembers(family, tmp_path):
     assert list_numbers(row["case_id"] for row in scored.table()) == set(range(8)) - learnt
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_without_a_copy_is_traced_to_its_parent_or_says_that_it_cannot_be(family, tmp_path):
     _, second, _ = family
     old = StoredRun(shutil.copytree(second, tmp_path / "old"))
@@ -112,7 +112,7 @@ def test_a_run_without_a_copy_is_traced_to_its_parent_or_says_that_it_cannot_be(
         assert "cannot be recognised" in note
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_patients_of_pretraining_stay_out_of_the_test(tmp_path):
     unlabelled, first = write_hospital(tmp_path / "unlabelled", range(8)), StoredRun(tmp_path / "first")
     (unlabelled / "manifest.csv").unlink()
@@ -163,7 +163,7 @@ def test_training_from_a_run_inherits_only_the_exceptions_that_its_user_made(ear
     assert inherit() == [False, True, False]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_on_a_published_split_is_scored_elsewhere_on_new_patients_only(tmp_path):
     data = write_hospital(tmp_path / "north", range(8))
     run = medvid.train("cnn", data, [*QUICK, "split.keep_shared=true"], out=tmp_path / "run")

@@ -244,7 +244,7 @@ def choose_model(layout):
     return "cnn" if layout == "dicom-classes" else "unet"
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["videos", "frames"])
 def test_the_main_commands_name_no_patient(run, tmp_path, layout):
     patients, videos = plant(tmp_path / "data", layout, seed=0)
@@ -258,7 +258,7 @@ def test_the_main_commands_name_no_patient(run, tmp_path, layout):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_no_command_names_a_patient(run, tmp_path, layout, seed):

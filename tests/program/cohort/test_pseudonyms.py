@@ -182,7 +182,7 @@ def test_a_run_from_before_keys_still_knows_its_patients():
     assert memory.describe_key_mismatch(cases("ann")) == []
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_phantom_needs_no_key_and_says_nothing_of_one(home, medvid, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     data = ("dataset.cases=7", "dataset.frames=2", "dataset.size=[32,32]")

@@ -162,7 +162,7 @@ def list_scored(result):
     return [row["case_id"] for row in result.table()]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_an_evaluation_asks_once_and_follows_either_answer(first_run, second_hospital):
     with pytest.raises(NamesakesError, match=BOTH_ANSWERS):
         medvid.evaluate(first_run, second_hospital, QUICK[-1:])
@@ -173,7 +173,7 @@ def test_an_evaluation_asks_once_and_follows_either_answer(first_run, second_hos
     assert same.record["dataset"]["left_out_as_learnt"] == 8 - len(first_run.splits["test"])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_other_videos_under_the_runs_own_path_and_names_are_not_taken_for_its_test(tmp_path):
     run = medvid.train("unet", write_hospital(tmp_path / "data", number_patients(0)), QUICK, out=tmp_path / "run")
     write_hospital(tmp_path / "data", number_patients(100))
@@ -183,7 +183,7 @@ def test_other_videos_under_the_runs_own_path_and_names_are_not_taken_for_its_te
     assert list_scored(medvid.evaluate(run, None, [*QUICK[-1:], "split.same_ids=true"])) == run.splits["test"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_fine_tuning_asks_once_and_its_answer_holds_for_its_own_data(first_run, second_hospital, tmp_path):
     words = [*QUICK, "split.test=0.5"]
     with pytest.raises(NamesakesError, match=BOTH_ANSWERS):
@@ -201,7 +201,7 @@ def test_fine_tuning_asks_once_and_its_answer_holds_for_its_own_data(first_run, 
         medvid.evaluate(run, write_hospital(tmp_path / "third", number_patients(200), "x"), QUICK[-1:])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_comparison_asks_before_it_trains_and_counts_who_is_not_scored(medvid, refused, second_hospital, tmp_path):
     data, out = write_hospital(tmp_path / "data", number_patients(0)), tmp_path / "out"
     words = ("compare", "--models", "unet", "--data", data, "--test-data", second_hospital, "--no-cost", *QUICK)
@@ -211,7 +211,7 @@ def test_a_comparison_asks_before_it_trains_and_counts_who_is_not_scored(medvid,
     assert re.search(r"\d case\(s\) are not scored", (out / "test-data" / "comparison.md").read_text("utf-8"))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_unlabelled_namesakes_are_learnt_from_only_if_they_are_others(second_hospital, tmp_path):
     data = write_hospital(tmp_path / "data", number_patients(0))
     words = [*QUICK, f"train.unlabelled_data={second_hospital}"]
@@ -223,7 +223,7 @@ def test_unlabelled_namesakes_are_learnt_from_only_if_they_are_others(second_hos
     assert list(read_unlabelled(same)) == [name.replace("v", "unlabelled/w") for name in same.splits["train"]]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_that_divided_a_patient_by_the_issuer_keeps_its_test_and_is_marked(tmp_path, monkeypatch):
     data = write_cines(tmp_path / "data", [*describe(), *describe(issuer="North")])
     with monkeypatch.context() as earlier:

@@ -53,7 +53,7 @@ def test_no_patient_straddles_parts_and_no_case_is_lost(groups, fractions, seed)
     assert ids(splits) == ids(split_cases(cases, config))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.permutations([case(f"c{n}", f"p{n % 7}") for n in range(14)]))
 def test_the_order_of_the_files_does_not_matter(cases):

@@ -56,7 +56,7 @@ def trained(medvid, tmp_path_factory) -> Path:
     return home
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_another_hospitals_patient_of_the_same_name_is_somebody_else(medvid, trained, tmp_path, capsys):
     other = hospital(tmp_path / "other", ["patient01", "patient02", "x", "y"], 1)
     medvid("evaluate", trained / "run", "--data", other, "--out", tmp_path / "e")
@@ -65,7 +65,7 @@ def test_another_hospitals_patient_of_the_same_name_is_somebody_else(medvid, tra
     assert "trained" not in capsys.readouterr().err
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_recordings_the_model_has_learnt_from_are_known_under_any_name(medvid, refused, trained, tmp_path, capsys):
     splits = json.loads((trained / "run" / "splits.json").read_text("utf-8"))
     other = hospital(tmp_path / "other", ["a", "b", "c"], 1)
@@ -99,7 +99,7 @@ def test_new_recordings_of_a_patient_the_model_has_learnt_from_are_left_out(medv
     assert "from their patients: p. To score them too" in capsys.readouterr().err
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_data_that_hold_a_few_of_the_runs_recordings_are_others(medvid, trained, tmp_path, capsys):
     """An archive that has grown since, and one new clip beside a copy: all are scored that were not learnt from."""
     splits = json.loads((trained / "run" / "splits.json").read_text("utf-8"))
@@ -120,7 +120,7 @@ def test_data_that_hold_a_few_of_the_runs_recordings_are_others(medvid, trained,
     assert ids(tmp_path / "g") == ["new0"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_fine_tuning_on_a_given_split_tests_only_new_patients(medvid, refused, trained, tmp_path):
     learnt = json.loads((trained / "run" / "splits.json").read_text("utf-8"))["train"][0]
     groups = {"a": "A", "b": "B", "c": "C", "again": "C", "old": f"id{(int(learnt[-1]) - 1) // 2}"}
@@ -159,7 +159,7 @@ def test_data_at_their_place_are_the_runs_own_though_saved_anew(medvid, trained,
     assert "note     8 recording(s) have changed since, and are known by name: patient01, " in capsys.readouterr().err
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_model_without_its_run_does_not_know_whom_it_has_seen(medvid, trained, tmp_path, capsys):
     file = shutil.copy(trained / "run" / "model.safetensors", tmp_path / "m.safetensors")
     medvid("evaluate", file, "--data", trained / "data", "--out", tmp_path / "e")

@@ -111,7 +111,7 @@ def test_an_evaluation_holds_for_moved_data_but_not_for_edited_ones(data, tmp_pa
     assert not check_result(folder, read_inputs(moved))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_comparison_follows_the_edits_of_its_data_and_its_test_data(data, tmp_path, refused, capsys, request):
     other = shutil.copytree(data, tmp_path / "other")
     for path in other.glob("frames/*/*"):
@@ -141,7 +141,7 @@ def test_a_comparison_follows_the_edits_of_its_data_and_its_test_data(data, tmp_
     assert "the masks of 1 case(s) have changed (b)" in refused(*words)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_resumed_run_takes_only_its_own_loss_metrics_and_masks(data, tmp_path):
     def entropy(logits, target):
         return binary_cross_entropy_with_logits(logits, target)
@@ -161,7 +161,7 @@ def test_a_resumed_run_takes_only_its_own_loss_metrics_and_masks(data, tmp_path)
         medvid.train(resume=run)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_folds_are_not_kept_for_other_unlabelled_videos(data, tmp_path):
     def add_video(seed):
         (folder := tmp_path / "further" / f"video{seed}").mkdir(parents=True)
@@ -183,7 +183,7 @@ def test_folds_are_not_kept_for_other_unlabelled_videos(data, tmp_path):
         cross_validate()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_an_edited_metric_is_scored_again_unless_it_chose_the_checkpoint(data, tmp_path):
     factors = {"first": 1.0, "second": 1.0}
 
@@ -211,7 +211,7 @@ def test_an_edited_metric_is_scored_again_unless_it_chose_the_checkpoint(data, t
         compare()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_other_workers_train_nothing_and_a_comparison_says_so(data, tmp_path):
     def compare(workers, seeds):
         settings = [word for word in QUICK if "workers" not in word] + workers
@@ -227,7 +227,7 @@ def test_a_loss_is_not_ignored_beside_finished_runs(tiny_run, tmp_path):
     assert not (tmp_path / "out").exists()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_finished_runs_are_compared_only_with_one_code_for_a_metric(data, tmp_path):
     offset = 0.0
 
@@ -248,7 +248,7 @@ def test_finished_runs_are_compared_only_with_one_code_for_a_metric(data, tmp_pa
         medvid.compare([old, new], metrics=metrics, out=tmp_path / "out")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("new_offset", [0.0, 10.0])
 def test_a_stopped_evaluation_keeps_its_rows_unless_a_metric_is_edited(data, tmp_path, monkeypatch, new_offset):
     offset = 0.0
@@ -270,7 +270,7 @@ def test_a_stopped_evaluation_keeps_its_rows_unless_a_metric_is_edited(data, tmp
     assert [new_offset <= case["own-agreement"] <= new_offset + 1 for case in evaluation.cases] == [True, True]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_predictions_of_a_module_are_not_kept_after_an_edit(data, tmp_path, capsys):
     class Network(nn.Conv2d):
         sign = 1
@@ -314,7 +314,7 @@ def test_a_fan_mask_counts_only_where_it_is_used(data):
     assert hash_video("none") == hash_video("estimate") == without != hash_video("auto") == hash_video("mask")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_any_edited_frame_or_fan_mask_is_refused_in_a_series_and_in_resuming(data, tmp_path):
     def compare(root):
         medvid.compare(["unet"], root, [*QUICK, "clip.fan_crop=mask"], out=tmp_path / "out")
@@ -334,7 +334,7 @@ def test_any_edited_frame_or_fan_mask_is_refused_in_a_series_and_in_resuming(dat
         (data / "frames" / file).write_bytes(original)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_an_edited_test_label_is_scored_again_on_the_same_random_split(data, tmp_path):
     labels = dict(zip("abcdef", ["healthy", "ill"] * 3, strict=True))
 
@@ -366,7 +366,7 @@ def test_an_edited_test_label_is_scored_again_on_the_same_random_split(data, tmp
         compare()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_cross_validation_scores_only_held_out_masks_again(data, tmp_path):
     def cross_validate(final):
         return medvid.cross_validate("unet", data, QUICK, folds=2, final=final, out=tmp_path / "cv").printed
@@ -387,7 +387,7 @@ def test_a_cross_validation_scores_only_held_out_masks_again(data, tmp_path):
         cross_validate(final=True)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_no_row_is_trained_or_scored_before_a_later_fold_refuses_a_mask(data, tmp_path):
     def compare(rows):
         medvid.compare(dict.fromkeys(rows, "unet"), data, QUICK, folds=2, out=tmp_path / "out")

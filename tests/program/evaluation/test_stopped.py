@@ -44,7 +44,7 @@ def stopped(medvid, monkeypatch, capsys):
     return run
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_evaluation(medvid, stopped, tiny_run, tmp_path, capsys):
     words = ("evaluate", tiny_run, "--split", "all", "evaluate.overlays=0")
     medvid(*words, "--out", tmp_path / "whole")
@@ -57,7 +57,7 @@ def test_evaluation(medvid, stopped, tiny_run, tmp_path, capsys):
     assert not (tmp_path / "parts" / kept_rows.FOLDER).exists()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_an_evaluation_with_other_settings_starts_anew(medvid, stopped, tiny_run, tmp_path, capsys):
     words = ("evaluate", tiny_run, "--split", "all", "evaluate.overlays=0", "--out", tmp_path / "e")
     stopped(Scorer, "score", 3, *words)
@@ -65,7 +65,7 @@ def test_an_evaluation_with_other_settings_starts_anew(medvid, stopped, tiny_run
     assert "before this command was stopped" not in capsys.readouterr().err
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_an_evaluation_that_is_stopped_at_its_page(medvid, stopped, refused, tiny_run, tmp_path):
     words = ("evaluate", tiny_run, "evaluate.overlays=0", "--out", tmp_path / "e")
     assert "the same command goes on" in stopped(evaluating, "show_scored", 1, *words)
@@ -136,7 +136,7 @@ def test_rows_are_read_as_they_were_written(tmp_path):
     assert not kept(a=1), "its distances are in another unit"
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_prediction(medvid, stopped, tiny_run, tmp_path, capsys):
     """What is there is not predicted again, what a killed command left is removed, and one table lists all."""
     out = tmp_path / "p"

@@ -21,7 +21,7 @@ from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import Candidate, PublishedMethod
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 
 QUICK = [
     *("preset=tiny", "dataset.cases=8", "dataset.frames=2", "dataset.size=[48,48]", "clip.size=[32,32]"),

@@ -109,7 +109,7 @@ def model(trained, monkeypatch):
     return "run/calibrated.safetensors"
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_repeat_removes_what_a_killed_one_left_even_if_it_is_refused(model, refused):
     left = Path("run", f".medvid-{files.hash_host()}-0123abcd")
     left.mkdir()
@@ -121,7 +121,7 @@ def probabilities(table):
     return {row["case_id"]: [float(row[f"p/label/{c}"]) for c in "abc"] for row in read_rows(Path(table))}
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_evaluate_and_predict_calibrate_the_pooled_answer(model, medvid):
     (fit,) = get_model_info(load_model(model)).calibration
     assert fit.cases.startswith("15 validation cases (15 patients)")
@@ -148,7 +148,7 @@ def test_evaluate_and_predict_calibrate_the_pooled_answer(model, medvid):
         assert words in (out / "evaluation.html").read_text("utf-8")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_classes_are_mapped_after_calibration(model, medvid, refused):
     rules = "evaluate.map=[a+b:well,c:ill]"
     medvid("evaluate", model, rules, "--out", "ill")
@@ -165,7 +165,7 @@ def test_classes_are_mapped_after_calibration(model, medvid, refused):
     assert "own classes" in refused("calibrate", "run", rules, "--name", "mapped")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_labels_and_grades_through_the_commands(model, medvid):
     for name, task in (("labels", "dataset.multilabel=true"), ("grades", "dataset.ordinal=true")):
@@ -184,7 +184,7 @@ def test_labels_and_grades_through_the_commands(model, medvid):
         assert ["calibrated" in entry for entry in merged] == [False] * (name == "labels")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_page_says_what_does_not_hold(model, medvid):
     medvid("evaluate", model, "--split", "val", "study.pool=none", "--out", "videos")
     page = Path("videos/evaluation.html").read_text("utf-8")
@@ -193,7 +193,7 @@ def test_the_page_says_what_does_not_hold(model, medvid):
     assert "Decision curve of" not in page
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_stream_is_calibrated(model):
     network, image = load_model(model), np.array(Image.open("0A.png").convert("RGB"))
     after, info = Streamer(network, torch.device("cpu")).push(image)["label"], get_model_info(network)
@@ -202,7 +202,7 @@ def test_a_stream_is_calibrated(model):
     assert np.allclose(after, softmax(np.log(before) * info.calibration[0].slope))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_only_the_runs_validation_cases_and_nothing_overwritten(model, medvid, refused, tiny_run, tmp_path):
     assert "choose another --name" in refused("calibrate", "run")
     medvid("calibrate", model, "--name", "again")
@@ -216,14 +216,14 @@ def test_only_the_runs_validation_cases_and_nothing_overwritten(model, medvid, r
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_two_processes_are_refused_and_write_nothing(model, forked):
     ended = forked.run_two("-m", "medvid", "calibrate", "run", "--name", "two", check=False)
     assert "calibrate works in one process" in ended.stderr
     assert not Path("run/two.safetensors").exists()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_thresholds_and_prevalence_are_those_of_the_disease_not_of_normal(model, medvid):
     medvid("evaluate", model, "evaluate.map=[a:abnormal,b+c:normal]", "--out", "abnormal")
     (found,) = json.loads(Path("abnormal/summary.json").read_text("utf-8"))["probabilities"]

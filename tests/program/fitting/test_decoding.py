@@ -127,7 +127,7 @@ def test_one_patient_with_sampled_labels_and_a_missing_class_is_enough():
     assert accuracy(answer(decoders, new := record((0, 1, 3), 1, length=90))["phase"], new) > 0.95
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_mamba_is_kept_where_the_class_depends_on_what_happened_long_before():
     orders, looks = [(0, 2, 3), (1, 2, 4)], (0, 1, 2, 3, 3)  # only the first phase tells the last two apart
     training = [record(orders[seed // 2 % 2], seed, looks, length=15) for seed in range(12)]

@@ -137,7 +137,7 @@ def results(run):
     return np.array(sure), "\n".join(json.loads(Path(run, "run.json").read_text("utf-8"))["notes"])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_baseline_without_time_cannot_tell_the_order_of_frames(fading, tmp_path):
     settings = ("model.frozen=true", "model.linear_probe=true", "split.val=0", "train.max_steps=0")
     main(["--model", "cnn", *words(fading, tmp_path / "run", *settings)[2:]])
@@ -149,7 +149,7 @@ def test_the_baseline_without_time_cannot_tell_the_order_of_frames(fading, tmp_p
     assert "learnt nothing" in found.withheld["label"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_without_validation_the_probe_answers_alone_and_its_file_agrees(fading, tmp_path):
     main(words(fading, tmp_path / "run", *PROBED, "split.val=0", "train.max_steps=0"))
     sure, notes = results(tmp_path / "run")
@@ -167,7 +167,7 @@ def test_without_validation_the_probe_answers_alone_and_its_file_agrees(fading, 
     assert streamed["label"].softmax(1)[0, 1] > 0.7
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_probe_is_fitted_anew_for_other_classes(fading, tmp_path):
     """The class that both runs have changes its meaning, so the first probe would be wrong on every video."""
     fit = (*PROBED, "split.val=0", "train.max_steps=0")
@@ -179,7 +179,7 @@ def test_a_probe_is_fitted_anew_for_other_classes(fading, tmp_path):
     assert results(tmp_path / "second")[0].min() > 0.7
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_probed_and_calibrated_run_resumes_to_the_bit(fading, tmp_path, monkeypatch):
     more, step = (*PROBED, "split.val=0.3", "train.max_steps=6", "train.calibrate=true"), loop.train_step
     main(words(fading, tmp_path / "whole", *more))
@@ -191,7 +191,7 @@ def test_a_probed_and_calibrated_run_resumes_to_the_bit(fading, tmp_path, monkey
     assert "on the validation patients" in results(tmp_path / "whole")[1]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_training_calibrates_the_model_file_and_folds_may_differ(fading, tmp_path):
     from medvid_deploy.export.graph import Graph
 
@@ -209,7 +209,7 @@ def test_training_calibrates_the_model_file_and_folds_may_differ(fading, tmp_pat
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_two_processes_fit_the_probe_of_one(fading, tmp_path, forked):
     more = (*PROBED, "split.val=0.3", "train.max_steps=0", "train.calibrate=true")
     main(words(fading, tmp_path / "one", *more))

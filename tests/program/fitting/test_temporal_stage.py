@@ -187,7 +187,7 @@ def test_examples_leave_their_clips_alone_and_keep_half_of_the_frames_clean(fram
     assert all(map(torch.equal, clips[0], make_clip(0, frames), strict=False))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["mamba", "causal", pytest.param("attention", marks=pytest.mark.exhaustive)])
 def test_a_trained_stage_bridges_an_unknown_disturbance_and_keeps_nothing_that_has_left(kind):
     stage, (video, true) = train(kind), draw_beat(100)
@@ -205,7 +205,7 @@ def test_a_trained_stage_bridges_an_unknown_disturbance_and_keeps_nothing_that_h
     assert dice(found[:, :8], true[:, :8]) > 0.95
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["mamba", pytest.param("attention", marks=pytest.mark.exhaustive)])
 def test_a_trained_stage_steadies_masks_and_keeps_the_extremes_at_any_rate(kind):
     stage, (video, true) = train(kind), draw_beat(100, 60)

@@ -8,7 +8,7 @@ from safetensors.torch import save_file
 import medvid
 from medvid_core.config.settings import tuples_to_lists
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 
 
 def assert_same(ours, theirs):

@@ -89,7 +89,7 @@ def test_the_pinned_file_is_downloaded_once_with_the_token(mirror, change):
     assert gets(mirror) == [(f"/lab/net/resolve/{COMMIT}/model.safetensors", "Bearer mine")]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_segformer_arrives_with_consent_and_loads(mirror, monkeypatch, tmp_path):
     output = OutputSpec(name="mask", task="segmentation", classes=("a",))
     ours = create_model("vivim", outputs=[output]).state_dict()

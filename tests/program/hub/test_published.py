@@ -106,7 +106,7 @@ def test_keys_alone_do_not_tell_origin_or_terms(theirs, name, checksum, tmp_path
     assert listed.terms.startswith("unknown")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_terms_are_shown_and_stay_with_all_that_is_made_from_the_weights(theirs, medvid, refused, tmp_path, capsys):
     words = ("--model", "probe", "dataset.patients=8", "dataset.size=[32,32]", "train.max_steps=1", f"cache={tmp_path}")
     words += ("preset=tiny", "evaluate.overlays=0")
@@ -139,7 +139,7 @@ def test_a_misfit_leads_with_the_remedy_and_keeps_the_whole_report():
     assert "199.weight: shape (3, 3)" in refusal.value.report.text()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_every_output_names_the_initial_weights_and_a_model_file_brings_its_network(medvid, refused, tmp_path, capsys):
     words = ("--model", "unet", "dataset.cases=6", "dataset.frames=8", "dataset.size=[32,32]", "clip.size=[32,32]")
     words += ("train.max_steps=1", "evaluate.overlays=0")

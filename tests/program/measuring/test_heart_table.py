@@ -12,7 +12,7 @@ from PIL import Image
 import medvid
 from medvid_core.io.tables import read_rows
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 
 SPACING_MM = 0.75
 LENGTHS_MM = (80, 88, 96, 104)

@@ -223,7 +223,7 @@ def run(tmp_path_factory):
     return medvid.train(Bright(), root, settings, out=root / "run")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_ventricle_that_the_sector_cuts_off_is_withheld(run):
     predictor = medvid.Predictor.load(run, model=Bright())
     whole, cut = (predictor(film(55, depth=depth)[0], fps=15, settings=["clip.adapt=false"]) for depth in (85, 54))
@@ -242,7 +242,7 @@ def test_the_ventricle_of_a_prediction_knows_the_sector_too(tmp_path, depth, rea
     assert values["ejection_fraction"].withheld == reason
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_study_gets_biplane_values_and_a_page_with_every_beat(run, tmp_path):
     for view, fraction in (("a2c", 35), ("a4c", 65)):
         save(tmp_path / view, film(fraction)[0])
@@ -256,7 +256,7 @@ def test_a_study_gets_biplane_values_and_a_page_with_every_beat(run, tmp_path):
     assert (page.count("Biplane values"), page.count("end systole, frame")) == (1, 2)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(("drawn", "column"), [(0, "LVEF"), (3, "LVEF"), (3, "ejection_fraction"), (7, "LVEF")])
 def test_measurements_are_compared_with_stated_values_and_withheld_ones_are_counted(run, tmp_path, drawn, column):
     rows = [f"file,mask,group_id,view,fps,spacing_mm,site,{column}"]
@@ -284,7 +284,7 @@ def test_measurements_are_compared_with_stated_values_and_withheld_ones_are_coun
     assert again.record["results"]["bland-altman/bias"] == results["bland-altman/bias"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_study_is_compared_by_its_biplane_value_and_unusable_cells_are_named(run, tmp_path):
     rows = ["file,group_id,study_id,view,fps,spacing_mm,age,EF (%)"]
     for number, cell in enumerate(["48", "50%", "60-65", "999"]):

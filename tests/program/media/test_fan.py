@@ -311,7 +311,7 @@ def test_prepared_videos_are_not_cropped():
     )
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_training_evaluation_and_prediction_crop_alike(vtus, medvid, refused, tmp_path, capsys):
     """The model file knows; masks come out at the size of the frames, and what was cut out is written beside them."""
     root = vtus()

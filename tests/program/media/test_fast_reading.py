@@ -43,7 +43,7 @@ def decoded(monkeypatch):
     video.release()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("threads", [1, 4])
 @pytest.mark.parametrize("settings", ["bframes=3", "bframes=16:open-gop=1", "bframes=2:b-pyramid=none"])
 @pytest.mark.parametrize("name", ["a.mp4", "a.mkv"])

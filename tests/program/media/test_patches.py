@@ -47,7 +47,7 @@ def test_a_small_class_is_at_the_centre_as_often_as_a_large_one():
     assert centres.count(1) == pytest.approx(100, abs=30)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_trains_on_patches_and_is_scored_on_whole_frames(medvid, tmp_path):
     seen = set()
 

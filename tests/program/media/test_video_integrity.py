@@ -273,7 +273,7 @@ def test_a_change_of_size_between_two_reads(tmp_path):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_overlapping_windows_decode_nearly_every_frame_once(sound, decoded, kind):
     expected = all_frames(sound(kind))

@@ -119,7 +119,7 @@ def test_a_resumed_run_may_do_without_callbacks_that_only_observe():
     assert not describe_change({}, edited)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_folds_are_kept_only_for_the_same_callbacks(vtus, tmp_path):
     data = vtus(cases=[("Train", name) for name in "abcd"])
     settings = ["preset=tiny", "train.max_steps=1", "train.workers=0", "evaluate.overlays=0"]

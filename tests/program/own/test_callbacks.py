@@ -12,7 +12,7 @@ QUICK |= {"evaluate.changed_cases": 0, "clip.sampling": "random", "clip.per_case
 CASES = [*(("Train", name) for name in "abcde"), ("Test", "f")]
 """Four are for training, so an epoch has two steps."""
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 
 
 class Pruned(RuntimeError):

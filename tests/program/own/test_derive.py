@@ -174,13 +174,13 @@ def convolve_in_stage(back, ahead, width=None):
     return derive(change)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(("back", "ahead", "streams"), [(18, 0, True), (2, 2, False), (19, 0, False)])
 def test_a_causal_stage_streams_only_if_its_mixer_keeps_to_the_latest_frames(back, ahead, streams):
     assert detect_capabilities(create(convolve_in_stage(back, ahead), causal=True, **STAGE)).is_causal == streams
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("width", "error"), [(None, "lets a causal temporal stage look ahead"), (5, "The temporal stage, as the .* fails")]
 )
@@ -195,7 +195,7 @@ def test_a_wrapped_network_keeps_its_temporal_stage():
     assert not any(name.startswith("temporal_stage") for name in network.state_dict())
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_a_new_mixer_is_fitted_in_a_frozen_stage_and_not_called_idle(tmp_path, monkeypatch):
     def change(network):
@@ -210,7 +210,7 @@ def test_a_new_mixer_is_fitted_in_a_frozen_stage_and_not_called_idle(tmp_path, m
     assert not any("does not reach" in note for note in run.record["notes"])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "edit",
     [
@@ -279,7 +279,7 @@ def test_an_import_does_not_change_twice_what_its_file_lacks(tmp_path):
     assert nn.utils.parameters_to_vector(network.heads.parameters()).median().item() == pytest.approx(10, abs=1)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_finished_run_of_a_method_says_that_its_network_is_changed(tmp_path):
     tiny = {key: value for key, value in get_model_spec("vivim").presets["tiny"].items() if key.startswith("model.")}
     settings = QUICK | tiny | {"train.method": "ovarian", "clip.size": [32, 32]}
@@ -334,7 +334,7 @@ def test_names_and_bases_that_cannot_be_used_are_refused():
         medvid.derive("vivim", name="a/b", change=Around)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_it_starts_from_a_run_of_its_base_model_and_goes_on_from_its_own(tmp_path):
     ours = derive()
     still = QUICK | {"train.max_steps": 0}
@@ -363,7 +363,7 @@ def test_it_starts_from_a_run_of_its_base_model_and_goes_on_from_its_own(tmp_pat
         medvid.train(resume=first)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_a_cross_validation_does_not_go_on_with_edited_code(tmp_path):
     cross_validate = functools.partial(medvid.cross_validate, settings=QUICK, folds=2, out=tmp_path / "cv")
@@ -386,7 +386,7 @@ class Staged(nn.Module):
         self.inner.encoder.requires_grad_(False)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_new_layers_learn_in_a_stage_that_freezes_their_surroundings(tmp_path):
     def change(network):
         replace_mixers(network)
@@ -435,7 +435,7 @@ assert any(gain != 1 for gain in gains), gains
 """
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("system", "data"),
     [

@@ -120,7 +120,7 @@ def test_a_plugin_names_its_loss():
         derive_smooth()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_it_is_planned_like_its_base_model():
     words = [*PHANTOM, "train.measure=false", "model.head_layers=1"]
     with register_model_temporarily(derive_deep(**{"loss": "focal", "clip.size": [48, 48]})) as name:
@@ -129,7 +129,7 @@ def test_it_is_planned_like_its_base_model():
     assert (config.preset, config.loss.name, config.clip.size) == ("auto", "focal", (48, 48))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_rows_share_a_plan_whatever_their_recipes_and_new_settings(monkeypatch, tmp_path):
     def rehearse(composed, cases, seconds):
         return {"training_s": 0.01 + 0.05 * composed.settings.get("model.head_layers", 0), "clip_gb": 0.01}
@@ -149,7 +149,7 @@ def test_rows_share_a_plan_whatever_their_recipes_and_new_settings(monkeypatch, 
     assert base.plan.timings["rehearsals"][0]["measured"]["training_s"] == pytest.approx(0.21, rel=0.2)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_of_a_recipe_needs_no_code_to_predict_and_notices_an_edit(tmp_path):
     run = medvid.train(derive_smooth(), None, QUICK, out=tmp_path / "run")
     frames = np.zeros((4, 32, 32), np.uint8)
@@ -159,7 +159,7 @@ def test_a_run_of_a_recipe_needs_no_code_to_predict_and_notices_an_edit(tmp_path
         medvid.train(derive_smooth(0.2), resume=run)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_a_comparison_is_reused_until_a_recipe_or_a_default_is_edited(tmp_path):
     def compare(ours):

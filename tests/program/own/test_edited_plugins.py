@@ -224,7 +224,7 @@ def write_videos(root, seed):
     return root
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_is_refused_after_an_edit_of_its_preprocessor_in_every_use(edit, tmp_path):
     data = write_videos(tmp_path / "data", 0)
 
@@ -248,7 +248,7 @@ def test_a_run_is_refused_after_an_edit_of_its_preprocessor_in_every_use(edit, t
             use()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_test_data_are_scored_again_with_an_edited_metric(edit, tmp_path, request, capsys):
     data, other = write_videos(tmp_path / "data", 0), write_videos(tmp_path / "other", 1)
     out = tmp_path / "out"

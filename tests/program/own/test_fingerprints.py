@@ -348,7 +348,7 @@ def test_the_name_in_a_folder_of_an_earlier_release_is_kept_unless_the_module_di
     assert naming.choose_free_name("model", nn.Dropout(0.2), tmp_path) == "own-dropout"
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_is_refused_by_an_edited_network_in_every_use(tmp_path, monkeypatch):
     monkeypatch.setenv("MEDVID_KEEP_CHECKPOINTS", "1")
     run = medvid.train(run_script()["build"], None, QUICK, out=tmp_path / "run")
@@ -369,7 +369,7 @@ def test_a_run_is_refused_by_an_edited_network_in_every_use(tmp_path, monkeypatc
     medvid.train(edited, None, QUICK, weights=run.model_file, out=tmp_path / "as advised")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_no_refusal_of_other_layers_advises_the_old_weights(tmp_path):
     run = medvid.train(run_script()["build"], None, QUICK, out=tmp_path / "run")
     edited = run_script("nn.Conv2d(3, 8, 3, padding=1)", "nn.Conv2d(3, 8, 5, padding=2)")["build"]

@@ -140,7 +140,7 @@ def test_a_loss_for_inverted_labels_is_named_and_a_negated_one_refused():
         probe.check(probe.choose_form())
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_term_without_a_gradient_or_a_value_is_named(vtus, tmp_path):
     def errors(outputs, batch):
         return ((outputs["mask"][:, :, 0] > 0) != batch["mask"]).float().mean()
@@ -152,7 +152,7 @@ def test_a_term_without_a_gradient_or_a_value_is_named(vtus, tmp_path):
         medvid.train(build, data, QUICK | {"clip.frames": 1}, loss=["dice", smoothness], out=tmp_path / "run")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("term", [pytest.param(roughness, marks=pytest.mark.exhaustive), smoothness])
 def test_a_sum_is_logged_and_exact_however_it_is_divided_or_resumed(vtus, tmp_path, monkeypatch, term):
     data = vtus()
@@ -196,7 +196,7 @@ medvid.train(build, sys.argv[1], [*settings, "train.batch_size=4", sys.argv[3]],
 """
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_two_processes_train_what_one_does(vtus, forked, tmp_path, monkeypatch):
     (tmp_path / "script.py").write_text(SCRIPT)
@@ -206,7 +206,7 @@ def test_two_processes_train_what_one_does(vtus, forked, tmp_path, monkeypatch):
     torch.testing.assert_close(*(load_file(tmp_path / name / medvid.StoredRun.LAST) for name in ("one", "two")))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_row_has_its_own_loss_and_is_kept_until_a_term_or_a_weight_changes(vtus, tmp_path):
     data = vtus()
 
@@ -226,7 +226,7 @@ def test_a_row_has_its_own_loss_and_is_kept_until_a_term_or_a_weight_changes(vtu
         compare(2, 0.2)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_a_plan_weighs_the_classes_of_an_extended_loss(tmp_path):
     for number in range(24):

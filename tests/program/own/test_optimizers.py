@@ -135,7 +135,7 @@ def shake(video, mask):
     return video.roll(shift, -1), mask.roll(shift, -1)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_with_an_optimiser_and_a_transform_resumes_exactly(vtus, tmp_path, monkeypatch):
     monkeypatch.setenv("MEDVID_KEEP_CHECKPOINTS", "1")
     data, out = vtus(), tmp_path / "run"
@@ -162,7 +162,7 @@ def test_a_run_with_an_optimiser_and_a_transform_resumes_exactly(vtus, tmp_path,
     torch.testing.assert_close(*weights, rtol=0, atol=0)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_rows_have_their_own_and_are_reused_until_these_are_edited(vtus, tmp_path):
     def compare(momentum):
@@ -195,7 +195,7 @@ medvid.cross_validate(lambda outputs: medvid.FrameByFrame(torch.nn.Conv2d(3, 1, 
 """
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_two_processes_with_workers_train_what_one_does_alone(vtus, forked, tmp_path):
     data = vtus([("Train", name) for name in "abcdef"])

@@ -35,7 +35,7 @@ class Network(nn.Module):
         return self.head(self.encode(images))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_layer_behind_a_lambda_is_trained_averaged_and_saved(vtus, tmp_path):
     module = FrameByFrame(Network())
     run = medvid.train(module, vtus(), {**QUICK, "train.ema": 0.5}, out=tmp_path / "run")
@@ -96,7 +96,7 @@ def test_what_would_not_run_as_written_is_refused_before_training(vtus, tmp_path
     assert not StoredRun(tmp_path / "run").is_run
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_advice_on_heads_and_random_tensors_works(vtus, tmp_path):
     class Mended(ShallowFirst):
         def __init__(self):
@@ -137,7 +137,7 @@ def test_what_the_steps_have_set_is_loaded_with_the_weights_of_that_step():
     assert not hasattr(loaded.network.network, "gain")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("ema", [0, 0.5])
 def test_an_annealed_network_is_averaged_and_saved_as_it_was_trained(vtus, tmp_path, ema):
     run = medvid.train(Annealed(), vtus(), {**QUICK, "train.ema": ema}, out=tmp_path / "run")
@@ -154,14 +154,14 @@ class Counting(FrameByFrame):
         return super().forward(video) + self.calls // 2
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_network_that_cannot_be_saved_stops_at_an_early_checkpoint_and_keeps_its_weights(vtus, tmp_path):
     with pytest.raises(ConfigError, match=r"stops at step \d,.*differ in network\.calls.*best\.safetensors"):
         medvid.train(Counting(), vtus(), {**QUICK, "train.max_steps": 50}, out=tmp_path / "run")
     assert (tmp_path / "run" / StoredRun.BEST).is_file()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_whose_file_computes_something_else_gives_no_score(vtus, tmp_path):
     with pytest.raises(ConfigError, match=r"differ in network\.calls.*register_buffer.*not scored"):
         medvid.train(Counting(), vtus(), {**QUICK, "train.evaluate_every": 99}, out=tmp_path / "run")
@@ -170,7 +170,7 @@ def test_a_run_whose_file_computes_something_else_gives_no_score(vtus, tmp_path)
     assert not run.record.get("results")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_module_is_saved_from_within_wrappers(vtus, tmp_path):
     module, file = FrameByFrame(nn.Conv2d(3, 1, 1)), tmp_path / "model.safetensors"
     medvid.clips(vtus(), module, QUICK)
@@ -186,7 +186,7 @@ def test_a_module_is_saved_from_within_wrappers(vtus, tmp_path):
         assert load_file(file)["network.network.bias"].item() == expected
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script")
 def test_a_scripted_network_is_trained_and_saved(vtus, tmp_path):
     module = FrameByFrame(torch.jit.script(nn.Sequential(nn.Conv2d(3, 1, 1), nn.BatchNorm2d(1))))
@@ -216,7 +216,7 @@ def test_dropout_that_is_switched_on_stays_on(vtus):
     assert varies(Predictor.load(module))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_unet_plus_plus_answers_with_the_head_that_its_weights_were_trained_for(vtus, tmp_path):
     nets = pytest.importorskip("monai.networks.nets")
     plain = nets.BasicUNetPlusPlus(2, 3, 1, features=(2, 2, 2, 2, 2, 2), deep_supervision=True).eval()

@@ -10,7 +10,7 @@ import medvid
 QUICK = ["preset=tiny", "train.max_steps=1", "evaluate.overlays=0"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*weight_norm")
 def test_a_network_with_computed_weights_learns_the_labels_of_a_manifest(tmp_path):
     def build(outputs):
@@ -28,7 +28,7 @@ def test_a_network_with_computed_weights_learns_the_labels_of_a_manifest(tmp_pat
     assert [output.task for output in medvid.Predictor.load(run, model=build).info.outputs] == ["classification"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_folds_are_not_kept_if_any_frame_has_changed(vtus, tmp_path):
     root = vtus(cases=[("Train", name) for name in "abcd"])
     for path in root.glob("Train/*/*.jpg"):

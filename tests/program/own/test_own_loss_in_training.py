@@ -64,7 +64,7 @@ def train(vtus, tmp_path):
     return run
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", [pooled_dice, spread])
 def test_accumulation_and_a_lack_of_memory_train_what_the_whole_batch_does(train, loss, monkeypatch):
     whole = train("whole", loss)
@@ -79,7 +79,7 @@ def test_accumulation_and_a_lack_of_memory_train_what_the_whole_batch_does(train
     torch.testing.assert_close(train("divided", loss), whole)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_second_pass_repeats_dropout_and_does_not_count_for_batch_normalisation(train, monkeypatch):
     def build_noisy():
         return medvid.FrameByFrame(nn.Sequential(nn.BatchNorm2d(3), nn.Dropout(), nn.Conv2d(3, 1, 1)))
@@ -108,7 +108,7 @@ medvid.train(build, sys.argv[1], [*settings, "train.batch_size=4", sys.argv[3]],
 """
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("accumulate", [pytest.param(1, marks=pytest.mark.exhaustive), 2])
 def test_two_processes_train_what_the_whole_batch_does(vtus, forked, tmp_path, monkeypatch, accumulate):
     (tmp_path / "script.py").write_text(SCRIPT)
@@ -130,7 +130,7 @@ class FailsLater(nn.Module):
         return pooled_dice(logits, target) + (self.spoil(0 * logits.sum()) if self.finished == 1 else 0)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(("spoil", "said"), [(torch.log, "no finite value"), (torch.sqrt, "no finite gradient")])
 def test_a_loss_that_fails_on_finite_outputs_is_named(train, spoil, said):
     with pytest.raises(medvid.MedvidError, match=f"at step 2 .*outputs were finite.*your loss 'own-.*{said}") as caught:
@@ -138,13 +138,13 @@ def test_a_loss_that_fails_on_finite_outputs_is_named(train, spoil, said):
     assert "optimizer" not in str(caught.value)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_rate_that_is_too_high_is_not_blamed_on_the_loss(train):
     with pytest.raises(medvid.MedvidError, match=r"lower optimizer\.lr \(here 1e\+30\)\.$"):
         train("run", lambda x, y: (x.sigmoid() - y).square().mean() + x.pow(4).mean() / 1e9, RUNAWAY)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_unreadable_clips_are_left_out_of_the_whole_batch(train, monkeypatch):
     def drop_clips(batch, lost, real=step.drop_clips):
         return real(batch, {case_id for case_id in batch["case_id"] if case_id.endswith("a")})

@@ -35,7 +35,7 @@ def adapted(network, output, frames=5, size=(30, 21)):
         return build_network("own-trial", None, (output,), ClipSpec(frames=frames, size=size))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_planned_run_with_functions_for_everything(vtus, capsys, monkeypatch):
     def on_validation(step, summary):
         print(step, sorted(summary)[0])
@@ -148,7 +148,7 @@ def test_functions_of_labels_see_only_the_known_ones():
         assert medvid.create_loss("own-trial", [LABEL]).mean(outputs, batch) == 3
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_cross_validation_and_comparison_take_it_and_notice_edited_code(vtus, tmp_path):
     data, settings = vtus(CASES), {**QUICK, "metrics": "dice"}
     folds = medvid.cross_validate(build, data, settings, folds=2, out=tmp_path / "cv")
@@ -171,7 +171,7 @@ medvid.train(network, sys.argv[1], settings, out=sys.argv[2], loss=lambda x, y: 
 """
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_two_processes_with_loader_workers(vtus, forked, tmp_path):
     (tmp_path / "script.py").write_text(SCRIPT)

@@ -117,7 +117,7 @@ def test_losses_get_the_target_that_they_are_written_for():
         torch.testing.assert_close(compute_loss(loss, ONE, logits, mask), wanted)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_losses_and_metrics_of_monai():
     losses, metrics = pytest.importorskip("monai.losses"), pytest.importorskip("monai.metrics")
     usual, (logits, mask) = losses.DiceCELoss(to_onehot_y=True, softmax=True), make_masks(ONE)
@@ -236,7 +236,7 @@ class Weighted(nn.Module):
         return F.binary_cross_entropy_with_logits(logits, target) / self.log_variance.exp() + self.log_variance
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_loss_learns_and_resumes_and_the_trial_leaves_no_trace(vtus, tmp_path, monkeypatch):
     data, loss, step = vtus(), Weighted(), loop.train_step
     model = build(nn.BatchNorm2d(1), nn.Dropout())
@@ -266,7 +266,7 @@ medvid.train(build, sys.argv[1], [*settings, "optimizer.lr=0.5"], out=sys.argv[2
 """
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_two_processes_train_a_loss_as_one_does(vtus, forked, tmp_path, monkeypatch):
     (tmp_path / "script.py").write_text(SCRIPT)
     forked.run_two(tmp_path / "script.py", data := vtus(), tmp_path / "two")
@@ -275,7 +275,7 @@ def test_two_processes_train_a_loss_as_one_does(vtus, forked, tmp_path, monkeypa
     torch.testing.assert_close(*(load_file(tmp_path / name / medvid.StoredRun.LAST) for name in ("one", "two")))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_weights_saved_from_wrappers_load(vtus, tmp_path):
     state = nn.Sequential(nn.Conv2d(3, 1, 1), nn.PReLU()).state_dict()
     wrapped = {f"_orig_mod.module.{key}": value for key, value in state.items()}

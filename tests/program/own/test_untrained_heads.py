@@ -97,7 +97,7 @@ def test_a_method_loses_the_head_that_came_with_its_loss(loss, words, has_edges)
     assert (difference in describe_method(composed)["differences"]) != has_edges
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "output", "words", "head"),
     [
@@ -127,7 +127,7 @@ def test_a_head_of_ones_own_must_be_read_frozen_or_loaded():
     check(frozen, [MASK], loss=reads_mask)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_an_output_that_a_function_forgets_is_refused():
     def reads_grade(outputs, batch):
         return outputs["grade"].square().mean()
@@ -139,7 +139,7 @@ def test_an_output_that_a_function_forgets_is_refused():
     check("cnn-mamba", [GRADE, PHASE], loss=[reads_grade, "auto"])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_leaves_out_the_head_that_only_terms_of_weight_0_read(tmp_path):
     loss = ["dice-ce", ("structure", 0), (reads_both, 0)]
     run = medvid.train("vivim", None, list_small_paper_settings(), weights="random", loss=loss, out=tmp_path / "run")
@@ -147,7 +147,7 @@ def test_a_run_leaves_out_the_head_that_only_terms_of_weight_0_read(tmp_path):
     assert not any("edge" in name for name in medvid.load_model(run).state_dict())
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_a_series_that_began_with_an_untrained_head_goes_on_with_it(monkeypatch, tmp_path):
     words = [*list_small_paper_settings(), "loss=dice-ce"]

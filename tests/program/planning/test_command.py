@@ -88,7 +88,7 @@ def test_a_file_without_a_preset_keeps_its_meaning(medvid, capsys, vtus, tmp_pat
     assert printed(medvid, capsys, *words, "preset=auto")["model.encoder"] == "convnext_tiny"
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_planned_run_starts_from_its_weights_and_can_be_repeated(medvid, refused, capsys, vtus, served, tmp_path):
     run, again = tmp_path / "run", tmp_path / "again"
     medvid("--model", "vivim", "--data", vtus(), *QUICK, "optimizer.lr=1e-9", "schedule.final_lr=0", "--out", run)
@@ -113,7 +113,7 @@ def test_a_planned_run_starts_from_its_weights_and_can_be_repeated(medvid, refus
     assert (tmp_path / "scores" / "cases.csv").is_file()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_offline_the_run_says_what_it_could_not_get(medvid, capsys, vtus, offline, tmp_path):
     medvid("--model", "unet", "--data", vtus(), *QUICK, "--out", tmp_path / "run")
     note = "could not get the weights resnet18, so expect a worse model. resnet18 cannot be downloaded: no connection."
@@ -166,7 +166,7 @@ def test_a_model_that_needs_weights_and_has_no_candidates_refuses_auto(refused):
     assert "has no preset 'auto'" in refused("--model", "sam3-video", "preset=auto", "--print-config")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_cross_validation_keeps_its_plan_on_another_machine(medvid, vtus, served, monkeypatch, tmp_path):
     words = ("cv", "--model", "unet", "--data", vtus(), *QUICK, "--folds", "2", "--out", tmp_path / "cv")
     medvid(*words, "--max-folds", "1", "--resamples", "100")
@@ -180,7 +180,7 @@ def test_a_cross_validation_keeps_its_plan_on_another_machine(medvid, vtus, serv
     assert second["weights"]["name"] == "resnet18"
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_a_comparison_plans_each_model_on_the_same_split(medvid, vtus, served, tmp_path):
     words = ("compare", "--models", "vivim,unet", "--data", vtus(), *QUICK, "--no-cost", "--out", tmp_path / "both")
@@ -192,7 +192,7 @@ def test_a_comparison_plans_each_model_on_the_same_split(medvid, vtus, served, t
     assert len({(run / "splits.json").read_text("utf-8") for run in runs}) == 1
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_cross_validation_begun_without_a_plan_continues_without(medvid, capsys, vtus, offline, tmp_path):
     words = ("cv", "--model", "unet", "--data", vtus(), *QUICK, "--folds", "2", "--out", tmp_path / "cv")
     medvid(*words, "preset=full", "--max-folds", "1")

@@ -191,8 +191,8 @@ def rehearse_tiny(model, *words):
     [
         (("unet", "dataset.cases=6", "train.accumulate=2"), set()),
         (("cnn-mamba", "model.frozen=true", "dataset.patients=6"), {"encoding_s"}),
-        pytest.param(("two-stream",), {"preparing_s"}, marks=pytest.mark.is_slow),
-        pytest.param(("vivim", "train.checkpointing=true", "train.workers=1"), set(), marks=pytest.mark.is_slow),
+        pytest.param(("two-stream",), {"preparing_s"}, marks=pytest.mark.slow),
+        pytest.param(("vivim", "train.checkpointing=true", "train.workers=1"), set(), marks=pytest.mark.slow),
     ],
 )
 def test_a_rehearsal_measures_each_cost_and_leaves_no_trace(tmp_path, monkeypatch, words, more):
@@ -209,9 +209,7 @@ def test_a_rehearsal_measures_each_cost_and_leaves_no_trace(tmp_path, monkeypatc
     assert (read_generators(), list(tmp_path.iterdir())) == (before, [])
 
 
-@pytest.mark.parametrize(
-    "words", [("unet", "dataset.cases=6"), pytest.param(("two-stream",), marks=pytest.mark.is_slow)]
-)
+@pytest.mark.parametrize("words", [("unet", "dataset.cases=6"), pytest.param(("two-stream",), marks=pytest.mark.slow)])
 def test_a_rehearsal_passes_over_a_damaged_video_and_cuts_long_ones(tmp_path, monkeypatch, words):
     monkeypatch.setattr("medvid.planning.dataset_statistics.MAX_PREPARED_FRAMES", 10)
     composed, (first, *others), seconds = rehearse_tiny(*words).args
@@ -336,7 +334,7 @@ class ScaledLoss(torch.nn.Module):
         return torch.nn.functional.binary_cross_entropy_with_logits(self.scale * logits, target.float())
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_timing_changes_neither_the_users_network_nor_their_loss(vtus, tmp_path):
     network, data, weights = package.FrameByFrame(torch.nn.Conv2d(3, 1, 1)), vtus(), []
     for measure in (True, False):

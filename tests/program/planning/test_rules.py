@@ -555,7 +555,7 @@ def test_sam_reads_colour_but_not_the_tint_of_a_sector(has_colour, shows_sectors
 WITH_CANDIDATES = [spec for spec in plugins.registry().specs(ModelSpec) if spec.candidates]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("spec", WITH_CANDIDATES, ids=lambda spec: spec.name)
 @settings(max_examples=4, derandomize=True)
 @given(

@@ -112,7 +112,7 @@ def test_small_checks_undo_neither_a_large_one_nor_a_bias(tiny_run, tmp_path):
     ]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_model_knows_the_checks_of_its_run_and_of_its_evaluations(medvid, vtus, tmp_path, capsys):
     def count_patients(model):
         return [each["patients"] for each in Predictor.load(model).info.agreement.values()]

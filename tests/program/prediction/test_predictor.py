@@ -85,7 +85,7 @@ def test_probabilities_numbers_values_of_frames_and_decisions(tmp_path):
     assert repr(found).startswith("Prediction(sick=ill (ill 1.00, normal 0.00), ef=")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_points_are_in_pixels_of_the_frames(tmp_path):
     found = as_written(built("segmenter", TIPS), tmp_path)
     assert (found.points["tips"].shape, found.per_frame) == ((5, 2, 2), {})
@@ -119,7 +119,7 @@ def test_an_ensemble_gives_the_mean_and_keeps_its_pooling(tmp_path):
     assert [model.medvid.pooling["pool"] for model in models] == ["mean", "mean"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_preprocessor_and_its_streams_are_applied(tmp_path, monkeypatch):
     from medvid import open_dataset
     from medvid_core.data.readers import read_images
@@ -135,7 +135,7 @@ def test_a_preprocessor_and_its_streams_are_applied(tmp_path, monkeypatch):
     assert not (tmp_path / "own" / "medvid").exists()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_prompts_may_be_a_list_with_arrays(tmp_path):
     model, inside = built("medivista-sam", MASK), np.zeros((36, 44), np.uint8)
     inside[5:20, 8:30] = 255

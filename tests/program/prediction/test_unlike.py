@@ -191,7 +191,7 @@ def test_a_damaged_summary_is_named():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_from_packed_phantoms_to_other_pictures(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("medvid_standard.shards.dataset._PHANTOMS", ())

@@ -31,7 +31,7 @@ def set_scores(run_files, columns):
     run_files.log = []
 
 
-@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.is_slow) for seed in range(3, 20))])
+@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 20))])
 def test_equal_missing_and_extreme_scores_give_a_report(run_files, seed):
     rng = random.Random(seed)
     count = rng.choice((1, 2, 4, 9))

@@ -59,7 +59,7 @@ def test_words(spec, found, said):
     assert list_caption_lines(found, [spec]) == said
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_text_is_wrapped_to_the_width():
     text = "order: physiologic (0.55), truly " + "x" * 90 + "\n\tend"
     rows = wrap_text(text, 150)

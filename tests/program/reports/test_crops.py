@@ -68,7 +68,7 @@ def test_a_case_that_cannot_be_read_has_no_box_but_the_reason(tmp_path):
     assert not (tmp_path / "none" / "crops.png").exists()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_corrupt_test_video_costs_its_case_alone(medvid, vtus, tmp_path):
     """Neither the run nor its evaluation ends by it."""
     data = vtus((("Train", "a"), ("Train", "b"), ("Train", "c"), ("Test", "d"), ("Test", "e")))
@@ -101,7 +101,7 @@ def test_an_ill_sized_fan_mask_is_refused_before_training(refused, vtus, tmp_pat
     assert not any(tmp_path.glob("run/[!.]*"))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_shows_its_first_cases_once(medvid, vtus, tmp_path, monkeypatch):
     """Other processes wait meanwhile, so that neither a large data set nor going on may take long."""
     monkeypatch.setattr("medvid.reports.show.MAX_SHOWN_CROPS", 2)
@@ -118,7 +118,7 @@ def test_a_run_shows_its_first_cases_once(medvid, vtus, tmp_path, monkeypatch):
     assert rows(run) == before
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_and_its_evaluation_show_their_crops(medvid, vtus, tmp_path):
     """Of cases of the run, whatever their part; of an evaluation those that were scored."""
     data = vtus()

@@ -16,7 +16,7 @@ def unfolded(run_files, drawn):
     return " ".join(re.sub("<[^>]*>", " ", page.partition("<body>")[2].partition("<details>")[0]).split())
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_each_class_has_its_name_and_its_interval(run_files):
     run_files.record["results"] |= {"dice/lv": 0.83, "dice/wall": 0.77}
     run_files.record["baselines"]["constant"] |= {"dice/lv": 0.6, "dice/wall": 0.4}

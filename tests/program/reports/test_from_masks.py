@@ -54,7 +54,7 @@ def test_a_withheld_case_comes_first_with_its_reason(run_files):
     assert reasons[-1] in page.partition("Worst first.")[2].split("</tr>")[1]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_agreement_of_what_is_measured_in_masks(run_files):
     """Of the cases where both are known; nothing is drawn of a number that no case has."""
     true, predicted = [60.0, 50, 40, 55], [63.0, 48, 44]

@@ -107,7 +107,7 @@ def test_notes_that_do_not_fit_are_counted(run_files):
     assert "Note 19 The JSON record beside this page has 3 further notes." in report(run_files)[1]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_full_report(run_files):
     add_overlay(run_files)
     text, words, page = report(run_files)
@@ -127,7 +127,7 @@ def test_full_report(run_files):
     assert base64.b64decode(source.split(",")[1]) == (run_files.directory / "overlays" / "one.webm").read_bytes()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_every_text_is_escaped(run_files):
     add_overlay(run_files, EVIL)
     record = run_files.record
@@ -149,7 +149,7 @@ def test_every_text_is_escaped(run_files):
     assert words.count("<script>alert") > 8
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_class_names_are_escaped_in_pictures_too(run_files):
     evil = "<script>$x$"
     run_files.record["dataset"]["classes"] = ["background", evil, "wall"]
@@ -195,14 +195,14 @@ def test_one_case_without_validation(run_files):
     assert page.tags.count("svg") == 2
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(("split", "said"), [("val", "Optimistic: these are the validation"), ("train", "Not a test:")])
 def test_cases_that_were_not_held_out(run_files, split, said):
     run_files.record["split"] = split
     assert said in report(run_files)[1]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_model_that_does_not_beat_the_constant(run_files):
     run_files.record["baselines"]["constant"]["dice"] = 0.81
     _, words, _ = report(run_files)
@@ -219,7 +219,7 @@ def test_lower_is_better(run_files):
     assert words.index("case-0") < words.index("case-6")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_undefined_values_are_dashes(run_files):
     run_files.rows[2] |= {"dice": "", "dice/lv": "", "mae": ""}
     run_files.rows[3]["scored_frames"] = 0
@@ -239,7 +239,7 @@ def test_binary(run_files):
     assert "lesion, predicted" in report(run_files)[1]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_many_cases_and_steps_stay_small(run_files):
     run_files.rows = rows(1500)
     run_files.log = [{"kind": "train", "step": s, "lr": 1e-3, "loss": 1 + 1 / s} for s in range(1, 20_000)]
@@ -249,7 +249,7 @@ def test_many_cases_and_steps_stay_small(run_files):
     assert len(text) < 1_500_000
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_videos_beyond_the_budget_are_left_out(run_files):
     for i in range(3):
         add_overlay(run_files, noise=True, name=f"clip{i}")
@@ -259,7 +259,7 @@ def test_videos_beyond_the_budget_are_left_out(run_files):
     assert page.tags.count("video") < 3
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_overlay_outside_the_folder_is_not_read(run_files):
     add_overlay(run_files)
     (run_files.directory / "secret.webm").write_bytes(b"secret")
@@ -269,7 +269,7 @@ def test_overlay_outside_the_folder_is_not_read(run_files):
     assert "Not shown: its files are missing" in words
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_failed_run_and_lost_overlay_are_said(run_files):
     run_files.record["status"] = "failed"
     run_files.overlays = [{"case_id": "c", "kind": "best", "value": 1.0, "metric": "dice", "problem": "file gone"}]
@@ -279,7 +279,7 @@ def test_failed_run_and_lost_overlay_are_said(run_files):
     assert words.count("file gone") == 1
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_interval_is_over_groups(run_files):
     """Mean 0.575; the sums of the groups are off by -0.15, 0.025 and 0.125: ± 4.3027 · √(3/2 · 0.03875) / 4."""
     pairs = [("a", 0.5), ("a", 0.5), ("b", 0.6), ("c", 0.7)]
@@ -318,7 +318,7 @@ def test_numbers_and_durations():
     assert [duration(v) for v in (math.nan, 3.21, 93.2, 7290)] == ["–", "3.2 s", "1 min 33 s", "2 h 1 min"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_matplotlib_is_only_loaded_when_drawing():
     import subprocess
 
@@ -326,7 +326,7 @@ def test_matplotlib_is_only_loaded_when_drawing():
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_logarithmic_axis_has_plain_numbers(run_files):
     run_files.log = [{"kind": "train", "step": s, "loss": 10.0 ** (-s / 5)} for s in range(1, 31)]
     text, _, _ = report(run_files)
@@ -334,7 +334,7 @@ def test_logarithmic_axis_has_plain_numbers(run_files):
     assert ">0.001<" in text
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_untrained_network_alone_is_not_beaten(run_files):
     run_files.record["baselines"] = {"untrained": {"dice": 0.9}, "constant": {"dice": 0.2}}
     _, words, _ = report(run_files)
@@ -342,7 +342,7 @@ def test_untrained_network_alone_is_not_beaten(run_files):
     assert "Training has not helped: this result is of no use yet." in words
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "words",
     [

@@ -192,7 +192,7 @@ def test_single_case_has_no_limits(tmp_path, record):
     assert "no limits of agreement from a single case" in words
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_several_numbers(tmp_path, record):
     outputs = [output("regression", ("edv", "esv"), name="volume")]
     cases = [case(i, [100 + i, 50 - i], [90 + 2 * i, np.nan if i == 1 else 50], name="volume") for i in range(4)]
@@ -243,7 +243,7 @@ def test_predictors_from_earlier_visits_are_named(tmp_path, record):
     assert "A predictor that never looks at the video does at least as well" in words
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_many_cases_stay_small(tmp_path, record):
     true = np.linspace(20, 80, 4000)
     write_run(tmp_path, record, [output("regression", ("ef",))], numbers(true, true + 3 * np.sin(np.arange(4000))))

@@ -44,7 +44,7 @@ def measured(*remarks: Remark, **value) -> Card:
     return Card(values=[*values, Value("edv", title="Volume", withheld="no scale")], remarks=[OF_MODEL, *remarks])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_doubt_shows_in_the_table_and_no_cautioned_case_counts_as_without(page, tmp_path):
     doubtful = Remark("caution", "The masks are doubtful.")
     cards = {
@@ -85,7 +85,7 @@ def read_table(page) -> list[str]:
     ]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_table_stays_if_all_cases_are_doubtful(page, tmp_path):
     (videos := tmp_path / "videos").mkdir()
     for frame, name in enumerate("ab"):
@@ -108,7 +108,7 @@ def test_the_table_stays_if_all_cases_are_doubtful(page, tmp_path):
     assert read_table(page) == ["Case", "a", "b caution"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_each_case_says_where_its_end_diastole_and_end_systole_come_from(page, tmp_path):
     for name, radii in {"named": BEAT, "found": BEAT[1:], "beyond": (*BEAT, 15)}.items():
         (tmp_path / f"{name}.dcm").write_bytes(made.as_dicom(tmp_path, radii, PixelSpacing=[1.5, 1]))
@@ -125,7 +125,7 @@ def test_each_case_says_where_its_end_diastole_and_end_systole_come_from(page, t
     assert sum(text.startswith("frames 0 and 3, counted from 0; named") for text in said) == 1
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_on_a_phone_a_case_begins_with_its_name_and_gives_its_values_once(page, sent):
     page.set_viewport_size({"width": 375, "height": 667})
     page.goto(sent.as_uri())
@@ -246,7 +246,7 @@ def test_a_folder_without_a_card_is_shown_from_its_row(sent, tmp_path):
     assert "Show outlines" not in html
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_switch_hides_the_outlines_and_keeps_the_frame(page, sent):
     def look() -> tuple[float, float]:
         """Return the video's time, and the share of its pixels that have the colour of the first class."""
@@ -297,7 +297,7 @@ def test_what_a_model_has_learnt_from_and_scored():
     assert "does not say" in describe_training([damaged])[0]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_model_file_on_its_own_tells_the_page_of_its_training(tmp_path):
     settings = "preset=tiny dataset.cases=12 dataset.frames=4 split.test=0.5 train.max_steps=1 evaluate.overlays=0"
     run = medvid.train("unet", "echo-phantom", settings.split(), out=tmp_path / "run")

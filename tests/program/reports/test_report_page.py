@@ -5,7 +5,7 @@ import pytest
 from medvid.reports.html import write_report
 from medvid.reports.rundata import read_run
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 
 PHONE = 375
 

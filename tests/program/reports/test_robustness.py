@@ -84,7 +84,7 @@ def test_a_fan_mask_moves_and_a_study_survives_an_unreadable_video(tmp_path):
     assert fan_box(perturb_case(study, "mirrored", 0).clips[1], "mask") == (2, 26, 10, 10)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("is_sided", [False, True])
 def test_a_run_records_the_changes_for_its_report(medvid, vtus, tmp_path, capsys, monkeypatch, is_sided):
     monkeypatch.setattr(robustness, "get_scanner_form", lambda info: SimpleNamespace(is_sided=is_sided))
@@ -101,7 +101,7 @@ def test_a_run_records_the_changes_for_its_report(medvid, vtus, tmp_path, capsys
         assert words in run.report.read_text("utf-8")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_failure_costs_neither_run_nor_report(medvid, tmp_path, monkeypatch):
     monkeypatch.setattr(robustness, "perturb_case", lambda case, name, seed: 1 / 0)
     medvid(*MASKS, "--out", tmp_path / "run")
@@ -110,7 +110,7 @@ def test_a_failure_costs_neither_run_nor_report(medvid, tmp_path, monkeypatch):
     assert "could not be scored on changed videos: division by zero" in run.report.read_text("utf-8")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_one_process_prepares_again_and_two_change_the_prepared_clips(medvid, forked, tmp_path, processes):
     words = (*GAIT, f"cache={tmp_path / 'cache'}", "--out", tmp_path / "run")
@@ -124,7 +124,7 @@ def test_one_process_prepares_again_and_two_change_the_prepared_clips(medvid, fo
     assert ("the prepared clips were changed" in describe_changes(found)) == (processes == 2)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_other_data_are_shown_beside_the_own_test(medvid, tiny_run, tmp_path, capsys):
     medvid("evaluate", tiny_run, "dataset.seed=5", "--split", "all", "--by", "view", "--out", tmp_path / "other")
     other, said = StoredRun(tmp_path / "other"), capsys.readouterr()
@@ -139,14 +139,14 @@ def test_other_data_are_shown_beside_the_own_test(medvid, tiny_run, tmp_path, ca
     assert "estimated_dice" not in said.out + str(other.record)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [(), ("dataset.seed=5", "evaluate.at=model")])
 def test_the_own_test_is_left_out_on_the_same_data_or_if_scored_otherwise(medvid, tiny_run, tmp_path, words):
     medvid("evaluate", tiny_run, *words, "evaluate.overlays=0", "--out", tmp_path / "other")
     assert not StoredRun(tmp_path / "other").record["own_test"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_single_structure_is_compared_with_the_same_structure(medvid, tiny_run, vtus, tmp_path):
     medvid("evaluate", tiny_run, "--data", vtus(), "dataset.classes=[lv]", "--out", tmp_path / "other")
     record, own = StoredRun(tmp_path / "other").record, StoredRun(tiny_run).record["results"]

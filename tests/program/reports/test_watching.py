@@ -72,7 +72,7 @@ class Watcher:
             signal.raise_signal(signal.SIGINT)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_one_open_page_follows_a_run_through_ctrl_c_and_resuming(page, eager, tmp_path):
     first, second, out = Watcher(stop_at=2), Watcher(), tmp_path / "run"
     with pytest.raises(KeyboardInterrupt):
@@ -113,7 +113,7 @@ def measure_room_for_controls(page):
     return page.locator("video").first.evaluate("v => v.clientHeight - v.clientWidth * v.videoHeight / v.videoWidth")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_page_of_predict_plays_new_and_earlier_videos(page, tiny_run, tmp_path, capsys):
     for name in ("früh", "later"):
         with VideoWriter(tmp_path / "videos" / f"{name}.webm") as writer:
@@ -142,7 +142,7 @@ def test_hundreds_of_predictions_begin_with_the_doubtful_ones(tmp_path):
     assert "No prediction for cut: damaged" in text
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_watching_changes_no_weight(eager, tmp_path, monkeypatch):
     watched = medvid.train("unet", settings=ECHO, out=tmp_path / "watched")
     monkeypatch.setattr("medvid.training.trainer.LiveReport", lambda session: None)
@@ -151,7 +151,7 @@ def test_watching_changes_no_weight(eager, tmp_path, monkeypatch):
     np.testing.assert_equal(ours, theirs)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("model", "settings", "shown", "missing"),
@@ -167,7 +167,7 @@ def test_other_kinds_of_runs(eager, tmp_path, model, settings, shown, missing):
     assert missing not in watcher.pages[4]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_burned_in_text_is_never_read_for_the_page(eager, tmp_path, monkeypatch):
     from medvid_core.data.loader import ClipPlan
 
@@ -188,7 +188,7 @@ def test_burned_in_text_is_never_read_for_the_page(eager, tmp_path, monkeypatch)
     assert set(as_recorded) == {False}
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_no_failure_leaves_a_page_that_seems_to_train(tmp_path, monkeypatch):
     out = tmp_path / "run"
     with monkeypatch.context() as patch:
@@ -214,7 +214,7 @@ def test_drawing_keeps_to_its_share(monkeypatch, cost_s):
     assert 0.004 * steps < sum(drawn) < 0.007 * steps
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_notebook_ends_with_curves_and_result_in_one_output(tmp_path, monkeypatch):
     display, shown = pytest.importorskip("IPython.display"), []
     handle = SimpleNamespace(update=lambda bundle, raw: shown.append(bundle["text/html"]))
@@ -248,7 +248,7 @@ def test_the_ends_of_a_beat_are_named_only_where_known(structure, labelled, meta
     assert name_phases(case, [structure]) == dict(zip(ends, ("end diastole", "end systole"), strict=False))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "settings"), [("unet", ECHO), ("cnn-mamba", ORDER)])
 def test_reports_show_each_class_beside_the_baseline_of_the_console(page, tmp_path, monkeypatch, model, settings):
     tables = []

@@ -483,7 +483,7 @@ def test_config_of_one_data_set_serves_another(tmp_path, vtus):
     assert (result.config.dataset.name, result.config.train.epochs) == ("vtus", 3)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [spec.name for spec in registry().specs(ModelSpec)])
 def test_every_preset_of_every_installed_model_is_valid_and_round_trips(model, tmp_path):
     spec = registry().find("model", model).spec
@@ -506,7 +506,7 @@ WORDS = st.one_of(
 )
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @given(st.sampled_from(KEYS), WORDS)
 def test_any_value_of_any_key_is_taken_or_refused_in_words(key, text):
     """Never a traceback: a value either enters the configuration or is a ConfigError or PluginError."""

@@ -95,7 +95,7 @@ def test_its_command_line_is_read(program):
     assert parse_launcher_options(["torchrun", *words]) is None
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_real_launcher_trains_as_our_own_settings_do(medvid, tmp_path):
     (tmp_path / "accelerate.yaml").write_text("distributed_type: 'NO'\nmixed_precision: bf16\nnum_processes: 1\n")
     launcher = ["-m", "accelerate.commands.launch", "--config_file", "accelerate.yaml", "--cpu"]

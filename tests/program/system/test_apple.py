@@ -160,7 +160,7 @@ PLANNED = [
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "settings"), [*((spec.name, {}) for spec in registry().specs(ModelSpec)), *PLANNED])
 def test_every_model_runs_at_sizes_that_do_not_divide(apple, name, settings):
     entry = registry().find("model", name)
@@ -218,7 +218,7 @@ def test_times_keep_their_fractions_of_a_second(apple):
     assert (batch["targets"]["ef"].device, batch["targets"]["ef"].dtype) == (MPS, torch.float32)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "settings"),
     [

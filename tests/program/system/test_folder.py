@@ -66,7 +66,7 @@ def test_an_unused_folder_whose_name_nobody_gave_is_removed(tmp_path):
     assert [path.name for path in tmp_path.rglob("*")] == ["a"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_folder_of_a_refused_command_is_in_nobodys_way(medvid, refused, tiny_run, vtus, tmp_path):
     def leave_folder(name):
         refused(*SHORT, "train.accumulate=64", "--out", tmp_path / name)
@@ -149,7 +149,7 @@ def test_predictions_of_several_commands_share_a_folder_but_no_case(medvid, refu
     assert os.listdir(out / "a") == ["theirs"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_new_run_takes_nothing_over_from_a_start_that_was_killed(medvid, tmp_path, monkeypatch):
     """It was divided otherwise: evaluate would take training cases for test cases."""
 
@@ -179,7 +179,7 @@ main()
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_three_runs_at_once_give_three_results(tmp_path, forked):
     """As a job array starts them, without --out."""
     jobs = [forked.Child("-c", ONE_SECOND, *SHORT, f"seed={seed}", cwd=tmp_path) for seed in range(3)]

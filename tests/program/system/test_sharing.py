@@ -102,7 +102,7 @@ def test_the_collector_runs_again_after_an_error_unless_it_was_off():
     assert gc.isenabled()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_what_a_run_leaves_behind_is_collected_before_the_next(monkeypatch):
     class Network:
         pass

@@ -86,12 +86,12 @@ for crowded in (False, True, False):
 """
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_opencv_has_one_thread_in_a_worker():
     assert int(subprocess.check_output([sys.executable, "-c", WORKER])) == 1
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.skipif(
     sys.platform != "linux" or HostResources.detect().cores < 2, reason="needs GNU OpenMP and two cores"
 )

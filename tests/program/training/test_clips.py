@@ -22,7 +22,7 @@ def videos(dataset):
     return torch.stack([sample["video"] for sample in dataset])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_they_are_the_clips_that_training_sees(tmp_path, monkeypatch):
     seen, step = [], loop.train_step
 
@@ -110,7 +110,7 @@ def test_many_cases_need_not_pickle_without_spawned_workers():
     assert Clips(made.info, "train", samples)[0]["group_id"] == "a"
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_persistent_workers_follow_the_epoch():
     dataset = clips(model="unet", settings=TURNED)
     loader = DataLoader(dataset, 2, num_workers=1, persistent_workers=True, multiprocessing_context="spawn")
@@ -119,7 +119,7 @@ def test_persistent_workers_follow_the_epoch():
         assert torch.equal(torch.cat([batch["video"] for batch in loader]), videos(dataset))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_prepared_streams_reach_a_classifier(tmp_path):
     dataset = clips(model="two-stream", settings={"preset": "tiny", "dataset.patients": 6, "cache": tmp_path})
     model, batch = dataset.create_model(), next(iter(DataLoader(dataset, batch_size=2)))

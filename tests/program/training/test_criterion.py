@@ -149,7 +149,7 @@ def test_a_function_is_charged_for_a_missed_class(function):
     assert rough < missed < 100
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_best_value_of_an_earlier_release_is_computed_again(vtus, tmp_path, monkeypatch):
     settings = ["preset=tiny", "train.epochs=3", "train.batch_size=8", "evaluate.overlays=0", "outputs=[Mask]"]
     run, step = medvid.StoredRun(tmp_path / "run"), loop.train_step

@@ -38,7 +38,7 @@ def test_no_readable_test_case_leaves_the_model(refused, vtus, tmp_path):
     assert (run / "model.safetensors").exists()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_scores_are_float32_whatever_the_precision_of_training(medvid, tmp_path):
     """The score at the end of a bfloat16 run is what ``evaluate`` finds for its model."""
     run = tmp_path / "run"
@@ -48,7 +48,7 @@ def test_scores_are_float32_whatever_the_precision_of_training(medvid, tmp_path)
     assert (run / "cases.csv").read_bytes() == (tmp_path / "again" / "cases.csv").read_bytes()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["medvid.training.finish.write_tables", "medvid.reports.show.write_report"])
 def test_a_run_is_done_only_when_all_is_written(medvid, monkeypatch, tmp_path, place):
     """Killed before its tables or its report, a run must resume: one called done without them could not be compared."""

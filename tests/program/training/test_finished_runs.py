@@ -12,7 +12,7 @@ from medvid_core.io import checkpoint
 from medvid_core.runs.stored import StoredRun
 from medvid_deploy.publish import pack
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 
 QUICK = ["preset=tiny", "train.max_steps=2", "evaluate.overlays=0", "clip.size=[32,32]", "dataset.size=[32,32]"]
 HEARTS = [*QUICK, "dataset.cases=7", "dataset.frames=4"]

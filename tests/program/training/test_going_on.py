@@ -87,7 +87,7 @@ def test_another_task_keeps_all_but_the_head(tmp_path):
     assert said.endswith("of the network); new: a, b")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_keeps_its_clips_unless_a_preset_is_given(tiny_run, vtus, tmp_path):
     data, quick = vtus(), ["train.max_steps=1", "evaluate.overlays=0"]
     run = medvid.train(data=data, weights=tiny_run, settings=quick, out=tmp_path / "run")
@@ -124,7 +124,7 @@ def test_the_module_of_an_unfinished_run_is_loaded_with_a_warning(tiny_run, tmp_
         torch.testing.assert_close(load_model(run).state_dict(), load_model(tiny_run).state_dict())
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_runs_model_file_brings_its_data_and_the_loss_that_was_typed(vtus, tmp_path):
     quick = ["train.max_steps=1", "evaluate.overlays=0"]
     first = medvid.train("unet", vtus(), ["preset=tiny", "loss=focal", *quick], out=tmp_path / "first")

@@ -95,7 +95,7 @@ def test_a_limit_of_the_test_in_a_users_own_file_is_refused(tmp_path):
         resolve_config(plugins.registry(), "cnn-mamba", config_file=tmp_path / "own.yaml")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_model_that_has_learnt_from_one_window_answers_from_all(medvid, tmp_path):
     words = ("dataset.patients=10", "dataset.frames=16", "clip.frames=4", "clip.stride=1", "clip.sampling=all")
     words += ("clip.windows=1000", "train.max_windows=1")
@@ -105,7 +105,7 @@ def test_a_model_that_has_learnt_from_one_window_answers_from_all(medvid, tmp_pa
     assert api.load_model(tmp_path / "run").medvid.windows == 1000
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_memory_is_filled_from_the_videos_that_are_read(medvid, tmp_path, monkeypatch):
     sizes, reservoir = set(), memory._Reservoir
     monkeypatch.setattr(memory, "_Reservoir", lambda size, seed: sizes.add(size) or reservoir(size, seed))
@@ -142,7 +142,7 @@ def test_single_clips_of_many_videos_show_the_whole_heartbeat():
     assert {item.start for item in kept} == set(range(20))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "words",
     [

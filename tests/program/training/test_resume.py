@@ -101,7 +101,7 @@ def assert_same_run(run, whole):
     assert json.loads((run / "run.json").read_text("utf-8"))["status"] == "done"
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.posix
 def test_a_killed_run_goes_on_to_the_bit(medvid, whole, tmp_path, forked):
     """SIGKILL in the middle, then --resume: weights, moments, average, every loss and the table are the same."""
@@ -115,7 +115,7 @@ def test_a_killed_run_goes_on_to_the_bit(medvid, whole, tmp_path, forked):
     assert_same_run(out, whole)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.posix
 def test_sigterm_stops_in_order_and_says_how_to_go_on(medvid, whole, tmp_path, forked):
     """What a cluster's scheduler sends: exit code 2, the state saved, the words to type."""
@@ -131,7 +131,7 @@ def test_sigterm_stops_in_order_and_says_how_to_go_on(medvid, whole, tmp_path, f
     assert_same_run(out, whole)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_killed_loading_process_costs_nothing(refused, medvid, whole, tmp_path, monkeypatch):
     """As when memory runs out: the run says so, and resumes without such processes, as it advises."""
     out, step = tmp_path / "run", loop.train_step
@@ -164,7 +164,7 @@ def test_a_loading_process_that_dies_during_the_handover_counts_as_killed(tmp_pa
     assert "A process that loads clips was killed" in outcome._explain_system_error(caught.value, tmp_path)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_full_disk_costs_nothing(refused, medvid, whole, tmp_path, monkeypatch):
     """Nothing can be written any more, not even that the run has failed; what a torn save left is removed."""
     out, write = tmp_path / "run", Run.log
@@ -200,7 +200,7 @@ def test_resuming_a_finished_run_changes_nothing(medvid, whole, tmp_path):
     assert_same_run(run, whole)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_killed_before_its_first_record_starts_anew(medvid, whole, tmp_path):
     """Only ``config.yaml`` was written: the same run results."""
     run = tmp_path / "run"
@@ -210,7 +210,7 @@ def test_a_run_killed_before_its_first_record_starts_anew(medvid, whole, tmp_pat
     assert_same_run(run, whole)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_killed_before_its_first_checkpoint_logs_no_step_twice(medvid, whole, tmp_path):
     """What the first life logged is written again (checkpoints come every five minutes)."""
     run = copied(whole, tmp_path)
@@ -239,7 +239,7 @@ def test_resume_is_given_alone(refused, tiny_run, tmp_path):
     assert refused("train", "--resume", tmp_path).startswith(f"There is no {tmp_path / 'config.yaml'}. ")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_whose_data_have_moved_is_told_where_they_are(medvid, refused, tmp_path, capsys):
     """Local disks of clusters have another name for each job. Only the masks of test cases may have changed."""
     for case in range(5):

@@ -17,7 +17,7 @@ from medvid_core.evaluation.scoring import CaseRow
 
 from .simulated import NUMBER, Cohort, rate
 
-SLOW = pytest.mark.is_slow
+SLOW = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)

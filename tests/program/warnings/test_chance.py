@@ -43,7 +43,7 @@ def test_the_ece_by_chance_is_that_of_a_calibrated_model(is_of_patients):
     assert np.mean(stated) == pytest.approx(np.mean(reached), rel=0.12)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_about_one_gap_in_twenty_excludes_zero_by_chance():
     def excludes_zero(random):
         cohort = Cohort(random, "dice", 40)

@@ -451,7 +451,7 @@ def test_predictions_for_dicom_come_with_frames_and_find_their_cine_again(medvid
     assert np.array_equal(masks(case), [np.asarray(Image.open(path)) for path in sorted(file.parent.glob("masks/*"))])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_an_export_is_checked_packed_trained_on_and_cross_validated(medvid, root, tmp_path, capsys):
     rows = ["case_id,group_id"]

@@ -249,7 +249,7 @@ def test_masks_with_one_of_several_classes_are_not_empty(exports, root):
     assert warn_of_empty_masks(index.cases, scan_contents(index.cases, index.outputs), None) == []
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "output"), [("cnn", "label"), ("unet", "mask")])
 def test_a_model_trains_on_its_part_of_tags_and_outlines(exports, medvid, tmp_path, model, output):
     for number, name in enumerate("abcdefghij"):

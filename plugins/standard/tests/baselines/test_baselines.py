@@ -123,7 +123,7 @@ def test_the_mixed_model_of_patients_who_follow_straight_lines(seed):
     assert fitted.forecast([(0, 50), (1, 45), (2, 40)], 4) == pytest.approx(30, abs=0.3)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_mixed_model_foresees_better_than_the_last_value():
     index = open_dataset("motion-phantom", question="progression", patients=400)
     training, scored, name = index.cases[:200], index.cases[200:], index.outputs[0].name

@@ -297,7 +297,7 @@ def test_fan_masks_that_do_not_fit(tmp_path):
 # --- all of them ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_every_setting_that_a_text_names_exists():
     """Those of data sets in some data set, all others in the configuration of every run."""
     known = {name: {field.name for field in dataclasses.fields(section)} for name, section in SECTIONS.items()}

@@ -145,7 +145,7 @@ def test_a_missing_or_damaged_list_of_the_split_is_refused_by_name(tmp_path, tex
         index(tmp_path)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_model_of_masks_is_sent_to_annotate_which_reads_the_boxes(tmp_path):
     data = download(tmp_path / "data", ["benign/a", "malignant/b"], ["benign/c"])
     with pytest.raises(ConfigError, match="medvid-run annotate"):

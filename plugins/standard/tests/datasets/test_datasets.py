@@ -84,7 +84,7 @@ def test_natural_order():
     assert sorted(names, key=natural_key) == ["9", "10", "a", "F1", "f01", "f2", "f2b", "f10"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(st.text(st.characters(codec="utf-8"), max_size=12), max_size=8))
 def test_natural_order_is_total_and_stable(names):
@@ -903,7 +903,7 @@ def test_metadata_survives_quoting(clips, notes):
     assert [case.metadata["note"] for case in found.cases] == expected
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @needs_shared
 def test_polyp_by_manifest(tmp_path):
     folder = SHARED / "seg_colonoscopy_polyp"
@@ -927,7 +927,7 @@ def test_polyp_by_manifest(tmp_path):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @needs_shared
 def test_every_polyp_mask(tmp_path):
     folder = SHARED / "seg_colonoscopy_polyp"
@@ -988,7 +988,7 @@ def test_index_does_not_depend_on_the_order_of_the_file_system(objects, monkeypa
     assert vos.index(objects, VOSConfig()) == first
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_indexing_imports_no_torch():
     modules = "vtus, vos, videos, echo_phantom, echonet, cardiac_udc, class_folders, unlabelled"
     code = (

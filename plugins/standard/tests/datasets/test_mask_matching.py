@@ -251,7 +251,7 @@ def as_stack(root, rng, drawn):
 
 @pytest.mark.parametrize(
     "seeds",
-    [range(6), pytest.param(range(6, 60), marks=[pytest.mark.is_slow, pytest.mark.exhaustive])],
+    [range(6), pytest.param(range(6, 60), marks=[pytest.mark.slow, pytest.mark.exhaustive])],
     ids=["few", "more"],
 )
 @pytest.mark.parametrize("write", [as_segmentation, as_volume, as_phases, as_dicom_images, as_images, as_stack])
@@ -548,7 +548,7 @@ def test_black_files(tmp_path, layout, config, frames, masks):
     assert labelled(mask_sparse=True, mask_empty="unlabelled") == (0, 3)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_stored_runs_keep_their_empty_images_and_the_header_counts_masks(tmp_path):
     for name in "abcdef":
         for frame, mask in enumerate(only(truth(), (0, 3), 0)):

@@ -254,7 +254,7 @@ def test_exchanged_labels_are_noticed_but_no_constant_answer(task, truths, answe
     assert len([*warn_of_exchanged_classes(rows, [OutputSpec(name="x", task=task, classes=("a", "b"))])]) == notes
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_copy_is_read_as_in_training_and_healthy_controls_are_scored(medvid, new, tmp_path, capsys):
     for name in "abcde":
         write_masked(tmp_path / "own", [255], name=name)

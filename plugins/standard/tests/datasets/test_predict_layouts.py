@@ -72,7 +72,7 @@ def test_predictions_beside_their_videos_are_not_taken_for_frames(medvid, model,
     assert sorted(folder.name for folder in tmp_path.glob("*/")) == ["a", "b"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_frames_and_masks_in_one_folder(predicted, tmp_path):
     """With masks, without any, and one case by itself."""
     scan(tmp_path / "data" / "a")
@@ -130,7 +130,7 @@ def test_a_table_of_visits_is_read_as_in_training(tmp_path):
     assert manifest.unlabelled(tmp_path, config).cases == manifest.index(tmp_path, config).cases
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_videos_in_folders(predicted, tmp_path):
     """With masks beside some of them, in whatever folder; pictures that lie about are no video of their own."""
     data = tmp_path / "data"
@@ -156,7 +156,7 @@ def test_videos_in_folders(predicted, tmp_path):
     assert not skipped
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_explain_reads_them_likewise(medvid, refused, tmp_path):
     """In the layout of a data set, as the words or the run say."""
 
@@ -218,7 +218,7 @@ def test_several_layouts_and_other_settings(refused, model, vtus):
     )
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_settings_of_the_run_count(medvid, tmp_path):
     """Trained on classes of its own, a model finds them again without being told."""
     for name in "abcd":

@@ -193,7 +193,7 @@ def scored_frames(folder):
     return {row["case_id"]: int(row["scored_frames"]) for row in StoredRun(folder).table()}
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_only_drawn_frames_are_scored(project, medvid, capsys):
     root = project(SEVERAL)
     correct(root / "out" / "b" / "masks" / "00001.png", "RGB")
@@ -214,7 +214,7 @@ def test_only_drawn_frames_are_scored(project, medvid, capsys):
     assert MODEL_LABELLED_NOTE.text in capsys.readouterr().out
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_without_a_drawn_frame_the_scores_come_with_a_caution(project, medvid):
     root = project(ONE)
     medvid(*TINY, "--data", root / "out", "--out", root / "run")

@@ -416,7 +416,7 @@ def test_the_videos_in_the_split_of_an_export(stems, expected, of_stored_runs):
         assert [clip.label for clip in divide_folder(media)] == of_stored_runs
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_of_an_earlier_release_keeps_its_cases(medvid, tmp_path):
     data, run = lay_out(tmp_path / "data", "polyps"), tmp_path / "run"
     words = "--model unet preset=tiny train.max_steps=1 train.workers=0 split.keep_folders=true"

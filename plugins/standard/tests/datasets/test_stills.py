@@ -353,7 +353,7 @@ def test_colour_tiff_that_states_grey(data):
     np.testing.assert_array_equal(read_images(find_loose_videos(path).cases[0].streams["video"], [0])[0], pixels)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_videos_keep_their_temporal_stage_beside_stills(data, capsys):
     save_stills(data, numbers=range(30))
     for seed in (41, 42, 43):
@@ -362,7 +362,7 @@ def test_videos_keep_their_temporal_stage_beside_stills(data, capsys):
     assert "model.temporal_stage=true" in capsys.readouterr().out
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_encoders_of_a_fixed_size_adapt_or_name_it():
     frames = torch.zeros(2, 3, 64, 96)
     assert Pyramid("swin_tiny_patch4_window7_224", 3, 8)(frames)[0].shape == (2, 8, 16, 24)

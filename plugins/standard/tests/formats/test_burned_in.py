@@ -161,7 +161,7 @@ OUTLINES = {  # of the sectors, x and y as fractions, model-labelled
 }
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @files.needs_shared
 @pytest.mark.parametrize("pattern", OUTLINES)
 def test_no_pixel_of_a_real_sector_is_changed(pattern):

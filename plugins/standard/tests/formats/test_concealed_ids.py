@@ -138,7 +138,7 @@ def test_a_run_that_kept_a_patients_number_knows_its_pseudonym(tmp_path):
     assert recognise_patients(memory, later, ["first"], False, True).known == {"later"}
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_only_the_private_table_names_patients(export, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     commands = {
@@ -156,7 +156,7 @@ def test_only_the_private_table_names_patients(export, tmp_path, monkeypatch):
     assert not naming(tmp_path / "packed")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_cv_from_before_pseudonyms_goes_on_with_its_ids(export, tmp_path):
     command = [*f"cv {QUICK} --folds 2 --resamples 100".split(), "--data", str(export), "--out", str(tmp_path / "cv")]
     main([*command, "--max-folds", "1", "split.keep_ids=true"])
@@ -297,7 +297,7 @@ def test_an_error_names_a_file_only_if_the_ids_are_kept(numbered):
         hidden.rename(numbered / "884000_a.png")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_runs_that_show_some_names_go_on_with_them(export, tmp_path, monkeypatch):
     rows = [f"{'ab'[number % 2]}/{name}.dcm,{'ab'[number % 2]},Ann {name}" for number, name in enumerate(NAMES)]
     (export / "manifest.csv").write_text("\n".join(["file,label,group_id", *rows]))

@@ -380,7 +380,7 @@ def test_nothing_identifies_the_patient(tmp_path, recwarn, caplog):
         assert not [text for text in said if secret in text]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_pydicom_is_imported_when_it_is_needed():
     code = (
         "import sys, medvid_core.data.readers, medvid_standard.datasets.manifest;"
@@ -627,7 +627,7 @@ def lengths_before_the_patient(content: bytes) -> list[int]:
     return places
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_damaged_lengths_name_nobody(tmp_path, caplog):
     """Where one value swallows those that follow, no text may quote it: neither medvid's nor pydicom's."""
     content = whole_file(tmp_path / "whole.dcm")

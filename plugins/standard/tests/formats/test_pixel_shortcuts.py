@@ -7,7 +7,7 @@ from pydicom.pixels import convert_color_space
 from medvid_standard.formats.dicom_storage import ybr_to_rgb
 
 
-@pytest.mark.parametrize("luminances", [(0, 33, 128, 255), pytest.param(range(256), marks=pytest.mark.is_slow)])
+@pytest.mark.parametrize("luminances", [(0, 33, 128, 255), pytest.param(range(256), marks=pytest.mark.slow)])
 def test_ybr_becomes_the_rgb_of_pydicom(luminances):
     cb, cr = np.mgrid[:256, :256]
     for y in luminances:

@@ -11,7 +11,7 @@ from torch import nn
 from medvid_core.errors import ConfigError
 from medvid_standard.layers import Pyramid, compute_last_maps, create_backbone
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(

@@ -113,7 +113,7 @@ def test_a_checkpoint_of_timms_features_only_loads(tmp_path):
     torch.testing.assert_close(ours.forward_intermediates(frames, intermediates_only=True), theirs(frames))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_authors_keys_of_dinov3_load_and_its_levels_follow_the_frame():
     theirs = create("vit_small_patch16_dinov3")
     names = {"reg_token": "storage_tokens", "gamma_1": "ls1.gamma", "gamma_2": "ls2.gamma"}

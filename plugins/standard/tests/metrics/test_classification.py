@@ -130,7 +130,7 @@ def test_kappa_and_grades_by_hand():
     assert score("accuracy", GRADES, predicted, true) == {"accuracy": pytest.approx(2 / 3)}
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @given(classified())
 @settings(max_examples=25)
 def test_classes_as_in_scikit_learn(drawn):
@@ -167,7 +167,7 @@ def test_kappa_as_in_scikit_learn(drawn):
         assert found == pytest.approx(sk.cohen_kappa_score(true, called, labels=range(4), weights="quadratic"))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @given(classified(classes=2))
 @settings(max_examples=25)
 def test_labels_are_averaged(drawn):

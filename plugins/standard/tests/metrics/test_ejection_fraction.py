@@ -109,7 +109,7 @@ def test_an_empty_mask_has_no_discs_and_a_pixel_has():
     assert measure_discs(dot, (2.0, 1.0))[:NUM_DISCS] == pytest.approx(np.ones(NUM_DISCS))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_phantom_measures_what_it_was_drawn_with():
     """Volumes and ejection fraction of the drawn hearts, from their masks."""
     for number in range(6):

@@ -175,7 +175,7 @@ def test_agrees_with_monai(output, seed):
         assert torch.allclose(ours(name)[defined], theirs[defined])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.booleans(), st.sampled_from([0, 1, 255])), min_size=1, max_size=30))
 def test_values_are_bounded_and_related(pixels):
     """0 to 1, never NaN; Dice = 2 J / (1 + J); F between precision and recall."""

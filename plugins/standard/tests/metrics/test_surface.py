@@ -49,7 +49,7 @@ MASKS = arrays(bool, (7, 6))
 SPACINGS = st.tuples(st.floats(0.1, 3), st.floats(0.1, 3))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @settings(deadline=None)
 @given(MASKS, MASKS, SPACINGS)
 def test_against_brute_force(predicted, annotated, spacing):

@@ -69,7 +69,7 @@ def test_the_length_of_the_chunks_does_not_change_the_masks(monkeypatch):
     np.testing.assert_array_equal(mask, masks_of(SOME[0]))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @given(
     frames=st.integers(1, 9),
     height=st.integers(32, 90),
@@ -157,7 +157,7 @@ def test_healthy_myocardium_thickens_in_systole():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("vendor", VENDORS)
 def test_black_outside_the_sector_and_the_heart_lies_inside(vendor):
     config = EchoPhantomConfig(vendor=vendor)

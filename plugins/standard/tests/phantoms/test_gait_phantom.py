@@ -131,7 +131,7 @@ def test_a_planted_foot_does_not_slide_in_the_picture():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_mask_is_where_the_patient_differs_from_the_room():
     walk = replace(one(assistants=1.0), noise=0.0)
     real = compute_ground_truth(walk)
@@ -155,7 +155,7 @@ def test_the_mask_is_where_the_patient_differs_from_the_room():
         assert (real.mask[np.arange(60), row, column] > 0.5).all(), name
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_the_walker_faces_where_he_goes_and_stays_in_the_picture():
     seen = set()
@@ -313,7 +313,7 @@ def chance(cases, sigmas=2.6):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("frames", [slice(None), slice(14, 46, 2)], ids=["video", "clip"])
 def test_the_dynamic_cue_is_in_the_order_of_the_frames_and_not_in_the_frames(frames):
     made = walks(400, cue="dynamic", videos_per_patient=(1, 1))
@@ -322,7 +322,7 @@ def test_the_dynamic_cue_is_in_the_order_of_the_frames_and_not_in_the_frames(fra
     assert accuracy([steps(walk, frames) for walk in made], made) > 0.93
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_with_the_dynamic_cue_alone_all_that_a_frame_shows_is_drawn_alike():
     made = walks(600, cue="dynamic", videos_per_patient=(1, 1))
@@ -350,7 +350,7 @@ def test_with_the_dynamic_cue_alone_all_that_a_frame_shows_is_drawn_alike():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_with_the_static_cue_alone_only_the_lean_differs():
     made = walks(400, cue="static", videos_per_patient=(1, 1))
     low, high = chance(len(made))
@@ -363,7 +363,7 @@ def test_with_the_static_cue_alone_only_the_lean_differs():
     assert lean[label == 1].mean() == pytest.approx(12.0, abs=0.5)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_both_cues_are_there_by_default_and_less_of_them_where_it_is_difficult():
     easy, hard = (walks(300, videos_per_patient=(1, 1), difficulty=level) for level in (0.0, 1.0))

@@ -186,7 +186,7 @@ def test_a_shuffled_order_is_no_beat_at_any_speed_from_any_start(frames, seed):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_order_is_at_chance_without_time_and_above_with_it():
     made = cases("order", 40, size=SMALL, ejection_fraction=(50.0, 70.0))
     clips, groups = [video(case) for case in made], [case.group_id for case in made]
@@ -204,7 +204,7 @@ def test_order_is_at_chance_without_time_and_above_with_it():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_ejection_fraction_is_read_off_motion_not_off_frames():
     made = cases("ejection_fraction", 100, size=SMALL)
     clips, groups = [video(case) for case in made], [case.group_id for case in made]

@@ -22,7 +22,7 @@ def test_one_segment_stands_still(still):
     np.testing.assert_allclose(np.delete(moved, still), ventricle.contraction, rtol=1e-5)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_what_stands_still_is_as_wide_and_thick_as_the_others_are_on_average():
     """Over many patients; else its size would betray it."""
@@ -35,7 +35,7 @@ def test_what_stands_still_is_as_wide_and_thick_as_the_others_are_on_average():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_masks_name_the_segment():
     index = open_dataset("segment-phantom", cases=12, frames=12, size=(64, 64), hidden=0.25)
     assert index.outputs[0].classes == CLASSES

@@ -344,7 +344,7 @@ def start(forked, tmp_path):
     return lambda pause, *keys: forked.Child("-c", WORKER, tmp_path / "cache", tmp_path / "log", pause, *keys)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_two_processes_never_compute_the_same(tmp_path, start):
     keys = [f"{number:02d}key" for number in range(6)]
     workers = [start(0.2, *keys) for _ in range(2)]
@@ -352,7 +352,7 @@ def test_two_processes_never_compute_the_same(tmp_path, start):
     assert sorted((tmp_path / "log").read_text("utf-8").split()) == keys
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.posix
 def test_a_kill_in_the_middle_loses_one_at_most(tmp_path, start):
     keys = [f"{number:02d}key" for number in range(4)]

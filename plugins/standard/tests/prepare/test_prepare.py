@@ -124,7 +124,7 @@ WORKER = textwrap.dedent(
 )
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_two_runs_share_the_work(tmp_path, forked):
     """Neither goes in lockstep behind the other: both compute some, none is computed twice, both have all."""
     log = tmp_path / "log"
@@ -151,7 +151,7 @@ def many_cases() -> tuple[list[Case], Staged]:
     return [drawn(f"case {number}", number) for number in range(20)], many
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_other_processors_fill_the_same_cache(tmp_path):
     cases, many = many_cases()
     with run_helpers(cases, many, tmp_path, 2) as done:
@@ -164,7 +164,7 @@ def test_other_processors_fill_the_same_cache(tmp_path):
     assert found.record["from_cache"] == len(cases)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_helpers_end_with_the_process_that_started_them(tmp_path, forked):
     code = """
         import os, sys

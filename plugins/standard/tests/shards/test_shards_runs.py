@@ -13,7 +13,7 @@ from safetensors.numpy import load_file
 from medvid_core.training import loop
 from medvid_standard.shards import layout, store
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 
 CASES = [*(("Train", name) for name in "abcde"), ("Test", "f"), ("Test", "g")]
 WORDS = ("--model", "unet", "preset=tiny", "train.max_steps=24", "train.batch_size=2", "evaluate.overlays=1")

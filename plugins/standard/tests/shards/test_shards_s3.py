@@ -9,7 +9,7 @@ from safetensors.numpy import load_file
 
 from medvid_standard.shards import layout, store
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 moto_server = pytest.importorskip("moto.server", reason="needs the dependency group dev")
 serving = pytest.importorskip("werkzeug.serving")
 

@@ -106,7 +106,7 @@ def saved_somehow(rng, header, rows):
     return written(first + text.getvalue(), f"manifest.{rng.choice(['csv', 'tsv', 'txt'])}", encoding)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_ordinary_variants_give_the_clean_result_or_name_the_cause():
     header, refused = ["file", "label", "group_id", "ef", "strain", "visit_time"], 0
     for seed in range(300):

@@ -76,7 +76,7 @@ def test_the_console_names_the_present_class():
     )
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_an_explanation_holds_the_analysed_frames_in_bounded_memory(tmp_path, monkeypatch):
     (tmp_path / "clip").mkdir()
     for number, image in enumerate(IMAGES):

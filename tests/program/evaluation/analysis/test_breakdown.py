@@ -45,7 +45,7 @@ def table(path) -> list[dict[str, str]]:
         return list(csv.DictReader(file))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_model_of_one_vendor_on_those_of_all(medvid, aster_run, tmp_path, capsys):
     """The table, the CSV and the page hold the means of the rows in cases.csv, vendor by vendor."""
     out = tmp_path / "e"

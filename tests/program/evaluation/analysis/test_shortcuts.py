@@ -114,7 +114,7 @@ def random_data(seed, numbers=False):
     return cases
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("output", [LABEL, OutputSpec(name="label", task="regression", classes=("label",))])
 def test_false_alarms_are_rare(output):
     alarms = [bool(found(random_data(seed, output != LABEL), output)) for seed in range(40)]
@@ -133,7 +133,7 @@ def test_the_baseline_learns_from_other_folds_only():
     assert (rival.value.value, rival.lead.value) == (0, 1)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_check_report_and_cv_warn_and_name_no_site(medvid, tmp_path, capsys):
     """The site adds 30 to a number that the pictures, mere noise, do not show."""
     random, lines = np.random.default_rng(0), ["file,group_id,site,volume"]
@@ -159,7 +159,7 @@ def test_check_report_and_cv_warn_and_name_no_site(medvid, tmp_path, capsys):
     assert not [path for path in out.rglob("*") if path.is_file() and b"Zyxwell" in path.read_bytes()]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_labels_of_merged_classes_are_no_shortcut(medvid, tmp_path):
     random, data = np.random.default_rng(0), tmp_path / "data"
     for n in range(24):

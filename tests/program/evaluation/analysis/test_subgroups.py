@@ -24,7 +24,7 @@ def of_dice(sites, patients, dice, test_sets=()):
     return analyse_subgroups("site", list(sites), rows, [metric], {"dice": True}, 1000, test_sets)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [40, 400])  # patients are drawn singly, and in bundles
 def test_the_largest_gap_comes_last_with_an_interval_like_welchs(size):
     dice = np.random.default_rng(0).normal([[0.6], [0.8], [0.7]], 0.05, (3, size)) - [[0.1], [0], [0]]

@@ -189,7 +189,7 @@ def describe(index):
     }
 
 
-@pytest.mark.parametrize("seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.is_slow) for seed in range(5, 15))])
+@pytest.mark.parametrize("seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(5, 15))])
 def test_a_messy_table_is_read_as_the_clean_one(folder, seed):
     clean, messy, settings = make_tables(seed)
     expected = describe(read(folder, clean, **settings))
@@ -198,7 +198,7 @@ def test_a_messy_table_is_read_as_the_clean_one(folder, seed):
     assert describe(read(folder, messy, **settings)) == expected
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_on_a_messy_table_has_the_results_baselines_and_warnings_of_the_clean_one(medvid, folder, tmp_path):
     brief = (
         "preset=tiny",

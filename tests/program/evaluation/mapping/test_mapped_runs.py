@@ -48,7 +48,7 @@ def chambers(tmp_path):
     return "--data", data, "dataset.classes=[background,ra,LVmyo,cavity]"
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_worst_case_of_other_data_is_drawn(medvid, tiny_run, chambers, tmp_path):
     out = tmp_path / "e"
     medvid("evaluate", tiny_run, *chambers, "evaluate.map=[cavity:~lv]", "evaluate.overlays=1", "--out", out)
@@ -58,7 +58,7 @@ def test_the_worst_case_of_other_data_is_drawn(medvid, tiny_run, chambers, tmp_p
     assert (out / "evaluation.html").read_text("utf-8").count("<video") == 2
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_dice_is_that_of_the_predicted_masks(medvid, tiny_run, chambers, tmp_path, capsys):
     out = tmp_path / "e"
     medvid("evaluate", tiny_run, *chambers, "evaluate.map=[cavity:~lv]", "--out", out)
@@ -81,7 +81,7 @@ def test_dice_is_that_of_the_predicted_masks(medvid, tiny_run, chambers, tmp_pat
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "resumed"), [("cavity:lv", True), ("ra:lv", False)])
 def test_a_stopped_evaluation_goes_on_under_the_same_rules(medvid, tiny_run, chambers, capsys, before, resumed):
     words, folder = ("evaluate", tiny_run, *chambers), chambers[1].parents[1]
@@ -103,7 +103,7 @@ def test_a_stopped_evaluation_goes_on_under_the_same_rules(medvid, tiny_run, cha
     assert summary(folder / "parts")["mapping"] == summary(folder / "whole")["mapping"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_prompts_point_at_the_classes_of_the_model(medvid, chambers, tmp_path, monkeypatch):
     given, follow = set(), Prompted.batches
 
@@ -122,7 +122,7 @@ def test_training_takes_no_rules(refused, tmp_path):
     assert "no effect on training" in refused("--model", "unet", "evaluate.map=[lv:-]", "--out", tmp_path / "r")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_studies_with_merged_classes_and_another_unit(medvid, refused, tmp_path):
     kind = OutputSpec(name="kind", task="classification", classes=("a", "b", "c"))
     ef = OutputSpec(name="lvef", task="regression", classes=("lvef",), center=(55.0,), scale=(9.0,))
@@ -139,7 +139,7 @@ def test_studies_with_merged_classes_and_another_unit(medvid, refused, tmp_path)
     assert [(row["true/kind"], float(row["true/lvef"])) for row in rows] == [("ill", 50), ("a", 60)]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "columns", "words", "metric"),
     [
@@ -159,7 +159,7 @@ def test_other_tasks(medvid, tmp_path, task, columns, words, metric):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_an_ensemble_in_one_process_and_in_two(medvid, chambers, tmp_path, forked):
     small = ("preset=tiny", "dataset.cases=8", "dataset.frames=4", "dataset.size=[32,32]", "train.max_steps=2")
     medvid("cv", "--model", "unet", "--folds", 2, *small, "metrics=[dice,ejection-fraction]", "--out", tmp_path / "cv")

@@ -756,7 +756,7 @@ def test_the_load_of_the_machine_is_read_before_our_own(pair, tmp_path, monkeypa
     assert given == [0.25, 0.25]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_time_is_drawn_only_where_it_was_measured(with_cost, pair, tmp_path):
     write_comparison(with_cost, tmp_path / "timed")
     assert "Accuracy of every model against the time of a frame" in read(tmp_path / "timed", "html")
@@ -862,7 +862,7 @@ def command(*words):
         cli.run(parser.parse_args([str(word) for word in words]))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_models_are_trained_and_masks_compared(trained, tmp_path, capsys):
     """Two seeds on the same split; the values are those the runs report."""
     out, runs, said = trained
@@ -882,7 +882,7 @@ def test_models_are_trained_and_masks_compared(trained, tmp_path, capsys):
     assert "clips/s" not in row
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_finished_runs_are_kept_and_stopped_ones_go_on(trained):
     """Nothing is trained twice; a run that lost its end gets the same end again."""
     out, runs, _ = trained
@@ -906,7 +906,7 @@ def test_finished_runs_are_kept_and_stopped_ones_go_on(trained):
     assert (runs[1] / "cases.csv").read_bytes() == before[1]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_trackers_may_differ(trained):
     """They change nothing of what is learnt: the runs are kept, and are still seeds of one model."""
     out, runs, _ = trained

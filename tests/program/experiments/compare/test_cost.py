@@ -163,7 +163,7 @@ def test_batches_that_do_not_fit_are_not_tried(sample, monkeypatch):
     assert best_of(pauses(each, out_of_memory_at=4), sample, monkeypatch)[0] == 2
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_cost_of_a_run_on_its_own_data(tiny_run):
     """Everything the table shows, from the run directory alone."""
@@ -197,14 +197,14 @@ def count_whole_video(medvid, out, *words):
     return counts[0] / whole.frames, operations(predictor.model, collate([load_first_test_clip(out)])).executed, whole
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_frame_costs_a_whole_window_if_only_the_centre_is_used(medvid, tmp_path):
     words = ("--model", "vivim", "clip.blend=centre", "dataset.cases=6", "dataset.size=[32,32]")
     of_frame, of_clip, _ = count_whole_video(medvid, tmp_path / "run", *words)
     assert of_frame == pytest.approx(of_clip, rel=0.01)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_passes_that_an_unsure_model_repeats_are_no_cost(medvid, tmp_path, monkeypatch):
     words = ("--model", "unet", "clip.adapt=true", "dataset.cases=8", "dataset.size=[32,32]")
     *_, whole = count_whole_video(medvid, tmp_path / "run", *words)
@@ -221,7 +221,7 @@ def test_the_passes_that_an_unsure_model_repeats_are_no_cost(medvid, tmp_path, m
     assert count_operations(predictor.model, whole).executed == sure
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_preprocessing_is_timed(medvid, tmp_path):
     words = ("--model", "two-stream", "dataset.patients=8", "preprocess.size=32")
     assert count_whole_video(medvid, tmp_path / "run", *words)[2].preparing_s > 0.01

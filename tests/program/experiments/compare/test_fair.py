@@ -44,7 +44,7 @@ def compared(tmp_path_factory):
     return compare(tmp_path_factory.mktemp("fair"))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_differences_are_paired_by_patient_over_all_folds_and_seeds(compared):
     def read_dice(row, seed):
         folds = [list(read_rows(compared.path / row / f"seed{seed}/fold{fold}/cases.csv")) for fold in range(2)]
@@ -61,7 +61,7 @@ def test_differences_are_paired_by_patient_over_all_folds_and_seeds(compared):
     assert [float(line[f"dice:difference{end}"]) for end in ("", "_low", "_high")] == pytest.approx(wanted)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_settings_that_differ_are_named(compared):
     assert list(compared.differing_settings) == ["model", "optimizer.lr"]
     assert compared.differing_settings["model"] == {"U-Net": "unet", "Ours": "wide"}
@@ -69,18 +69,18 @@ def test_the_settings_that_differ_are_named(compared):
     assert "0.0321" in (compared.path / "comparison.html").read_text("utf-8")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_page_says_which_row_is_a_changed_network(compared):
     assert "<br>Ours: a changed unet" in (compared.path / "comparison.html").read_text("utf-8")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_folder_of_a_row_points_to_one_of_its_runs(compared):
     with pytest.raises(MedvidError, match=r"such as \S*U-Net.seed\d.fold\d"):
         api.load_model(compared.path / "U-Net")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("folds", [None, 2])
 def test_a_change_with_a_wrong_shape_fails_before_the_original_is_trained(folds, tmp_path):
     def misfit(network):
@@ -92,7 +92,7 @@ def test_a_change_with_a_wrong_shape_fails_before_the_original_is_trained(folds,
     assert not StoredRun.find(tmp_path)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_stopped_comparison_goes_on_but_never_with_other_code(compared):
     out = compared.path
     kept = out / "Ours/seed0/fold1/model.safetensors"
@@ -109,7 +109,7 @@ def test_a_stopped_comparison_goes_on_but_never_with_other_code(compared):
     assert (kept.stat().st_mtime_ns, again.rows[1]["dice:difference"]) == before
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_finished_cross_validations_need_the_same_folds(compared, medvid, refused, capsys, tmp_path):
     first = compared.path / "U-Net/seed0"
     second = shutil.copytree(compared.path / "U-Net/seed1", tmp_path / "second")
@@ -129,7 +129,7 @@ def test_finished_cross_validations_need_the_same_folds(compared, medvid, refuse
     assert "has not finished" in refused("compare", first, second, *words)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_two_processes_compare_on_folds_and_elsewhere_and_a_row_is_added(forked, medvid, tmp_path):
     words = ["compare", "--models", "A=unet", "--folds", "2", *QUICK, "--no-cost", "--resamples", "100"]
@@ -161,7 +161,7 @@ def plan(rows, out, *further):
     return planned, {row.name: {**resolve_row_config(row, first).settings, "model.name": ""} for row in planned}
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_relatives_get_one_plan_that_suits_the_most_costly(monkeypatch, tmp_path):
     def rehearse(composed, cases, seconds):
         if composed.model.name == "heavy":
@@ -187,7 +187,7 @@ def test_relatives_get_one_plan_that_suits_the_most_costly(monkeypatch, tmp_path
         assert plan((Row("added", model="heavy"), rows[0]), tmp_path)[1]["added"] == together["base"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_rows_that_0_8_0_has_begun_keep_their_plans_and_the_clips_of_the_first(tmp_path):
     rows = (Row("base", model="unet"), Row("ours", {"optimizer.lr": 0.0321}, "unet"))
     planned, before = plan(rows, tmp_path, "train.measure=false")

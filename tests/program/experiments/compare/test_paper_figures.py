@@ -93,7 +93,7 @@ def test_a_figure_that_fails_is_left_out_with_the_reason(tmp_path, monkeypatch):
     assert [each.problem for each in figures] == ["Axis limits cannot be NaN"] * 2
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_classes_get_curves_and_matrices_and_no_patient_gets_an_auroc(tmp_path, texts):
     found = compare_classifiers(tmp_path, ("auroc",))
     figures = write_figures(found, tmp_path, CPU, pytest.fail)
@@ -113,7 +113,7 @@ def test_classes_get_curves_and_matrices_and_no_patient_gets_an_auroc(tmp_path, 
             assert picture.width > 1500
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_masks_come_from_the_fold_that_tested_them(tmp_path, texts, monkeypatch):
     settings = {"preset": "tiny", "dataset.cases": 6, "dataset.frames": 3, "dataset.size": [32, 32]}
     settings |= {"train.max_steps": 1, "evaluate.overlays": 1, "metrics": ["mae", "dice"]}

@@ -112,7 +112,7 @@ def test_bad_rows_are_refused_before_the_first_run(refused, tmp_path, words, mes
     assert not list(tmp_path.rglob("run.json"))
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_third_partys_table_is_trained_tested_elsewhere_and_resumed(medvid, offer, tmp_path):
     offer(Table(summary="rates", rows=(Row("as usual"), Row("slow", {"optimizer.lr": 1e-5}))))
     words = ("compare", "--models", "unet", "--table", "lab", "--row", "with time: model=vivim", *QUICK)
@@ -133,7 +133,7 @@ def test_a_third_partys_table_is_trained_tested_elsewhere_and_resumed(medvid, of
     assert len(list(tmp_path.glob("test-data/as-usual-*"))) == 1
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_difference_that_all_rows_share_is_said_once_and_whole(medvid, tmp_path):
     medvid("compare", "--models", "unet", "--row", "a:", "--row", "b: optimizer.lr=1e-5", *QUICK, "--out", tmp_path)
     departure = "its test clips are not mirrored (Section 3.2)"
@@ -149,7 +149,7 @@ def test_a_difference_that_all_rows_share_is_said_once_and_whole(medvid, tmp_pat
     assert table.count("instead of 5") == 1
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_table_of_costs_trains_nothing_and_keeps_its_rows(medvid, offer, monkeypatch, tmp_path):
     offer(Table(summary="memory", rows=(Row("short"),), costs_only=True))
     words = ("compare", "--models", "unet", "--table", "lab", *PHANTOM, "--out", tmp_path)

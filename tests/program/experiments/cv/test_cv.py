@@ -62,7 +62,7 @@ def validated(medvid, forked, tmp_path_factory):
     return out
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_what_was_killed_goes_on(validated):
     """Every fold is a finished run, divided as the file says; no patient on two sides."""
     folds = Folds.read(validated / "folds.json")
@@ -121,7 +121,7 @@ def test_the_report_says_what_it_shows(validated):
     assert float(lines["pooled"]["dice"]) == pytest.approx(record(validated / "cv.json")["pooled"]["dice"]["value"])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_folder_predicts_and_evaluates_as_one(medvid, refused, validated, tmp_path):
     """On data nobody saw; on its own data, each fold scores only the cases that it has not learnt from."""
     drawn = ("dataset.cases=6", "dataset.frames=4", "dataset.size=[32,32]")
@@ -154,7 +154,7 @@ def test_what_does_not_fit_is_refused(refused, validated, words, text):
     assert sorted(path.name for path in validated.iterdir()) == before
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_an_edited_file_is_verified(medvid, refused, validated, tmp_path):
     """In another place nothing is trained again; a case in two folds, or moved to another, is refused."""
     out = shutil.copytree(validated, tmp_path / "copy")
@@ -244,7 +244,7 @@ def test_other_weights_are_refused(refused, validated):
     assert "The weights file x does not exist." in refused("cv", *TINY, *SHORT, "--out", validated, "--weights", "x")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_masks_are_looked_at_once(medvid, validated, tmp_path, monkeypatch):
     out = shutil.copytree(validated, tmp_path / "copy")
     monkeypatch.setattr("medvid.cohort.contents._SCAN_CACHE", {})
@@ -287,7 +287,7 @@ def test_the_settings_can_be_shown(medvid, capsys, tmp_path):
     assert not (tmp_path / "out").exists()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_grid_is_chosen_by_validation_and_the_final_model_trained(medvid, capsys, tmp_path):
     """Two points on the first two of three folds given by a file; then all cases, for the mean best epoch."""
     names = [f"echo-{number:05d}" for number in range(6)]
@@ -331,7 +331,7 @@ def test_a_grid_is_chosen_by_validation_and_the_final_model_trained(medvid, caps
     assert Folds.read(out / "folds.json").test == tuple(tuple(fold["test"]) for fold in folds)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_test_part_that_the_data_fix_is_held_out(medvid, vtus, tmp_path):
     """Training cases are folded; the test case is in no fold, and scores the final model and the mean of all."""
     out = tmp_path / "out"
@@ -348,7 +348,7 @@ def test_a_test_part_that_the_data_fix_is_held_out(medvid, vtus, tmp_path):
     assert [row["case_id"] for row in table(tmp_path / "score" / "cases.csv")] == list(folds.held_out)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_patients_with_several_cases_have_results_of_their_own(medvid, tmp_path):
     """Three orders of the same frames per patient: the class differs within, so that a patient has none."""
     out = tmp_path / "out"
@@ -363,7 +363,7 @@ def test_patients_with_several_cases_have_results_of_their_own(medvid, tmp_path)
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_two_processes_validate_as_one(validated, tmp_path, forked):
     """The same folds, and the same results but for rounding."""
     out = tmp_path / "out"
@@ -375,7 +375,7 @@ def test_two_processes_validate_as_one(validated, tmp_path, forked):
     assert two["pooled"]["dice"]["value"] == pytest.approx(one["pooled"]["dice"]["value"], abs=1e-3)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "words",
     [
@@ -402,7 +402,7 @@ def test_a_series_prints_little_and_stores_no_weights_twice(medvid, capsys, monk
     assert sum(file.stat().st_size for file in others) < models[0].stat().st_size
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_folds_of_nnunet_are_taken_and_the_command_can_be_repeated(medvid, refused, tmp_path):
     names = [f"echo-{number:05d}" for number in range(6)]
     folds = [{"train": names[3:], "val": names[:3]}, {"train": names[:3], "val": names[3:]}]

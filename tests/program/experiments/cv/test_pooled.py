@@ -111,7 +111,7 @@ def by_patient():
     return p, np.array([float(mine[0].true["gait"]) for mine in groups.values()])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_cases_are_pooled(found):
     _, result = found
     everything = [*cases(0), *cases(1)]

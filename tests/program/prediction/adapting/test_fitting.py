@@ -57,7 +57,7 @@ def trained(tmp_path_factory):
         ), tried
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_model_of_a_left_and_a_right_structure_is_not_turned_round(trained):
     predictor = api.Predictor.load(trained[0])
     assert get_scanner_form(predictor.info).is_sided  # although no name says so
@@ -67,14 +67,14 @@ def test_a_model_of_a_left_and_a_right_structure_is_not_turned_round(trained):
         assert np.nonzero(found.masks == 1)[2].mean() < 16 < np.nonzero(found.masks == 2)[2].mean()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_estimate_is_fitted_on_validation_patients_alone(trained):
     run, tried = trained
     assert tried == set(run.splits["val"])
     assert get_scanner_form(api.Predictor.load(run).info).quality.patients == 4
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_caution_finds_the_failures_and_evaluate_agrees(trained, tmp_path):
     predictor = api.Predictor.load(trained[0])
     for noise, fails in ((10, False), (250, True)):

@@ -90,7 +90,7 @@ def build(cases=(), output=SIDES, **changes):
     return api.Predictor.load(network)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["nii.gz", "nrrd", "dcm"])
 @pytest.mark.parametrize(("learnt", "kinds"), [(BYTES[3], BYTES), (DEEP[1], BYTES + DEEP)], ids=["bytes", "deep"])
 def test_one_cine_gives_the_same_pictures_and_masks_however_it_is_saved(tmp_path, ending, learnt, kinds):
@@ -153,7 +153,7 @@ def test_training_videos_are_turned_like_the_majority_with_their_masks(tmp_path)
         assert case.spacing == (1.25, 1.5)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_run_learns_the_same_from_files_that_are_stored_in_different_ways(tmp_path):
     settings = {"preset": "tiny", "train.max_steps": 4, "dataset.classes": list(SIDES.classes), "clip.size": [32, 48]}
     runs = []

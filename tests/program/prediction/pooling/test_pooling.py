@@ -79,7 +79,7 @@ def test_a_classifier_of_views_is_not_pooled():
         choose_pooling(StudyConfig(pool="mean"), videos, [CLASS])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("output", "truths", "answers"),
     [
@@ -129,7 +129,7 @@ def answers(table):
     return {row["case_id"]: float(row["predicted/ef"]) for row in read_rows(Path(table))}
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_commands_count_studies(words, medvid, refused, monkeypatch):
     monkeypatch.setattr(fitted, "NUM_STEPS", 20)
     medvid(*words, "--out", "run")
@@ -169,7 +169,7 @@ def test_a_patient_named_in_one_row_holds_for_the_study(words):
         assert [case.group_id for case in read(Path("merged.csv"), manifest.ManifestConfig()).cases] == ["p", "p", "t"]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_views_are_never_ignored_in_silence(words, medvid, refused):
     assert "needs one answer per study" in refused(*words, "study.views=[A]", "study.pool=none")
     medvid(*words, "study.views=[a,BB]", "--out", "run")
@@ -180,7 +180,7 @@ def test_views_are_never_ignored_in_silence(words, medvid, refused):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_refit_notices_other_parts(words, medvid):
     medvid(*words, "dataset.label_column=site", "--out", "run")
     refit = ("--config", "run/config.yaml", "train.max_steps=0", "--weights", "run/model.safetensors")
@@ -191,7 +191,7 @@ def test_a_refit_notices_other_parts(words, medvid):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_attention_does_not_depend_on_the_cache_of_features(words, medvid, monkeypatch):
     uneven = {"w": torch.ones(fitted.ATTENTION_WIDTH, 1), "std": torch.ones(1)}
     monkeypatch.setattr(fitted, "fit_attention_state", lambda *given: next(fitted._train_attention(*given)) | uneven)
@@ -202,7 +202,7 @@ def test_attention_does_not_depend_on_the_cache_of_features(words, medvid, monke
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("pool", ["views", "attention"])
 def test_folds_comparisons_and_processes(pool, words, medvid, refused, forked):
     medvid(*words, "train.max_steps=10", "split.test=0", "--out", "first")  # it learns from everybody

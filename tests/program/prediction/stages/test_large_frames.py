@@ -52,7 +52,7 @@ def test_masks_are_those_of_argmax_with_its_ties(threads, request):
         np.testing.assert_array_equal(maps, before)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("threads", [1, 2])
 def test_masks_computed_along_outlines_are_the_same(threads, request, monkeypatch):
     if threads == 2:

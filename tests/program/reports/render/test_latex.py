@@ -33,7 +33,7 @@ def test_letters_stay_letters_and_hyphens_hyphens():
     assert escape_tex("ą") == "\\medvidletter{ą}{0105}"
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("pdflatex"), reason="pdflatex is not installed")
 def test_it_compiles_and_fits(tmp_path):
     opening = r"\documentclass{article}\usepackage{booktabs,graphicx}\begin{document}"

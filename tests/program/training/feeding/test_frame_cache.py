@@ -140,7 +140,7 @@ def cases(tmp_path_factory):
     ]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(9))
 def test_kept_frames_give_the_same_bits(cases, tmp_path, seed):
     rng = np.random.default_rng(seed)
@@ -335,7 +335,7 @@ with folder.open_frame_caches(config, cases, (), 5, None, folder.Display()) as c
 """
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_no_picture_outlives_a_killed_process(forked, tmp_path):
     (tmp_path / "killed.py").write_text(KILLED)
     assert forked.run(str(tmp_path / "killed.py"), str(tmp_path / "cache"), check=False).returncode == 9
@@ -373,8 +373,8 @@ def test_a_temporary_folder_in_memory_is_not_used(tmp_path, monkeypatch):
     assert folder._find_temporary_disk() == tmp_path.resolve()
 
 
-@pytest.mark.is_slow
-@pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.is_slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.slow)])
 def test_a_run_decodes_less_and_ends_as_without_the_cache(medvid, tmp_path, decoded, capsys, workers):
     words = ("--model", "cnn", "--data", classes(tmp_path), "preset=tiny", "clip.frames=4", "augment.preset=light")
     words += ("train.epochs=3", "train.max_steps=null", "split.val=0.3", "split.test=0.3", "evaluate.overlays=0")
@@ -391,7 +391,7 @@ def test_a_run_decodes_less_and_ends_as_without_the_cache(medvid, tmp_path, deco
     assert not list((tmp_path / "cache").iterdir())
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_the_clips_of_ones_own_loop_are_kept_while_they_live(tmp_path, decoded):
     clips = open_clips(classes(tmp_path), "cnn", settings=["preset=tiny", f"cache={tmp_path / 'cache'}"])
     first, count = clips[0], len(decoded)
@@ -403,7 +403,7 @@ def test_the_clips_of_ones_own_loop_are_kept_while_they_live(tmp_path, decoded):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_two_processes_end_as_without_the_cache(forked, tmp_path):
     words = ("-m", "medvid", "--model", "cnn", "--data", str(classes(tmp_path)), "preset=tiny", "clip.frames=4")
     words += ("train.epochs=3", "train.batch_size=2", "evaluate.overlays=0", f"cache={tmp_path / 'cache'}")

@@ -23,7 +23,7 @@ from safetensors.torch import load_file
 
 from medvid.system import peers
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 
 ADDRESSES = {"alder": "10.77.0.1", "birch": "10.77.0.2"}
 UNET = "--model unet preset=tiny dataset.cases=9 dataset.frames=6 dataset.size=[48,48] evaluate.overlays=0"

@@ -63,7 +63,7 @@ def after_a_step(session):
     return session.network.state_dict()
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "settings"), [("vivim", ECHO), ("cnn-mamba", ("preset=tiny", "dataset.patients=4"))], ids=["vivim", "cnn"]
 )
@@ -138,7 +138,7 @@ def test_trying_sizes_leaves_no_trace(session):
     torch.testing.assert_close(after_a_step(auto), after_a_step(fixed), rtol=0, atol=0)
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_resumed_run_keeps_its_batch_size(medvid, tmp_path, monkeypatch):
     run = tmp_path / "run"
     with monkeypatch.context() as patch, pytest.raises(SystemExit):  # noqa: PT012
@@ -163,7 +163,7 @@ def test_one_process_says_that_it_does_not_shard(session):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("g++"), reason="needs a C++ compiler")
 def test_a_compiled_run_learns_the_same_and_saves_the_same_names(medvid, tmp_path):
     from torch._dynamo.utils import counters
@@ -189,7 +189,7 @@ def test_a_compiled_run_learns_the_same_and_saves_the_same_names(medvid, tmp_pat
 
 
 @pytest.mark.exhaustive
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_missing_compiler_is_a_sentence(command, tmp_path):
     words = [*command, "--model", "unet", *ECHO, "train.max_steps=1", "--out", tmp_path / "run"]
     bare = {**os.environ, "CXX": "absent", "TORCHINDUCTOR_CACHE_DIR": str(tmp_path), "CUDA_VISIBLE_DEVICES": ""}

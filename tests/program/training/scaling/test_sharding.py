@@ -7,7 +7,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-pytestmark = pytest.mark.is_slow
+pytestmark = pytest.mark.slow
 
 COMMON = "preset=tiny train.max_steps=4 train.batch_size=4 evaluate.overlays=0 optimizer.clip_norm=0.1"
 ECHO = "dataset.cases=9 dataset.frames=6 dataset.size=[48,48]"

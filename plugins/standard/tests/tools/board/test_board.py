@@ -22,7 +22,7 @@ def test_models_take_part_where_they_can_answer():
     assert "sam2-video" in list_eligible_models(QUESTIONS["heart"], plugins.registry(), ["sam2-video"])
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_a_model_that_fails_is_named_and_finished_runs_are_kept(tmp_path, monkeypatch, capsys):
     trained = board.train_rows
 

@@ -100,7 +100,7 @@ def test_plain_videos_can_only_be_predicted_on(check, data):
     assert "at most three frames of each video were checked" in check(data / "frames", "--quick")[1]
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_a_part_without_annotation_is_refused_as_in_training(check, refused, data, tmp_path):
     rows = [f"JPEGImages/p{patient},{'' if patient == 5 else patient % 2}" for patient in range(6)]

@@ -87,7 +87,7 @@ def hospital(folder, names, parts):
     return Path(folder, "manifest.csv")
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_export_pooling_calibration_and_other_data(medvid, checklist, refused, monkeypatch):
     monkeypatch.setattr("medvid.evaluation.analysis.calibration.RESAMPLES", 50)

@@ -109,7 +109,7 @@ def test_grad_cam_from_the_command(medvid, refused, tmp_path, capsys):
     )
 
 
-@pytest.mark.is_slow
+@pytest.mark.slow
 def test_integrated_gradients_of_a_number(medvid, tmp_path):
     """A network over clips, which names the number itself; the maps add up to what the video adds to it."""
     file, video = model_file(tmp_path, "r2plus1d", EF), write_video(tmp_path / "v.mp4")
