@@ -146,8 +146,9 @@ from medvid_core import plugins
 from medvid.planning.dataset_statistics import compute_dataset_statistics
 
 with standin.cuda():
-    composed = compose(plugins.registry(), sys.argv[1], None, sys.argv[2:])
-    print(json.dumps([rehearse(composed, survey(composed).typical, 0.01), [*standin.PRODUCTS], [*standin.WAITS]]))
+    composed = resolve_config(plugins.registry(), sys.argv[1], None, sys.argv[2:])
+    costs = benchmark_run(composed, compute_dataset_statistics(composed).typical, 0.01)
+    print(json.dumps([costs, [*standin.PRODUCTS], [*standin.WAITS]]))
 """
 
 
@@ -182,8 +183,8 @@ def waits(work):
     return standin.WAITS.total()
 
 import on_cuda
-counts = Weighted.counts
-Weighted.counts = lambda *given: {name: torch.tensor(7) for name in counts(*given)}
+counts = WeightedSum.counts
+WeightedSum.counts = lambda *given: {name: torch.tensor(7) for name in counts(*given)}
 with standin.cuda():
     x = torch.ones(3, device="cuda")
     found = [waits(work) for work in (

@@ -54,7 +54,7 @@ def write_videos(root, labelled, unlabelled=(), first=0):
 
 def write_cine(file, patient, seed):
     cine = pydicom.Dataset()
-    cine.SOPClassUID, cine.SOPInstanceUID = pydicom.make_uid.UltrasoundMultiFrameImageStorage, f"1.2.{seed + 1}"
+    cine.SOPClassUID, cine.SOPInstanceUID = pydicom.uid.UltrasoundMultiFrameImageStorage, f"1.2.{seed + 1}"
     cine.PatientID, cine.StudyInstanceUID, cine.SeriesInstanceUID = patient, f"1.3.{seed + 1}", f"1.4.{seed + 1}"
     cine.set_pixel_data(np.random.default_rng(seed).integers(0, 255, (3, SIDE, SIDE), np.uint8), "MONOCHROME2", 8)
     file.parent.mkdir(exist_ok=True)

@@ -16,7 +16,7 @@ HOLDER = """
 import sys, time
 from pathlib import Path
 from medvid_core.io.files import hold_lock
-with locked(Path(sys.argv[1])) as mine:
+with hold_lock(Path(sys.argv[1])) as mine:
     print(mine, flush=True)
     time.sleep(600)
 """

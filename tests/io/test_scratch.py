@@ -63,7 +63,7 @@ def test_what_no_lock_vouches_for_stays_for_a_day(tmp_path, monkeypatch, doubt):
 
     left = tmp_path / f".medvid-{files.hash_host()}-0123abcd"
     left.mkdir()
-    monkeypatch.setattr(abandoned, *(("locked", refuse) if doubt == "no locks" else ("hash_host", lambda: "none")))
+    monkeypatch.setattr(abandoned, *(("hold_lock", refuse) if doubt == "no locks" else ("hash_host", lambda: "none")))
     remove_abandoned(tmp_path)
     assert left.exists()
     os.utime(left, (0, 0))

@@ -166,7 +166,7 @@ def test_features_have_the_documented_shape_and_are_what_the_head_reads(variant)
     sizes = {"B": CLIPS, "T": FRAMES, "H": SIDE, "W": SIDE}
     sizes |= {"C": network.width} if hasattr(network, "width") else {}
     text = read_section(variant).split("`network.features")[1]
-    assert fits(features, text.partition("cues")[2] if "memory" in variant else text, sizes)
+    assert fits(features, text.partition("memory bank")[2] if "memory" in variant else text, sizes)
     if "memory" in variant:
         torch.testing.assert_close(network.score(features), outputs["anomaly"])
     elif system != "medivista-sam":

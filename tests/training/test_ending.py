@@ -27,19 +27,19 @@ FAILING = """
 import os, sys, time
 import medvid
 from medvid.cli.main import main
-from medvid.system import peers, speaker
+from medvid.system import error_reporting, peers
 from medvid.system.devices import create_accelerator
 from medvid import run as runs
 from medvid_core.errors import DataError
 
-speaker.HEAD_START_S = 0
+error_reporting.HEAD_START_S = 0
 caller, fault, ranks, others = sys.argv[1:]
 if others == "blocked":
     peers.GRACE_S = 1
 
 def work(request):
     accelerator = create_accelerator()
-    speaker.Speaker.advice = "Resume it."
+    error_reporting.ExitReport.advice = "Resume it."
     accelerator.wait_for_everyone()
     if os.environ["RANK"] in ranks:
         if fault == "kill":

@@ -174,8 +174,10 @@ for name in ("barrier", "all_reduce", "broadcast", "all_gather_object", "broadca
 def with_a_part_of_one_process(method, extra):
     return lambda *given: method(*given) | ({"rare": extra(*given)} if distributed.get_rank() else {})
 
-Weighted.counts = with_a_part_of_one_process(Weighted.counts, lambda loss, batch: 4)
-Weighted.__call__ = with_a_part_of_one_process(Weighted.__call__, lambda loss, _, batch: batch["video"].new_ones(()))
+WeightedSum.counts = with_a_part_of_one_process(WeightedSum.counts, lambda loss, batch: 4)
+WeightedSum.__call__ = with_a_part_of_one_process(
+    WeightedSum.__call__, lambda loss, _, batch: batch["video"].new_ones(())
+)
 main(sys.argv[1:])
 """
 

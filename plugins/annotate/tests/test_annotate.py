@@ -417,7 +417,7 @@ def test_only_the_table_of_paths_names_the_patient_of_a_cine(stand_in, tmp_path)
     (data := tmp_path / "data").mkdir()
     cine = pydicom.Dataset()
     cine.set_pixel_data(np.array([truth(frame) > 0 for frame in range(FRAMES)], np.uint8) * 200, "MONOCHROME2", 8)
-    cine.SOPClassUID, cine.Modality = pydicom.make_uid.UltrasoundMultiFrameImageStorage, "US"
+    cine.SOPClassUID, cine.Modality = pydicom.uid.UltrasoundMultiFrameImageStorage, "US"
     cine.PatientName, cine.PatientID = "Quillfeather^Ada", "90817263"
     cine.save_as(data / "Quillfeather.dcm", enforce_file_format=True)
     prompts = tmp_path / "prompts.json"

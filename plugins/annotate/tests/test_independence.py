@@ -126,7 +126,7 @@ class Session:
         after = self.look()
         assert_same(before, after, apart_from=name)
         old, new = before[frame], after[frame]
-        assert np.array_equal(new.merged_drawing[name], np.where(touched, tool == "brush", old.merged_drawing[name]))
+        assert np.array_equal(new.whole[name], np.where(touched, tool == "brush", old.whole[name]))
         assert np.array_equal(new.picture[~touched], old.picture[~touched])
         assert ((new.picture[touched] == name) == (tool == "brush")).all()
         if self.random.random() < 0.2:
@@ -154,7 +154,7 @@ class Session:
             assert after[frame].settled == labelled
             for old, new in zip(before, after, strict=True):
                 assert np.array_equal(old.picture, new.picture)
-                assert all(np.array_equal(old.merged_drawing[name], new.merged_drawing[name]) for name in self.classes)
+                assert all(np.array_equal(old.whole[name], new.whole[name]) for name in self.classes)
 
     def cross_and_take_away(self):
         """Brush a new class across a frame, accept the frame, and remove the class again in one of four ways."""
@@ -182,7 +182,7 @@ class Session:
             assert self.editor.following.state()["problem"] == ""
         for old, new in zip(before, self.look(), strict=True):
             assert new.settled == old.settled
-            assert all(np.array_equal(old.merged_drawing[name], new.merged_drawing[name]) for name in old.settled)
+            assert all(np.array_equal(old.whole[name], new.whole[name]) for name in old.settled)
 
     def restart(self):
         before, files, origins = self.look(), self.read_files(), self.editor.state("", 0)["origins"]
@@ -222,8 +222,8 @@ def assert_same(before, after, apart_from=None, in_order=True):
     """All classes but one have the same pixels, and are drawn on the same frames."""
     for old, new in zip(before, after, strict=True):
         assert old.settled - {apart_from} == new.settled - {apart_from}
-        for name in old.merged_drawing.keys() - {apart_from}:
-            assert np.array_equal(old.merged_drawing[name], new.merged_drawing[name])
+        for name in old.whole.keys() - {apart_from}:
+            assert np.array_equal(old.whole[name], new.whole[name])
         compared = (old.picture != apart_from) & (new.picture != apart_from)
         assert not in_order or np.array_equal(old.picture[compared], new.picture[compared])
 

@@ -38,7 +38,7 @@ class Formulas(torch.nn.Module):
         self.register_buffer("small", torch.tensor(1e-10))
 
     def forward(self, batch):
-        return [formula(batch["video"], self.read_downscaled) for formula in FORMULAS.values()]
+        return [formula(batch["video"], self.small) for formula in FORMULAS.values()]
 
 
 def test_any_network_keeps_its_tiny_constants_and_probabilities():

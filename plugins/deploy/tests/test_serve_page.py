@@ -185,7 +185,7 @@ def test_drop_a_clip_and_look(browser, pulled, tmp_path):
     from playwright.sync_api import expect
 
     with serving(tmp_path, pulled, "--max-megabytes", 1) as server:
-        assert re.fullmatch(r"page +http://127\.0\.0\.1:.*\n", server.shown_once)
+        assert re.fullmatch(r"page +http://127\.0\.0\.1:.*\n", server.said)
         page, odd = visit(browser, server)
         expect(page.get_by_role("note")).to_contain_text("Not a medical device")
         expect(page.locator("header")).to_contain_text(f"Intended use: Teaching {ODD}")
@@ -234,7 +234,7 @@ def test_a_killed_server_is_said_and_the_result_stays(browser, pulled, tmp_path)
         look(page, 1)
         drop(page, "long.mkv", made.as_video(frames=np.tile(made.cine(), (250, 1, 1))))
         expect(page.locator(".waiting")).to_contain_text("With the model")
-        server.pid.kill()
+        server.process.kill()
         expect(page.get_by_text("The connection to the server is lost")).to_be_visible()
         expect(page.locator(".waiting")).to_contain_text("Waiting for the connection")
         page.locator(".choose", has_text="short.mkv").click()
@@ -262,7 +262,7 @@ def test_point_at_it_behind_a_password(browser, tmp_path):
         assert read_largest_area(page) == pytest.approx(masks.sum((1, 2)).max(), rel=0.01)
 
     with serving(tmp_path, model, "--password") as server:
-        password = re.search(r"password (\S+);", server.shown_once)[1]
+        password = re.search(r"password (\S+);", server.said)[1]
         assert (
             server.ask("/")[0]
             == server.ask("/page/status", Authorization=f"Basic {base64.b64encode(b'a:b').decode()}")[0]
@@ -342,7 +342,7 @@ def test_the_examples_of_the_manual_call_the_model(tmp_path):
 
     with serving(tmp_path, model, "--max-megabytes", 1) as server:
         address, idle = server.url.rstrip("/"), server.files()
-        announced = re.match(r"api +(\S+)", server.pid.stdout.readline())[1]
+        announced = re.match(r"api +(\S+)", server.process.stdout.readline())[1]
         assert json.loads(server.ask(announced.removeprefix(address))[1])["servers"] == [{"url": server.root}]
         for line in blocks["bash"].replace("ADDRESS/", server.url).splitlines():
             subprocess.run([*shlex.split(line), "--noproxy", "*"], cwd=tmp_path, check=True, capture_output=True)

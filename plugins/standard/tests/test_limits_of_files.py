@@ -66,9 +66,9 @@ def write_cine(path):
         nrrd_storage.write(path, FRAMES, FRAMES.shape, (1, 1), {})
     else:
         dataset = pydicom.Dataset()
-        dataset.SOPClassUID = pydicom.make_uid.UltrasoundMultiFrameImageStorage
+        dataset.SOPClassUID = pydicom.uid.UltrasoundMultiFrameImageStorage
         dataset.set_pixel_data(FRAMES, "MONOCHROME2", 8)
-        dataset.file_meta.TransferSyntaxUID = pydicom.make_uid.DeflatedExplicitVRLittleEndian
+        dataset.file_meta.TransferSyntaxUID = pydicom.uid.DeflatedExplicitVRLittleEndian
         dataset.save_as(path, enforce_file_format=True)
     return path
 

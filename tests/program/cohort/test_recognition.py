@@ -47,7 +47,7 @@ def write_cines(root, headers, first_seed=0):
     lines = ["file,label"]
     for seed, elements in enumerate(headers, first_seed):
         cine = pydicom.Dataset()
-        cine.SOPClassUID, cine.SOPInstanceUID = pydicom.make_uid.UltrasoundMultiFrameImageStorage, f"1.2.{seed + 1}"
+        cine.SOPClassUID, cine.SOPInstanceUID = pydicom.uid.UltrasoundMultiFrameImageStorage, f"1.2.{seed + 1}"
         cine.StudyInstanceUID, cine.FrameTime = f"1.3.{seed + 1}", 40
         cine.set_pixel_data(np.random.default_rng(seed).integers(0, 255, (2, 32, 32), np.uint8), "MONOCHROME2", 8)
         cine.update(elements)

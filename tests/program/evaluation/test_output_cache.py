@@ -85,7 +85,7 @@ def test_the_reserve_of_the_disk_stays_free_for_checkpoints(tmp_path, monkeypatc
     config = SimpleNamespace(cache=str(tmp_path), train=SimpleNamespace(cache_gb=None))
     with open_output_cache(config, Counted(), alone) as cache:
         cache.run(cache.network, make_batch(1))
-        disk.weightless_methods = RESERVED_BYTES  # decoded frames have taken the rest
+        disk.free = RESERVED_BYTES  # decoded frames have taken the rest
         for frames in (1, 2, 2):
             cache.run(cache.network, make_batch(frames))
     assert len(cache.network.calls) == 3

@@ -173,7 +173,7 @@ import sys
 from pathlib import Path
 from medvid.cli.main import main
 from medvid.training import outcome
-outcome.run_folder = lambda *names: Path("runs/same-second")
+outcome.make_run_folder_name = lambda *names: Path("runs/same-second")
 main()
 """
 

@@ -266,8 +266,8 @@ def item(**elements):
 
 def ultrasound(path, pixels, **elements):
     made = pydicom.Dataset()
-    made.update({f"{level}InstanceUID": pydicom.make_uid.generate_uid() for level in ("Study", "Series", "SOP")})
-    made.update({"SOPClassUID": pydicom.make_uid.UltrasoundMultiFrameImageStorage, "Modality": "US", "FrameTime": 40})
+    made.update({f"{level}InstanceUID": pydicom.uid.generate_uid() for level in ("Study", "Series", "SOP")})
+    made.update({"SOPClassUID": pydicom.uid.UltrasoundMultiFrameImageStorage, "Modality": "US", "FrameTime": 40})
     made.update(
         dict.fromkeys(("PatientBirthDate", "PatientSex", "StudyID", "StudyDate", "StudyTime", "AccessionNumber"), "")
     )
@@ -287,7 +287,7 @@ def test_cines_and_their_dicom_segmentations(tmp_path, algorithm, kind):
     seg.set_pixel_data(pixels, "MONOCHROME2", 8)
     seg.update(
         {
-            "SOPClassUID": pydicom.make_uid.SegmentationStorage,
+            "SOPClassUID": pydicom.uid.SegmentationStorage,
             "Modality": "SEG",
             "SegmentationType": kind,
             "MaximumFractionalValue": 1,
@@ -322,7 +322,7 @@ def test_cines_and_their_dicom_segmentations(tmp_path, algorithm, kind):
 @pytest.mark.parametrize("crop", [False, True])
 def test_a_dicom_series_that_slicer_has_loaded_as_a_volume(tmp_path, crop):
     (tmp_path / "clip").mkdir()
-    same = {"SOPClassUID": pydicom.make_uid.MRImageStorage, "Modality": "MR", "PixelSpacing": [1.25, 1.5]}
+    same = {"SOPClassUID": pydicom.uid.MRImageStorage, "Modality": "MR", "PixelSpacing": [1.25, 1.5]}
     same |= {"StudyInstanceUID": "1.2", "SeriesInstanceUID": "1.3", "ImagePositionPatient": [-20, 31, 44]}
     for frame, pixels in enumerate(noise()):
         own = {"ImageOrientationPatient": [0.6, 0.8, 0, 0, 0, -1], "TriggerTime": 40 * frame}

@@ -170,10 +170,10 @@ def test_helpers_end_with_the_process_that_started_them(tmp_path, forked):
         import os, sys
         from pathlib import Path
         from medvid_standard.prepare import helpers
-        helpers._START = helpers._START.split("with open")[0] + "import time; time.sleep(600)"
+        helpers._HELPER_SCRIPT = helpers._HELPER_SCRIPT.split("with open")[0] + "import time; time.sleep(600)"
         popen = helpers.subprocess.Popen
         helpers.subprocess.Popen = lambda *a, **k: print((p := popen(*a, **k)).pid, flush=True) or p
-        with helpers.helped([], None, Path(sys.argv[1]), 1):
+        with helpers.run_helpers([], None, Path(sys.argv[1]), 1):
             os.kill(os.getpid(), 9)
     """
     done = forked.run("-c", textwrap.dedent(code), tmp_path, check=False)

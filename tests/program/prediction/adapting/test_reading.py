@@ -50,7 +50,7 @@ def save(image, path):
     elif path.suffix == ".dcm":
         file, lengths = pydicom.Dataset(), np.linalg.norm(affine[:3, :2], axis=0)
         file.set_pixel_data(np.ascontiguousarray(values.T), "MONOCHROME2", 8 * values.itemsize)
-        file.SOPClassUID, file.Modality, file.FrameTime = pydicom.make_uid.MRImageStorage, "MR", 40
+        file.SOPClassUID, file.Modality, file.FrameTime = pydicom.uid.MRImageStorage, "MR", 40
         file.ImageOrientationPatient = (affine[:3, :2] / lengths).T.ravel().tolist()
         file.ImagePositionPatient, file.PixelSpacing = affine[:3, 3].tolist(), lengths[::-1].tolist()
         file.WindowCenter, file.WindowWidth = 100, 150

@@ -326,7 +326,7 @@ from medvid.settings.training import TrainConfig
 from medvid_core.data.cases import Case, Source
 from medvid.training.feeding import folder
 
-folder.RESERVE = 0
+folder.RESERVED_BYTES = 0
 cases = [Case(case_id="a", group_id="a", frames=1, streams={"video": Source(reader="video", paths=("a",))})]
 config = SimpleNamespace(cache=sys.argv[1], clip=ClipConfig(), train=TrainConfig())
 with folder.open_frame_caches(config, cases, (), 5, None, folder.Display()) as caches:

@@ -39,7 +39,7 @@ from medvid.cli.main import main
 from medvid_core.training import loop
 from medvid.system import peers
 
-peers.PROBES = 2  # less to wait for
+peers.MAX_MISSED_PROBES = 2  # less to wait for
 peers.GRACE_S = 3.0
 
 def step(session, *more, real=loop.train_step):
@@ -261,11 +261,11 @@ def test_a_host_that_loses_power_is_named_and_the_run_resumes(hosts, undisturbed
     started = hosts.paused(f"{LONG} --out {dead}", dead)
     hosts.ip(dead, "link set eth0 down")
     hosts.signal(dead, signal.SIGKILL)
-    seconds = hosts.until(lambda: "medvid-run: error" in hosts.shown_once(left))
+    seconds = hosts.until(lambda: "medvid-run: error" in hosts.said(left))
     print(f"\n{dead} was named after {seconds:.0f} s")
     assert started[left].wait(600) != 0
-    assert f"error: Host {dead} has stopped answering" in hosts.shown_once(left)
-    assert f" train --resume {dead}\n" in hosts.shown_once(left)
+    assert f"error: Host {dead} has stopped answering" in hosts.said(left)
+    assert f" train --resume {dead}\n" in hosts.said(left)
     hosts.ip(dead, "link set eth0 up")
     assert "resumes  at step" in assert_resumes(hosts, dead, undisturbed)
 
@@ -275,8 +275,8 @@ def test_a_killed_process_is_named(hosts):
     started = hosts.paused(f"{LONG} --out killed", "birch")
     (worker,) = psutil.Process(started["birch"].pid).children()
     worker.kill()
-    print(f"\nnamed after {hosts.until(lambda: 'medvid-run: error' in hosts.shown_once('alder')):.0f} s")
-    assert "error: Process 1 on host birch was killed" in hosts.shown_once("alder")
+    print(f"\nnamed after {hosts.until(lambda: 'medvid-run: error' in hosts.said('alder')):.0f} s")
+    assert "error: Process 1 on host birch was killed" in hosts.said("alder")
 
 
 @pytest.mark.exhaustive
@@ -285,11 +285,11 @@ def test_a_schedulers_signal_to_every_process_loses_no_step(hosts, undisturbed):
     started = hosts.paused(f"{LONG} train.workers=1 --out timed", "birch")
     for host in ADDRESSES:
         hosts.signal(host, signal.SIGTERM)
-    hosts.until(lambda: "Stopping after this step" in hosts.shown_once("birch"))
+    hosts.until(lambda: "Stopping after this step" in hosts.said("birch"))
     (hosts.folder / "pause").unlink()
     for process in started.values():
         process.wait(600)
-    assert "Stopped at step 32." in hosts.shown_once("alder")
+    assert "Stopped at step 32." in hosts.said("alder")
     assert "resumes  at step 32" in assert_resumes(hosts, "timed", undisturbed)
 
 
@@ -323,4 +323,4 @@ def test_the_slurm_script_of_the_guide_starts_and_resumes(hosts):
         launcher, *words = subprocess.check_output(sbatch, cwd=hosts.folder, text=True).splitlines()
         assert launcher == "torchrun"
         hosts.wait({host: hosts.on(host, ["torch.distributed.run", *words]) for host in ADDRESSES})
-        assert expected in hosts.shown_once("alder")
+        assert expected in hosts.said("alder")

@@ -45,7 +45,7 @@ def step(session, batches, lr, stop, real=loop.train_step):
 
 def build_initial_network(start, info, real=setup.build_initial_network):
     network, *others = real(start, info)
-    if not start.composed.config.train.shard:  # laid out as shards are, so that both runs round alike
+    if not start.resolved.config.train.shard:  # laid out as shards are, so that both runs round alike
         network.to(memory_format=torch.contiguous_format)
     return network, *others
 
