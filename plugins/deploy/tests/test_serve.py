@@ -437,7 +437,7 @@ def test_folders_of_killed_servers_are_removed(tmp_path, monkeypatch):
 def test_a_killed_server_leaves_no_file(tmp_path):
     program = (
         "from medvid_deploy.serve.workspace import open_workspace\n"
-        "with workspace() as folder: (folder / 'clip').touch(); print(flush=True); input()"
+        "with open_workspace() as folder: (folder / 'clip').touch(); print(flush=True); input()"
     )
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-c", program], env=os.environ | {"TMPDIR": str(tmp_path)}, **pipes) as page:

@@ -105,7 +105,7 @@ def test_a_card_is_described_and_mamba_ssm_joins_on_it(monkeypatch):
     monkeypatch.setattr(torch.cuda, "get_device_properties", {"cuda:1": card}.get)
     assert doctor_benchmark.describe_hardware("cuda:1").startswith("RTX 4090, 24 GiB, compute capability 8.9, ")
     for module in ("backends", "timing"):
-        monkeypatch.setattr(f"medvid_scan.{module}.absence", {}.get)
+        monkeypatch.setattr(f"medvid_scan.{module}.explain_unavailability", {}.get)
     assert timing._list_backends("cuda:1") == ["triton", "torch", "mamba-ssm"]
 
 
