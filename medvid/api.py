@@ -107,10 +107,16 @@ def train(
         "yes": accept_terms,
     }
     settings, loss = extract_custom_loss(settings, loss)
-    source_run = options["resume"] or options["weights"]
-    register_from_run = register_trained_model if resume else register_model_for_weights
+    # If the run continues or starts from a stored model, a user-defined network must match that model.
+    stored_model_path = options["resume"] or options["weights"]
+    if not stored_model_path:
+        model_registration = register_model_temporarily(model)
+    elif resume:
+        model_registration = register_trained_model(stored_model_path, model)
+    else:
+        model_registration = register_model_for_weights(stored_model_path, model)
     with (
-        register_from_run(source_run, model) if source_run else register_model_temporarily(model) as model_name,
+        model_registration as model_name,
         register_components(loss, metrics, callbacks) as component_overrides,
         register_optimizer_and_transform(optimizer, transform, settings, options["resume"]) as training_settings,
     ):
@@ -121,7 +127,8 @@ def train(
         elif component_overrides:
             # A resumed run has stored the names of its components, and needs only the objects.
             _check_components(options["resume"], component_overrides)
-        options = {"model": None if resume and not isinstance(model, str) else model_name, **options}
+        keeps_stored_model_name = bool(resume) and not isinstance(model, str)
+        options = {"model": None if keeps_stored_model_name else model_name, **options}
         request = TrainingRequest(settings=overrides, **options)
         return run_as_command("train", lambda: runs.train(request), options, overrides, device, verbose)
 
@@ -187,14 +194,7 @@ def evaluate(
     data_name = expand_to_text("data", data)
     folder = expand_to_path("out", out)
     overrides = to_overrides(settings)
-    if by is None:
-        columns = []
-    elif isinstance(by, Iterable) and not isinstance(by, str):
-        columns = list(by)
-    else:
-        columns = [by]
-    if not all(isinstance(column, str) for column in columns):
-        raise ConfigError(f"by={by!r} cannot be used. Give the name of a column, or a list of names.")
+    columns = _list_breakdown_columns(by)
     options = {"run_or_file": run_path, "data": data_name, "split": split, "by": columns, "out": folder}
 
     def run_evaluation() -> Path:
@@ -206,6 +206,16 @@ def evaluate(
     with register_trained_model(run_path, model), register_components(None, metrics) as metric_overrides:
         overrides += metric_overrides
         return run_as_command("evaluate", run_evaluation, options, overrides, device, verbose)
+
+
+def _list_breakdown_columns(by: str | Sequence[str] | None) -> list[str]:
+    """Return the ``by`` argument of `evaluate` as a list of column names."""
+    if by is None:
+        return []
+    columns = list(by) if isinstance(by, Iterable) and not isinstance(by, str) else [by]
+    if not all(isinstance(column, str) for column in columns):
+        raise ConfigError(f"by={by!r} cannot be used. Give the name of a column, or a list of names.")
+    return columns
 
 
 def clips(
@@ -265,8 +275,15 @@ def run_as_command(
 ) -> StoredRun:
     """Run ``action`` as the command line would (console, device, processes), and return the run that it wrote.
 
-    The caller's global state is restored afterwards. The run records the equivalent command line, which is built from
-    ``options`` and ``settings``.
+    The caller's global state is restored afterwards.
+
+    Args:
+        command: the name of the command, such as ``train``.
+        action: does the work, and returns the folder that it wrote.
+        options: the command's options by name. With ``settings``, they form the command line that the run records.
+        settings: the command's positional arguments, such as ``key=value`` overrides.
+        device: as for `train`.
+        verbose: as for `train`.
     """
     flags = [f"--{flag}" if value is True else f"--{flag}={value}" for flag, value in options.items() if value]
     arguments = Namespace(**{"command": command, "settings": settings, "from_python": True, **options})

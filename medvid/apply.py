@@ -1,4 +1,25 @@
-"""The ``predict`` command: runs inference (`medvid.prediction`) on each video, and writes its files and reports."""
+"""The ``predict`` command: runs a trained model on new videos, and writes its predictions and reports to a folder.
+
+`predict` loads the model, finds the videos, skips those that an earlier call has finished, and preprocesses the rest.
+A `_PredictionJob` then fills one folder per case, and finally writes the overview of all cases. The inference itself
+is in `medvid.prediction`. For a segmentation model, the result is::
+
+    predictions/
+        predictions.csv        one row per case
+        predictions.html       the overview page
+        video1/
+            masks/             one PNG per frame
+            frames.csv         one row per frame
+            prediction.csv     the row of this case
+            overlay.webm
+            made.json          the provenance: which model, settings and video have produced this folder
+
+Terms:
+    case: what gets one prediction: a video, or a study (the videos of one examination) if the model pools them.
+    assessment: the quality check that a model's preprocessor may make of a video. It can end in a refusal: the video
+        is then not predicted on, and its folder holds only the assessment.
+    remark: a message for the user. One of the kind ``caution`` is a warning; the others are notes.
+"""
 
 import math
 import os
@@ -129,87 +150,129 @@ def predict(
         ConfigError: the overlap does not fit the model's clips, or the model takes no prompts; or several data sets
             match the layout of ``path``, or a setting does not fit.
     """
-    settings = to_overrides(settings)
-    data_overrides = [override for override in settings if not override.startswith("study.")]
-    require_dataset_overrides(
-        [override for override in data_overrides if not override.startswith(CLIP_OVERRIDE_PREFIXES)]
-    )
+    overrides = to_overrides(settings)
+    data_overrides = _select_data_overrides(overrides)
     writer_spec = registry().get(WriterSpec, format) if format else None
+
+    # Load the model and find the videos. Grouping them by study returns a predictor with the matching pooling.
     predictor = Predictor.load(model_or_run, progress, model=model, precision=precision)
-    videos = predictor.open(path, settings=data_overrides, overlap=overlap, cache=cache).by_study(settings)
-    predictor = videos.predictor  # with the pooling that applies now
+    videos = predictor.open(path, settings=data_overrides, overlap=overlap, cache=cache).by_study(overrides)
+    predictor = videos.predictor
     predictor.say("note", videos.notes)
     predictor.say("caution", predictor.cautions())
     prompts_by_case = {} if prompts is None else _read_prompts(videos, prompts)
-    # Predictions that are already in ``out`` are reused only if they were made with these same options.
-    provenance = {
+
+    # Skip the cases that ``out`` already holds. They are reused only if they were predicted with these same options.
+    recorded_options = {
         "overlap": overlap,
         "video": video,
-        "data": list(settings),
+        "data": list(overrides),
         "prompts": prompts and sha256(Path(prompts)),
     }
     if writer_spec:
-        provenance["format"] = writer_spec.name
-    folders = videos.folders(out, "prediction", provenance)
-    pending = folders.find_remaining(predictor.accelerator)
-    writer = _build_writer(writer_spec, folders, predictor) if writer_spec else None
-    _log_start(predictor, len(videos.found), len(pending.cases))
-    prepared = videos.prepare(pending.keep_refused())
+        recorded_options["format"] = writer_spec.name
+    case_folders = videos.folders(out, "prediction", recorded_options)
+    folder_names = [folder_name for _, folder_name in case_folders.opened.cases]
+    pending_videos = case_folders.find_remaining(predictor.accelerator)
+    writer = _build_writer(writer_spec, case_folders, predictor) if writer_spec else None
+    _log_start(predictor, num_cases=len(folder_names), num_pending=len(pending_videos.cases))
+
+    # Preprocess. A video that the preprocessor refuses stays in the list, because it gets a folder with the reason.
+    prepared_videos = videos.prepare(pending_videos.keep_refused())
     if not prompts_by_case:
-        accepted_cases = [case for case, _ in prepared.cases if not (case.assessment and case.assessment.refusal)]
+        accepted_cases = [case for case, _ in prepared_videos.cases if not _is_refused(case)]
         check_positions(predictor, accepted_cases, videos.windows)
-    windows = replace(videos.windows, watch=predictor.progress.frames)
-    job = _PredictionJob(predictor, windows, prompts_by_case, writer, video, _load_earlier_warnings(folders, pending))
-    _, read_errors = folders.write(prepared, predictor.accelerator, predictor.progress, job.write, job.measure_loads)
-    predictor.write_lineage(folders.out)
-    job.finish(Path(out), read_errors, single_file, {name for _, name in folders.opened.cases})
-    return [folders.out / name for _, name in folders.opened.cases]
+
+    # Predict case by case, and then write the overview.
+    job = _PredictionJob(
+        predictor=predictor,
+        windows=replace(videos.windows, watch=predictor.progress.frames),
+        prompts_by_case=prompts_by_case,
+        writer=writer,
+        writes_overlay=video,
+        remarks_by_case=_load_earlier_warnings(case_folders, pending_videos),
+    )
+    _, read_errors = case_folders.write(
+        prepared_videos, predictor.accelerator, predictor.progress, job.write, job.measure_loads
+    )
+    predictor.write_lineage(case_folders.out)
+    job.finish(Path(out), read_errors, single_file, set(folder_names))
+    return [case_folders.out / folder_name for folder_name in folder_names]
+
+
+def _select_data_overrides(overrides: Sequence[str]) -> list[str]:
+    """Return the overrides that control how videos are read. Raises `ConfigError` if ``predict`` does not take one."""
+    data_overrides = [override for override in overrides if not override.startswith("study.")]
+    dataset_overrides = [override for override in data_overrides if not override.startswith(CLIP_OVERRIDE_PREFIXES)]
+    require_dataset_overrides(dataset_overrides)
+    return data_overrides
+
+
+def _is_refused(case: Case) -> bool:
+    """Return whether the preprocessor's quality check has rejected a video."""
+    return bool(case.assessment and case.assessment.refusal)
 
 
 @dataclass(frozen=True)
 class _PredictionJob:
-    """Writes the predictions of one ``predict`` call, and collects the warnings and errors to report at its end.
+    """Writes the predictions of one ``predict`` call.
+
+    `write` is called for each case, and adds to ``remarks_by_case`` and ``report_errors``. `finish` is called once at
+    the end, and reports what these two have collected.
 
     Attributes:
-        remarks: by case id, the warnings and notes about that video, as opposed to those about the model.
+        predictor: the model, with its device and its console.
+        windows: how a video is cut into the clips that the network takes.
+        prompts_by_case: the user's prompts, such as points or boxes, by case id; empty if there are none.
+        writer: a plugin's writer of an additional output format; None if no format was requested.
+        writes_overlay: whether each case gets an overlay video.
+        remarks_by_case: by case id, the warnings and notes about that video, as opposed to those about the model.
         report_errors: errors raised while rendering reports; the first is re-raised at the end.
+        observers: the plugins that are notified of each prediction.
     """
 
     predictor: Predictor
     windows: Windows
-    prompts: Mapping[str, Prompts]
+    prompts_by_case: Mapping[str, Prompts]
     writer: Writer | None
-    video: bool
-    remarks: dict[str, list[Remark]]
+    writes_overlay: bool
+    remarks_by_case: dict[str, list[Remark]]
     report_errors: list[ReportError] = field(default_factory=list)
     observers: Observers = field(default_factory=lambda: Observers(registry()))
 
     def measure_loads(self, cases: Sequence[Case]) -> Sequence[float]:
-        """Return the fraction of a GPU's batch that each case fills. Prompted and assessed videos are not batched."""
-        if self.prompts or any(case.assessment for case in cases):
+        """Return the fraction of a GPU's batch that each case fills, so that short videos can share a batch.
+
+        Videos with prompts or an assessment get an infinite load, which makes each of them run alone.
+        """
+        if self.prompts_by_case or any(case.assessment for case in cases):
             return [math.inf] * len(cases)
         return measure_loads(self.predictor.abilities, self.predictor.info.outputs, cases, self.windows)
 
     def write(self, case: Case, folder: Path) -> None:
-        """Fill the folder of a case, and let plugins add to it. DataError: the case cannot be read."""
-        with cache_frames() if find_mask_output(self.predictor.info.outputs) else nullcontext():
+        """Fill the folder of a case, and let plugins add to it. Raises `DataError` if the case cannot be read."""
+        predicts_masks = find_mask_output(self.predictor.info.outputs) is not None
+        with cache_frames() if predicts_masks else nullcontext():
             self._fill_folder(case, folder)
 
     def _fill_folder(self, case: Case, folder: Path) -> None:
+        """Write the assessment of a case, if it has one, and then its prediction or its refusal."""
         if assessment := case.assessment:
             with self._defer_report_errors():
-                write_assessment(assessment, folder, self.video)
+                write_assessment(assessment, folder, self.writes_overlay)
             if assessment.refusal:
                 self._write_refusal(case.case_id, assessment, folder)
                 return
-        prompts = self.prompts.get(case.case_id)
-        predicted = replace(predict_into(folder, self.predictor, case, self.windows, prompts), video=self.video)
+        prompts = self.prompts_by_case.get(case.case_id)
+        predicted = predict_into(folder, self.predictor, case, self.windows, prompts)
+        predicted = replace(predicted, video=self.writes_overlay)
         _write_tables(predicted, self.predictor.info)
+        # Cases that share a batch run in threads of their own. Reports and plugins must run in the main thread.
         call_in_network_thread(partial(self._publish, case, predicted))
 
     def _publish(self, case: Case, predicted: Predicted) -> None:
         """Render a prediction's report, and pass the prediction to the format writer and the observer plugins."""
-        self.remarks[case.case_id] = [remark for remark in predicted.prediction.remarks if not remark.of_model]
+        self.remarks_by_case[case.case_id] = [remark for remark in predicted.prediction.remarks if not remark.of_model]
         self.predictor.say("note", note_unreadable_clips(case, predicted.scored))
         if self.writer:
             self.writer.write(predicted)
@@ -229,43 +292,67 @@ class _PredictionJob:
     def _write_refusal(self, case_id: str, assessment: Assessment, folder: Path) -> None:
         """Write the table row and the report card of a video that the preprocessor has rejected."""
         model_remarks = self.predictor.list_remarks_on_model()
-        self.remarks[case_id] = make_remarks("caution", assessment.cautions)
+        self.remarks_by_case[case_id] = make_remarks("caution", assessment.cautions)
         make_assessment_card(assessment, model_remarks).write(folder)
         write_json(folder / PROVENANCE_FILE, {"refusal": assessment.refusal})
-        cautions = " ".join([*map(str, model_remarks), *assessment.cautions])
-        write_rows(folder / CASE_TABLE, [assessment.row | {"cautions": cautions, "refused": "yes"}])
+        warning_text = " ".join([*map(str, model_remarks), *assessment.cautions])
+        write_rows(folder / CASE_TABLE, [assessment.row | {"cautions": warning_text, "refused": "yes"}])
 
-    def finish(self, out: Path, read_errors: Mapping[str, str], single_file: bool, case_folders: Set[str]) -> None:
+    def finish(self, out: Path, read_errors: Mapping[str, str], single_file: bool, folder_names: Set[str]) -> None:
         """Write the table and the page of all cases, log the warnings, and then raise any deferred error.
 
-        A ``single_file`` page is made for sending, so it shows only this call's ``case_folders``, not earlier results.
+        Args:
+            out: the folder that holds the folders of the cases.
+            read_errors: the error message of each case that could not be read, by case id.
+            single_file: whether the page embeds its images and videos.
+            folder_names: the folders of this call's cases. ``out`` may also hold those of other calls.
         """
         accelerator = self.predictor.accelerator
         waiting_group = create_waiting_group(accelerator.num_processes)
-        if accelerator.is_main_process and (table := write_summary_table(out)):
-            self.predictor.progress.say(f"list     {table}")
-            members = [get_model_info(member) for member in self.predictor.members]
-            model_description = [describe_outputs(self.predictor.info), *describe_training(members)]
-            rows = list(read_rows(table))
-            shown_rows = [row for row in rows if row["folder"] in case_folders] if single_file else rows
-            with self._defer_report_errors():
-                write_gallery(out, shown_rows, read_errors, about=model_description, single_file=single_file)
-                if len(shown_rows) < len(rows):  # like the list, this table covers the whole folder
-                    write_biplane(out, rows)
-        if self.writer and accelerator.is_main_process:
-            self.writer.finish()
+        if accelerator.is_main_process:
+            self._write_overview(out, read_errors, single_file, folder_names)
+            if self.writer:
+                self.writer.finish()
         # This is also a barrier. Raise only after it: an error in one process would end the others mid-write.
-        remarks = gather_results(self.remarks, accelerator.num_processes, waiting_group)
-        merged = merge_remarks(sorted(remarks.items()))
-        self.predictor.say("note", [str(remark) for remark in merged if remark.kind in ("note", "caveat")])
-        self.predictor.say("caution", [str(remark) for remark in merged if remark.kind == "caution"])
-        page = out / "predictions.html"
-        if page.is_file():
-            size = f" ({page.stat().st_size / 10**6:.1f} MB, with its pictures and videos)" if single_file else ""
-            self.predictor.progress.say(f"page     {page}{size}")
+        remarks_of_all_processes = gather_results(self.remarks_by_case, accelerator.num_processes, waiting_group)
+        self._log_remarks(remarks_of_all_processes)
+        self._log_page(out / "predictions.html", single_file)
         raise_if_cases_failed(read_errors)
         if self.report_errors:
             raise self.report_errors[0]
+
+    def _write_overview(
+        self, out: Path, read_errors: Mapping[str, str], single_file: bool, folder_names: Set[str]
+    ) -> None:
+        """Write ``predictions.csv`` and ``predictions.html``, which cover all cases in ``out``, if there are any.
+
+        A ``single_file`` page is made for sending, so it shows only this call's cases, and no earlier results.
+        """
+        table_path = write_summary_table(out)
+        if not table_path:
+            return
+        self.predictor.progress.say(f"list     {table_path}")
+        member_infos = [get_model_info(member) for member in self.predictor.members]  # several for an ensemble
+        model_description = [describe_outputs(self.predictor.info), *describe_training(member_infos)]
+        rows = list(read_rows(table_path))
+        shown_rows = [row for row in rows if row["folder"] in folder_names] if single_file else rows
+        with self._defer_report_errors():
+            write_gallery(out, shown_rows, read_errors, about=model_description, single_file=single_file)
+            if len(shown_rows) < len(rows):
+                # Like predictions.csv, the table of biplane (two-view) heart volumes covers all cases in the folder.
+                write_biplane(out, rows)
+
+    def _log_remarks(self, remarks_by_case: Mapping[str, Sequence[Remark]]) -> None:
+        """Log the notes and then the warnings. A message that applies to several cases is logged once."""
+        remarks = merge_remarks(sorted(remarks_by_case.items()))
+        self.predictor.say("note", [str(remark) for remark in remarks if remark.kind in ("note", "caveat")])
+        self.predictor.say("caution", [str(remark) for remark in remarks if remark.kind == "caution"])
+
+    def _log_page(self, page_path: Path, single_file: bool) -> None:
+        """Log the path of the overview page, if there is one, and its size if it is made for sending."""
+        if page_path.is_file():
+            size = f" ({page_path.stat().st_size / 10**6:.1f} MB, with its pictures and videos)" if single_file else ""
+            self.predictor.progress.say(f"page     {page_path}{size}")
 
 
 def predict_into(
@@ -275,9 +362,9 @@ def predict_into(
     mask_output = find_mask_output(predictor.info.outputs)
     if mask_output is not None:
         blocks = TrackedBlocks(predictor.masks(case, windows, prompts))
-        files, pixels = write_masks(blocks, folder / "masks", mask_output.classes, name_frames(case))
-        written_masks = CollectedMasks(blocks, pixels, lambda frame: read_mask(files[frame]))
-        return Predicted(folder=folder, prediction=predictor.conclude(case, windows, written_masks), masks=files)
+        mask_files, pixel_counts = write_masks(blocks, folder / "masks", mask_output.classes, name_frames(case))
+        written_masks = CollectedMasks(blocks, pixel_counts, lambda frame: read_mask(mask_files[frame]))
+        return Predicted(folder=folder, prediction=predictor.conclude(case, windows, written_masks), masks=mask_files)
     # The out-of-distribution check runs in the background: the few frames it reads may lie far from a keyframe.
     with Worker("medvid-unlike") as worker:
         get_ood_result = None
@@ -290,27 +377,40 @@ def _write_tables(predicted: Predicted, info: ModelInfo) -> None:
     """Write the CSV tables of a case, and the records of its crop and its test-time normalisation."""
     folder = predicted.folder
     prediction = predicted.prediction
-    mask_output = find_mask_output(info.outputs)
+    _write_input_records(predicted, info)
+    _write_event_tables(predicted, info)
+    if find_mask_output(info.outputs) is None and prediction.scored:
+        write_frame_table(folder / StoredRun.FRAMES, [prediction.scored], info.outputs)
+    elif frame_rows := prediction.frame_rows:
+        write_rows(folder / StoredRun.FRAMES, frame_rows)
+    write_rows(folder / CASE_TABLE, [prediction.row])
+
+
+def _write_input_records(predicted: Predicted, info: ModelInfo) -> None:
+    """Record how the video was changed for the network: its crop to the ultrasound sector, and its normalisation."""
+    prediction = predicted.prediction
     crop = find_crop(prediction.case, info.clip_config())
     if crop is not None:
         height, width = image_size(prediction.case.streams["video"])
         crop_record = {"fan_crop": info.fan_crop, **crop._asdict(), "source_height": height, "source_width": width}
-        write_json(folder / "crop.json", crop_record)
+        write_json(predicted.folder / "crop.json", crop_record)
     if prediction.adaptation and prediction.adaptation.steps:
-        write_json(folder / PROVENANCE_FILE, {"adaptation": prediction.adaptation.to_dict()})
-    segments = [row for timeline in prediction.timelines for row in timeline.list_rows()]
-    if segments:
-        write_rows(folder / "segments.csv", segments)
-    tables = prediction.event_tables
-    if mask_output and mask_output.lesions:
-        write_rows(folder / Lesion.TABLE, tables.pop(Lesion.TABLE, []), Lesion.list_columns(mask_output))
-    for name, rows in tables.items():
-        write_rows(folder / name, rows)
-    if mask_output is None and prediction.scored:
-        write_frame_table(folder / StoredRun.FRAMES, [prediction.scored], info.outputs)
-    elif frames := prediction.frame_rows:
-        write_rows(folder / StoredRun.FRAMES, frames)
-    write_rows(folder / CASE_TABLE, [prediction.row])
+        write_json(predicted.folder / PROVENANCE_FILE, {"adaptation": prediction.adaptation.to_dict()})
+
+
+def _write_event_tables(predicted: Predicted, info: ModelInfo) -> None:
+    """Write the tables that have one row per event in the video, such as a temporal segment or a lesion."""
+    folder = predicted.folder
+    segment_rows = [row for timeline in predicted.prediction.timelines for row in timeline.list_rows()]
+    if segment_rows:
+        write_rows(folder / "segments.csv", segment_rows)
+    rows_by_file_name = predicted.prediction.event_tables
+    mask_output = find_mask_output(info.outputs)
+    if mask_output and mask_output.lesions:  # this table is written even if no lesion was found
+        lesion_rows = rows_by_file_name.pop(Lesion.TABLE, [])
+        write_rows(folder / Lesion.TABLE, lesion_rows, Lesion.list_columns(mask_output))
+    for file_name, rows in rows_by_file_name.items():
+        write_rows(folder / file_name, rows)
 
 
 def _read_prompts(videos: Videos, file: Path | str) -> Mapping[str, Prompts]:
@@ -330,6 +430,7 @@ def check_positions(predictor: Predictor, cases: Sequence[Case], windows: Window
 
 
 def _log_start(predictor: Predictor, num_cases: int, num_pending: int) -> None:
+    """Log how many cases are reused from an earlier call, and any problem with the GPU or its kernels."""
     if num_pending < num_cases:
         predictor.say(
             "kept", [f"{num_cases - num_pending} of {counted(num_cases, 'case')}, predicted earlier with this model"]
@@ -339,26 +440,27 @@ def _log_start(predictor: Predictor, num_cases: int, num_pending: int) -> None:
     show_scan_backend(predictor.progress, predictor.scan)
 
 
-def _load_earlier_warnings(folders: CaseFolders, pending: OpenedVideos) -> dict[str, list[Remark]]:
-    """Return by case id the warnings stored with predictions that are reused from an earlier call."""
-    pending_folders = {name for _, name in pending.cases}
-    earlier_cards = {
-        case.case_id: Card.read(folders.out / name, {})
-        for case, name in folders.opened.cases
-        if name not in pending_folders
+def _load_earlier_warnings(case_folders: CaseFolders, pending_videos: OpenedVideos) -> dict[str, list[Remark]]:
+    """Return by case id the warnings of the predictions that are reused, as stored in their report cards."""
+    pending_folder_names = {folder_name for _, folder_name in pending_videos.cases}
+    return {
+        case.case_id: Card.read(case_folders.out / folder_name, {}).cautions
+        for case, folder_name in case_folders.opened.cases
+        if folder_name not in pending_folder_names
     }
-    return {case_id: card.cautions for case_id, card in earlier_cards.items()}
 
 
-def _build_writer(spec: WriterSpec, folders: CaseFolders, predictor: Predictor) -> Writer:
+def _build_writer(spec: WriterSpec, case_folders: CaseFolders, predictor: Predictor) -> Writer:
     """Build a plugin's writer for an extra output format. The writer rejects requests that it cannot write."""
+    all_videos = case_folders.opened  # including those that an earlier call has finished
     request = PredictRequest(
-        out=folders.out,
-        cases=[(case, folders.out / name) for case, name in folders.opened.cases],
+        out=case_folders.out,
+        cases=[(case, case_folders.out / folder_name) for case, folder_name in all_videos.cases],
         model=predictor.info,
-        made=folders.provenance,
-        prepared=folders.opened.preparation is not None,
+        made=case_folders.provenance,
+        prepared=all_videos.preparation is not None,
         progress=predictor.progress,
+        # Without the notes on decision thresholds and alarms:
         notes=predictor.notes(describe_prediction_unit(predictor.info.pooling), decides=False),
     )
     return cast(Writer, resolve(spec.build)(request))

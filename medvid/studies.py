@@ -1,4 +1,9 @@
-"""The Python API for experiments with several runs, ``cross_validate`` and ``compare``, and for ``export``."""
+"""The Python API for experiments with several runs, ``cross_validate`` and ``compare``, and for ``export``.
+
+Like those of `medvid.api`, each function runs the same code as the command of that name. Commands select everything by
+name, so a function first registers the caller's Python objects (network, loss, optimiser, ...) under temporary names,
+which last until the call returns. It then passes these names on as ``key=value`` overrides.
+"""
 
 import os
 import re
@@ -62,12 +67,15 @@ def cross_validate(
         The cross-validation with its pooled ``summary``. Used as a model, it is the ensemble mean of its folds.
     """
     settings, loss = extract_custom_loss(settings, loss)
+    folder = _require_folder(out)
+    if weights:
+        model_registration = register_model_for_weights(weights, model, folder)
+    else:
+        model_registration = register_model_temporarily(model, out=folder)
     with (
-        register_model_for_weights(weights, model, _require_folder(out))
-        if weights
-        else register_model_temporarily(model, out=_require_folder(out)) as model_name,
-        register_components(loss, metrics, callbacks, _require_folder(out)) as component_overrides,
-        register_optimizer_and_transform(optimizer, transform, settings, _require_folder(out)) as training_settings,
+        model_registration as model_name,
+        register_components(loss, metrics, callbacks, folder) as component_overrides,
+        register_optimizer_and_transform(optimizer, transform, settings, folder) as training_settings,
     ):
         request = TrainingRequest(
             model=model_name,
@@ -75,9 +83,10 @@ def cross_validate(
             settings=[*to_overrides(settings), *component_overrides, *to_overrides(training_settings)],
             weights=expand_to_path("weights", weights),
             yes=accept_terms,
-            out=_require_folder(out),
+            out=folder,
         )
         options = CvOptions(folds=None if folds is None else _require_integer("folds", folds), final=bool(final))
+        # The equivalent command line, which is recorded with the results.
         flags: dict[str, object] = {
             "model": model_name,
             "data": request.data,
@@ -118,7 +127,13 @@ class Comparison:
 
 
 type ComparisonEntry = Network | PathArgument | Sequence[PathArgument] | tuple[Network | str, GivenSettings]
-"""A row of `compare`: a model, a model with its own settings, a finished run, or the runs of several seeds."""
+"""What the caller gives for one row of `compare`. The four forms are::
+
+    "unet"                             a model, by name or as a network
+    ("unet", {"optimizer.lr": 0.01})   a model with settings of its own
+    "runs/unet"                        a finished run
+    ["runs/seed0", "runs/seed1"]       the finished runs of several seeds
+"""
 
 
 def compare(
@@ -141,27 +156,31 @@ def compare(
 ) -> Comparison:
     """Compare models on the same patients, as ``medvid-run compare`` does. The cost is measured briefly.
 
-    ``models`` is a list, or maps the names of the rows to their models. These are trained on ``data`` with so many
-    ``seeds``, on one split or on the same ``folds``. A named row may be ``(model, {its own settings})``, and these
-    may hold an ``optimizer`` and a ``transform``. Or all are finished runs or cross-validations, of which a named row
-    may list one for each seed. The others are compared with the first. The other arguments are those of `train`.
+    ``models`` is a list, or maps the names of the rows to their models. Each is trained on ``data`` once per seed
+    (``seeds`` is their number), on one split or on the same ``folds``. A named row may be ``(model, {settings})``, and
+    these settings may hold an ``optimizer`` and a ``transform``. Alternatively, all rows are finished runs or
+    cross-validations, and a named row may list one for each seed. Every row is compared with the first. The other
+    arguments are those of `train`.
 
     ``out`` gets the tables, and figures as PDF and PNG: ``comparison-differences``, and ``comparison-cases`` for masks
     or ``comparison-predictions-OUTPUT`` for other outputs.
     """
     settings, loss = extract_custom_loss(settings, loss)
-    with ExitStack() as stack:
-        component_overrides = stack.enter_context(register_components(loss, metrics, callbacks, _require_folder(out)))
-        training_settings = stack.enter_context(
-            register_optimizer_and_transform(optimizer, transform, settings, _require_folder(out))
+    folder = _require_folder(out)
+    with ExitStack() as registrations:
+        component_overrides = registrations.enter_context(register_components(loss, metrics, callbacks, folder))
+        training_settings = registrations.enter_context(
+            register_optimizer_and_transform(optimizer, transform, settings, folder)
         )
-        runs, rows = _partition_rows(models, bool(data), _require_folder(out), stack, settings)
-        if (training_settings or callbacks) and not rows:
+        row_reader = _RowReader(folder, settings, has_data=bool(data), registrations=registrations)
+        finished_runs, rows_to_train = row_reader.read(models)
+        if (training_settings or callbacks) and not rows_to_train:
             raise ConfigError("Finished runs are not trained again. Omit optimizer, transform and callbacks.")
         if "optimizer.lr" in training_settings:
-            _reject_inherited_learning_rate(rows)
-        if loss is not None and not rows:
+            _reject_inherited_learning_rate(rows_to_train)
+        if loss is not None and not rows_to_train:
             raise ConfigError("Finished runs were trained with their own loss. Omit loss, or give models to train.")
+
         overrides = [*to_overrides(settings), *component_overrides, *to_overrides(training_settings)]
         request = TrainingRequest(
             data=expand_to_text("data", data),
@@ -170,14 +189,15 @@ def compare(
             yes=accept_terms,
         )
         options = CompareOptions(
-            runs=runs,
-            models=rows,
+            runs=finished_runs,
+            models=rows_to_train,
             folds=None if folds is None else _require_integer("folds", folds),
             seeds=_require_integer("seeds", seeds),
         )
-        folder = _require_folder(out)
+
+        # The equivalent command line, which is recorded with the results.
         flags: dict[str, object] = {
-            "models": ",".join(f"{row.name}={row.model}".removeprefix("=") for row in rows),
+            "models": ",".join(_format_named_argument(row.name, row.model) for row in rows_to_train),
             "data": request.data,
             "folds": options.folds,
             "seeds": options.seeds,
@@ -185,10 +205,15 @@ def compare(
             "yes": accept_terms,
             "out": folder,
         }
-        run_arguments = [f"{name}={path}".removeprefix("=") for name, paths in runs.items() for path in paths]
+        run_arguments = [_format_named_argument(name, path) for name, paths in finished_runs.items() for path in paths]
         action = partial(train_and_compare, request, options, folder)
-        stored = run_as_command("compare", action, flags, [*run_arguments, *overrides], device, verbose)
-        return Comparison(stored.path, stored.printed)
+        result = run_as_command("compare", action, flags, [*run_arguments, *overrides], device, verbose)
+        return Comparison(result.path, result.printed)
+
+
+def _format_named_argument(row_name: str, value: str | Path) -> str:
+    """Return ``NAME=VALUE``, or only the value if the row has no name."""
+    return f"{row_name}={value}".removeprefix("=")
 
 
 def _reject_inherited_learning_rate(rows: Sequence[Row]) -> None:
@@ -201,52 +226,72 @@ def _reject_inherited_learning_rate(rows: Sequence[Row]) -> None:
             )
 
 
-def _partition_rows(
-    models: object, has_data: bool, out: Path, stack: ExitStack, shared_settings: GivenSettings
-) -> tuple[dict[str, list[Path]], list[Row]]:
-    """Separate the entries into finished runs, by the name of their row, and rows that must be trained.
+@dataclass(frozen=True)
+class _RowReader:
+    """Reads the ``models`` argument of `compare`, and registers the Python objects in it under temporary names.
 
-    User-defined models and losses stay registered until ``stack`` is closed.
+    Attributes:
+        out: the folder of the comparison.
+        shared_settings: the settings of all rows.
+        has_data: whether the caller has given data to train on. If so, a string is a model's name, never a folder.
+        registrations: receives each registration, which lasts until the caller closes this stack.
     """
-    if not isinstance(models, list | tuple | Mapping):
-        raise ConfigError("The models are not a list. Give [run, other_run], or {'Vivim': 'vivim', 'Ours': build}.")
-    if isinstance(models, Mapping) and not all(isinstance(name, str) and re.search(r"\w", name) for name in models):
-        raise ConfigError(f"The rows {list(models)} are not all named. Give each a text with a letter or a digit.")
 
-    def is_run(value: object) -> bool:
-        return isinstance(value, os.PathLike) or (isinstance(value, str) and not has_data and Path(value).is_dir())
+    out: Path
+    shared_settings: GivenSettings
+    has_data: bool
+    registrations: ExitStack
 
-    def register_row_model(name: str, model: Network | str) -> str:
-        return str(
-            stack.enter_context(
-                register_model_temporarily(model, out=out, row=get_row_folder(out, name) if name else None)
-            )
-        )
+    def read(self, models: object) -> tuple[dict[str, list[Path]], list[Row]]:
+        """Return the folders of finished runs by row name, and the rows to train. In a list, rows have the name ""."""
+        if not isinstance(models, list | tuple | Mapping):
+            raise ConfigError("The models are not a list. Give [run, other_run], or {'Vivim': 'vivim', 'Ours': build}.")
+        if isinstance(models, Mapping) and not all(map(_is_row_name, models)):
+            raise ConfigError(f"The rows {list(models)} are not all named. Give each a text with a letter or a digit.")
+        named_entries = list(models.items()) if isinstance(models, Mapping) else [("", model) for model in models]
 
-    def read_row_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]:
-        row = get_row_folder(out, name) if name else None
-        remaining, loss = extract_custom_loss(
-            stack.enter_context(register_row_components(settings, shared_settings, out, row))
-        )
-        overrides = parse_overrides(to_overrides(remaining))
+        finished_runs: dict[str, list[Path]] = {}
+        rows_to_train = []
+        for name, entry in named_entries:
+            items = entry if isinstance(entry, list | tuple) else [entry]
+            match items:
+                case [*paths] if paths and all(map(self._is_run_folder, paths)):
+                    finished_runs.setdefault(name, []).extend(Path(path).expanduser() for path in paths)
+                case [model] if model is not None:
+                    rows_to_train.append(Row(name, {}, self._register_model(name, model)))
+                case [model, Mapping() as row_settings] if model is not None and not self._is_run_folder(model):
+                    overrides = self._register_settings(name, row_settings)
+                    rows_to_train.append(Row(name, overrides, self._register_model(name, model)))
+                case _:
+                    raise ConfigError(f"{entry!r} is not a row. Give a model, (model, {{settings}}), or finished runs.")
+        return finished_runs, rows_to_train
+
+    def _is_run_folder(self, value: object) -> bool:
+        if isinstance(value, str):
+            return not self.has_data and Path(value).is_dir()
+        return isinstance(value, os.PathLike)
+
+    def _get_folder(self, row_name: str) -> Path | None:
+        return get_row_folder(self.out, row_name) if row_name else None
+
+    def _register_model(self, row_name: str, model: Network | str) -> str:
+        """Return the name by which a row's model can be selected."""
+        registration = register_model_temporarily(model, out=self.out, row=self._get_folder(row_name))
+        return str(self.registrations.enter_context(registration))
+
+    def _register_settings(self, row_name: str, settings: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a row's settings by key, with names in place of its optimiser, transform and loss objects."""
+        row_folder = self._get_folder(row_name)
+        registration = register_row_components(settings, self.shared_settings, self.out, row_folder)
+        other_settings, loss = extract_custom_loss(self.registrations.enter_context(registration))
+        overrides = parse_overrides(to_overrides(other_settings))
         if loss is not None:
-            overrides["loss.name"] = stack.enter_context(register_loss(loss, out, row))
+            overrides["loss.name"] = self.registrations.enter_context(register_loss(loss, self.out, row_folder))
         return overrides
 
-    runs: dict[str, list[Path]] = {}
-    rows = []
-    named_entries = list(models.items()) if isinstance(models, Mapping) else [("", model) for model in models]
-    for name, entry in named_entries:
-        match entry if isinstance(entry, list | tuple) else [entry]:
-            case [*paths] if paths and all(map(is_run, paths)):
-                runs.setdefault(name, []).extend(Path(run).expanduser() for run in paths)
-            case [model] if model is not None:
-                rows.append(Row(name, {}, register_row_model(name, model)))
-            case [model, Mapping() as row_settings] if model is not None and not is_run(model):
-                rows.append(Row(name, read_row_settings(name, row_settings), register_row_model(name, model)))
-            case _:
-                raise ConfigError(f"{entry!r} is not a row. Give a model, (model, {{settings}}), or finished runs.")
-    return runs, rows
+
+def _is_row_name(name: object) -> bool:
+    return isinstance(name, str) and re.search(r"\w", name) is not None
 
 
 def export(
@@ -259,9 +304,10 @@ def export(
     source = str(expand_to_text("run", run))
     command = plugins.registry().get(CommandSpec, "export")  # its error names the package to install
     folder = _require_folder(out)
-    work = partial(load_module(command.module).export_model, Path(source), folder)
-    with register_trained_model(source, model), patch_environment(WORLD_SIZE=1):  # a script may call it in one process
-        return run_as_command("export", work, {"out": folder}, [source], None, verbose).path
+    action = partial(load_module(command.module).export_model, Path(source), folder)
+    # WORLD_SIZE=1: in a distributed script, one process may call this function without the others.
+    with register_trained_model(source, model), patch_environment(WORLD_SIZE=1):
+        return run_as_command("export", action, {"out": folder}, [source], device=None, verbose=verbose).path
 
 
 def _require_folder(out: PathArgument) -> Path:

@@ -2,6 +2,18 @@
 
 The results of stored and new runs are pooled, so all must have the same settings, weights and data. Three things may
 have changed in between: the paths of files, the defaults of medvid, and the evaluation settings.
+
+To tell these apart, every config records the *origin* of each setting. A setting is *explicit* if the user gave it,
+and *automatic* if medvid chose it, as for a default. Suppose that fold 0 was trained with ``optimizer.lr=1e-3``:
+
+    ===================================  ================================================
+    what differs when fold 1 is started  result
+    ===================================  ================================================
+    the default is now 3e-4              fold 1 is trained with 1e-3 too, with a note
+    the user gives optimizer.lr=3e-4     an error, as the folds could not be pooled
+    the data have moved                  the new path is used
+    the user gives evaluate.at=source    fold 0 is scored again, but not trained again
+    ===================================  ================================================
 """
 
 from collections.abc import Callable, Mapping, Sequence, Set
@@ -43,40 +55,67 @@ def restore_original_defaults(
     if first_run is None:
         return dict(configs)
     configs = {directory: replace(resolved, joins_earlier_runs=True) for directory, resolved in configs.items()}
-    stored = read_settings(first_run)
+    stored_settings = read_settings(first_run)
     stored_origins = read_origins(StoredRun(first_run).record)
-    current = configs[first_run].settings
+    current_settings = configs[first_run].settings
     current_origins = configs[first_run].origins
     explicit_keys = {
         key
-        for key in current
+        for key in current_settings
         if not (stored_origins.get(key, DEFAULT).is_automatic and current_origins.get(key, DEFAULT).is_automatic)
     }
     ignored_keys = _list_ignored_keys(first_run, configs[first_run]) | explicit_keys.intersection(SCORING_KEYS)
-    changed_keys = sorted(key for key in current.keys() - ignored_keys if stored.get(key) != current[key])
-    # Earlier releases kept the output heads that the loss does not train, so this difference is not the user's.
-    explicit_keys -= {key for key, origin in current_origins.items() if origin.kind is OriginKind.UNTRAINED_HEAD}
+    changed_keys = sorted(
+        key for key in current_settings.keys() - ignored_keys if stored_settings.get(key) != current_settings[key]
+    )
     if not changed_keys:
         return dict(configs)
 
-    stored_first = sorted(changed_keys, key=lambda key: key not in stored)  # a stored value makes the better message
-    check_result(first_run, ResultInputs(settings={key: current[key] for key in stored_first if key in explicit_keys}))
-    if "metrics" in changed_keys and stored["metrics"][: len(current["metrics"])] == current["metrics"]:
-        changed_keys.remove("metrics")  # the additional stored metrics were added for other rows of a comparison
-    if changed_keys:
-        kept_settings = join_truncated([f"{key}={stored[key]}" for key in changed_keys if key in stored])
-        log(f"note     defaults have changed since {first_run} began, and its settings are kept: {kept_settings}")
+    # Earlier releases kept the output heads that the loss does not train, so this difference is not the user's.
+    explicit_keys -= {key for key, origin in current_origins.items() if origin.kind is OriginKind.UNTRAINED_HEAD}
+    explicit_changes = {key: current_settings[key] for key in changed_keys if key in explicit_keys}
+    _reject_explicit_changes(first_run, stored_settings, explicit_changes)
+    _log_kept_settings(first_run, stored_settings, current_settings, changed_keys, log)
 
     def restore(resolved: ResolvedConfig) -> ResolvedConfig:
         """Return the first run's stored config, with the settings that are specific to this run, such as its fold."""
-        settings = resolved.settings
-        overrides = {key: value for key, value in settings.items() if key in ignored_keys or value != current.get(key)}
+        overrides = {
+            key: value
+            for key, value in resolved.settings.items()
+            if key in ignored_keys or value != current_settings.get(key)
+        }
         restored = _resolve_stored_config(first_run, overrides)
         restored_origins = {key: stored_origins.get(key, DEFAULT) for key in restored.origins}
         restored_origins |= {key: resolved.origins[key] for key in overrides if key in restored.origins}
         return replace(restored, origins=restored_origins, weights=resolved.weights, joins_earlier_runs=True)
 
     return {directory: restore(resolved) for directory, resolved in configs.items()}
+
+
+def _reject_explicit_changes(directory: Path, stored_settings: Mapping[str, Any], changes: Mapping[str, Any]) -> None:
+    """Raise a `ConfigError` if a stored run cannot be reused with these new values, which the user has set."""
+    # The message names the first change, and is clearer for a key that has a stored value, so these come first.
+    keys = sorted(changes, key=lambda key: key not in stored_settings)
+    check_result(directory, ResultInputs(settings={key: changes[key] for key in keys}))
+
+
+def _log_kept_settings(
+    directory: Path,
+    stored_settings: Mapping[str, Any],
+    current_settings: Mapping[str, Any],
+    changed_keys: Sequence[str],
+    log: Callable[[str], None],
+) -> None:
+    """Log the stored values that are used in place of changed defaults."""
+    noted_keys = list(changed_keys)
+    if "metrics" in noted_keys:
+        current_metrics = current_settings["metrics"]
+        # Stored metrics that only extend the current ones were added for other rows of a comparison.
+        if stored_settings["metrics"][: len(current_metrics)] == current_metrics:
+            noted_keys.remove("metrics")
+    if noted_keys:
+        kept_text = join_truncated([f"{key}={stored_settings[key]}" for key in noted_keys if key in stored_settings])
+        log(f"note     defaults have changed since {directory} began, and its settings are kept: {kept_text}")
 
 
 def add_metrics(configs: Mapping[Path, ResolvedConfig], names: Sequence[str]) -> dict[Path, ResolvedConfig]:
@@ -113,15 +152,15 @@ def _list_ignored_keys(directory: Path, resolved: ResolvedConfig) -> set[str]:
     """Return the settings in which the command may differ from a stored run."""
     # Runs of earlier releases lack this setting. If its value changes their split, the check of the split rejects them.
     unset_keys = [SAME_IDS] if read_settings(directory).get(SAME_IDS) is None else []
-    overridden = _list_float32_overrides(directory, resolved)
-    return {*_MACHINE_KEYS, "train.trackers", *unset_keys, *overridden, *_list_imported_keys(directory, resolved)}
+    precision_keys = _list_float32_overrides(directory, resolved)
+    return {*_MACHINE_KEYS, "train.trackers", *unset_keys, *precision_keys, *_list_imported_keys(directory, resolved)}
 
 
 def _list_imported_keys(directory: Path, resolved: ResolvedConfig) -> list[str]:
     """Return the normalisation keys that a run took from its initial weights. The weights are compared instead."""
     origins = read_origins(StoredRun(directory).record)
-    unset = [key for key in ("clip.mean", "clip.std") if resolved.origins.get(key, DEFAULT) == DEFAULT]
-    return [key for key in unset if origins.get(key, DEFAULT).kind is OriginKind.WEIGHTS]
+    default_keys = [key for key in ("clip.mean", "clip.std") if resolved.origins.get(key, DEFAULT) == DEFAULT]
+    return [key for key in default_keys if origins.get(key, DEFAULT).kind is OriginKind.WEIGHTS]
 
 
 def _list_float32_overrides(directory: Path, resolved: ResolvedConfig) -> list[str]:
@@ -144,8 +183,8 @@ def list_inputs(
     """Return the inputs that a stored run must match to be reused; ``splits`` are the expected case ids by split."""
     keys: Set[str] = set()
     if StoredRun(directory).is_run:
-        free_keys = _list_ignored_keys(directory, resolved).union(SCORING_KEYS)
-        keys = read_settings(directory).keys() & resolved.settings.keys() - free_keys
+        ignored_keys = _list_ignored_keys(directory, resolved).union(SCORING_KEYS)
+        keys = read_settings(directory).keys() & (resolved.settings.keys() - ignored_keys)
     return ResultInputs(
         settings={key: resolved.settings[key] for key in sorted(keys)},
         initial_weights=plan_and_weights.describe_initial_weights() or {},

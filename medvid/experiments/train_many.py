@@ -1,10 +1,21 @@
-"""Train a series of runs, such as several models with several seeds, and resume it after an interruption."""
+"""Train a series of runs, such as several models with several seeds, and resume it after an interruption.
+
+A *row* is one line of a comparison's table: a model with its settings. It has one *run*, a training with a folder of
+its own, for each seed::
+
+    out/unet/seed0/    out/vivim/seed0/
+    out/unet/seed1/    out/vivim/seed1/
+
+`train_rows` resolves the config of every run, checks all of them, and only then calls `train_or_resume` for each, so
+that a mistake in the last row does not show after hours of training. Cross-validation uses the same building blocks.
+"""
 
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from medvid.cohort.index import index_data, open_data
 from medvid.cohort.splits import has_predefined_splits
@@ -32,6 +43,9 @@ LogFunction = Callable[[str], None]
 CheckModel = Callable[[ModelInfo, ResolvedConfig], object]
 """Receives a model's description and its config before training, and raises an error if it cannot be used."""
 
+MIN_RESAMPLES = 100
+"""The smallest number of bootstrap resamples that is accepted for a confidence interval."""
+
 
 @dataclass(frozen=True)
 class TrainingRow:
@@ -53,6 +67,14 @@ class TrainingRow:
     def is_derived(self) -> bool:
         """Whether its model is derived from another. Such rows are trained first, so that their bugs show at once."""
         return bool(registry().get(ModelSpec, self.model).base)
+
+
+class _RowRun(NamedTuple):
+    """One run of a row, with the config for its seed."""
+
+    row: TrainingRow
+    directory: Path
+    resolved: ResolvedConfig
 
 
 def train_or_resume(
@@ -93,13 +115,12 @@ def train_or_resume(
 
 def log_reused_runs(has_valid_scores: Mapping[Path, bool], log: LogFunction) -> None:
     """Log how many runs of a series have already finished, given the result of `check_result` for each folder."""
-    finished = [
-        directory for directory in has_valid_scores if StoredRun(directory).is_run and StoredRun(directory).finished
-    ]
-    if finished:
-        num_stale = sum(not has_valid_scores[directory] for directory in finished)
-        scored_again = f", and scoring {num_stale} of them again" if num_stale else ""
-        log(f"reusing  {len(finished)} of {counted(len(has_valid_scores), 'run')}, trained earlier{scored_again}")
+    finished_runs = [run for run in map(StoredRun, has_valid_scores) if run.is_run and run.finished]
+    if not finished_runs:
+        return
+    stale_runs = [run for run in finished_runs if not has_valid_scores[run.path]]
+    stale_text = f", and scoring {len(stale_runs)} of them again" if stale_runs else ""
+    log(f"reusing  {len(finished_runs)} of {counted(len(has_valid_scores), 'run')}, trained earlier{stale_text}")
 
 
 def train_rows(
@@ -127,6 +148,7 @@ def train_rows(
     """
     first_config = resolve_first_config(rows, data)
     seed_values = list_seeds(rows, seeds)
+    # Both lists have one item per row, which maps the folder of each of its runs to that run's config.
     requested_configs = [
         {
             get_row_folder(out, row.name) / f"seed{seed}": resolve_row_config(row, first_config, f"seed={seed}")
@@ -138,20 +160,19 @@ def train_rows(
     outputs = check_rows(rows, configs, check_model)
     configs = list(map(add_metrics, configs, list_missing_metrics(configs, outputs), strict=True))
     runs = [
-        (row, directory, resolved)
+        _RowRun(row, directory, resolved)
         for row, row_configs in zip(rows, configs, strict=True)
         for directory, resolved in row_configs.items()
     ]
 
     has_valid_scores: dict[Path, bool] = {}
-    has_new_runs = not all(StoredRun(directory).is_run for _, directory, _ in runs)
+    has_new_runs = not all(StoredRun(run.directory).is_run for run in runs)
     for row, row_configs in zip(rows, configs, strict=True):
         has_valid_scores |= _check_stored_runs(row, row_configs, has_new_runs)
-    _, _, first_run_config = runs[0]
-    check_video_files(out, index_data(first_run_config).cases)
+    check_video_files(out, index_data(runs[0].resolved).cases)
     log_reused_runs(has_valid_scores, log)
 
-    runs.sort(key=lambda run: not run[0].is_derived)  # derived models first
+    runs.sort(key=lambda run: not run.row.is_derived)  # derived models first
     for number, (row, directory, resolved) in enumerate(runs, 1):
         name = f"{number} of {len(runs)}, {row.name} with seed {resolved.config.seed}"
         train_or_resume(directory, resolved, row.plan_and_weights, name, log, has_valid_scores[directory])
@@ -162,8 +183,8 @@ def list_seeds(rows: Sequence[TrainingRow], count: int) -> range:
     """Return the seeds of each row, which start at the setting ``seed``."""
     if count < 1:
         raise ConfigError(f"--seeds {count} cannot be used: it must be at least 1.")
-    first = parse_overrides(rows[0].settings).get("seed", 0)
-    return range(first, first + count)
+    first_seed = parse_overrides(rows[0].settings).get("seed", 0)
+    return range(first_seed, first_seed + count)
 
 
 def check_rows(
@@ -175,36 +196,47 @@ def check_rows(
 
     ``configs`` holds, for each row, the configs of its runs by folder.
     """
-    outputs = {}
+    outputs_by_row = {}
     for row, row_configs in zip(rows, configs, strict=True):
-        resolved = next(iter(row_configs.values()))
+        resolved = next(iter(row_configs.values()))  # the seeds of a row need only one check
+        weights_file = row.plan_and_weights.weights
+        plan = row.plan_and_weights.plan
         info = check_data(resolved)
-        check_model(info, replace(resolved, weights_file=row.plan_and_weights.weights))
-        if row.plan_and_weights.weights is None or (row.plan_and_weights.plan and row.plan_and_weights.plan.weights):
+        check_model(info, replace(resolved, weights_file=weights_file))
+        has_user_weights = weights_file is not None and not (plan and plan.weights)
+        if not has_user_weights:
             require_trained_heads_early(resolved, info)
-        outputs[row.name] = info.outputs
-    _check_same_outputs(outputs)
-    return outputs[rows[0].name]
+        outputs_by_row[row.name] = info.outputs
+    _check_same_outputs(outputs_by_row)
+    return outputs_by_row[rows[0].name]
 
 
 def list_missing_metrics(
     configs: Sequence[Mapping[Path, ResolvedConfig]], outputs: Sequence[OutputSpec]
 ) -> list[list[str]]:
-    """Return for each row the metrics that only other rows have, from their recipes, their methods or the data."""
-    runs = [next(iter(row_configs.items())) for row_configs in configs]
-    if len({(resolved.config.metrics, resolved.config.train.method) for _, resolved in runs}) == 1:
-        return [[] for _ in runs]
-    _, first_config = runs[0]
+    """Return for each row the metrics that only other rows have, from their recipes, their methods or the data.
+
+    With these added, all rows can be compared in every metric. If one row has ``dice`` and another has ``dice`` and
+    ``hd95``, the result is ``[["hd95"], []]``. ``configs`` is as for `check_rows`.
+    """
+    first_runs = [next(iter(row_configs.items())) for row_configs in configs]
+    metric_sources = {(resolved.config.metrics, resolved.config.train.method) for _, resolved in first_runs}
+    if len(metric_sources) == 1:
+        return [[] for _ in first_runs]
+    _, first_config = first_runs[0]
     cases = index_data(first_config).cases
     metrics_by_row = []
-    for directory, resolved in runs:
+    for directory, resolved in first_runs:
         names = list_run_metrics(resolved, outputs, cases, StoredRun(directory))
         metrics_by_row.append({registry().name_of("metric", registry().get(MetricSpec, name)) for name in names})
     all_metrics = set().union(*metrics_by_row)
     # Metrics that "auto" selects are added as "auto", so that the slow ones are not computed in every validation.
-    has_auto = any("auto" in resolved.config.metrics for _, resolved in runs)
-    automatic = set(resolve_metric_names(["auto"], outputs, cases)) if has_auto else set()
-    return [sorted({"auto" if name in automatic else name for name in all_metrics - names}) for names in metrics_by_row]
+    has_auto = any("auto" in resolved.config.metrics for _, resolved in first_runs)
+    auto_metrics = set(resolve_metric_names(["auto"], outputs, cases)) if has_auto else set()
+    return [
+        sorted({"auto" if name in auto_metrics else name for name in all_metrics - row_metrics})
+        for row_metrics in metrics_by_row
+    ]
 
 
 def resolve_first_config(rows: Sequence[TrainingRow], data: str | None) -> ResolvedConfig:
@@ -212,13 +244,15 @@ def resolve_first_config(rows: Sequence[TrainingRow], data: str | None) -> Resol
     return resolve_config(registry(), rows[0].model, data, rows[0].settings, plan=rows[0].plan_and_weights.plan)
 
 
-def resolve_row_config(row: TrainingRow, first: ResolvedConfig, *extra_overrides: str) -> ResolvedConfig:
+def resolve_row_config(row: TrainingRow, first_config: ResolvedConfig, *extra_overrides: str) -> ResolvedConfig:
     """Return the config of a row, with the data set, split, preset and evaluation size of the first row."""
-    settings = first.settings
-    keys = [key for section in ("dataset", "split", "preset") for key in settings if key.partition(".")[0] == section]
+    first_settings = first_config.settings
+    copied_keys = [
+        key for section in ("dataset", "split", "preset") for key in first_settings if key.partition(".")[0] == section
+    ]
     overrides = [
         *row.settings,
-        *(format_override(key, settings[key]) for key in (*keys, "evaluate.at")),
+        *(format_override(key, first_settings[key]) for key in (*copied_keys, "evaluate.at")),
         *extra_overrides,
     ]
     resolved = compose_for_outputs(
@@ -231,49 +265,59 @@ def resolve_row_config(row: TrainingRow, first: ResolvedConfig, *extra_overrides
             plan=row.plan_and_weights.plan,
         )
     )
-    # The user did not set these keys, so they stay marked as defaults: stored runs may have had other defaults.
-    implicit_keys = set(keys).difference(["preset"], parse_overrides(extra_overrides))
-    defaults = {key: DEFAULT for key in implicit_keys if first.origins.get(key) == DEFAULT}
-    return replace(resolved, origins=resolved.origins | defaults)
+    # A config records the origin of each setting, and the copied ones now look like the user's. Mark those that were
+    # defaults as defaults again, so that a stored run which had other defaults can still be resumed.
+    implicit_keys = set(copied_keys).difference(["preset"], parse_overrides(extra_overrides))
+    default_origins = {key: DEFAULT for key in implicit_keys if first_config.origins.get(key) == DEFAULT}
+    return replace(resolved, origins=resolved.origins | default_origins)
 
 
 def _check_stored_runs(
     row: TrainingRow, configs: Mapping[Path, ResolvedConfig], has_new_runs: bool
 ) -> dict[Path, bool]:
-    """Return the result of `check_result` for each run of a row. All its seeds have the same data and split.
+    """Check that the stored runs of a row can be reused, and return by folder whether their scores are still valid.
 
-    A random split is stratified, so a corrected test label may change it. That matters only if ``has_new_runs``.
+    All seeds have the same data and split. A random split is stratified, so a corrected test label may change it.
+    That matters only if ``has_new_runs``: otherwise the stored split is accepted. See `check_result` for the errors.
     """
     started_run = next((run for run in map(StoredRun, configs) if run.is_run), None)
     if started_run is None:
         return dict.fromkeys(configs, True)
     first_config = replace(configs[started_run.path], weights_file=row.plan_and_weights.weights)
     index = index_data(first_config)
-    unusable = started_run.record.get("dataset", {}).get("skipped", {})  # excluded before the split was made
-    data = open_data(first_config, replace(index, skipped={**unusable, **index.skipped}))
-    current = CurrentData(data.index, first_config.outputs(data.index.outputs))
-    splits = {split: {case.case_id for case in cases} for split, cases in data.splits.items()}
-    is_random = not first_config.config.split.file and not has_predefined_splits(index.cases)
-    was_random = started_run.record.get("dataset", {}).get("has_random_split")
-    if is_random and was_random and not has_new_runs:
-        splits = {split: set(case_ids) for split, case_ids in started_run.splits.items()}
-    return {
-        directory: check_result(directory, list_inputs(directory, resolved, row.plan_and_weights, current, splits))
-        for directory, resolved in configs.items()
-    }
+    skipped_cases = started_run.record.get("dataset", {}).get("skipped", {})  # excluded before the split was made
+    data = open_data(first_config, replace(index, skipped={**skipped_cases, **index.skipped}))
+    current_data = CurrentData(data.index, first_config.outputs(data.index.outputs))
+    ids_by_split = {split: {case.case_id for case in cases} for split, cases in data.splits.items()}
+    is_random_split = not first_config.config.split.file and not has_predefined_splits(index.cases)
+    was_random_split = started_run.record.get("dataset", {}).get("has_random_split")
+    if is_random_split and was_random_split and not has_new_runs:
+        ids_by_split = {split: set(case_ids) for split, case_ids in started_run.splits.items()}
+    has_valid_scores = {}
+    for directory, resolved in configs.items():
+        inputs = list_inputs(directory, resolved, row.plan_and_weights, current_data, ids_by_split)
+        has_valid_scores[directory] = check_result(directory, inputs)
+    return has_valid_scores
 
 
 def _check_same_outputs(outputs: Mapping[str, Sequence[OutputSpec]]) -> None:
     """Raise a `ConfigError` unless all rows have the same outputs."""
-    first, *others = outputs
-    first_descriptions = [describe_output_specs([output]) for output in outputs[first]]
-    for other in others:
-        if describe_output_specs(outputs[other]) != describe_output_specs(outputs[first]):
-            common = [output.name for output in outputs[other] if describe_output_specs([output]) in first_descriptions]
-            advice = f"For both, set {quote_setting('outputs', common)}." if common else "Compare models of one task."
+    first_row, *other_rows = outputs
+    first_descriptions = [describe_output_specs([output]) for output in outputs[first_row]]
+    for other_row in other_rows:
+        if describe_output_specs(outputs[other_row]) != describe_output_specs(outputs[first_row]):
+            common_outputs = [
+                output.name for output in outputs[other_row] if describe_output_specs([output]) in first_descriptions
+            ]
+            advice = (
+                f"For both, set {quote_setting('outputs', common_outputs)}."
+                if common_outputs
+                else "Compare models of one task."
+            )
             raise ConfigError(
-                f"{first} and {other} cannot be compared: {first} predicts {describe_output_specs(outputs[first])}; "
-                f"{other} {describe_output_specs(outputs[other])}. {advice}"
+                f"{first_row} and {other_row} cannot be compared: "
+                f"{first_row} predicts {describe_output_specs(outputs[first_row])}; "
+                f"{other_row} {describe_output_specs(outputs[other_row])}. {advice}"
             )
 
 
@@ -284,8 +328,8 @@ def describe_output_specs(outputs: Sequence[OutputSpec]) -> str:
 
 def check_resamples(resamples: int) -> None:
     """Raise a `ConfigError` if the number of resamples is too small for a confidence interval."""
-    if resamples < 100:
-        raise ConfigError(f"--resamples {resamples} cannot be used: it must be at least 100.")
+    if resamples < MIN_RESAMPLES:
+        raise ConfigError(f"--resamples {resamples} cannot be used: it must be at least {MIN_RESAMPLES}.")
 
 
 def get_row_folder(out: Path, row: str) -> Path:

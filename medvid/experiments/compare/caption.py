@@ -36,30 +36,30 @@ def list_caption_sentences(comparison: Comparison) -> Iterator[str]:
     run = comparison.first_run
     num_folds = comparison.folds
     test_set = f"pooled over {counted(num_folds, 'fold')}" if num_folds else f"{run.record.get('split')} part"
-    seed_counts = sorted({len(entry.runs) for entry in comparison.rows})
+    seed_counts = sorted({len(row.runs) for row in comparison.rows})
     if seed_counts == [1]:
         repetitions = "one seed"
     else:
         repetitions = f"mean ± standard deviation over {' or '.join(map(str, seed_counts))} seeds"
     yield f"{describe_cases(comparison)}, {test_set}; {repetitions}."
     yield "Brackets hold 95 % intervals over patients."
-    if num_compared := sum(bool(entry.differences) for entry in comparison.rows):
+    if num_compared := sum(bool(row.differences) for row in comparison.rows):
         test = "a permutation test" + (" with Holm's correction" if num_compared > 1 else "")
         yield f"Differences from {comparison.reference} are paired by patient; p is from {test}."
     if topics := _name_topics(key for key in comparison.differing_settings if key not in _WITHOUT_EFFECT_ON_SCORES):
         yield f"The rows differ in {joined(topics)}."
-    deviations = {entry.name: _describe_deviation(entry.trained) for entry in comparison.rows}
+    deviations = {row.name: _describe_deviation(row.trained) for row in comparison.rows}
     yield from merge_row_notes(deviations, "All rows")
-    if cost := next((entry.cost for entry in comparison.rows if entry.cost), None):
+    if cost := next((row.cost for row in comparison.rows if row.cost), None):
         machine = f"{cost.device}, {counted(cost.threads, 'thread')}{', not idle' if cost.was_busy else ''}"
         yield f"Operations and speed are those of a whole video ({machine})."
 
 
-def format_paper_label(entry: ComparisonRow) -> str:
+def format_paper_label(row: ComparisonRow) -> str:
     """Return the label of a row, with a suffix if its training deviates from the published method."""
-    if _is_short_run(entry.trained):
-        return f"{entry.label} (short run)"
-    return f"{entry.label} (modified)" if _describe_deviation(entry.trained) else entry.label
+    if _is_short_run(row.trained):
+        return f"{row.label} (short run)"
+    return f"{row.label} (modified)" if _describe_deviation(row.trained) else row.label
 
 
 def _is_short_run(run: FinishedRun) -> bool:

@@ -1,9 +1,10 @@
 """Statistical comparison of models on the same test cases: metrics, confidence intervals and paired tests.
 
-Runs of one model that differ only in the seed form one row, in which each case has its mean over the seeds. A
-cross-validation counts as one run that was tested on the cases of all folds. Intervals and tests resample patients
-(`medvid.statistics.intervals`), and every model is compared with the first. A model that does not beat the trivial
-baselines is labelled "no result".
+A *row* of the comparison is one model. Runs that differ only in the seed form one row, in which each case has its mean
+over the seeds. A cross-validation counts as one run that was tested on the cases of all folds; these folds are its
+``trainings``. Intervals and tests resample patients (`medvid.statistics.intervals`), and every row is compared with
+the first, the *reference*. A model that does not beat the trivial baselines, such as a constant prediction, in the
+first metric (the *headline*) is labelled "no result".
 """
 
 import statistics
@@ -57,11 +58,11 @@ class ComparisonRow(Row):
     """A row of a comparison: a model, with one run for each seed.
 
     Attributes:
-        name: the name of the row. Its `label` is this name, followed by "(no result)" if `defeat` is set.
+        name: the name of the row. Its `label` is this name, followed by "(no result)" if `unbeaten_baseline` is set.
         runs: one run per seed, with the scores that are compared; in a cross-validation, those of all folds.
         trained: the first run, or its first fold, with the scores of its original test split.
         directory: the folder of the first run or cross-validation (not of an evaluation on other data).
-        defeat: the trivial baseline that the model does not beat; None if it beats them all.
+        unbeaten_baseline: the trivial baseline that the model does not beat; None if it beats them all.
         cost: the inference cost of the first run; None if it was not measured.
     """
 
@@ -69,7 +70,7 @@ class ComparisonRow(Row):
     runs: Sequence[FinishedRun]
     trained: FinishedRun
     directory: Path
-    defeat: UnbeatenBaseline | None
+    unbeaten_baseline: UnbeatenBaseline | None
     cost: Cost | None = None
 
     def find_run(self, case_id: str) -> Path:
@@ -105,7 +106,7 @@ class Comparison(Results[ComparisonRow]):
 
 
 def compare(
-    groups: Mapping[str, Sequence[FinishedRun]],
+    runs_by_row: Mapping[str, Sequence[FinishedRun]],
     resamples: int = RESAMPLES,
     log: Callable[[str], None] = lambda line: None,
     original_runs: Mapping[str, Sequence[FinishedRun]] | None = None,
@@ -113,40 +114,41 @@ def compare(
     """Compute the metrics of each row with confidence intervals, and test each row against the first.
 
     Args:
-        groups: the runs of each row, by row name; see `read_groups`.
+        runs_by_row: the runs of each row, by row name; see `read_groups`.
         resamples: number of resamples for bootstrap and permutations.
         log: receives each line of progress.
-        original_runs: the same runs with their original tests, if ``groups`` holds their evaluations on other data.
+        original_runs: the same runs with their own tests, if ``runs_by_row`` holds their evaluations on other data.
     """
-    original_runs = original_runs or groups
-    runs = [run for group in groups.values() for run in group]
+    original_runs = original_runs or runs_by_row
+    runs = [run for seed_runs in runs_by_row.values() for run in seed_runs]
     metrics = build_common_metrics(runs)
+    # For each metric, whether higher values are better.
     directions = {metric.name: runs[0].metrics[metric.name] for metric in metrics}
     scores = {
-        name: Scores(collect_case_results(group, metrics), metrics, directions, resamples)
-        for name, group in groups.items()
+        name: Scores(collect_case_results(seed_runs, metrics), metrics, directions, resamples)
+        for name, seed_runs in runs_by_row.items()
     }
-    unbeaten_baselines = {name: _find_unbeaten_baseline(group) for name, group in original_runs.items()}
-    reference = next(iter(groups))
+    unbeaten_baselines = {name: _find_unbeaten_baseline(seed_runs) for name, seed_runs in original_runs.items()}
+    reference = next(iter(runs_by_row))
     log("resampling the test cases")
     differences = _correct_p_values(
-        {name: scores[name].estimate_differences(scores[reference]) for name in groups if name != reference}
+        {name: scores[name].estimate_differences(scores[reference]) for name in runs_by_row if name != reference}
     )
-    entries = [
+    rows = [
         ComparisonRow(
             label=f"{name} (no result)" if unbeaten_baselines[name] else name,
             values=scores[name].estimate_values(),
             differences=differences.get(name, {}),
             name=name,
-            runs=group,
+            runs=seed_runs,
             trained=original_runs[name][0].trainings[0],
             directory=original_runs[name][0].directory,
-            defeat=unbeaten_baselines[name],
+            unbeaten_baseline=unbeaten_baselines[name],
         )
-        for name, group in groups.items()
+        for name, seed_runs in runs_by_row.items()
     ]
     comparison = Comparison(
-        rows=entries,
+        rows=rows,
         baselines={
             name: row for name, row in read_baselines(runs[0].record).items() if name not in MODEL_DEPENDENT_BASELINES
         },
@@ -173,54 +175,54 @@ def _correct_p_values(rows: Mapping[str, Mapping[str, Difference]]) -> dict[str,
     return {row: {metric: correct(row, metric) for metric in differences} for row, differences in rows.items()}
 
 
-def _find_unbeaten_baseline(group: Sequence[FinishedRun]) -> UnbeatenBaseline | None:
+def _find_unbeaten_baseline(seed_runs: Sequence[FinishedRun]) -> UnbeatenBaseline | None:
     """Return a trivial baseline that a model does not beat in the headline metric, by the rule of a run's report."""
-    first_results = read_results(group[0].record, group[0].metrics, group[0].info.outputs, ())
-    name = first_results.headline
-    results = [run.record.get("results", {}).get(name) for run in group]
-    if None in results:
+    first_results = read_results(seed_runs[0].record, seed_runs[0].metrics, seed_runs[0].info.outputs, ())
+    metric = first_results.headline
+    seed_values = [run.record.get("results", {}).get(metric) for run in seed_runs]
+    if None in seed_values:
         return None
-    result = statistics.fmean(results)
+    mean_value = statistics.fmean(seed_values)
     for kind, baseline in first_results.baselines.items():
-        is_trivial = kind not in MODEL_DEPENDENT_BASELINES or (kind == "untrained" and group[0].trainings[0].steps)
-        value = baseline[name].value
-        if (
-            is_trivial
-            and baseline[name].is_defined
-            and not is_better(result, value, first_results.is_higher_better(name))
-        ):
-            return UnbeatenBaseline(baseline.label, name, result, value)
+        # The untrained network counts as a trivial baseline only if the model has been trained at all.
+        is_trivial = kind not in MODEL_DEPENDENT_BASELINES or (kind == "untrained" and seed_runs[0].trainings[0].steps)
+        baseline_value = baseline[metric].value
+        if not is_trivial or not baseline[metric].is_defined:
+            continue
+        if not is_better(mean_value, baseline_value, first_results.is_higher_better(metric)):
+            return UnbeatenBaseline(baseline.label, metric, mean_value, baseline_value)
     return None
 
 
 def _list_warnings(comparison: Comparison, metrics: Metrics) -> Iterator[str]:
     """Yield a warning for everything that may make the comparison misleading."""
-    runs = [run for entry in comparison.rows for run in entry.runs]
+    runs = [run for row in comparison.rows for run in row.runs]
     split = str(runs[0].record.get("split"))
     if split != "test":
         yield f"There were no test cases: these are the {split} cases, and the results are too optimistic."
-    if any(len({run.rows[case_id].get("scored_frames") for run in runs}) > 1 for case_id in runs[0].rows):
+    frame_counts_by_case = ({run.rows[case_id].get("scored_frames") for run in runs} for case_id in runs[0].rows)
+    if any(len(frame_counts) > 1 for frame_counts in frame_counts_by_case):
         yield "The rows were not scored on the same frames. A frame that gives a model its prompt is not scored."
+    # Data leakage and weak ground truth, as each run has recorded them.
     yield from describe_flaws(runs, (Flaw.STRADDLING, Flaw.LEARNT_BEFORE, Flaw.MODEL_LABELLED, Flaw.SCRIBBLES))
     yield from describe_flaws(runs[:1], (Flaw.UNTESTED_CLASSES,))
     yield from merge_row_notes(
-        {entry.name: _list_row_warnings(comparison, entry, metrics, split) for entry in comparison.rows}, "All rows"
+        {row.name: _list_row_warnings(comparison, row, metrics, split) for row in comparison.rows}, "All rows"
     )
 
 
-def _list_row_warnings(comparison: Comparison, entry: ComparisonRow, metrics: Metrics, split: str) -> Iterator[str]:
+def _list_row_warnings(comparison: Comparison, row: ComparisonRow, metrics: Metrics, split: str) -> Iterator[str]:
     """Yield the warnings about one row: no clear lead over a baseline, alarm thresholds, and withheld values."""
-    if unbeaten := entry.defeat:
+    if unbeaten := row.unbeaten_baseline:
         baseline_text = f"{unbeaten.baseline} ({metric_name(unbeaten.metric)} {number(unbeaten.baseline_value)})"
         yield f"no result: the {baseline_text} is at least as good in the run's own test"
-    elif (baseline := comparison.strongest_baseline) and (warning := comparison.describe_weak_lead(entry, baseline)):
+    elif (baseline := comparison.strongest_baseline) and (warning := comparison.describe_weak_lead(row, baseline)):
         yield f"{warning} the {baseline.label} ({number(baseline[comparison.headline].value)})"
-    for run in entry.runs:
+    for run in row.runs:
         for fold in run.trainings:
-            if remark := describe_in_sample_thresholds(
-                metrics, run.info.outputs, fold.record.get("alarm_thresholds") or {}, split
-            ):
-                yield remark
+            thresholds = fold.record.get("alarm_thresholds") or {}
+            if threshold_warning := describe_in_sample_thresholds(metrics, run.info.outputs, thresholds, split):
+                yield threshold_warning
         yield from list_withheld_warnings(run.rows.values())
 
 
@@ -237,8 +239,8 @@ def _describe_folds(comparison: Comparison, original_runs: Mapping[str, Sequence
         yield f"The test cases of {count} folds are pooled. The trivial baselines are means over these folds."
         if folds.held_out:
             yield f"The separate test set of {counted(len(folds.held_out), 'case')} is in no fold, and not scored."
-    for name, group in original_runs.items():
-        if grid := group[0].stored.record.get("grid"):
+    for name, seed_runs in original_runs.items():
+        if grid := seed_runs[0].stored.record.get("grid"):
             yield f"{name}: its settings are the best of {len(grid)} on the validation cases."
 
 
@@ -254,10 +256,12 @@ def _list_notes(runs: Sequence[FinishedRun], metrics: Metrics) -> Iterator[str]:
         yield f"{num_seen_cases} case(s) are not scored, as the models have learnt from them or from their patients."
     if num_studies := sum((training.record.get("studies") or {}).get("studies", 0) for training in runs[0].trainings):
         yield f"A case is a study: {len(runs[0].rows)} of {num_studies} were answered and scored."
-    if len({tuple(map(_list_training_cases, run.trainings)) for run in runs}) > 1:
+    training_sets = {tuple(map(_list_training_cases, run.trainings)) for run in runs}
+    if len(training_sets) > 1:
         yield "The runs were not trained on the same cases."
-    data_versions = {(run.data.get("fingerprint"), run.data.get("recordings")) for run in runs}
-    if len(data_versions) > len({run.data.get("fingerprint") for run in runs}):
+    data_fingerprints = {run.data.get("fingerprint") for run in runs}
+    data_and_video_fingerprints = {(run.data.get("fingerprint"), run.data.get("recordings")) for run in runs}
+    if len(data_and_video_fingerprints) > len(data_fingerprints):  # the same data set with other video files
         yield "Some recordings were damaged, repaired or replaced between the runs."
     versions = {str((run.record.get("versions") or {}).get("torch")) for run in runs}
     if len(versions) > 1:

@@ -1,13 +1,21 @@
-"""Cross-validate the rows of a comparison: every row and seed is an ordinary cross-validation on the same folds."""
+"""Cross-validate the rows of a comparison: every row and seed is an ordinary cross-validation on the same folds.
 
-from collections.abc import Sequence
+A row is one model with its settings. For two rows and one seed, the output folder holds::
+
+    folds.json
+    unet/seed0/fold0/, unet/seed0/fold1/, ...
+    vivim/seed0/fold0/, vivim/seed0/fold1/, ...
+"""
+
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from medvid.evaluation.staleness import ResultInputs, check_result, check_video_files
 from medvid.experiments.cv.cv import check_split, train_and_pool
-from medvid.experiments.cv.folds import find_fold_runs, load_or_create_folds
+from medvid.experiments.cv.folds import FoldedData, find_fold_runs, load_or_create_folds
 from medvid.experiments.cv.grid import GridPoint
 from medvid.experiments.cv.options import CvOptions, GridSearch
 from medvid.experiments.resuming import add_metrics, list_inputs, restore_original_defaults
@@ -22,9 +30,18 @@ from medvid.experiments.train_many import (
     resolve_row_config,
 )
 from medvid.settings.parsing import format_override
+from medvid.settings.resolved import ResolvedConfig
 from medvid.system.progress import Progress
 from medvid_core.errors import ConfigError
 from medvid_core.runs.stored import StoredRun
+
+
+class _CrossValidationJob(NamedTuple):
+    """The cross-validation of one row with one seed."""
+
+    row: TrainingRow
+    folder: Path
+    search: GridSearch
 
 
 def check_same_design(out: Path, folds: int | None) -> None:
@@ -51,43 +68,52 @@ def cross_validate_rows(
     seed_values = list_seeds(rows, seeds)
     first_config = resolve_first_config(rows, data)
     check_split(first_config)
-    weights = next((row.plan_and_weights.weights for row in rows if row.plan_and_weights.weights), None)
-    cv_data = load_or_create_folds(out, replace(first_config, weights_file=weights), options.folds, progress)
+    initial_weights = next((row.plan_and_weights.weights for row in rows if row.plan_and_weights.weights), None)
+    cv_data = load_or_create_folds(out, replace(first_config, weights_file=initial_weights), options.folds, progress)
     folds_override = format_override("split.file", str(StoredRun(out).folds_file.resolve()))
 
-    def prepare(row: TrainingRow, seed: int) -> GridSearch:
-        return GridSearch(
-            partial(resolve_row_config, row, first_config, folds_override, f"seed={seed}"),
-            [GridPoint("", ())],
-            row.plan_and_weights,
-        )
+    def build_search(row: TrainingRow, seed: int) -> GridSearch:
+        """Return the form in which a cross-validation takes its settings: a grid, here with a single point."""
+        resolve = partial(resolve_row_config, row, first_config, folds_override, f"seed={seed}")
+        return GridSearch(resolve, [GridPoint("", ())], row.plan_and_weights)
 
+    # The following lists have one item per row, which is a mapping with one entry per seed.
     searches = [
-        {get_row_folder(out, row.name) / f"seed{seed}": prepare(row, seed) for seed in seed_values} for row in rows
+        {get_row_folder(out, row.name) / f"seed{seed}": build_search(row, seed) for seed in seed_values} for row in rows
     ]
-    first_folds = [
+    # A row is checked through the config of its first fold.
+    requested_configs = [
         {folder / "fold0": search.compose_with("split.fold=0") for folder, search in row_searches.items()}
         for row_searches in searches
     ]
-    configs = [restore_original_defaults(row_configs, lambda line: None) for row_configs in first_folds]
-    missing_metrics = list_missing_metrics(configs, check_rows(rows, configs, check_model))
+    configs = [restore_original_defaults(row_configs, log=lambda line: None) for row_configs in requested_configs]
+    outputs = check_rows(rows, configs, check_model)
+    missing_metrics = list_missing_metrics(configs, outputs)
     configs = list(map(add_metrics, configs, missing_metrics, strict=True))
 
     # Check all existing results first, so that no row is trained before a later one is rejected.
     for row, row_configs in zip(rows, configs, strict=True):
-        for directory, resolved in row_configs.items():
-            check_result(directory, list_inputs(directory, resolved, row.plan_and_weights, cv_data.data, {}))
-            for fold in find_fold_runs(directory.parent):  # these were trained on the test cases of the first fold
-                check_result(fold.path, ResultInputs(data=cv_data.data))
+        _check_stored_folds(row, row_configs, cv_data)
     check_video_files(out, cv_data.data.index.cases)
 
     jobs = [
-        (row, folder, replace(search, extra_metrics=metrics))
+        _CrossValidationJob(row, folder, replace(search, extra_metrics=metrics))
         for row, row_searches, metrics in zip(rows, searches, missing_metrics, strict=True)
         for folder, search in row_searches.items()
     ]
-    jobs.sort(key=lambda job: not job[0].is_derived)  # derived models first
-    for number, (row, folder, search) in enumerate(jobs, 1):
-        progress.say(f"row      {number} of {len(jobs)}, {row.name} with seed {search.compose_with().config.seed}")
-        train_and_pool(search, options, folder, progress)
+    jobs.sort(key=lambda job: not job.row.is_derived)  # derived models first
+    for number, job in enumerate(jobs, 1):
+        seed = job.search.compose_with().config.seed
+        progress.say(f"row      {number} of {len(jobs)}, {job.row.name} with seed {seed}")
+        train_and_pool(job.search, options, job.folder, progress)
     return {row.name: list(row_searches) for row, row_searches in zip(rows, searches, strict=True)}
+
+
+def _check_stored_folds(
+    row: TrainingRow, first_fold_configs: Mapping[Path, ResolvedConfig], cv_data: FoldedData
+) -> None:
+    """Raise an error if the stored folds of a row were trained with other settings, weights or data."""
+    for first_fold, resolved in first_fold_configs.items():
+        check_result(first_fold, list_inputs(first_fold, resolved, row.plan_and_weights, cv_data.data, splits={}))
+        for fold in find_fold_runs(first_fold.parent):  # the other folds were trained on the test cases of the first
+            check_result(fold.path, ResultInputs(data=cv_data.data))

@@ -1,4 +1,9 @@
-"""Find the settings in which the rows of a comparison differ."""
+"""Find the settings in which the rows (models) of a comparison differ, so that its report can list them.
+
+For two U-Nets with different learning rates, `find_differing_settings` returns::
+
+    {"optimizer.lr": {"slow": "0.001", "fast": "0.01"}}
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 
@@ -13,29 +18,38 @@ _NOT_LISTED = ("model.name", "split.file", "split.fold")
 _MAX_KEYS_ON_CONSOLE = 8
 
 
-def find_differing_settings(groups: Mapping[str, Sequence[FinishedRun]]) -> dict[str, dict[str, str]]:
+def find_differing_settings(runs_by_row: Mapping[str, Sequence[FinishedRun]]) -> dict[str, dict[str, str]]:
     """Return each setting in which the rows differ, with its value in every row.
 
     A setting that only one kind of model or loss has is not compared with the rows that lack it: there, the name of
     the model or the loss is the difference.
     """
-    rows = {name: _describe_row(group) for name, group in groups.items()}
-    runs = [group[0] for group in groups.values()]
-    for settings, run in zip(rows.values(), runs, strict=True):
-        same_name_runs = [other for other in runs if other.model_name == run.model_name]
-        if number := _find_code_version(run, same_name_runs, "network"):
-            settings["model"] = f"{run.model_name} (code {number})"
-        elif not is_custom_name(run.info.name) and len({other.info.name for other in same_name_runs}) > 1:
-            settings["model"] = run.info.name
-        loss = run.settings.get("loss.name")
-        if number := _find_code_version(
-            run, [other for other in runs if other.settings.get("loss.name") == loss], "loss"
-        ):
-            settings["loss.name"] = f"{loss} (code {number})"
-    all_keys = dict.fromkeys(key for settings in rows.values() for key in settings)
-    keys = sorted(all_keys, key=lambda key: key.startswith("evaluate."))  # these matter least
-    differing = [key for key in keys if len({settings[key] for settings in rows.values() if key in settings}) > 1]
-    return {key: {name: settings.get(key, UNDEFINED) for name, settings in rows.items()} for key in differing}
+    settings_by_row = {name: _describe_row(seed_runs) for name, seed_runs in runs_by_row.items()}
+    first_runs = [seed_runs[0] for seed_runs in runs_by_row.values()]
+    for settings, run in zip(settings_by_row.values(), first_runs, strict=True):
+        settings |= _distinguish_equal_names(run, first_runs)
+    all_keys = dict.fromkeys(key for settings in settings_by_row.values() for key in settings)
+    differing_settings = {}
+    for key in sorted(all_keys, key=lambda key: key.startswith("evaluate.")):  # these matter least, so they come last
+        distinct_values = {settings[key] for settings in settings_by_row.values() if key in settings}
+        if len(distinct_values) > 1:
+            differing_settings[key] = {name: settings.get(key, UNDEFINED) for name, settings in settings_by_row.items()}
+    return differing_settings
+
+
+def _distinguish_equal_names(run: FinishedRun, runs: Sequence[FinishedRun]) -> dict[str, str]:
+    """Return more exact names for a run's model and loss, if others among ``runs`` have these names but other code."""
+    exact_names = {}
+    same_model_runs = [other for other in runs if other.model_name == run.model_name]
+    if model_version := _find_code_version(run, same_model_runs, "network"):
+        exact_names["model"] = f"{run.model_name} (code {model_version})"
+    elif not is_custom_name(run.info.name) and len({other.info.name for other in same_model_runs}) > 1:
+        exact_names["model"] = run.info.name  # the full name, which includes the plugin
+    loss = run.settings.get("loss.name")
+    same_loss_runs = [other for other in runs if other.settings.get("loss.name") == loss]
+    if loss_version := _find_code_version(run, same_loss_runs, "loss"):
+        exact_names["loss.name"] = f"{loss} (code {loss_version})"
+    return exact_names
 
 
 def _find_code_version(run: FinishedRun, same_name_runs: Sequence[FinishedRun], kind: str) -> int:
@@ -43,12 +57,12 @@ def _find_code_version(run: FinishedRun, same_name_runs: Sequence[FinishedRun], 
 
     Returns 0 if all of them have the same code.
     """
-    distinct: list[FinishedRun] = []
+    one_run_per_version: list[FinishedRun] = []
     for other in same_name_runs:
-        if not any(other.has_code_of(earlier, [kind]) for earlier in distinct):
-            distinct.append(other)
-    numbers = (number for number, other in enumerate(distinct, 1) if run.has_code_of(other, [kind]))
-    return next(numbers) if len(distinct) > 1 else 0
+        if not any(other.has_code_of(earlier, [kind]) for earlier in one_run_per_version):
+            one_run_per_version.append(other)
+    numbers = (number for number, other in enumerate(one_run_per_version, 1) if run.has_code_of(other, [kind]))
+    return next(numbers) if len(one_run_per_version) > 1 else 0
 
 
 def tabulate_settings(differing: Mapping[str, Mapping[str, str]]) -> Table:
@@ -68,21 +82,21 @@ def summarise_settings(differing: Mapping[str, Mapping[str, str]]) -> str:
     return f"only in {joined(list(differing))}" if differing else "in no setting"
 
 
-def _describe_row(group: Sequence[FinishedRun]) -> dict[str, str]:
+def _describe_row(seed_runs: Sequence[FinishedRun]) -> dict[str, str]:
     """Return the model, initial weights, steps and seeds of a row, and then its other settings."""
-    first = group[0]
-    initial_weights = first.record.get("begun_from")
-    steps = [training.steps for run in group for training in run.trainings if training.steps is not None]
+    first_run = seed_runs[0]
+    initial_weights = first_run.record.get("begun_from")
+    steps = [training.steps for run in seed_runs for training in run.trainings if training.steps is not None]
     main_settings = {
-        "model": first.model_name,
+        "model": first_run.model_name,
         "initial weights": f"{initial_weights['file']} ({initial_weights['sha256'][:8]})"
         if initial_weights
         else "random",
         "steps": _format_range(steps),
-        "seeds": ", ".join(map(str, sorted(run.seed for run in group))),
+        "seeds": ", ".join(map(str, sorted(run.seed for run in seed_runs))),
     }
-    keys = sorted(first.settings.keys() - {*NON_RECIPE_KEYS, *_NOT_LISTED})
-    return main_settings | {key: format_value(first.settings[key]) for key in keys}
+    keys = sorted(first_run.settings.keys() - {*NON_RECIPE_KEYS, *_NOT_LISTED})
+    return main_settings | {key: format_value(first_run.settings[key]) for key in keys}
 
 
 def _format_range(numbers: Iterable[int]) -> str:

@@ -1,9 +1,20 @@
-"""The qualitative figure of a comparison: frame, ground truth and each model's masks, for up to three cases."""
+"""The qualitative figure of a comparison: frame, ground truth and each model's masks, for up to three cases.
+
+The cases are those in which the second row (model) gains the median amount, the most and the least over the first::
+
+                   Frame    Truth    model A    model B
+    Median case    [img]    [img]    [img]      [img]
+    Largest gain   [img]    [img]    [img]      [img]
+    Largest loss   [img]    [img]    [img]      [img]
+
+The masks are predicted again for this figure.
+"""
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -39,20 +50,28 @@ _BEST_CAPTIONS = {1: "Largest gain", 0: "A tie (no case gains)", -1: "Smallest l
 _WORST_CAPTIONS = {-1: "Largest loss", 0: "A tie (no case loses)", 1: "Smallest gain (no case loses)"}
 
 
+class _ExampleFrame(NamedTuple):
+    """The frame that is shown for a case: its index in the video, its image, and that image with the ground truth."""
+
+    frame_index: int
+    image: Bytes
+    truth_overlay: Bytes
+
+
 def choose_examples(gains: Mapping[str, float]) -> dict[str, str]:
     """Choose the median, best and worst case by their gain over the reference, and return a caption by case id."""
-    ranked = sorted(gains, key=gains.__getitem__)
-    best = ranked[-1]
-    worst = ranked[0]
-    roles = (
-        (ranked[(len(ranked) - 1) // 2], "Median case"),
+    ranked_ids = sorted(gains, key=gains.__getitem__)
+    best = ranked_ids[-1]
+    worst = ranked_ids[0]
+    choices = (
+        (ranked_ids[(len(ranked_ids) - 1) // 2], "Median case"),
         (best, _BEST_CAPTIONS[np.sign(gains[best])]),
         (worst, _WORST_CAPTIONS[np.sign(gains[worst])]),
     )
-    examples: dict[str, str] = {}
-    for case_id, role in roles:
-        examples[case_id] = f"{examples[case_id]}, and {role.lower()}" if case_id in examples else role
-    return examples
+    captions: dict[str, str] = {}
+    for case_id, caption in choices:
+        captions[case_id] = f"{captions[case_id]}, and {caption.lower()}" if case_id in captions else caption
+    return captions
 
 
 def draw_examples(
@@ -61,48 +80,56 @@ def draw_examples(
     """Draw the cases with the median, best and worst difference of the second row from the first, to a PDF."""
     from matplotlib.patches import Patch
 
-    if not all(run.settings["evaluate.overlays"] for entry in comparison.rows for run in entry.runs):
+    if not all(run.settings["evaluate.overlays"] for row in comparison.rows for run in row.runs):
         raise DataError("evaluate.overlays=0 allows no pictures of patients.")
     if len(comparison.rows) < 2:
         raise DataError("There is only one row.")
+
+    # Choose the cases, and predict their masks.
     second_row = comparison.rows[1]
-    name, differences = _subtract_cases(comparison, second_row)
-    sign = 1 if comparison.is_higher_better(name) else -1
-    roles = choose_examples({case_id: sign * value for case_id, value in differences.items()})
+    metric, differences = _compute_case_differences(comparison, second_row)
+    sign = 1 if comparison.is_higher_better(metric) else -1
+    captions = choose_examples({case_id: sign * value for case_id, value in differences.items()})
     renderer = _OverlayRenderer(device, external_data)
     # The first row that is rendered chooses the frame, which must not be one that serves as a prompt.
-    prompted_first = sorted(comparison.rows, key=lambda entry: entry.runs[0].settings["evaluate.prompt"] == "none")
+    prompted_rows_first = sorted(comparison.rows, key=lambda row: row.runs[0].settings["evaluate.prompt"] == "none")
     with cache_indexing():
-        overlays = {entry.name: renderer.render_row(entry, list(roles)) for entry in prompted_first}
+        overlays_by_row = {row.name: renderer.render_row(row, list(captions)) for row in prompted_rows_first}
 
-    headings = ["Frame", "Truth", *(entry.label for entry in comparison.rows)]
+    # Lay the figure out, in inches: a header, one horizontal band per case, and the legend.
+    headings = ["Frame", "Truth", *(row.label for row in comparison.rows)]
     column_width = _FIGURE_WIDTH / len(headings)
     headings = [wrap(heading, column_width) for heading in headings]
-    frames = [renderer.originals[case_id][0] for case_id in roles]
-    aspect_ratios = [min(_MAX_ASPECT_RATIO, frame.shape[0] / frame.shape[1]) for frame in frames]
+    frame_images = [renderer.example_frames[case_id].image for case_id in captions]
+    aspect_ratios = [min(_MAX_ASPECT_RATIO, image.shape[0] / image.shape[1]) for image in frame_images]
     classes = name_foreground_classes(renderer.classes)
     legend_columns = max(1, 90 // (max(map(len, classes.values())) + 8))  # 90 characters a line, 8 for a colour patch
-    header_height = 0.18 * max(len(heading.splitlines()) for heading in headings)
-    band_heights = [column_width * ratio + 0.5 for ratio in aspect_ratios]  # one band per case, with room for its text
-    legend_height = 0.25 * math.ceil(len(classes) / legend_columns)
+    header_height = 0.18 * max(len(heading.splitlines()) for heading in headings)  # per line of text
+    band_heights = [column_width * ratio + 0.5 for ratio in aspect_ratios]  # with room for the title and the scores
+    legend_height = 0.25 * math.ceil(len(classes) / legend_columns)  # per line of the legend
     heights = [header_height, *band_heights, legend_height]
 
     data_name = comparison.first_run.data_name
-    title = f"Cases of {data_name}, by {metric_name(name)}: {second_row.name} minus {comparison.reference}"
-    has_several_seeds = any(len(entry.runs) > 1 for entry in comparison.rows)
+    title = f"Cases of {data_name}, by {metric_name(metric)}: {second_row.name} minus {comparison.reference}"
+    has_several_seeds = any(len(row.runs) > 1 for row in comparison.rows)
     note = "Each case shows its scored frame with the largest true mask; dashes outline the truth. Scores are those of "
     note += "the whole case" + (", with the first seed." if has_several_seeds else ".")
     with open_paper_figure(pdf, title, note, _FIGURE_WIDTH, sum(heights)) as figure:
         header, *bands, legend = figure.subfigures(len(heights), height_ratios=heights)
-        for column, head in enumerate(headings):
-            header.text((column + 0.5) / len(headings), 0, head, ha="center", va="bottom", size=10)
-        for band, (case_id, role) in zip(bands, roles.items(), strict=True):
+        for column, heading in enumerate(headings):
+            header.text((column + 0.5) / len(headings), 0, heading, ha="center", va="bottom", size=10)
+        for band, (case_id, caption) in zip(bands, captions.items(), strict=True):
+            frame = renderer.example_frames[case_id]
             plus = "+" if differences[case_id] > 0 else ""
             difference_text = f"{plus}{number(differences[case_id])}"
-            band_title = f"{role}: {metric_name(name)} {difference_text} in {case_id}, frame {renderer.frames[case_id]}"
+            band_title = f"{caption}: {metric_name(metric)} {difference_text} in {case_id}, frame {frame.frame_index}"
             band.suptitle(wrap(band_title, _FIGURE_WIDTH), x=0.005, ha="left", size=10.5, weight="bold")
-            images = [*renderer.originals[case_id], *(overlays[entry.name][case_id] for entry in comparison.rows)]
-            scores = ["", "", *(number(entry.runs[0].number(case_id, name)) for entry in comparison.rows)]
+            images = [
+                frame.image,
+                frame.truth_overlay,
+                *(overlays_by_row[row.name][case_id] for row in comparison.rows),
+            ]
+            scores = ["", "", *(number(row.runs[0].number(case_id, metric)) for row in comparison.rows)]
             for axes, image, score in zip(band.subplots(1, len(headings)), images, scores, strict=True):
                 axes.imshow(image, interpolation="none")
                 axes.set(xticks=[], yticks=[], xlabel=score, frame_on=False)
@@ -111,46 +138,52 @@ def draw_examples(
         legend.legend(handles=patches, loc="center", ncols=legend_columns, borderpad=0)
 
 
-def _subtract_cases(comparison: Comparison, entry: ComparisonRow) -> tuple[str, dict[str, float]]:
+def _compute_case_differences(comparison: Comparison, row: ComparisonRow) -> tuple[str, dict[str, float]]:
     """Return the first segmentation metric that is defined per case, and each case's difference from the reference."""
-    run = entry.runs[0]
+    run = row.runs[0]
     reference_run = comparison.rows[0].runs[0]
     mask_metrics = {metric.name for metric in build_common_metrics([run, reference_run]) if isinstance(metric, Metric)}
-    for name in (name for name in comparison.main if name in mask_metrics):
-        differences = {case_id: run.number(case_id, name) - reference_run.number(case_id, name) for case_id in run.rows}
+    for metric_key in comparison.main:
+        if metric_key not in mask_metrics:
+            continue
+        differences = {
+            case_id: run.number(case_id, metric_key) - reference_run.number(case_id, metric_key) for case_id in run.rows
+        }
         if finite_differences := {case_id: value for case_id, value in differences.items() if math.isfinite(value)}:
-            return name, finite_differences
+            return metric_key, finite_differences
     raise DataError("No metric of masks has a value for single cases. Add dice to the metrics.")
 
 
 class _OverlayRenderer:
     """Repeats the test-time prediction of some cases, and overlays the masks of all rows on the same frame.
 
+    `render_row` fills these attributes. The first row that is rendered chooses the frames, and later rows reuse them.
+
     Attributes:
         classes: the class names of the masks.
-        frames: by case id, the index of the frame that is shown.
-        originals: by case id, that frame without overlay, and with the ground truth.
+        example_frames: by case id, the frame that is shown.
     """
 
     def __init__(self, device: torch.device, external_data: ExternalTestData | None) -> None:
         self.device = device
         self.external_data = external_data
         self.classes: Sequence[str] = ()
-        self.frames: dict[str, int] = {}
-        self.originals: dict[str, tuple[Bytes, Bytes]] = {}
+        self.example_frames: dict[str, _ExampleFrame] = {}
 
-    def render_row(self, entry: ComparisonRow, case_ids: Sequence[str]) -> dict[str, Bytes]:
+    def render_row(self, row: ComparisonRow, case_ids: Sequence[str]) -> dict[str, Bytes]:
         """Return the overlay of each case, from the run that tested it."""
-        by_run: dict[Path, list[str]] = {}
+        case_ids_by_run: dict[Path, list[str]] = {}
         for case_id in case_ids:
-            by_run.setdefault(entry.directory if self.external_data else entry.find_run(case_id), []).append(case_id)
+            # In a cross-validation, one fold has tested the case. External data were tested by the ensemble of all.
+            model_folder = row.directory if self.external_data else row.find_run(case_id)
+            case_ids_by_run.setdefault(model_folder, []).append(case_id)
         overlays: dict[str, Bytes] = {}
         try:
-            for directory, run_case_ids in by_run.items():
-                overlays.update(self._render_run(directory, entry.runs[0], run_case_ids))
+            for directory, run_case_ids in case_ids_by_run.items():
+                overlays.update(self._render_run(directory, row.runs[0], run_case_ids))
             return overlays
         except Exception as error:  # it may come from the user's network
-            raise DataError(f"The cases cannot be predicted again by {entry.name}: {error}") from error
+            raise DataError(f"The cases cannot be predicted again by {row.name}: {error}") from error
 
     def _render_run(
         self, directory: Path, scored_run: FinishedRun, case_ids: Sequence[str]
@@ -172,16 +205,17 @@ class _OverlayRenderer:
         assert scorer.masks is not None
         self.classes = scorer.masks.classes
         for case in cases:
-            if case.case_id not in self.frames:
-                self.frames[case.case_id] = choose_example_frame(case, scorer.prompts(case))
-            frame_index = self.frames[case.case_id]
+            example = self.example_frames.get(case.case_id)
+            frame_index = example.frame_index if example else choose_example_frame(case, scorer.prompts(case))
             frame = next(
                 iterate_shown_frames(scorer.segment(predictor.model, case), case, range(frame_index, frame_index + 1))
             )
             assert frame.truth is not None
-            truth = replace(frame, predicted=np.where(frame.truth == UNLABELLED, 0, frame.truth), truth=None)
-            still = draw_still(truth, len(self.classes), case.shown_aspect)
-            self.originals.setdefault(case.case_id, (still.image, still.overlay))
+            if example is None:
+                # The ground truth is drawn as if it were a prediction.
+                truth_frame = replace(frame, predicted=np.where(frame.truth == UNLABELLED, 0, frame.truth), truth=None)
+                still = draw_still(truth_frame, len(self.classes), case.shown_aspect)
+                self.example_frames[case.case_id] = _ExampleFrame(frame_index, still.image, still.overlay)
             yield case.case_id, draw_still(frame, len(self.classes), case.shown_aspect).overlay
 
 

@@ -1,11 +1,28 @@
-"""The ``compare`` command: train the rows that have no finished run yet, compare all runs, and write the tables."""
+"""The ``compare`` command: compares several models, or variants of one model, on the same test cases.
+
+The result is a table like that of a paper. Each *row* is one model with its settings, and has one *run* (a training)
+per seed. The rows come from one of two sources::
+
+    medvid-run compare runs/a runs/b --out study                  # finished runs: nothing is trained
+    medvid-run compare --models unet,vivim --seeds 2 --out study  # trains study/unet/seed0, study/unet/seed1, ...
+
+`train_and_compare` takes these steps:
+
+1. Train the runs that the output folder does not hold yet. With ``--folds``, each run is a cross-validation.
+2. Read the runs of each row, and check that all were tested on the same cases in the same way.
+3. With ``--test-data``, also evaluate every run on that external test set.
+4. Compute confidence intervals and paired tests, measure the inference cost, and write the tables and figures.
+
+A plugin's table may be ``costs_only``. Then untrained networks are timed in place of all these steps.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-import torch
+from accelerate import Accelerator
 
+from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.experiments.compare.compare import Comparison, compare
 from medvid.experiments.compare.cost import CostSettings, measure_cost
 from medvid.experiments.compare.cross_validation import check_same_design, cross_validate_rows
@@ -20,6 +37,7 @@ from medvid.experiments.cv.options import CvOptions
 from medvid.experiments.cv.tracking import track_result
 from medvid.experiments.presentation import merge_row_notes
 from medvid.experiments.train_many import (
+    TrainingRow,
     check_folders,
     check_resamples,
     get_row_folder,
@@ -29,14 +47,16 @@ from medvid.experiments.train_many import (
 from medvid.runs.experiment import group_runs
 from medvid.settings.evaluation import SCORING_KEYS
 from medvid.settings.parsing import parse_overrides
+from medvid.settings.resolved import ResolvedConfig
 from medvid.statistics.intervals import RESAMPLES
 from medvid.system.devices import create_accelerator
 from medvid.system.folder import reserve_folder
 from medvid.system.progress import Progress
 from medvid.training.request import TrainingRequest
 from medvid_core.errors import ConfigError, MedvidError
+from medvid_core.models.info import ModelInfo
 from medvid_core.remarks import make_remarks
-from medvid_core.specs import Row
+from medvid_core.specs import Row, Table
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,10 +64,10 @@ class CompareOptions:
     """What is compared, and how. The fields are the options of ``medvid-run compare``.
 
     Attributes:
-        runs: finished runs or cross-validations, by the name of their row; see `read_groups`.
+        runs: the folders of finished runs or cross-validations, by the name of their row; see `read_groups`.
         models: the models to train, one row each.
-        table: the name of a table of rows, such as an ablation, that the model's plugin defines.
-        rows: further rows, each as ``NAME: key=value key=value``.
+        table: the name of a predefined set of rows, such as an ablation, in the model's plugin.
+        rows: further rows to train, each as ``NAME: key=value key=value``.
         folds: the number of cross-validation folds; None for a single split.
         seeds: the number of seeds per row.
         test_data: an external test set on which all runs are evaluated as well.
@@ -73,91 +93,162 @@ class CompareOptions:
 
 
 def train_and_compare(request: TrainingRequest, options: CompareOptions, out: Path) -> Path:
-    """Compare finished runs, or first train the models of ``options``; write the tables, and return their folder."""
+    """Compare finished runs, or first train the models of ``options``; write the tables, and return their folder.
+
+    Args:
+        request: the data, the settings and the initial weights that all rows share.
+        options: the rows, and how they are compared.
+        out: the output folder. Runs that it already holds are reused.
+    """
     _check_options(request, options)
-    models = [row.model for row in options.models]
-    table = tabulate_models(options.models, out) if options.table is None else find_table(options.models, options.table)
-    table = replace(table, rows=(*table.rows, *map(parse_row, options.rows)))
-    external_data = ExternalTestData(options.test_data, options.test_settings) if options.test_data else None
+    table = _build_table(options, out)
     accelerator = create_accelerator()
     progress = Progress(accelerator.is_main_process)
-    if table.costs_only and (
-        external_data or options.folds or not options.measures_cost or accelerator.num_processes > 1
-    ):
-        raise ConfigError(
-            "This table only measures costs. Run it in one process, without --folds, --test-data or --no-cost."
-        )
-    row_names = {get_row_folder(out, row.name): row.name for row in table.rows}
-    with reserve_folder(accelerator, out) as folder, group_runs(folder, row_names):
+    if table.costs_only:
+        _check_costs_only_options(options, accelerator.num_processes)
+    row_names_by_folder = {get_row_folder(out, row.name): row.name for row in table.rows}
+    with reserve_folder(accelerator, out) as folder, group_runs(folder, row_names_by_folder):
         check_folders(folder, [row.name for row in table.rows])
+        experiment = _Experiment(request, options, folder, accelerator, progress)
         if table.costs_only:
-            rows = list_contenders(table, models, request.settings)
-            compare_untrained(rows, request.data, table.summary, folder, progress)
-            return folder
-        runs = options.runs
-        trackers: Sequence[str] = ()
-        if options.models:
-            check_same_design(folder, options.folds)
-            rows = plan_contenders(table, models, request, folder, options.folds or 0)
-            trackers = resolve_first_config(rows, request.data).config.train.trackers
-            check_model = external_data.check_before_training if external_data else lambda info, resolved: None
-            if options.folds:
-                cv_options = CvOptions(folds=options.folds, resamples=options.resamples)
-                runs = cross_validate_rows(rows, request.data, options.seeds, cv_options, folder, progress, check_model)
-            else:
-                runs = train_rows(rows, request.data, options.seeds, folder, progress.say, check_model)
-        accelerator.wait_for_everyone()  # the main process writes the records
-        rescoring = Rescoring(() if options.models else request.settings, folder, progress.say)
-        groups = read_groups(runs, rescoring.apply)
-        finished_runs = [run for group in groups.values() for run in group]
-        if not options.models:  # otherwise they have just been checked
-            check_metrics_unchanged(finished_runs)
-        evaluations = external_data.score_all(finished_runs, folder, progress.say) if external_data else {}
-        if accelerator.is_main_process:
-            comparison = compare(groups, options.resamples, progress.say)
-            if options.measures_cost:
-                comparison = _add_costs(comparison, accelerator.device, options, progress)
-            _write_report(comparison, folder, accelerator.device, progress)
-            if external_data:
-                external_comparison = compare(
-                    read_evaluations(groups, evaluations), options.resamples, progress.say, groups
-                )
-                _write_report(external_comparison, folder / FOLDER, accelerator.device, progress, external_data)
-            for entry in comparison.rows:
-                track_result(trackers, get_row_folder(folder, entry.name), entry, entry.runs)
+            experiment.measure_untrained(table)
+        elif options.models:
+            experiment.train_and_compare_rows(table)
+        else:
+            experiment.compare_finished_runs()
     return folder
 
 
-def _write_report(
-    comparison: Comparison,
-    out: Path,
-    device: torch.device,
-    progress: Progress,
-    external_data: ExternalTestData | None = None,
-) -> None:
-    """Write the figures and the tables of a comparison, and show its result."""
-    write_comparison(comparison, out, write_figures(comparison, out, device, progress.say, external_data))
-    log_comparison(progress, comparison, out)
+def _build_table(options: CompareOptions, out: Path) -> Table:
+    """Return the rows to train: one per model or those of ``--table``, and then those of ``--row``.
+
+    If finished runs are compared, the table has no rows.
+    """
+    table = tabulate_models(options.models, out) if options.table is None else find_table(options.models, options.table)
+    extra_rows = [parse_row(row_text) for row_text in options.rows]
+    return replace(table, rows=(*table.rows, *extra_rows))
 
 
-def _add_costs(comparison: Comparison, device: torch.device, options: CompareOptions, progress: Progress) -> Comparison:
-    """Measure the cost of the first run of each row. A row whose code or data are absent gets a note instead."""
-    entries = []
-    problems = {}
-    for entry in comparison.rows:
-        progress.say(f"measuring {entry.name} on {device}")
-        try:
-            cost = measure_cost(entry.trained.directory, device, options.cost_settings, options.load_average)
-        except MedvidError as error:
-            cost = None
-            problems[entry.name] = [f"operations and speed were not measured. {error}"]
-            progress.note(f"{entry.name}: {problems[entry.name][0]}")
-        entries.append(replace(entry, cost=cost))
-    return replace(
-        comparison,
-        rows=entries,
-        notes=[*comparison.notes, *make_remarks("note", merge_row_notes(problems, "These rows"))],
-    )
+@dataclass(frozen=True)
+class _Experiment:
+    """One ``compare`` command whose output folder is locked. Each public method is one mode of the command."""
+
+    request: TrainingRequest
+    options: CompareOptions
+    out: Path
+    accelerator: Accelerator
+    progress: Progress
+
+    @property
+    def _model_names(self) -> list[str]:
+        return [row.model for row in self.options.models]
+
+    @property
+    def _external_data(self) -> ExternalTestData | None:
+        if not self.options.test_data:
+            return None
+        return ExternalTestData(self.options.test_data, self.options.test_settings)
+
+    def measure_untrained(self, table: Table) -> None:
+        """Write the time and the memory that each row's network needs, without training it."""
+        rows = list_contenders(table, self._model_names, self.request.settings)
+        compare_untrained(rows, self.request.data, table.summary, self.out, self.progress)
+
+    def train_and_compare_rows(self, table: Table) -> None:
+        """Train the missing runs of each row, and compare the rows."""
+        check_same_design(self.out, self.options.folds)
+        rows = plan_contenders(table, self._model_names, self.request, self.out, self.options.folds or 0)
+        trackers = resolve_first_config(rows, self.request.data).config.train.trackers
+        run_folders_by_row = self._train(rows)
+        self.accelerator.wait_for_everyone()  # the main process writes the files that are read next
+        self._compare_and_report(read_groups(run_folders_by_row), trackers)
+
+    def compare_finished_runs(self) -> None:
+        """Compare the runs that the user has named. If the command has other metrics, they are scored again first."""
+        self.accelerator.wait_for_everyone()
+        rescoring = Rescoring(self.request.settings, self.out, self.progress.say)
+        runs_by_row = read_groups(self.options.runs, rescoring.apply)
+        check_metrics_unchanged(_list_all_runs(runs_by_row))
+        self._compare_and_report(runs_by_row, trackers=())
+
+    def _train(self, rows: Sequence[TrainingRow]) -> dict[str, list[Path]]:
+        """Train or cross-validate every row with every seed, and return the folders of the runs by row name."""
+        data = self.request.data
+        num_seeds = self.options.seeds
+        if not self.options.folds:
+            return train_rows(rows, data, num_seeds, self.out, self.progress.say, self._check_testable)
+        cv_options = CvOptions(folds=self.options.folds, resamples=self.options.resamples)
+        return cross_validate_rows(rows, data, num_seeds, cv_options, self.out, self.progress, self._check_testable)
+
+    def _check_testable(self, info: ModelInfo, resolved: ResolvedConfig) -> None:
+        """Before a model is trained, raise an error if it could not be evaluated on the external test set."""
+        if external_data := self._external_data:
+            external_data.check_before_training(info, resolved)
+
+    def _compare_and_report(self, runs_by_row: Mapping[str, Sequence[FinishedRun]], trackers: Sequence[str]) -> None:
+        """Write the comparison on the runs' test split and, if there is one, on the external test set.
+
+        ``trackers`` names the experiment trackers, such as TensorBoard, that receive the result of each row.
+        """
+        log = self.progress.say
+        external_data = self._external_data
+        # All processes take part in the evaluations. The statistics and reports are made by the main process alone.
+        evaluation_folders = {}
+        if external_data:
+            evaluation_folders = external_data.score_all(_list_all_runs(runs_by_row), self.out, log)
+        if not self.accelerator.is_main_process:
+            return
+
+        comparison = compare(runs_by_row, self.options.resamples, log)
+        if self.options.measures_cost:
+            comparison = self._add_costs(comparison)
+        self._write_report(comparison, self.out)
+        if external_data:
+            evaluations_by_row = read_evaluations(runs_by_row, evaluation_folders)
+            external_comparison = compare(evaluations_by_row, self.options.resamples, log, original_runs=runs_by_row)
+            self._write_report(external_comparison, self.out / FOLDER, external_data)
+        for row in comparison.rows:
+            track_result(trackers, get_row_folder(self.out, row.name), row, row.runs)
+
+    def _write_report(
+        self, comparison: Comparison, folder: Path, external_data: ExternalTestData | None = None
+    ) -> None:
+        """Write the figures and the tables of a comparison, and log its result."""
+        figures = write_figures(comparison, folder, self.accelerator.device, self.progress.say, external_data)
+        write_comparison(comparison, folder, figures)
+        log_comparison(self.progress, comparison, folder)
+
+    def _add_costs(self, comparison: Comparison) -> Comparison:
+        """Measure the inference cost of each row's first run. A row whose code or data are absent gets a note."""
+        device = self.accelerator.device
+        measured_rows = []
+        notes_by_row = {}
+        for row in comparison.rows:
+            self.progress.say(f"measuring {row.name} on {device}")
+            try:
+                cost = measure_cost(
+                    row.trained.directory, device, self.options.cost_settings, self.options.load_average
+                )
+            except MedvidError as error:
+                cost = None
+                note = f"operations and speed were not measured. {error}"
+                notes_by_row[row.name] = [note]
+                self.progress.note(f"{row.name}: {note}")
+            measured_rows.append(replace(row, cost=cost))
+        cost_notes = make_remarks("note", merge_row_notes(notes_by_row, "These rows"))
+        return replace(comparison, rows=measured_rows, notes=[*comparison.notes, *cost_notes])
+
+
+def _list_all_runs(runs_by_row: Mapping[str, Sequence[FinishedRun]]) -> list[FinishedRun]:
+    return [run for runs in runs_by_row.values() for run in runs]
+
+
+def _check_costs_only_options(options: CompareOptions, num_processes: int) -> None:
+    """Raise a `ConfigError` for options that make no sense if nothing is trained or scored."""
+    if options.test_data or options.folds or not options.measures_cost or num_processes > 1:
+        raise ConfigError(
+            "This table only measures costs. Run it in one process, without --folds, --test-data or --no-cost."
+        )
 
 
 def _check_options(request: TrainingRequest, options: CompareOptions) -> None:
@@ -171,8 +262,9 @@ def _check_options(request: TrainingRequest, options: CompareOptions) -> None:
             "compare takes either finished runs (medvid-run compare RUN RUN … --out DIR) or models to train "
             "(medvid-run compare --models A,B --out DIR)."
         )
-    sets_training = not parse_overrides(request.settings).keys() <= set(SCORING_KEYS)
-    if options.runs and (sets_training or request.data or options.seeds != 1 or options.folds is not None):
+    has_training_settings = any(key not in SCORING_KEYS for key in parse_overrides(request.settings))
+    has_training_options = bool(request.data) or options.seeds != 1 or options.folds is not None
+    if options.runs and (has_training_settings or has_training_options):
         raise ConfigError(
             "Finished runs have their settings and data; --data, --folds, --seeds and key=value are for --models. "
             f"They can only be scored with other {', '.join(SCORING_KEYS)}."

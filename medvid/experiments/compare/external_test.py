@@ -67,7 +67,7 @@ class ExternalTestData:
             format_override("metrics", list(dict.fromkeys([*run.record["metrics"], *consistency_metrics]))),
             *self.settings,
         ]
-        name = name_evaluation(run, settings)
+        folder_name = name_evaluation(run, settings)
         index = self.check(run.info)
         data = CurrentData(index, list_non_mask_outputs(index.outputs))  # masks are compared by their files
         metric_setting = parse_overrides(settings)["metrics"]
@@ -76,7 +76,7 @@ class ExternalTestData:
         )
         inputs = ResultInputs(data=data, metrics=metrics, outputs=run.info.outputs)
         folder, is_reused = broadcast_from_main(
-            create_accelerator(), lambda: choose_evaluation_folder(out / FOLDER / name, inputs)
+            create_accelerator(), lambda: choose_evaluation_folder(out / FOLDER / folder_name, inputs)
         )
         if not is_reused:
             with _suggest_test_setting():
@@ -105,10 +105,10 @@ def _segments_left_ventricle(info: ModelInfo) -> bool:
 
 
 def name_evaluation(run: FinishedRun, settings: Sequence[str]) -> str:
-    """Return the name of the folder in which these model files are evaluated with these settings."""
+    """Return the folder name for evaluating these model files with these settings, such as ``unet-seed0-1a2b3c4d``."""
     directory = run.directory.resolve()
-    model = (str(directory), *(training.stored.model_file.stat().st_mtime_ns for training in run.trainings))
-    return f"{directory.parent.name}-{run.directory.name}-{hash_value([model, settings])[:8]}"
+    model_version = (str(directory), *(training.stored.model_file.stat().st_mtime_ns for training in run.trainings))
+    return f"{directory.parent.name}-{run.directory.name}-{hash_value([model_version, settings])[:8]}"
 
 
 def choose_evaluation_folder(default_folder: Path, inputs: ResultInputs) -> tuple[Path, bool]:
@@ -128,10 +128,12 @@ def choose_evaluation_folder(default_folder: Path, inputs: ResultInputs) -> tupl
 
 
 def read_evaluations(
-    groups: Mapping[str, Sequence[FinishedRun]], folders: Mapping[Path, Path]
+    runs_by_row: Mapping[str, Sequence[FinishedRun]], folders: Mapping[Path, Path]
 ) -> dict[str, list[FinishedRun]]:
     """Return the runs of each row as they were evaluated, given the folder of each run's evaluation."""
-    evaluated = {name: [_read_evaluated(run, folders[run.directory]) for run in runs] for name, runs in groups.items()}
+    evaluated = {
+        name: [_read_evaluated(run, folders[run.directory]) for run in runs] for name, runs in runs_by_row.items()
+    }
     check_comparable([run for runs in evaluated.values() for run in runs])
     return evaluated
 

@@ -1,4 +1,9 @@
-"""The figures of a comparison, as PDF and PNG: each patient's difference, and the models' predictions side by side."""
+"""The figures of a comparison, as PDF and PNG: each patient's difference, and the models' predictions side by side.
+
+A *row* is one model of the comparison, and the first is the *reference*. The differences are plotted in the first
+metric (the *headline*). Some metrics, such as AUROC, have no value for a single patient. The figure then uses the
+task's *fit score* (`Task.fit`), which rates the prediction for one case. Sizes are in inches.
+"""
 
 import math
 from collections.abc import Callable, Sequence
@@ -83,7 +88,7 @@ def write_figures(
     return figures
 
 
-def _find_fitted_output(comparison: Comparison) -> OutputSpec | None:
+def _find_output_with_fit_score(comparison: Comparison) -> OutputSpec | None:
     """Return the first output other than a mask, if its per-case score (`Task.fit`) is comparable between models.
 
     Alarm scores are not comparable, because each model has its own scale for them.
@@ -99,25 +104,25 @@ def _choose_patient_metric(comparison: Comparison) -> str:
     that is defined per case.
     """
     run = comparison.first_run
-    candidates = [comparison.headline] if _find_fitted_output(comparison) else comparison.main
+    candidates = [comparison.headline] if _find_output_with_fit_score(comparison) else comparison.main
     return next((name for name in candidates if any(math.isfinite(run.number(case, name)) for case in run.rows)), "")
 
 
-def subtract_by_patient(comparison: Comparison, entry: ComparisonRow, name: str) -> list[float]:
-    """Return each patient's difference from the reference in the metric ``name``, averaged over cases and seeds.
+def subtract_by_patient(comparison: Comparison, row: ComparisonRow, metric: str) -> list[float]:
+    """Return each patient's difference from the reference in the metric ``metric``, averaged over cases and seeds.
 
-    An empty ``name`` stands for `Task.fit`; see `_choose_patient_metric`.
+    An empty ``metric`` stands for `Task.fit`; see `_choose_patient_metric`.
     """
-    output = _find_fitted_output(comparison)
+    output = _find_output_with_fit_score(comparison)
 
     def score(run: FinishedRun, case_id: str) -> float:
-        if name or output is None:
-            return run.number(case_id, name)
+        if metric or output is None:
+            return run.number(case_id, metric)
         return task_of(output).fit(output, run.scored[case_id])
 
     by_patient: dict[str, list[float]] = {}
     for case_id, cells in comparison.first_run.rows.items():
-        row_score = mean([score(run, case_id) for run in entry.runs])
+        row_score = mean([score(run, case_id) for run in row.runs])
         reference_score = mean([score(run, case_id) for run in comparison.rows[0].runs])
         by_patient.setdefault(cells["group_id"], []).append(row_score - reference_score)
     return list(map(mean, drop_nan_values(by_patient)))
@@ -131,49 +136,61 @@ def _draw_differences(comparison: Comparison, pdf: Path) -> None:
     rows = comparison.rows[1:]
     if not rows:
         raise DataError("There is only one row.")
-    name = _choose_patient_metric(comparison)
-    differences = [subtract_by_patient(comparison, entry, name) for entry in rows]
-    names = list(dict.fromkeys([name, comparison.headline] if any(differences) else [comparison.headline]))
-    note = "Each dot is a patient, averaged over cases and seeds. " if any(differences) else ""
+    patient_metric = _choose_patient_metric(comparison)
+    differences_by_row = [subtract_by_patient(comparison, row, patient_metric) for row in rows]
+    has_patient_values = any(differences_by_row)
+    plotted_metrics = [comparison.headline]  # each gets axes of its own
+    if has_patient_values and patient_metric != comparison.headline:
+        plotted_metrics.insert(0, patient_metric)
+
+    note = "Each dot is a patient, averaged over cases and seeds. " if has_patient_values else ""
     note += "Diamonds and lines are the table's difference over all cases, and its 95 % interval."
-    if name != comparison.headline:
+    if patient_metric != comparison.headline:
         note += f" {metric_name(comparison.headline)} has no value for one patient."
-    sign = 1 if comparison.is_higher_better(name) else -1
+    sign = 1 if comparison.is_higher_better(patient_metric) else -1
     labels = [
-        wrap(entry.label, 2.2) + _format_gain_counts(sign * np.array(values))
-        for entry, values in zip(rows, differences, strict=True)
+        wrap(row.label, 2.2) + _format_gain_counts(sign * np.array(differences))
+        for row, differences in zip(rows, differences_by_row, strict=True)
     ]
-    row_height = max(0.6, *(0.2 * len(label.splitlines()) for label in labels))
+    row_height = max(0.6, *(0.2 * len(label.splitlines()) for label in labels))  # grows with the lines of the labels
     data_name = comparison.first_run.data_name
     title = f"Paired difference from {comparison.reference} on {data_name}, {describe_cases(comparison)}"
-    height = 0.5 + 0.3 * len(names) + row_height * len(rows)
+    height = 0.5 + 0.3 * len(plotted_metrics) + row_height * len(rows)
+
     with open_paper_figure(pdf, title, note, _FIGURE_WIDTH, height) as figure:
-        all_axes = figure.subplots(1, len(names), sharey=True, squeeze=False)[0]
-        jitter = np.random.default_rng(0)
-        for row_index, values in enumerate(differences):
-            heights = row_index + jitter.uniform(-0.02, 0.34, len(values))
-            size = 6 if len(values) < 100 else 3
-            all_axes[0].plot(values, heights, "o", ms=size, color=ACCENT, alpha=0.55, mec="none")
-        for axes, axis_metric in zip(all_axes, names, strict=True):
+        all_axes = figure.subplots(1, len(plotted_metrics), sharey=True, squeeze=False)[0]
+        _draw_patient_dots(all_axes[0], differences_by_row)
+        for axes, metric in zip(all_axes, plotted_metrics, strict=True):
             axes.axvline(0, color=INK, linewidth=0.8, linestyle=":")
             axes.set_yticks(range(len(rows)), labels)
             axes.set_ylim(len(rows) - 0.5, -0.5)
             axes.grid(axis="y", visible=False)
             axes.locator_params(axis="x", nbins=5)
-            axes.set_xlabel(wrap(_name_axis(comparison, axis_metric), 5.6 / len(names)))
-            if all(axis_metric in entry.differences for entry in rows):
-                _draw_intervals(axes, [entry.differences[axis_metric] for entry in rows])
+            axes.set_xlabel(wrap(_name_axis(comparison, metric), 5.6 / len(plotted_metrics)))
+            if all(metric in row.differences for row in rows):
+                _draw_intervals(axes, [row.differences[metric] for row in rows])
+
+
+def _draw_patient_dots(axes: Axes, differences_by_row: Sequence[Sequence[float]]) -> None:
+    """Draw a dot per patient, with a random vertical offset that keeps the dots apart and below the row's interval."""
+    jitter = np.random.default_rng(0)
+    for row_index, differences in enumerate(differences_by_row):
+        heights = row_index + jitter.uniform(-0.02, 0.34, len(differences))
+        dot_size = 6 if len(differences) < 100 else 3
+        axes.plot(differences, heights, "o", ms=dot_size, color=ACCENT, alpha=0.55, mec="none")
 
 
 def _format_gain_counts(gains: Floats) -> str:
     return f"\n({(gains > 0).sum()} better, {(gains < 0).sum()} worse)" if len(gains) else ""
 
 
-def _name_axis(comparison: Comparison, name: str) -> str:
-    if not name:
+def _name_axis(comparison: Comparison, metric: str) -> str:
+    if not metric:
         output = list_non_mask_outputs(comparison.outputs)[0]
         return f"gain, judged by {task_of(output).fit_meaning} (right is better)"
-    return f"difference in {metric_name(name)} ({'right' if comparison.is_higher_better(name) else 'left'} is better)"
+    return (
+        f"difference in {metric_name(metric)} ({'right' if comparison.is_higher_better(metric) else 'left'} is better)"
+    )
 
 
 def _draw_intervals(axes: Axes, differences: Sequence[Difference]) -> None:
@@ -189,11 +206,14 @@ def _draw_intervals(axes: Axes, differences: Sequence[Difference]) -> None:
 
 
 def _draw_predictions(comparison: Comparison, output: OutputSpec, pdf: Path) -> None:
-    """Draw a column for each row, with the plots of a run's report, such as the confusion matrix and the ROC curves."""
+    """Draw a column for each row, with the plots of a run's report, such as the confusion matrix and the ROC curves.
+
+    Up to three models stand side by side, and further ones continue in a block below. Four are arranged two by two.
+    """
     plots_by_row = []
-    for entry in comparison.rows:
-        with collect_plots() as plots:
-            task_of(output).pictures(output, list(entry.runs[0].scored.values()))
+    for row in comparison.rows:
+        with collect_plots() as plots:  # captures the plots that the task would put into a report
+            task_of(output).pictures(output, list(row.runs[0].scored.values()))
         plots_by_row.append(plots)
     layout_plots = max(plots_by_row, key=len)
     if not layout_plots:
@@ -201,14 +221,15 @@ def _draw_predictions(comparison: Comparison, output: OutputSpec, pdf: Path) -> 
     num_columns = 2 if len(plots_by_row) == 4 else min(len(plots_by_row), 3)
     scale = _THREE_COLUMN_SCALE if num_columns == 3 else 1
     width = scale * max(plot.width for plot in layout_plots)
-    labels = [wrap(entry.label, 0.65 * width, 13) for entry in comparison.rows]
+    labels = [wrap(row.label, 0.65 * width, 13) for row in comparison.rows]
     heights = [scale * plot.height for plot in layout_plots]
     label_lines = max(len(label.splitlines()) for label in labels)
     labels = ["\n" * (label_lines - len(label.splitlines())) + label for label in labels]  # so the plots are level
-    heights[0] += 0.2 * label_lines
-    heights *= math.ceil(len(plots_by_row) / num_columns)
+    heights[0] += 0.2 * label_lines  # the first plot has the label above it
+    num_blocks = math.ceil(len(plots_by_row) / num_columns)
+    heights *= num_blocks  # repeats the list
     title = f"Predictions of {output.name} on {comparison.first_run.data_name}, {describe_cases(comparison)}"
-    note = "Each model is shown with its first seed." if any(len(entry.runs) > 1 for entry in comparison.rows) else ""
+    note = "Each model is shown with its first seed." if any(len(row.runs) > 1 for row in comparison.rows) else ""
     with open_paper_figure(pdf, title, note, num_columns * width, sum(heights)) as figure:
         cells = figure.subfigures(len(heights), num_columns, squeeze=False, height_ratios=heights)
         for row_index, plots in enumerate(plots_by_row):

@@ -1,4 +1,18 @@
-"""Group finished runs into the rows of a comparison, and check that they are comparable."""
+"""Group finished runs into the rows of a comparison, and check that they are comparable.
+
+A row is one line of the comparison's table. It holds the runs of one model that differ only in their seed. Unless the
+user names the rows, each is named after its model, and after the settings that distinguish it::
+
+    run      model    optimizer.lr    seed    row
+    runs/a   unet     0.001           0       unet (optimizer.lr=0.001)
+    runs/b   unet     0.001           1       unet (optimizer.lr=0.001)
+    runs/c   unet     0.01            0       unet (optimizer.lr=0.01)
+    runs/d   vivim    0.001           0       vivim
+
+Runs are comparable if they predict the same outputs, and were tested on the same cases with the same ground truth,
+metrics and evaluation settings. A cross-validation counts as one run, whose ``trainings`` are its folds. An ordinary
+run has one training: itself.
+"""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path, PureWindowsPath
@@ -21,6 +35,7 @@ from medvid_core.errors import ConfigError, DataError, join_truncated
 from medvid_core.tasks import task_of
 
 _MAX_LABEL_LENGTH = 60
+"""The most characters of distinguishing settings in a row's name. Beyond that, its folder distinguishes the row."""
 
 _SCORE_AGAIN = (
     "To score a run with today's metric, give it to --resume, or repeat its cross-validation. If that is its first "
@@ -44,9 +59,10 @@ NON_RECIPE_KEYS = (
 def read_groups(
     runs: Sequence[Path] | Mapping[str, Sequence[Path]], rescore: Callable[[FinishedRun], FinishedRun] = lambda run: run
 ) -> dict[str, list[FinishedRun]]:
-    """Read the runs or cross-validations of each row, and ``rescore`` each.
+    """Read the runs or cross-validations of each row, ``rescore`` each, and return them by row name.
 
-    Those of a plain list, or under the empty name, are grouped and named by their settings.
+    ``runs`` maps the name of each row to the folders of its seeds. Folders in a plain list, or under the empty name,
+    are grouped into rows and named by their settings.
 
     Raises:
         DataError: a run has not finished, or the runs cannot be compared; the text says how they differ.
@@ -54,22 +70,25 @@ def read_groups(
     if not runs:
         raise ConfigError("There is nothing to compare. Name finished runs, or models with --models.")
     paths_by_name = runs if isinstance(runs, Mapping) else {"": runs}
-    groups = {name: list(map(read_run_or_folds, _drop_empty_folders(paths))) for name, paths in paths_by_name.items()}
-    groups = {name: list(map(rescore, group)) for name, group in groups.items()}
-    check_comparable([run for group in groups.values() for run in group])
-    rows: dict[str, list[FinishedRun]] = {}
-    for name, group in groups.items():
-        runs_by_model = group_seeds(group)
-        if name and len(runs_by_model) > 1:
+    runs_by_name = {
+        name: [read_run_or_folds(path) for path in _drop_empty_folders(paths)] for name, paths in paths_by_name.items()
+    }
+    runs_by_name = {name: [rescore(run) for run in named_runs] for name, named_runs in runs_by_name.items()}
+    check_comparable([run for named_runs in runs_by_name.values() for run in named_runs])
+    runs_by_row: dict[str, list[FinishedRun]] = {}
+    for user_name, named_runs in runs_by_name.items():
+        runs_by_model = group_seeds(named_runs)
+        if user_name and len(runs_by_model) > 1:
             raise DataError(
-                f"The runs of {name} differ in more than their seed: {join_truncated(list(runs_by_model))}. "
+                f"The runs of {user_name} differ in more than their seed: {join_truncated(list(runs_by_model))}. "
                 "Give each a row."
             )
-        for label, repetitions in runs_by_model.items():
-            if (name or label) in rows:
-                raise ConfigError(f"Two rows would be called {name or label}. Name each, as in NAME=RUN.")
-            rows[name or label] = repetitions
-    return rows
+        for automatic_name, seed_runs in runs_by_model.items():
+            row_name = user_name or automatic_name
+            if row_name in runs_by_row:
+                raise ConfigError(f"Two rows would be called {row_name}. Name each, as in NAME=RUN.")
+            runs_by_row[row_name] = seed_runs
+    return runs_by_row
 
 
 def _drop_empty_folders(paths: Sequence[Path]) -> Sequence[Path]:
@@ -113,12 +132,13 @@ def _describe_fold_mismatch(first: FinishedRun, second: FinishedRun) -> str:
     cv_runs = [run for run in (first, second) if run.stored.kind == "cv"]
     if not cv_runs:
         return ""
-    same_folds = quote_setting("split.file", str(cv_runs[0].stored.folds_file))
+    folds_setting = quote_setting("split.file", str(cv_runs[0].stored.folds_file))
     if len(cv_runs) == 1:
-        return f"only {cv_runs[0].directory} is a cross-validation. Cross-validate the other model with {same_folds}."
+        cv_folder = cv_runs[0].directory
+        return f"only {cv_folder} is a cross-validation. Cross-validate the other model with {folds_setting}."
     test_folds = [[set(names) for names in Folds.read(run.stored.folds_file).test] for run in cv_runs]
     if test_folds[0] != test_folds[1]:
-        return f"they have other folds. Cross-validate the second again, in another --out, with {same_folds}."
+        return f"they have other folds. Cross-validate the second again, in another --out, with {folds_setting}."
     shorter = min(cv_runs, key=lambda run: len(run.trainings))
     if len(first.trainings) != len(second.trainings):
         trained = f"{len(shorter.trainings)} of its {len(test_folds[0])} folds"
@@ -132,18 +152,21 @@ def _describe_setup_mismatch(first: FinishedRun, second: FinishedRun) -> str:
     If the test cases are identical, the training data may differ.
     """
     test_fingerprints = [run.data.get("test_fingerprint") for run in (first, second)]
-    data_key = "test_fingerprint" if all(test_fingerprints) and len(set(test_fingerprints)) == 1 else "fingerprint"
-    cause = ", and in their test cases or the annotations of these" if all(test_fingerprints) else ""
-    is_synthetic = first.data.get("synthetic") or second.data.get("synthetic")
-    key_note = (
-        "" if is_synthetic else describe_other_key(*(run.record.get("key_fingerprint") for run in (first, second)))
-    )
+    has_test_fingerprints = all(test_fingerprints)
+    has_same_test_data = has_test_fingerprints and test_fingerprints[0] == test_fingerprints[1]
+    fingerprint_key = "test_fingerprint" if has_same_test_data else "fingerprint"
+    cause = ", and in their test cases or the annotations of these" if has_test_fingerprints else ""
+    # If cases are named by pseudonyms, another pseudonymisation key may be the true cause of other fingerprints.
+    key_note = ""
+    if not (first.data.get("synthetic") or second.data.get("synthetic")):
+        key_note = describe_other_key(first.record.get("key_fingerprint"), second.record.get("key_fingerprint"))
 
     def list_conditions(run: FinishedRun) -> dict[str, object]:
+        """Return what must be equal in both runs, by the phrase that names it in the message."""
         return {
             "what they predict": describe_output_specs(run.info.outputs),
             "the format of their records": run.record.get("format"),
-            f"the fingerprint of their data{cause}": str(run.data.get(data_key))[:16],
+            f"the fingerprint of their data{cause}": str(run.data.get(fingerprint_key))[:16],
             "the part of the data they were scored on": run.record.get("split"),
             "what they count (study.pool)": "studies" if run.info.pooling else "videos",
             "evaluate.at": run.settings.get("evaluate.at"),
@@ -154,28 +177,26 @@ def _describe_setup_mismatch(first: FinishedRun, second: FinishedRun) -> str:
     second_conditions = list_conditions(second)
     for condition, value in list_conditions(first).items():
         if value != second_conditions[condition]:
-            remedy = (
-                "Add evaluate.at=source to score both alike"
-                if condition == "evaluate.at"
-                else "Train both with the same"
-            )
+            is_scoring_setting = condition == "evaluate.at"
+            remedy = "Add evaluate.at=source to score both alike" if is_scoring_setting else "Train both with the same"
             return f"they differ in {condition} ({value} and {second_conditions[condition]}). {remedy}.{key_note}"
     return ""
 
 
 def _describe_case_mismatch(first: FinishedRun, second: FinishedRun) -> str:
     """Describe how the test cases of two runs, or their labels, differ; "" if they match."""
-    if unpaired := sorted(set(first.tested) ^ set(second.tested)) or sorted(first.rows.keys() ^ second.rows.keys()):
+    # Cases in the test split of only one run or, if there are none, cases that only one run could score.
+    unpaired_ids = sorted(set(first.tested) ^ set(second.tested)) or sorted(first.rows.keys() ^ second.rows.keys())
+    if unpaired_ids:
         return (
-            f"they were not scored on the same test cases ({len(unpaired)} belong to only one of them, e.g. "
-            f"{unpaired[0]!r}). Train both with the same split."
+            f"they were not scored on the same test cases ({len(unpaired_ids)} belong to only one of them, e.g. "
+            f"{unpaired_ids[0]!r}). Train both with the same split."
         )
-    if differing := [
-        text for case_id in sorted(first.rows) if (text := _describe_label_mismatch(first, second, case_id))
-    ]:
+    descriptions = [_describe_label_mismatch(first, second, case_id) for case_id in sorted(first.rows)]
+    if mismatches := [description for description in descriptions if description]:
         return (
-            f"the ground truth of {len(differing)} of their {len(first.rows)} test cases is not the same, e.g. "
-            f"{differing[0]}. Train both on the same labels."
+            f"the ground truth of {len(mismatches)} of their {len(first.rows)} test cases is not the same, e.g. "
+            f"{mismatches[0]}. Train both on the same labels."
         )
     return ""
 
@@ -222,12 +243,15 @@ def _list_differing_keys(runs: Sequence[FinishedRun]) -> list[str]:
 
 def _is_repetition(first: FinishedRun, second: FinishedRun) -> bool:
     """Return whether two runs have the same recipe, code, data and initial weights. The split file may have moved."""
-    origins = {(identify_weights(run.record.get("begun_from")), run.data.get("fingerprint")) for run in (first, second)}
-    splits = [[training.splits for training in run.trainings] for run in (first, second)]
-    may_differ = {"split.file"} if splits[0] == splits[1] else set()
-    return (
-        len(origins) == 1 and first.has_code_of(second) and may_differ.issuperset(_list_differing_keys([first, second]))
-    )
+    weights_and_data = {
+        (identify_weights(run.record.get("begun_from")), run.data.get("fingerprint")) for run in (first, second)
+    }
+    first_splits = [training.splits for training in first.trainings]
+    second_splits = [training.splits for training in second.trainings]
+    ignored_keys = {"split.file"} if first_splits == second_splits else set()
+    if len(weights_and_data) > 1 or not first.has_code_of(second):
+        return False
+    return ignored_keys.issuperset(_list_differing_keys([first, second]))
 
 
 def _name_models(runs: Sequence[FinishedRun]) -> list[str]:
@@ -235,14 +259,22 @@ def _name_models(runs: Sequence[FinishedRun]) -> list[str]:
     labels = []
     for run in runs:
         same_name_runs = [other for other in runs if other.model_name == run.model_name]
-        details = _describe_distinctions(same_name_runs)
-        is_useful = 0 < max(map(len, details.values())) <= _MAX_LABEL_LENGTH
-        labels.append(f"{run.model_name} ({details[run.directory]})" if is_useful else run.model_name)
-    folders = [run.directory.resolve().parts for run in runs]
-    for depth in range(1, max(map(len, folders)) + 1):  # as few as will do, since the names go into a paper
-        pairs = zip(labels, folders, strict=True)
+        distinctions = _describe_distinctions(same_name_runs)
+        fits_in_label = 0 < max(map(len, distinctions.values())) <= _MAX_LABEL_LENGTH
+        labels.append(f"{run.model_name} ({distinctions[run.directory]})" if fits_in_label else run.model_name)
+    return _add_folders_to_duplicates(labels, [run.directory for run in runs])
+
+
+def _add_folders_to_duplicates(labels: Sequence[str], folders: Sequence[Path]) -> list[str]:
+    """Make equal labels unique with the end of their folders' paths, as in ``unet (monday/run)``.
+
+    As few path components as possible are added, since the names go into a paper.
+    """
+    components_by_folder = [folder.resolve().parts for folder in folders]
+    for depth in range(1, max(map(len, components_by_folder)) + 1):
         names = [
-            f"{label} ({'/'.join(parts[-depth:])})" if labels.count(label) > 1 else label for label, parts in pairs
+            f"{label} ({'/'.join(components[-depth:])})" if labels.count(label) > 1 else label
+            for label, components in zip(labels, components_by_folder, strict=True)
         ]
         if len(set(names)) == len(names):
             break

@@ -34,9 +34,9 @@ def write_comparison(comparison: Comparison, out: Path, figures: Sequence[PaperF
         title=title,
         cases=describe_cases(comparison),
         variants=merge_row_notes(
-            {entry.name: filter(None, [entry.trained.variant]) for entry in comparison.rows}, "All rows"
+            {row.name: filter(None, [row.trained.variant]) for row in comparison.rows}, "All rows"
         ),
-        has_seeds=any(len(entry.runs) > 1 for entry in comparison.rows),
+        has_seeds=any(len(row.runs) > 1 for row in comparison.rows),
         notes=notes,
         tables=tables,
         figures=figures,
@@ -73,9 +73,9 @@ def _plot_against_time(comparison: Comparison, colours: Sequence[str]) -> str:
     """Return an SVG plot of the headline metric against the time per frame; empty if no time was measured."""
     name = metric_name(comparison.headline)
     points = [
-        (entry.name, entry.cost.video.seconds * 1e3, entry[comparison.headline], colour)
-        for entry, colour in zip(comparison.rows, colours, strict=True)
-        if entry.cost and entry.cost.video.frames and not entry.defeat and entry[comparison.headline].is_defined
+        (row.name, row.cost.video.seconds * 1e3, row[comparison.headline], colour)
+        for row, colour in zip(comparison.rows, colours, strict=True)
+        if row.cost and row.cost.video.frames and not row.unbeaten_baseline and row[comparison.headline].is_defined
     ]
 
     def draw(axes: Axes) -> None:

@@ -1,4 +1,8 @@
-"""Re-evaluate finished runs with additional metrics or other evaluation settings, without changing their folders."""
+"""Re-evaluate finished runs with additional metrics or other evaluation settings, without changing their folders.
+
+``medvid-run compare runs/a runs/b metrics=[hd95] --out study`` evaluates each run that lacks ``hd95`` on its own test
+cases again. The new scores go to a subfolder of ``study/scores/``, where a repeated command finds and reuses them.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

@@ -1,5 +1,9 @@
 """The tables of a comparison, both for display and as the content of ``comparison.csv`` and ``comparison.json``.
 
+Each `Table` has a title, a ``lead`` (the text above it) and an ``after`` (the footnote). A `ComparisonRow` is one model
+with its runs. The *headline* metric is the first, on which the comparison is judged, and the *reference* is the first
+row, from which the differences of the others are taken. *Baselines* are trivial predictors, such as a constant.
+
 Measured and estimated costs are in separate tables, and the estimates are followed by their limitations.
 """
 
@@ -86,7 +90,7 @@ def format_quantity(value: float | None, absent: str = "n/a") -> str:
 def list_tables(comparison: Comparison) -> list[Table]:
     """Return all tables that are not empty. The first is the one for a paper."""
     tables = [_tabulate_summary(comparison), _tabulate_results(comparison)]
-    if num_compared := sum(bool(entry.differences) for entry in comparison.rows):
+    if num_compared := sum(bool(row.differences) for row in comparison.rows):
         correction = f", and with Holm's correction for {num_compared} models" if num_compared > 1 else ""
         lead = (
             f"Each model minus {comparison.reference}, on the same cases; 95 % interval over patients; p by "
@@ -97,9 +101,9 @@ def list_tables(comparison: Comparison) -> list[Table]:
         )
     if comparison.differing_settings:
         tables.append(tabulate_settings(comparison.differing_settings))
-    if any(entry.trained.steps is not None for entry in comparison.rows):
+    if any(row.trained.steps is not None for row in comparison.rows):
         tables.append(_tabulate_training(comparison))
-    if costs := {entry.label: entry.cost for entry in comparison.rows if entry.cost}:
+    if costs := {row.label: row.cost for row in comparison.rows if row.cost}:
         tables += _tabulate_costs(costs)
     return tables
 
@@ -108,12 +112,12 @@ def _tabulate_results(comparison: Comparison) -> Table:
     run = comparison.first_run
     test_set = "pooled test folds" if comparison.folds else f"{run.record.get('split')} part"
     lead = f"{describe_cases(comparison)}, {test_set} of {run.data_name}. In brackets the 95 % interval over patients."
-    if any(len(entry.runs) > 1 for entry in comparison.rows):
+    if any(len(row.runs) > 1 for row in comparison.rows):
         lead += (
             " Several seeds: the mean, ± the standard deviation over seeds. Intervals and tests describe how "
             "these networks would do on other patients; the ± describes the effect of another seed."
         )
-    warnings = describe_value_warnings([entry.values for entry in comparison.rows], comparison.main)
+    warnings = describe_value_warnings([row.values for row in comparison.rows], comparison.main)
     return tabulate_rows(
         comparison, comparison.main, "Results", "model", {"seeds": lambda row: str(len(row.runs))}, lead, warnings
     )
@@ -131,12 +135,12 @@ def tabulate_headline(comparison: Comparison) -> Table:
 
 def _list_headline_columns(comparison: Comparison) -> dict[str, list[str]]:
     """Return the cells of the rows and baselines by column: the name, the headline metric, and its difference."""
-    name = comparison.headline
+    metric = comparison.headline
     rows = comparison.rows_and_baselines
-    differences = [row.differences.get(name) for row in rows]
+    differences = [row.differences.get(metric) for row in rows]
     columns = {
         "model": [row.label for row in rows],
-        name_with_arrow(comparison, name): [format_value(row[name]) for row in rows],
+        name_with_arrow(comparison, metric): [format_value(row[metric]) for row in rows],
     }
     if any(differences):
         columns["difference"] = [
@@ -150,20 +154,10 @@ def _list_headline_columns(comparison: Comparison) -> dict[str, list[str]]:
 def _tabulate_summary(comparison: Comparison) -> Table:
     """Return the table for a paper: the headline metric with its difference and per-class values, and the cost."""
     columns = _list_headline_columns(comparison)
-    columns["model"][: len(comparison.rows)] = map(format_paper_label, comparison.rows)
-    output_metrics = [
-        name for name in comparison.main[1:] if get_metric_name(name) == get_metric_name(comparison.headline)
-    ]
-    # Per-class values of the headline metric or, if it has none, of the first metric that has.
-    class_metrics = next(filter(None, map(comparison.list_class_values, (comparison.headline, *PER_CLASS_METRICS))), {})
-    titles = {name: _name_class_column(comparison, name, label) for label, name in class_metrics.items()}
-    for name in (*titles, *output_metrics):
-        heading = name_with_arrow(comparison, name, titles.get(name, ""))
-        columns[heading] = [number(row[name].value) for row in comparison.rows_and_baselines]
-    costs = [_summarise_cost(entry) for entry in comparison.rows]
-    for heading in dict.fromkeys(heading for cost in costs for heading in cost):
-        columns[heading] = [format_quantity(cost.get(heading)) for cost in costs] + [""] * len(comparison.baselines)
-    shown_values = [values for entry in comparison.rows for values in (entry.values, entry.differences)]
+    columns["model"][: len(comparison.rows)] = map(format_paper_label, comparison.rows)  # the baselines follow these
+    columns |= _list_detail_columns(comparison)
+    columns |= _list_cost_columns(comparison)
+    shown_values = [values for row in comparison.rows for values in (row.values, row.differences)]
     return Table(
         f"{metric_name(comparison.headline)} on {comparison.first_run.data_name}",
         list(columns),
@@ -173,22 +167,43 @@ def _tabulate_summary(comparison: Comparison) -> Table:
     )
 
 
-def _name_class_column(comparison: Comparison, name: str, label: str) -> str:
+def _list_detail_columns(comparison: Comparison) -> dict[str, list[str]]:
+    """Return by heading the cells of a metric for each class, and then of the headline metric for further outputs."""
+    headline_of_other_outputs = [
+        metric for metric in comparison.main[1:] if get_metric_name(metric) == get_metric_name(comparison.headline)
+    ]
+    # Per-class values of the headline metric or, if it has none, of the first metric that has.
+    candidates = map(comparison.list_class_values, (comparison.headline, *PER_CLASS_METRICS))
+    metrics_by_class = next(filter(None, candidates), {})
+    class_titles = {metric: _name_class_column(comparison, metric, label) for label, metric in metrics_by_class.items()}
+    columns = {}
+    for metric in (*class_titles, *headline_of_other_outputs):
+        heading = name_with_arrow(comparison, metric, class_titles.get(metric, ""))
+        columns[heading] = [number(row[metric].value) for row in comparison.rows_and_baselines]
+    return columns
+
+
+def _list_cost_columns(comparison: Comparison) -> dict[str, list[str]]:
+    """Return by heading the cells of the costs that a paper reports. Those of the baselines are empty."""
+    costs = [_summarise_cost(row) for row in comparison.rows]
+    headings = dict.fromkeys(heading for cost in costs for heading in cost)
+    baseline_cells = [""] * len(comparison.baselines)
+    return {heading: [format_quantity(cost.get(heading)) for cost in costs] + baseline_cells for heading in headings}
+
+
+def _name_class_column(comparison: Comparison, metric: str, label: str) -> str:
     """Return the heading of a per-class column. For exclusive classes, per-class balanced accuracy is sensitivity."""
-    is_exclusive = any(
-        task_of(output).exclusive for output in comparison.first_run.info.outputs if label in output.classes
-    )
-    return (
-        f"Sensitivity, {label}" if is_exclusive and get_metric_name(name) == "balanced-accuracy" else metric_name(name)
-    )
+    outputs = comparison.first_run.info.outputs
+    is_exclusive = any(task_of(output).exclusive for output in outputs if label in output.classes)
+    if is_exclusive and get_metric_name(metric) == "balanced-accuracy":
+        return f"Sensitivity, {label}"
+    return metric_name(metric)
 
 
-def _summarise_cost(entry: ComparisonRow) -> dict[str, float | None]:
+def _summarise_cost(row: ComparisonRow) -> dict[str, float | None]:
     """Return the costs that papers usually report. If none was measured, return only the parameter count."""
-    parameters = entry.cost.parameters if entry.cost else entry.trained.record.get("model", {}).get("parameters")
-    video_costs = (
-        {name: VIDEO_COLUMNS[name](entry.cost) for name in ("GFLOP per frame", "frames/s")} if entry.cost else {}
-    )
+    parameters = row.cost.parameters if row.cost else row.trained.record.get("model", {}).get("parameters")
+    video_costs = {name: VIDEO_COLUMNS[name](row.cost) for name in ("GFLOP per frame", "frames/s")} if row.cost else {}
     return video_costs if parameters is None else {"parameters, M": parameters / 1e6, **video_costs}
 
 
@@ -205,8 +220,9 @@ def _describe_training(run: FinishedRun) -> dict[str, Any]:
 
 
 def _tabulate_training(comparison: Comparison) -> Table:
-    trainings = {entry.label: _describe_training(entry.trained) for entry in comparison.rows}
-    rows = [
+    """Return the table of how each row's first run was trained: its published method, clip shape and duration."""
+    trainings = {row.label: _describe_training(row.trained) for row in comparison.rows}
+    cells = [
         [
             label,
             training["method"] or UNDEFINED,
@@ -219,9 +235,9 @@ def _tabulate_training(comparison: Comparison) -> Table:
     differences = {label: training["differences"] for label, training in trainings.items() if training["method"]}
     sentences = merge_row_notes(differences, "Every row that has one")
     footnote = " ".join(["Differences from the method.", *sentences]) if sentences else ""
-    has_several_runs = any(len(entry.runs) > 1 or entry.runs[0].trainings[1:] for entry in comparison.rows)
-    lead = "These are the first runs. Other folds and seeds may differ in length." if has_several_runs else ""
-    table = Table("Training", ["model", "published method", "clip", "steps", "minutes"], rows, lead, footnote)
+    has_seeds_or_folds = any(len(row.runs) > 1 or len(row.runs[0].trainings) > 1 for row in comparison.rows)
+    lead = "These are the first runs. Other folds and seeds may differ in length." if has_seeds_or_folds else ""
+    table = Table("Training", ["model", "published method", "clip", "steps", "minutes"], cells, lead, footnote)
     return _drop_empty_columns(table, UNDEFINED)
 
 
@@ -284,38 +300,40 @@ def _describe_conditions(cost: Cost) -> Iterator[str]:
 def list_csv_lines(comparison: Comparison) -> list[dict[str, Any]]:
     """Return a line with every number for each model and each trivial baseline."""
     baselines = [{"model": row.label, **_get_defined_values(comparison, row)} for row in comparison.baselines.values()]
-    return [*(_flatten_entry(comparison, entry) for entry in comparison.rows), *baselines]
+    return [*(_flatten_row(comparison, row) for row in comparison.rows), *baselines]
 
 
-def _flatten_entry(comparison: Comparison, entry: ComparisonRow) -> dict[str, Any]:
-    training = _describe_training(entry.trained)
+def _flatten_row(comparison: Comparison, row: ComparisonRow) -> dict[str, Any]:
+    """Return the CSV line of a row. A metric has several columns, such as ``dice``, ``dice:p`` and ``dice:p_holm``."""
+    training = _describe_training(row.trained)
     line: dict[str, Any] = {
-        "model": entry.name,
-        "version": entry.trained.info.version,
-        "preset": entry.trained.preset,
-        "seeds": " ".join(str(run.seed) for run in entry.runs),
-        "no result": str(entry.defeat or ""),
+        "model": row.name,
+        "version": row.trained.info.version,
+        "preset": row.trained.preset,
+        "seeds": " ".join(str(run.seed) for run in row.runs),
+        "no result": str(row.unbeaten_baseline or ""),
         "method": training["method"],
         "differences from the method": "; ".join(training["differences"]),
         "steps": training["steps"],
         "minutes": training["minutes"],
     }
-    untrained = _read_untrained(comparison, entry)
-    for name, value in entry.values.items():
-        line |= flatten_values(Row(entry.label, {name: value}))
+    untrained = _read_untrained_scores(comparison, row)
+    for name, value in row.values.items():
+        line |= flatten_values(Row(row.label, {name: value}))
         line |= {f"{name}:deviation_over_seeds": value.deviation, f"{name}:patients": value.patients}
         line[f"{name}:untrained"] = untrained.get(name)
-    for name, difference in entry.differences.items():
-        line |= {f"{name}:difference": difference.difference, f"{name}:difference_low": difference.low}
+    for name, difference in row.differences.items():
         line |= {
+            f"{name}:difference": difference.difference,
+            f"{name}:difference_low": difference.low,
             f"{name}:difference_high": difference.high,
             f"{name}:p": difference.p_value,
             f"{name}:p_holm": difference.p_holm,
         }
-    if entry.cost is not None:
-        line |= {name: get_value(entry.cost) for name, get_value in {**VIDEO_COLUMNS, **MEASURED_COLUMNS}.items()}
-        line["energy source"] = entry.cost.energy.source
-        line |= {f"(estimated) {name}": get_value(entry.cost) for name, get_value in ESTIMATED_COLUMNS.items()}
+    if row.cost is not None:
+        line |= {name: get_value(row.cost) for name, get_value in {**VIDEO_COLUMNS, **MEASURED_COLUMNS}.items()}
+        line["energy source"] = row.cost.energy.source
+        line |= {f"(estimated) {name}": get_value(row.cost) for name, get_value in ESTIMATED_COLUMNS.items()}
     return line
 
 
@@ -323,16 +341,16 @@ def _get_defined_values(comparison: Comparison, baseline: Row) -> dict[str, floa
     return {name: baseline[name].value for name in comparison.names if baseline[name].is_defined}
 
 
-def _read_untrained(comparison: Comparison, entry: ComparisonRow) -> dict[str, float]:
+def _read_untrained_scores(comparison: Comparison, row: ComparisonRow) -> dict[str, float]:
     """Return the metrics of the row's network before training, if they were recorded."""
-    untrained = read_baselines(entry.runs[0].record).get("untrained")
+    untrained = read_baselines(row.runs[0].record).get("untrained")
     return _get_defined_values(comparison, untrained) if untrained else {}
 
 
 def serialise_comparison(comparison: Comparison) -> dict[str, Any]:
     """Return the content of ``comparison.json``."""
     return {
-        "entries": [_serialise_entry(comparison, entry) for entry in comparison.rows],
+        "entries": [_serialise_row(comparison, row) for row in comparison.rows],
         "metrics": {name: comparison.is_higher_better(name) for name in comparison.names},
         "main": comparison.main,
         "baselines": {name: _get_defined_values(comparison, row) for name, row in comparison.baselines.items()},
@@ -346,22 +364,22 @@ def serialise_comparison(comparison: Comparison) -> dict[str, Any]:
     }
 
 
-def _serialise_entry(comparison: Comparison, entry: ComparisonRow) -> dict[str, Any]:
-    trained = entry.trained
+def _serialise_row(comparison: Comparison, row: ComparisonRow) -> dict[str, Any]:
+    trained = row.trained
     return {
-        "label": entry.name,
+        "label": row.name,
         "model": trained.info.name,
         "version": trained.info.version,
         "preset": trained.preset,
-        "runs": [str(run.directory) for run in entry.runs],
-        "seeds": [run.seed for run in entry.runs],
+        "runs": [str(run.directory) for run in row.runs],
+        "seeds": [run.seed for run in row.runs],
         "values": {
-            name: fields | {"deviation_over_seeds": entry[name].deviation} for name, fields in entry.to_dict().items()
+            name: fields | {"deviation_over_seeds": row[name].deviation} for name, fields in row.to_dict().items()
         },
-        "differences": {name: difference.to_dict() for name, difference in entry.differences.items()},
-        "untrained": _read_untrained(comparison, entry),
-        "cost": asdict(entry.cost) if entry.cost else None,
+        "differences": {name: difference.to_dict() for name, difference in row.differences.items()},
+        "untrained": _read_untrained_scores(comparison, row),
+        "cost": asdict(row.cost) if row.cost else None,
         "variant": trained.variant,
         "training": _describe_training(trained),
-        "no_result": str(entry.defeat or ""),
+        "no_result": str(row.unbeaten_baseline or ""),
     }

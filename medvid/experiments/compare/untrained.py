@@ -1,6 +1,8 @@
 """Compare untrained networks by their memory and time for one clip.
 
-Each row is measured in a process of its own, because the system may kill a process whose memory runs out.
+Each row is measured in a process of its own, because the system may kill a process whose memory runs out. That
+process writes its results to a JSON file after each measurement, so a value that the file lacks means "out of memory".
+The key ``ended`` marks a file as complete, and a repeated command does not measure that row again.
 """
 
 import multiprocessing

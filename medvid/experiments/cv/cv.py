@@ -1,7 +1,18 @@
 """K-fold cross-validation: train on all folds but one, test on that one, and pool the results.
 
 Every fold is an ordinary run. Its checkpoint is chosen on validation cases taken from the other folds, never on its
-test cases. In a grid search, the hyperparameters are chosen on those validation cases too.
+test cases. In a grid search, each combination of hyperparameters (a *grid point*) is trained on every fold, and the
+best is chosen on those validation cases too. The *final model* is optional: one more run, trained on all cases.
+
+The output folder holds::
+
+    folds.json                    the cases of each fold
+    fold0/, fold1/, ...           the runs; in a grid search, grid/POINT/fold0/, ...
+    final/                        the final model
+    cv.json                       the pooled results, beside their tables and report
+
+Repeating the command resumes it. Stored runs are checked against the current settings and data before anything is
+trained, because results with different inputs must not be pooled.
 """
 
 import math
@@ -9,6 +20,7 @@ import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import NamedTuple
 
 from medvid.evaluation.analysis.finished import FinishedRun, read_finished, read_settings
 from medvid.evaluation.staleness import ResultInputs, check_result, check_video_files
@@ -41,8 +53,15 @@ from medvid_core.specs import PoolingSpec
 FINAL = "final"
 """Folder of the model trained on all cases."""
 
-_READING_KEYS = ("split.keep_ids", "split.keep_folders", "dataset.stills", "dataset.accept_guesses")
+_CASE_ID_KEYS = ("split.keep_ids", "split.keep_folders", "dataset.stills", "dataset.accept_guesses")
 """The settings that determine which cases a data set has, and their ids. The stored folds list these ids."""
+
+
+class _FoldRun(NamedTuple):
+    """One training of a cross-validation: a grid point on a fold."""
+
+    point: GridPoint
+    fold: int
 
 
 @dataclass(frozen=True)
@@ -60,22 +79,25 @@ class _FoldTrainer:
         """The folds to train."""
         return range(len(self.cv_data.folds.test))[: self.options.max_folds]
 
-    def locate(self, point: GridPoint, fold: int) -> Path:
+    def get_run_folder(self, point: GridPoint, fold: int) -> Path:
         """Return the folder of a fold's run."""
         return (self.out / "grid" / point.name if point.name else self.out) / f"fold{fold}"
 
-    def compose(self, point: GridPoint, *overrides: str) -> ResolvedConfig:
+    def resolve_config(self, point: GridPoint, *overrides: str) -> ResolvedConfig:
         """Return the configuration of a run on these folds."""
         return self.search.compose(
             point, *overrides, format_override("split.file", str(StoredRun(self.out).folds_file.resolve()))
         )
 
     def check(self, directory: Path, resolved: ResolvedConfig, fold: int | None) -> bool:
-        """Return `check_result` of the run of a fold, or with None, of the final model."""
+        """Check that a stored run can be reused, and return whether its scores are still valid.
+
+        If they are not, its weights are scored again. See `check_result` for the errors.
+        """
         splits = self.cv_data.folds.get_split_ids(fold)
         inputs = list_inputs(directory, resolved, self.search.plan_and_weights, self.cv_data.data, splits)
-        is_ranked = len(self.search.points) > 1 and fold is not None
-        has_valid_scores = check_result(directory, replace(inputs, is_ranked=is_ranked))
+        is_ranked_in_grid = len(self.search.points) > 1 and fold is not None
+        has_valid_scores = check_result(directory, replace(inputs, is_ranked=is_ranked_in_grid))
         require_test_result(directory, self.cv_data, fold)
         return has_valid_scores
 
@@ -119,22 +141,26 @@ def cross_validate(request: TrainingRequest, options: CvOptions) -> Path:
 def train_and_pool(search: GridSearch, options: CvOptions, out: Path, progress: Progress) -> CrossValidation | None:
     """Train the missing folds in the locked folder ``out``, and write the results. Other ranks than 0 return None."""
     first_point = search.points[0]
-    initial_config = search.compose(first_point, *_list_stored_reading_overrides(out, search.compose(first_point)))
-    cv_data = load_or_create_folds(
-        out, replace(initial_config, weights_file=search.plan_and_weights.weights), options.folds, progress
-    )
+    case_id_overrides = _list_stored_case_id_overrides(out, search.compose(first_point))
+    data_config = replace(search.compose(first_point, *case_id_overrides), weights_file=search.plan_and_weights.weights)
+    cv_data = load_or_create_folds(out, data_config, options.folds, progress)
+
     trainer = _FoldTrainer(search, options, out, cv_data, progress.say)
-    runs = _train_folds(trainer)
-    grid = {point: score_point(point, runs[point]) for point in search.points}
-    chosen = choose_point(grid)
-    if len(grid) > 1:
-        progress.say(f"chosen   {chosen.name}: validation {grid[chosen].metric} {grid[chosen].validation:.4f}")
-    final = _train_final(trainer, chosen, runs[chosen])
+    runs_by_point = _train_folds(trainer)
+    scores_by_point = {point: score_point(point, runs_by_point[point]) for point in search.points}
+    best_point = choose_point(scores_by_point)
+    is_grid_search = len(scores_by_point) > 1
+    if is_grid_search:
+        best_score = scores_by_point[best_point]
+        progress.say(f"chosen   {best_point.name}: validation {best_score.metric} {best_score.validation:.4f}")
+    final_model = _train_final(trainer, best_point, runs_by_point[best_point])
+
     if not create_accelerator().is_main_process:
         return None
     progress.say("pooling  the test cases of all folds")
-    result = pool_folds(runs[chosen], cv_data, out, options.resamples)
-    result = replace(result, grid=list(grid.values()) if len(grid) > 1 else [], chosen=chosen.name, final=final)
+    result = pool_folds(runs_by_point[best_point], cv_data, out, options.resamples)
+    grid_scores = list(scores_by_point.values()) if is_grid_search else []
+    result = replace(result, grid=grid_scores, chosen=best_point.name, final=final_model)
     write_cv(result)
     return result
 
@@ -161,71 +187,83 @@ def _check_poolings(poolings: set[str], has_final: bool) -> None:
 
     Pooling combines the predictions for the videos of one study.
     """
-    fitted = sorted(name for name in poolings - {"auto", "none"} if registry().get(PoolingSpec, name).fit)
-    if fitted and len(poolings) > 1:
+    fitted_poolings = sorted(name for name in poolings - {"auto", "none"} if registry().get(PoolingSpec, name).fit)
+    if fitted_poolings and len(poolings) > 1:
         raise ConfigError(
-            f"study.pool={fitted[0]} is fitted on validation cases, so they cannot choose it. Give one value."
+            f"study.pool={fitted_poolings[0]} is fitted on validation cases, so they cannot choose it. Give one value."
         )
-    if fitted and has_final:
+    if fitted_poolings and has_final:
         raise ConfigError(
-            f"study.pool={fitted[0]} needs validation cases, and the final model has none. Leave --final out, and "
-            "predict with the folder of the cross-validation."
+            f"study.pool={fitted_poolings[0]} needs validation cases, and the final model has none. Leave --final "
+            "out, and predict with the folder of the cross-validation."
         )
 
 
-def _list_stored_reading_overrides(out: Path, resolved: ResolvedConfig) -> list[str]:
-    """Return the stored values of the `_READING_KEYS` of the runs in a folder, as ``key=value`` overrides.
+def _list_stored_case_id_overrides(out: Path, resolved: ResolvedConfig) -> list[str]:
+    """Return the stored values of the `_CASE_ID_KEYS` of the runs in a folder, as ``key=value`` overrides.
 
     Raises:
         DataError: the runs are too old to be resumed.
     """
     runs = [require_resumable(run) for run in StoredRun.find(out)]
     stored = read_config_file(runs[-1] / StoredRun.CONFIG) if runs else {}
-    return [format_override(key, stored[key]) for key in _READING_KEYS if key in stored and key in resolved.settings]
+    return [format_override(key, stored[key]) for key in _CASE_ID_KEYS if key in stored and key in resolved.settings]
 
 
 def _train_folds(trainer: _FoldTrainer) -> dict[GridPoint, list[FinishedRun]]:
     """Train every grid point on every fold. All checks are made before the first run starts."""
     points = trainer.search.points
-    if len(points) > 1 and not all(trainer.cv_data.folds.val[fold] for fold in trainer.fold_indices):
+    is_grid_search = len(points) > 1
+    if is_grid_search and not all(trainer.cv_data.folds.val[fold] for fold in trainer.fold_indices):
         raise ConfigError(
             "Settings are chosen by validation cases, and a fold has none. Give it some (a larger split.val, in "
             "another --out), or give one value each."
         )
-    runs = {trainer.locate(point, fold): (point, fold) for point in points for fold in trainer.fold_indices}
+    runs = {
+        trainer.get_run_folder(point, fold): _FoldRun(point, fold) for point in points for fold in trainer.fold_indices
+    }
     requested_configs = {
-        directory: trainer.compose(point, f"split.fold={fold}") for directory, (point, fold) in runs.items()
+        directory: trainer.resolve_config(run.point, f"split.fold={run.fold}") for directory, run in runs.items()
     }
     configs = add_metrics(restore_original_defaults(requested_configs, trainer.log), trainer.search.extra_metrics)
-    if len(points) > 1:
+    if is_grid_search:
         _check_same_validation(configs)
-    has_valid_scores = {}
-    for directory, (_, fold) in runs.items():
-        if configs[directory].config.train.batch_size == "auto":
-            raise ConfigError("train.batch_size=auto would train each fold with another size. Give a number.")
-        has_valid_scores[directory] = trainer.check(directory, configs[directory], fold)
-        if fold == trainer.fold_indices[-1]:
-            check_data(configs[directory])
-    if trainer.options.final:
-        trainer.check_cases(trainer.out / FINAL, None)
-        check_data(trainer.compose(points[0]))
-    check_video_files(trainer.out, trainer.cv_data.data.index.cases)
+    has_valid_scores = _check_before_training(trainer, runs, configs)
     log_reused_runs(has_valid_scores, trainer.log)
 
-    for number, (directory, (point, fold)) in enumerate(runs.items(), 1):
-        name = ", ".join(filter(None, (f"{number} of {len(runs)}", point.name, f"fold {fold}")))
-        trainer.train(directory, configs[directory], fold, name, has_valid_scores[directory])
-    return {point: [read_finished(trainer.locate(point, fold)) for fold in trainer.fold_indices] for point in points}
+    for number, (directory, run) in enumerate(runs.items(), 1):
+        name = ", ".join(filter(None, (f"{number} of {len(runs)}", run.point.name, f"fold {run.fold}")))
+        trainer.train(directory, configs[directory], run.fold, name, has_valid_scores[directory])
+    return {
+        point: [read_finished(trainer.get_run_folder(point, fold)) for fold in trainer.fold_indices] for point in points
+    }
+
+
+def _check_before_training(
+    trainer: _FoldTrainer, runs: Mapping[Path, _FoldRun], configs: Mapping[Path, ResolvedConfig]
+) -> dict[Path, bool]:
+    """Check the stored runs and the data. Return, by the folder of each run, whether its scores are still valid."""
+    has_valid_scores = {}
+    for directory, run in runs.items():
+        if configs[directory].config.train.batch_size == "auto":
+            raise ConfigError("train.batch_size=auto would train each fold with another size. Give a number.")
+        has_valid_scores[directory] = trainer.check(directory, configs[directory], run.fold)
+        if run.fold == trainer.fold_indices[-1]:  # once per grid point
+            check_data(configs[directory])
+    if trainer.options.final:
+        trainer.check_cases(trainer.out / FINAL, fold=None)
+        check_data(trainer.resolve_config(trainer.search.points[0]))
+    check_video_files(trainer.out, trainer.cv_data.data.index.cases)
+    return has_valid_scores
 
 
 def _check_same_validation(configs: Mapping[Path, ResolvedConfig]) -> None:
     """Reject new runs of a grid search whose validation settings differ from those of the stored runs."""
-    runs = list(map(StoredRun, configs))
-    if all(run.is_run for run in runs):
+    stored_runs = [run for run in map(StoredRun, configs) if run.is_run]
+    has_new_runs = len(stored_runs) < len(configs)
+    if not has_new_runs:
         return
-    for run in runs:
-        if not run.is_run:
-            continue
+    for run in stored_runs:
         validated_with = read_settings(run.path) | run.record.get(VALIDATED_WITH, {})
         for key in VALIDATION_KEYS:
             if validated_with[key] != configs[run.path].settings[key]:
@@ -236,76 +274,86 @@ def _check_same_validation(configs: Mapping[Path, ResolvedConfig]) -> None:
                 )
 
 
-def _train_final(trainer: _FoldTrainer, point: GridPoint, folds: Sequence[FinishedRun]) -> FinalModel | None:
+def _train_final(trainer: _FoldTrainer, point: GridPoint, fold_runs: Sequence[FinishedRun]) -> FinalModel | None:
     """Train on all cases that are not held out, without validation: the last weights are kept.
 
-    Without ``--final``, an earlier final model is reported if it is the one that would be trained now.
+    Without ``--final``, nothing is trained, but the final model of an earlier call is still reported if it is the one
+    that would be trained now. Returns None if there is no final model to report.
     """
     directory = trainer.out / FINAL
     is_requested = trainer.options.final
     if not is_requested and not StoredRun(directory).finished:
         return None
-    final = _choose_epochs(folds, trainer.options.final_epochs)
+    final_model = _choose_epochs(fold_runs, trainer.options.final_epochs)
     if not is_requested:
         stored_epochs = read_config_file(directory / StoredRun.CONFIG)["train.epochs"]
-        if stored_epochs != final.epochs:
-            final = FinalModel(FINAL, stored_epochs, "as --final-epochs said")
+        if stored_epochs != final_model.epochs:
+            final_model = FinalModel(FINAL, stored_epochs, "as --final-epochs said")
+
+    # The first fold is listed as well, so that the final model gets the defaults with which the folds were trained.
     requested_configs = {
-        folds[0].directory: trainer.compose(point, "split.fold=0"),
-        directory: trainer.compose(
-            point, "train.patience=0", f"train.epochs={final.epochs}", *_list_fitted_overrides(folds)
+        fold_runs[0].directory: trainer.resolve_config(point, "split.fold=0"),
+        directory: trainer.resolve_config(
+            point, "train.patience=0", f"train.epochs={final_model.epochs}", *_list_fitted_overrides(fold_runs)
         ),
     }
     try:
         # Changed defaults have already been logged for the folds.
-        resolved = restore_original_defaults(requested_configs, lambda line: None)[directory]
-        has_valid_scores = trainer.check(directory, resolved, None)
+        resolved = restore_original_defaults(requested_configs, log=lambda line: None)[directory]
+        has_valid_scores = trainer.check(directory, resolved, fold=None)
     except MedvidError as error:
         if is_requested:
             raise
         trainer.log(f"note     the final model is left out of the report: {error}")
         return None
+
     max_steps = resolved.config.train.max_steps
     if is_requested or not has_valid_scores:
         limit = "" if max_steps is None else f" or {counted(max_steps, 'step')}, whichever ends first"
-        name = f"on all cases, for {counted(final.epochs, 'epoch')}{limit}"
-        trainer.train(directory, resolved, None, name, has_valid_scores)
-    log = StoredRun(directory).log
-    epoch_by_step = {line["step"]: int(line["epoch"]) + 1 for line in log if line.get("kind") == "train"}
-    if max_steps in epoch_by_step:
-        return FinalModel(FINAL, epoch_by_step[max_steps], f"train.max_steps={max_steps} has ended it in this epoch")
-    return final
+        name = f"on all cases, for {counted(final_model.epochs, 'epoch')}{limit}"
+        trainer.train(directory, resolved, fold=None, name=name, has_valid_scores=has_valid_scores)
+    return _describe_early_stop(directory, max_steps) or final_model
 
 
-def _choose_epochs(folds: Sequence[FinishedRun], requested_epochs: int | None) -> FinalModel:
+def _describe_early_stop(directory: Path, max_steps: int | None) -> FinalModel | None:
+    """Return the final model with its actual number of epochs if it has reached ``train.max_steps``; else None."""
+    training_log = StoredRun(directory).log
+    epoch_by_step = {line["step"]: int(line["epoch"]) + 1 for line in training_log if line.get("kind") == "train"}
+    if max_steps not in epoch_by_step:
+        return None
+    return FinalModel(FINAL, epoch_by_step[max_steps], f"train.max_steps={max_steps} has ended it in this epoch")
+
+
+def _choose_epochs(fold_runs: Sequence[FinishedRun], requested_epochs: int | None) -> FinalModel:
     """Return the final model's number of epochs: the requested one, or else the folds' mean best epoch, rounded."""
     if requested_epochs is not None:
         return FinalModel(FINAL, requested_epochs, "as --final-epochs says")
-    best_epochs = [run.best_epoch for run in folds if run.best_epoch is not None]
+    best_epochs = [run.best_epoch for run in fold_runs if run.best_epoch is not None]
     if not best_epochs:
-        return FinalModel(
-            FINAL, int(folds[0].settings["train.epochs"]), "as in the folds, of which none has a best epoch"
-        )
-    missing = "" if len(best_epochs) == len(folds) else f"; {len(folds) - len(best_epochs)} fold(s) have none"
-    reason = f"the mean of the best epochs of the folds ({', '.join(map(str, best_epochs))}{missing})"
-    return FinalModel(FINAL, math.floor(statistics.fmean(best_epochs) + 0.5), reason)
+        fold_epochs = int(fold_runs[0].settings["train.epochs"])
+        return FinalModel(FINAL, fold_epochs, "as in the folds, of which none has a best epoch")
+    num_missing = len(fold_runs) - len(best_epochs)
+    missing_text = f"; {num_missing} fold(s) have none" if num_missing else ""
+    reason = f"the mean of the best epochs of the folds ({', '.join(map(str, best_epochs))}{missing_text})"
+    mean_epochs = math.floor(statistics.fmean(best_epochs) + 0.5)  # halves are rounded up, which round() does not do
+    return FinalModel(FINAL, mean_epochs, reason)
 
 
-def _list_fitted_overrides(folds: Sequence[FinishedRun]) -> list[str]:
+def _list_fitted_overrides(fold_runs: Sequence[FinishedRun]) -> list[str]:
     """Return overrides with the average of the values that the folds have fitted on their validation cases.
 
     The final model has no validation cases, so it cannot fit these values itself.
     """
     overrides = []
-    motion_shares = [share for run in folds for share in run.record.get("motion_shares", ())]
+    motion_shares = [share for run in fold_runs for share in run.record.get("motion_shares", ())]
     if motion_shares:
         overrides.append(f"train.motion_share={statistics.fmean(motion_shares):.2f}")
-    video_shares = [run.record.get("video_shares", ()) for run in folds]
+    video_shares = [run.record.get("video_shares", ()) for run in fold_runs]
     if all(video_shares):
         means = (f"{statistics.fmean(fold_values):.2f}" for fold_values in zip(*video_shares, strict=True))
         overrides.append(f"train.video_shares=[{','.join(means)}]")
     for name in ("threshold", "level"):
-        fitted_values = [run.info.lesions[name] for run in folds if run.info.lesions.get(name)]
+        fitted_values = [run.info.lesions[name] for run in fold_runs if run.info.lesions.get(name)]
         if fitted_values:
             overrides.append(f"train.lesion_{name}={statistics.median(fitted_values):g}")
     return overrides

@@ -66,12 +66,14 @@ class _ScoredFold:
 def evaluate_stored(request: EvaluationRequest) -> Path:
     """Score a run, a model file or a cross-validation, and return the folder of the result. Errors: `score_model`."""
     stored = StoredRun(request.run_or_file)
+    is_cross_validation = bool(stored.runs)
+    wants_test_split = request.split in (None, "test")
     # If the data set defines a test set, that is in no fold, and the ensemble of the folds is tested on it.
-    can_pool = bool(stored.runs) and request.split in (None, "test") and not Folds.read(stored.folds_file).held_out
+    can_pool = is_cross_validation and wants_test_split and not Folds.read(stored.folds_file).held_out
     if not can_pool or request.data is not None:
         try:
             return score_model(**vars(request), show=show_scored).folder
-        except NoUnseenCasesError:
+        except NoUnseenCasesError:  # the data are those of the cross-validation itself, so its folds are scored
             if not can_pool:
                 raise
     return _evaluate_folds(stored, request)

@@ -1,4 +1,15 @@
-"""The folds of a cross-validation: created once, written to a file, and read from it afterwards."""
+"""The folds of a cross-validation: created once, written to ``folds.json``, and read from that file afterwards.
+
+The folds come from the first of these sources:
+
+1. ``folds.json`` in the output folder, which an earlier call has written and the user may have edited;
+2. the file that the setting ``split.file`` names, such as the folds of another cross-validation;
+3. a new stratified split by patient (`make_folds`).
+
+If the data set defines a test set, its cases are *held out*: they are in no fold. Stratification and the checks use
+the *contents* of each case (`CaseContent`), a summary of its labels, such as the classes in its masks. A case whose
+masks cannot be read has no contents, and is not used.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -88,42 +99,60 @@ def _load_or_create_on_main(
 ) -> FoldedData:
     """Read the folds, or make and write them. ``cases`` are those of the index that could be prepared."""
     outputs = resolved.outputs(index.outputs)
-    path = StoredRun(out).folds_file
-    source = path if path.is_file() else Path(resolved.config.split.file or path)
-    if source == path and not path.is_file():
+    folds_path = StoredRun(out).folds_file
+    has_stored_folds = folds_path.is_file()
+    source_path = folds_path if has_stored_folds else Path(resolved.config.split.file or folds_path)
+    is_imported = source_path != folds_path
+    if has_stored_folds or is_imported:
+        folds = Folds.read(source_path, index.cases)
+        if num_folds not in (None, len(folds.test)):
+            advice = "Leave --folds out" if is_imported else "Choose another --out"
+            raise ConfigError(f"{source_path} holds {len(folds.test)} folds, not {num_folds}. {advice}.")
+        if has_stored_folds:
+            _check_same_split(folds, folds_path, resolved, index.cases)
+        contents = _read_contents(out, cases, outputs, progress)
+        _check_cases_match(folds, source_path, index, contents)
+        if folds.lacks_validation:
+            folds = _add_validation_cases(folds, resolved, cases, outputs, contents)
+    else:
         _, fold_cases = _hold_out_test_set(cases)
         _check_annotated(fold_cases, outputs)
         contents = _read_contents(out, cases, outputs, progress)
         folds = _create_folds(resolved, index, cases, contents, DEFAULT_FOLDS if num_folds is None else num_folds)
-        _write_folds(path, folds)  # before they are checked, so that the user can edit folds that are rejected
-    else:
-        folds = Folds.read(source, index.cases)
-        if num_folds not in (None, len(folds.test)):
-            advice = "Choose another --out" if source == path else "Leave --folds out"
-            raise ConfigError(f"{source} holds {len(folds.test)} folds, not {num_folds}. {advice}.")
-        if source == path:
-            _check_same_split(folds, path, resolved, index.cases)
-        contents = _read_contents(out, cases, outputs, progress)
-        # The folds lack the cases that were unusable when they were made, and may list cases that are unusable now.
-        expected_ids = set(contents).union(*folds.test, folds.held_out, folds.training_only)
-        folds.check([case for case in index.cases if case.case_id in expected_ids], str(source))
-        if folds.lacks_validation:
-            usable = [case for case in cases if case.case_id in contents]
-            folds = folds.sample_validation(
-                usable, outputs, contents, resolved.config.split, resolved.config.evaluate.model_labelled
-            )
-            folds = replace(folds, made_with=get_fold_settings(resolved.config.split))
-    check_classes(folds, contents, str(source), CaseContent.list_optional_classes(outputs))
-    if source != path:
-        _write_folds(path, folds)
-    if index.paths:
+        _write_folds(folds_path, folds)  # before they are checked, so that the user can edit folds that are rejected
+
+    check_classes(folds, contents, str(source_path), CaseContent.list_optional_classes(outputs))
+    if is_imported:
+        _write_folds(folds_path, folds)
+    if index.paths:  # the case ids are pseudonyms, so record which file each stands for
         progress.say(write_paths(out, index.paths))
-    _log_folds(progress, folds, contents, path)
-    unusable = [case for case in index.cases if case.case_id not in contents]
+    _log_folds(progress, folds, contents, folds_path)
+    unusable_cases = [case for case in index.cases if case.case_id not in contents]
     skipped_classes = {
-        case.case_id: CaseContent.from_case(case, list_non_mask_outputs(outputs)).classes for case in unusable
+        case.case_id: CaseContent.from_case(case, list_non_mask_outputs(outputs)).classes for case in unusable_cases
     }
     return FoldedData(folds, contents, skipped_classes, CurrentData(index, outputs))
+
+
+def _check_cases_match(folds: Folds, source_path: Path, index: Index, contents: Mapping[str, CaseContent]) -> None:
+    """Raise a `DataError` if folds that were read from a file do not match the cases of the data set."""
+    # The folds lack the cases that were unusable when they were made, and may list cases that are unusable now.
+    expected_ids = set(contents).union(*folds.test, folds.held_out, folds.training_only)
+    folds.check([case for case in index.cases if case.case_id in expected_ids], str(source_path))
+
+
+def _add_validation_cases(
+    folds: Folds,
+    resolved: ResolvedConfig,
+    cases: Sequence[Case],
+    outputs: Sequence[OutputSpec],
+    contents: Mapping[str, CaseContent],
+) -> Folds:
+    """Sample the validation cases of each fold, for a file that lists only the test cases."""
+    config = resolved.config
+    usable_cases = [case for case in cases if case.case_id in contents]
+    folds = folds.sample_validation(usable_cases, outputs, contents, config.split, config.evaluate.model_labelled)
+    return replace(folds, made_with=get_fold_settings(config.split))
 
 
 def _create_folds(
@@ -131,11 +160,12 @@ def _create_folds(
 ) -> Folds:
     """Assign the usable cases, which are those in ``contents``, to folds."""
     config = resolved.config
-    usable = [case for case in cases if case.case_id in contents]
-    held_out, fold_cases = _hold_out_test_set(usable)
-    has_manual_masks = any(case.drop_model_labels().mask_count for case in usable)
+    usable_cases = [case for case in cases if case.case_id in contents]
+    held_out, fold_cases = _hold_out_test_set(usable_cases)
+    has_manual_masks = any(case.drop_model_labels().mask_count for case in usable_cases)
+    # Patients that the initial weights, or a model that made the masks, were trained on must not be tested.
     lineage = Lineage.from_run_inputs(resolved.weights_file, config.data_root)
-    lineage.reject_namesakes(index.cases, usable, config)
+    lineage.reject_namesakes(index.cases, usable_cases, config)
     seen_ids = lineage.find_untestable(index.cases, config, num_folds)
     scores_model_labels = config.evaluate.model_labelled or not has_manual_masks
     fold_contents = [contents[case.case_id] for case in fold_cases]
@@ -153,12 +183,12 @@ def _create_folds(
 
 
 def _log_folds(progress: Progress, folds: Folds, contents: Mapping[str, CaseContent], path: Path) -> None:
-    sizes = " + ".join(str(len(names)) for names in folds.test)
+    sizes = " + ".join(str(len(case_ids)) for case_ids in folds.test)
     held_out = f"; {len(folds.held_out)} held out" if folds.held_out else ""
     training_only = f"; {len(folds.training_only)} are only trained on" if folds.training_only else ""
     progress.say(f"folds    {sizes} test cases: {path}{held_out}{training_only}")
-    for fold, names in find_missing_classes(folds, contents, "test").items():
-        progress.note(f"no test case of fold {fold} holds {', '.join(names)}")
+    for fold, class_names in find_missing_classes(folds, contents, "test").items():
+        progress.note(f"no test case of fold {fold} holds {', '.join(class_names)}")
 
 
 def _write_folds(path: Path, folds: Folds) -> None:
@@ -176,35 +206,46 @@ def _read_contents(
     """
     if find_mask_output(outputs) is None:
         return {case.case_id: CaseContent.from_case(case, outputs) for case in cases}
-    path = out / CONTENTS
-    try:
-        cached = {name: CaseContent.from_dict(data) for name, data in read_json(path).items()}
-    except (AttributeError, KeyError, TypeError) as error:
-        raise DataError(f"{path} is damaged: {error!r}. Remove it to go on without it.") from error
-    CaseContent.add_to_cache(cached.values())
+    cache_path = out / CONTENTS
+    cached_contents = _read_cached_contents(cache_path)
+    CaseContent.add_to_cache(cached_contents.values())
     progress.say(f"looking  at the contents of {len(cases)} cases", "once")
-    pairs = zip(progress.track(cases, "cases"), CaseContent.scan_cases(cases, outputs), strict=True)
-    contents = {case.case_id: content for case, content in pairs}
-    if edited := [
-        name for name, content in contents.items() if name in cached and cached[name].digest != content.digest
-    ]:
-        _reject_edited_training_masks(out, edited)
-    if contents != cached:
+    scanned_cases = zip(progress.track(cases, "cases"), CaseContent.scan_cases(cases, outputs), strict=True)
+    contents = {case.case_id: content for case, content in scanned_cases}
+    edited_ids = [
+        case_id
+        for case_id, content in contents.items()
+        if case_id in cached_contents and cached_contents[case_id].digest != content.digest
+    ]
+    if edited_ids:
+        _reject_edited_training_masks(out, edited_ids)
+    if contents != cached_contents:
         out.mkdir(parents=True, exist_ok=True)
-        write_json(path, {name: content.to_dict() for name, content in contents.items()})
-    damaged = find_damaged_masks(contents)
-    return {name: content for name, content in contents.items() if name not in damaged}
+        write_json(cache_path, {case_id: content.to_dict() for case_id, content in contents.items()})
+    damaged_ids = find_damaged_masks(contents)
+    return {case_id: content for case_id, content in contents.items() if case_id not in damaged_ids}
 
 
-def _reject_edited_training_masks(out: Path, edited: Sequence[str]) -> None:
-    """Raise a `DataError` if a run in the folder was trained on one of the cases whose masks were edited."""
+def _read_cached_contents(cache_path: Path) -> dict[str, CaseContent]:
+    """Return the contents that an earlier call has stored, by case id; empty if there is no such file."""
+    try:
+        return {case_id: CaseContent.from_dict(data) for case_id, data in read_json(cache_path).items()}
+    except (AttributeError, KeyError, TypeError) as error:
+        raise DataError(f"{cache_path} is damaged: {error!r}. Remove it to go on without it.") from error
+
+
+def _reject_edited_training_masks(out: Path, edited_ids: Sequence[str]) -> None:
+    """Raise a `DataError` if a run in the folder was trained on one of the cases whose masks were edited.
+
+    An edited test mask is accepted, provided that the run can be scored again with it.
+    """
     for run in (*find_fold_runs(out), *StoredRun.find(out, "final")):
-        trained_ids = list_train_and_val_ids(run) if can_score_new_annotations(run) else set(edited)
-        if changed := [name for name in edited if name in trained_ids]:
+        frozen_ids = list_train_and_val_ids(run) if can_score_new_annotations(run) else set(edited_ids)
+        if conflicts := [case_id for case_id in edited_ids if case_id in frozen_ids]:
             raise DataError(
-                f"The masks of {len(changed)} case(s), e.g. {changed[0]!r}, are not those on which {run} was trained, "
-                "and results on different masks cannot be pooled. Choose another --out, or restore the files and the "
-                "settings. If these are unchanged, this release of medvid reads the masks differently."
+                f"The masks of {len(conflicts)} case(s), e.g. {conflicts[0]!r}, are not those on which {run} was "
+                "trained, and results on different masks cannot be pooled. Choose another --out, or restore the files "
+                "and the settings. If these are unchanged, this release of medvid reads the masks differently."
             )
 
 
@@ -243,7 +284,7 @@ def _check_same_split(folds: Folds, path: Path, resolved: ResolvedConfig, cases:
 
 
 def _list_id_sets(folds: Folds) -> list[set[str]]:
-    return [set(names) for names in (*folds.test, *folds.val, folds.held_out, folds.training_only)]
+    return [set(case_ids) for case_ids in (*folds.test, *folds.val, folds.held_out, folds.training_only)]
 
 
 def require_test_result(directory: Path, cv_data: FoldedData, fold: int | None) -> None:

@@ -1,4 +1,9 @@
-"""Hyperparameter grid search: settings with several values, such as ``optimizer.lr=1e-3,1e-4``, span the grid."""
+"""Hyperparameter grid search: settings with several values span a grid, and each combination is a *point* of it.
+
+``train.epochs=20 optimizer.lr=1e-3,1e-4 clip.frames=8,16`` gives the shared override ``train.epochs=20`` and four
+points, from ``optimizer.lr=1e-3 clip.frames=8`` to ``optimizer.lr=1e-4 clip.frames=16``. Every point is
+cross-validated, and the one with the best mean validation score is chosen.
+"""
 
 import fnmatch
 import itertools
@@ -66,13 +71,13 @@ def expand_grid(settings: Sequence[str]) -> tuple[list[str], list[GridPoint]]:
     Raises:
         ConfigError: a duplicate value, an empty one, or a key that must be the same everywhere; too many points.
     """
-    axes: dict[str, list[str]] = {}
-    shared = []
+    values_by_key: dict[str, list[str]] = {}
+    shared_overrides = []
     for override in settings:
         key, _, text = override.partition("=")
         values = split_values(text)
         if len(values) == 1:
-            shared.append(override)
+            shared_overrides.append(override)
             continue
         section = key.split(".")[0]
         reason = FIXED_KEYS.get(key) or (FIXED_KEYS[section] if section in _FIXED_SECTIONS else "")
@@ -82,20 +87,23 @@ def expand_grid(settings: Sequence[str]) -> tuple[list[str], list[GridPoint]]:
             )
         if "" in values or len(set(values)) < len(values):
             raise ConfigError(f"{override!r}: the values to search over must be different, and none empty.")
-        if key in axes:
+        if key in values_by_key:
             raise ConfigError(f"{key} is given twice; give all its values at once, separated by commas.")
-        axes[key] = values
-    if not axes:
-        return shared, [GridPoint("", ())]
-    num_points = math.prod(map(len, axes.values()))
+        values_by_key[key] = values
+    if not values_by_key:
+        return shared_overrides, [GridPoint("", ())]
+    num_points = math.prod(map(len, values_by_key.values()))
     if num_points > GRID_POINTS:
         raise ConfigError(f"The grid has {num_points:,} points; the limit is {GRID_POINTS:,}. Give fewer values.")
-    points = [tuple(zip(axes, combination, strict=True)) for combination in itertools.product(*axes.values())]
+    points = [
+        tuple(zip(values_by_key, combination, strict=True))
+        for combination in itertools.product(*values_by_key.values())
+    ]
     names = make_safe_names(
-        ["_".join(f"{_shorten_key(key, axes)}={value}" for key, value in pairs) for pairs in points]
+        ["_".join(f"{_shorten_key(key, values_by_key)}={value}" for key, value in pairs) for pairs in points]
     )
     overrides = [tuple(f"{key}={value}" for key, value in pairs) for pairs in points]
-    return shared, list(map(GridPoint, names, overrides, strict=True))
+    return shared_overrides, list(map(GridPoint, names, overrides, strict=True))
 
 
 def check_points_comparable(points: Sequence[GridPoint], configs: Sequence[ResolvedConfig]) -> None:
@@ -109,15 +117,18 @@ def check_points_comparable(points: Sequence[GridPoint], configs: Sequence[Resol
         ConfigError: naming two points and the setting.
     """
     settings = [resolved.settings for resolved in configs]
-    first = settings[0]
-    patterns = [*_EVALUATION_KEYS, *(_MODEL_INPUT_KEYS if first["evaluate.at"] == "model" else ())]
-    for point, other in zip(points[1:], settings[1:], strict=True):
-        for key in sorted({*first, *other}):
-            if first.get(key) != other.get(key) and any(fnmatch.fnmatchcase(key, pattern) for pattern in patterns):
+    first_settings = settings[0]
+    patterns = [*_EVALUATION_KEYS, *(_MODEL_INPUT_KEYS if first_settings["evaluate.at"] == "model" else ())]
+    for point, other_settings in zip(points[1:], settings[1:], strict=True):
+        for key in sorted({*first_settings, *other_settings}):
+            if first_settings.get(key) != other_settings.get(key) and any(
+                fnmatch.fnmatchcase(key, pattern) for pattern in patterns
+            ):
                 hint = " (evaluate.at=model scores the pixels the model sees)" if key in _MODEL_INPUT_KEYS else ""
                 raise ConfigError(
-                    f"The points {points[0].name} and {point.name} cannot be compared: {key} is {first.get(key)} in "
-                    f"one and {other.get(key)} in the other{hint}. Give {key} one value for all."
+                    f"The points {points[0].name} and {point.name} cannot be compared: {key} is "
+                    f"{first_settings.get(key)} in one and {other_settings.get(key)} in the other{hint}. "
+                    f"Give {key} one value for all."
                 )
 
 
@@ -134,32 +145,32 @@ def choose_point(scores: Mapping[GridPoint, PointScore]) -> GridPoint:
     Raises:
         DataError: there are several points and none has a value.
     """
-    first = next(iter(scores.values()))
+    first_score = next(iter(scores.values()))
     candidates = [point for point in scores if len(scores) == 1 or not math.isnan(scores[point].validation)]
     if not candidates:
         raise DataError(
-            f"No point of the grid has a validation {first.metric} in every fold, so none can be chosen. Choose "
+            f"No point of the grid has a validation {first_score.metric} in every fold, so none can be chosen. Choose "
             "another first metric (metrics=[…]) or more validation cases (split.val), in another --out."
         )
-    choose = max if first.higher_is_better else min
+    choose = max if first_score.higher_is_better else min
     return choose(candidates, key=lambda point: scores[point].validation)
 
 
 def split_values(text: str) -> list[str]:
     """Split a value at commas outside brackets and quotes."""
     values = [""]
-    closing = list[str]()
-    quote = ""
+    expected_closers = list[str]()
+    open_quote = ""
     for character in text:
-        if quote:
-            quote = "" if character == quote else quote
+        if open_quote:
+            open_quote = "" if character == open_quote else open_quote
         elif character in "'\"":
-            quote = character
+            open_quote = character
         elif character in _CLOSING_BRACKETS:
-            closing.append(_CLOSING_BRACKETS[character])
-        elif closing and character == closing[-1]:
-            closing.pop()
-        if character == "," and not closing and not quote:
+            expected_closers.append(_CLOSING_BRACKETS[character])
+        elif expected_closers and character == expected_closers[-1]:
+            expected_closers.pop()
+        if character == "," and not expected_closers and not open_quote:
             values.append("")
         else:
             values[-1] += character

@@ -1,4 +1,9 @@
-"""Merge the folds of a cross-validation into one run, which can be scored and compared like any other run."""
+"""Merge the folds of a cross-validation into one run, which can be scored and compared like any other run.
+
+Every case is tested in exactly one fold, so the per-case tables (``rows``) of the folds are simply concatenated. Three
+things need more than that: metrics that choose their best threshold must use one threshold for all folds, each fold
+has its own normalisation of regression targets, and the ``record`` (a run's ``run.json``) must describe all folds.
+"""
 
 import functools
 import re
@@ -75,17 +80,22 @@ def _join_records(folds: Sequence[FinishedRun]) -> Mapping[str, Any]:
 
 
 def _join_differences(differences_by_fold: Sequence[Sequence[str]]) -> list[str]:
-    """Return each deviation from the method once. If folds lack it, or have other numbers in it, name the folds."""
+    """Return each deviation from the method once. If folds lack it, or have other numbers in it, name the folds.
+
+    For example, ``[["no flips", "1 epoch"], ["no flips", "3 epochs"]]`` gives
+    ``["no flips", "in fold 0, 1 epoch; in fold 1, 3 epochs"]``.
+    """
     texts_by_pattern: dict[str, dict[int, str]] = {}
     for fold, differences in enumerate(differences_by_fold):
         for difference in differences:
             is_common = all(difference in others for others in differences_by_fold)
             pattern = difference if is_common else re.sub(r"[\d.]+|s\b", "", difference)  # without numbers and plurals
             texts_by_pattern.setdefault(pattern, {})[fold] = difference
-    return [
-        pattern if pattern in texts.values() and len(texts) == len(differences_by_fold) else _name_folds(texts)
-        for pattern, texts in texts_by_pattern.items()
-    ]
+    joined_differences = []
+    for pattern, texts_by_fold in texts_by_pattern.items():
+        applies_to_all_folds = pattern in texts_by_fold.values() and len(texts_by_fold) == len(differences_by_fold)
+        joined_differences.append(pattern if applies_to_all_folds else _name_folds(texts_by_fold))
+    return joined_differences
 
 
 def _name_folds(texts: Mapping[int, str]) -> str:
@@ -122,6 +132,7 @@ def replace_folds(joined: JoinedFolds, folds: Sequence[FinishedRun]) -> JoinedFo
 
 
 def _join_with_results(folds: Sequence[FinishedRun], directory: Path, results: Mapping[str, float]) -> JoinedFolds:
+    """Join the folds, and give the joined record these pooled results, the mean baselines and all folds' warnings."""
     joined = join_folds(folds, directory)
     baselines = [read_baselines(run.record) for run in folds]
     common = [name for name in baselines[0] if all(name in fold_baselines for fold_baselines in baselines)]
@@ -155,13 +166,13 @@ def _score_at_one_threshold(folds: Sequence[FinishedRun]) -> dict[str, dict[str,
     scores = {}
     curves = []
     for run in folds:
-        stored = read_curves(run.tables.path)
+        curves_by_case = read_curves(run.tables.path)
         for case_id, row in run.rows.items():
-            if case_id not in stored:
-                table = run.tables / StoredRun.CURVES
-                raise DataError(f"{table} lacks the case {case_id!r}. {run.stored.how_to_rescore}")
+            if case_id not in curves_by_case:
+                curves_path = run.tables / StoredRun.CURVES
+                raise DataError(f"{curves_path} lacks the case {case_id!r}. {run.stored.how_to_rescore}")
             scores[case_id] = {name: run.number(case_id, name) for name in row if get_metric_name(name) in metrics}
-            curves.append(stored[case_id])
+            curves.append(curves_by_case[case_id])
     return dict(zip(scores, at_best_thresholds(list(metrics.values()), list(scores.values()), curves), strict=True))
 
 

@@ -30,10 +30,12 @@ def list_notes(
         metrics: the metrics that are pooled.
         excluded_outputs: why some outputs have no result per patient; None if every patient has one case.
     """
-    folds = {f"Fold {number}": run for number, run in enumerate(runs)}
+    runs_by_label = {f"Fold {number}": run for number, run in enumerate(runs)}
     warnings = [POSITION_WARNING] if any(run.info.depends_on_position for run in runs) else []
     warnings += describe_flaws(runs, _LEAKS)
-    warnings += merge_row_notes({name: _list_fold_warnings(run, metrics) for name, run in folds.items()}, "All folds")
+    warnings += merge_row_notes(
+        {name: _list_fold_warnings(run, metrics) for name, run in runs_by_label.items()}, "All folds"
+    )
     if any(task_of(output).alarms for output in runs[0].info.outputs):
         warnings.append(
             "Anomaly scores of different models differ in scale: pooled AUROC may be too low, see those of the folds."
@@ -45,7 +47,8 @@ def list_notes(
     notes += [f"{name} has no result per patient: {reason}." for name, reason in (excluded_outputs or {}).items()]
     missing_classes = find_missing_classes(cv_data.folds, cv_data.contents, "test")
     fold_notes = {
-        name: _list_fold_notes(run, missing_classes.get(fold, [])) for fold, (name, run) in enumerate(folds.items())
+        name: _list_fold_notes(run, missing_classes.get(fold, []))
+        for fold, (name, run) in enumerate(runs_by_label.items())
     }
     return [
         *make_remarks("caution", warnings),
@@ -54,10 +57,9 @@ def list_notes(
 
 
 def _list_fold_warnings(run: FinishedRun, metrics: Metrics) -> Iterator[str]:
-    if remark := describe_in_sample_thresholds(
-        metrics, run.info.outputs, run.record.get("alarm_thresholds") or {}, "test"
-    ):
-        yield remark
+    thresholds = run.record.get("alarm_thresholds") or {}
+    if threshold_warning := describe_in_sample_thresholds(metrics, run.info.outputs, thresholds, "test"):
+        yield threshold_warning
     if as_float((run.record.get("results") or {}).get("events-found")) < 0.5:
         yield "its threshold finds fewer than half of the events. See its report"
     if unscored := [case_id for case_id in run.tested if case_id not in run.rows]:

@@ -95,6 +95,8 @@ class FinalModel:
 class CrossValidation(Results[Row]):
     """The results of a cross-validation. Its rows are `pooled`, `per_patient`, `over_folds` and the live score.
 
+    The live score is that of causal predictions, which use no later frames. Only some models make them.
+
     Attributes:
         joined: the folds merged into one run, whose folder is that of the cross-validation.
         division: the assignment of cases to all folds, trained or not.
@@ -135,7 +137,7 @@ class CrossValidation(Results[Row]):
 
 
 def pool_folds(
-    runs: Sequence[FinishedRun], cv_data: FoldedData, out: Path, resamples: int, unmapped: Index | None = None
+    runs: Sequence[FinishedRun], cv_data: FoldedData, out: Path, resamples: int, original_index: Index | None = None
 ) -> CrossValidation:
     """Combine the results of the folds.
 
@@ -144,7 +146,7 @@ def pool_folds(
         cv_data: the data set with all its folds.
         out: the folder of the cross-validation.
         resamples: number of resamples of patients, for intervals.
-        unmapped: the data set as it was read, if ``evaluate.map`` may have changed the cases of ``cv_data``.
+        original_index: the data set as it was read, if ``evaluate.map`` may have changed the cases of ``cv_data``.
     """
     joined = join_folds(runs, out)
     outputs = joined.info.outputs
@@ -153,11 +155,11 @@ def pool_folds(
     cases = collect_case_results([joined], metrics)
     pooled = Row("pooled", Scores(cases, metrics, directions, resamples).estimate_values())
 
-    has_repeats = joined.patients < len(cases)
+    has_repeated_patients = joined.patients < len(cases)
     patient_predictions: list[ScoredCase] = []
     excluded_outputs: dict[str, str] = {}
     per_patient = Row("per patient", {})
-    if has_repeats:
+    if has_repeated_patients:
         patient_predictions, excluded_outputs = average_by_patient(list(joined.scored.values()), outputs)
         if patient_metrics := select_patient_metrics(metrics, list(excluded_outputs)):
             patients = join_cases(cases, patient_predictions, patient_metrics)
@@ -174,10 +176,11 @@ def pool_folds(
     over_folds = average_rows("mean ± SD over folds", [read_row("", run.record.get("results") or {}) for run in runs])
     live = _average_scores("live", [read_row("", run.record.get("live") or {}) for run in runs])
 
-    held_out = set(cv_data.folds.held_out)
-    in_folds = [case for case in cv_data.data.index.cases if case.case_id not in held_out]
-    studies = merge_into_studies(in_folds, joined.info.pooling, cv_data.data.index.cases)
-    shortcuts = find_shortcuts(studies, outputs, unmapped or cv_data.data.index)
+    # Look for metadata columns that predict the label without the video.
+    held_out_ids = set(cv_data.folds.held_out)
+    fold_cases = [case for case in cv_data.data.index.cases if case.case_id not in held_out_ids]
+    studies = merge_into_studies(fold_cases, joined.info.pooling, cv_data.data.index.cases)
+    shortcuts = find_shortcuts(studies, outputs, original_index or cv_data.data.index)
     predictions = [list(run.scored.values()) for run in runs]
     return CrossValidation(
         rows=[row for row in (pooled, per_patient, over_folds, live) if row.values],
@@ -197,7 +200,7 @@ def pool_folds(
         measurements=analyse_measurements(list(joined.rows.values()), outputs),
         shortcuts=shortcuts,
         rivals=compare_with_shortcuts(shortcuts, studies, predictions, outputs, metrics, resamples),
-        notes=list_notes(runs, cv_data, metrics, excluded_outputs if has_repeats else None),
+        notes=list_notes(runs, cv_data, metrics, excluded_outputs if has_repeated_patients else None),
         resamples=resamples,
     )
 

@@ -1,4 +1,9 @@
-"""The tables of a cross-validation, both for display and as the content of ``cv.csv`` and ``cv.json``."""
+"""The tables of a cross-validation, both for display and as the content of ``cv.csv`` and ``cv.json``.
+
+Each `Table` has a title, a ``lead`` (the text above it) and an ``after`` (the footnote). *Pooled* results are computed
+once over the test cases of all folds. A *shortcut* is a metadata column, such as the scanner, that predicts the label
+without the video; a *rival* is such a column scored as a baseline.
+"""
 
 import math
 from collections.abc import Callable
