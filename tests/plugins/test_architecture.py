@@ -36,16 +36,16 @@ EXAMPLES = (
 
 UNPROMISED = {
     "medvid.formatting": "counted",
-    "medvid.planning.authors": "FEW_PATIENTS HANDFUL",
+    "medvid.planning.authors": "FEW_PATIENTS MIN_VALIDATION_PATIENTS",
     "medvid.planning.budget": "Schedule",
-    "medvid.planning.dataset_statistics": "Survey",
+    "medvid.planning.dataset_statistics": "DatasetStatistics",
     "medvid.runs.weights": "record_normalisation",
     "medvid.settings.parsing": "quote_setting",
     "medvid.system.packages": "install_command",
     "medvid_core.arrays": "Array",
-    "medvid_core.errors": "did_you_mean quoted raise_if_unavailable",
-    "medvid_core.weights": "downloads",
-    "medvid_standard.prepare": "plain",
+    "medvid_core.errors": "did_you_mean raise_if_unavailable shell_quote",
+    "medvid_core.weights": "get_download_folder",
+    "medvid_standard.prepare": "to_plain_data",
     "medvid_standard.unet": "CANDIDATES WEIGHTS choose_common_exposure",
 }
 """What our four systems import beyond the table of promised names. Never add to it."""
@@ -226,10 +226,12 @@ def test_the_four_systems_import_few_other_names():
 @pytest.mark.parametrize("plugin", SHIPPED)
 def test_plugin_module_declares_and_does_nothing_else(plugin):
     paths = [SHIPPED[plugin] / "plugin.py", *files(SHIPPED[plugin] / "catalogue")]
+    paths += SHIPPED[plugin].glob("learning_rates.py")
     body = [node for path in paths for node in ast.parse(path.read_text("utf-8")).body]
     modules = {node.module for node in body if isinstance(node, ast.ImportFrom)}
     modules |= {alias.name for node in body if isinstance(node, ast.Import) for alias in node.names}
     modules = {module for module in modules if not under(module, f"{plugin}.catalogue")}
+    modules.discard(f"{plugin}.learning_rates")  # it is held to the same rule
     assert {module for module in modules if module.startswith("medvid")} <= set(LIGHT)
     assert modules - set(LIGHT) <= {"__future__", "collections.abc", "dataclasses", "typing"}
 

@@ -1,1 +1,1 @@
-"""Layers that are fitted after training. Plugin authors import them from ``medvid_standard.layers``."""
+"""Layers that are fitted after training. Plugin authors import them from the `layers` of medvid-standard."""
