@@ -1,7 +1,15 @@
 """Group files into clips: one per video file, or one per slice of a DICOM or NIfTI cine.
 
-A cine is a time series of images of one slice. One DICOM or NIfTI file may hold several cines, and the frames of one
-cine may be spread over many DICOM files.
+A *clip* (`Media`) is the file or files of one video, before anything but headers is read. A *cine* is a time series
+of images of one slice. Files and cines need not correspond one to one:
+
+| files | clips |
+| --- | --- |
+| ``a.mp4``, or an ultrasound ``a.dcm`` with 60 frames | one |
+| ``a.nii`` with 10 slices of 25 frames | ten, labelled ``slice-01`` to ``slice-10`` |
+| 250 DICOM files of one frame each, in 10 slices | ten, of 25 files each |
+
+`group_into_clips` groups the files of one folder. `join_folders` then joins cines that span several folders.
 """
 
 import itertools
@@ -36,7 +44,7 @@ class Media:
     Attributes:
         reader: see `Source`.
         paths: the files.
-        stored: the 0-based index of each frame within its DICOM file; empty if all are 0.
+        stored: for each frame of the clip, its 0-based index within its DICOM file; empty if all are 0.
         plane: the 0-based index of the slice in a NIfTI stack.
         label: distinguishes the cine from others in its file or folder, such as ``slice-03``; empty if there are none.
         is_still: see `Case.is_still`.
@@ -139,66 +147,89 @@ def group_into_clips(files: Sequence[Path]) -> list[Media]:
     readers = {path: clip_reader(path) for path in files}
     dicom_cines, other_dicom_files = series.arrange([path for path in files if readers[path] == "dicom"])
     segmentations = {path for path in other_dicom_files if len(files) > 1 and dicom.is_segmentation(str(path))}
-    single_file_clips = (*other_dicom_files, *(path for path in files if readers[path] not in ("dicom", "nifti")))
+    video_files = [path for path in files if readers[path] not in ("dicom", "nifti")]
     clips = [
         Media(readers[path], (path,), fault=_SEGMENTATION_ERROR if path in segmentations else "")
-        for path in single_file_clips
+        for path in (*other_dicom_files, *video_files)
     ]
     clips += _list_nifti_clips([path for path in files if readers[path] == "nifti"])
+    clips += _list_dicom_clips(dicom_cines, has_several_files=len(files) > 1)
+    file_order = {path: index for index, path in enumerate(files)}
+    return sorted(clips, key=lambda clip: file_order.get(clip.origin, len(files)))
+
+
+def _list_dicom_clips(dicom_cines: Sequence[cines.Cine], has_several_files: bool) -> Iterator[Media]:
+    """Yield a clip for each cine of a folder. If the frames of one are really separate images, each is a clip."""
     has_multi_file_cine = any(
         cine.timed and not cine.fault and cine.frames[0].path != cine.frames[-1].path for cine in dicom_cines
     )
     for cine in dicom_cines:
-        first = cine.frames[0]
-        is_single_frame = cine.fault == cines.SINGLE and len(dicom.read_frame_layout(first.path)) == 1
-        is_standalone = is_single_frame and not (has_multi_file_cine and first.position)
-        is_untimed = not cine.timed and not any(frame.stored for frame in cine.frames)
-        if is_standalone or is_untimed:  # separate still images, not the frames of a cine
-            notes = (_LONE_FRAME_NOTE,) if len(files) > 1 and first.position and first.trigger_ms else ()
-            clips += [Media("dicom", (Path(frame.path),), notes=notes) for frame in cine.frames]
+        first_frame = cine.frames[0]
+        is_single_frame = cine.fault == cines.SINGLE and len(dicom.read_frame_layout(first_frame.path)) == 1
+        # A single slice next to a real cine is not used as an image: it stays a clip with its fault.
+        is_standalone_image = is_single_frame and not (has_multi_file_cine and first_frame.position)
+        are_untimed_images = not cine.timed and not any(frame.stored for frame in cine.frames)
+        if is_standalone_image or are_untimed_images:
+            looks_like_cine_frame = has_several_files and first_frame.position and first_frame.trigger_ms
+            notes = (_LONE_FRAME_NOTE,) if looks_like_cine_frame else ()
+            yield from (Media("dicom", (Path(frame.path),), notes=notes) for frame in cine.frames)
         else:
-            clips.append(convert_cine(cine))
-    file_order = {path: index for index, path in enumerate(files)}
-    return sorted(clips, key=lambda media: file_order.get(media.origin, len(files)))
+            yield convert_cine(cine)
 
 
 def join_folders(clips: Sequence[Media]) -> list[Media]:
-    """Join DICOM cines whose single-frame files are spread over several folders, as on discs. Other clips are kept."""
-    numbers = itertools.count(1)
-    return _join_series(_join_series(clips, numbers, phases=False), numbers, phases=True)
+    """Join DICOM cines whose single-frame files are spread over several folders, as on discs. Other clips are kept.
 
-
-def _join_series(clips: Sequence[Media], numbers: Iterator[int], phases: bool) -> list[Media]:
-    """Join the fragments of each DICOM series or, with ``phases``, the volumes and single images of each scan.
-
-    ``numbers`` is a running count of the joined series, which makes their labels unique.
+    `group_into_clips` sees one folder at a time, so it lists such a cine as several *fragments*. The first pass joins
+    the fragments of each DICOM series. The second handles scans that store each time point as a series of its own.
     """
-    by_series: dict[str, list[Media]] = {}
-    for media in clips:
-        with suppress(DataError):
-            frames = dicom.read_frame_layout(str(media.paths[0])) if media.reader in series.DICOM_READERS else ()
-            is_static = len(media.paths) == 1 or media.fault == cines.VOLUME
-            if len(frames) == 1 and frames[0].position and (is_static or not phases):
-                by_series.setdefault(frames[0].scan if phases else frames[0].series, []).append(media)
+    series_numbers = itertools.count(1)
+    clips = _join_fragments(clips, series_numbers, across_series=False)
+    return _join_fragments(clips, series_numbers, across_series=True)
+
+
+def _join_fragments(clips: Sequence[Media], series_numbers: Iterator[int], across_series: bool) -> list[Media]:
+    """Return the clips, with each group of fragments replaced by the cines that they form together.
+
+    ``series_numbers`` counts the joined groups over both passes, which makes the labels of their cines unique.
+    """
     replacements: dict[Media, list[Media]] = {}
-    for fragments in by_series.values():
-        is_one_series = (
-            phases and len({dicom.read_frame_layout(str(media.paths[0]))[0].series for media in fragments}) == 1
-        )
-        if is_one_series or len({media.paths[0].parent for media in fragments}) == 1:
+    for fragments in _group_fragments(clips, across_series):
+        was_tried_in_first_pass = across_series and _count_series(fragments) == 1
+        is_in_one_folder = len({fragment.paths[0].parent for fragment in fragments}) == 1
+        if was_tried_in_first_pass or is_in_one_folder:
             continue
-        longest_first = sorted(fragments, key=lambda media: (-len(media.paths), media.paths[0]))
-        paths = (path for media in longest_first for path in media.paths)
-        if joined_cines := series.arrange_across_folders(
-            [frame for path in paths for frame in dicom.read_frame_layout(str(path))]
-        ):
-            series_number = next(numbers)
+        longest_first = sorted(fragments, key=lambda fragment: (-len(fragment.paths), fragment.paths[0]))
+        paths = [path for fragment in longest_first for path in fragment.paths]
+        frames = [frame for path in paths for frame in dicom.read_frame_layout(str(path))]
+        if joined_cines := series.arrange_across_folders(frames):
+            series_number = next(series_numbers)
             prefix = f"series-{series_number}-" if series_number > 1 else ""
-            replacements |= {media: [] for media in fragments}
+            # The joined cines take the position of the first fragment, and the other fragments are dropped.
+            replacements |= {fragment: [] for fragment in fragments}
             replacements[fragments[0]] = [
                 replace(convert_cine(cine), label=(prefix + cine.label).strip("-")) for cine in joined_cines
             ]
-    return [clip for media in clips for clip in replacements.get(media, [media])]
+    return [replacement for clip in clips for replacement in replacements.get(clip, [clip])]
+
+
+def _group_fragments(clips: Sequence[Media], across_series: bool) -> list[list[Media]]:
+    """Group the clips made of single-frame DICOM slices by series; or, ``across_series``, the static ones by scan."""
+    groups: dict[str, list[Media]] = {}
+    for clip in clips:
+        if clip.reader not in series.DICOM_READERS:
+            continue
+        with suppress(DataError):
+            frames = dicom.read_frame_layout(str(clip.paths[0]))
+            is_single_slice_file = len(frames) == 1 and frames[0].position
+            is_static = len(clip.paths) == 1 or clip.fault == cines.VOLUME
+            if is_single_slice_file and (is_static or not across_series):
+                groups.setdefault(frames[0].scan if across_series else frames[0].series, []).append(clip)
+    return list(groups.values())
+
+
+def _count_series(fragments: Sequence[Media]) -> int:
+    return len({dicom.read_frame_layout(str(fragment.paths[0]))[0].series for fragment in fragments})
 
 
 def _list_nifti_clips(paths: Sequence[Path]) -> Iterator[Media]:
@@ -215,20 +246,17 @@ def _list_nifti_clips(paths: Sequence[Path]) -> Iterator[Media]:
             )
             continue
         fault = ""
-        with suppress(DataError):  # `measure` raises it
+        with suppress(DataError):  # `Media.read_header` raises it later
             fault = cines.VOLUME if volume_shapes and nifti.layout(str(path)).shape in volume_shapes else ""
         yield Media("nifti", (path,), fault=fault)
 
 
 def convert_cine(cine: cines.Cine) -> Media:
-    """Return arranged DICOM frames as a clip."""
+    """Return a cine as a clip: a plain DICOM file if it is all of one file in order, and else a list of frames."""
     paths = tuple(Path(frame.path) for frame in cine.frames)
-    stored = tuple(frame.stored for frame in cine.frames)
+    indices_in_files = tuple(frame.stored for frame in cine.frames)
     clip = Media(series.READER, paths, label=cine.label, notes=cine.notes, fault=cine.fault)
-    if (
-        len(set(paths)) == 1
-        and len(stored) == len(dicom.read_frame_layout(str(paths[0])))
-        and stored == tuple(sorted(stored))
-    ):
+    is_whole_file = len(set(paths)) == 1 and len(paths) == len(dicom.read_frame_layout(str(paths[0])))
+    if is_whole_file and indices_in_files == tuple(sorted(indices_in_files)):
         return replace(clip, reader="dicom", paths=paths[:1])
-    return replace(clip, stored=stored if any(stored) else ())
+    return replace(clip, stored=indices_in_files if any(indices_in_files) else ())

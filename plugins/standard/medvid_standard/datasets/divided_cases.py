@@ -1,6 +1,7 @@
 """Divide a folder of frames that contains several recordings into one case per recording.
 
-Each new case keeps the masks and labels of its frames, and the patient of the folder.
+For example, a folder ``p1`` with ``left_1.png``, ``left_2.png``, ``right_1.png`` and ``right_2.png`` gives the cases
+``p1/left`` and ``p1/right``. Each keeps the masks and labels of its frames, and the patient of the folder.
 """
 
 import itertools
@@ -44,13 +45,13 @@ def divide_case(case: Case) -> list[Case]:
     recordings = _group_frames_by_recording(case)
     if len(recordings) < 2:
         return [add_order_warnings(case)]
-    labels = _strip_common_words(list(recordings))
+    recording_names = _strip_common_words(list(recordings))
     if is_pseudonym(case.case_id):  # the names of its files may identify the patient
-        labels = [f"recording-{number}" for number in range(1, len(labels) + 1)]
+        recording_names = [f"recording-{number}" for number in range(1, len(recording_names) + 1)]
     case = replace(case, notes=(*(note for note in case.notes if note != RESTART_WARNING), _DIVIDED_NOTE))
     return [
         add_order_warnings(_select_frames(case, f"{case.case_id}/{label}", frames))
-        for label, frames in zip(labels, recordings.values(), strict=True)
+        for label, frames in zip(recording_names, recordings.values(), strict=True)
     ]
 
 
@@ -120,6 +121,7 @@ def _select_stream(case: Case, name: str, frames: Sequence[int]) -> Source:
         return replace(source, paths=tuple(paths))
     if name != "mask":
         return replace(source, reader=SUBSAMPLED_READER, options=(source, tuple(frames)))
+    # Masks that are not one file per frame are read through `read_selected_masks`, which unpacks these options.
     options = replace(source, paths=()), tuple(frames), image_size(case.streams["video"])
     values = tuple(range(max(2, len(source.values))))
     return Source(reader=_READER, paths=source.paths, values=values, ignore=UNLABELLED, options=options)

@@ -65,13 +65,14 @@ def sort_class_names(names: Iterable[str]) -> tuple[str, ...]:
 
 
 def order_for_model(names: Iterable[str]) -> tuple[str, ...]:
-    """Sort the classes of new data in the trained model's order if it has them all, and otherwise by
-    `sort_class_names`.
+    """Sort class names in the order of the trained model that is being applied, if it has them all.
+
+    Otherwise they are sorted by `sort_class_names`.
     """
-    new_data = NewData.get_current()
+    trained_model = NewData.get_current()
     classes = sort_class_names(names)
-    if new_data:
-        for output in new_data.outputs:
+    if trained_model:
+        for output in trained_model.outputs:
             if set(classes) <= set(output.classes):
                 return tuple(sorted(classes, key=output.classes.index))
     return classes
@@ -124,7 +125,8 @@ def pair_masks_with_frames(
 ) -> tuple[str, ...]:
     """Find the mask of each frame: by file stem or, if no stem matches, by the last number that distinguishes them.
 
-    If one of the two counts from 0 and the other from 1, equally many masks and frames are matched in order.
+    For example, ``img_007.png`` matches ``img_007.tif`` or ``mask7.png``. If one of the two counts from 0 and the other
+    from 1, equally many masks and frames are matched in order.
 
     Args:
         frames: the frame files.
@@ -138,42 +140,59 @@ def pair_masks_with_frames(
     Raises:
         DataError: if a mask matches no frame, or a frame lacks one although ``sparse`` is off.
     """
-    frame_of = _index_by_stem(frames)
-    mask_of = _index_by_stem(masks)
-    if not frame_of.keys() & mask_of.keys():
-        numbered_frames = _index_by_number(frames, masks)
-        numbered_masks = _index_by_number(masks, frames)
-        if not numbered_frames.keys() & numbered_masks.keys():
-            # In a folder of several recordings, no single number identifies a file.
-            numbered_frames = _index_by_all_numbers(frames)
-            numbered_masks = _index_by_all_numbers(masks)
-        if numbered_frames.keys() & numbered_masks.keys():
-            frame_of = numbered_frames
-            mask_of = numbered_masks
-    unmatched = [path for key, path in mask_of.items() if key not in frame_of]
-    offset = _find_numbering_offset(frames, masks) if unmatched else 0
-    if offset and len(masks) == len(frames):
-        number_of = {str(int(number) + offset): path for number, path in _index_by_number(masks, frames).items()}
-        return tuple(str(number_of[number]) for number in _index_by_number(frames, masks))
-    if unmatched and len(mask_numbers := parse_frame_numbers(masks)) > len(set(mask_numbers)):
-        repeated = Counter(mask_numbers).most_common(1)[0][0]
-        raise DataError(f"{location}: the frame numbers of the masks repeat: frame {repeated} has several. Merge them.")
-    if unmatched:
-        remedy = (
-            f"number the masks from {1 if offset > 0 else 0}, as the frames are" if offset else "remove these masks"
-        )
-        raise DataError(
-            f"{location}: {len(unmatched)} of {len(masks)} masks match none of the {len(frames)} frames, first "
-            f"{join_truncated([path.name for path in unmatched], 3)}. "
-            f"Give mask and frame files the same names (except the ending), or {remedy}."
-        )
-    paired = tuple(str(mask_of[key]) if key in mask_of else "" for key in frame_of)
-    if not sparse and "" in paired:
+    frame_by_key, mask_by_key = _index_by_shared_key(frames, masks)
+    unmatched_masks = [path for key, path in mask_by_key.items() if key not in frame_by_key]
+    if unmatched_masks:
+        offset = _find_numbering_offset(frames, masks)
+        if offset and len(masks) == len(frames):
+            return _pair_with_offset(frames, masks, offset)
+        raise DataError(f"{location}: {_explain_unmatched(unmatched_masks, masks, len(frames), offset)}")
+    mask_per_frame = tuple(str(mask_by_key[key]) if key in mask_by_key else "" for key in frame_by_key)
+    if not sparse and "" in mask_per_frame:
         raise make_sparse_error(
-            f"{location}: {paired.count('')} of {len(frames)} frames have no mask, first "
-            f"{frames[paired.index('')].name}. Add the masks, or remove the frames"
+            f"{location}: {mask_per_frame.count('')} of {len(frames)} frames have no mask, first "
+            f"{frames[mask_per_frame.index('')].name}. Add the masks, or remove the frames"
         )
-    return paired
+    return mask_per_frame
+
+
+def _index_by_shared_key(frames: Sequence[Path], masks: Sequence[Path]) -> tuple[dict[str, Path], dict[str, Path]]:
+    """Index frames and masks by the first key under which some match: the stem, one number, or all numbers."""
+    frame_by_stem = _index_by_stem(frames)
+    mask_by_stem = _index_by_stem(masks)
+    if frame_by_stem.keys() & mask_by_stem.keys():
+        return frame_by_stem, mask_by_stem
+    frame_by_number = _index_by_number(frames, masks)
+    mask_by_number = _index_by_number(masks, frames)
+    if frame_by_number.keys() & mask_by_number.keys():
+        return frame_by_number, mask_by_number
+    # In a folder of several recordings, no single number identifies a file.
+    frame_by_numbers = _index_by_all_numbers(frames)
+    mask_by_numbers = _index_by_all_numbers(masks)
+    if frame_by_numbers.keys() & mask_by_numbers.keys():
+        return frame_by_numbers, mask_by_numbers
+    return frame_by_stem, mask_by_stem
+
+
+def _pair_with_offset(frames: Sequence[Path], masks: Sequence[Path], offset: int) -> tuple[str, ...]:
+    """Return the mask of each frame, where a frame's number is that of its mask plus ``offset``."""
+    mask_by_number = {int(number) + offset: path for number, path in _index_by_number(masks, frames).items()}
+    return tuple(str(mask_by_number[int(number)]) for number in _index_by_number(frames, masks))
+
+
+def _explain_unmatched(unmatched_masks: Sequence[Path], masks: Sequence[Path], num_frames: int, offset: int) -> str:
+    """Return the error message for masks that match no frame. For ``offset``, see `_find_numbering_offset`."""
+    mask_numbers = parse_frame_numbers(masks)
+    if len(mask_numbers) > len(set(mask_numbers)):
+        repeated_number = Counter(mask_numbers).most_common(1)[0][0]
+        return f"the frame numbers of the masks repeat: frame {repeated_number} has several. Merge them."
+    first_frame_number = 1 if offset > 0 else 0
+    remedy = f"number the masks from {first_frame_number}, as the frames are" if offset else "remove these masks"
+    return (
+        f"{len(unmatched_masks)} of {len(masks)} masks match none of the {num_frames} frames, first "
+        f"{join_truncated([path.name for path in unmatched_masks], 3)}. "
+        f"Give mask and frame files the same names (except the ending), or {remedy}."
+    )
 
 
 def pair_with_folder(frames: Sequence[Path], masks: Path, *, sparse: bool = True) -> tuple[str, ...]:
@@ -202,20 +221,25 @@ def _index_by_stem(paths: Sequence[Path]) -> dict[str, Path]:
 def _index_by_number(paths: Sequence[Path], others: Sequence[Path]) -> dict[str, Path]:
     """Map the last number that distinguishes file names to files; empty if none does.
 
-    A number that follows the word "frame" is preferred. A single file cannot be compared with its like, so the position
-    of the number that distinguishes the ``others`` is used.
+    A number that follows the word "frame" is preferred. ``others`` are the frames if ``paths`` are masks, and vice
+    versa. For a single file with several numbers, they show which of the numbers counts the frames.
     """
     frame_numbers = parse_frame_numbers(paths)
     are_distinguishing = len(set(frame_numbers)) > 1
     is_sparse_subset = 0 < len(frame_numbers) < len(others) and len(set(parse_frame_numbers(others))) != 1
     if are_distinguishing or is_sparse_subset:
-        return dict(zip(map(str, frame_numbers), paths, strict=True)) if len(set(frame_numbers)) == len(paths) else {}
-    rows = [DIGITS.findall(path.stem) for path in paths]
-    positions = _find_distinguishing_positions(rows)
-    if len(rows) == 1 and len(rows[0]) > 1 and len(others) > 1:
-        other_rows = [DIGITS.findall(path.stem) for path in others]
-        positions = _find_distinguishing_positions(other_rows) if len(other_rows[0]) == len(rows[0]) else []
-    return {str(int(row[positions[0]])): path for row, path in zip(rows, paths, strict=True)} if positions else {}
+        are_unique = len(set(frame_numbers)) == len(paths)
+        return dict(zip(map(str, frame_numbers), paths, strict=True)) if are_unique else {}
+    numbers_per_file = [DIGITS.findall(path.stem) for path in paths]
+    positions = _find_distinguishing_positions(numbers_per_file)
+    is_single_ambiguous_file = len(paths) == 1 and len(numbers_per_file[0]) > 1
+    if is_single_ambiguous_file and len(others) > 1:
+        numbers_of_others = [DIGITS.findall(path.stem) for path in others]
+        are_named_alike = len(numbers_of_others[0]) == len(numbers_per_file[0])
+        positions = _find_distinguishing_positions(numbers_of_others) if are_named_alike else []
+    if not positions:
+        return {}
+    return {str(int(numbers[positions[0]])): path for numbers, path in zip(numbers_per_file, paths, strict=True)}
 
 
 def _index_by_all_numbers(paths: Sequence[Path]) -> dict[str, Path]:

@@ -3,6 +3,16 @@
 All names of a folder are parsed together, because one alone is ambiguous: ``1.10`` follows ``1.9`` if these are
 counters and precedes it if they are seconds, and the hyphen in ``t-3`` is a minus sign only if ``t3`` exists too.
 "Natural order" sorts runs of digits by value, so that ``frame2`` precedes ``frame10``.
+
+| sorted names | read as |
+| --- | --- |
+| ``1.9 1.10 1.11`` | counters: as decimals, they would be unevenly spaced |
+| ``1.05 1.1 1.15`` | decimals |
+| ``t-2 t-1 t0 t1`` | signed numbers |
+| ``23-59-59 00-00-00`` | times of day, past midnight |
+| ``a``, ``a (1)``, ``a (2)`` | numbered copies |
+
+`sort_frame_paths` sorts, and `check_frame_order` checks the result.
 """
 
 import itertools
@@ -25,8 +35,17 @@ _FRACTION = re.compile(r"(?<![0-9][.,])(?<![0-9])[0-9]+[.,]([0-9]+)(?![.,]?[0-9]
 CLOCK = re.compile(
     r"(?<![0-9])([012]?[0-9])([-_.:])([0-5][0-9])\2([0-5][0-9](?:\.[0-9]+)?)(?:\s?([ap])m\b)?(?=[^0-9]*$)"
 )
+"""A time of day, such as ``1-30-05 pm``. Groups: hour, separator, minute, second, and the "a" or "p" of am/pm."""
 _COPY_SUFFIX = re.compile(r"(?:[-_ ]+(?:copy|kopie|copie|copia)(?: [0-9]+)?)?(?: ?\([0-9]+\))?$")
 _TIME_UNITS = ("h", "m", "min", "s")
+_STEP_TOLERANCE = 0.1
+"""A step between frame numbers is regular if it differs from the median step by at most this fraction."""
+_MAX_CLEAR_UNEVENNESS = 0.5
+"""If more than this fraction of the steps is irregular, as integers and as decimals, the order is ambiguous."""
+_MIN_REGULAR_FRACTION = 0.7
+"""Gaps are reported only if at least this fraction of the steps is regular."""
+_MIN_GAP_STEPS = 1.9
+"""A step of more than this many median steps is a gap."""
 
 _GAPS_WARNING = (
     "the numbers of its frame files have gaps: frames are counted without the missing ones, as if evenly spaced"
@@ -51,15 +70,30 @@ class _ParsedName(NamedTuple):
         return [(isinstance(token, str), token) for token in tokens if token != ""]
 
 
+class _Reading(NamedTuple):
+    """One interpretation of the names in a folder.
+
+    Attributes:
+        names: the parsed names.
+        is_ambiguous: whether another interpretation, with another order, is also plausible.
+        is_natural_order: whether natural order is already correct.
+    """
+
+    names: list[_ParsedName]
+    is_ambiguous: bool
+    is_natural_order: bool
+
+
 def sort_frame_names(names: Sequence[str]) -> list[str]:
     """Sort frame file names, given in natural order. Only decimals, negative numbers, times and copies change it."""
     stems = [_get_lower_stem(name) for name in names]
-    if not any(mark in stem for stem in stems for mark in ".,-:(") and not (stems and CLOCK.search(stems[0])):
+    has_punctuation = any(mark in stem for stem in stems for mark in ".,-:(")
+    if not has_punctuation and not (stems and CLOCK.search(stems[0])):
         return list(names)
-    parsed_names, _, is_natural_order = _parse_names(stems)
-    if is_natural_order:
+    reading = _parse_names(stems)
+    if reading.is_natural_order:
         return list(names)
-    return [name for _, name in sorted(zip(parsed_names, names, strict=True), key=lambda pair: pair[0].get_sort_key())]
+    return [names[index] for index in _argsort(reading.names)]
 
 
 def sort_frame_paths(paths: Sequence[Path]) -> list[Path]:
@@ -74,33 +108,36 @@ def _get_lower_stem(name: str) -> str:
     return name.rpartition(".")[0].lower()
 
 
-def _parse_names(stems: Sequence[str]) -> tuple[list[_ParsedName], bool, bool]:
-    """Parse the numbers in file names, choosing between integers, decimals and times of day.
-
-    Returns:
-        The parsed names, whether their order is ambiguous, and whether natural order is already correct.
-    """
+def _parse_names(stems: Sequence[str]) -> _Reading:
+    """Parse the numbers in file names, choosing between integers, decimals and times of day."""
     originals = [_COPY_SUFFIX.sub("", stem, count=1) for stem in stems]
-    if len(set(originals)) == 1 and originals[0] in stems:  # a, a (1), a (2), as browsers and file managers name them
-        return _split_numbers(stems, _INTEGER)[0], False, False
-    converted = _convert_to_24_hours(stems)
-    as_integers, has_negatives, is_ambiguous = _split_numbers(converted, _INTEGER)
-    fractions = [digits for stem in converted for digits in _FRACTION.findall(stem)]
-    is_natural = not has_negatives and converted == list(stems)
-    if not fractions or any(len(digits) > 1 and digits.endswith("0") for digits in fractions):
-        return as_integers, is_ambiguous, is_natural  # counters, or decimals that are padded to one width
-    as_decimals, has_negatives, is_ambiguous = _split_numbers(converted, _DECIMAL)
+    are_copies_of_one = len(set(originals)) == 1 and originals[0] in stems  # a, a (1), a (2), as browsers name them
+    if are_copies_of_one:
+        return _Reading(_split_numbers(stems, _INTEGER).names, is_ambiguous=False, is_natural_order=False)
+
+    stems_24h = _convert_to_24_hours(stems)
+    integers = _split_numbers(stems_24h, _INTEGER)
+    if stems_24h != list(stems):
+        integers = integers._replace(is_natural_order=False)
+    fractions = [digits for stem in stems_24h for digits in _FRACTION.findall(stem)]
+    has_trailing_zero = any(len(digits) > 1 and digits.endswith("0") for digits in fractions)
+    if not fractions or has_trailing_zero:  # counters, or decimals that are padded to one width
+        return integers
+
+    decimals = _split_numbers(stems_24h, _DECIMAL)
     has_leading_zero = any(len(digits) > 1 and digits.startswith("0") for digits in fractions)
-    is_same_order = _argsort(as_decimals) == _argsort(as_integers)
+    is_same_order = _argsort(decimals.names) == _argsort(integers.names)
     if has_leading_zero or is_same_order:
-        return as_decimals, is_ambiguous, is_natural and not has_negatives and is_same_order
+        is_natural_order = integers.is_natural_order and decimals.is_natural_order and is_same_order
+        return decimals._replace(is_natural_order=is_natural_order)
+
     # The two readings disagree: choose the one that spaces the frames more evenly.
-    decimal_unevenness = _measure_unevenness(as_decimals)
-    integer_unevenness = _measure_unevenness(as_integers)
-    is_ambiguous |= min(decimal_unevenness, integer_unevenness) > 0.5
+    decimal_unevenness = _measure_unevenness(decimals.names)
+    integer_unevenness = _measure_unevenness(integers.names)
+    is_ambiguous = decimals.is_ambiguous or min(decimal_unevenness, integer_unevenness) > _MAX_CLEAR_UNEVENNESS
     if integer_unevenness < decimal_unevenness:
-        return as_integers, is_ambiguous, is_natural
-    return as_decimals, is_ambiguous, False
+        return integers._replace(is_ambiguous=is_ambiguous)
+    return _Reading(decimals.names, is_ambiguous, is_natural_order=False)
 
 
 def _convert_to_24_hours(stems: Sequence[str]) -> list[str]:
@@ -109,9 +146,11 @@ def _convert_to_24_hours(stems: Sequence[str]) -> list[str]:
     if len(clocks) < len(stems):
         return list(stems)
     hours = [_parse_hour(clock) for clock in clocks]
-    if set(hours) == {23, 0} and len({clock.string[: clock.start()] for clock in clocks}) == 1:
+    passes_midnight = set(hours) == {23, 0} and len({clock.string[: clock.start()] for clock in clocks}) == 1
+    has_am_or_pm = any(clock[5] for clock in clocks)
+    if passes_midnight:
         hours = [hour or 24 for hour in hours]
-    elif not any(clock[5] for clock in clocks):
+    elif not has_am_or_pm:
         return list(stems)
     return [
         f"{clock.string[: clock.start()]}{hour}h{clock[3]}m{clock[4]}{clock.string[clock.end() :]}"
@@ -127,23 +166,20 @@ def _parse_hour(clock: re.Match[str]) -> int:
     return hour % 12 + (12 if clock[5] == "p" else 0)
 
 
-def _split_numbers(stems: Sequence[str], number: re.Pattern[str]) -> tuple[list[_ParsedName], bool, bool]:
-    """Split each name into texts and numbers.
+def _split_numbers(stems: Sequence[str], number: re.Pattern[str]) -> _Reading:
+    """Split each name into texts and the numbers that match a pattern.
 
-    A hyphen before a number is a minus sign if other names have no hyphen after the same text.
-
-    Returns:
-        The parsed names, whether some numbers are negative, and whether a hyphen that was taken for a separator could
-        also be a minus sign.
+    A hyphen before a number is a minus sign if other names have no hyphen after the same text. Natural order is then
+    wrong. The reading is ambiguous if all names have a hyphen that could also be a minus sign, as in ``t=-3``.
     """
-    rows = [number.split(stem) for stem in stems]  # text, hyphen, number, text, …
+    split_stems = [number.split(stem) for stem in stems]  # text, hyphen, number, text, …
     hyphens: dict[tuple[int, str], set[str]] = {}  # (position, preceding text) → which of "-" and "" occur there
-    for row in rows:
+    for row in split_stems:
         for position in range(0, len(row) - 1, 3):
             hyphens.setdefault((position, row[position]), set()).add(row[position + 1])
     signed_slots = {slot for slot, variants in hyphens.items() if len(variants) > 1}
     names = []
-    for row in rows:
+    for row in split_stems:
         texts = []
         numbers = []
         for position in range(0, len(row) - 1, 3):
@@ -154,7 +190,7 @@ def _split_numbers(stems: Sequence[str], number: re.Pattern[str]) -> tuple[list[
             numbers.append(Decimal(sign + digits.replace(",", ".")))
         names.append(_ParsedName((*texts, row[-1]), tuple(numbers)))
     is_ambiguous = any(variants == {"-"} and text.endswith(("_", "=")) for (_, text), variants in hyphens.items())
-    return names, bool(signed_slots), is_ambiguous
+    return _Reading(names, is_ambiguous, is_natural_order=not signed_slots)
 
 
 def _argsort(names: Sequence[_ParsedName]) -> list[int]:
@@ -175,7 +211,7 @@ def _measure_unevenness(names: Sequence[_ParsedName]) -> float:
     values = [names[rank].numbers[positions[-1]] for rank in _argsort(names)]
     steps = [float(later - earlier) for earlier, later in itertools.pairwise(values)]
     median_step = statistics.median_low(steps)
-    return sum(abs(step - median_step) > 0.1 * abs(median_step) for step in steps) / len(steps)
+    return sum(abs(step - median_step) > _STEP_TOLERANCE * abs(median_step) for step in steps) / len(steps)
 
 
 def check_frame_order(paths: Sequence[str]) -> tuple[str, ...]:
@@ -188,7 +224,8 @@ def check_frame_order(paths: Sequence[str]) -> tuple[str, ...]:
     if len(files) < 3 or len({os.path.dirname(path) for path in paths}) > 1:
         return ()
     stems = [_get_lower_stem(file) for file in files]
-    names, is_ambiguous, _ = _parse_names(stems)
+    reading = _parse_names(stems)
+    names = reading.names
     if problem := _describe_stray_file(files, stems, names):
         raise DataError(
             f"{os.path.dirname(paths[0])}: {problem}, so the order of the frames is unknown. "
@@ -196,10 +233,10 @@ def check_frame_order(paths: Sequence[str]) -> tuple[str, ...]:
         )
     numbers = [name.numbers for name in names]
     positions = _find_varying_positions(names)
-    if len({name.texts[:-1] for name in names}) > 1 and positions and numbers != sorted(numbers):
-        is_ambiguous = True
+    have_different_texts = len({name.texts[:-1] for name in names}) > 1
+    do_texts_override_numbers = have_different_texts and positions and numbers != sorted(numbers)
     warnings = []
-    if is_ambiguous:
+    if reading.is_ambiguous or do_texts_override_numbers:
         warnings.append(_AMBIGUOUS_ORDER_WARNING)
     if _has_gaps(names, positions):
         warnings.append(_GAPS_WARNING)
@@ -223,8 +260,9 @@ def _describe_stray_file(files: Sequence[str], stems: Sequence[str], names: Sequ
     for file, name in zip(files, names, strict=True):
         if name.numbers and file_by_numbers.setdefault(name.numbers, file) != file:
             return f"{file_by_numbers[name.numbers]} and {file} have the same number"
-    common_length, count = Counter(len(name.numbers) for name in names).most_common(1)[0]
-    if count >= max(3, 0.75 * len(names)):
+    common_length, num_alike = Counter(len(name.numbers) for name in names).most_common(1)[0]
+    is_clear_majority = num_alike >= max(3, 0.75 * len(names))
+    if is_clear_majority:
         for file, name in zip(files, names, strict=True):
             if len(name.numbers) < common_length:
                 return f"{file} is not numbered like the other images"
@@ -244,19 +282,20 @@ def _has_gaps(names: Sequence[_ParsedName], positions: list[int]) -> bool:
         is_minute_carry = str(earlier).endswith("59") and later - earlier == 41  # from …59 to the next …00
         if not is_minute_carry:
             relative_steps.append(float(later - earlier) / median_step)
-    num_regular = sum(abs(step - 1) < 0.1 for step in relative_steps)
-    return num_regular >= 0.7 * len(relative_steps) and any(step > 1.9 for step in relative_steps)
+    num_regular = sum(abs(step - 1) < _STEP_TOLERANCE for step in relative_steps)
+    is_mostly_regular = num_regular >= _MIN_REGULAR_FRACTION * len(relative_steps)
+    return is_mostly_regular and any(step > _MIN_GAP_STEPS for step in relative_steps)
 
 
 def _has_restarts(names: Sequence[_ParsedName], positions: list[int]) -> bool:
     """Return whether the frame counter restarts for each named sequence, as in ``cam1_07`` and ``cam2_00``."""
     if len(positions) != 2:
         return False
-    sequence, frame = positions
+    sequence_position, frame_position = positions
     texts = names[0].texts
-    is_named = texts[sequence][-1:].isalpha() or any(letter.isalpha() for letter in texts[frame])
-    has_repeats = len({name.numbers[frame] for name in names}) < len(names)
-    return is_named and has_repeats and texts[frame].strip("-_ ") not in _TIME_UNITS
+    is_named = texts[sequence_position][-1:].isalpha() or any(letter.isalpha() for letter in texts[frame_position])
+    has_repeats = len({name.numbers[frame_position] for name in names}) < len(names)
+    return is_named and has_repeats and texts[frame_position].strip("-_ ") not in _TIME_UNITS
 
 
 def add_order_warnings(case: Case) -> Case:

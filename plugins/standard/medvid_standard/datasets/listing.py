@@ -1,4 +1,16 @@
-"""Build the `Index` of a data set, and collect the clips that were skipped and the notes for the user."""
+"""Build the `Index` of a data set, and collect the clips that were skipped and the notes for the user.
+
+A *layout* is a module that lists the cases of one folder structure. It typically uses a `Listing` like this:
+
+```python
+listing = Listing(root, LAYOUT)
+cases = []
+for path in paths:
+    with listing.skipping(path.stem):  # an unreadable clip is reported, and does not stop the listing
+        cases.append(read_case(path))
+return listing.make_index(cases, outputs)
+```
+"""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
@@ -37,9 +49,9 @@ class Listing:
         skipped: name of each clip that cannot be used → the reason.
         unwanted: name of each valid clip that is excluded on purpose → the reason.
         unannotated: the skipped or unwanted clips that only lack annotation.
-        left_out: see `Index.left_out`.
-        notes: see `Index.notes`.
-        paths: see `Index.paths`.
+        left_out: files or patterns that are deliberately not read → the reason, if any. See `Index.left_out`.
+        notes: messages for the user about the whole data set.
+        paths: pseudonym of a clip → its real path.
     """
 
     root: Path

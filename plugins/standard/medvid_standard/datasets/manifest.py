@@ -1,7 +1,23 @@
 """The manifest layout: a CSV or Excel table with one row per clip.
 
-docs/how-to/own-data.md describes its columns, and `medvid_standard.tables` reads the file. The folders of nnU-Net, and
-lists of classes without a header, are read as such rows too.
+```text
+file,mask,label,group_id
+videos/a.mp4,masks/a,benign,patient1
+videos/b.mp4,masks/b,malignant,patient2
+```
+
+This gives the cases ``videos/a`` and ``videos/b``, and two outputs for a model to learn: a mask and a class. Paths are
+relative to the table. docs/how-to/own-data.md describes all columns.
+
+`index` lists annotated cases, and `unlabelled` only the videos, for prediction. Both work in three steps:
+
+1. `_read_manifest` reads the rows. nnU-Net folders and lists of classes are converted to rows too, without a header.
+2. `_RowReader` finds the files of each row and makes its case, or one case per slice of a DICOM or NIfTI stack.
+3. A `Listing` checks the cases and builds the index.
+
+With the setting ``dataset.progression``, each row is a patient's visit, and the cases are histories of visits.
+
+Notes for the user are appended to ``table.notes``. The listing shares that list, so they end up in the index.
 """
 
 import functools
@@ -72,6 +88,7 @@ __all__ = ["can_read", "index", "unlabelled"]
 LAYOUT = "a CSV or Excel table with a column file and a column mask, label, frame_labels, anomaly or points"
 _MAX_CANDIDATE_TABLES = 3  # a folder with more tables probably has one annotation table per clip
 _VISITS_LAYOUT = "several visits of a patient (group_id), each with a visit_time and the number to forecast"
+_MAX_NOTES_IN_ERROR = 5
 _REORDERED_NOTE = (
     "the DICOM file stores its frames in another order: annotations are taken to count them in order of time"
 )
@@ -164,57 +181,67 @@ def _drop_lone_split(rows: list[Row]) -> list[Row]:
 
 def _check_settings(table: Table, rows: Sequence[Row], config: ManifestConfig) -> None:
     """Reject row filters that cannot be applied, and add a note for each setting whose column is not read."""
-    if (config.observers or config.subjects) and not any(
-        is_table_path(row.cells.get("frame_labels", "")) for row in rows
-    ):
+    has_event_tables = any(is_table_path(row.cells.get("frame_labels", "")) for row in rows)
+    if (config.observers or config.subjects) and not has_event_tables:
         raise DataError(
             f"{table.path}: dataset.observers and dataset.subjects choose rows in tables of time, and none is read. "
             "Set both to [], and remove the unwanted rows from your tables."
         )
-    filled = {column for row in rows for column, text in row.cells.items() if text}
+    filled_columns = {column for row in rows for column, text in row.cells.items() if text}
     for column, settings in _SETTINGS_OF_COLUMNS.items():
-        if column not in filled:
+        if column not in filled_columns:
             table.notes.extend(describe_unused(config, f"cells of a column {column}", *settings))
-    if "mask" not in filled and (config.labels or "label" not in filled):
+    # Without masks, dataset.classes names the labels instead, unless dataset.labels does.
+    do_classes_name_labels = "label" in filled_columns and not config.labels
+    if "mask" not in filled_columns and not do_classes_name_labels:
         table.notes.extend(describe_unused(config, "masks", "classes"))
 
 
 def _list_annotated(
     table: Table, rows: Sequence[Row], config: ManifestConfig, listing: Listing
 ) -> tuple[list[Case], list[OutputSpec]]:
-    """Return the clips with their annotations, and the outputs."""
-    table_path = table.path
+    """Return the annotated cases, and the outputs that a model can learn from them."""
     has_masks = any(row.cells.get("mask") for row in rows)
-    masks = make_mask_plan(config) if has_masks else None
+    mask_plan = make_mask_plan(config) if has_masks else None
     if config.classes and not config.labels and not has_masks:
         config = replace(config, labels=tuple(config.classes))
     numbered_rows = [(row.number, row.cells | row.extra) for row in rows]
     has_frame_labels = any(row.cells.get("frame_labels") for row in rows)
-    columns = find_columns(numbered_rows, config, table_path)
-    points = find_points(numbered_rows, config.points, table_path, min_likelihood=config.min_likelihood)
-    if masks is None and not columns and points is None and not has_frame_labels:
+    target_columns = find_columns(numbered_rows, config, table.path)
+    point_column = find_points(numbered_rows, config.points, table.path, min_likelihood=config.min_likelihood)
+    has_other_annotations = bool(target_columns) or point_column is not None or has_frame_labels
+    if not has_masks and not has_other_annotations:
         purpose = "score" if NewData.get_current() else "learn"
         raise UnannotatedError(
-            f"{table_path} has no mask and no label in any row: there is nothing to {purpose}. Fill the column mask, "
+            f"{table.path} has no mask and no label in any row: there is nothing to {purpose}. Fill the column mask, "
             "label, frame_labels, anomaly or points, or name a column of classes with dataset.label_column=… or "
             f"columns of numbers with dataset.targets=[…]; columns found: {table.listing()}."
         )
-    needs_mask = not columns and points is None and not has_frame_labels
-    cases, rows_of_cases = _RowReader(listing, config.covariates, masks, columns, points, needs_mask).read(rows)
+
+    reader = _RowReader(
+        listing, config.covariates, mask_plan, target_columns, point_column, needs_mask=not has_other_annotations
+    )
+    cases, rows_of_cases = reader.read(rows)
     table.notes.extend((*check_patient_ids(table, cases), *check_label_units(cases), *_describe_joined_masks(cases)))
     frame_outputs: list[OutputSpec] = []
     if has_frame_labels and cases:
         cases, frame_outputs = add_frame_labels(cases, rows_of_cases, table, config)
-    cases, outputs = resolve_masks(cases, masks, config)
-    outputs += [column.output for column in columns if column.output.name != "anomaly"]
-    outputs += [*frame_outputs, *(column.output for column in columns if column.output.name == "anomaly")]
-    outputs += [points.output] if points else []
+    cases, mask_outputs = resolve_masks(cases, mask_plan, config)
+
+    clip_outputs = [column.output for column in target_columns if column.output.name != "anomaly"]
+    anomaly_outputs = [column.output for column in target_columns if column.output.name == "anomaly"]
+    point_outputs = [point_column.output] if point_column else []
+    outputs = [*mask_outputs, *clip_outputs, *frame_outputs, *anomaly_outputs, *point_outputs]
+    _require_unique_names(outputs, table.path)
+    return cases, outputs
+
+
+def _require_unique_names(outputs: Sequence[OutputSpec], table_path: Path) -> None:
     names = [output.name for output in outputs]
     if duplicates := [name for name in names if names.count(name) > 1]:
         raise DataError(
             f"{table_path}: two outputs would be called {duplicates[0]!r}. Rename that action, tier or column."
         )
-    return cases, outputs
 
 
 def _describe_joined_masks(cases: Sequence[Case]) -> list[Note]:
@@ -254,38 +281,54 @@ def _list_forecasts(
 ) -> tuple[list[Case], list[OutputSpec]]:
     """List the cases for forecasting: each is a patient's history, the clips of consecutive visits joined together.
 
-    With ``looks_ahead``, there are also cases that forecast future visits, whose targets are unknown.
+    A row without a file is a *planned* visit. With ``looks_ahead``, there are also cases that forecast future visits,
+    whose targets are unknown. A patient may have several independent *series* of visits, such as one per lesion.
     """
-    name = config.progression
-    table_path = table.path
+    target_name = config.progression
     if config.targets:
         raise ConfigError(
-            f"dataset.progression={name} forecasts one number, and dataset.targets={list(config.targets)} "
+            f"dataset.progression={target_name} forecasts one number, and dataset.targets={list(config.targets)} "
             "names others. Leave one of the two out."
         )
-    column = find_number_column([(row.number, row.extra) for row in rows], name, table_path, "progression")
-    series = _read_series(table, rows, config.series_column)
-    recorded: list[Row] = []
-    planned: dict[str, list[int]] = {}
-    for row in rows:
-        if row.cells["file"]:
-            recorded.append(replace(row, extra=row.extra | {SERIES: series[row.number]}) if series else row)
-        else:
-            series_name = name_series(row.cells.get("group_id", ""), series.get(row.number, ""))
-            planned.setdefault(series_name, []).append(row.number)
-    clips, rows_of_clips = _RowReader(listing, config.covariates, columns=[column]).read(recorded)
-    clip_index = listing.make_index(clips)
-    rows_by_id = {clip.case_id: row.number for clip, row in zip(clips, rows_of_clips, strict=True)}
-    row_numbers = {clip.case_id: rows_by_id[find_undivided_id(clip.case_id, rows_by_id)] for clip in clip_index.cases}
-    recorded_series = {
-        name_series(clip.group_id, clip_series) for clip in clips for clip_series in ("", clip.metadata.get(SERIES, ""))
-    }
-    for series_name in sorted(planned.keys() - recorded_series):
-        listing.skipped[f"row {planned[series_name][0]}"] = "it plans a visit, but no clip has its group_id and series"
-    outlook = ForecastTimes(planned, config.horizon) if looks_ahead else None
-    cases = list_histories(clip_index.cases, name, table.column("visit_time"), row_numbers, outlook, listing)
+    target_column = find_number_column(
+        [(row.number, row.extra) for row in rows], target_name, table.path, "progression"
+    )
+    series_by_row = _read_series(table, rows, config.series_column)
+    recorded_rows, planned_rows = _separate_planned_visits(rows, series_by_row)
+
+    visits, rows_of_visits = _RowReader(listing, config.covariates, columns=[target_column]).read(recorded_rows)
+    divided_visits = listing.make_index(visits).cases  # a folder of frames may hold several recordings
+    row_by_id = {visit.case_id: row.number for visit, row in zip(visits, rows_of_visits, strict=True)}
+    row_numbers = {visit.case_id: row_by_id[find_undivided_id(visit.case_id, row_by_id)] for visit in divided_visits}
+
+    recorded_series = {name_series(visit.group_id, visit.metadata.get(SERIES, "")) for visit in visits}
+    recorded_series |= {name_series(visit.group_id, "") for visit in visits}  # a plan for all series of a patient
+    for series_name in sorted(planned_rows.keys() - recorded_series):
+        first_row = planned_rows[series_name][0]
+        listing.skipped[f"row {first_row}"] = "it plans a visit, but no clip has its group_id and series"
+
+    forecast_times = ForecastTimes(planned_rows, config.horizon) if looks_ahead else None
+    visit_times = table.column("visit_time")
+    cases = list_histories(divided_visits, target_name, visit_times, row_numbers, forecast_times, listing)
     listing.layout = _VISITS_LAYOUT
-    return cases, [make_forecast_output(name)]
+    return cases, [make_forecast_output(target_name)]
+
+
+def _separate_planned_visits(
+    rows: Sequence[Row], series_by_row: dict[int, str]
+) -> tuple[list[Row], dict[str, list[int]]]:
+    """Return the rows that have a file, and the numbers of the other rows by the name of their series."""
+    recorded_rows: list[Row] = []
+    planned_rows: dict[str, list[int]] = {}
+    for row in rows:
+        if not row.cells["file"]:
+            series_name = name_series(row.cells.get("group_id", ""), series_by_row.get(row.number, ""))
+            planned_rows.setdefault(series_name, []).append(row.number)
+        elif series_by_row:
+            recorded_rows.append(replace(row, extra=row.extra | {SERIES: series_by_row[row.number]}))
+        else:
+            recorded_rows.append(row)
+    return recorded_rows, planned_rows
 
 
 def _read_series(table: Table, rows: Sequence[Row], name: str) -> dict[int, str]:
@@ -313,45 +356,52 @@ def _read_manifest(
         return nnunet_folder.read_folder(root, config)
     if lists := class_lists.find_lists(root):
         return class_lists.read_lists(lists, config)
-    path, *others = (find_manifests(root) or [root / "manifest.csv"]) if root.is_dir() else [root]
+    candidates = (find_manifests(root) or [root / "manifest.csv"]) if root.is_dir() else [root]
+    path = candidates[0]
     if not path.is_file():
         raise DataError(f"The table {path} does not exist. Name with --data {LAYOUT}, or a folder with manifest.csv.")
-    if new_data := NewData.get_current():
-        config = _choose_columns(path, config, new_data)
+    if trained_model := NewData.get_current():
+        config = _choose_columns(path, config, trained_model)
     rows, table = read_rows(path, config, annotated)
-    if newer := [other.name for other in others if other.stat().st_mtime > path.stat().st_mtime]:
-        table.notes.append(f"{path.name} was read, but {newer[0]} is newer: to read that, name it with --data")
+    if newer_names := [other.name for other in candidates[1:] if other.stat().st_mtime > path.stat().st_mtime]:
+        table.notes.append(f"{path.name} was read, but {newer_names[0]} is newer: to read that, name it with --data")
     return rows, table, config
 
 
-def _choose_columns(path: Path, config: ManifestConfig, new_data: NewData) -> ManifestConfig:
-    """Return the settings for a table of new data: the model's outputs, and the training run's columns if present."""
-    columns = open_table(path, optional=dict.fromkeys(KNOWN_COLUMNS, ()) | {"file": FILE_ALIASES}).header
+def _choose_columns(table_path: Path, config: ManifestConfig, trained_model: NewData) -> ManifestConfig:
+    """Return the settings for reading a table for a trained model, so that the user need not repeat them.
+
+    Columns that the training run named are used again if this table has them. The model's outputs determine whether
+    a clip may have several labels, and which columns of numbers are targets.
+    """
+    columns = open_table(table_path, optional=dict.fromkeys(KNOWN_COLUMNS, ()) | {"file": FILE_ALIASES}).header
     header = Header(columns)
+    training_settings = trained_model.of_run
     overrides: dict[str, Any] = {}
-    for setting in ("group_column", "label_column") if new_data.outputs else ("group_column",):
-        if setting in new_data.of_run and header.matches([new_data.of_run[setting]]):
-            overrides |= new_data.inherit(setting)
-    if any(name in new_data.streams for name in new_data.of_run.get("covariates", ())):
-        overrides |= new_data.inherit("covariates")
-    if (
-        new_data.list_classes("multilabel")
-        and not new_data.list_classes("classification", "ordinal")
-        and not config.ordinal
-    ):
+    column_settings = ("group_column", "label_column") if trained_model.outputs else ("group_column",)
+    for setting in column_settings:
+        if setting in training_settings and header.matches([training_settings[setting]]):
+            overrides |= trained_model.inherit(setting)
+    if any(name in trained_model.streams for name in training_settings.get("covariates", ())):
+        overrides |= trained_model.inherit("covariates")
+    has_single_label_output = trained_model.list_classes("classification", "ordinal")
+    if trained_model.list_classes("multilabel") and not has_single_label_output and not config.ordinal:
         overrides["multilabel"] = True
     if not (config.targets or config.progression):
-        targets = []
-        for name in new_data.list_classes("regression"):
-            aliases = [
-                column
-                for column in columns
-                if find_term(name) and find_term(split_header(column)[0]) is find_term(name)
-            ]
-            mapped = [column for column in columns if {name.lower(), column.lower()} <= new_data.mapped]
-            targets += [name] if header.matches([name]) else mapped or aliases
-        overrides["targets"] = tuple(dict.fromkeys(targets))
+        overrides["targets"] = _find_target_columns(columns, trained_model)
     return replace(config, **overrides)
+
+
+def _find_target_columns(columns: Sequence[str], trained_model: NewData) -> tuple[str, ...]:
+    """Return the columns of the numbers that a model predicts: by name, else as the user mapped them, or by synonym."""
+    header = Header(columns)
+    targets = []
+    for name in trained_model.list_classes("regression"):
+        term = find_term(name)
+        synonyms = [column for column in columns if term and find_term(split_header(column)[0]) is term]
+        mapped_columns = [column for column in columns if {name.lower(), column.lower()} <= trained_model.mapped]
+        targets += [name] if header.matches([name]) else mapped_columns or synonyms
+    return tuple(dict.fromkeys(targets))
 
 
 @contextmanager
@@ -362,7 +412,8 @@ def _append_notes_to_errors(table: Table) -> Iterator[None]:
     except DataError as error:
         if not table.notes:
             raise
-        raise type(error)("\n".join([str(error), *(f"Note: {note}." for note in table.notes[:5])])) from None
+        notes = [f"Note: {note}." for note in table.notes[:_MAX_NOTES_IN_ERROR]]
+        raise type(error)("\n".join([str(error), *notes])) from None
 
 
 @dataclass(frozen=True)
@@ -394,61 +445,84 @@ class _RowReader:
                     cases_with_rows += [(case, row) for case in self._read_row(row)]
         return [case for case, _ in cases_with_rows], [row for _, row in cases_with_rows]
 
+    @property
+    def _table_path(self) -> Path:
+        return self.listing.root
+
     def _read_row(self, row: Row) -> list[Case]:
-        """Return the case of a row, or one for each of its slices."""
-        table = self.listing.root
+        """Return the case of a row, or one for each of its slices. Unreadable clips are recorded as skipped."""
         name = row.cells.get("case_id") or _make_default_name(row.cells["file"])
-        find_clips = functools.partial(
-            locate_all, cine=_get_metadata_cell(row, "cine"), masks=row.cells.get("mask", "")
-        )
-        clips = [class_lists.take_listed_frames(images, row) for images in _locate(table, row, "file", find_clips)]
-        cell = row.cells.get("mask", "") if self.masks else ""
-        if self.needs_mask and not cell:
+        clips = self._locate_clips(row)
+        mask_cell = row.cells.get("mask", "") if self.masks else ""
+        if self.needs_mask and not mask_cell:
             self.listing.skip_unannotated(name, f"row {row.number} has no mask")
             return []
-        is_healthy = cell == "none" and not (table.parent / cell).exists()
-        mask_files = _locate(table, row, "mask", locate_masks) if cell and not is_healthy else None
-        masks_use_frame_order = mask_files is not None and not has_slice_positions(mask_files)
-        location = f"{table}, row {row.number}"
-        if len(clips) > 1 and (
-            _get_metadata_cell(row, "slice") or (self.points and row.cells.get("points")) or masks_use_frame_order
-        ):
-            raise DataError(
-                f"{location}: the file column names {len(clips)} cines, but the row describes one slice. Say which in "
-                f"a column cine: {join_truncated([clip.label for clip in clips], 20)}."
-                + (f" {ONE_PHASE}" if mask_files and mask_files.reader == "nifti" else "")
-            )
+        # The word "none" declares that there is nothing to segment, so that all masks are empty.
+        has_empty_masks = mask_cell == "none" and not (self._table_path.parent / mask_cell).exists()
+        mask_files = _locate(self._table_path, row, "mask", locate_masks) if mask_cell and not has_empty_masks else None
+        are_masks_of_one_slice = mask_files is not None and not has_slice_positions(mask_files)
+        is_row_of_one_slice = (
+            _get_metadata_cell(row, "slice") or (self.points and row.cells.get("points")) or are_masks_of_one_slice
+        )
+        if len(clips) > 1 and is_row_of_one_slice:
+            raise self._make_several_cines_error(row, clips, mask_files)
+
         cases: list[Case] = []
-        for images in clips:
-            case_id = name if len(clips) == 1 and row.cells.get("case_id") else images.format_name(name)
+        for clip in clips:
+            case_id = name if len(clips) == 1 and row.cells.get("case_id") else clip.format_name(name)
             try:
-                info = images.read_header()
+                info = clip.read_header()
                 if mask_files is not None:
                     require_readable(mask_files)
-                elif is_healthy:
-                    image_size(images.source())
+                elif has_empty_masks:
+                    image_size(clip.source())  # empty masks need the size of a frame
             except DataError as error:
                 self.listing.skipped[case_id] = str(error)
                 continue
-            case = _make_case(row, table, name, images, info, self.columns)
-            case = replace(
-                case, case_id=case_id, streams={**case.streams, **_make_covariate_streams(row, table, self.covariates)}
-            )
-            if self.points is not None:
-                case = self.points.add_to(case, row.number, images, table)
-            is_reordered = list(images.stored) != sorted(images.stored)
-            if is_reordered and (case.points or row.cells.get("frame_labels") or masks_use_frame_order):
+            case = replace(_make_case(row, self._table_path, name, clip, info, self.columns), case_id=case_id)
+            case = self._add_covariates_and_points(case, row, clip)
+            is_reordered = list(clip.stored) != sorted(clip.stored)
+            is_annotated_by_frame = case.points or row.cells.get("frame_labels") or are_masks_of_one_slice
+            if is_reordered and is_annotated_by_frame:
                 case = replace(case, notes=(*case.notes, _REORDERED_NOTE))
             if self.masks and mask_files:
                 # At least one slice must have masks, so they are required of the last one if no earlier one has any.
-                is_optional = images is not clips[-1] or any("mask" in earlier.streams for earlier in cases)
-                try:
-                    case = attach_masks(case, mask_files, self.masks, images, optional=is_optional)
-                except DataError as error:
-                    problem = str(error).replace(str(images.origin), name) if is_pseudonym(name) else error
-                    raise DataError(f"{location}: {problem}") from None
-            cases.append(join_masks(case, [], self.masks) if self.masks and is_healthy else case)
+                is_optional = clip is not clips[-1] or any("mask" in earlier.streams for earlier in cases)
+                with self._name_row_in_errors(row, clip, name):
+                    case = attach_masks(case, mask_files, self.masks, clip, optional=is_optional)
+            elif self.masks and has_empty_masks:
+                case = join_masks(case, [], self.masks)
+            cases.append(case)
         return cases
+
+    def _locate_clips(self, row: Row) -> list[Media]:
+        find_clips = functools.partial(
+            locate_all, cine=_get_metadata_cell(row, "cine"), masks=row.cells.get("mask", "")
+        )
+        clips = _locate(self._table_path, row, "file", find_clips)
+        return [class_lists.take_listed_frames(clip, row) for clip in clips]
+
+    def _add_covariates_and_points(self, case: Case, row: Row, clip: Media) -> Case:
+        covariate_streams = _make_covariate_streams(row, self._table_path, self.covariates)
+        case = replace(case, streams={**case.streams, **covariate_streams})
+        return case if self.points is None else self.points.add_to(case, row.number, clip, self._table_path)
+
+    def _make_several_cines_error(self, row: Row, clips: Sequence[Media], mask_files: Media | None) -> DataError:
+        labels = join_truncated([clip.label for clip in clips], 20)
+        nifti_advice = f" {ONE_PHASE}" if mask_files and mask_files.reader == "nifti" else ""
+        return DataError(
+            f"{self._table_path}, row {row.number}: the file column names {len(clips)} cines, but the row describes "
+            f"one slice. Say which in a column cine: {labels}.{nifti_advice}"
+        )
+
+    @contextmanager
+    def _name_row_in_errors(self, row: Row, clip: Media, name: str) -> Iterator[None]:
+        """Prefix a `DataError` with the row. If the case's name is a pseudonym, it replaces the path of the clip."""
+        try:
+            yield
+        except DataError as error:
+            problem = str(error).replace(str(clip.origin), name) if is_pseudonym(name) else error
+            raise DataError(f"{self._table_path}, row {row.number}: {problem}") from None
 
 
 def _get_metadata_cell(row: Row, column: str) -> str:
@@ -463,34 +537,35 @@ def _make_default_name(file: str) -> str:
     return path.name if path.is_absolute() or ".." in path.parts else path.as_posix()
 
 
-def _locate[T](table: Path, row: Row, column: str, find: Callable[[Path, str], T]) -> T:
+def _locate[T](table_path: Path, row: Row, column: str, find: Callable[[Path, str], T]) -> T:
     """Find the files a cell names, relative to the table."""
     try:
-        return find(table.parent, row.cells[column])
+        return find(table_path.parent, row.cells[column])
     except (DataError, ValueError) as error:
         # Paths may identify patients, so they are not shown if the case ids are pseudonyms.
         reason = "no clip is there" if is_pseudonym(row.cells.get("case_id", "")) else error
-        raise DataError(f"{table}, row {row.number}, column {column}: {reason}. Correct the path.") from None
+        raise DataError(f"{table_path}, row {row.number}, column {column}: {reason}. Correct the path.") from None
 
 
 def _make_case(
-    row: Row, table: Path, name: str, images: Media, info: CineInfo, columns: Sequence[TargetColumn]
+    row: Row, table_path: Path, name: str, clip: Media, info: CineInfo, columns: Sequence[TargetColumn]
 ) -> Case:
     """Return the case of a row, without its masks. Values in the table take precedence over the file's header."""
     cells = row.cells
-    fps = [float(value) for value in cells.get("fps", "").split()]
+    fps_values = [float(value) for value in cells.get("fps", "").split()]
+    fps = fps_values[0] if fps_values else None
     spacing = [float(value) for value in cells.get("spacing_mm", "").split()]
-    targets: dict[str, Target] = {}
-    frame_targets: dict[str, tuple[float, ...]] = {}
-    clip = replace(info, fps=fps[0], times_s=()) if fps else info
-    notes: list[Note] = []
-    if fps and info.fps and fps[0] < 0.5 and abs(fps[0] * info.fps - 1) < 0.02:
+    notes: list[Note] = []  # the target columns append to it too
+    if fps is not None and info.fps and _is_frame_interval(fps, info.fps):
         notes.append(
             Remark("guess", "the column fps seems to hold the seconds between two frames: give frames per second")
         )
-    whole_row = cells | row.extra
+    info_with_fps = info if fps is None else replace(info, fps=fps, times_s=())
+    all_cells = cells | row.extra
+    targets: dict[str, Target] = {}
+    frame_targets: dict[str, tuple[float, ...]] = {}
     for column in columns:
-        target, per_frame = column.read(whole_row, clip, f"{table}, row {row.number}", notes)
+        target, per_frame = column.read(all_cells, info_with_fps, f"{table_path}, row {row.number}", notes)
         if target is not None:
             targets[column.output.name] = target
         if per_frame:
@@ -498,9 +573,9 @@ def _make_case(
     return info.case(
         case_id=name,
         group_id=cells.get("group_id") or info.patient or cells.get("study_id") or name,
-        streams={"video": images.source()},
+        streams={"video": clip.source()},
         split=cells.get("split") or None,
-        fps=fps[0] if fps else None,
+        fps=fps,
         spacing=(spacing[0], spacing[-1]) if spacing else None,
         targets=targets,
         frame_targets=frame_targets,
@@ -513,12 +588,17 @@ def _make_case(
     )
 
 
-def _make_covariate_streams(row: Row, table: Path, names: Sequence[str]) -> dict[str, Source]:
+def _is_frame_interval(table_fps: float, header_fps: float) -> bool:
+    """Return whether the table's frame rate is below 0.5, and within 2% of the reciprocal of the header's."""
+    return table_fps < 0.5 and abs(table_fps * header_fps - 1) < 0.02
+
+
+def _make_covariate_streams(row: Row, table_path: Path, names: Sequence[str]) -> dict[str, Source]:
     """Return a stream of one number for each covariate."""
     streams = {}
     for name in names:
         if name not in row.extra:
-            raise make_column_error(table, name, "covariates", list(row.extra))
+            raise make_column_error(table_path, name, "covariates", list(row.extra))
         value = float(row.extra[name] or "nan")
         streams[name] = Source(reader="", kind="numbers", options=(value,))
     return streams

@@ -1,4 +1,14 @@
-"""Find the clips and masks that a path refers to: a video file, a folder of images, one image, or a glob."""
+"""Find the clips and masks that a path refers to, such as the path in a cell of a manifest.
+
+| path | clips |
+| --- | --- |
+| ``a.mp4``, ``a.dcm``, ``a.nii`` | the file; one clip per slice if it has several |
+| ``a/`` or ``a/*.png``, with images | one, whose frames are the images |
+| ``a/`` or ``a/*.dcm``, with DICOM frames | one per *cine*, which is the time series of one slice |
+
+A clip is a `Media`: the files of one video, not yet read. `locate_all` and `locate` find clips, and `locate_masks`
+finds masks.
+"""
 
 import glob
 import os
@@ -6,6 +16,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 from medvid.media import frames as frame_files
 from medvid.media.files import FileVersion
@@ -21,35 +32,38 @@ from medvid_standard.datasets.recordings import drop_other_streams
 from medvid_standard.formats import cines, dicom, nifti, series
 from medvid_standard.formats.detect import clip_reader, reader_by_name
 
+_FRAME_SELECTOR = re.compile(r"frame-(?P<number>[0-9]{1,9})(?:-up-(?P<levels>[0-9]{1,2}))?")
+
 
 def get_relative_name(folder: Path, media: Media) -> str:
     """Return the path from a folder to a clip's file or folder, without ending; its own name for the folder itself."""
     if media.origin == folder:
         return folder.resolve().name if folder.name in ("", "..") else folder.name
     relative_path = media.origin.relative_to(folder)
-    return (
-        relative_path.with_name(strip_media_suffix(relative_path)) if media.origin in media.paths else relative_path
-    ).as_posix()
+    is_file = media.origin in media.paths
+    if is_file:
+        relative_path = relative_path.with_name(strip_media_suffix(relative_path))
+    return relative_path.as_posix()
 
 
 def holds_dicom_cines(folder: Path) -> bool:
     """Return whether a folder holds the DICOM frames of one cine or more, and no images."""
-    clips = [] if list_files(folder, frame_files.SUFFIXES) else list_clips(folder)
-    return are_dicom(clips) and any(media.origin == folder for media in group_into_clips(clips))
+    files = [] if list_files(folder, frame_files.SUFFIXES) else list_clips(folder)
+    return are_dicom(files) and any(clip.origin == folder for clip in group_into_clips(files))
 
 
 def is_one_series(folder: Path) -> bool:
     """Return whether the first and the last clip of a folder are single DICOM frames of one series of MR or CT."""
-    clips = list_clips(folder)
+    files = list_clips(folder)
     try:
-        ends = [dicom.read_frame_layout(str(path)) for path in (clips[0], clips[-1])] if are_dicom(clips) else []
+        if not are_dicom(files):
+            return False
+        first_frames = dicom.read_frame_layout(str(files[0]))
+        last_frames = dicom.read_frame_layout(str(files[-1]))
     except DataError:
         return False
-    return (
-        [len(frames) for frames in ends] == [1, 1]
-        and bool(ends[0][0].position)
-        and ends[0][0].series == ends[1][0].series
-    )
+    are_single_frames = len(first_frames) == 1 and len(last_frames) == 1
+    return are_single_frames and bool(first_frames[0].position) and first_frames[0].series == last_frames[0].series
 
 
 def join_frames(folder: Path, frames: Sequence[Path]) -> Media:
@@ -85,16 +99,18 @@ def locate_all(base: Path, text: str, cine: str = "", *, masks: str = "") -> lis
     Args:
         base: what a relative path starts from.
         text: a video, DICOM or NIfTI file, an image, or a folder or glob of images or of DICOM frames.
-        cine: which of several cines: its label; or ``frame-N`` for the one that holds the Nth stored frame of the
-            file, with the frames that the other files of its folder add; or ``frame-N-up-K`` to look for them in all
-            folders below the one that lies K levels higher.
+        cine: selects one of several cines. It is a label, such as ``slice-03``, or ``frame-N`` for the cine that
+            contains the Nth frame of the DICOM file. The other frames of that cine are searched for in the file's
+            folder. With ``frame-N-up-K``, the search starts K folders higher and includes all subfolders.
         masks: the file or glob of its masks, which are no frames if they lie in the clip's folder.
 
     Raises:
         DataError: if nothing exists there, it is none of these, or it has no such cine.
     """
-    if (anchor := re.fullmatch(r"frame-([0-9]{1,9})(?:-up-([0-9]{1,2}))?", cine)) and (base / text).is_file():
-        return [_find_cine_with_frame(base / text, int(anchor[1]) - 1, int(anchor[2] or 0))]
+    selector = _FRAME_SELECTOR.fullmatch(cine)
+    if selector and (base / text).is_file():
+        frame = _FrameInFile(base / text, int(selector["number"]) - 1)
+        return [_find_cine_with_frame(frame, levels_up=int(selector["levels"] or 0))]
     clips = _find_clips_at(base, text, masks)
     if not cine or len(clips) == 1:
         return clips
@@ -108,19 +124,7 @@ def _find_clips_at(base: Path, text: str, masks: str) -> list[Media]:
     if reader_by_name(text) == "video" and os.path.isfile(path):  # a manifest may list a million
         return [Media("video", (path,))]
     if path.is_dir():
-        images = list_files(path, frame_files.SUFFIXES)
-        if masks and (base / masks).parent == path:
-            mask_files = {base / masks, *(base / name for name in glob.glob(masks, root_dir=base))}
-            images = sort_frame_paths([image for image in images if image not in mask_files])
-        if images:
-            return [Media("frames", tuple(drop_other_streams(images)))]
-        clips = list_clips(path) or [clip for subfolder in list_folders(path) for clip in list_clips(subfolder)]
-        if not clips:
-            raise DataError(f"the folder {path} holds no images ({', '.join(frame_files.SUFFIXES)})")
-        if dicom_clips := _group_dicom_files(clips):
-            return dicom_clips
-        first = clips[0].relative_to(path).as_posix()
-        raise DataError(f"the folder {path} holds no images, but {len(clips)} file(s) of clips: name {first} itself")
+        return _find_clips_in_folder(path, base, masks)
     if path.is_file():
         return _group_files([path])
     if not glob.has_magic(text):
@@ -131,37 +135,77 @@ def _find_clips_at(base: Path, text: str, masks: str) -> list[Media]:
     return _group_files([path for path in paths if path.is_file() and not is_fan_mask(path)])
 
 
-_CINE_CACHE: dict[tuple[Path, bool], tuple[int, dict[tuple[Path, int], tuple[Media, list[FileVersion]]]]] = {}
-"""(folder, includes subfolders) → (modification time, {(file, frame index) → (cine, versions of its files)}).
+def _find_clips_in_folder(folder: Path, base: Path, masks: str) -> list[Media]:
+    """Return the images of a folder as one clip, or else the DICOM cines in it or in its direct subfolders."""
+    images = list_files(folder, frame_files.SUFFIXES)
+    are_masks_in_folder = masks and (base / masks).parent == folder
+    if are_masks_in_folder:
+        mask_files = {base / masks, *(base / name for name in glob.glob(masks, root_dir=base))}
+        images = sort_frame_paths([image for image in images if image not in mask_files])
+    if images:
+        return [Media("frames", tuple(drop_other_streams(images)))]
+    files = list_clips(folder) or [file for subfolder in list_folders(folder) for file in list_clips(subfolder)]
+    if not files:
+        raise DataError(f"the folder {folder} holds no images ({', '.join(frame_files.SUFFIXES)})")
+    if dicom_clips := _group_dicom_files(files):
+        return dicom_clips
+    example = files[0].relative_to(folder).as_posix()
+    raise DataError(f"the folder {folder} holds no images, but {len(files)} file(s) of clips: name {example} itself")
+
+
+class _FrameInFile(NamedTuple):
+    file: Path
+    frame_index: int
+
+
+class _CachedCine(NamedTuple):
+    clip: Media
+    file_versions: list[FileVersion]
+
+
+class _FolderScan(NamedTuple):
+    """The cine of each frame in a folder, and the folder's modification time when it was scanned."""
+
+    modified_ns: int
+    cine_by_frame: dict[_FrameInFile, _CachedCine]
+
+
+_CINE_CACHE: dict[tuple[Path, bool], _FolderScan] = {}
+"""The latest scan for each (folder, whether subfolders are included).
 
 A flat DICOM export has thousands of cines in one folder, which the cache lets us scan only once.
 """
 
 
-def _find_cine_with_frame(file: Path, stored: int, up: int) -> Media:
-    """Return the cine that contains frame ``stored`` of a DICOM file, searching from ``up`` folders above it."""
-    folder = file.parents[min(up, len(file.parents) - 1)]
-    key = (file, stored)
-    version = folder.stat().st_mtime_ns
-    cached_version, cine_by_frame = _CINE_CACHE.get((folder, up > 0), (0, {}))
-    if (
-        cached_version != version
-        or key not in cine_by_frame
-        or cine_by_frame[key][1] != _get_file_versions(cine_by_frame[key][0])
-    ):
-        cine_by_frame = {}
-        folders = [Path(subfolder) for subfolder, _, _ in os.walk(folder)] if up else [folder]
-        for media in join_folders(
-            [media for subfolder in folders for media in group_into_clips(list_clips(subfolder))]
-        ):
-            frame_indices = range(len(dicom.read_frame_layout(str(media.paths[0])))) if _has_frame_layout(media) else ()
-            frames = [(media.paths[0], number) for number in frame_indices]
-            frames += zip(media.paths, media.stored or (0,) * len(media.paths), strict=True)
-            cine_by_frame.update(dict.fromkeys(frames, (replace(media, label=""), _get_file_versions(media))))
-        _CINE_CACHE[folder, up > 0] = version, cine_by_frame
-    if key not in cine_by_frame:
-        raise DataError(f"no cine holds frame {stored + 1} of {file}")
-    return cine_by_frame[key][0]
+def _find_cine_with_frame(frame: _FrameInFile, levels_up: int) -> Media:
+    """Return the cine that contains a frame of a DICOM file, searching from ``levels_up`` folders above the file's."""
+    folder = frame.file.parents[min(levels_up, len(frame.file.parents) - 1)]
+    is_recursive = levels_up > 0
+    modified_ns = folder.stat().st_mtime_ns
+    scan = _CINE_CACHE.get((folder, is_recursive))
+    cached = scan.cine_by_frame.get(frame) if scan and scan.modified_ns == modified_ns else None
+    if cached and cached.file_versions == _get_file_versions(cached.clip):
+        return cached.clip
+    cine_by_frame = _scan_cines(folder, is_recursive)
+    _CINE_CACHE[folder, is_recursive] = _FolderScan(modified_ns, cine_by_frame)
+    if frame not in cine_by_frame:
+        raise DataError(f"no cine holds frame {frame.frame_index + 1} of {frame.file}")
+    return cine_by_frame[frame].clip
+
+
+def _scan_cines(folder: Path, is_recursive: bool) -> dict[_FrameInFile, _CachedCine]:
+    """Group all files of a folder into cines, and return the cine of each frame."""
+    folders = [Path(subfolder) for subfolder, _, _ in os.walk(folder)] if is_recursive else [folder]
+    clips = [clip for subfolder in folders for clip in group_into_clips(list_clips(subfolder))]
+    cine_by_frame = {}
+    for clip in join_folders(clips):
+        frames = list(map(_FrameInFile, clip.paths, clip.stored or (0,) * len(clip.paths), strict=True))
+        if _has_frame_layout(clip):  # a whole file has one path for all of its frames
+            num_frames = len(dicom.read_frame_layout(str(clip.paths[0])))
+            frames += [_FrameInFile(clip.paths[0], index) for index in range(num_frames)]
+        cine = _CachedCine(replace(clip, label=""), _get_file_versions(clip))
+        cine_by_frame.update(dict.fromkeys(frames, cine))
+    return cine_by_frame
 
 
 def _get_file_versions(media: Media) -> list[FileVersion]:
@@ -182,20 +226,26 @@ def are_dicom(paths: list[Path]) -> bool:
 
 
 def _group_dicom_files(paths: list[Path]) -> list[Media]:
-    """Group DICOM files that were given together into cines; empty if one of them is a video of another kind."""
+    """Group DICOM files that were given together into cines; empty if one of them is a video of another kind.
+
+    Single frames and static volumes are dropped. If nothing else is there, the result is a clip with a fault.
+    """
     if any(clip_reader(path) != "dicom" for path in paths):
         return []
-    arranged, other_files = series.arrange(paths, together=True)
+    all_cines, other_files = series.arrange(paths, together=True)
     if any(map(_is_video, other_files)):
         return []
-    clips = [convert_cine(cine) for cine in arranged if cine.fault not in (cines.SINGLE, cines.VOLUME)]
-    if not clips and len(arranged) > 1 and all(cine.fault == cines.SINGLE for cine in arranged):
-        return [Media(series.READER, tuple(paths), fault=cines.UNRELATED)]
+    clips = [convert_cine(cine) for cine in all_cines if cine.fault not in (cines.SINGLE, cines.VOLUME)]
     if not clips:
-        return [replace(convert_cine(cine), label="") for cine in arranged if cine.fault == cines.VOLUME][:1]
-    only_masks = all(dicom.is_segmentation(str(path)) for path in other_files)
-    notes = (BESIDE_CINE,) if not only_masks or len(clips) < len(arranged) else ()
-    return [replace(media, notes=(*media.notes, *notes)) for media in clips]
+        are_unrelated_frames = len(all_cines) > 1 and all(cine.fault == cines.SINGLE for cine in all_cines)
+        if are_unrelated_frames:
+            return [Media(series.READER, tuple(paths), fault=cines.UNRELATED)]
+        volumes = [replace(convert_cine(cine), label="") for cine in all_cines if cine.fault == cines.VOLUME]
+        return volumes[:1]
+    are_others_masks = all(dicom.is_segmentation(str(path)) for path in other_files)
+    has_unused_files = not are_others_masks or len(clips) < len(all_cines)
+    notes = (BESIDE_CINE,) if has_unused_files else ()
+    return [replace(clip, notes=(*clip.notes, *notes)) for clip in clips]
 
 
 def _is_video(path: Path) -> bool:
@@ -234,9 +284,11 @@ def has_slice_positions(masks: Media) -> bool:
         layout = nifti.layout(str(masks.paths[0]))
     except DataError:
         return False
+    has_several_slices = layout.shape[2] > 1  # the axes are x, y, slice and time
+    has_time_axis = layout.shape[3] > 1
     if layout.is_default:
-        return layout.shape[2] > 1 and (layout.shape[3] > 1 or len(masks.paths) > 1)
-    return layout.shape[3] > 1 or is_one_per_frame(masks)
+        return has_several_slices and (has_time_axis or len(masks.paths) > 1)
+    return has_time_axis or is_one_per_frame(masks)
 
 
 def _group_files(paths: list[Path]) -> list[Media]:

@@ -13,8 +13,13 @@ Several series may be separate recordings, or one recording, or auxiliary *strea
 | ``scan_1 scan_2 scan_flow_1 scan_flow_2`` | recordings, if the second shows colour Doppler or has another length |
 | ``img_1 img_2 other_1 other_2`` | unclear. They stay together, and `check_frame_order` refuses them |
 
+`find_recordings` makes this decision, and `drop_other_streams` removes auxiliary streams.
+
 A folder that represents a class or a split is a *collection*, not a video. There, `group_series` makes each series a
 clip.
+
+With the setting ``split.keep_folders`` (`are_folders_kept`), a video's folder is never divided. This reproduces the
+cases of runs from earlier releases.
 """
 
 import itertools
@@ -45,6 +50,8 @@ _TIME_OR_DATE = re.compile(r"(?:[tTzZ]?[0-9]+(?:[-_. ]+|T|$))*")
 _MINUTES_AND_SECONDS = re.compile(r"[0-9]m(in)?[-_ ]?[0-5]?[0-9]s(ec)?(?![a-z])", re.IGNORECASE)
 _FRACTION_WIDTHS = ({3}, {6}, {9})
 """The digits of milliseconds, microseconds and nanoseconds, which need no decimal point before them."""
+_LAST_NUMBER_POSITION = -2
+"""The index of the last number in a name that is split into text, number, text, …, text."""
 _LAST_SECOND = 59
 _MIN_CLOCK_BASE = 10
 """A field of a clock, such as the seconds, runs through at least this many values before it carries over."""
@@ -73,18 +80,17 @@ def drop_other_streams(paths: Sequence[Path]) -> list[Path]:
     series = []
     with suppress(UnclearTimesError):  # `find_recordings` raises it later
         series = _list_series(paths)
-    by_words = {member.words: member for member in series}
-    streams_of: dict[str, list[_Series]] = {}
+    series_by_words = {member.words: member for member in series}
+    streams_by_video: dict[str, list[_Series]] = {}
     for stream in series:
-        frames = by_words.get(_strip_stream_words(stream.words), stream)
-        if frames.words != stream.words and _cover_same_frames(stream, frames):
-            streams_of.setdefault(frames.name, []).append(stream)
+        video = series_by_words.get(_strip_stream_words(stream.words))  # "scan" for the stream "scan_flow_x"
+        if video and video.words != stream.words and _cover_same_frames(stream, video):
+            streams_by_video.setdefault(video.name, []).append(stream)
     auxiliary_files: set[Path] = set()
-    for streams in streams_of.values():
-        for stream in (
-            *_find_optical_flow(streams),
-            *(stream for stream in streams if have_high_bit_depth(stream.paths)),
-        ):
+    for streams in streams_by_video.values():
+        flow_streams = _find_optical_flow(streams)
+        depth_streams = [stream for stream in streams if have_high_bit_depth(stream.paths)]
+        for stream in (*flow_streams, *depth_streams):
             auxiliary_files.update(stream.paths)
     return [path for path in paths if path not in auxiliary_files]
 
@@ -143,14 +149,17 @@ def group_series(paths: Sequence[Path], parsed_names: Mapping[Path, str] | None 
     Raises:
         UnclearTimesError: see `find_timed_videos`.
     """
-    name_of = {path: parsed_names[path] if parsed_names else _LAST_NUMBER.sub("", path.stem) for path in paths}
-    ignores_times = parsed_names and are_folders_kept()  # in stored runs, each second of an export is a case
-    timed = {} if ignores_times else find_timed_videos(paths)
-    name_of |= {path: name for name, frames in timed.items() for path in frames}
+    name_by_path = {path: parsed_names[path] if parsed_names else _LAST_NUMBER.sub("", path.stem) for path in paths}
+    ignores_times = parsed_names and are_folders_kept()  # earlier releases made a case of each second of an export
+    timed_videos = {} if ignores_times else find_timed_videos(paths)
+    name_by_path |= {path: name for name, frames in timed_videos.items() for path in frames}
     groups: dict[str, list[Path]] = {}
-    for path, name in name_of.items():
+    for path, name in name_by_path.items():
         groups.setdefault(name, []).append(path)
-    return groups | {name: frames for name, frames in timed.items() if len(frames) == len(groups[name])}
+    for name, frames_in_time_order in timed_videos.items():
+        if len(frames_in_time_order) == len(groups[name]):
+            groups[name] = frames_in_time_order
+    return groups
 
 
 def are_named_videos(groups: Mapping[str, Sequence[Path]]) -> bool:
@@ -166,21 +175,31 @@ def _have_several_frames(groups: Mapping[str, Sequence[Path]]) -> bool:
 def _list_series(paths: Sequence[Path]) -> list[_Series]:
     """Group files by their names without the frame number. Empty if one has no number, or all are one series."""
     stems = [path.stem for path in paths]
-    if len({_LAST_DIGITS.sub("", stem) for stem in stems}) < 2 or len(set(map(os.path.dirname, paths))) > 1:
+    has_several_names = len({_LAST_DIGITS.sub("", stem) for stem in stems}) > 1
+    if not has_several_names or len(set(map(os.path.dirname, paths))) > 1:
         return []
-    rows = [_NUMBER.split(stem) for stem in stems]  # text, number, text, …
-    position = _find_frame_number(rows)
-    if position is None or _are_fractions_of_seconds(rows, position):
+    split_names = [_NUMBER.split(stem) for stem in stems]  # "a9_01" → ["a", "9", "_", "01", ""]
+    position = _find_frame_number(split_names)
+    if position is None or _are_fractions_of_seconds(split_names, position):
         return []
-    number_of = {path: int(row[position]) for path, row in zip(paths, rows, strict=True)}
+    tokens_by_path = dict(zip(paths, split_names, strict=True))
+    has_trailing_text = any(tokens[-1] for tokens in split_names)
     groups: dict[str, list[Path]] = {}
-    if position == -2 and (not any(row[-1] for row in rows) or _are_all_timed(paths)):
+    if position == _LAST_NUMBER_POSITION and (not has_trailing_text or _are_all_timed(paths)):
         groups = group_series(paths)
     else:
-        for path, row in zip(paths, rows, strict=True):
-            around = ("".join(row[:position]).rstrip(_SEPARATORS), "".join(row[position + 1 :]).lstrip(_SEPARATORS))
-            groups.setdefault("_".join(filter(None, around)), []).append(path)
-    return [_Series(name, files, [number_of[path] for path in files]) for name, files in groups.items()]
+        for path, tokens in zip(paths, split_names, strict=True):
+            groups.setdefault(_join_without_number(tokens, position), []).append(path)
+    return [
+        _Series(name, files, [int(tokens_by_path[path][position]) for path in files]) for name, files in groups.items()
+    ]
+
+
+def _join_without_number(tokens: Sequence[str], position: int) -> str:
+    """Return a split name without one of its numbers: ``frame_7_cam2`` without the 7 is ``frame_cam2``."""
+    before = "".join(tokens[:position]).rstrip(_SEPARATORS)
+    after = "".join(tokens[position + 1 :]).lstrip(_SEPARATORS)
+    return "_".join(filter(None, (before, after)))
 
 
 def _are_all_timed(paths: Sequence[Path]) -> bool:
@@ -188,37 +207,44 @@ def _are_all_timed(paths: Sequence[Path]) -> bool:
     return sum(map(len, videos.values())) == len(paths)
 
 
-def _find_frame_number(rows: Sequence[Sequence[str]]) -> int | None:
+def _find_frame_number(split_names: Sequence[Sequence[str]]) -> int | None:
     """Return the negative index of the frame number in names that are split into text and numbers.
 
     It is the last number that varies, except in names like ``frame7_cam2``, where it is the one before.
     """
-    positions = range(-2, -1 - min(map(len, rows)), -2)
-    counts = {position: len({int(row[position]) for row in rows}) for position in positions}
-    varying = [position for position in positions if counts[position] > 1]
-    if len(varying) > 1:
-        last, earlier = varying[:2]
-        is_frame = not _ends_in_identifier(rows[0][earlier - 1]) and counts[earlier] > counts[last]
-        if is_frame and _ends_in_identifier(rows[0][last - 1]):
+    positions = range(_LAST_NUMBER_POSITION, -1 - min(map(len, split_names)), -2)
+    num_values = {position: len({int(tokens[position]) for tokens in split_names}) for position in positions}
+    varying_positions = [position for position in positions if num_values[position] > 1]
+    if len(varying_positions) > 1:
+        last, earlier = varying_positions[:2]
+        example = split_names[0]
+        is_earlier_a_counter = not _ends_in_identifier(example[earlier - 1]) and num_values[earlier] > num_values[last]
+        if is_earlier_a_counter and _ends_in_identifier(example[last - 1]):
             return earlier
-    return varying[0] if varying else None
+    return varying_positions[0] if varying_positions else None
 
 
-def _are_fractions_of_seconds(rows: Sequence[Sequence[str]], position: int) -> bool:
-    """Return whether the numbers at a position are decimal fractions: the step stays the same across each carry."""
-    if len({tuple(row[::2]) for row in rows}) > 1:
+def _are_fractions_of_seconds(split_names: Sequence[Sequence[str]], position: int) -> bool:
+    """Return whether the numbers at a position are decimal fractions, as in ``0.92``, ``0.96``, ``1.00``.
+
+    They are if the step into the next second is about as large as the steps within a second.
+    """
+    have_same_texts = len({tuple(tokens[::2]) for tokens in split_names}) == 1
+    follows_decimal_point = split_names[0][position - 1] in (".", ",")
+    widths = {len(tokens[position]) for tokens in split_names}
+    if not have_same_texts or not (follows_decimal_point or widths in _FRACTION_WIDTHS):
         return False
-    if rows[0][position - 1] not in (".", ",") and {len(row[position]) for row in rows} not in _FRACTION_WIDTHS:
-        return False
-    steps = list[float]()
-    carries = list[float]()
-    for earlier, later in itertools.pairwise(rows):
+    steps_within_second = list[float]()
+    steps_into_next_second = list[float]()
+    for earlier, later in itertools.pairwise(split_names):
         step = float(f"0.{later[position]}") - float(f"0.{earlier[position]}")
         if earlier[:position] == later[:position]:
-            steps.append(step)
+            steps_within_second.append(step)
         else:
-            carries.append(1 + step)
-    return bool(steps and carries) and min(steps) > 0 and statistics.median(carries) < 1.5 * statistics.median(steps)
+            steps_into_next_second.append(1 + step)
+    if not steps_within_second or not steps_into_next_second or min(steps_within_second) <= 0:
+        return False
+    return statistics.median(steps_into_next_second) < 1.5 * statistics.median(steps_within_second)
 
 
 def _ends_in_identifier(text: str) -> bool:
@@ -232,17 +258,16 @@ def _are_recordings(series: Sequence[_Series], is_collection: bool) -> bool:
     are_numbered = all(_NUMBER.search(member.name) for member in series)
     if are_numbered and _is_clock(series, is_collection):
         return False
-    is_frame_last = all(
-        member.paths[0].stem.startswith(member.name) for member in series
-    )  # else a tag of the frame may follow
-    if are_numbered and is_collection and is_frame_last:
+    is_frame_number_last = all(member.paths[0].stem.startswith(member.name) for member in series)
+    if are_numbered and is_collection and is_frame_number_last:
         return True
-    has_lone_file = min(len(member.paths) for member in series) == 1
+    has_lone_file = min(len(member.paths) for member in series) == 1  # it may be a copy, or no frame at all
     are_named_alike = are_numbered and len({_NUMBER.sub("#", member.name) for member in series}) == 1
-    if _may_hold_streams(series) or (has_lone_file and not are_named_alike):  # it may be a copy, or no frame
+    if _may_hold_streams(series) or (has_lone_file and not are_named_alike):
         return False
-    numbers = [number for member in series for number in member.numbers]
-    return len(set(numbers)) < len(numbers) or (are_numbered and _has_pauses(series))
+    frame_numbers = [number for member in series for number in member.numbers]
+    does_count_restart = len(set(frame_numbers)) < len(frame_numbers)
+    return does_count_restart or (are_numbered and _has_pauses(series))
 
 
 def _may_hold_streams(series: Sequence[_Series]) -> bool:
@@ -280,19 +305,28 @@ def _strip_stream_words(name: Words) -> Words:
 
 def _is_clock(series: Sequence[_Series], is_collection: bool) -> bool:
     """Return whether numbered series are one recording, because their numbers are the minutes or hours of a clock."""
-    first = _NUMBER.split(series[0].name)  # text, number, text, …
-    second = _NUMBER.split(series[1].name)
-    differing = (index for index, pair in enumerate(zip(first, second, strict=False)) if pair[0] != pair[1])
-    position = next(differing, 0)
-    if position % 2 == 0:  # they differ in a word
+    first_tokens = _NUMBER.split(series[0].name)  # text, number, text, …
+    second_tokens = _NUMBER.split(series[1].name)
+    token_pairs = enumerate(zip(first_tokens, second_tokens, strict=False))
+    position = next((index for index, (first, second) in token_pairs if first != second), 0)
+    differ_in_text = position % 2 == 0
+    if differ_in_text:
         return False
-    unit = (split_words(first[position + 1]) or ("",))[0]
-    if _ends_in_identifier(first[position - 1]):
-        seconds = _MINUTES_AND_SECONDS.search(series[0].paths[0].stem)
-        return bool(seconds and seconds.start() < len("".join(first[: position + 1])))
-    has_time_unit = _TIME_WORD.fullmatch(unit) and first[position + 1][0].isalpha()
+    text_before = first_tokens[position - 1]
+    text_after = first_tokens[position + 1]
+    if _ends_in_identifier(text_before):  # "cam1" is no minute, but the 1 in "echo1m30s" is
+        time = _MINUTES_AND_SECONDS.search(series[0].paths[0].stem)
+        number_end = len("".join(first_tokens[: position + 1]))
+        return bool(time and time.start() < number_end)
+    next_word = (split_words(text_after) or ("",))[0]
+    has_time_unit = _TIME_WORD.fullmatch(next_word) and text_after[0].isalpha()
     if has_time_unit or all(map(_ends_in_clock, series)):
         return True
+    return not is_collection and _count_like_clock(series)
+
+
+def _count_like_clock(series: Sequence[_Series]) -> bool:
+    """Return whether the frame numbers behave like seconds: they carry over, or the series start at different ones."""
     starts = [member.numbers[0] for member in series]
     ends = [member.numbers[-1] for member in series]
     # Unlike recordings, the minutes of a clock are all complete, except the first and the last.
@@ -300,7 +334,7 @@ def _is_clock(series: Sequence[_Series], is_collection: bool) -> bool:
     carries_over = are_complete and ends[0] + 1 >= _MIN_CLOCK_BASE
     # `find_timed_videos` has already examined such names, and has found scene cuts between the series.
     has_known_cuts = POSSIBLE_CLOCK.fullmatch(series[0].paths[-1].stem) and ends[0] == _LAST_SECOND
-    return not is_collection and ((carries_over and not has_known_cuts) or len(set(starts)) > 1)
+    return (carries_over and not has_known_cuts) or len(set(starts)) > 1
 
 
 def _ends_in_clock(series: _Series) -> bool:

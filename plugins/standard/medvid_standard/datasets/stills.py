@@ -1,8 +1,17 @@
-"""Decide whether a folder of images holds unrelated stills or the frames of a video, and find patient folders.
+"""Decide whether a folder of images holds unrelated images (*stills*) or the frames of a video.
 
-The decision uses image sizes and file names first, and then two measures of the content. The *similarity* is the
-correlation of consecutive images. The *jump* is the difference between consecutive images, relative to that between
-any two: it is near 0 for a video and near 1 for unrelated stills.
+```text
+video7/frame_001.png, frame_002.png, …     → one clip: the names suggest a video
+benign/smith.png, jones.png, …             → one clip per image, if the images differ in size or look unrelated
+```
+
+`divide_stills` decides by image sizes and file names first, and then by two measures of the content:
+
+- The *similarity* is the correlation of consecutive images.
+- The *jump* is the difference between consecutive images, relative to that between any two. It is near 0 for a video,
+  and near 1 for stills.
+
+Stills of one patient must stay in one split, so this module also recognises patient folders, such as ``patient7``.
 """
 
 import os
@@ -58,15 +67,15 @@ _COLLECTION_WORD = re.compile(
     r"(class|grade|rads|fold|centre|center|site|hospital|batch|part|set)[-_ ]*#", re.IGNORECASE
 )
 _HOSPITAL = re.compile(r"(hospital|institution|site|centre|center)[-_ ]?([0-9]+|[a-z])", re.IGNORECASE)
-_PAIRS = 24
+_MAX_SAMPLES = 24
 """The largest number of images, or of pairs of consecutive images, that are sampled from a folder."""
-_SIDE = 32
+_THUMBNAIL_SIDE = 32
 """The side of a thumbnail in pixels."""
 _VISIBLE_CHANGE = 8
 """Unrelated images differ by at least this many grey levels in a quarter of their area."""
-_JUMP = 0.78
+_MIN_STILLS_JUMP = 0.78
 """The smallest jump at which images are stills."""
-_JUMP_IN_COLLECTION = 0.3
+_MIN_COLLECTION_JUMP = 0.3
 """The same if the names suggest a collection. It is lower, as these often hold several views of one lesion in a row."""
 _MAX_UNRELATED_SIMILARITY = 0.44
 """Below this similarity, consecutive images are unrelated."""
@@ -74,6 +83,8 @@ _MIN_FRAME_SIMILARITY = 0.8
 """Below this similarity, consecutive images may be the same view of different patients."""
 _MIN_IMAGES_FOR_JUMP = 10
 """With at least this many images, the jump distinguishes a fast video from unrelated stills."""
+_MIN_TYPICAL_FRAMES = 4
+"""With fewer images, two different sizes already indicate stills, and the jump alone does not."""
 
 
 def divide_stills(media: Media, root: Path, stills: Stills, is_clip: bool = False) -> list[Media]:
@@ -85,22 +96,31 @@ def divide_stills(media: Media, root: Path, stills: Stills, is_clip: bool = Fals
         stills: the setting ``dataset.stills``.
         is_clip: whether the layout expects a clip here, so that only strong evidence makes the images stills.
     """
-    if media.reader != "frames" or len(media.paths) == 1 or stills is False or (is_clip and stills == BY_NAME):
+    is_image_sequence = media.reader == "frames" and len(media.paths) != 1
+    is_declared_video = stills is False or (is_clip and stills == BY_NAME)
+    if not is_image_sequence or is_declared_video:
         return [media]
     decision = STILLS if stills is True else _classify_images(media, root, is_clip, by_name=stills == BY_NAME)
     if decision is STILLS:
         return [Media("frames", (path,), is_still=True, notes=(STILLS,), fault=media.fault) for path in media.paths]
-    return [media if is_clip and decision is FRAMES else replace(media, notes=(*media.notes, decision))]
+    is_as_expected = is_clip and decision is FRAMES
+    return [media if is_as_expected else replace(media, notes=(*media.notes, decision))]
 
 
 def find_numbered_folder(folder: Path, root: Path) -> Path | None:
-    """Return the folder of a video or patient: this one or, for ``images``, the one above, if it is one of a series."""
-    folder = folder if strip_roles(folder.name) else folder.parent
+    """Return the folder of a video or patient, or None: a folder with a sibling whose name differs only in numbers.
+
+    Both ``p7`` and ``p7/images`` give ``p7`` if ``p8`` exists. Names such as ``class1`` or ``fold2`` do not count.
+    """
+    is_only_named_by_content = not strip_roles(folder.name)  # such as "images"
+    if is_only_named_by_content:
+        folder = folder.parent
     pattern = _hide_numbers(folder.name)
-    if root not in folder.parents or pattern == folder.name or _COLLECTION_WORD.search(pattern):
+    has_number = pattern != folder.name
+    if root not in folder.parents or not has_number or _COLLECTION_WORD.search(pattern):
         return None
-    others = (path for path in folder.parent.iterdir() if path != folder)
-    return folder if any(_hide_numbers(path.name) == pattern for path in others) else None
+    siblings = (path for path in folder.parent.iterdir() if path != folder)
+    return folder if any(_hide_numbers(path.name) == pattern for path in siblings) else None
 
 
 def merge_same_name_patients(cases: Sequence[Case], root: Path, stills: Stills) -> list[Case]:
@@ -110,35 +130,57 @@ def merge_same_name_patients(cases: Sequence[Case], root: Path, stills: Stills) 
     splits of a fixed split. Nor are they if there are fewer distinct names than parent folders: then the parents are
     the patients, and the numbered folders their visits.
     """
-    folders = {case.group_id for case in cases if os.path.isdir(root / case.group_id)}
-    folder_names = (Path(folder).name for folder in folders)
-    names = {split_words(name) for name in folder_names if re.search("[0-9]", name) and not _VIDEO_WORD.search(name)}
-    folders_by_name: dict[Words, dict[int, PurePosixPath]] = {}  # name → {index of a case → its folder of that name}
-    for index, case in enumerate(cases):
-        group = PurePosixPath(case.group_id)
-        matches = [folder for folder in (group, *group.parents) if split_words(folder.name) in names]
-        is_group_from_path = case.group_id in folders or case.group_id == case.case_id  # not from a table or header
-        if matches and is_group_from_path:
-            folders_by_name.setdefault(split_words(matches[-1].name), {})[index] = matches[-1]
-    parents = {folder.parent for folder_by_case in folders_by_name.values() for folder in folder_by_case.values()}
-    may_merge = stills != BY_NAME and len(parents) <= len(folders_by_name)
+    namesake_groups = _group_by_folder_name(cases, root)
+    parents = {folder.parent for folder_by_index in namesake_groups for folder in folder_by_index.values()}
+    may_merge = stills != BY_NAME and len(parents) <= len(namesake_groups)
     merged = list(cases)
-    for folder_by_case in folders_by_name.values():
-        if len(set(folder_by_case.values())) <= 1:
+    for folder_by_index in namesake_groups:
+        folders = set(folder_by_index.values())
+        if len(folders) <= 1:
             continue
-        is_one_patient = may_merge and len({cases[index].split or "train" for index in folder_by_case}) == 1
-        hospitals = {folder: find_hospital(folder.parent) for folder in set(folder_by_case.values())}
-        are_hospitals_known = all(hospitals.values())
-        for index, folder in folder_by_case.items():
+        is_in_one_split = len({cases[index].split or "train" for index in folder_by_index}) == 1
+        hospitals = {folder: find_hospital(folder.parent) for folder in folders}
+        for index, folder in folder_by_index.items():
             case = cases[index]
-            if not is_one_patient:
+            if may_merge and is_in_one_split:
+                merged[index] = _assign_patient(case, folder, hospitals)
+            else:
                 merged[index] = replace(case, notes=(*case.notes, _SEPARATE_PATIENTS_WARNING))
-                continue
-            peers = [other for other in hospitals if hospitals[other] == hospitals[folder] or not are_hospitals_known]
-            stored_id = str(min(hospitals)) if len(peers) < len(hospitals) else ""  # the patient's id in stored runs
-            note = _SAME_PATIENT_NOTE if len(peers) > 1 else _SEPARATE_PATIENTS_WARNING
-            merged[index] = replace(case, group_id=str(min(peers)), listed_group=stored_id, notes=(*case.notes, note))
     return merged
+
+
+def _group_by_folder_name(cases: Sequence[Case], root: Path) -> list[dict[int, PurePosixPath]]:
+    """Return, for each name of a numbered folder, the cases in such a folder: index of the case → its folder."""
+    group_folders = {case.group_id for case in cases if os.path.isdir(root / case.group_id)}
+    folder_names = (Path(folder).name for folder in group_folders)
+    numbered_names = {
+        split_words(name) for name in folder_names if re.search("[0-9]", name) and not _VIDEO_WORD.search(name)
+    }
+    groups: dict[Words, dict[int, PurePosixPath]] = {}
+    for index, case in enumerate(cases):
+        group_path = PurePosixPath(case.group_id)
+        matches = [folder for folder in (group_path, *group_path.parents) if split_words(folder.name) in numbered_names]
+        # A patient that comes from a table or a DICOM header is left as it is.
+        is_group_from_path = case.group_id in group_folders or case.group_id == case.case_id
+        if matches and is_group_from_path:
+            outermost_folder = matches[-1]
+            groups.setdefault(split_words(outermost_folder.name), {})[index] = outermost_folder
+    return list(groups.values())
+
+
+def _assign_patient(case: Case, folder: PurePosixPath, hospitals: dict[PurePosixPath, str]) -> Case:
+    """Return a case whose patient is the first folder of the same name in the same hospital.
+
+    ``hospitals`` has the hospital of each folder that is named like the case's ``folder``. If one is unknown, all
+    folders count as one hospital.
+    """
+    patient_folders = list(hospitals)
+    if all(hospitals.values()):
+        patient_folders = [other for other in hospitals if hospitals[other] == hospitals[folder]]
+    has_other_hospitals = len(patient_folders) < len(hospitals)
+    id_in_stored_runs = str(min(hospitals)) if has_other_hospitals else ""  # these merged across hospitals
+    note = _SAME_PATIENT_NOTE if len(patient_folders) > 1 else _SEPARATE_PATIENTS_WARNING
+    return replace(case, group_id=str(min(patient_folders)), listed_group=id_in_stored_runs, notes=(*case.notes, note))
 
 
 def find_hospital(folder: PurePosixPath) -> str:
@@ -148,7 +190,9 @@ def find_hospital(folder: PurePosixPath) -> str:
 
 def make_grey_thumbnail(image: Array) -> Array:
     """Return a greyscale thumbnail, uint8 [32,32], of an image uint8 [H,W,3]."""
-    return np.asarray(Image.fromarray(image).convert("L").resize((_SIDE, _SIDE), Image.Resampling.BOX))
+    return np.asarray(
+        Image.fromarray(image).convert("L").resize((_THUMBNAIL_SIDE, _THUMBNAIL_SIDE), Image.Resampling.BOX)
+    )
 
 
 def _hide_numbers(name: str) -> str:
@@ -156,36 +200,62 @@ def _hide_numbers(name: str) -> str:
 
 
 def _classify_images(media: Media, root: Path, is_clip: bool, by_name: bool) -> Remark:
-    """Return `STILLS`, `FRAMES` or `GUESSED_FRAMES`, judging by image sizes and names, and then by content."""
+    """Return `STILLS`, `FRAMES` or `GUESSED_FRAMES`. The first rule that applies decides; cheap rules come first."""
     paths = media.paths
     folder = media.origin.absolute()
-    sizes = set()
-    for path in paths[:: 1 + len(paths) // _PAIRS]:
-        with suppress(DataError):  # a damaged image is reported when it is read
-            sizes.add(frame_files.size(str(path)))
-    if media.label and len(sizes) == 1 and not by_name and all(_ROBOFLOW_FRAME.search(path.stem) for path in paths):
+    num_sizes = _count_image_sizes(paths)
+    if media.label and num_sizes == 1 and not by_name and all(_ROBOFLOW_FRAME.search(path.stem) for path in paths):
         return FRAMES
-    patterns = {_hide_numbers(path.stem) for path in paths}
-    has_individual_names = len(patterns) > max(2, len(paths) / 2) or all(map(_PATIENT_NUMBER.search, patterns))
-    if len(sizes) > (1 if has_individual_names else 2):  # a video may have a faulty frame, which is refused later
+
+    has_individual_names = _have_individual_names(paths)
+    max_video_sizes = 1 if has_individual_names else 2  # a video may have a faulty frame, which is refused later
+    if num_sizes > max_video_sizes:
         return STILLS
     if not has_individual_names and _VIDEO_WORD.search(f"{folder.name} {paths[0].stem}"):
         return FRAMES
-    is_numbered = re.search("[0-9]", media.label) or find_numbered_folder(media.origin, root)
-    if len(sizes) > 1 and len(paths) < 4 and not (by_name and is_numbered):
+
+    is_numbered_like_video = re.search("[0-9]", media.label) or find_numbered_folder(media.origin, root)
+    has_few_images = len(paths) < _MIN_TYPICAL_FRAMES
+    if num_sizes > 1 and has_few_images and not (by_name and is_numbered_like_video):
         return STILLS
-    if not is_clip and (has_individual_names or (len(paths) >= 4 and not is_numbered)):
-        is_collection = has_individual_names or (
-            not strip_roles(folder.name) and are_parallel(list_folders(folder.parent))
-        )
-        if _measure_jump(paths) >= (_JUMP_IN_COLLECTION if is_collection else _JUMP):
+
+    names_suggest_stills = has_individual_names or not (has_few_images or is_numbered_like_video)
+    if names_suggest_stills and not is_clip:
+        is_collection = has_individual_names or _is_beside_mask_folder(folder)
+        if _measure_jump(paths) >= (_MIN_COLLECTION_JUMP if is_collection else _MIN_STILLS_JUMP):
             return STILLS
-    if by_name or (similarity := _measure_similarity(paths)) >= _MIN_FRAME_SIMILARITY:
+    return FRAMES if by_name else _classify_by_content(paths)
+
+
+def _count_image_sizes(paths: Sequence[Path]) -> int:
+    """Return the number of different sizes in a sample of the images."""
+    sizes = set()
+    for path in paths[:: 1 + len(paths) // _MAX_SAMPLES]:
+        with suppress(DataError):  # a damaged image is reported when it is read
+            sizes.add(frame_files.size(str(path)))
+    return len(sizes)
+
+
+def _have_individual_names(paths: Sequence[Path]) -> bool:
+    """Return whether most names differ in more than their numbers, or all number patients, as ``case_12`` does."""
+    patterns = {_hide_numbers(path.stem) for path in paths}
+    return len(patterns) > max(2, len(paths) / 2) or all(map(_PATIENT_NUMBER.search, patterns))
+
+
+def _is_beside_mask_folder(folder: Path) -> bool:
+    """Return whether a folder is only called ``images`` or the like, and is paired with a folder such as ``masks``."""
+    return not strip_roles(folder.name) and are_parallel(list_folders(folder.parent))
+
+
+def _classify_by_content(paths: Sequence[Path]) -> Remark:
+    """Return `FRAMES` for similar neighbours, `STILLS` for unrelated ones, and `GUESSED_FRAMES` if it is unclear."""
+    similarity = _measure_similarity(paths)
+    if similarity >= _MIN_FRAME_SIMILARITY:
         return FRAMES
     jump = _measure_jump(paths) if len(paths) >= _MIN_IMAGES_FOR_JUMP else 1.0
-    if similarity < _MAX_UNRELATED_SIMILARITY and jump >= _JUMP:
+    if similarity < _MAX_UNRELATED_SIMILARITY and jump >= _MIN_STILLS_JUMP:
         return STILLS
-    return GUESSED_FRAMES if jump >= _JUMP_IN_COLLECTION else FRAMES
+    return GUESSED_FRAMES if jump >= _MIN_COLLECTION_JUMP else FRAMES
 
 
 def _read_neighbours(paths: Sequence[Path], max_pairs: int) -> Array:
@@ -196,7 +266,7 @@ def _read_neighbours(paths: Sequence[Path], max_pairs: int) -> Array:
             readable.append(
                 [make_grey_thumbnail(frame_files.read_image(str(path))) for path in paths[start : start + 2]]
             )
-    pairs = np.array(readable, float).reshape(-1, 2, _SIDE, _SIDE)
+    pairs = np.array(readable, float).reshape(-1, 2, _THUMBNAIL_SIDE, _THUMBNAIL_SIDE)
     centred: Array = pairs - pairs.mean((2, 3), keepdims=True)
     return centred
 
@@ -215,7 +285,9 @@ def _measure_similarity(paths: Sequence[Path]) -> float:
     pairs = _read_neighbours(paths, max_pairs=5)
     if not _differ_visibly(pairs, _VISIBLE_CHANGE / 2):
         return 1.0
-    brightness_and_detail = np.stack([pairs, pairs - ndimage.uniform_filter(pairs, (1, 1, 3, 3))], 1).astype(np.float32)
+    detail = pairs - ndimage.uniform_filter(pairs, (1, 1, 3, 3))
+    brightness_and_detail = np.stack([pairs, detail], 1).astype(np.float32)
+    # The second crop is 4 pixels smaller than the first, so shifts of up to 2 pixels are tried: [N,2,5,5].
     correlations = [
         [cv2.matchTemplate(first[2:-2, 2:-2], second[4:-4, 4:-4], cv2.TM_CCOEFF_NORMED) for first, second in pair]
         for pair in brightness_and_detail
@@ -225,7 +297,7 @@ def _measure_similarity(paths: Sequence[Path]) -> float:
 
 def _measure_jump(paths: Sequence[Path]) -> float:
     """Return the difference of consecutive images relative to that of any two; 0 if it is slight or only noise."""
-    pairs = _read_neighbours(paths, _PAIRS)
+    pairs = _read_neighbours(paths, _MAX_SAMPLES)
     if not _differ_visibly(pairs, _VISIBLE_CHANGE):
         return 0.0
     earlier, later = np.triu_indices(len(pairs), min(1, len(pairs) - 1))

@@ -1,6 +1,10 @@
 """Recognise frame files that are named by timestamps, such as ``echo_1.04s`` or ``echo_01m59s``.
 
-Without this, each second or minute of one video would be taken for a separate recording.
+Without this, each second or minute of one video would be taken for a separate recording. For example,
+`find_timed_videos` joins ``echo_00m58s``, ``echo_00m59s`` and ``echo_01m00s`` into the one video ``echo``.
+
+Names without units, such as ``echo_00_59`` and ``echo_01_00``, may also be the frames of two recordings. Then the
+numbering decides, or else whether the images show a scene cut there.
 """
 
 import itertools
@@ -26,6 +30,10 @@ _CERTAIN_CLOCKS = (
 POSSIBLE_CLOCK = re.compile(rf"{_NAME}(?<![^\W_])(?P<minutes>[0-9]{{1,3}})[-_.: ]{_SECONDS_FIELD}")
 """Also fits ``case_01_59``, frame 59 of a recording. In ``case01_59``, the number belongs to the word."""
 _MINUTE_S = 60
+_MIN_REGULAR_FRACTION = 0.7
+"""At least this fraction of the steps between timestamps must be equal to the median step."""
+_MAX_DROPOUT_S = 3
+"""The longest step into the next minute, if frames may have been dropped there."""
 
 _Matches = dict[Path, re.Match[str]]
 
@@ -50,16 +58,15 @@ def find_timed_videos(paths: Sequence[Path]) -> dict[str, list[Path]]:
     for name, matches in _group_matches(_SECONDS, stems).items():
         if _are_seconds(matches):
             videos[name] = sort_frame_paths(list(matches))
-    if are_folders_kept():  # in stored runs, each minute is a case
+    if are_folders_kept():  # the setting split.keep_folders: as in earlier releases, each minute is a case
         return videos
     for clock in (*_CERTAIN_CLOCKS, POSSIBLE_CLOCK):
         timed = set(itertools.chain.from_iterable(videos.values()))
         remaining = {path: stem for path, stem in stems.items() if path not in timed}
         counter_prefixes = {stem.rstrip(string.digits) for stem in remaining.values() if not clock.fullmatch(stem)}
         for name, matches in _group_matches(clock, remaining).items():
-            if any(
-                stems[path].rstrip(string.digits) in counter_prefixes for path in matches
-            ):  # the count goes on past 59
+            counts_past_59 = any(stems[path].rstrip(string.digits) in counter_prefixes for path in matches)
+            if counts_past_59:
                 continue
             if _are_minutes_and_seconds(matches, is_certain=clock is not POSSIBLE_CLOCK):
                 videos[name] = list(matches)
@@ -77,16 +84,21 @@ def _group_matches(pattern: re.Pattern[str], stems: Mapping[Path, str]) -> dict[
 
 def _are_seconds(matches: _Matches) -> bool:
     """Return whether names such as ``3.8`` are evenly spaced seconds, rather than clip 3, frame 8."""
-    if len({match[0] if match[0].endswith("s") else match[2] for match in matches.values()}) < 2:
+    names_with_unit = {match[0] for match in matches.values() if match[0].endswith("s")}
+    whole_seconds = {match[2] for match in matches.values() if not match[0].endswith("s")}
+    if len(names_with_unit) + len(whole_seconds) < 2:  # without a unit, only a change of the whole second is evidence
         return False
-    counts = {int(match[3]) for match in matches.values()}
+    fractions = {int(match[3]) for match in matches.values()}
+    are_frame_counts = max(fractions) <= len(fractions)  # 1, 2, 3, … rather than 04, 08, 12, …
     times = sorted(float(f"{match[2]}.{match[3]}") for match in matches.values())
     steps = [later - earlier for earlier, later in itertools.pairwise(times)]
-    return max(counts) > len(counts) and max(steps) < 2.5 * min(steps)
+    return not are_frame_counts and max(steps) < 2.5 * min(steps)
 
 
 def _are_minutes_and_seconds(matches: _Matches, is_certain: bool) -> bool:
     """Return whether the last number runs up to 60 at an even pace, and then carries into the one before it.
+
+    ``is_certain`` means that the format of the names, such as ``01m59s``, can only be a time.
 
     Raises:
         UnclearTimesError: recordings of equal length would be named the same, and the images do not decide.
@@ -94,20 +106,26 @@ def _are_minutes_and_seconds(matches: _Matches, is_certain: bool) -> bool:
     times = {path: _count_seconds(match) for path, match in matches.items()}
     by_minute = [list(paths) for _, paths in itertools.groupby(times, key=lambda path: times[path] // _MINUTE_S)]
     steps = [times[later] - times[earlier] for paths in by_minute for earlier, later in itertools.pairwise(paths)]
-    carries = [times[later[0]] - times[earlier[-1]] for earlier, later in itertools.pairwise(by_minute)]
-    if not steps or min([*steps, *carries]) <= 0:
+    steps_between_minutes = [times[later[0]] - times[earlier[-1]] for earlier, later in itertools.pairwise(by_minute)]
+    if not steps or min([*steps, *steps_between_minutes]) <= 0:
         return False
-    step = statistics.median_low(steps)
-    if not carries:  # only names with units, which end in no number, need to be joined within a minute
-        return is_certain and not next(iter(matches.values()))[0][-1].isdigit()
-    starts = [times[paths[0]] % _MINUTE_S for paths in by_minute]
-    starts_late = starts[0] >= max(starts[1:]) + step  # recordings all count from the same number
-    allows_dropped_frames = starts_late and step == 1
-    if steps.count(step) < 0.7 * len(steps) or max(carries) > (3 if allows_dropped_frames else step):
+    median_step = statistics.median_low(steps)
+    if not steps_between_minutes:  # within one minute, names that end in a number are one series anyway
+        first_name = next(iter(matches.values())).string
+        return is_certain and not first_name[-1].isdigit()
+    start_seconds = [times[paths[0]] % _MINUTE_S for paths in by_minute]
+    # Recordings all count from the same number, whereas a clock may start in the middle of a minute.
+    starts_late = start_seconds[0] >= max(start_seconds[1:]) + median_step
+    max_step_between_minutes = _MAX_DROPOUT_S if starts_late and median_step == 1 else median_step
+    is_evenly_spaced = steps.count(median_step) >= _MIN_REGULAR_FRACTION * len(steps)
+    if not is_evenly_spaced or max(steps_between_minutes) > max_step_between_minutes:
         return False
-    if is_certain or starts_late:
-        return True
-    cuts = find_cuts(by_minute)
+    return is_certain or starts_late or _look_continuous(by_minute)
+
+
+def _look_continuous(by_minute: Sequence[Sequence[Path]]) -> bool:
+    """Return whether the images of consecutive minutes are one video. Raises `UnclearTimesError` if undecidable."""
+    cuts = find_cuts(by_minute)  # True, False or None (unknown) for each boundary
     if all(cuts):
         return False
     ends_early = len(by_minute[-1]) < len(by_minute[0])

@@ -13,10 +13,10 @@ table, use the ``manifest`` layout.
 """
 
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from medvid.cohort.new_data import NewData
 from medvid.formatting import counted
@@ -62,6 +62,8 @@ _NON_CLASS_NAMES = (*_CONTENT_WORDS, *(f"{name}s" for name in _CONTENT_WORDS))
 
 _MAX_GRADES = 5
 _MASKS_ADVICE = "To learn from the masks, write a manifest with the columns file, mask and group_id."
+_NERTHUS_VIDEO = re.compile(r"bowel_[0-9]+(?=_score_)")
+"""Nerthus files the segments of one video under several grades. This part of their names is their group."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -95,8 +97,8 @@ def can_read(root: Path) -> bool:
 
 def count_clips(root: Path) -> list[int]:
     """Estimate the number of clips in each folder; an empty list if the folders cannot be classes."""
-    new_data = NewData.get_current()
-    if new_data and new_data.outputs and not new_data.list_classes("classification", "ordinal"):
+    trained_model = NewData.get_current()
+    if trained_model and trained_model.outputs and not trained_model.list_classes("classification", "ordinal"):
         return []
     if not root.is_dir() or find_manifests(root) or any(other.can_read(root) for other in _OTHER_LAYOUTS):
         return []
@@ -128,7 +130,9 @@ def _count_class_clips(folder: Path, volumes: bool = False) -> int:
             continue
         names = [entry.name for entry in path.iterdir()] if path.is_dir() else [path.name]
         readers = {reader_by_name(name) for name in names if not name.lower().endswith(ignored_suffix)}
-        if readers - {"", "frames"} or (path.is_dir() and "frames" in readers):
+        has_video_file = bool(readers - {"", "frames"})
+        is_frame_folder = path.is_dir() and "frames" in readers
+        if has_video_file or is_frame_folder:
             count += 1
     return 1 if count > 1 and is_one_series(folder) else count
 
@@ -141,75 +145,91 @@ def index(root: Path | None, config: ClassFoldersConfig) -> Index:
     """
     root = require_folder(root, LAYOUT)
     folders = {folder.name: folder for folder in list_folders(root)}
-    split_folders = [name for name in folders if name.lower() in _SPLIT_NAMES]
-    if split_folders:
-        raise DataError(
-            f"{root} holds the folder {split_folders[0]}, which is a part of a split, not a class. Name one of the "
-            "parts, or write a manifest with the columns file, label and split."
-        )
-    absent = [name for name in config.classes if name not in folders]
-    if absent:
-        raise DataError(
-            f"{root} has no folder {absent[0]!r}, which dataset.classes names.{did_you_mean(absent[0], folders)} "
-            f"Folders found: {', '.join(folders)}."
-        )
-    class_names = config.classes or order_for_model(folders)
+    _check_folder_names(root, folders, config.classes)
+    candidate_classes = config.classes or order_for_model(folders)
     for volumes in (False, True):  # NRRD files count only if there are no other clips
         finder = _ClipFinder(volumes)
-        cases_by_class = {name: finder.list_cases(folders[name], config.stills) for name in class_names}
+        cases_by_class = {name: finder.list_cases(folders[name], config.stills) for name in candidate_classes}
         if any(cases_by_class.values()):
             break
     skipped = finder.skipped
     masks = finder.masks
-    new_data = NewData.get_current()
-    are_classes_confirmed = config.classes or (
-        new_data and folders.keys() & new_data.list_classes("classification", "ordinal")
-    )
-    may_be_patients = not are_classes_confirmed and _are_numbered(folders)
-    if may_be_patients:  # a mask may lie in another folder than its image
-        masks_across_folders: list[Path] = []
-        for class_cases in cases_by_class.values():
-            first_files = [Path(case.streams["video"].paths[0]) for case in class_cases]
-            masks_across_folders += find_masks_among(first_files)
-        masks += sorted(masks_across_folders)
-    mask_examples = join_truncated([path.relative_to(root).as_posix() for path in masks], 3)
-    if masks and may_be_patients:
+
+    # One folder per patient looks the same as one per class, unless the user or a trained model names the classes.
+    trained_model = NewData.get_current()
+    model_classes = trained_model.list_classes("classification", "ordinal") if trained_model else ()
+    are_classes_confirmed = config.classes or any(name in folders for name in model_classes)
+    if not are_classes_confirmed and _are_numbered(folders):
+        _reject_patients_with_masks(root, [*masks, *_find_masks_across_folders(cases_by_class.values())])
+
+    empty_folders = [name for name, cases in cases_by_class.items() if not cases and name not in config.classes]
+    skipped |= dict.fromkeys(empty_folders, "no clip in this folder can be read: it is not treated as a class")
+    class_names = tuple(name for name in cases_by_class if name not in empty_folders)
+    if len(class_names) == 1 and not trained_model:
         raise DataError(
-            f"The folders in {root} are numbered and hold clips with masks ({mask_examples}): they look like patients, "
-            f"not like classes. {_MASKS_ADVICE} If the folders are classes, name them with dataset.classes=[…]."
-        )
-    empty = [name for name, cases in cases_by_class.items() if not cases and name not in config.classes]
-    skipped |= {name: "no clip in this folder can be read: it is not treated as a class" for name in empty}
-    names = tuple(name for name in cases_by_class if name not in empty)
-    if len(names) == 1 and not new_data:
-        raise DataError(
-            f"{root}: every clip is in the folder {names[0]!r}. There must be at least two classes to "
+            f"{root}: every clip is in the folder {class_names[0]!r}. There must be at least two classes to "
             f"distinguish; expected: {LAYOUT}."
         )
-    if not are_classes_confirmed and _are_patients([cases_by_class[name] for name in names]):
+    if not are_classes_confirmed and _are_patients([cases_by_class[name] for name in class_names]):
         raise DataError(
             f"Each folder in {root} holds the DICOM files of one patient: this looks like a hospital export, not like "
             "classes. List its cines with medvid-run data collect (from medvid-clinic). If the folders are classes, "
             "name them with dataset.classes=[…]."
         )
+
     cases = [
         replace(case, targets={"label": label}, stratum=name)
-        for label, name in enumerate(names)
+        for label, name in enumerate(class_names)
         for case in cases_by_class[name]
     ]
     cases = merge_same_name_patients(cases, root, config.stills)
-    task = "ordinal" if config.ordinal else "classification"
-    if new_data:
-        skipped |= {
-            get_relative_name(root, media): "it lies in no folder of a class"
-            for media in group_into_clips(list_clips(root))
-        }
-    unused = [f"{name}/*" for name in folders if name not in class_names]
-    listing = Listing(root, LAYOUT, skipped, left_out=dict.fromkeys((*unused, *map(str, masks)), ""))
+    if trained_model:
+        for clip in group_into_clips(list_clips(root)):
+            skipped[get_relative_name(root, clip)] = "it lies in no folder of a class"
+    unused_folders = [f"{name}/*" for name in folders if name not in candidate_classes]
+    listing = Listing(root, LAYOUT, skipped, left_out=dict.fromkeys((*unused_folders, *map(str, masks)), ""))
     if masks:
-        text = f"{counted(len(masks), 'mask')} among the clips left out ({mask_examples}); each folder is a class"
+        examples = _format_examples(masks, root)
+        text = f"{counted(len(masks), 'mask')} among the clips left out ({examples}); each folder is a class"
         listing.notes.append(Remark("note" if config.classes else "doubt", f"{text}. {_MASKS_ADVICE}"))
-    return listing.make_index(cases, [OutputSpec(name="label", task=task, classes=names)])
+    task = "ordinal" if config.ordinal else "classification"
+    return listing.make_index(cases, [OutputSpec(name="label", task=task, classes=class_names)])
+
+
+def _check_folder_names(root: Path, folder_names: Collection[str], chosen_classes: Sequence[str]) -> None:
+    """Raise `DataError` if a folder is named like a split, or a class of ``dataset.classes`` has no folder."""
+    if split_folders := [name for name in folder_names if name.lower() in _SPLIT_NAMES]:
+        raise DataError(
+            f"{root} holds the folder {split_folders[0]}, which is a part of a split, not a class. Name one of the "
+            "parts, or write a manifest with the columns file, label and split."
+        )
+    if missing := [name for name in chosen_classes if name not in folder_names]:
+        raise DataError(
+            f"{root} has no folder {missing[0]!r}, which dataset.classes names."
+            f"{did_you_mean(missing[0], folder_names)} Folders found: {', '.join(folder_names)}."
+        )
+
+
+def _find_masks_across_folders(cases_per_class: Iterable[Sequence[Case]]) -> list[Path]:
+    """Return the clips that turn out to be masks when all subfolders of a class are compared."""
+    masks: list[Path] = []
+    for cases in cases_per_class:
+        masks += find_masks_among([Path(case.streams["video"].paths[0]) for case in cases])
+    return sorted(masks)
+
+
+def _reject_patients_with_masks(root: Path, masks: Sequence[Path]) -> None:
+    """Raise `DataError` if numbered folders hold masks, since they are then probably patients."""
+    if masks:
+        raise DataError(
+            f"The folders in {root} are numbered and hold clips with masks ({_format_examples(masks, root)}): they "
+            f"look like patients, not like classes. {_MASKS_ADVICE} If the folders are classes, name them with "
+            "dataset.classes=[…]."
+        )
+
+
+def _format_examples(paths: Sequence[Path], root: Path) -> str:
+    return join_truncated([path.relative_to(root).as_posix() for path in paths], 3)
 
 
 def _are_numbered(names: Collection[str]) -> bool:
@@ -237,13 +257,32 @@ def unlabelled(root: Path | None, config: ClassFoldersConfig) -> Index:
         DataError: as in `index`.
     """
     root = require_folder(root, LAYOUT)
-    finder = _ClipFinder()
-    clips = (media for folder in list_folders(root) for _, _, media in finder.find_clips(folder))
-    if not config.classes and (any(media.reader in DICOM_READERS for media in clips) or finder.masks):
-        return list_videos_at(root, nested=True)
-    if not config.classes and NewData.get_current() and (list_clips(root) or finder.found_empty_folder):
+    if not config.classes and _may_not_be_classes(root):
         return list_videos_at(root, nested=True)
     return index(root, config)
+
+
+def _may_not_be_classes(root: Path) -> bool:
+    """Return whether the folders hold DICOM or masks; or, for a trained model, whether `index` would miss clips."""
+    finder = _ClipFinder()
+    clips = (clip for folder in list_folders(root) for clip in finder.find_clips(folder))
+    if any(clip.media.reader in DICOM_READERS for clip in clips) or finder.masks:
+        return True
+    return bool(NewData.get_current() and (list_clips(root) or finder.found_empty_folder))
+
+
+class _NamedClip(NamedTuple):
+    """A clip with its name, which starts with its class, and its patient; the latter is empty if it is unknown."""
+
+    name: str
+    patient: str
+    media: Media
+
+
+class _FolderContent(NamedTuple):
+    video_files: list[Path]
+    images: list[Path]
+    subfolders: list[Path]
 
 
 @dataclass
@@ -265,69 +304,72 @@ class _ClipFinder:
     def list_cases(self, folder: Path, stills: Stills) -> list[Case]:
         """Return the cases of one class."""
         cases = []
-        for name, group, media in self.find_clips(folder):
-            is_clip = media.origin != folder
-            clips = divide_stills(replace(media, label=name.partition("/")[2]), folder, stills, is_clip)
+        for name, patient, media in self.find_clips(folder):
+            is_own_file_or_folder = media.origin != folder  # otherwise its images lie directly in the class folder
+            name_in_class = name.partition("/")[2]
+            clips = divide_stills(replace(media, label=name_in_class), folder, stills, is_clip=is_own_file_or_folder)
+            are_stills = len(clips) > 1
             try:
-                if len(clips) > 1:
-                    patient = (group or name) if is_clip else ""
-                    cases += [still.case(get_relative_name(folder.parent, still), patient) for still in clips]
+                if are_stills:
+                    stills_patient = (patient or name) if is_own_file_or_folder else ""
+                    cases += [still.case(get_relative_name(folder.parent, still), stills_patient) for still in clips]
                 else:
-                    cases.append(replace(clips[0], label=media.label).case(name, group))
+                    cases.append(replace(clips[0], label=media.label).case(name, patient))
             except DataError as error:
                 self.skipped[media.format_name(name)] = str(error)
         return cases
 
-    def find_clips(self, folder: Path) -> Iterator[tuple[str, str, Media]]:
-        """Yield name, group (empty for none) and files of the clips of one class, in natural order, folders last."""
-        files, images, folders = self._list_folder(folder, self.volumes)
-        for media in group_into_clips(files):
-            yield f"{folder.name}/{get_relative_name(folder, media)}", "", media
-        series = group_series(drop_other_streams(images))
-        for series_name in sorted(series, key=natural_key):
-            video = re.match(
-                r"bowel_[0-9]+(?=_score_)", series_name
-            )  # Nerthus files a video's segments under several grades
-            yield (
-                f"{folder.name}/{series_name or folder.name}",
-                video[0] if video else "",
-                Media("frames", tuple(series[series_name])),
-            )
-        for subfolder in folders:
+    def find_clips(self, folder: Path) -> Iterator[_NamedClip]:
+        """Yield the clips of one class in natural order: video files, then series of images, then subfolders."""
+        content = self._list_folder(folder, self.volumes)
+        for media in group_into_clips(content.video_files):
+            yield _NamedClip(f"{folder.name}/{get_relative_name(folder, media)}", "", media)
+        images_by_series = group_series(drop_other_streams(content.images))
+        for series_name in sorted(images_by_series, key=natural_key):
+            nerthus_video = _NERTHUS_VIDEO.match(series_name)
+            patient = nerthus_video[0] if nerthus_video else ""
+            media = Media("frames", tuple(images_by_series[series_name]))
+            yield _NamedClip(f"{folder.name}/{series_name or folder.name}", patient, media)
+        for subfolder in content.subfolders:
             yield from self._find_in_subfolder(f"{folder.name}/{subfolder.name}", subfolder)
 
-    def _find_in_subfolder(self, name: str, folder: Path) -> Iterator[tuple[str, str, Media]]:
+    def _find_in_subfolder(self, name: str, folder: Path) -> Iterator[_NamedClip]:
         """Yield the clips of a subfolder of a class, which is either one clip or the folder of a patient."""
-        files, images, subfolders = self._list_folder(folder, self.volumes)
-        if images:
-            yield name, "", join_frames(folder, images)
+        content = self._list_folder(folder, self.volumes)
+        if content.images:
+            yield _NamedClip(name, "", join_frames(folder, content.images))
             return
-        clips = group_into_clips(files)
+        clips = group_into_clips(content.video_files)
         is_one_cine = all(media.origin == folder or media.fault for media in clips)
         for media in clips:
             clip_name = name if media.origin == folder else f"{name}/{get_relative_name(folder, media)}"
-            yield clip_name, "" if is_one_cine else folder.name, media
-        frames = {subfolder: self._list_folder(subfolder)[1] for subfolder in subfolders}
-        nested_clips = [
-            media
-            for subfolder in subfolders
-            if not frames[subfolder]
-            for media in group_into_clips(list_clips(subfolder))
-        ]
+            yield _NamedClip(clip_name, "" if is_one_cine else folder.name, media)
+
+        # One level deeper, a patient may have folders of DICOM files, and folders of frames.
+        images_by_folder = {subfolder: self._list_folder(subfolder).images for subfolder in content.subfolders}
+        frame_folders = [subfolder for subfolder, images in images_by_folder.items() if images]
+        other_folders = [subfolder for subfolder, images in images_by_folder.items() if not images]
+        nested_clips = [media for subfolder in other_folders for media in group_into_clips(list_clips(subfolder))]
         cines = [media for media in join_folders(nested_clips) if media.reader == READER or media.label]
         for media in cines:
-            yield f"{name}/{get_relative_name(folder, media)}", folder.name, media
-        for deeper in filter(frames.get, subfolders):
-            yield f"{name}/{deeper.name}", folder.name, join_frames(deeper, frames[deeper])
-        if not (clips or cines or any(frames.values())):
+            yield _NamedClip(f"{name}/{get_relative_name(folder, media)}", folder.name, media)
+        for subfolder in frame_folders:
+            media = join_frames(subfolder, images_by_folder[subfolder])
+            yield _NamedClip(f"{name}/{subfolder.name}", folder.name, media)
+        if not (clips or cines or frame_folders):
             self.skipped[name] = "the folder holds neither frames nor clips"
             self.found_empty_folder = True
 
-    def _list_folder(self, folder: Path, volumes: bool = False) -> tuple[list[Path], list[Path], list[Path]]:
-        """Return the files of clips, the images and the subfolders of a folder, without those that hold masks."""
-        kinds = list_clips(folder, volumes), list_files(folder, IMAGES), list_folders(folder)
-        paths = [path for kind in kinds for path in kind]
-        masks = find_masks_among(paths)
-        self.masks += [path for path in paths if path in masks]
-        clips, images, folders = ([path for path in kind if path not in masks] for kind in kinds)
-        return clips, images, folders
+    def _list_folder(self, folder: Path, volumes: bool = False) -> _FolderContent:
+        """Return the content of a folder without its masks, which are added to `masks`."""
+        video_files = list_clips(folder, volumes)
+        images = list_files(folder, IMAGES)
+        subfolders = list_folders(folder)
+        all_paths = [*video_files, *images, *subfolders]
+        masks = find_masks_among(all_paths)
+        self.masks += [path for path in all_paths if path in masks]
+        return _FolderContent(
+            video_files=[path for path in video_files if path not in masks],
+            images=[path for path in images if path not in masks],
+            subfolders=[path for path in subfolders if path not in masks],
+        )

@@ -1,12 +1,21 @@
 """Pair the images and videos in any folder tree with their masks, and group them into clips and patients.
 
+```text
+train_images/a.png      with  train_masks/a.png                 a parallel folder
+patient1/b.png          with  patient1/b_mask.png               beside the image
+c.mp4                   with  c_masks/0001.png, …               a folder per video
+```
+
+`walk_pairs` finds the masks of each file, and `list_cases` makes cases of the files, still without their masks. The
+*owner* of a mask is the image or video that it belongs to.
+
 A *role* is a word in a name that only describes the kind of content, such as ``images`` or ``masks``. Names are
 compared without these words (`strip_roles`), so that ``train_images`` matches ``train_masks``.
 """
 
 import itertools
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -57,17 +66,20 @@ def walk_pairs(folder: Path, mask_folders: Sequence[Path] = (), depth: int = _MA
     subfolders = [path for path in list_folders(folder) if not is_output_folder(path)]
     images = list_files(folder, SUFFIXES)
     videos = list_clips(folder)
-    names = {
-        (),
-        *(strip_roles(strip_media_suffix(path)) for path in (*subfolders, *videos) if not has_mask_word(path.name)),
+    maskable_names = {
+        strip_roles(strip_media_suffix(path)) for path in (*subfolders, *videos) if not has_mask_word(path.name)
     }
-    mask_subfolders = [path for path in subfolders if has_mask_word(path.name) and strip_roles(path.name) in names]
+    maskable_names.add(())  # what remains of a folder that is only called "masks"
+    mask_subfolders = [
+        path for path in subfolders if has_mask_word(path.name) and strip_roles(path.name) in maskable_names
+    ]
     # A folder that is only called "masks" serves everything here, and "a_masks" only the folder or video "a".
     generic_mask_folders = [*mask_folders, *(path for path in mask_subfolders if not strip_roles(path.name))]
     nested_mask_folders = [path for parent in generic_mask_folders for path in list_folders(parent)]
     paired = _pair_files(images, videos, generic_mask_folders, [*mask_subfolders, *nested_mask_folders])
     yield paired
 
+    # Decide which mask folders to pass down to each subfolder.
     mask_folders_by_name: dict[tuple[str, ...], list[Path]] = {}
     for path in (*mask_subfolders, *nested_mask_folders):
         mask_folders_by_name.setdefault(strip_roles(path.name), []).append(path)
@@ -102,18 +114,19 @@ def _pair_files(
 
 def _find_masks_beside(files: Sequence[Path]) -> set[Path]:
     """Return the masks among some files. For an unknown suffix such as ``_tumour``, a few files are opened."""
-    owners = find_owners(files, files)
-    by_suffix: dict[str, list[Path]] = {}
+    owners = find_owners(files, files)  # judging by names only: a_tumour.png → a.png
+    paths_by_suffix: dict[str, list[Path]] = {}
     for path, owner in owners.items():
         if not has_mask_word(strip_media_suffix(path)):  # a_left_mask does not show that b_left is a mask
-            by_suffix.setdefault(find_suffix(owner, path), []).append(path)
-    images = set(owners.values()) - owners.keys()
-    masks = {path for path in files if owners and has_mask_word(strip_media_suffix(path))} - images
-    for suffix, paths in by_suffix.items():
+            paths_by_suffix.setdefault(find_suffix(owner, path), []).append(path)
+    certain_images = set(owners.values()) - owners.keys()
+    masks = {path for path in files if owners and has_mask_word(strip_media_suffix(path))} - certain_images
+    for suffix, paths in paths_by_suffix.items():
         sample = paths[:: 1 + len(paths) // _NUM_INSPECTED]
         if suffix and any(path in find_masks_among([owners[path], path]) for path in sample):
             masks.update(paths)
-    return masks | {path for path, owner in owners.items() if owner in masks}
+    further_masks = {path for path, owner in owners.items() if owner in masks}  # such as a_mask_2 next to a_mask
+    return masks | further_masks
 
 
 def list_cases(
@@ -121,44 +134,64 @@ def list_cases(
 ) -> Iterator[tuple[Case, Media]]:
     """Yield each clip as a case, with the patient and split that follow from its folders or from ``cases.csv``.
 
-    ``others`` are the ids of further cases that the table may list.
+    Unreadable clips are recorded in ``listing``. ``others`` are the ids of further cases that the table may list.
     """
     root = listing.root
-    clips = []
-    for undivided in itertools.chain.from_iterable(map(_list_clips, folders)):
-        folder = undivided.paths[0].parent
-        outermost_first = [ancestor for ancestor in (*reversed(folder.parents), folder) if root in ancestor.parents]
-        patient_folder = next(
-            filter(None, (find_numbered_folder(ancestor, root) for ancestor in outermost_first)), None
-        )
-        patient = patient_folder.relative_to(root).as_posix() if patient_folder else ""
-        words = split_words(folder.relative_to(root).as_posix())
-        split = next((SPLITS[word] for word in words if word in SPLITS), None)
-        named_ancestors = itertools.takewhile(lambda ancestor: strip_roles(ancestor.name), outermost_first)
-        subset = "/".join(
-            ancestor.name
-            for ancestor in named_ancestors
-            if not (patient_folder and ancestor.is_relative_to(patient_folder))
-        )
-        # Not for DICOM and other exports, whose folders may be named after patients.
-        metadata = {"part": subset} if split and undivided.reader == "frames" else {}
-        for media in divide_stills(undivided, root, stills):
-            name = get_relative_name(root, media)
-            series = (
-                undivided.format_name(get_relative_name(root, undivided))
-                if undivided.reader == "frames" and undivided.label
-                else ""
-            )
-            with listing.skipping(media.format_name(name)):
-                image_size(media.source())
-                case = media.case(name, patient or series)
-                clips.append((replace(case, split=split, metadata={**case.metadata, **metadata}), media))
-    table = read_cases(root, [*(case.case_id for case, _ in clips), *listing.skipped, *others], listing.notes)
     cases = []
-    for case, _ in clips:
-        row = table.get(case.case_id, {})
-        cases.append(replace(case, group_id=row.get("group_id") or case.group_id, stratum=row.get("stratum", "")))
-    yield from zip(merge_same_name_patients(cases, root, stills), (media for _, media in clips), strict=True)
+    clips = []
+    for undivided_clip in itertools.chain.from_iterable(map(_list_clips, folders)):
+        location = _interpret_folder(undivided_clip.paths[0].parent, root)
+        are_images = undivided_clip.reader == "frames"
+        # Not for DICOM and other exports, whose folders may be named after patients.
+        metadata = {"part": location.subset} if location.split and are_images else {}
+        is_named_series = are_images and undivided_clip.label
+        series = undivided_clip.format_name(get_relative_name(root, undivided_clip)) if is_named_series else ""
+        for clip in divide_stills(undivided_clip, root, stills):
+            name = get_relative_name(root, clip)
+            with listing.skipping(clip.format_name(name)):
+                image_size(clip.source())  # raises if the clip is unreadable
+                case = clip.case(name, location.patient or series)
+                cases.append(replace(case, split=location.split, metadata={**case.metadata, **metadata}))
+                clips.append(clip)
+    row_by_id = read_cases(root, [*(case.case_id for case in cases), *listing.skipped, *others], listing.notes)
+    cases = [_apply_row(case, row_by_id.get(case.case_id, {})) for case in cases]
+    yield from zip(merge_same_name_patients(cases, root, stills), clips, strict=True)
+
+
+class _Location(NamedTuple):
+    """What the path of a folder shows about its clips. The examples are for ``test/hard/patient7/images``.
+
+    Attributes:
+        patient: the path of the outermost numbered folder, ``test/hard/patient7``; empty if there is none.
+        split: the split that a folder is named after, ``test``.
+        subset: the folders above the patient, and above any that is only named by a role: ``test/hard``.
+    """
+
+    patient: str
+    split: str | None
+    subset: str
+
+
+def _interpret_folder(folder: Path, root: Path) -> _Location:
+    ancestors = [ancestor for ancestor in (*reversed(folder.parents), folder) if root in ancestor.parents]
+    numbered_folders = (find_numbered_folder(ancestor, root) for ancestor in ancestors)
+    patient_folder = next(filter(None, numbered_folders), None)
+    words = split_words(folder.relative_to(root).as_posix())
+    subset_names = [
+        ancestor.name
+        for ancestor in itertools.takewhile(lambda ancestor: strip_roles(ancestor.name), ancestors)
+        if not (patient_folder and ancestor.is_relative_to(patient_folder))
+    ]
+    return _Location(
+        patient=patient_folder.relative_to(root).as_posix() if patient_folder else "",
+        split=next((SPLITS[word] for word in words if word in SPLITS), None),
+        subset="/".join(subset_names),
+    )
+
+
+def _apply_row(case: Case, row: Mapping[str, str]) -> Case:
+    """Return a case with the patient and the stratum of its row in ``cases.csv``."""
+    return replace(case, group_id=row.get("group_id") or case.group_id, stratum=row.get("stratum", ""))
 
 
 def _list_clips(folder: PairedFolder) -> list[Media]:

@@ -1,13 +1,25 @@
-"""The output folder of ``predict`` as a data set. Masks are pseudo-labels, unless they were corrected by hand since.
+"""Read the output folder of ``predict`` as a data set, in order to train on predicted or corrected masks.
 
-Predictions do not store the paths of their videos, since a path may identify a patient. They store a fingerprint of the
-content instead. The videos are searched for at ``dataset.videos`` if that is set. Otherwise they are searched for at
-the paths in ``paths.csv``, or by name in the folders next to the predictions.
+```text
+videos/a.mp4                the input of predict
+predictions/                the root of this data set
+    paths.csv               optional: case id → path of its video
+    a/masks/*.png           pseudo-labels, unless they were corrected by hand since
+    a/made.json             "video": the fingerprint of a.mp4
+    a/prediction.csv        the case id, and a column pixels/<class> for each foreground class
+```
+
+The result is a case ``a`` with the frames of ``a.mp4`` and the masks in ``a/masks``.
+
+The main task is to find the videos again. A prediction does not store the path of its video, which may identify a
+patient, but a *fingerprint*: a hash of the content. So candidate videos are listed, and their fingerprints compared.
+Candidates come from the setting ``dataset.videos``. Without it, they come from ``paths.csv``, or are looked up by
+name in the folders next to the predictions.
 """
 
 import glob
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
@@ -51,7 +63,7 @@ _ONLY_IMAGES_NOTE = Remark(
     "only the files in masks/ are read: to learn from corrections made in an annotation tool, put its export beside "
     "the videos, and train on their folder",
 )
-_UNRECORDED_WARNING = (
+_LEGACY_MASKS_WARNING = (
     "an earlier release predicted the masks, so corrections cannot be told: all count as model-labelled"
 )
 
@@ -71,12 +83,12 @@ class PredictedConfig(MaskConfig):
 
 
 class _Prediction(NamedTuple):
-    """The prediction for one video: its folder, case id, video fingerprint, and the model's foreground classes."""
+    """The description of the prediction for one video. The fingerprint is empty if none was stored."""
 
     folder: Path
-    name: str
-    video: str
-    objects: tuple[str, ...]
+    case_id: str
+    fingerprint: str
+    foreground_classes: tuple[str, ...]
 
 
 def can_read(root: Path) -> bool:
@@ -86,14 +98,16 @@ def can_read(root: Path) -> bool:
     folders = [folder for folder in list_folders(root) if not folder.name.startswith("_")]
     if not all((folder / "made.json").is_file() or is_healthy(folder.name) for folder in folders):
         return False
-    return any((folder / "masks").is_dir() for folder in folders) and not (
-        find_manifests(root) or list_clips(root, True)
-    )
+    if not any((folder / "masks").is_dir() for folder in folders):
+        return False
+    return not find_manifests(root) and not list_clips(root, volumes=True)
 
 
-@NewData.read_as(None)  # the predictions name their classes, and their videos are found as before
+# Ignore the model that is being evaluated, if any: the predictions define their own classes, and their videos must be
+# listed in the same way whichever model is used.
+@NewData.read_as(None)
 def index(root: Path | None, config: PredictedConfig) -> Index:
-    """List the predictions whose videos are found. Patients are those of the videos.
+    """List a case for each prediction whose video is found. The case has the patient and the split of its video.
 
     Raises:
         DataError: there are no predicted masks, no video is found, or masks do not match their frames.
@@ -106,99 +120,133 @@ def index(root: Path | None, config: PredictedConfig) -> Index:
         location = f"in {config.videos}" if config.videos else "beside it"
         raise DataError(
             f"The videos of the {counted(len(predictions), 'prediction')} in {root} were not found {location}: "
-            f"{join_truncated([prediction.name for prediction in predictions])}. Name what was given to predict with "
-            "dataset.videos=PATH; converted copies do not count."
+            f"{join_truncated([prediction.case_id for prediction in predictions])}. Name what was given to predict "
+            "with dataset.videos=PATH; converted copies do not count."
         )
-    files = {prediction.name: list_files(prediction.folder / "masks", SUFFIXES) for prediction in predictions}
-    # The masks of early releases do not record that a model made them. Their classes come from prediction.csv.
-    unrecorded = {
-        prediction.name: prediction.objects
+    mask_paths = {prediction.case_id: list_files(prediction.folder / "masks", SUFFIXES) for prediction in predictions}
+    # Mask files record that a model made them, and its classes. *Legacy* masks, from early releases, record neither.
+    legacy_classes = {
+        prediction.case_id: prediction.foreground_classes
         for prediction in predictions
-        if files[prediction.name] and not are_predicted(files[prediction.name])
+        if mask_paths[prediction.case_id] and not are_predicted(mask_paths[prediction.case_id])
     }
-    objects = next(iter(unrecorded.values()), ())
-    if objects and not (config.classes or config.mask_nonzero):
-        config = replace(config, classes=objects if len(objects) == 1 else ("background", *objects))
+    config = _apply_default_classes(config, next(iter(legacy_classes.values()), ()))
     mask_plan = make_mask_plan(config)
     listing = Listing(root, LAYOUT)
     cases = []
     for prediction in predictions:
-        if prediction.name not in videos:
-            listing.skipped[prediction.name] = "its video was not found: name the videos with dataset.videos=PATH"
-        elif not files[prediction.name]:
-            listing.skip_unannotated(prediction.name, "it has no mask")
+        case_id = prediction.case_id
+        if case_id not in videos:
+            listing.skipped[case_id] = "its video was not found: name the videos with dataset.videos=PATH"
+        elif not mask_paths[case_id]:
+            listing.skip_unannotated(case_id, "it has no mask")
         else:
-            cases.append(
-                _make_case(
-                    prediction,
-                    videos[prediction.name],
-                    files[prediction.name],
-                    mask_plan,
-                    prediction.name in unrecorded,
-                )
-            )
+            is_legacy = case_id in legacy_classes
+            cases.append(_make_case(prediction, videos[case_id], mask_paths[case_id], mask_plan, is_legacy))
     if not any(case.split == "train" for case in cases):  # as when only a test set was predicted
         cases = [replace(case, split=None) for case in cases]
-    if any(list_files(prediction.folder, (".xml", ".nrrd")) for prediction in predictions):
+    has_annotation_tool_files = any(list_files(prediction.folder, (".xml", ".nrrd")) for prediction in predictions)
+    if has_annotation_tool_files:
         listing.notes.append(_ONLY_IMAGES_NOTE)
     return index_with_masks(listing, cases, mask_plan, config)
 
 
 def _read_prediction(folder: Path) -> _Prediction:
-    table = folder / "prediction.csv"
-    row = next(iter(list(read_rows(table))), {}) if table.is_file() else {}
-    objects = tuple(column.removeprefix("pixels/") for column in row if column.startswith("pixels/"))
-    video = str(read_json(folder / "made.json").get("video", ""))
-    return _Prediction(folder, row.get("case_id") or folder.name, video, objects)
+    table_path = folder / "prediction.csv"
+    rows = list(read_rows(table_path)) if table_path.is_file() else []
+    first_row = rows[0] if rows else {}
+    classes = tuple(column.removeprefix("pixels/") for column in first_row if column.startswith("pixels/"))
+    fingerprint = str(read_json(folder / "made.json").get("video", ""))
+    return _Prediction(folder, first_row.get("case_id") or folder.name, fingerprint, classes)
+
+
+def _apply_default_classes(config: PredictedConfig, foreground_classes: tuple[str, ...]) -> PredictedConfig:
+    """Return the settings with these classes, unless there are none or the user has defined the classes."""
+    if not foreground_classes or config.classes or config.mask_nonzero:
+        return config
+    is_binary = len(foreground_classes) == 1
+    return replace(config, classes=foreground_classes if is_binary else ("background", *foreground_classes))
 
 
 def _make_case(
-    prediction: _Prediction, video: Case, files: Sequence[Path], mask_plan: MaskPlan, is_unrecorded: bool
+    prediction: _Prediction, video: Case, mask_paths: Sequence[Path], mask_plan: MaskPlan, is_legacy: bool
 ) -> Case:
     """Return a video with its predicted masks, and without any annotation of its own."""
-    frames = video.streams["video"]
-    names = [Path(path) for path in frames.paths] if frames.reader == "frames" else []
-    if len({path.stem.lower() for path in names}) == video.frames and not are_numbered(files[0], video.frames):
-        paths = pair_masks_with_frames(names, files, str(prediction.folder / "masks"), sparse=True)
-    else:
-        paths, _ = pair_by_frame_number(files, video.frames, prediction.folder, sparse=True, first=0)
-    source = mask_plan.source("frames", paths)
+    mask_per_frame = _pair_masks(video, mask_paths, prediction.folder)
+    mask_source = mask_plan.source("frames", mask_per_frame)
+    has_patient = video.group_id != video.case_id
     case = replace(
         drop_masks(video),
-        case_id=prediction.name,
-        group_id=prediction.name if video.group_id == video.case_id else video.group_id,
+        case_id=prediction.case_id,
+        group_id=video.group_id if has_patient else prediction.case_id,
         targets={},
         frame_targets={},
         points={},
-        labelled=find_labelled_frames(paths),
+        labelled=find_labelled_frames(mask_per_frame),
     )
-    if is_unrecorded:
-        source = replace(source, values=(), nonzero=True) if len(mask_plan.classes) == 1 else source
-        by_model = tuple(frame for frame, path in enumerate(paths) if path)
-        case = replace(case, model_labelled=by_model, notes=(*case.notes, _UNRECORDED_WARNING))
-    return replace(case, streams={**case.streams, "mask": source})
+    if is_legacy:  # corrected masks cannot be distinguished from predicted ones, so all count as predicted
+        if len(mask_plan.classes) == 1:
+            mask_source = replace(mask_source, values=(), nonzero=True)
+        frames_with_mask = tuple(frame for frame, path in enumerate(mask_per_frame) if path)
+        case = replace(case, model_labelled=frames_with_mask, notes=(*case.notes, _LEGACY_MASKS_WARNING))
+    return replace(case, streams={**case.streams, "mask": mask_source})
+
+
+def _pair_masks(video: Case, mask_paths: Sequence[Path], prediction_folder: Path) -> tuple[str, ...]:
+    """Return the path of each frame's mask, or "". Masks are named after the frames' image files, or by frame index."""
+    source = video.streams["video"]
+    image_paths = [Path(path) for path in source.paths] if source.reader == "frames" else []
+    has_unique_image_names = len({path.stem.lower() for path in image_paths}) == video.frames
+    if has_unique_image_names and not are_numbered(mask_paths[0], video.frames):
+        return pair_masks_with_frames(image_paths, mask_paths, str(prediction_folder / "masks"), sparse=True)
+    mask_per_frame, _ = pair_by_frame_number(mask_paths, video.frames, prediction_folder, sparse=True, first=0)
+    return mask_per_frame
 
 
 def _find_videos(root: Path, predictions: Sequence[_Prediction], videos_setting: str) -> dict[str, Case]:
-    """Return, by case id, the video of each prediction that has one."""
-    videos: dict[str, Case] = {}
+    """Return, by case id, the video of each prediction whose video can be found."""
+    matcher = _VideoMatcher(predictions)
     if videos_setting:
-        candidates = _list_videos_at(_resolve_videos_path(root, videos_setting))
+        matcher.search(_resolve_videos_path(root, videos_setting))
     else:
-        candidates = _search_nearby(root, predictions, videos)
-    for cases in candidates:
-        by_content: dict[str, list[Case]] = {}
-        for case in cases:
-            by_content.setdefault(video_fingerprint(case), []).append(case)
-        for prediction in predictions:
-            matches = by_content.get(prediction.video)
-            if prediction.name not in videos and prediction.video and matches:
-                videos[prediction.name] = next(
-                    (case for case in matches if case.case_id == prediction.name), matches[0]
-                )
-        if len(videos) == len(predictions):
-            break
-    return videos
+        _search_nearby(root, matcher)
+    return matcher.videos
+
+
+class _VideoMatcher:
+    """A search for the videos of predictions, by fingerprint.
+
+    Attributes:
+        predictions: the predictions whose videos are wanted.
+        videos: case id of a prediction → its video, for those found so far.
+    """
+
+    def __init__(self, predictions: Sequence[_Prediction]) -> None:
+        self.predictions = predictions
+        self.videos: dict[str, Case] = {}
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every prediction has its video."""
+        return len(self.videos) == len(self.predictions)
+
+    def search(self, path: Path, ignored_errors: tuple[type[Exception], ...] = ()) -> None:
+        """Compare the videos at a path with the predictions, until all are found. See `_list_candidate_videos`."""
+        for candidates in _list_candidate_videos(path, ignored_errors):
+            self._match(candidates)
+            if self.is_complete:
+                return
+
+    def _match(self, candidates: Sequence[Case]) -> None:
+        """Give each prediction the candidate with its fingerprint. Among copies, the one with its id is preferred."""
+        by_fingerprint: dict[str, list[Case]] = {}
+        for candidate in candidates:
+            by_fingerprint.setdefault(video_fingerprint(candidate), []).append(candidate)
+        for prediction in self.predictions:
+            copies = by_fingerprint.get(prediction.fingerprint)
+            if prediction.fingerprint and copies:
+                video = next((copy for copy in copies if copy.case_id == prediction.case_id), copies[0])
+                self.videos.setdefault(prediction.case_id, video)
 
 
 def _resolve_videos_path(root: Path, videos_setting: str) -> Path:
@@ -210,64 +258,82 @@ def _resolve_videos_path(root: Path, videos_setting: str) -> Path:
     return location.resolve()
 
 
-def _list_videos_at(path: Path) -> Iterator[Sequence[Case]]:
-    """Yield the videos at a path in each way that ``predict`` may have read them, also in earlier releases."""
-    yield from _list_in_each_way(path)
-    with keep_folders():
-        undivided = list(_list_in_each_way(path))
-    yield from undivided
+def _list_candidate_videos(path: Path, ignored_errors: tuple[type[Exception], ...]) -> Iterator[Sequence[Case]]:
+    """Yield one list of videos for each way in which ``predict`` may have read a path, until an error is ignored.
+
+    A fingerprint depends on how files were grouped into videos, so each grouping must be tried. Earlier releases
+    never divided a folder of frames into several recordings, which `keep_folders` reproduces.
+    """
+    with suppress(*ignored_errors):
+        yield from _list_with_each_layout(path)
+        with keep_folders():
+            undivided_listings = list(_list_with_each_layout(path))
+        yield from undivided_listings
 
 
-def _list_in_each_way(path: Path) -> Iterator[Sequence[Case]]:
-    """Yield the videos at a path as each matching layout lists them, and then as loose files."""
+def _list_with_each_layout(path: Path) -> Iterator[Sequence[Case]]:
+    """Yield the videos at a path as each matching data set lists them, and then as plain videos and as stills."""
     for spec in find_matching_datasets(registry(), path):
-        if spec.index != f"{__name__}:index":
+        is_this_layout = spec.index == f"{__name__}:index"
+        if not is_this_layout:
             with suppress(ConfigError, DataError):
                 _, root, config = resolve_dataset_config(registry(), str(path), [f"dataset={spec.name}"])
-                yield resolve(spec.unlabelled or spec.index)(root, config).cases
-    for nested in (False, True) if path.is_dir() else (False,):
+                list_cases = resolve(spec.unlabelled or spec.index)
+                yield list_cases(root, config).cases
+    nested_options = (False, True) if path.is_dir() else (False,)
+    for nested in nested_options:
         with suppress(DataError):
             yield list_videos_at(path, nested).cases
             yield list_videos_at(path, nested, divide=lambda media: divide_stills(media, path, stills=True)).cases
 
 
-def _search_nearby(
-    root: Path, predictions: Sequence[_Prediction], located: Mapping[str, Case]
-) -> Iterator[Sequence[Case]]:
-    """Yield the videos at each candidate path of each prediction.
-
-    The caller adds to ``located`` while it iterates, which ends the search for those predictions.
-    """
-    table = root / "paths.csv"
+def _search_nearby(root: Path, matcher: _VideoMatcher) -> None:
+    """Let the matcher search the likely paths of each prediction's video, until that video is found."""
+    table_path = root / "paths.csv"
+    rows = read_rows(table_path) if table_path.is_file() else ()
+    recorded_paths = {row.get("case_id"): row.get("path") or "" for row in rows}
     parent = root.resolve().parent
-    recorded_paths = {row.get("case_id"): row.get("path") or "" for row in read_rows(table)} if table.is_file() else {}
     siblings = [folder for folder in list_folders(parent) if folder != root.resolve()]
-    visited: set[Path] = set()
-    for prediction in predictions:
-        for path in _list_candidate_paths(prediction.name, recorded_paths.get(prediction.name, ""), parent, siblings):
-            if prediction.name in located:
+    searched_paths: set[Path] = set()
+    for prediction in matcher.predictions:
+        if recorded_path := recorded_paths.get(prediction.case_id):
+            likely_paths = _list_enclosing_folders(recorded_path)
+        else:
+            likely_paths = _find_by_name(prediction.case_id, parent, siblings)
+        for path in likely_paths:
+            if prediction.case_id in matcher.videos:
                 break
-            if path not in visited:
-                visited.add(path)
-                with suppress(OSError):
-                    yield from _list_videos_at(path)
+            if path not in searched_paths:
+                searched_paths.add(path)
+                matcher.search(path, ignored_errors=(OSError,))
+            if matcher.is_complete:
+                return
 
 
-def _list_candidate_paths(name: str, recorded_path: str, parent: Path, siblings: Sequence[Path]) -> Iterator[Path]:
-    """Yield the files and folders that may hold a video, given its case id and its entry in ``paths.csv``."""
-    if recorded_path:
-        # The entry may end with the label of a cine, in parentheses.
-        file = Path(recorded_path if Path(recorded_path).exists() else re.sub(r" \([^()]*\)$", "", recorded_path))
-        if file.exists():
-            yield file.parent
-            yield file.parent.parent  # a cine may span several folders
-        return
-    first_component = next(iter(PurePosixPath(name).parts), "")
+def _list_enclosing_folders(recorded_path: str) -> Iterator[Path]:
+    """Yield the two folders above an entry of ``paths.csv``, if it exists. A DICOM cine may span several folders."""
+    file = Path(recorded_path)
+    if not file.exists():  # the entry may end with the label of a cine: "scan.dcm (slice-03)"
+        file = Path(re.sub(r" \([^()]*\)$", "", recorded_path))
+    if file.exists():
+        yield file.parent
+        yield file.parent.parent
+
+
+def _find_by_name(case_id: str, parent: Path, siblings: Sequence[Path]) -> Iterator[Path]:
+    """Yield the paths next to the predictions that may hold a video, judging by the start of its case id.
+
+    For the id ``a/b``, these are each sibling folder that contains ``a`` or ``a.*``, and then ``a`` and ``a.*`` in
+    the parent folder itself.
+    """
+    first_component = next(iter(PurePosixPath(case_id).parts), "")
     if first_component in ("", "/", ".."):
         return
     pattern = glob.escape(first_component)
     for folder in (*siblings, parent):
         with suppress(OSError):  # we may lack the permission to read a sibling
             matches = [*folder.glob(pattern), *folder.glob(f"{pattern}.*")]
-            if matches:
-                yield from matches if folder == parent else [folder]
+            if folder == parent:
+                yield from matches
+            elif matches:
+                yield folder

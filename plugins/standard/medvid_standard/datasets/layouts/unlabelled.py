@@ -1,6 +1,23 @@
-"""Find videos of any supported format for prediction, in folders that follow no data set's layout.
+"""List the videos at a path, for data without annotations and without the folder structure of a known data set.
 
-Such videos are called *loose*. Masks that lie next to them are recognised and skipped.
+This is how ``predict`` reads whatever file, folder or wildcard pattern it is given. For example:
+
+```text
+clinic/
+    a.mp4                   → case "a"
+    a_mask.mp4              skipped: it is the mask of a.mp4
+    b/0001.png, 0002.png    → case "b": a folder of images is one video
+    smith.dcm               → a case with a pseudonym, since the name of a DICOM file may identify the patient
+    2024/c.mp4              → case "2024/c", but only if subfolders are searched (``nested``)
+```
+
+`list_videos_at` works in three steps:
+
+1. It groups the files into *clips*. A clip (`Media`) is the file or files of one video, not yet read.
+2. It reads the header of each clip, which gives a `Case`. An unreadable clip is skipped, and the reason is recorded.
+3. It replaces the names of DICOM clips with pseudonyms.
+
+A *disc* is a hospital's export of DICOM files, such as a CD, and is recognised by its file ``DICOMDIR``.
 """
 
 import functools
@@ -8,6 +25,7 @@ import glob
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 from medvid.cohort.pseudonyms import pseudonym
 from medvid.formatting import counted
@@ -33,11 +51,21 @@ from medvid_standard.formats import series
 from medvid_standard.formats.detect import clip_reader
 
 Divide = Callable[[Media], list[Media]]
-"""A function that divides a file or a folder of images into clips, for example one per still."""
+"""A function that may divide a clip into several, such as a folder of unrelated images into one clip per image."""
+
+
+class _ReadableClip(NamedTuple):
+    case: Case
+    clip: Media
+
+
+class _UnreadableClip(NamedTuple):
+    reason: str
+    clip: Media
 
 
 def index(root: Path | None, config: VideosConfig) -> Index:
-    """List the videos of a folder and its subfolders, with or without masks next to them: see `list_videos_at`.
+    """List the videos of a folder and its subfolders, ignoring any masks next to them. See `list_videos_at`.
 
     Raises:
         DataError: there are no videos.
@@ -47,36 +75,53 @@ def index(root: Path | None, config: VideosConfig) -> Index:
 
 
 def has_no_layout(path: Path, settings: Sequence[str]) -> bool:
-    """Return whether a path exists, matches no data set's layout, and no ``dataset…`` setting requires a layout."""
+    """Return whether a path must be read as plain videos: it exists, but is laid out like no known data set.
+
+    This is never so if the ``key=value`` settings choose or configure a data set. ``dataset.stills`` does not count,
+    because it also applies to plain videos.
+    """
     has_dataset_setting = any(
         setting.startswith("dataset") and not setting.startswith("dataset.stills=") for setting in settings
     )
-    return (
-        not has_dataset_setting and path.exists() and not find_matching_datasets(registry(), path, needs_labels=False)
-    )
+    if has_dataset_setting or not path.exists():
+        return False
+    return not find_matching_datasets(registry(), path, needs_labels=False)
 
 
 def find_loose(path: Path, stills: bool | None = None, chosen: Sequence[Path] = ()) -> Index:
-    """List the videos at a path. Subfolders are searched only if there are no others; otherwise a note mentions them.
+    """List the *loose* videos at a path, which are those that belong to no known data set.
 
-    ``stills`` is the setting ``dataset.stills``. For ``chosen``, see `list_videos_at`.
+    Videos in subfolders are listed only if the folder itself has none. Otherwise a note reports that they are left out.
+
+    Args:
+        path: a file, a folder or a wildcard pattern.
+        stills: whether the images of a folder are unrelated, rather than the frames of a video. None infers it.
+        chosen: see `list_videos_at`.
     """
     divide = functools.partial(divide_stills, root=_find_base(path), stills=stills)
     if chosen:
         return list_videos_at(path, divide=divide, chosen=chosen)
-    subfolders = [] if _is_disc(path) or not path.is_dir() else _list_input_folders(path)
-    suffixes = get_format_spec("video").suffixes + get_format_spec("nifti").suffixes
-    subfolders = [
-        folder for folder in subfolders if any(file.name.lower().endswith(suffixes) for file in folder.glob("*"))
-    ]
+    subfolders = _list_subfolders_with_videos(path)
+    if not subfolders:
+        return list_videos_at(path, divide=divide)
     try:
-        video_index = list_videos_at(path, divide=divide)
+        top_level_index = list_videos_at(path, divide=divide)
     except DataError:
-        if not subfolders:
-            raise
         return list_videos_at(path, nested=True, divide=divide)
     note = f"the videos in {counted(len(subfolders), 'subfolder')} are left out; predict finds them with dataset=videos"
-    return replace(video_index, notes=(note,)) if subfolders else video_index
+    return replace(top_level_index, notes=(note,))
+
+
+def _list_subfolders_with_videos(path: Path) -> list[Path]:
+    """List the subfolders that directly hold a video or NIfTI file. A disc has none, as it is always read whole."""
+    if _is_disc(path) or not path.is_dir():
+        return []
+    suffixes = get_format_spec("video").suffixes + get_format_spec("nifti").suffixes
+    return [
+        folder
+        for folder in _list_input_folders(path)
+        if any(file.name.lower().endswith(suffixes) for file in folder.glob("*"))
+    ]
 
 
 def list_videos_at(
@@ -98,90 +143,142 @@ def list_videos_at(
     Args:
         path: where to look; it may hold wildcards.
         nested: whether to search subfolders, whose names become part of the ids. Images beside videos are then ignored.
-        volumes: whether NRRD files count even if their folder has other clips.
+        volumes: whether NRRD files are listed even if there are other clips. They are often working copies of those.
         divide: divides a file or a folder of images into clips.
         chosen: files, folders or patterns below ``path``; if there are any, only these are listed.
-        by_recording: whether to divide folders of several recordings. If not, the caller does so later.
+        by_recording: whether a folder with the frames of several recordings, such as ``left_1.png`` and
+            ``right_1.png``, gives one case per recording. If not, the caller must divide it, see `Listing.divide`.
 
     Raises:
         DataError: nothing exists there, or nothing readable.
     """
     readable, unreadable = _find_cases(path, nested, volumes, divide, chosen)
-    base = _find_base(path)
-    cases = []
+    pseudonymiser = _DicomPseudonymiser(_find_base(path))
+    cases = [pseudonymiser.rename_case(case, clip) for case, clip in readable]
     skipped = {}
-    paths = {}  # pseudonym → real path
-    groups: dict[str, str] = {}
-
-    def pseudonymise(file: Path, media: Media, study: str = "") -> str:
-        label = media.label if media.origin == file else ""  # otherwise the file name identifies the cine
-        frame = f"/{media.stored[0]}" if media.stored and media.label else ""
-        name = pseudonym("file", f"{study}/{file.relative_to(base).as_posix()}{frame}")
-        paths[name] = f"{file.absolute()} ({label})" if label else str(file.absolute())
-        return name
-
-    for case, media in readable:
-        if media.reader in series.DICOM_READERS:
-            name = pseudonymise(media.paths[0], media, case.study_uid)
-            has_no_patient = media.format_name(case.group_id) == case.case_id
-            group = groups.setdefault(case.group_id, name) if has_no_patient else case.group_id
-            case = replace(case, case_id=name, group_id=group)
-        cases.append(case)
-    for name, (reason, media) in unreadable.items():
-        if media.reader in series.DICOM_READERS:
-            name = pseudonymise(media.paths[0], media)
-        elif (folder := path / name).is_dir() and any(clip_reader(clip) == "dicom" for clip in list_clips(folder)):
-            name = pseudonymise(folder, media)
-            reason = "its folder cannot be read as one cine: give its files one by one"
-        skipped[name] = reason
+    for name, (reason, clip) in unreadable.items():
+        if _is_dicom(clip):
+            skipped[pseudonymiser.make_pseudonym(clip.paths[0], clip)] = reason
+        elif _is_folder_with_dicom(path / name):
+            folder_pseudonym = pseudonymiser.make_pseudonym(path / name, clip)
+            skipped[folder_pseudonym] = "its folder cannot be read as one cine: give its files one by one"
+        else:
+            skipped[name] = reason
     if by_recording:
-        cases = Listing(path, LAYOUT, skipped).divide(cases)
-    return Index(cases=tuple(cases), outputs=(), skipped=skipped, paths=paths)
+        cases = Listing(path, LAYOUT, skipped).divide(cases)  # adds the cases that it cannot divide to `skipped`
+    return Index(cases=tuple(cases), outputs=(), skipped=skipped, paths=pseudonymiser.real_paths)
+
+
+class _DicomPseudonymiser:
+    """A generator of pseudonyms for the DICOM clips below one folder.
+
+    Attributes:
+        real_paths: each pseudonym made so far → the absolute path that it stands for.
+    """
+
+    def __init__(self, base: Path) -> None:
+        self.real_paths: dict[str, str] = {}
+        self._base = base
+        self._group_pseudonyms: dict[str, str] = {}
+
+    def rename_case(self, case: Case, clip: Media) -> Case:
+        """Return a DICOM case with a pseudonym as its id, and any other case unchanged."""
+        if not _is_dicom(clip):
+            return case
+        case_id = self.make_pseudonym(clip.paths[0], clip, case.study_uid)
+        # If the header names no patient, the group is the name of the file, which must be hidden too.
+        # All slices of that file then share the pseudonym of the first.
+        is_group_a_file_name = clip.format_name(case.group_id) == case.case_id
+        group_id = self._group_pseudonyms.setdefault(case.group_id, case_id) if is_group_a_file_name else case.group_id
+        return replace(case, case_id=case_id, group_id=group_id)
+
+    def make_pseudonym(self, path: Path, clip: Media, study_uid: str = "") -> str:
+        """Return the pseudonym of a clip, given its first file or its folder, and record it in `real_paths`."""
+        # The slices of one file differ in the index of their first frame within that file.
+        first_frame = f"/{clip.stored[0]}" if clip.stored and clip.label else ""
+        name = pseudonym("file", f"{study_uid}/{path.relative_to(self._base).as_posix()}{first_frame}")
+        is_one_of_several_in_path = bool(clip.label) and clip.origin == path
+        label_suffix = f" ({clip.label})" if is_one_of_several_in_path else ""
+        self.real_paths[name] = f"{path.absolute()}{label_suffix}"
+        return name
 
 
 def _find_cases(
     path: Path, nested: bool, volumes: bool = False, divide: Divide = lambda media: [media], chosen: Sequence[Path] = ()
-) -> tuple[list[tuple[Case, Media]], dict[str, tuple[str, Media]]]:
-    """Return the readable cases, not yet pseudonymised, and the error of each unreadable clip, with their files."""
-    disc = _is_disc(path)
-    base = _find_base(path)
+) -> tuple[list[_ReadableClip], dict[str, _UnreadableClip]]:
+    """Return the readable clips, and the unreadable ones by name. The arguments are those of `list_videos_at`."""
+    is_disc = _is_disc(path)
     if chosen or not path.exists():
-        paths = list(dict.fromkeys(match for pattern in chosen or [path] for match in _match_pattern(pattern)))
-        clips = [clip for media in _list_chosen(paths, is_explicit=bool(chosen)) for clip in divide(media)]
+        matches = [match for pattern in chosen or [path] for match in _match_pattern(pattern)]
+        clips = _divide_all(_list_clips_among(list(dict.fromkeys(matches)), is_explicit=bool(chosen)), divide)
     elif path.is_file():
         clips = locate_all(path.parent, path.name)
-    elif not nested and not disc and list_files(path, frames.SUFFIXES):
-        clips = divide(_make_frames_clip(path))
-        return [
-            (media.case(get_relative_name(path, media) if media.is_still else path.name), media) for media in clips
-        ], {}
+    elif is_disc:
+        clips = _divide_all(_list_nested_dicom_clips(path), divide)
+    elif not nested and list_files(path, frames.SUFFIXES):
+        return _read_image_folder(path, divide), {}
     else:
-        clips = [] if disc else list(_walk_clips(path, nested, volumes))
-        if all(media.reader in series.DICOM_READERS and media.paths[0].parent != path for media in clips):
-            clips = [media for media in _walk_clips(path, nested=True) if media.reader in series.DICOM_READERS]
-        if not (clips or disc or volumes):
-            clips = list(_walk_clips(path, nested, volumes=True))
-        clips = [clip for media in clips for clip in divide(media)]
+        clips = _divide_all(_search_folder(path, nested, volumes), divide)
     clips = join_folders(clips)
     if not clips:
         raise DataError(
             f"{path} holds no video and no folder of frames to predict on. Give a video (such as MP4, AVI, DICOM or "
             "NIfTI), or its folder."
         )
+    return _read_headers(clips, path)
+
+
+def _divide_all(clips: Sequence[Media], divide: Divide) -> list[Media]:
+    return [divided_clip for clip in clips for divided_clip in divide(clip)]
+
+
+def _read_image_folder(folder: Path, divide: Divide) -> list[_ReadableClip]:
+    """Return the images of a folder as one case named after the folder, or as one case per still."""
     readable = []
-    skipped = {}
-    for media in clips:
-        is_frame_folder = (
-            media.reader == "frames" and not path.is_file() and not media.is_still and media.origin != base
-        )
-        relative_path = (media.paths[0].parent if is_frame_folder else media.origin).relative_to(base).as_posix()
+    for clip in divide(_make_frames_clip(folder)):
+        name = get_relative_name(folder, clip) if clip.is_still else folder.name
+        readable.append(_ReadableClip(clip.case(name), clip))
+    return readable
+
+
+def _search_folder(folder: Path, nested: bool, volumes: bool) -> list[Media]:
+    """Return the clips in a folder. If there are none, DICOM files at any depth are tried, and then NRRD files."""
+    clips = list(_walk_clips(folder, nested, volumes))
+    has_only_dicom_in_subfolders = all(_is_dicom(clip) and clip.paths[0].parent != folder for clip in clips)
+    if not clips or has_only_dicom_in_subfolders:
+        clips = _list_nested_dicom_clips(folder)
+    if not clips and not volumes:
+        clips = list(_walk_clips(folder, nested, volumes=True))
+    return clips
+
+
+def _list_nested_dicom_clips(folder: Path) -> list[Media]:
+    return [clip for clip in _walk_clips(folder, nested=True) if _is_dicom(clip)]
+
+
+def _read_headers(clips: Sequence[Media], path: Path) -> tuple[list[_ReadableClip], dict[str, _UnreadableClip]]:
+    """Make a case of each clip that was found at a path. Return the readable clips, and the unreadable ones by name.
+
+    Raises:
+        DataError: the path itself is the only clip, and is unreadable.
+    """
+    base = _find_base(path)
+    readable = []
+    unreadable = {}
+    for clip in clips:
+        # Frames are named after their folder, even if it holds only one image.
+        is_frame_folder = clip.reader == "frames" and not clip.is_still and not path.is_file() and clip.origin != base
+        location = clip.paths[0].parent if is_frame_folder else clip.origin
+        relative_path = location.relative_to(base).as_posix()
         try:
-            readable.append((media.case(relative_path if is_frame_folder else get_relative_name(base, media)), media))
+            case = clip.case(relative_path if is_frame_folder else get_relative_name(base, clip))
         except DataError as error:
-            if len(clips) == 1 and media.origin == path:
+            if len(clips) == 1 and clip.origin == path:
                 raise
-            skipped[media.format_name(relative_path)] = str(error), media
-    return readable, skipped
+            unreadable[clip.format_name(relative_path)] = _UnreadableClip(str(error), clip)
+        else:
+            readable.append(_ReadableClip(case, clip))
+    return readable, unreadable
 
 
 def _find_base(path: Path) -> Path:
@@ -202,21 +299,30 @@ def _match_pattern(pattern: Path) -> list[Path]:
     return [base / name for name in names]
 
 
-def _list_chosen(paths: Sequence[Path], is_explicit: bool) -> list[Media]:
-    """Return the clips among some paths.
+def _list_clips_among(paths: Sequence[Path], is_explicit: bool) -> list[Media]:
+    """Return the clips among some files and folders, without masks.
 
-    Single images and folders of videos count only if the user chose these paths explicitly, or there are no clips.
+    Video files and folders of images are always clips. The remaining paths, such as single images and folders of
+    videos, are used only if the user named them (``is_explicit``), or if there are no such clips.
     """
     paths = sorted(paths, key=lambda path: natural_key(str(path)))
     masks = find_masks_among(paths)
-    files = [path for path in paths if path.is_file() and clip_reader(path) and path not in masks]
-    folders = [path for path in paths if path.is_dir() and list_files(path, frames.SUFFIXES) and path not in masks]
-    clips = [*group_into_clips(files), *map(_make_frames_clip, folders)]
+    video_files = [path for path in paths if path.is_file() and clip_reader(path) and path not in masks]
+    image_folders = [
+        path for path in paths if path.is_dir() and list_files(path, frames.SUFFIXES) and path not in masks
+    ]
+    clips = [*group_into_clips(video_files), *map(_make_frames_clip, image_folders)]
+    if is_explicit or not clips:
+        clips += _list_remaining_clips([path for path in paths if path not in masks and path not in image_folders])
+    return list(dict.fromkeys(clips))
+
+
+def _list_remaining_clips(paths: Sequence[Path]) -> list[Media]:
+    """Return the clips inside the folders among some paths, and then the images, as one clip per parent folder."""
+    clips: list[Media] = []
     images_by_folder: dict[Path, list[Path]] = {}
-    if clips and not is_explicit:
-        return list(dict.fromkeys(clips))
     for path in paths:
-        if path in masks or path in folders or is_output_folder(path):
+        if is_output_folder(path):
             continue
         if find_manifests(path):
             raise DataError(f"{path} has a manifest, which is not read beside other paths. Give it alone.")
@@ -226,60 +332,70 @@ def _list_chosen(paths: Sequence[Path], is_explicit: bool) -> list[Media]:
             images_by_folder.setdefault(path.parent, []).append(path)
     for images in images_by_folder.values():
         is_still = len(images) == 1
-        clips.append(
-            Media("frames", tuple(sort_frame_paths(images)), is_still=is_still, notes=(STILLS,) if is_still else ())
-        )
-    return list(dict.fromkeys(clips))
+        notes = (STILLS,) if is_still else ()
+        clips.append(Media("frames", tuple(sort_frame_paths(images)), is_still=is_still, notes=notes))
+    return clips
 
 
 def _walk_clips(folder: Path, nested: bool, volumes: bool = False, ancestors: tuple[Path, ...] = ()) -> Iterator[Media]:
-    """Yield the clips and folders of frames that are not masks, subfolders last; circular links are not followed."""
-    resolved = folder.resolve()
-    if resolved in ancestors:
+    """Yield the clips in a folder, without masks: its video files, its folders of frames, and then any deeper clips.
+
+    ``ancestors`` are the folders above this one in the recursion, so that a circular link is not followed.
+    """
+    resolved_folder = folder.resolve()
+    if resolved_folder in ancestors:
         return
-    folders = _list_input_folders(folder)
-    files = list_clips(folder, volumes)
-    frame_folders: dict[Path, list[Media]] = {}
-    for subfolder in folders:
-        if not list_files(subfolder, frames.SUFFIXES):
-            clips = _list_dicom_clips(subfolder)
-            if any(media.origin == subfolder for media in clips):
-                frame_folders[subfolder] = clips
-        elif not (nested and list_clips(subfolder, volumes)):
-            frame_folders[subfolder] = [_make_frames_clip(subfolder)]
-    masks = find_masks_among([*files, *folders])
-    yield from group_into_clips([file for file in files if file not in masks])
-    for subfolder, clips in frame_folders.items():
-        if subfolder not in masks:
-            yield from clips
+    subfolders = _list_input_folders(folder)
+    video_files = list_clips(folder, volumes)
+    frame_clips = {subfolder: _list_frame_clips(subfolder, nested, volumes) for subfolder in subfolders}
+    masks = find_masks_among([*video_files, *subfolders])
+    subfolders = [subfolder for subfolder in subfolders if subfolder not in masks]
+
+    yield from group_into_clips([file for file in video_files if file not in masks])
+    for subfolder in subfolders:
+        yield from frame_clips[subfolder]
     if not nested:
         return
-    for subfolder in folders:
-        if subfolder not in masks and (
-            subfolder not in frame_folders or frame_folders[subfolder][0].reader != "frames"
-        ):
-            nested_clips = _walk_clips(subfolder, nested, volumes, (*ancestors, resolved))
-            yield from (
-                media for media in nested_clips if subfolder not in frame_folders or media.paths[0].parent != subfolder
-            )
+    for subfolder in subfolders:
+        is_image_folder = any(clip.reader == "frames" for clip in frame_clips[subfolder])
+        if is_image_folder:
+            continue
+        is_dicom_folder = bool(frame_clips[subfolder])
+        for clip in _walk_clips(subfolder, nested, volumes, (*ancestors, resolved_folder)):
+            is_already_listed = is_dicom_folder and clip.paths[0].parent == subfolder
+            if not is_already_listed:
+                yield clip
+
+
+def _list_frame_clips(folder: Path, nested: bool, volumes: bool) -> list[Media]:
+    """Return the clips of a folder that has one file per frame, as images or DICOM; empty for any other folder."""
+    if list_files(folder, frames.SUFFIXES):
+        are_images_beside_videos = nested and list_clips(folder, volumes)
+        return [] if are_images_beside_videos else [_make_frames_clip(folder)]
+    files = list_clips(folder)
+    dicom_clips = group_into_clips(files) if are_dicom(files) else []
+    has_multi_file_clip = any(clip.origin == folder for clip in dicom_clips)
+    return dicom_clips if has_multi_file_clip else []
 
 
 def _list_input_folders(folder: Path) -> list[Path]:
-    """List the subfolders, except those of earlier results, whose overlays would pass for videos."""
+    """List the subfolders, except those of earlier results, whose overlays would be mistaken for videos."""
     return [subfolder for subfolder in list_folders(folder) if not is_output_folder(subfolder)]
 
 
-def _list_dicom_clips(folder: Path) -> list[Media]:
-    """Return the clips of a folder if all are DICOM."""
-    files = list_clips(folder)
-    return group_into_clips(files) if are_dicom(files) else []
-
-
 def _make_frames_clip(folder: Path) -> Media:
-    """Return the images of a folder as a clip."""
-    files = list_frames(folder) or list_files(folder, frames.SUFFIXES)
-    masks = find_masks_among(files)
-    return join_frames(folder, [file for file in files if file not in masks] or files)
+    """Return the images of a folder as a clip, without the masks among them, unless all look like masks."""
+    images = list_frames(folder) or list_files(folder, frames.SUFFIXES)
+    masks = find_masks_among(images)
+    return join_frames(folder, [image for image in images if image not in masks] or images)
+
+
+def _is_dicom(clip: Media) -> bool:
+    return clip.reader in series.DICOM_READERS
+
+
+def _is_folder_with_dicom(path: Path) -> bool:
+    return path.is_dir() and any(clip_reader(file) == "dicom" for file in list_clips(path))
 
 
 def _is_disc(path: Path) -> bool:
