@@ -316,7 +316,7 @@ def test_few_patients_do_not_choose_the_checkpoint():
     assert planned(few)[1].split.val == 0
     assert planned(few, "split.val=0.2")[1].split.val == 0.2
     assert planned(replace(few, test=0))[1].split.val == 0.15  # or the result would be that of the training cases
-    assert planned(few, searches=True)[1].split.val == 0.15
+    assert planned(few, is_search=True)[1].split.val == 0.15
     config = planned(replace(few, val_fixed=True))[1]
     assert config.train.evaluate_every == config.train.epochs
     assert planned(replace(MASKS, patients=3000, videos=3000))[1].split.val == 0.01
