@@ -1,6 +1,15 @@
 """Read annotation lists with lines of ``path class`` and no header, as the rows of a manifest.
 
-This is the format of video classification toolkits such as MMAction2, with one list per split.
+This is the format of video classification toolkits such as MMAction2, with one list per split. If train.txt is::
+
+    videos/walk/a.mp4 0
+    videos/run/b.mp4 1
+
+the result is two rows of the split ``train``. Their labels are ``walk`` and ``run``, since each class number has a
+folder of its own; a file label_map.txt can also name the classes. For a folder of extracted frames, MMAction2 puts the
+number of frames before the class: ``walk/a 120 0``.
+
+`find_lists` recognises such files, and `read_lists` reads them.
 """
 
 import functools
@@ -36,6 +45,8 @@ from medvid_standard.tables.text import decode
 _FRAME_COUNT = "listed frames"
 _LIST_SUFFIXES = (".csv", ".tsv", ".txt")
 _SPLIT_PRIORITY = ("test", "val", "train")  # a video stays in the first of these that lists it
+_PREVIEW_BYTES = 4096
+_PREVIEW_LINES = 5
 _WORD = re.compile(r'[^\s,;"]+')
 _HEADER = re.compile(rf".*[,;\t].*|(.* )?(file|{'|'.join(FILE_ALIASES)})( .*)?", re.IGNORECASE)
 _FRACTION = re.compile(r"-?\d*\.\d*[1-9]\d*")
@@ -65,9 +76,11 @@ def find_lists(root: Path) -> dict[Path, str]:
     splits = {path: split for path in paths if (split := _find_split(path))}
     # A file that is called exactly val.csv is never ignored: if it is not a valid list, reading it reports why.
     lists = [path for path in splits if path.stem.lower() in SPLITS or _read_first_lines(path)]
-    training = [path for path in lists if splits[path] == "train" and _has_classes(path)]
-    if not training or (training == lists and all(map(_repeats_class_folders, lists))):
+    training_lists = [path for path in lists if splits[path] == "train" and _has_classes(path)]
+    if not training_lists:
         return {}
+    if training_lists == lists and all(map(_repeats_class_folders, lists)):
+        return {}  # the layout class-folders reads these data instead
     return {path: split for split in _SPLIT_PRIORITY for path in lists if splits[path] == split}
 
 
@@ -80,13 +93,14 @@ def _find_split(path: Path) -> str:
 def _read_first_lines(path: Path) -> list[_Line]:
     """Return the first lines of a list; none if the file is something else. A header may stand below a title."""
     with suppress(DataError, OSError), path.open("rb") as file:
-        lines = _split_lines(path, file.read(4096), [])[:5]
+        lines = _split_lines(path, file.read(_PREVIEW_BYTES), [])[:_PREVIEW_LINES]
         if all(map(_may_name_video, lines)) and path.stat().st_size <= limits.TABLE_BYTES:
             return lines
     return []
 
 
 def _may_name_video(line: _Line) -> bool:
+    """Return whether a line starts with a media file's name, or with another name that is no column header."""
     return bool(reader_by_name(line.name) or (line.cells and not _HEADER.fullmatch(line.name)))
 
 
@@ -117,18 +131,25 @@ def _pair_with_top_folders(lines: list[_Line], root: Path) -> set[tuple[str, str
 
 
 def _is_one_to_one(pairs: Collection[tuple[str, str]]) -> bool:
+    """Return whether, in pairs of (class, folder), each class has exactly one folder and each folder one class."""
     return len({label for label, _ in pairs}) == len({folder for _, folder in pairs}) == len(pairs)
 
 
 def _split_lines(path: Path, data: bytes, notes: list[Note]) -> list[_Line]:
-    """Split each line after the video's name, which may hold spaces: at its ending, or else before the last numbers."""
+    """Split each line into the video's name, which may hold spaces, and the cells after it.
+
+    The name ends with the last word that has a media suffix (``my clip.mp4 cat``), or else with the last word that is
+    no integer (``my clip 120 3``), or else with the first word.
+    """
     lines = []
     for number, text in enumerate(decode(path, data, notes).splitlines(), 1):
         if words := list(_WORD.finditer(text)):
-            with_ending = [word for word in words if reader_by_name(word[0])]
-            not_numbers = [word for word in words if not word[0].lstrip("-").isdecimal()]
-            end = (with_ending or not_numbers or words[:1])[-1].end()
-            lines.append(_Line(path, number, text[words[0].start() : end], _WORD.findall(text, end)))
+            media_words = [word for word in words if reader_by_name(word[0])]
+            non_integer_words = [word for word in words if not word[0].lstrip("-").isdecimal()]
+            last_word_of_name = (media_words or non_integer_words or words[:1])[-1]
+            name_end = last_word_of_name.end()
+            name = text[words[0].start() : name_end]
+            lines.append(_Line(path, number, name, _WORD.findall(text, name_end)))
     return lines
 
 
@@ -141,16 +162,21 @@ def read_lists(lists: dict[Path, str], config: ManifestConfig) -> tuple[list[Row
     if len(set(lists.values())) < len(lists):
         raise DataError(f"Of {', '.join(map(str, lists))}, several are of one split. Keep one for each.")
     table = Table(list(lists)[-1], [], {}, [])
-    base = Path(os.path.abspath(table.path.parent))
+    list_folder = Path(os.path.abspath(table.path.parent))
     lines = [line for path in lists for line in _split_lines(path, path.read_bytes(), table.notes)]
     has_frame_counts = any(len(line.cells) == 2 and not reader_by_name(line.name) for line in lines)  # MMAction2
     rows: dict[Path, Row] = {}
-    for line, file in zip(lines, _find_videos(lines, base), strict=True):
+    for line, file in zip(lines, _find_videos(lines, list_folder), strict=True):
         has_frame_count = has_frame_counts and file.is_dir()
         label = _read_label(line, has_frame_count)
         earlier_label = rows[file].cells["label"] if file in rows else ""
         if not earlier_label:
-            cells = {"file": str(file), "case_id": _name_case(file, base), "label": label, "split": lists[line.path]}
+            cells = {
+                "file": str(file),
+                "case_id": _name_case(file, list_folder),
+                "label": label,
+                "split": lists[line.path],
+            }
             if has_frame_count and line.cells and not are_folders_kept():
                 cells[_FRAME_COUNT] = _read_frame_count(line, file)
             rows[file] = Row(line.number, cells)
@@ -163,19 +189,26 @@ def read_lists(lists: dict[Path, str], config: ManifestConfig) -> tuple[list[Row
     return _name_classes(list(rows.values()), table, config)
 
 
-def _find_videos(lines: list[_Line], base: Path) -> list[Path]:
+def _find_videos(lines: list[_Line], list_folder: Path) -> list[Path]:
     """Return the video of each line: in the usual folders, in one named like its list, or else anywhere below."""
-    folders = (base, base / "videos", base / "rawframes", base.parent, base.parent / "videos")
-    get_finder = functools.cache(lambda: index_files(base, with_frames=True))
+    folders = (
+        list_folder,
+        list_folder / "videos",
+        list_folder / "rawframes",
+        list_folder.parent,
+        list_folder.parent / "videos",
+    )
+    get_finder = functools.cache(lambda: index_files(list_folder, with_frames=True))
     listed_folders: dict[Path, str] = {}  # a missing video must not match one of the same name in another folder
     videos = []
     for line in lines:
-        candidates = (folder / respell_path(folder, line.name) for folder in (*folders, base / line.path.stem))
+        candidates = (folder / respell_path(folder, line.name) for folder in (*folders, list_folder / line.path.stem))
         match = next(filter(os.path.exists, candidates), None) or get_finder().find(line.name, line.path)
-        video = Path(os.path.abspath(base / match))
+        video = Path(os.path.abspath(list_folder / match))
         listed_folder = PureWindowsPath(line.name).parent.name
-        if not match or listed_folders.setdefault(video, listed_folder) != listed_folder:
-            raise line.make_error(f"no video of its own is found for {line.name!r} in {base}. {_FORMAT_ADVICE}")
+        is_taken_by_other_line = listed_folders.setdefault(video, listed_folder) != listed_folder
+        if not match or is_taken_by_other_line:
+            raise line.make_error(f"no video of its own is found for {line.name!r} in {list_folder}. {_FORMAT_ADVICE}")
         videos.append(video)
     return videos
 
@@ -210,9 +243,9 @@ def take_listed_frames(images: Media, row: Row) -> Media:
     return replace(images, paths=images.paths[: int(row.cells[_FRAME_COUNT])])
 
 
-def _name_case(video: Path, base: Path) -> str:
+def _name_case(video: Path, list_folder: Path) -> str:
     """Return a video's path without its ending, from the lowest folder that it shares with the lists."""
-    common_folder = next((folder for folder in video.parents if base.is_relative_to(folder)), video.parent)
+    common_folder = next((folder for folder in video.parents if list_folder.is_relative_to(folder)), video.parent)
     return video.with_name(strip_media_suffix(video)).relative_to(common_folder).as_posix()
 
 
@@ -221,14 +254,14 @@ def _name_classes(rows: list[Row], table: Table, config: ManifestConfig) -> tupl
 
     Numbers are kept if the settings or the model already use them as class names.
     """
-    new_data = NewData.get_current()
-    known_classes = (
-        config.labels or config.classes or (new_data.list_classes("classification", "ordinal") if new_data else ())
-    )
+    trained_model = NewData.get_current()  # None unless the data are read for a trained model
+    model_classes = trained_model.list_classes("classification", "ordinal") if trained_model else ()
+    known_classes = config.labels or config.classes or model_classes
     column = replace(table, rows=[(number, row.cells) for number, row in enumerate(rows, 1)]).column("label")
     labels = set(column.texts.values())
     names = _find_class_names(rows, table)
-    if not all(label.isdecimal() and label in names and label not in known_classes for label in labels):
+    are_named_numbers = all(label.isdecimal() and label in names and label not in known_classes for label in labels)
+    if not are_named_numbers:
         names = column.classes(known_classes, "labels")
     elif not known_classes:
         config = replace(config, labels=tuple(names[label] for label in sorted(labels, key=int)))

@@ -12,7 +12,7 @@ from medvid_standard.tables.spellings import quote_spellings
 
 
 def list_classes(
-    labels: list[tuple[int, str]], configured: tuple[str, ...], setting: str, table: Path, min_classes: int = 2
+    labels: list[tuple[int, str]], configured: tuple[str, ...], setting: str, table_path: Path, min_classes: int = 2
 ) -> tuple[str, ...]:
     """Return the class names in order: the configured ones, or else those in the table.
 
@@ -20,20 +20,20 @@ def list_classes(
         labels: the row number and class name of each label, in the spelling of `TableColumn.classes`.
         configured: the class names from the settings, if any.
         setting: the name of that setting, for error messages.
-        table: the path of the table, for error messages.
+        table_path: the path of the table, for error messages.
         min_classes: the number of classes that training needs. New data for a trained model need at most one.
     """
     names = tuple(configured) or order_for_model({name for _, name in labels})
     for number, name in labels:
         if name not in names:
             raise DataError(
-                f"{table}, row {number}: the label {name!r} is not in dataset.{setting}={list(names)}."
+                f"{table_path}, row {number}: the label {name!r} is not in dataset.{setting}={list(names)}."
                 f"{did_you_mean(name, names)} Correct the row, or add the name."
             )
     if len(names) < (min(1, min_classes) if NewData.get_current() else min_classes):
         problem = f"every label is {names[0]!r}" if names else "no row names a label"
         raise DataError(
-            f"{table}: {problem}. There must be "
+            f"{table_path}: {problem}. There must be "
             f"{'at least one' if min_classes == 1 else 'at least two to distinguish'}; if there are others that no "
             f"row has, name all with dataset.{setting}=[…]."
         )
@@ -41,14 +41,18 @@ def list_classes(
 
 
 def find_frame_classes(
-    labels: list[tuple[int, str]], configured: tuple[str, ...], table: Path
+    labels: list[tuple[int, str]], configured: tuple[str, ...], table_path: Path
 ) -> tuple[tuple[str, ...], dict[str, str]]:
     """Return the frame classes in order, and the canonical spelling of each label. ``labels`` are (row, text) pairs."""
-    new_data = NewData.get_current()
-    known_classes = configured or (new_data.list_classes("frame_classification", "instants") if new_data else ())
-    spellings = TableColumn(table, "frame_labels", dict(enumerate(name for _, name in labels))).classes(known_classes)
+    trained_model = NewData.get_current()
+    known_classes = configured or (
+        trained_model.list_classes("frame_classification", "instants") if trained_model else ()
+    )
+    spellings = TableColumn(table_path, "frame_labels", dict(enumerate(name for _, name in labels))).classes(
+        known_classes
+    )
     labels = [(number, spellings[name]) for number, name in dict.fromkeys(labels) if spellings[name]]
-    return list_classes(labels, configured, "frame_classes", table, min_classes=0), spellings
+    return list_classes(labels, configured, "frame_classes", table_path, min_classes=0), spellings
 
 
 def match_frame_class(label: str, spellings: Mapping[str, str], notes: list[Note]) -> str:

@@ -1,6 +1,17 @@
-"""The keypoint table of DeepLabCut and Lightning Pose: a row per image or frame, and columns for each body part.
+"""Read the keypoint table of DeepLabCut and Lightning Pose: a row per image or frame, and columns for each body part.
 
-sleap-io reads it too, but would bring pandas, h5py, pynwb and Skia. As in medvid, 0 is the centre of the first pixel.
+Its header has several rows, each with a title in the first cell::
+
+    scorer,anna,anna,anna,anna
+    bodyparts,nose,nose,tail,tail
+    coords,x,y,x,y
+    labeled-data/mouse/img007.png,10,20,80,25
+
+`open_body_parts` turns this into a table for the nose and one for the tail, each with the columns frame, point, x and
+y. `find_frames` then finds the frame that each image shows, here frame 7 of a video.
+
+As in medvid, 0 is the centre of the first pixel. sleap-io reads this format too, but needs pandas, h5py, pynwb and
+Skia.
 """
 
 import re
@@ -20,6 +31,7 @@ from medvid_standard.tables.text import Line
 
 IMAGE_FOLDER = "labeled-data"
 _SCENE = "single"  # DeepLabCut's name of the pseudo-individual for keypoints that belong to no animal
+_VISIBLE = 2  # COCO's flag for a visible point
 
 
 def open_body_parts(path: Path) -> tuple[dict[str, Table], dict[int, Path]]:
@@ -32,47 +44,58 @@ def open_body_parts(path: Path) -> tuple[dict[str, Table], dict[int, Path]]:
     titles = [column_key(next(filter(None, cells))) for _, cells in lines]
     if not {"bodyparts", "coords"} <= set(titles):
         return {}, {}
-    start = titles.index("coords") + 1
-    header = {title: cells for title, (_, cells) in zip(titles[:start], lines, strict=False)}
-    body = lines[start:]
+    num_header_rows = titles.index("coords") + 1
+    header = {title: cells for title, (_, cells) in zip(titles[:num_header_rows], lines, strict=False)}
+    body = lines[num_header_rows:]
     coords = [column_key(cell) for cell in header["coords"]]
-    body_parts = _find_columns(path, header, coords, body)
-    frames = {row: "/".join(filter(None, cells[: coords.index("x")])).replace("\\", "/") for row, cells in body}
+    columns_by_body_part = _find_columns(path, header, coords, body)
+
+    # The cells before the first x identify the row: by a frame number, or by an image's path, whole or in components.
+    first_x = coords.index("x")
+    row_names = {row: "/".join(filter(None, cells[:first_x])).replace("\\", "/") for row, cells in body}
     images = {}
-    if not any(map(parse_number_cell, frames.values())):
+    if not any(map(parse_number_cell, row_names.values())):
         is_next_to_images = path.parent.parent.name == IMAGE_FOLDER
-        images = {row: path.parent / (Path(name).name if is_next_to_images else name) for row, name in frames.items()}
-    tables = {name: Table(path, [], {key: f"{name} {key}" for key in "xy"}, [], notes) for name in body_parts}
+        for row, name in row_names.items():
+            images[row] = path.parent / (Path(name).name if is_next_to_images else name)
+
+    tables = {name: Table(path, [], {"x": f"{name} x", "y": f"{name} y"}, [], notes) for name in columns_by_body_part}
     for row, cells in body:
         check_width(path, len(coords), row, cells)
+        frame = str(row) if images else row_names[row]
         filled_cells = {position: cell.replace(",", ".") for position, cell in enumerate(cells) if cell not in UNKNOWN}
-        for name, columns in body_parts.items():
+        for name, columns in columns_by_body_part.items():
             point = {key: filled_cells.get(position, "") for key, position in columns.items()}
-            visible = parse_number_cell(point.get("visible", ""))
-            if visible is None or visible.value == 2:  # unlike COCO, Lightning Pose ignores where a hidden point lies
-                tables[name].rows.append((row, point | {"point": name, "frame": str(row) if images else frames[row]}))
+            visibility = parse_number_cell(point.get("visible", ""))
+            # Unlike COCO, Lightning Pose ignores where a hidden point lies.
+            if visibility is None or visibility.value == _VISIBLE:
+                tables[name].rows.append((row, point | {"point": name, "frame": frame}))
     return tables, images
 
 
 def _find_columns(
     path: Path, header: Mapping[str, list[str]], coords: list[str], body: Sequence[Line]
 ) -> dict[str, dict[str, int]]:
-    """Return the positions of each body part's columns, ignoring individuals that have no keypoint."""
+    """Return the positions of each body part's columns, such as ``{"nose": {"x": 1, "y": 2}}``.
+
+    A table for several animals has a header row ``individuals``. Those without any keypoint are ignored.
+    """
     individuals = dict(enumerate(header.get("individuals", ())))
-    filled = {position for _, cells in body for position, cell in enumerate(cells) if cell not in UNKNOWN}
-    present = {
-        individuals.get(position, _SCENE) for position, key in enumerate(coords) if key == "x" and position in filled
-    }
-    if len(present - {_SCENE}) > 1:
+    filled_columns = {position for _, cells in body for position, cell in enumerate(cells) if cell not in UNKNOWN}
+    filled_x_columns = [position for position, key in enumerate(coords) if key == "x" and position in filled_columns]
+    annotated_individuals = {individuals.get(position, _SCENE) for position in filled_x_columns}
+    if len(annotated_individuals - {_SCENE}) > 1:
         raise DataError(
             f"{path} has points of several individuals, and medvid follows only one. Crop the videos to one each. If "
             "they look different, remove the row 'individuals', and give their body parts different names."
         )
     body_parts: dict[str, dict[str, int]] = {}
     for position, (name, key) in enumerate(zip(header.get("bodyparts", ()), coords, strict=False)):
-        if key in ("", "coords") or (present and individuals.get(position, _SCENE) not in present):
+        is_ignored = annotated_individuals and individuals.get(position, _SCENE) not in annotated_individuals
+        if key in ("", "coords") or is_ignored:
             continue
-        if body_parts.setdefault(name, {}).setdefault(key, position) != position and present:
+        first_position = body_parts.setdefault(name, {}).setdefault(key, position)
+        if first_position != position and annotated_individuals:
             raise DataError(f"{path}, column {position + 1}: {name!r} has a second {key}. Rename or remove one.")
     if not body_parts or not all(name and {"x", "y"} <= columns.keys() for name, columns in body_parts.items()):
         raise DataError(f"{path}: each x and y in the row 'coords' needs a name above it, in a row 'bodyparts'.")

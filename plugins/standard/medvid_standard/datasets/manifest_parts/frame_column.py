@@ -1,7 +1,15 @@
-"""Read the column ``frame_labels`` of a manifest, for all its cases together."""
+"""Read the column ``frame_labels`` of a manifest, which labels time spans such as surgical phases.
+
+A cell holds the spans itself, or the path of a table of events, which several videos may share. They become labels in
+three steps, for all cases together, since the classes depend on the whole data set:
+
+1. Each cell is read as `Track` objects: lists of named spans, in seconds or frames.
+2. Each span becomes a *mark*, a named range of frames, and each spelling of a name is matched to a class.
+3. `label_frames` turns the marks into a target for each frame. ``dataset.unmarked`` defines the frames without a mark.
+"""
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -40,10 +48,11 @@ def add_frame_labels(
     Raises:
         DataError: labels cannot be read, do not fit their video, or the meaning of unlabelled frames is ambiguous.
     """
-    if new_data := NewData.get_current():
-        config = replace(config, **new_data.inherit("unmarked"))
-    marked: dict[Video, MarkedVideo] = {}
-    by_cell: dict[str, list[Video]] = {}
+    trained_model = NewData.get_current()  # None unless the data are read for a trained model
+    if trained_model:
+        config = replace(config, **trained_model.inherit("unmarked"))
+    marked_videos: dict[Video, MarkedVideo] = {}
+    videos_by_cell: dict[str, list[Video]] = {}
     for case, row in zip(cases, rows, strict=True):
         text = row.cells.get("frame_labels", "")
         clip = CineInfo(case.frames, case.fps, times_s=case.times_s)
@@ -51,43 +60,60 @@ def add_frame_labels(
         location = f"{manifest.path}, row {row.number}, column frame_labels"
         if is_table_path(text):
             location += f" ({text})"
-        marked[video] = MarkedVideo(case.frames, [], location, video.notes, is_blank=not text)
-        by_cell.setdefault(text, []).append(video)
-    labels: list[tuple[int, str]] = []
-    is_timed = False
-    reader = _CellReader(manifest.path, config)
-    with collect_data_errors() as checked:
-        for text, videos in by_cell.items():
-            with checked():
-                for video, raw_track in reader.read(text, videos, marked[videos[0]].location):
-                    track = raw_track if config.unmarked == "unknown" else _split_labels(raw_track)
-                    marked[video].marks += convert_track_to_marks(
-                        track, video.clip, marked[video].location, video.notes
-                    )
-                    implicit_names = ("", BACKGROUND) if track.kind == "flag" else ("",)
-                    labels += [(video.row, span.name) for span in track.spans if span.name not in implicit_names]
-                    is_timed |= any(isinstance(span.start, float) for span in track.spans)
-    reader.check_choices()
-    if all(name == UNKNOWN for _, name in labels) and (config.subjects or config.observers):
-        raise DataError(f"{manifest.path}: no row is left by dataset.subjects and dataset.observers. Check the names.")
+        # Both objects share one list of notes, which is added to the case at the end.
+        marked_videos[video] = MarkedVideo(case.frames, [], location, video.notes, is_blank=not text)
+        videos_by_cell.setdefault(text, []).append(video)
+    labels, uses_seconds = _read_marks(videos_by_cell, marked_videos, manifest.path, config)
+
     classes, spellings = find_frame_classes(labels, config.frame_classes, manifest.path)
-    if config.unmarked != "unknown" and not config.frame_classes and not NewData.get_current():
-        classes = tuple(sorted(classes, key=lambda name: name != BACKGROUND))
-    for marked_video in marked.values():
+    if config.unmarked != "unknown" and not config.frame_classes and not trained_model:
+        classes = tuple(sorted(classes, key=lambda name: name != BACKGROUND))  # the background first
+    for marked_video in marked_videos.values():
         names = dict.fromkeys(mark.name for mark in marked_video.marks if mark.shown)
-        class_of = {name: match_frame_class(name, spellings, marked_video.notes) for name in names}
-        marked_video.marks = [mark._replace(name=class_of.get(mark.name, "")) for mark in marked_video.marks]
-    if not is_timed:
-        manifest.notes.extend(check_label_units(list(map(_label_mark_borders, cases, marked.values(), strict=True))))
-    outputs = label_frames(list(marked.values()), classes, config.unmarked, manifest.notes)
+        class_by_name = {name: match_frame_class(name, spellings, marked_video.notes) for name in names}
+        marked_video.marks = [mark._replace(name=class_by_name.get(mark.name, "")) for mark in marked_video.marks]
+    if not uses_seconds:
+        border_cases = list(map(_label_mark_borders, cases, marked_videos.values(), strict=True))
+        manifest.notes.extend(check_label_units(border_cases))
+
+    outputs = label_frames(list(marked_videos.values()), classes, config.unmarked, manifest.notes)
     for output_classes in [output.classes for output in outputs] or [()]:
         list_classes([], output_classes, "frame_classes", manifest.path)  # raises if there are fewer than two
-    return [
-        replace(
-            case, frame_targets={**marked_video.targets, **case.frame_targets}, notes=(*case.notes, *marked_video.notes)
-        )
-        for case, marked_video in zip(cases, marked.values(), strict=True)
-    ], outputs
+    labelled_cases = []
+    for case, marked_video in zip(cases, marked_videos.values(), strict=True):
+        frame_targets = {**marked_video.targets, **case.frame_targets}
+        labelled_cases.append(replace(case, frame_targets=frame_targets, notes=(*case.notes, *marked_video.notes)))
+    return labelled_cases, outputs
+
+
+def _read_marks(
+    videos_by_cell: Mapping[str, Sequence[Video]],
+    marked_videos: Mapping[Video, MarkedVideo],
+    manifest_path: Path,
+    config: LabelConfig,
+) -> tuple[list[tuple[int, str]], bool]:
+    """Read all cells, and add the marks of each video to its entry in ``marked_videos``.
+
+    Returns:
+        The manifest row and the name of every span, and whether any span was given in seconds.
+    """
+    labels: list[tuple[int, str]] = []
+    uses_seconds = False
+    reader = _CellReader(manifest_path, config)
+    with collect_data_errors() as collect_error:  # the errors of all cells are reported together
+        for text, videos in videos_by_cell.items():
+            with collect_error():
+                for video, raw_track in reader.read(text, videos, marked_videos[videos[0]].location):
+                    track = raw_track if config.unmarked == "unknown" else _split_labels(raw_track)
+                    marked_video = marked_videos[video]
+                    marked_video.marks += convert_track_to_marks(track, video.clip, marked_video.location, video.notes)
+                    implicit_names = ("", BACKGROUND) if track.kind == "flag" else ("",)
+                    labels += [(video.row, span.name) for span in track.spans if span.name not in implicit_names]
+                    uses_seconds |= any(isinstance(span.start, float) for span in track.spans)
+    reader.check_choices()
+    if all(name == UNKNOWN for _, name in labels) and (config.subjects or config.observers):
+        raise DataError(f"{manifest_path}: no row is left by dataset.subjects and dataset.observers. Check the names.")
+    return labels, uses_seconds
 
 
 class _CellReader:
@@ -131,7 +157,9 @@ class _CellReader:
             value for column in table.time_points for value in column.values() if isinstance(value, int | float)
         ]
         longest_s = max(video.clip.frames / (video.clip.fps or math.inf) for video in videos)
-        if header and "frame" not in table.found and positions and 0 < max(positions) <= longest_s + OVERRUN_S:
+        fits_as_seconds = positions and 0 < max(positions) <= longest_s + OVERRUN_S
+        if header and "frame" not in table.found and fits_as_seconds:
+            # The type of a position is its unit: int for frames, float for seconds.
             self._tables_by_unit[header, type(positions[0])] = table.path
             frames_table = self._tables_by_unit.get((header, int))
             seconds_table = self._tables_by_unit.get((header, float))

@@ -1,7 +1,11 @@
-"""Read the column ``anomaly`` of a manifest, and warn of frame labels in the wrong unit or with the wrong origin."""
+"""Read the column ``anomaly`` of a manifest, and warn of frame labels in the wrong unit or with the wrong origin.
+
+A cell is ``0`` for a normal clip, ``1`` for an abnormal one, or the abnormal frames, such as ``10-20`` or ``4s-9s``.
+"""
 
 import re
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 
@@ -15,6 +19,18 @@ from medvid_standard.datasets.manifest_parts.events.spans import parse_spans
 
 _DATE = re.compile(r"\d{4}-\d\d-\d\d|\d\d?[./]\d\d?[./]\d{2,4}|\d\d?[-. ]+[^\W\d]{3}|[^\W\d]{3}[- ]\d\d")
 _CLIP_FLAGS = dict.fromkeys(("0", "false", "no"), 0) | dict.fromkeys(("1", "true", "yes"), 1)
+# Frame numbers are suspected of being seconds only at this frame rate or more, and if a clip lasts this long.
+_MIN_FPS = 4
+_MIN_DURATION_S = 3
+
+
+class _LabelExtent(NamedTuple):
+    """The first and last labelled frame of a clip, with its length and frame rate."""
+
+    first: int
+    last: int
+    num_frames: int
+    fps: float
 
 
 def read_anomaly(text: str, clip: CineInfo, location: str, notes: list[Note]) -> tuple[int, tuple[float, ...]]:
@@ -55,16 +71,19 @@ def check_label_units(cases: Sequence[Case]) -> tuple[Note, ...]:
     """Return warnings if the frame labels of all clips look like seconds, or as if they counted from 1."""
     notes: list[Note] = []
     for name, column in (("frame_label", "frame_labels"), ("anomaly", "anomaly")):
-        extents = []  # of each case: its first and last labelled frame, its number of frames, and its frame rate
+        extents = []
         for case in cases:
             values = np.asarray(case.frame_targets.get(name, ()))
             labelled = np.flatnonzero(values == 1 if name == "anomaly" else ~np.isnan(values))
             if labelled.size:
-                extents.append((int(labelled[0]), int(labelled[-1]), case.frames, case.fps or 1.0))
-        fit_as_seconds = all(fps >= 4 and last <= frames / fps + OVERRUN_S for _, last, frames, fps in extents)
-        if fit_as_seconds and any(last > 1 and frames >= 3 * fps for _, last, frames, fps in extents):
+                extents.append(_LabelExtent(int(labelled[0]), int(labelled[-1]), case.frames, case.fps or 1.0))
+        fit_as_seconds = all(
+            extent.fps >= _MIN_FPS and extent.last <= extent.num_frames / extent.fps + OVERRUN_S for extent in extents
+        )
+        has_evidence = any(extent.last > 1 and extent.num_frames >= _MIN_DURATION_S * extent.fps for extent in extents)
+        if fit_as_seconds and has_evidence:
             text = f"{column} names only the first few frames of every clip, no more than it has seconds"
             notes.append(Remark("guess", f"{text}: if seconds are meant, write them as 4s-9s or 0:04-0:09"))
-        elif name != "anomaly" and len(extents) > 2 and all(first == 1 for first, *_ in extents):
+        elif name != "anomaly" and len(extents) > 2 and all(extent.first == 1 for extent in extents):
             notes.append(f"{column} starts at frame 1 in every clip, but frames count from 0")
     return tuple(notes)

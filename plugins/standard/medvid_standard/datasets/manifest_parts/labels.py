@@ -1,4 +1,8 @@
-"""Annotations in a manifest other than masks: classes, grades, numbers, anomalies."""
+"""The columns of a manifest that hold a target for the whole clip: classes, grades, numbers and anomalies.
+
+`find_columns` makes a `TargetColumn` for each, whose ``read`` converts a cell. With the classes (cyst, mass), the
+label ``mass`` becomes the index 1, and the multilabel cell ``cyst|mass`` becomes (1.0, 1.0).
+"""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -85,22 +89,22 @@ class TargetColumn:
         return classes.index(text), ()
 
 
-def find_columns(rows: NumberedRows, config: LabelConfig, table: Path) -> list[TargetColumn]:
+def find_columns(rows: NumberedRows, config: LabelConfig, table_path: Path) -> list[TargetColumn]:
     """Return the columns that are filled in any row, in the order label, numbers, anomaly.
 
     Raises:
         DataError: if a cell cannot be understood, a label is not among the configured ones, or all are the same.
         ConfigError: if settings contradict each other, or two outputs would have the same name.
     """
-    numbers = (find_number_column(rows, name, table) for name in config.targets)
-    columns = [
-        column for column in (_find_label_column(rows, config, table), *numbers, _find_anomaly_column(rows)) if column
-    ]
-    names = ["mask", *(column.output.name for column in columns)]
+    columns = [_find_label_column(rows, config, table_path)]
+    columns += [find_number_column(rows, name, table_path) for name in config.targets]
+    columns.append(_find_anomaly_column(rows))
+    filled_columns = [column for column in columns if column]
+    names = ["mask", *(column.output.name for column in filled_columns)]
     duplicate = next((name for name, count in Counter(names).items() if count > 1), None)
     if duplicate:
         raise ConfigError(f"dataset.targets={list(config.targets)}: {duplicate!r} would be predicted twice.")
-    return columns
+    return filled_columns
 
 
 def _list_filled_cells(rows: NumberedRows, column: str) -> list[tuple[int, str]]:
@@ -113,7 +117,7 @@ def split_labels(text: str) -> list[str]:
     return [label.strip() for label in text.split("|") if label.strip()]
 
 
-def _find_label_column(rows: NumberedRows, config: LabelConfig, table: Path) -> TargetColumn | None:
+def _find_label_column(rows: NumberedRows, config: LabelConfig, table_path: Path) -> TargetColumn | None:
     """Return the column ``label`` as a classification, ordinal or multilabel target; None if it is empty."""
     if config.ordinal and config.multilabel:
         raise ConfigError("dataset.ordinal and dataset.multilabel cannot both be true: grades exclude one another.")
@@ -127,34 +131,35 @@ def _find_label_column(rows: NumberedRows, config: LabelConfig, table: Path) -> 
         task = "ordinal" if config.ordinal else "classification"
         labels = cells
     configured = config.labels
-    if config.multilabel and not configured and (new_data := NewData.get_current()):
-        model_classes = new_data.list_classes(task)
+    if config.multilabel and not configured and (trained_model := NewData.get_current()):
+        model_classes = trained_model.list_classes(task)
         if {name for _, name in labels} < {*model_classes}:  # the labels that no row has are taken to apply to none
-            configured = new_data.assumed["labels"] = model_classes
-    names = list_classes(labels, configured, "labels", table, min_classes=1 if config.multilabel else 2)
+            configured = model_classes
+            trained_model.assumed["labels"] = model_classes  # reported to the user
+    names = list_classes(labels, configured, "labels", table_path, min_classes=1 if config.multilabel else 2)
     return TargetColumn(OutputSpec(name="label", task=task, classes=names))
 
 
-def make_column_error(table: Path, name: str, setting: str, columns: Sequence[str]) -> DataError:
+def make_column_error(table_path: Path, name: str, setting: str, columns: Sequence[str]) -> DataError:
     """Return the error for a setting that names none of the columns of a table."""
     synonyms = [column for column in columns if find_term(name) and find_term(column) is find_term(name)]
     hint = f" Here it is called {synonyms[0]!r}: name that instead." if synonyms else did_you_mean(name, columns)
     return DataError(
-        f"{table} has no column {name!r}, which dataset.{setting} names.{hint} Columns found: "
+        f"{table_path} has no column {name!r}, which dataset.{setting} names.{hint} Columns found: "
         f"{join_truncated(columns, 40)}."
     )
 
 
-def find_number_column(rows: NumberedRows, name: str, table: Path, setting: str = "targets") -> TargetColumn:
+def find_number_column(rows: NumberedRows, name: str, table_path: Path, setting: str = "targets") -> TargetColumn:
     """Return the column named by a setting, with a number for each clip.
 
     Raises:
         DataError: if the column is missing or empty.
     """
     if not any(name in cells for _, cells in rows):
-        raise make_column_error(table, name, setting, sorted({column for _, cells in rows for column in cells}))
+        raise make_column_error(table_path, name, setting, sorted({column for _, cells in rows for column in cells}))
     if not _list_filled_cells(rows, name):
-        raise DataError(f"{table}: the column {name!r}, which dataset.{setting} names, is empty in every row.")
+        raise DataError(f"{table_path}: the column {name!r}, which dataset.{setting} names, is empty in every row.")
     return TargetColumn(OutputSpec(name=name, task="regression", classes=(name,)))
 
 

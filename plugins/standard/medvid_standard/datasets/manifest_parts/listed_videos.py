@@ -1,4 +1,16 @@
-"""Use an event table that lists its videos, such as an export of BORIS, in place of a manifest."""
+"""Use an event table that lists its videos, such as an export of the event logger BORIS, in place of a manifest.
+
+A manifest has a row for each video, and an event table a row for each event::
+
+    video,start,end,label,group_id
+    a.mp4,1.5,4.0,cut,p1
+    a.mp4,6.0,9.5,suture,p1
+
+If this is events.csv, it is converted to one manifest row with ``file=a.mp4``, ``group_id=p1`` and
+``frame_labels=events.csv``. The events are read later, like those of any other manifest.
+
+A table's ``found`` maps the key of each recognised column, such as ``file``, to its header, such as ``video``.
+"""
 
 import functools
 import os
@@ -34,51 +46,55 @@ def list_videos(manifest: Table, config: ManifestConfig) -> Table:
     video_columns = {
         key: column for key, column in manifest.found.items() if column not in event_columns or key == "group_id"
     }
+    used_headers = {*event_columns, *video_columns.values()}
+    metadata_headers = [header for header in manifest.header if header not in used_headers]
     get_finder = functools.cache(lambda: index_files(path.parent))
-    cells_of = dict(manifest.rows)
+    cells_by_row = dict(manifest.rows)
     rows = []
-    for name, video_rows in group_rows(table, "video").items():
-        selected = select_rows(video_rows, "subjects", config.subjects).rows or video_rows.rows
-        lines = [cells_of[number] for number, _ in selected if number in cells_of]
+    for name, video_table in group_rows(table, "video").items():
+        selected_rows = select_rows(video_table, "subjects", config.subjects).rows or video_table.rows
+        events = [cells_by_row[number] for number, _ in selected_rows if number in cells_by_row]
         cells = {}
-        for key in (
-            *video_columns,
-            *(column for column in manifest.header if column not in {*event_columns, *video_columns.values()}),
-        ):
-            values = {line.get(key, "") for line in lines} - {"", "No focal subject"}  # as BORIS writes for none
+        for key in (*video_columns, *metadata_headers):  # keep the values on which all events of the video agree
+            values = {event.get(key, "") for event in events} - {"", "No focal subject"}  # as BORIS writes for none
             if len(values) > 1 and key in video_columns:
                 raise DataError(f"{path}: the rows of {name} differ in {video_columns[key]}. Give a video only one.")
-            cells[key] = min(values) if len(values) == 1 else ""
-        exists = os.path.exists(path.parent / name) and not name.endswith(".eaf")
-        file = name if exists else get_finder().find(name, path) or name
-        rows.append((video_rows.rows[0][0], cells | {"file": file, "frame_labels": path.name}))
+            cells[key] = values.pop() if len(values) == 1 else ""
+        is_video_path = os.path.exists(path.parent / name) and not name.endswith(".eaf")  # .eaf: ELAN's annotations
+        file = name if is_video_path else get_finder().find(name, path) or name
+        first_row, _ = video_table.rows[0]
+        rows.append((first_row, cells | {"file": file, "frame_labels": path.name}))
     return replace(manifest, found=video_columns | {"file": table.found["video"]}, rows=rows)
 
 
 def _is_time_table(table: Table, config: ManifestConfig) -> bool:
     """Return whether the rows are timed events. A manifest of whole videos may have a column such as ``time`` too."""
     header = Header(table.header)
-    keys = {column: key for key, column in table.found.items()}
-    event_columns = {}
+    key_by_header = {column: key for key, column in table.found.items()}
+    event_columns = {}  # the role of a column in an event table → its name in the rows of this table
     for key, aliases in COLUMNS.items():
         if matches := header.matches([key, *aliases]):
-            event_columns[key] = keys.get(matches[0], matches[0])
+            event_columns[key] = key_by_header.get(matches[0], matches[0])
     time_columns = find_time_columns(event_columns)
-    has_other_targets = (
-        table.found.keys() & {"frame_labels", "mask", "points", "anomaly"} or config.label_column != "label"
-    )
-    if not time_columns or "video" not in event_columns or has_other_targets or config.targets or config.progression:
+    has_target_columns = table.found.keys() & {"frame_labels", "mask", "points", "anomaly"}
+    has_target_settings = config.label_column != "label" or config.targets or config.progression
+    if not time_columns or "video" not in event_columns or has_target_columns or has_target_settings:
         return False
-    video = "file" if "file" in table.found else event_columns["video"]
-    rows = {
-        (cells.get(video), cells.get("case_id"), cells.get(event_columns[time_columns[0]])) for _, cells in table.rows
-    }
-    is_requested = config.unmarked == "background" or config.observers or config.subjects
-    if len({row[:2] for row in rows}) < len(rows) or "media duration" in event_columns or is_requested:
+
+    video_column = "file" if "file" in table.found else event_columns["video"]
+    time_column = event_columns[time_columns[0]]
+    events = {(cells.get(video_column), cells.get("case_id"), cells.get(time_column)) for _, cells in table.rows}
+    has_several_times_per_case = len({(video, case_id) for video, case_id, _ in events}) < len(events)
+    is_boris_export = "media duration" in event_columns
+    has_event_settings = config.unmarked == "background" or config.observers or config.subjects
+    if has_several_times_per_case or is_boris_export or has_event_settings:
         return True
-    if new_data := NewData.get_current():
-        return bool(new_data.list_classes("frame_classification", "instants"))
-    if "label" in event_columns and len({*table.column("label").texts.values(), *config.labels, *config.classes}) < 2:
+
+    # With one row for each video, both readings are possible.
+    if trained_model := NewData.get_current():
+        return bool(trained_model.list_classes("frame_classification", "instants"))
+    classes = {*table.column("label").texts.values(), *config.labels, *config.classes}
+    if "label" in event_columns and len(classes) < 2:  # too few to classify whole videos
         return True
     if len(time_columns) == 2:
         table.column(event_columns["start"]).note(

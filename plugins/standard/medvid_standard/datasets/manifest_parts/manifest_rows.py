@@ -1,4 +1,18 @@
-"""Read and validate the rows of a manifest, normalising the spelling of patients, classes and numbers."""
+"""Read and validate the rows of a manifest: the table that lists a data set's clips, one in each row.
+
+Manifests are typed by hand or exported from spreadsheets, so `read_rows` brings their cells into one form::
+
+    filename,split,spacing_mm,site
+    a,Validation,0.3 x 0.4 mm,Bern
+
+If the folder holds a.mp4, this gives a `Row` with the cells ``{"file": "a.mp4", "split": "val", "spacing_mm":
+"0.3 0.4", …}`` and the extra cells ``{"site": "Bern"}``. The column ``group_id`` identifies the patient, and
+``study_id`` the examination.
+
+The helpers edit the cells of the `Table` in place. Warnings for the user are collected in ``table.notes``, to which
+``column.note(…)`` also adds. ``table.found`` maps each recognised column to its header in the file, such as ``file``
+to ``filename``.
+"""
 
 import functools
 import os
@@ -57,7 +71,11 @@ SPLITS = {"train": "train", "training": "train", "test": "test", "testing": "tes
 SPLITS |= dict.fromkeys(("val", "valid", "validation", "validate", "dev"), "val")
 
 _AMBIGUOUS_ID_COLUMNS = frozenset(("id", "caseid", "case", "casenumber", "caseno", "name", "group"))
-_MAX_TRIAL_ARMS = 4
+_MAX_TRIAL_ARMS = 4  # a column called "group" with at most this many values may be the arm of a clinical trial
+_MARKED = ("1", "x", "y", "yes", "true")
+_NUMBER_SEPARATOR = re.compile(r",? +(?=[\d.])|[x×\\;]")
+
+_CellsByRow = Mapping[int, dict[str, str]]
 
 
 @dataclass(frozen=True)
@@ -70,10 +88,11 @@ class Row:
 
 
 def find_manifests(folder: Path) -> list[Path]:
-    """Return the tables of a folder that are called ``manifest``, the preferred format first."""
+    """Return the tables of a folder that are called ``manifest``: one for each format, the preferred format first."""
     suffixes = [variant for suffix in (*SUFFIXES, *OTHER_SUFFIXES) for variant in (suffix, suffix.upper())]
-    paths = (folder / f"{name}{suffix}" for suffix in suffixes for name in ("manifest", "Manifest", "MANIFEST"))
-    by_suffix = {path.suffix.lower(): path for path in reversed(list(paths)) if path.is_file() and _lists_clips(path)}
+    paths = [folder / f"{name}{suffix}" for suffix in suffixes for name in ("manifest", "Manifest", "MANIFEST")]
+    # In reverse, so that the first spelling of a name overwrites the later ones.
+    by_suffix = {path.suffix.lower(): path for path in reversed(paths) if path.is_file() and _lists_clips(path)}
     return list(reversed(by_suffix.values()))
 
 
@@ -84,11 +103,12 @@ def is_manifest(path: Path) -> bool:
 
 def _lists_clips(path: Path) -> bool:
     """Return whether a table may be a manifest; other files of that name come with downloads, as lists of checksums."""
-    return path.suffix == ".csv" or _has_files(FileVersion.of(str(path)))
+    return path.suffix == ".csv" or _has_file_column(FileVersion.of(str(path)))
 
 
 @functools.lru_cache(maxsize=8)
-def _has_files(file: FileVersion) -> bool:
+def _has_file_column(file: FileVersion) -> bool:
+    """Return whether a table has a column of clip files. The result is cached until the file changes."""
     path = Path(file.path)
     try:
         table = open_table(path, optional={"file": (*FILE_ALIASES, *MEDIA_COLUMN)})
@@ -99,59 +119,92 @@ def _has_files(file: FileVersion) -> bool:
 
 
 def read_rows(path: Path, config: ManifestConfig, annotated: bool = True) -> tuple[list[Row], Table]:
-    """Read a manifest; without ``annotated``, its labels and targets are neither needed nor checked.
+    """Read a manifest; return its normalised rows, and the table that holds the warnings.
+
+    Args:
+        path: the manifest's file.
+        config: the settings of the data set.
+        annotated: whether labels and targets are needed and checked. They are not for prediction.
 
     Raises:
         DataError: a column is missing, or cells cannot be understood or contradict each other.
     """
-    numeric_columns = [*config.covariates, *((*config.targets, config.progression) if annotated else ())]
-    numeric_columns = list(dict.fromkeys(filter(None, numeric_columns)))
-    if (new_data := NewData.get_current()) and not (
-        config.labels or config.classes
-    ):  # a class may be called None or NA
-        config = replace(config, labels=new_data.list_classes("classification", "ordinal", "multilabel"))
-    classes = tuple(config.labels or config.classes)
+    numeric_columns = _list_numeric_columns(config, annotated)
+    trained_model = NewData.get_current()  # None unless the data are read for a trained model
+    if trained_model and not (config.labels or config.classes):
+        # Its class names must be known before reading, or one called None or NA would be read as an empty cell.
+        config = replace(config, labels=trained_model.list_classes("classification", "ordinal", "multilabel"))
     table = _open_manifest(path, config, numeric_columns, annotated)
-    rows = dict(table.rows)
-    for number, cells in table.rows:
-        is_planned = config.progression and cells.get("visit_time") and not cells.get(config.progression)
-        if not cells["file"] and not is_planned:
-            detail = ", but a measured visit needs a picture" if config.progression else ""
-            raise DataError(
-                f"{path}, row {number}: the column file is empty{detail}. Name the clip, or remove the row."
-            )
-        cells |= {name: respell_path(path.parent, cells[name]) for name in PATH_COLUMNS if cells.get(name)}
+
+    _normalise_paths(table, path, config.progression)
     _complete_files(table)
-    _replace_column(rows, "split", _normalise_splits(table.column("split")))
-    for name, kind in _ID_COLUMNS.items():
-        _replace_column(rows, name, _normalise_ids(table.column(name), kind, rows))
-    table.column("case_id").check_ids()
-    for name in ("view", "stratum"):
-        column = table.column(name)
-        canonical = column.unified()
-        _replace_column(rows, name, {number: canonical[text] for number, text in column.texts.items()})
+    _normalise_categories(table)
     if annotated:
-        _replace_column(rows, "label", _normalise_labels(table.column("label"), classes, config.multilabel))
-        if not table.column("stratum").texts:  # a column that is partly filled must not be completed by labels
-            for cells in rows.values():
-                cells["stratum"] = cells.get("label", "")
-    for name, max_values, unit in (("fps", 1, "fps"), ("spacing_mm", 2, "mm")):
-        _replace_column(rows, name, _normalise_scales(table.column(name), max_values, unit))
+        _normalise_label_column(table, config)
+    _replace_column(table, "fps", _normalise_scales(table.column("fps"), max_values=1, unit="fps"))
+    _replace_column(table, "spacing_mm", _normalise_scales(table.column("spacing_mm"), max_values=2, unit="mm"))
     _note_excluded(table)
     for name in numeric_columns:
         if name in table.found:
-            _replace_column(rows, name, _normalise_numbers(table, name, is_only_number=len(numeric_columns) == 1))
-    _propagate_patients(list(rows.values()))
+            _replace_column(table, name, _normalise_numbers(table, name, is_only_number=len(numeric_columns) == 1))
+    _propagate_patients([cells for _, cells in table.rows])
     if is_identifying(config.group_column):  # as metadata, its cells are pseudonymised wherever the cases go
-        for cells in rows.values():
+        for _, cells in table.rows:
             cells[config.group_column] = cells["group_id"]
-    if annotated and len(table.header) - len(table.found) > MAX_COLUMNS:
+
+    # Evaluation later tests whether the other columns predict the label, which would reveal shortcut learning.
+    num_other_columns = len(table.header) - len(table.found)
+    if annotated and num_other_columns > MAX_COLUMNS:
         table.notes.append(
             Remark("note", f"{path.name}: only the {MAX_COLUMNS} columns with the fewest values are tried as shortcuts")
         )
     planned_visits = [(number, cells) for number, cells in table.rows if not cells["file"]]
-    recorded = _drop_duplicate_rows(table, ["label", *_ID_COLUMNS, "split", *numeric_columns])
-    return [_make_row(number, cells) for number, cells in (*recorded, *planned_visits)], table
+    clip_rows = _drop_duplicate_rows(table, ["label", *_ID_COLUMNS, "split", *numeric_columns])
+    return [_make_row(number, cells) for number, cells in (*clip_rows, *planned_visits)], table
+
+
+def _list_numeric_columns(config: ManifestConfig, annotated: bool) -> list[str]:
+    """Return the columns that hold numbers according to the settings, each once."""
+    names = list(config.covariates)
+    if annotated:
+        names += [*config.targets, config.progression]
+    return list(dict.fromkeys(name for name in names if name))
+
+
+def _normalise_paths(table: Table, manifest_path: Path, forecast_column: str) -> None:
+    """Respell all paths for this computer, and require a file in every row.
+
+    The exception is a planned visit in a forecasting data set: a row with a time, but no file or measurement yet.
+    """
+    for number, cells in table.rows:
+        is_planned_visit = forecast_column and cells.get("visit_time") and not cells.get(forecast_column)
+        if not cells["file"] and not is_planned_visit:
+            detail = ", but a measured visit needs a picture" if forecast_column else ""
+            raise DataError(
+                f"{manifest_path}, row {number}: the column file is empty{detail}. Name the clip, or remove the row."
+            )
+        cells |= {name: respell_path(manifest_path.parent, cells[name]) for name in PATH_COLUMNS if cells.get(name)}
+
+
+def _normalise_categories(table: Table) -> None:
+    """Give each split, patient, study, view and stratum one spelling, and check the case ids."""
+    _replace_column(table, "split", _normalise_splits(table.column("split")))
+    for name, kind in _ID_COLUMNS.items():
+        _replace_column(table, name, _normalise_ids(table.column(name), kind, dict(table.rows)))
+    table.column("case_id").check_ids()
+    for name in ("view", "stratum"):
+        column = table.column(name)
+        canonical = column.unified()
+        _replace_column(table, name, {number: canonical[text] for number, text in column.texts.items()})
+
+
+def _normalise_label_column(table: Table, config: ManifestConfig) -> None:
+    """Give each class one spelling. The labels also become the strata for splitting, unless any row has a stratum."""
+    classes = tuple(config.labels or config.classes)
+    _replace_column(table, "label", _normalise_labels(table.column("label"), classes, config.multilabel))
+    if not table.column("stratum").texts:
+        for _, cells in table.rows:
+            cells["stratum"] = cells.get("label", "")
 
 
 def _make_row(number: int, cells: Mapping[str, str]) -> Row:
@@ -161,25 +214,23 @@ def _make_row(number: int, cells: Mapping[str, str]) -> Row:
 
 
 def _open_manifest(path: Path, config: ManifestConfig, numeric_columns: Sequence[str], annotated: bool) -> Table:
-    """Read the table; the columns that settings name are matched before the usual ones."""
-    configured = {"label": config.label_column if annotated else "label", "group_id": config.group_column}
-    renamed = {name: column for name, column in configured.items() if column != name}
-    aliases: dict[str, Sequence[str]] = {
-        "file": ("file", *FILE_ALIASES, *MEDIA_COLUMN),
-        **{name: (column,) for name, column in renamed.items()},
-    }
-    aliases |= {
-        name: (name,)
-        for name in (*numeric_columns, *KNOWN_COLUMNS, config.series_column)
-        if name and name not in aliases
-    }
-    keep = {"label": (*config.labels, *config.classes), "mask": ("none", "None", "NONE")}
-    table = open_table(path, (), aliases, keep=keep, literal=True, decimals=(*numeric_columns, "fps"))
+    """Read the table, and check that it has rows and the required columns."""
+    header_settings = {"label": config.label_column if annotated else "label", "group_id": config.group_column}
+    custom_headers = {name: header for name, header in header_settings.items() if header != name}
+    # Columns are matched in this order, so those that settings name take precedence over the usual ones.
+    aliases: dict[str, Sequence[str]] = {"file": ("file", *FILE_ALIASES, *MEDIA_COLUMN)}
+    aliases |= {name: (header,) for name, header in custom_headers.items()}
+    for name in (*numeric_columns, *KNOWN_COLUMNS, config.series_column):
+        if name:
+            aliases.setdefault(name, (name,))
+    # These cells are kept as written, even if they look like a missing value.
+    literal_values = {"label": (*config.labels, *config.classes), "mask": ("none", "None", "NONE")}
+    table = open_table(path, (), aliases, keep=literal_values, literal=True, decimals=(*numeric_columns, "fps"))
     if not table.header:
         raise DataError(f"{path} is empty. It must be a table with a header and one row for each clip.")
-    for name, column in renamed.items():
+    for name, header in custom_headers.items():
         if name not in table.found:
-            raise make_column_error(path, column, f"{name.removesuffix('_id')}_column", table.header)
+            raise make_column_error(path, header, f"{name.removesuffix('_id')}_column", table.header)
     table = list_videos(table, config)
     if "file" not in table.found:
         raise DataError(
@@ -189,7 +240,8 @@ def _open_manifest(path: Path, config: ManifestConfig, numeric_columns: Sequence
     if not table.rows:
         raise DataError(f"{path} has a header and no rows. Add one row for each clip.")
     for name in ("case_id", "study_id", "group_id"):
-        if name not in renamed and table.found.get(name, name).lower() != name:
+        is_loose_match = table.found.get(name, name).lower() != name  # such as "Case ID" for case_id
+        if is_loose_match and name not in custom_headers:
             _demote_misleading_column(table, name)
     return table
 
@@ -218,7 +270,8 @@ def _complete_files(table: Table) -> None:
     """Complete file names that lack the suffix or leading zeros, or differ in case, if exactly one file matches."""
 
     @functools.cache
-    def names_in(folder: Path) -> dict[str, set[str]]:
+    def index_folder(folder: Path) -> dict[str, set[str]]:
+        """Map each abbreviation of a name to the files that it may mean: "7" → {"007.mp4"}."""
         names: dict[str, set[str]] = {}
         with suppress(OSError):
             for path in folder.iterdir():
@@ -230,29 +283,32 @@ def _complete_files(table: Table) -> None:
                         names.setdefault(key.lstrip("0") or "0", set()).add(path.name)
         return names
 
-    completed = {}
-    base = str(table.path.parent)
+    completed_rows = []
+    manifest_folder = str(table.path.parent)
     for number, cells in table.rows:
-        if not os.path.lexists(os.path.join(base, cells["file"])):
+        if not os.path.lexists(os.path.join(manifest_folder, cells["file"])):
             path = Path(cells["file"].replace("\\", "/"))
-            matches = names_in(table.path.parent / path.parent).get(path.name.casefold(), set())
+            matches = index_folder(table.path.parent / path.parent).get(path.name.casefold(), set())
             if len(matches) == 1:
-                completed[number] = cells["file"] = path.with_name(*matches).as_posix()
-    if completed:
+                (file_name,) = matches
+                cells["file"] = path.with_name(file_name).as_posix()
+                completed_rows.append(number)
+    if completed_rows:
         table.column("file").note(
-            f"in {format_rows(completed)} the only file with that name, apart from ending, case and leading zeros, "
-            "was taken"
+            f"in {format_rows(completed_rows)} the only file with that name, apart from ending, case and leading "
+            "zeros, was taken"
         )
 
 
-def _replace_column(rows: Mapping[int, dict[str, str]], name: str, texts: Mapping[int, str]) -> None:
-    """Replace the cells of a column; those without a new text become empty."""
-    for number, cells in rows.items():
+def _replace_column(table: Table, name: str, texts: Mapping[int, str]) -> None:
+    """Replace the cells of a column by new texts, given by row number. The other cells become empty."""
+    for number, cells in table.rows:
         if name in cells:
             cells[name] = texts.get(number, "")
 
 
 def _normalise_splits(column: TableColumn) -> dict[int, str]:
+    """Return train, val or test for each row that names a split."""
     for number, text in column.texts.items():
         if text.lower() not in SPLITS:
             raise DataError(
@@ -262,20 +318,23 @@ def _normalise_splits(column: TableColumn) -> dict[int, str]:
     return {number: SPLITS[text.lower()] for number, text in column.texts.items()}
 
 
-def _normalise_ids(column: TableColumn, kind: str, rows: Mapping[int, Mapping[str, str]]) -> dict[int, str]:
+def _normalise_ids(column: TableColumn, kind: str, cells_by_row: _CellsByRow) -> dict[int, str]:
     """Return the id of each row in a canonical spelling. Raises if two spellings of one id are in different splits."""
     ids = column.ids(kind)
-    first_row: dict[str, int] = {}
-    for number, name in ids.items():
-        if split := rows[number].get("split"):
-            other = first_row.setdefault(name, number)
-            spellings = column.texts[other], column.texts[number]
-            if rows[other]["split"] != split and spellings[0] != spellings[1]:
-                raise DataError(
-                    f"{column.where(number)}: {quote_spellings(spellings)} look like one {kind}, but are in "
-                    f"{rows[other]['split']} (row {other}) and {split}. Put both on one side, or give them ids that "
-                    "differ in more than case and zeros."
-                )
+    first_row_by_id: dict[str, int] = {}
+    for number, canonical_id in ids.items():
+        if not (split := cells_by_row[number].get("split")):
+            continue
+        first_row = first_row_by_id.setdefault(canonical_id, number)
+        first_split = cells_by_row[first_row]["split"]
+        first_spelling = column.texts[first_row]
+        spelling = column.texts[number]
+        if first_split != split and first_spelling != spelling:
+            raise DataError(
+                f"{column.where(number)}: {quote_spellings((first_spelling, spelling))} look like one {kind}, but are "
+                f"in {first_split} (row {first_row}) and {split}. Put both on one side, or give them ids that "
+                "differ in more than case and zeros."
+            )
     return ids
 
 
@@ -330,21 +389,18 @@ def _parse_positive_numbers(text: str, max_values: int, unit: str, header_unit: 
     They are converted to ``unit`` from the unit in the cell or, without one, from ``header_unit``.
     """
     if header_unit == "fps" and (ratio := re.fullmatch(r"([1-9]\d{0,8})/([1-9]\d{0,8})", text)):
-        return [int(ratio[1]) / int(ratio[2])]  # as ffprobe prints a rate
-    tokens = (
-        []
-        if is_placeholder(text)
-        else re.split(r",? +(?=[\d.])|[x×\\;]", normalise_characters(text).lower().strip("[]()"))
-    )
+        return [int(ratio[1]) / int(ratio[2])]  # such as 30000/1001, as ffprobe prints a rate
+    plain_text = normalise_characters(text).lower().strip("[]()")
+    tokens = [] if is_placeholder(text) else _NUMBER_SEPARATOR.split(plain_text)
     numbers = [parse_number_cell(token.strip()) for token in tokens if token.strip()]
-    cell_unit = next((number.unit for number in numbers if number and number.unit), header_unit)
+    readable_numbers = [number for number in numbers if number]
+    cell_unit = next((number.unit for number in readable_numbers if number.unit), header_unit)
     if (scale := conversion_factor(cell_unit, unit)) is None:
         raise DataError(f"{location}: the unit of {text[:60]!r} is {cell_unit}. Write it in {unit}.")
-    # in a frame rate, 1,000 may be a thousand
-    values = [
-        number.value for number in numbers if number and not (unit == "fps" and number.unsure and number.mark == ",")
-    ]
-    if len(values) != len(numbers) or len(values) > max_values or min(values, default=1) <= 0:
+    values = [number.value for number in readable_numbers]
+    # In a frame rate, 1,000 may be one or a thousand.
+    is_ambiguous = unit == "fps" and any(number.unsure and number.mark == "," for number in readable_numbers)
+    if is_ambiguous or len(values) != len(numbers) or len(values) > max_values or min(values, default=1) <= 0:
         raise DataError(
             f"{location}: {text[:60]!r} is not {'one number' if max_values == 1 else 'one or two numbers'} above 0."
         )
@@ -356,12 +412,9 @@ def _note_excluded(table: Table) -> None:
     for name in table.header:
         if column_key(name) in ("exclude", "excluded"):
             column = table.column(name)
-            if rows := [row for row, text in column.texts.items() if text.lower() in ("1", "x", "y", "yes", "true")]:
-                column.note(
-                    Remark(
-                        "guess", f"marked, but used all the same: {format_rows(rows)}. Remove rows to leave them out"
-                    )
-                )
+            if marked_rows := [row for row, text in column.texts.items() if text.lower() in _MARKED]:
+                message = f"marked, but used all the same: {format_rows(marked_rows)}. Remove rows to leave them out"
+                column.note(Remark("guess", message))
 
 
 def _propagate_patients(rows: Sequence[dict[str, str]]) -> None:
@@ -380,81 +433,104 @@ def _drop_duplicate_rows(table: Table, checked_columns: Sequence[str]) -> list[t
 
     Such cases get a warning if they differ in one of the ``checked_columns``.
     """
-    cases: dict[tuple[str, str], tuple[int, dict[str, str]]] = {}
-    files: dict[str, tuple[int, dict[str, str]]] = {}
-    repeated = []
-    contradicting = []
+    first_row_by_case: dict[tuple[str, str], tuple[int, dict[str, str]]] = {}
+    first_row_by_file: dict[str, tuple[int, dict[str, str]]] = {}
+    duplicate_rows = []
+    contradictions = []
     for number, cells in table.rows:
         if not cells["file"]:  # a planned visit
             continue
         file = os.path.normpath(cells["file"])
-        earlier, earlier_cells = cases.setdefault((file, cells.get("case_id", "")), (number, cells))
-        first, first_cells = files.setdefault(file, (number, cells))
-        if earlier != number:
-            conflicts = (name for name in table.found if name != "file" and earlier_cells.get(name) != cells.get(name))
-            if differing := [table.found[name] for name in conflicts]:
+        case_row, case_cells = first_row_by_case.setdefault((file, cells.get("case_id", "")), (number, cells))
+        file_row, file_cells = first_row_by_file.setdefault(file, (number, cells))
+        is_duplicate = case_row != number
+        if is_duplicate:
+            differing = [name for name in table.found if name != "file" and case_cells.get(name) != cells.get(name)]
+            if differing:
+                headers = [table.found[name] for name in differing]
                 raise DataError(
-                    f"{table.path}: rows {earlier} and {number} name the same file but differ in "
-                    f"{join_truncated(differing)}. Remove one, or give each a case_id if both are meant."
+                    f"{table.path}: rows {case_row} and {number} name the same file but differ in "
+                    f"{join_truncated(headers)}. Remove one, or give each a case_id if both are meant."
                 )
-            repeated.append(number)
-        elif differing := [
-            name for name in checked_columns if len({first_cells.get(name), cells.get(name)} - {"", None}) > 1
-        ]:
-            contradicting.append(f"rows {first} and {number} ({table.found[differing[0]]})")
-    if repeated:
+            duplicate_rows.append(number)
+        elif differing := [name for name in checked_columns if _contradict(file_cells.get(name), cells.get(name))]:
+            contradictions.append(f"rows {file_row} and {number} ({table.found[differing[0]]})")
+    if duplicate_rows:
         table.notes.append(
-            Remark("note", f"{table.path.name}: left out as repeats of earlier rows: {format_rows(repeated)}")
+            Remark("note", f"{table.path.name}: left out as repeats of earlier rows: {format_rows(duplicate_rows)}")
         )
-    if contradicting:
-        table.notes.append(f"{table.path.name}: the same file has different values in {join_truncated(contradicting)}")
-    return list(cases.values())
+    if contradictions:
+        table.notes.append(f"{table.path.name}: the same file has different values in {join_truncated(contradictions)}")
+    return list(first_row_by_case.values())
+
+
+def _contradict(first_cell: str | None, second_cell: str | None) -> bool:
+    return bool(first_cell and second_cell) and first_cell != second_cell
 
 
 def is_trial_arm(table: Table) -> bool:
-    """Whether ``group_id`` has a few values only, and either repeats the label or is coarser than a patient column."""
-    groups = table.column("group_id").texts
-    labels = table.column("label").texts
-    if (count := len(set(groups.values()))) > _MAX_TRIAL_ARMS:
+    """Return whether the column ``group_id`` seems to hold the arms of a trial instead of patients.
+
+    It does if it has only a few values, and either a patient column has more, or it just repeats the label.
+    """
+    group_by_row = table.column("group_id").texts
+    label_by_row = table.column("label").texts
+    num_groups = len(set(group_by_row.values()))
+    if num_groups > _MAX_TRIAL_ARMS:
         return False
-    if any(len(set(table.column(name).texts.values())) > count for name in filter(names_patients, table.header)):
+    patient_columns = (table.column(header) for header in table.header if names_patients(header))
+    if any(len(set(column.texts.values())) > num_groups for column in patient_columns):
         return True
-    pairs = {(group, labels.get(number)) for number, group in groups.items()}
-    return len(groups) > 2 * count and len(pairs) == count == len({label for _, label in pairs if label})
+    group_label_pairs = {(group, label_by_row.get(number)) for number, group in group_by_row.items()}
+    num_labels = len({label for _, label in group_label_pairs if label})
+    repeats_label = len(group_label_pairs) == num_groups == num_labels
+    return repeats_label and len(group_by_row) > 2 * num_groups
 
 
 def check_patient_ids(table: Table, cases: Sequence[Case]) -> list[str]:
-    """Return warnings if only some clips have a patient, or if an ambiguously named column may identify patients."""
+    """Return warnings if clips of one patient may count as different patients, and so leak between splits."""
     notes = []
     patient_ids = set(table.column("group_id").texts.values())
+    # A clip without a patient has its own case id as its group_id.
     unassigned = [case.case_id for case in cases if case.group_id == case.case_id and case.group_id not in patient_ids]
     if patient_ids and unassigned:
-        column = table.found["group_id"]  # NA may be a gap, but also somebody's initials
+        header = table.found["group_id"]  # NA may be a gap, but also somebody's initials
         notes.append(
-            f"{column} is empty or NA for {len(unassigned)} case(s), each taken for a patient of its own: "
+            f"{header} is empty or NA for {len(unassigned)} case(s), each taken for a patient of its own: "
             f"{join_truncated(unassigned)}"
         )
-    has_one_clip_per_patient = len({case.group_id for case in cases}) == len(cases)
-    for name in table.header:
-        is_patient_column = names_patients(name)
-        if not is_patient_column and (patient_ids or column_key(name) not in _AMBIGUOUS_ID_COLUMNS):
-            continue
-        cells = ((case.metadata.get(name, ""), case.group_id) for case in cases)
-        filled = [(text, group) for text, group in cells if text and not is_placeholder(text)]
-        pairs = {(id_key(text), group) for text, group in filled}
-        min_groups = (
-            _MAX_TRIAL_ARMS + 1 if column_key(name) == "group" else 1
-        )  # a "group" with few values is a trial's arm
-        if not is_patient_column and min_groups <= len(dict(pairs)) < len(pairs):
-            notes.append(
-                f"clips with the same {name} count as different patients: the result may be too optimistic. Keep them "
-                f"together with {quote_setting('dataset.group_column', name)}"
-            )
-            break
-        if is_patient_column and has_one_clip_per_patient and not patient_ids and 0 < len(filled) < len(cases):
-            notes.append(
-                f"{name} is empty for some clips, each of which counts as a patient. If an empty cell means the "
-                "patient above, fill it in"
-            )
-            break
+    if not patient_ids:
+        notes += _check_other_id_columns(table.header, cases)
     return notes
+
+
+def _check_other_id_columns(headers: Sequence[str], cases: Sequence[Case]) -> list[str]:
+    """For a manifest without ``group_id``, return a warning about the first suspicious column, if there is one.
+
+    That is a patient column with gaps, or a column such as ``id`` in which clips of different patients share a value.
+    """
+    has_one_clip_per_patient = len({case.group_id for case in cases}) == len(cases)
+    for header in headers:
+        if names_patients(header):
+            has_gaps = 0 < len(_list_filled_cells(cases, header)) < len(cases)
+            if has_one_clip_per_patient and has_gaps:
+                return [
+                    f"{header} is empty for some clips, each of which counts as a patient. If an empty cell means the "
+                    "patient above, fill it in"
+                ]
+        elif column_key(header) in _AMBIGUOUS_ID_COLUMNS:
+            id_patient_pairs = {(id_key(text), patient) for text, patient in _list_filled_cells(cases, header)}
+            num_ids = len({identifier for identifier, _ in id_patient_pairs})
+            may_be_trial_arm = column_key(header) == "group" and num_ids <= _MAX_TRIAL_ARMS
+            if num_ids < len(id_patient_pairs) and not may_be_trial_arm:
+                return [
+                    f"clips with the same {header} count as different patients: the result may be too optimistic. "
+                    f"Keep them together with {quote_setting('dataset.group_column', header)}"
+                ]
+    return []
+
+
+def _list_filled_cells(cases: Sequence[Case], header: str) -> list[tuple[str, str]]:
+    """Return (cell, patient) for each case that has a value in a metadata column."""
+    cells = ((case.metadata.get(header, ""), case.group_id) for case in cases)
+    return [(text, patient) for text, patient in cells if text and not is_placeholder(text)]

@@ -1,4 +1,16 @@
-"""Read nnU-Net's raw folder as the rows of a manifest."""
+"""Read nnU-Net's raw data folder as the rows of a manifest.
+
+The folder looks like this::
+
+    dataset.json                      {"labels": {"background": 0, "ventricle": 1}}
+    imagesTr/p01_2CH_ED_0000.nii.gz   0000 is the channel, of which there must be only one
+    labelsTr/p01_2CH_ED.nii.gz
+    imagesTs/, labelsTs/              optional: the test split
+    splits_final.json                 optional: its first fold gives the validation split
+
+This gives the training case ``p01_2CH_ED`` with the class ``ventricle``. The format does not record patients, so they
+are read from a table cases.csv, or else guessed from the names: here ``p01``.
+"""
 
 import re
 from collections import Counter
@@ -25,7 +37,7 @@ _BEFORE_FRAME = re.compile(r".+?(?=[-_. ]+(frame|slice)[-_ ]*\d)", re.IGNORECASE
 _NAMED_PATIENT = re.compile(r".*?(patient|subject|case|video|seq|(?<![a-z])p)[-_ ]*\d+(?=[-_. ]|$)", re.IGNORECASE)
 _UP_TO_NUMBER = r"\D*\d[^-_. ]*(?=[-_. ])"
 """The prefix of a name up to the end of its first word with a digit, if another word follows."""
-_FEW = 4
+_MAX_SMALL_COUNT = 4
 """A prefix is no patient id if it forms at most this many groups, and one of them has more names than this."""
 
 
@@ -43,12 +55,12 @@ def read_folder(root: Path, config: ManifestConfig) -> tuple[list[Row], Table, M
     """
     table = Table(root / "dataset.json", [], {}, [])
     description = read_json(table.path)
-    folds = root / "splits_final.json"
+    folds_path = root / "splits_final.json"
     try:
         config = _name_classes(description.get("labels", {}), config, table.notes)
-        val_cases = set(parse_json(folds.read_bytes())[0]["val"] if folds.is_file() else ())
+        val_cases = set(parse_json(folds_path.read_bytes())[0]["val"] if folds_path.is_file() else ())
     except (AttributeError, LookupError, TypeError, ValueError) as error:
-        raise DataError(f"{root}: correct the labels in {table.path.name}, or {folds.name} ({error}).") from None
+        raise DataError(f"{root}: correct the labels in {table.path.name}, or {folds_path.name} ({error}).") from None
     cases = _list_cases(root, description, val_cases)
     patients = _find_patients(cases)
     if case_rows := read_cases(root, list(cases), table.notes):
@@ -128,7 +140,7 @@ def _find_numbered_patients(names: Collection[str]) -> dict[str, str]:
     for num_numbers in (1, 2, 3):
         patients = _match_prefixes(re.compile(_UP_TO_NUMBER * num_numbers), names)
         sizes = Counter(patients.values()).values()
-        if sizes and (len(sizes) > _FEW or max(sizes) <= _FEW):
+        if sizes and (len(sizes) > _MAX_SMALL_COUNT or max(sizes) <= _MAX_SMALL_COUNT):
             return patients
     return {}
 

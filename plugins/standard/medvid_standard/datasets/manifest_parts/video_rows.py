@@ -1,4 +1,19 @@
-"""Assign the rows of an annotation table to their videos, and convert their times to each video's own timeline."""
+"""Assign the rows of an annotation table to their videos, and convert their times to each video's own timeline.
+
+Several rows of a manifest may refer to one table of events or keypoints, whose column ``video`` then divides it::
+
+    video,start,end,label
+    C:/study/a.avi,1.5,4.0,cut
+    b,0.0,2.5,suture
+
+`match_videos` matches such names loosely: here to the manifest's clips/a.mp4 and clips/b.mp4. `read_table` then yields
+the events of each video as a `Track`, a list of labelled time spans.
+
+The event logger BORIS adds three terms: an *observer* is an annotator, a *subject* is whose behaviour is annotated, and
+an *observation* is one annotation session, which may play several videos in a row.
+
+Warnings for the user are added to ``video.notes`` or, with ``column.note(…)``, to the table's notes.
+"""
 
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -19,6 +34,8 @@ from medvid_standard.datasets.manifest_parts.labels import LabelConfig
 from medvid_standard.tables import Table
 from medvid_standard.tables.columns import format_rows
 from medvid_standard.tables.numbers import parse_number_cell
+
+_RELATIVE_TOLERANCE = 0.01  # of a duration or frame rate
 
 
 @dataclass(eq=False)
@@ -43,16 +60,21 @@ class FileFinder:
 
     def find(self, name: str, table: Path) -> str:
         """Return the file whose path best matches the end of a name, or "". Raises `DataError` if several tie."""
-        files = next(
-            (self._files[path_suffix] for path_suffix in _list_path_suffixes(name) if path_suffix in self._files), {""}
-        )
-        if len(files) > 1 and name not in files:
+        known_suffixes = (path_suffix for path_suffix in _list_path_suffixes(name) if path_suffix in self._files)
+        longest_suffix = next(known_suffixes, None)
+        if longest_suffix is None:
+            return ""
+        files = self._files[longest_suffix]
+        if name in files:
+            return name
+        if len(files) > 1:
             raise DataError(f"{table}: {name!r} may be any of {join_truncated(sorted(files))}. Write its whole path.")
-        return name if name in files else min(files)
+        (file,) = files
+        return file
 
 
 def _list_path_suffixes(path: str) -> list[tuple[str, ...]]:
-    """Return the trailing components of a path, the longest first, each with and without the file's extension."""
+    """Return the trailing components of a path, the longest first: a/b.mp4 → a/b.mp4, a/b, b.mp4 and b, as tuples."""
     *folders, name = map(id_key, path.replace("\\", "/").rstrip("/").split("/"))
     return [
         (*folders[first:], last)
@@ -67,27 +89,37 @@ def read_table(table: TimeTable, videos: Sequence[Video], config: LabelConfig) -
     Raises:
         DataError: if rows match no video, or their times are invalid.
     """
-    observer = find_choice_column(table, "observers")
-    owners = match_videos(table, videos)
-    selected = select_rows(table, "observers", config.observers)
-    observed = {video for name in group_rows(selected, "video") for video in owners[name]}
-    for video in {video for matches in owners.values() for video in matches} - observed:
+    videos_by_name = match_videos(table, videos)
+    selected_table = select_rows(table, "observers", config.observers)
+    table_by_name = group_rows(selected_table, "video")
+    listed_videos = {video for matches in videos_by_name.values() for video in matches}
+    observed_videos = {video for name in table_by_name for video in videos_by_name[name]}
+    for video in listed_videos - observed_videos:
         video.notes.append("none of dataset.observers has marked the video, so it is unlabelled")
         yield video, Track([Span(0, video.clip.frames - 1, UNKNOWN, "")])
-    for name, rows in group_rows(selected, "video").items():
-        if owners[name] and len(observers := set(rows.column(observer).texts.values())) > 1:
-            if config.unmarked != "unknown" and not config.observers:
-                raise DataError(
-                    f"{table.path}: one video has the marks of several observers or observations: "
-                    f"{join_truncated(sorted(observers))}. Name those to read with dataset.observers=[…]."
-                )
-            table.column(observer).note("the marks of several observers of a video are joined")
-        if owners[name] and not config.subjects and len(set(rows.column("subject").texts.values())) > 1:
-            table.column("subject").note(
-                "the marks of several subjects of a video are joined: choose with dataset.subjects=[…]"
+    for name, video_table in table_by_name.items():
+        if videos_by_name[name]:
+            _check_observers_and_subjects(table, video_table, config)
+    for observation in group_rows(selected_table, "observation id").values():
+        yield from _read_observation(observation, videos_by_name, config.subjects)
+
+
+def _check_observers_and_subjects(table: Table, video_table: Table, config: LabelConfig) -> None:
+    """Warn or raise if ``video_table``, the rows of one video in ``table``, mixes several observers or subjects."""
+    observer_column = find_choice_column(table, "observers")
+    observers = set(video_table.column(observer_column).texts.values())
+    if len(observers) > 1:
+        if config.unmarked != "unknown" and not config.observers:
+            raise DataError(
+                f"{table.path}: one video has the marks of several observers or observations: "
+                f"{join_truncated(sorted(observers))}. Name those to read with dataset.observers=[…]."
             )
-    for observation in group_rows(selected, "observation id").values():
-        yield from _read_observation(observation, owners, config.subjects)
+        table.column(observer_column).note("the marks of several observers of a video are joined")
+    subjects = set(video_table.column("subject").texts.values())
+    if len(subjects) > 1 and not config.subjects:
+        table.column("subject").note(
+            "the marks of several subjects of a video are joined: choose with dataset.subjects=[…]"
+        )
 
 
 def find_choice_column(table: Table, setting: str) -> str:
@@ -114,32 +146,40 @@ def select_rows[AnyTable: Table](table: AnyTable, setting: str, names: Collectio
 
 
 def match_videos(table: Table, videos: Sequence[Video]) -> dict[str, list[Video]]:
-    """Return the videos that each text in the column ``video`` refers to. Raises `DataError` for unmatched rows."""
+    """Return the videos that each text in the column ``video`` refers to, by case id or else by file name.
+
+    A table that names at most one video applies to all ``videos``, unless that name singles out some of them.
+
+    Raises:
+        DataError: a row names no video, or an unknown one while another video has no rows.
+    """
     by_id = {video.case_id: [video] for video in videos}
     by_file: dict[str, list[Video]] = {}
     for video in videos:
         by_file.setdefault(video.file, []).append(video)
     finder = FileFinder(by_file)
     _replace_image_names(table, by_file)
-    groups = group_rows(table, "video")
+    table_by_name = group_rows(table, "video")
     column = table.column("video")
-    owners = {name: by_id.get(name) or by_file.get(finder.find(name, table.path), []) for name in groups}
-    if len(groups.keys() - {""}) <= 1 and (len(videos) == 1 or not any(owners.values())):
-        if column.texts and not any(owners.values()):
+    videos_by_name = {name: by_id.get(name) or by_file.get(finder.find(name, table.path), []) for name in table_by_name}
+
+    has_match = any(videos_by_name.values())
+    names_several_videos = len(table_by_name.keys() - {""}) > 1
+    applies_to_all = not names_several_videos and (len(videos) == 1 or not has_match)
+    if applies_to_all:
+        if column.texts and not has_match:
             column.note("it names another video than the manifest does: check that the two belong together")
         elif len(by_file) > 1 and table.rows and not column.texts:
-            for other in list_other_columns(table):
-                matched_files = {
-                    finder.find(text, table.path) for text in set(other.texts.values()) if not parse_number_cell(text)
-                }
-                if len(matched_files - {""}) > 1:
-                    raise DataError(f"{table.path}: the column {other.name!r} names several videos. Call it 'video'.")
+            _reject_misnamed_video_column(table, finder)
             column.note("it is missing or empty, so every row labels all the videos that name this table")
-        return {name: list(videos) for name in groups}
-    if "" in groups:
-        raise DataError(f"{column.where(groups[''].rows[0][0])}: name the video of this row.")
-    if unmatched_rows := [row for row, name in column.texts.items() if not owners[name]]:
-        if len({video for matches in owners.values() for video in matches}) < len(videos):
+        return {name: list(videos) for name in table_by_name}
+
+    if "" in table_by_name:
+        first_unnamed_row, _ = table_by_name[""].rows[0]
+        raise DataError(f"{column.where(first_unnamed_row)}: name the video of this row.")
+    if unmatched_rows := [row for row, name in column.texts.items() if not videos_by_name[name]]:
+        matched_videos = {video for matches in videos_by_name.values() for video in matches}
+        if len(matched_videos) < len(videos):
             raise DataError(
                 f"{column.where(unmatched_rows[0])}: the table names several clips, and "
                 f"{column.texts[unmatched_rows[0]]!r} is none of the usable videos that name the table in the "
@@ -148,7 +188,16 @@ def match_videos(table: Table, videos: Sequence[Video]) -> dict[str, list[Video]
         column.note(
             f"left out, because their video is unusable or does not name this table: {format_rows(unmatched_rows)}"
         )
-    return owners
+    return videos_by_name
+
+
+def _reject_misnamed_video_column(table: Table, finder: FileFinder) -> None:
+    """Raise `DataError` if a column with an unrecognised header holds the names of several videos."""
+    for column in list_other_columns(table):
+        names = [text for text in set(column.texts.values()) if not parse_number_cell(text)]
+        matched_files = {finder.find(name, table.path) for name in names}
+        if len(matched_files - {""}) > 1:
+            raise DataError(f"{table.path}: the column {column.name!r} names several videos. Call it 'video'.")
 
 
 def _replace_image_names(table: Table, files: Collection[str]) -> None:
@@ -169,44 +218,52 @@ def _replace_image_names(table: Table, files: Collection[str]) -> None:
 
 
 def _read_observation(
-    table: TimeTable, owners: Mapping[str, Sequence[Video]], subjects: Collection[str]
+    table: TimeTable, videos_by_name: Mapping[str, Sequence[Video]], subjects: Collection[str]
 ) -> Iterator[tuple[Video, Track]]:
     """Yield the tracks of one observation, which is a coding session of the tool BORIS.
 
     If BORIS played several videos in a row, its times run on through all of them, and are converted here.
     """
-    groups = group_rows(table, "video")
-    lengths = _read_player_values(table, "media duration")
-    is_playlist = "observation id" in table.found and bool(lengths) and max(len(groups), len(lengths)) > 1
-    is_wanted = any(owners[name] for name in groups)
-    windows = _lay_out_playlist(groups, owners, lengths) if is_playlist and is_wanted else {}
-    for name, rows in groups.items():
-        for video in owners[name]:
-            if not windows:
-                _compare_recordings(rows, video)
-            offset = sum(_read_player_values(rows, "time offset"))
-            start, end = windows.get(name, (0.0, math.inf))
-            subject_rows = select_rows(table if windows else rows, "subjects", subjects)
-            for track in read_tracks(subject_rows, video.clip, video.notes):
-                if offset and any(isinstance(span.start, float) and span.start < offset for span in track.spans):
+    table_by_name = group_rows(table, "video")
+    stated_durations = _read_player_values(table, "media duration")
+    has_several_videos = len(table_by_name) > 1 or len(stated_durations) > 1
+    is_playlist = "observation id" in table.found and bool(stated_durations) and has_several_videos
+    has_match = any(videos_by_name[name] for name in table_by_name)
+    intervals = _lay_out_playlist(table_by_name, videos_by_name, stated_durations) if is_playlist and has_match else {}
+    for name, video_table in table_by_name.items():
+        for video in videos_by_name[name]:
+            if not intervals:
+                _compare_recordings(video_table, video)
+            offset_s = sum(_read_player_values(video_table, "time offset"))
+            start_s, end_s = intervals.get(name, (0.0, math.inf))
+            # In a playlist, an event may run on from one video into the next, so all rows are read and then cropped.
+            subject_table = select_rows(table if intervals else video_table, "subjects", subjects)
+            for track in read_tracks(subject_table, video.clip, video.notes):
+                if offset_s and any(isinstance(span.start, float) and span.start < offset_s for span in track.spans):
                     video.notes.append("what is marked before the time offset lies outside the video, and is left out")
-                yield video, _cut_track(track, offset + start, offset + end) if offset or windows else track
+                if offset_s or intervals:
+                    yield video, _cut_track(track, offset_s + start_s, offset_s + end_s)
+                else:
+                    yield video, track
 
 
 def _read_player_values(table: Table, column: str) -> list[float]:
-    """Return the numbers in the first row of a column, one for each video of BORIS's first player."""
-    entries = table.rows[0][1].get(column, "").partition("|")[0].split(";")
-    return [number.value for entry in entries if (number := parse_number_cell(entry))]
+    """Return the numbers in the first cell of a column, one for each video of BORIS's first player.
+
+    BORIS separates players by a bar, and videos by a semicolon: ``10;20|30`` gives [10, 20].
+    """
+    _, first_cells = table.rows[0]
+    first_player, _, _ = first_cells.get(column, "").partition("|")
+    return [number.value for text in first_player.split(";") if (number := parse_number_cell(text))]
 
 
 def _compare_recordings(table: Table, video: Video) -> None:
     """Warn if the table gives another duration or frame rate than the video has."""
     if not (fps := video.clip.fps):
         return
-    for column, actual, tolerance in (("media duration", video.clip.frames / fps, OVERRUN_S), ("fps", fps, 0.0)):
-        if any(
-            abs(table_value - actual) > tolerance + 0.01 * actual for table_value in _read_player_values(table, column)
-        ):
+    for column, actual, margin in (("media duration", video.clip.frames / fps, OVERRUN_S), ("fps", fps, 0.0)):
+        tolerance = margin + _RELATIVE_TOLERANCE * actual
+        if any(abs(stated - actual) > tolerance for stated in _read_player_values(table, column)):
             video.notes.append(
                 f"the labels were made on a recording of another length or frame rate, says their column "
                 f"{table.found[column]}: check that they belong to this video"
@@ -214,29 +271,39 @@ def _compare_recordings(table: Table, video: Video) -> None:
 
 
 def _lay_out_playlist(
-    groups: Mapping[str, Table], owners: Mapping[str, Sequence[Video]], lengths: Sequence[float]
+    table_by_name: Mapping[str, Table], videos_by_name: Mapping[str, Sequence[Video]], stated_durations: Sequence[float]
 ) -> dict[str, tuple[float, float]]:
-    """Return when each video begins and ends on the clock of its observation, in seconds."""
-    table = next(iter(groups.values()))
-    key = "start" if "start" in table.found else "time"
-    order = sorted(groups, key=lambda name: _read_player_values(groups[name], key))
-    location = f"{table.path}, row {table.rows[0][0]}"
-    durations = [list_times(owners[name][0].clip, location)[1] for name in order if owners[name]]
-    excess = (sum(durations) - sum(lengths)) / len(order)  # BORIS may not count the last frame
-    if len(durations) < len(order) or abs(excess) > OVERRUN_S:
+    """Return when each video begins and ends on the clock of its observation, in seconds.
+
+    Videos of 10 s and 20 s get (0, 10) and (10, inf). They are ordered by the time of their first event.
+    """
+    table = next(iter(table_by_name.values()))
+    time_column = "start" if "start" in table.found else "time"
+    names = sorted(table_by_name, key=lambda name: _read_player_values(table_by_name[name], time_column))
+    first_row, _ = table.rows[0]
+    location = f"{table.path}, row {first_row}"
+    durations = []
+    for name in names:
+        if videos_by_name[name]:
+            _, duration = list_times(videos_by_name[name][0].clip, location)
+            durations.append(duration)
+    excess_per_video = (sum(durations) - sum(stated_durations)) / len(names)  # BORIS may not count the last frame
+    if len(durations) < len(names) or abs(excess_per_video) > OVERRUN_S:
         raise DataError(
-            f"{location}: the times of this observation run through several videos, {sum(lengths):g} s in all, but "
-            f"those with marks last {sum(durations):g} s. List all of them, or make an observation for each video."
+            f"{location}: the times of this observation run through several videos, {sum(stated_durations):g} s in "
+            f"all, but those with marks last {sum(durations):g} s. List all of them, or make an observation for each "
+            "video."
         )
-    starts = [sum(durations[:index]) - index * excess for index in range(len(order))]
-    return dict(zip(order, zip(starts, [*starts[1:], math.inf], strict=True), strict=True))
+    starts = [sum(durations[:index]) - index * excess_per_video for index in range(len(names))]
+    ends = [*starts[1:], math.inf]
+    return {name: (start, end) for name, start, end in zip(names, starts, ends, strict=True)}
 
 
 def _cut_track(track: Track, start: float, end: float) -> Track:
     """Return the track cropped to an interval in seconds, with times relative to its start."""
     spans = []
     for span in track.spans:
-        if not isinstance(span.start, float) or not isinstance(span.end, float):
+        if not isinstance(span.start, float) or not isinstance(span.end, float):  # only floats are seconds
             spans.append(span)
         elif start <= span.start < end or span.start < start < span.end:
             spans.append(span._replace(start=max(span.start, start) - start, end=min(span.end, end) - start))

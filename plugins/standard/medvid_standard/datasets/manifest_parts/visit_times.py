@@ -1,4 +1,9 @@
-"""The column ``visit_time``: dates, or the time since a fixed start. No message shows a patient's date."""
+"""Read a manifest's column ``visit_time``, which orders the visits of a patient for forecasting.
+
+The column holds either dates (``2021-03-04``, or DICOM's ``20210304``) or durations since a fixed start (``90`` for
+days, or ``3 months``). Both are converted to seconds. Numbers that look like a mangled date are rejected. Dates can
+identify a patient, so no message shows one.
+"""
 
 import datetime
 import re
@@ -25,8 +30,10 @@ _SECONDS_PER_UNIT = {
 }
 _DICOM = re.compile(r"((?:1[89]|2[0-2])\d{6})(\d\d(?:\d\d(?:\d\d(?:\.\d{1,6})?)?)?)?([+-]\d{4})?")  # DA and DT
 _NO_DATE = re.compile(r"0{8}|0000-00-00( 00:00:00)?|00[./]00[./]0{2,4}|9{8}")
-_MAX_DAYS = 100_000  # a spreadsheet counts days from 1900
-_DAY_COUNTS = ((693_962, 767_011), (2_415_020, 2_488_070))  # from 1900 to 2100, as MATLAB's and as Julian days
+_SHORT_DATE = re.compile(r"(?P<first>\d\d?)(?P<separator>[-/.])\d\d?(?P=separator)(?P<last>\d\d)")  # such as 04.03.21
+_MAX_DAYS = 100_000  # large enough for a spreadsheet's dates, which count days from 1900
+_DAY_COUNT_RANGES = ((693_962, 767_011), (2_415_020, 2_488_070))  # the years 1900 to 2100, as MATLAB and Julian days
+_MISSING_VALUE_CODES = {-99, -999, -9999, 9999, 99999}
 _ADVICE = "Write dates as 2020-12-31, or days since the patient's first visit."
 
 
@@ -36,12 +43,10 @@ def read_visit_seconds(column: TableColumn) -> dict[int, float]:
     Raises:
         DataError: a cell is neither a date nor a time span, the column mixes both, or its numbers cannot be days.
     """
-    texts = replace(column, texts=column.known()).known(lambda text: bool(_NO_DATE.fullmatch(text)))
-    dates = {
-        row: _convert_dicom_date(text)
-        for row, text in texts.items()
-        if parse_date_candidates(_convert_dicom_date(text))
-    }
+    filled_column = replace(column, texts=column.known())  # ``known`` drops the cells that stand for a missing value
+    texts = filled_column.known(lambda text: bool(_NO_DATE.fullmatch(text)))
+    iso_texts = {row: _convert_dicom_date(text) for row, text in texts.items()}
+    dates = {row: text for row, text in iso_texts.items() if parse_date_candidates(text)}
     numbers = {row: text for row, text in texts.items() if row not in dates}
     for row, text in numbers.items():
         if parse_number_cell(text) is None:
@@ -87,10 +92,11 @@ def _parse_dates(column: TableColumn) -> dict[int, float]:
     moments = column.dates()
     if len({moment.tzinfo is None for moment in moments.values()}) > 1:
         column.note("only some dates have a time zone: the others are taken for UTC, which may be hours off")
-    matches = (re.fullmatch(r"(\d\d?)([-/.])\d\d?\2(\d\d)", text) for text in column.texts.values())
-    short_dates = list(filter(None, matches))  # with years of two digits
-    if short_dates and all(len(date[1]) == 2 and int(date[3]) <= 31 for date in short_dates):
-        if any(date[2] == "-" for date in short_dates):
+    matches = (_SHORT_DATE.fullmatch(text) for text in column.texts.values())
+    short_dates = [match for match in matches if match]
+    year_may_be_first = all(len(date["first"]) == 2 and int(date["last"]) <= 31 for date in short_dates)
+    if short_dates and year_may_be_first:
+        if any(date["separator"] == "-" for date in short_dates):
             raise DataError(f"{column.where(min(moments))}: a year of two digits could come first or last. {_ADVICE}")
         column.note("the last two digits of each date are taken for its year: write all four to be sure")
     return {row: moment.replace(tzinfo=moment.tzinfo or datetime.UTC).timestamp() for row, moment in moments.items()}
@@ -107,7 +113,8 @@ def _parse_durations(column: TableColumn) -> dict[int, float]:
     for row, value in values.items():
         if unit and unit not in _SECONDS_PER_UNIT:
             raise DataError(f"{column.where(row)}: {unit} is no unit of time. {_ADVICE}")
-        if value and not header_unit and row not in cell_units and unit not in ("", "days"):
+        lacks_unit = not header_unit and row not in cell_units
+        if value and lacks_unit and unit not in ("", "days"):
             raise DataError(f"{column.where(row)}: it has no unit, while others are in {unit}. Use one form for all.")
         if not unit and (resemblance := _describe_implausible_days(column.texts[row], value)):
             raise DataError(f"{column.where(row)}: it is no number of days, but looks like {resemblance}. {_ADVICE}")
@@ -116,7 +123,7 @@ def _parse_durations(column: TableColumn) -> dict[int, float]:
             f"{column.table}, column {column.name}: all numbers look like calendar years, not days. {_ADVICE} If only "
             "years are known, call the column 'visit_time (years)'; if they are days, 'visit_time (days)'."
         )
-    if not unit and {-99, -999, -9999, 9999, 99999} & set(values.values()):
+    if not unit and _MISSING_VALUE_CODES & set(values.values()):
         remedy = "empty the cell if the time is unknown, or else call the column 'visit_time (days)'"
         column.note(Remark("guess", f"a code such as -99 or 9999 is taken for days: {remedy}"))
     return {row: value * _SECONDS_PER_UNIT[unit or "days"] for row, value in values.items()}
@@ -124,8 +131,9 @@ def _parse_durations(column: TableColumn) -> dict[int, float]:
 
 def _describe_implausible_days(text: str, value: float) -> str:
     """Describe what a number looks like if it cannot be a count of days; otherwise return ""."""
-    padded_date = re.fullmatch(r"0\d(0[1-9]|1[0-2])\d\d", text)
-    if not padded_date and (abs(value) < _MAX_DAYS or any(low <= value <= high for low, high in _DAY_COUNTS)):
+    is_padded_date = re.fullmatch(r"0\d(0[1-9]|1[0-2])\d\d", text)  # such as 040321
+    is_day_count = abs(value) < _MAX_DAYS or any(low <= value <= high for low, high in _DAY_COUNT_RANGES)
+    if is_day_count and not is_padded_date:
         return ""
     if abs(value) >= 1e8:
         return "Unix time, or a date and time without dashes"

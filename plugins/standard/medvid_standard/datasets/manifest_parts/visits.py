@@ -1,9 +1,30 @@
-"""Longitudinal cases for forecasting: a patient's visits so far are the input, and the next measurement the target."""
+"""Longitudinal cases for forecasting: a patient's visits so far are the input, and the next measurement the target.
+
+With ``dataset.progression=ef``, this manifest gives two cases::
+
+    file,group_id,visit_time,ef
+    a.mp4,p1,2020-01-10,60
+    b.mp4,p1,2021-01-15,55
+    c.mp4,p1,2022-02-01,48
+
+``p1/visit-2`` has the frames of a.mp4 and the value 60 as input, and the target 55. ``p1/visit-3`` has the frames of
+a.mp4 and b.mp4 and the values 60 and 55 as input, and the target 48.
+
+Terms:
+
+- A *visit* is the clips of a patient that have exactly the same time.
+- An *examination* is one or more visits that are only hours apart. Its measurement is forecast once.
+- A *series* is what is followed over time: a patient or, with ``dataset.series_column``, one eye or lesion of theirs.
+
+Throughout, ``target`` is the name of the measurement, and ``column`` is the manifest's ``visit_time``, whose method
+``note`` collects warnings for the user.
+"""
 
 import itertools
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 import numpy as np
 
@@ -21,15 +42,24 @@ _NO_HORIZON_NOTE = (
     "to forecast a visit that has not happened, add dataset.horizon=6months or a date, or a row with only its "
     "group_id and visit_time"
 )
-_SAME_VISIT_S = DAY_S / 2
+_EXAMINATION_S = DAY_S / 2
 _LONG_GAP_S = 15 * YEAR_S  # a longer gap between visits gets a warning
 _LONGEST_GAP_S = 40 * YEAR_S  # a longer one is an error
 
-_TimedClips = list[tuple[float, int, Case]]
-"""The clips of a patient, the oldest first, each with its time and its row."""
 
-_Timing = tuple[float | None, tuple[float, ...]]
-"""``fps`` and ``times_s`` of a case."""
+class _TimedClip(NamedTuple):
+    """A clip with its visit time in seconds and the number of its row in the manifest."""
+
+    time_s: float
+    row: int
+    clip: Case
+
+
+class _Timing(NamedTuple):
+    """The frame rate of a case and the time of each frame, as in `Case`."""
+
+    fps: float | None
+    times_s: tuple[float, ...]
 
 
 @dataclass(frozen=True)
@@ -100,43 +130,58 @@ def list_histories(
             f"{column.table}: no row has a visit_time, without which dataset.progression={target} cannot find the "
             "next visit. Fill the column visit_time with dates (2021-03-04) or numbers of days."
         )
-    cases: list[Case] = []
-    with_one_visit = []
-    patients: dict[str, _TimedClips] = {}
-    for clip in clips:
-        if (row := rows[clip.case_id]) in seconds:
-            series = name_series(clip.group_id, clip.metadata.get(SERIES, ""))
-            patients.setdefault(series, []).append((seconds[row], row, clip))
-        else:
-            listing.skipped[clip.case_id] = "it has no visit_time"
-    for timed in patients.values():
-        timed.sort(key=lambda entry: entry[0])
-        _check_gaps(timed, column)
-    is_hourly = _is_hourly(patients, target, column)
+    clips_by_series = _group_by_series(clips, rows, seconds, listing)
+    for timed_clips in clips_by_series.values():
+        _check_gaps(timed_clips, column)
+    is_hourly = _is_hourly(clips_by_series, target, column)
     horizon = read_horizon(forecast_times.horizon, column) if forecast_times and forecast_times.horizon else None
-    for series, timed in patients.items():
-        examinations = _group_examinations(timed, target, is_hourly, column)
+
+    cases: list[Case] = []
+    single_visit_series = []
+    for series, timed_clips in clips_by_series.items():
+        examinations = _group_examinations(timed_clips, target, is_hourly, column)
+        # Each case id maps to its case, or to a text with the reason why it is skipped.
         forecasts = {} if horizon else _list_past_forecasts(series, examinations, target)
         if forecast_times:
-            planned = [row for name in {series, timed[0][2].group_id} for row in forecast_times.planned.get(name, ())]
-            times_s = [seconds[row] for row in planned if row in seconds]
+            patient = timed_clips[0].clip.group_id
+            planned_rows = [row for name in {series, patient} for row in forecast_times.planned.get(name, ())]
+            planned_s = [seconds[row] for row in planned_rows if row in seconds]
             # Past visits that cannot be forecast are not worth reporting in a prediction.
             forecasts = {name: case for name, case in forecasts.items() if isinstance(case, Case)}
-            forecasts |= _list_future_forecasts(series, examinations, target, times_s, horizon)
+            forecasts |= _list_future_forecasts(series, examinations, target, planned_s, horizon)
         if not forecasts:
-            with_one_visit.append(series)
+            single_visit_series.append(series)
         cases += [case for case in forecasts.values() if isinstance(case, Case)]
         listing.skipped |= {name: reason for name, reason in forecasts.items() if isinstance(reason, str)}
+
     if not cases:
-        listing.skipped |= dict.fromkeys(with_one_visit, "the patient (group_id) has only one visit")
-    if forecast_times and all(case.targets for case in cases):
+        listing.skipped |= dict.fromkeys(single_visit_series, "the patient (group_id) has only one visit")
+    has_future_forecast = any(not case.targets for case in cases)
+    if forecast_times and not has_future_forecast:
         listing.inform(_NO_HORIZON_NOTE)
-    if cases and with_one_visit:
-        count = len(with_one_visit)
+    if cases and single_visit_series:
+        count = len(single_visit_series)
         listing.inform(
-            f"there is no later visit to forecast for {count} of the series: {join_truncated(with_one_visit)}"
+            f"there is no later visit to forecast for {count} of the series: {join_truncated(single_visit_series)}"
         )
     return cases
+
+
+def _group_by_series(
+    clips: Sequence[Case], row_by_case: Mapping[str, int], seconds_by_row: Mapping[int, float], listing: Listing
+) -> dict[str, list[_TimedClip]]:
+    """Return the clips of each series, the oldest first. Those without a time are recorded in ``listing.skipped``."""
+    clips_by_series: dict[str, list[_TimedClip]] = {}
+    for clip in clips:
+        row = row_by_case[clip.case_id]
+        if row in seconds_by_row:
+            series = name_series(clip.group_id, clip.metadata.get(SERIES, ""))
+            clips_by_series.setdefault(series, []).append(_TimedClip(seconds_by_row[row], row, clip))
+        else:
+            listing.skipped[clip.case_id] = "it has no visit_time"
+    for timed_clips in clips_by_series.values():
+        timed_clips.sort(key=lambda timed_clip: timed_clip.time_s)
+    return clips_by_series
 
 
 def _list_past_forecasts(series: str, examinations: Sequence[Sequence[Visit]], target: str) -> dict[str, Case | str]:
@@ -164,70 +209,79 @@ def _list_future_forecasts(
 ) -> dict[str, Case | str]:
     """Return by id a case, or the reason for none, for each time after the last measurement.
 
-    These times are the planned visits, the horizon, and later examinations without a measurement.
+    These times are the planned visits, later examinations without a measurement, and the horizon, which is given as
+    `read_horizon` returns it.
     """
     visits = [visit for examination in examinations for visit in examination]
     last_s = max((visit.time_s for visit in visits if visit.value is not None), default=None)
     if last_s is None:
         return {series: f"no {target} is known for any visit"}
-    times_s = [*planned_s, *(examination[0].time_s for examination in examinations if examination[0].time_s > last_s)]
+    unmeasured_s = [examination[0].time_s for examination in examinations if examination[0].time_s > last_s]
+    times_s = [*planned_s, *unmeasured_s]
     if horizon:
         horizon_s, is_date = horizon
-        times_s.append(horizon_s if is_date else last_s + horizon_s)
+        horizon_time_s = horizon_s if is_date else last_s + horizon_s
+        times_s.append(horizon_time_s)
+        is_too_early = horizon_time_s <= last_s
+    else:
+        is_too_early = bool(times_s) and max(times_s) <= last_s
     forecasts: dict[str, Case | str] = {}
-    if times_s and (times_s[-1] if horizon else max(times_s)) <= last_s:
+    if is_too_early:
         forecasts[series] = f"a planned visit or dataset.horizon is not after the last {target}: name a later date"
-    for time_s in sorted(
-        candidate_s for candidate_s in times_s if candidate_s > last_s
-    ):  # earlier ones are missed appointments
-        name = f"{series}/in-{(time_s - last_s) / DAY_S:g}-days"
-        forecasts[name] = _make_history_case(
-            name, [visit for visit in visits if visit.time_s < time_s], time_s, None, target
-        )
+    for time_s in sorted(times_s):
+        if time_s > last_s:  # earlier times are missed appointments
+            name = f"{series}/in-{(time_s - last_s) / DAY_S:g}-days"
+            past = [visit for visit in visits if visit.time_s < time_s]
+            forecasts[name] = _make_history_case(name, past, time_s, None, target)
     return forecasts
 
 
-def _check_gaps(timed: _TimedClips, column: TableColumn) -> None:
+def _check_gaps(timed_clips: Sequence[_TimedClip], column: TableColumn) -> None:
     """Reject visits that are decades apart: one is a placeholder such as 1900-01-01, or in another format."""
-    for (before, first, _), (after, second, _) in itertools.pairwise(timed):
-        if after - before > _LONG_GAP_S:
+    for earlier, later in itertools.pairwise(timed_clips):
+        gap_s = later.time_s - earlier.time_s
+        if gap_s > _LONG_GAP_S:
             text = (
-                f"a patient's visits in {format_rows((first, second))} are {(after - before) / YEAR_S:.0f} years "
+                f"a patient's visits in {format_rows((earlier.row, later.row))} are {gap_s / YEAR_S:.0f} years "
                 "apart: if one is a placeholder for an unknown date, empty it, and write all in one form, "
                 "with the full year"
             )
-            if after - before > _LONGEST_GAP_S:
+            if gap_s > _LONGEST_GAP_S:
                 raise DataError(f"{column.table}, column {column.name}: {text}.")
             column.note(text)
 
 
-def _collect_values(timed: _TimedClips, target: str) -> set[float]:
-    """Return the numbers measured in these clips."""
-    return {value for *_, clip in timed if isinstance(value := clip.targets.get(target), float)}
+def _collect_values(timed_clips: Sequence[_TimedClip], target: str) -> set[float]:
+    """Return the distinct values measured in these clips."""
+    values = (timed_clip.clip.targets.get(target) for timed_clip in timed_clips)
+    return {value for value in values if isinstance(value, float)}
 
 
-def _find_examination_starts(timed: _TimedClips) -> dict[float, float]:
-    """Return when the examination of each time began: one lasts twelve hours, or a whole day if only that is given."""
+def _find_examination_starts(timed_clips: Sequence[_TimedClip]) -> dict[float, float]:
+    """Map each visit time to the start of its examination, which lasts 12 hours, or 24 if only the day is given."""
     starts = {}
-    start = -math.inf
-    end = -math.inf
-    for time_s, *_ in timed:
-        if time_s >= end:
+    start_s = -math.inf
+    end_s = -math.inf
+    for timed_clip in timed_clips:
+        time_s = timed_clip.time_s
+        if time_s >= end_s:
             has_time_of_day = time_s % DAY_S != 0
-            start = time_s
-            end = time_s + (_SAME_VISIT_S if has_time_of_day else DAY_S)
-        starts[time_s] = start
+            start_s = time_s
+            end_s = time_s + (_EXAMINATION_S if has_time_of_day else DAY_S)
+        starts[time_s] = start_s
     return starts
 
 
-def _is_hourly(patients: Mapping[str, _TimedClips], target: str, column: TableColumn) -> bool:
+def _is_hourly(clips_by_series: Mapping[str, Sequence[_TimedClip]], target: str, column: TableColumn) -> bool:
     """Return whether the measurement changes within hours for any patient, as in intensive care, and warn if so."""
-    for timed in patients.values():
-        starts = _find_examination_starts(timed)
-        for first, second in itertools.pairwise(entry for entry in timed if _collect_values([entry], target)):
-            if starts[second[0]] <= first[0] < second[0] and len(_collect_values([first, second], target)) > 1:
+    for timed_clips in clips_by_series.values():
+        starts = _find_examination_starts(timed_clips)
+        measured_clips = [timed_clip for timed_clip in timed_clips if _collect_values([timed_clip], target)]
+        for earlier, later in itertools.pairwise(measured_clips):
+            are_hours_apart = starts[later.time_s] <= earlier.time_s < later.time_s
+            if are_hours_apart and len(_collect_values([earlier, later], target)) > 1:
                 column.note(
-                    f"{format_rows((first[1], second[1]))} are only hours apart but differ in {target}, "
+                    f"{format_rows((earlier.row, later.row))} are only hours apart but differ in {target}, "
                     "so each time of day counts as a visit. If such clips are of one examination, "
                     "its number would be forecast from itself: give them one date and one number"
                 )
@@ -235,16 +289,20 @@ def _is_hourly(patients: Mapping[str, _TimedClips], target: str, column: TableCo
     return False
 
 
-def _group_examinations(timed: _TimedClips, target: str, is_hourly: bool, column: TableColumn) -> list[list[Visit]]:
-    """Return a `Visit` for each of a patient's times, grouped by examination. With ``is_hourly``, each is its own.
+def _group_examinations(
+    timed_clips: Sequence[_TimedClip], target: str, is_hourly: bool, column: TableColumn
+) -> list[list[Visit]]:
+    """Return the visits of a series, grouped by examination. With ``is_hourly``, each visit is an examination.
 
     Without grouping, a measurement could be forecast from an earlier clip of the very examination that measured it.
+    Only the first measured visit of an examination keeps its value.
     """
     examinations: list[list[Visit]] = []
-    starts = _find_examination_starts(timed)
-    for _, simultaneous in itertools.groupby(timed, key=lambda entry: entry[0]):
-        visit = _make_visit(list(simultaneous), target, column)
-        if is_hourly or starts[visit.time_s] == visit.time_s:
+    starts = _find_examination_starts(timed_clips)
+    for _, simultaneous_clips in itertools.groupby(timed_clips, key=lambda timed_clip: timed_clip.time_s):
+        visit = _make_visit(list(simultaneous_clips), target, column)
+        starts_examination = is_hourly or starts[visit.time_s] == visit.time_s
+        if starts_examination:
             examinations.append([visit])
             continue
         column.note(
@@ -256,53 +314,57 @@ def _group_examinations(timed: _TimedClips, target: str, is_hourly: bool, column
     return examinations
 
 
-def _make_visit(timed: _TimedClips, target: str, column: TableColumn) -> Visit:
+def _make_visit(timed_clips: Sequence[_TimedClip], target: str, column: TableColumn) -> Visit:
     """Return the `Visit` of clips with the same time. Raises `DataError` if their measurements differ."""
-    values = _collect_values(timed, target)
+    values = _collect_values(timed_clips, target)
     if len(values) > 1:
         raise DataError(
-            f"{column.table}, {format_rows(row for _, row, _ in timed)}: "
+            f"{column.table}, {format_rows(timed_clip.row for timed_clip in timed_clips)}: "
             f"the clips of one patient and visit_time differ in {target}: "
             f"{' and '.join(f'{value:g}' for value in sorted(values))}. A visit has one. "
             "If they show two eyes or lesions, name the column that says which with dataset.series_column."
         )
-    return Visit(timed[0][0], tuple(clip for *_, clip in timed), values.pop() if values else None)
+    clips = tuple(timed_clip.clip for timed_clip in timed_clips)
+    return Visit(timed_clips[0].time_s, clips, values.pop() if values else None)
 
 
 def _make_history_case(name: str, past: Sequence[Visit], next_s: float, next_value: float | None, target: str) -> Case:
     """Return the visits so far as one case, whose target is the number at the next visit."""
     clips = [clip for visit in past for clip in visit.clips]
-    last = clips[-1]
-    start = past[0].time_s
+    last_clip = clips[-1]
+    start_s = past[0].time_s
     output_name = make_forecast_output(target).name
-    measurements = tuple((visit.time_s - start, visit.value) for visit in past if visit.value is not None)
+    measurements = tuple((visit.time_s - start_s, visit.value) for visit in past if visit.value is not None)
     timing = _join_timing(past, lambda clip: (clip.fps, clip.times_s))
     header_timing = _join_timing(past, lambda clip: clip.stated_timing)
     views = {clip.view for clip in clips}
     return Case(
         case_id=name,
-        group_id=last.group_id,
+        group_id=last_clip.group_id,
         frames=sum(clip.frames for clip in clips),
         streams={"video": join([clip.streams["video"] for clip in clips], [clip.frames for clip in clips])},
-        split=last.split,
-        stratum=last.stratum,
-        fps=timing[0],
-        view=last.view if len(views) == 1 else "",
+        split=last_clip.split,
+        stratum=last_clip.stratum,
+        fps=timing.fps,
+        view=last_clip.view if len(views) == 1 else "",
         pixel_aspect=clips[0].pixel_aspect,  # all are resized to the first
-        visit_time=f"{next_s - start:.0f}",
+        visit_time=f"{next_s - start_s:.0f}",
         targets={} if next_value is None else {output_name: next_value},
-        times_s=timing[1],
-        header_timing=None if header_timing == timing else header_timing,
+        times_s=timing.times_s,
+        header_timing=None if header_timing == timing else (header_timing.fps, header_timing.times_s),
         history={output_name: measurements},
-        metadata={"visits": str(len(past)), **last.metadata},
+        metadata={"visits": str(len(past)), **last_clip.metadata},
         notes=tuple(dict.fromkeys(note for clip in clips for note in clip.notes)),
     )
 
 
-def _join_timing(past: Sequence[Visit], get_timing: Callable[[Case], _Timing]) -> _Timing:
+def _join_timing(
+    past: Sequence[Visit], get_timing: Callable[[Case], tuple[float | None, tuple[float, ...]]]
+) -> _Timing:
     """Return the frame rate if all clips share one, and the time of each frame in seconds since the first visit.
 
-    The frames of a clip without any timing all get the time of its visit.
+    ``get_timing`` returns a clip's frame rate and frame times. The clips of one visit play one after another, and the
+    frames of a clip without any timing all get the same time.
     """
     rates = set()
     frame_times = []
@@ -319,4 +381,5 @@ def _join_timing(past: Sequence[Visit], get_timing: Callable[[Case], _Timing]) -
             rates.add(fps)
             frame_times += (start_s + times).tolist()
             start_s += float(times[-1]) + step
-    return rates.pop() if len(rates) == 1 else None, tuple(frame_times)
+    common_fps = rates.pop() if len(rates) == 1 else None
+    return _Timing(common_fps, tuple(frame_times))

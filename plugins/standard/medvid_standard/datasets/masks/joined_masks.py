@@ -1,4 +1,9 @@
-"""Masks that are the union of any number of files per frame: one per lesion, or none for healthy tissue."""
+"""Masks that are the union of any number of files per frame: one per lesion, or none for healthy tissue.
+
+The image ``a.png`` may have the masks ``a_mask.png`` and ``a_mask_2.png``, which are joined into one. What a mask's
+name adds to that of its image, apart from numbers and words such as "mask", is its *suffix*: ``cyst`` for
+``a_cyst_2.png``. If ``dataset.classes`` has a class of that name, the file's non-zero pixels get this class.
+"""
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
@@ -39,28 +44,30 @@ def join_masks(case: Case, masks: Sequence[Sequence[Path]], plan: MaskPlan, all_
     holds the class of its suffix, and files with other suffixes are ignored.
     """
     video = case.streams["video"]
-    new_data = NewData.get_current()
+    trained_model = NewData.get_current()  # None unless the data are read for a trained model
     classes = plan.classes
-    if new_data and classes == ("foreground",):
-        classes = new_data.list_classes("segmentation") or classes
+    if trained_model and classes == ("foreground",):
+        classes = trained_model.list_classes("segmentation") or classes
     class_by_suffix = {"_".join(split_words(name)): number for number, name in enumerate(classes[1:] or classes, 1)}
     frame_by_path = {path: frame for frame, frame_masks in enumerate(masks) for path in frame_masks}
     suffixes = {path: find_suffix(Path(video.paths[frame]), path) for path, frame in frame_by_path.items()}
-    are_named = not class_by_suffix.keys().isdisjoint({*suffixes.values(), *all_suffixes})
-    if are_named:
-        frame_by_path = {
-            path: frame for path, frame in frame_by_path.items() if suffixes[path] in ("", *class_by_suffix)
-        }
-        if unused := " and ".join(sorted(set(suffixes.values()) - {"", *class_by_suffix})):
-            case = replace(
-                case, notes=(*case.notes, Remark("note", f"the masks called {unused} are no class, and left out"))
-            )
+    notes = list(case.notes)
+    suffixes_name_classes = not class_by_suffix.keys().isdisjoint({*suffixes.values(), *all_suffixes})
+    if suffixes_name_classes:
+        used_suffixes = {"", *class_by_suffix}
+        frame_by_path = {path: frame for path, frame in frame_by_path.items() if suffixes[path] in used_suffixes}
+        if unused := " and ".join(sorted(set(suffixes.values()) - used_suffixes)):
+            notes.append(Remark("note", f"the masks called {unused} are no class, and left out"))
     elif len(kinds := sorted({suffix or "mask" for suffix in suffixes.values()})) > 1:
-        note = f"the masks called {' and '.join(kinds)} are joined: name those that are classes in dataset.classes"
-        case = replace(case, notes=(*case.notes, note))
-    if len({(frame, suffixes[path]) for path, frame in frame_by_path.items()}) < len(frame_by_path):
-        case = replace(case, notes=(*case.notes, _UNION_NOTE))
-    if not are_named and max(map(len, masks), default=0) == 1:
+        notes.append(
+            f"the masks called {' and '.join(kinds)} are joined: name those that are classes in dataset.classes"
+        )
+    repeats_suffix = len({(frame, suffixes[path]) for path, frame in frame_by_path.items()}) < len(frame_by_path)
+    if repeats_suffix:
+        notes.append(_UNION_NOTE)
+
+    has_single_files = max(map(len, masks), default=0) == 1
+    if has_single_files and not suffixes_name_classes:  # there is nothing to join
         source = plan.source("frames", tuple(str(frame_masks[0]) if frame_masks else "" for frame_masks in masks))
     else:
         files = {str(path): (frame, class_by_suffix.get(suffixes[path], 0)) for path, frame in frame_by_path.items()}
@@ -68,7 +75,7 @@ def join_masks(case: Case, masks: Sequence[Sequence[Path]], plan: MaskPlan, all_
         values = tuple(range(max(2, len(classes))))
         source = Source(reader=READER, paths=tuple(files), values=values, ignore=UNLABELLED, options=layers)
     labelled = None if all(masks) else tuple(frame for frame, frame_masks in enumerate(masks) if frame_masks)
-    return replace(case, streams={**case.streams, "mask": source}, labelled=labelled)
+    return replace(case, streams={**case.streams, "mask": source}, labelled=labelled, notes=tuple(notes))
 
 
 def is_declared_healthy(case: Case) -> bool:
@@ -84,8 +91,8 @@ def read_mask_union(source: Source, frames: Sequence[int]) -> Array:
         masks[~np.isin(frames, [frame for frame, _ in layers.files])] = UNLABELLED
     for path, (frame, class_index) in zip(source.paths, layers.files, strict=True):
         for position in np.flatnonzero(np.equal(frames, frame)):
-            stored = replace(layers.stored, values=(), nonzero=True, ignore=-1) if class_index else layers.stored
-            layer = read_masks(replace(stored, paths=(path,)), [0], layers.size)[0]
+            file_source = replace(layers.stored, values=(), nonzero=True, ignore=-1) if class_index else layers.stored
+            layer = read_masks(replace(file_source, paths=(path,)), [0], layers.size)[0]
             masks[position] = np.maximum(masks[position], layer * (class_index or 1))
     return masks
 

@@ -1,4 +1,12 @@
-"""Align a NIfTI mask with the frames of a clip, by their positions in patient coordinates."""
+"""Align a NIfTI mask with the frames of a clip, by their positions in patient coordinates.
+
+A NIfTI mask has the axes (x, y, slice, time), and its affine may rotate or flip it relative to the clip, which is often
+DICOM. `align_nifti_mask` finds the slice and time that each frame shows, and the rotation or flip (a `Turn`) between
+them. For a cine of three frames that lies in slice 4 of its mask, these are (4, 0), (4, 1) and (4, 2).
+
+If the mask or the clip has no position, the mask is used as it is stored, with a warning. A header *is default* if it
+holds only what a converter writes when the position is unknown.
+"""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -152,7 +160,8 @@ def _align_as_stored(
 ) -> MaskAlignment:
     """Align a mask with the frames pixel to pixel, without using positions."""
     slices, times = layout.shape[2:]
-    if layout.shape[:3] in ((len(images), *size), (len(images), *size[::-1])) and slices != len(images) and times == 1:
+    time_first_shapes = ((len(images), *size), (len(images), *size[::-1]))
+    if layout.shape[:3] in time_first_shapes and slices != len(images) and times == 1:
         raise DataError(
             f"The mask {path} has the shape {layout.shape[:3]}, with time as its first axis. NIfTI has the axes (x, y, "
             f"time): transpose the array to {(size[1], size[0], len(images))} and save it again."
@@ -164,7 +173,7 @@ def _align_as_stored(
         )
     indices = _match_time_points(path, slices * times, images)
     axes = layout.affines[0][:2, :2] if layout.affines else np.eye(2)
-    is_upright = axes[0, 0] * axes[1, 1] > abs(axes[0, 1] * axes[1, 0])
+    is_upright = axes[0, 0] * axes[1, 1] > abs(axes[0, 1] * axes[1, 0])  # neither mirrored nor with swapped axes
     positions = tuple((0, number) if times > 1 else (number, 0) for number in indices)
     return MaskAlignment(positions, notes=(PIXEL_ON_PIXEL if is_upright else _MIRRORED_WARNING,))
 
@@ -188,8 +197,9 @@ def _align_by_position(
 ) -> MaskAlignment:
     """Align a mask by one of its affines: find the slice in each frame's plane, and then the time points."""
     planes = [image.plane for image in images if image.plane]
-    steps = planes[0].to_pixels() @ affine  # from voxels to column, row, and mm from the plane
-    depth_axis = int(np.argmax(np.abs(steps[2, :3]) / np.linalg.norm(affine[:3, :3], axis=0)))
+    voxel_to_pixel = planes[0].to_pixels() @ affine  # from voxel indices to (column, row, mm from the plane)
+    # The axis that counts slices is the one most nearly perpendicular to the image plane.
+    depth_axis = int(np.argmax(np.abs(voxel_to_pixel[2, :3]) / np.linalg.norm(affine[:3, :3], axis=0)))
     slices = shape[depth_axis]
     times = shape[3]
     slice_by_plane = {
@@ -204,37 +214,43 @@ def _align_by_position(
         return MaskAlignment(tuple(zip(slice_indices, time_indices, strict=True)), depth_axis, turn)
     if len(set(slice_indices)) == len(images):  # a sweep, or a single frame
         return MaskAlignment(tuple((number, 0) for number in slice_indices), depth_axis, turn)
-    if len(set(slice_indices)) > 1 or slice_indices[0] not in (0, slices - 1):
+    # Otherwise the slices must stand for time, starting from the first or the last, which lies in the clip's plane.
+    first_slice = slice_indices[0]
+    if len(set(slice_indices)) > 1 or first_slice not in (0, slices - 1):
         raise DataError(
             f"The mask {path} is a stack of {slices} slices at one time, and does not say which frame of the cine that "
             f"is. {ONE_PHASE}"
         )
     time_indices = _match_time_points(path, slices, images)
-    return MaskAlignment(tuple((abs(slice_indices[0] - number), 0) for number in time_indices), depth_axis, turn)
+    return MaskAlignment(tuple((abs(first_slice - time), 0) for time in time_indices), depth_axis, turn)
 
 
 def _find_slice(
-    path: str, steps: Array, shape: Sequence[int], depth_axis: int, size: tuple[int, int]
+    path: str, to_pixels: Array, shape: Sequence[int], depth_axis: int, size: tuple[int, int]
 ) -> tuple[int, Turn]:
     """Return the index of a volume's slice in an image plane, and the flip or rotation onto the frame there.
 
-    ``steps`` is the affine from voxel indices to (column, row, mm from the plane).
+    ``to_pixels`` is the affine from voxel indices to (column, row, mm from the plane).
     """
     x, y = (axis for axis in range(3) if axis != depth_axis)
     slice_size = (shape[y], shape[x])
-    slice_spacing = float(steps[2, depth_axis])
-    centre_depth = steps[2, 3] + steps[2, x] * (shape[x] - 1) / 2 + steps[2, y] * (shape[y] - 1) / 2
+    slice_spacing = float(to_pixels[2, depth_axis])
+    centre_depth = to_pixels[2, 3] + to_pixels[2, x] * (shape[x] - 1) / 2 + to_pixels[2, y] * (shape[y] - 1) / 2
     slice_index = min(max(round(-centre_depth / slice_spacing), 0), shape[depth_axis] - 1)
-    slice_affine = np.column_stack([steps[:3, x], steps[:3, y], steps[:3, 3] + slice_index * steps[:3, depth_axis]])
+    slice_affine = np.column_stack(
+        [to_pixels[:3, x], to_pixels[:3, y], to_pixels[:3, 3] + slice_index * to_pixels[:3, depth_axis]]
+    )
     turn = find_alignment(slice_affine[:2], slice_size, size)
     tolerance = max(SAME_SLICE_MM, abs(slice_spacing) / 4)
     distance_mm = abs(centre_depth + slice_index * slice_spacing)
-    if distance_mm > tolerance and max_distance_from_plane(slice_affine[2], slice_size) < distance_mm + tolerance:
+    largest_distance_mm = max_distance_from_plane(slice_affine[2], slice_size)
+    is_parallel = largest_distance_mm < distance_mm + tolerance
+    if distance_mm > tolerance and is_parallel:
         raise OtherSliceError(
             f"The mask {path} lies on another slice, {distance_mm:.3g} mm from its clip, by its affine and the "
             "position in the clip's header. Pair it with the slice that it was drawn on."
         )
-    if turn is None or max_distance_from_plane(slice_affine[2], slice_size) > tolerance:
+    if turn is None or largest_distance_mm > tolerance:
         raise _make_misalignment_error(path)
     return slice_index, turn
 

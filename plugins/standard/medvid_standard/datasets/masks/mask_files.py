@@ -24,10 +24,13 @@ _TRIGGER_TIME_WARNING = "the masks have other trigger times than the frames of t
 
 def is_one_per_frame(masks: Media, num_frames: int = 0) -> bool:
     """Return whether NIfTI masks hold one time point each: there are several, or one that is named after its frame."""
-    if masks.reader != "nifti" or len(masks.paths) > 1:
-        return masks.reader == "nifti"
-    slices, times = nifti.layout(str(masks.paths[0])).shape[2:]
-    return bool(parse_frame_numbers(masks.paths)) and times == 1 and num_frames not in (1, slices)
+    if masks.reader != "nifti":
+        return False
+    if len(masks.paths) > 1:
+        return True
+    num_slices, num_times = nifti.layout(str(masks.paths[0])).shape[2:]
+    may_cover_whole_clip = num_times != 1 or num_frames in (1, num_slices)
+    return bool(parse_frame_numbers(masks.paths)) and not may_cover_whole_clip
 
 
 def place_volumes(paths: Sequence[str], video: Source, size: tuple[int, int]) -> MaskAlignment:
@@ -48,9 +51,8 @@ def place_volumes(paths: Sequence[str], video: Source, size: tuple[int, int]) ->
         times = nifti.layout(path).shape[3]
         if times > 1:
             raise DataError(f"The mask {path} holds {times} times. Give one file for all frames, or one for each.")
-        placement = align_with_stack(path, video, 1) or align_nifti_mask(
-            path, [image._replace(number=1, frames=1)], size
-        )
+        single_frame = image._replace(number=1, frames=1)  # each mask is aligned as if its frame were a whole clip
+        placement = align_with_stack(path, video, 1) or align_nifti_mask(path, [single_frame], size)
         path_by_placement.setdefault(placement, path)
     if len(path_by_placement) > 1:
         first, second, *_ = path_by_placement.values()
@@ -79,7 +81,8 @@ def pair_dicom(
     }
     mask_by_frame = {frame_by_time[mask.trigger_ms]: mask for mask in mask_frames if mask.trigger_ms in frame_by_time}
     turn = _find_orientation(masks, video, num_frames, size)
-    if len(frame_by_time) < num_frames or len(mask_by_frame) < len(mask_frames):
+    are_matched_by_time = len(frame_by_time) >= num_frames and len(mask_by_frame) >= len(mask_frames)
+    if not are_matched_by_time:
         if len(mask_frames) != num_frames:
             raise DataError(
                 f"{masks}: {len(mask_frames)} masks do not match the {num_frames} frames of their clip. Give one mask "
@@ -93,6 +96,7 @@ def pair_dicom(
             f"{masks}: {num_frames - len(mask_by_frame)} of {num_frames} frames have no mask. Add the masks"
         )
     paths = tuple(mask_by_frame[frame].path if frame in mask_by_frame else "" for frame in range(num_frames))
+    # (slice, time) of each mask within its file
     positions = tuple((0, mask_by_frame[frame].stored if frame in mask_by_frame else 0) for frame in range(num_frames))
     return paths, MaskAlignment(positions, turn=turn, notes=notes)
 

@@ -54,17 +54,19 @@ def describe_foreign_masks(images: Sequence[Path], masks: Mapping[Path, Iterable
     """
     patterns = {path: _to_pattern(strip_media_suffix(path)) for path in images}
     image_patterns = set(patterns.values())
-    endings = {patterns[path].removeprefix(patterns[owner]) for path, owner in find_owners(images, images).items()}
+    # What the names of some images add to those of others, such as "_#" if there are both b and b_2.
+    image_endings = {
+        patterns[path].removeprefix(patterns[owner]) for path, owner in find_owners(images, images).items()
+    }
     foreign = []
     for image, image_masks in masks.items():
-        length = len(strip_roles(strip_media_suffix(image)))
+        num_image_words = len(strip_roles(strip_media_suffix(image)))
         for mask in image_masks:
-            longer = {
-                _to_pattern(prefix)
-                for prefix in _list_prefixes(strip_media_suffix(mask))
-                if len(strip_roles(prefix)) > length
-            }
-            if longer & image_patterns or {pattern.removeprefix(patterns[image]) for pattern in longer} & endings:
+            prefixes = _list_prefixes(strip_media_suffix(mask))
+            longer_patterns = {_to_pattern(prefix) for prefix in prefixes if len(strip_roles(prefix)) > num_image_words}
+            mask_endings = {pattern.removeprefix(patterns[image]) for pattern in longer_patterns}
+            is_named_like_an_image = longer_patterns & image_patterns or mask_endings & image_endings
+            if is_named_like_an_image:
                 foreign.append(f"{mask.name} to {image.name}")
     text = (
         "masks that are named after another picture would be given to one with a shorter name: "
@@ -83,7 +85,8 @@ def describe_spare_masks(masks: Mapping[Path, Sequence[Path]]) -> list[Note]:
             mask for mask in image_masks if not has_mask_word(strip_media_suffix(mask)) and not find_suffix(image, mask)
         ]
         numbered = [mask for mask in unmarked if strip_roles(strip_media_suffix(mask)) != words]
-        if len(numbered) < len(unmarked):
+        has_unnumbered_mask = len(numbered) < len(unmarked)
+        if has_unnumbered_mask:
             spare += [mask.name for mask in numbered]
     text = (
         "masks with a further number may be of a removed picture, and would be joined to another: "
@@ -105,12 +108,16 @@ def _to_pattern(name: str) -> str:
 
 def find_owners_by_number(images: Sequence[Path], masks: Sequence[Path]) -> dict[Path, Path]:
     """Pair ``bus_7`` with ``mask_7`` and so on, provided that the numbers in all names match one to one."""
-    by_image, by_mask = (
-        {tuple(filter(str.isdecimal, split_words(strip_media_suffix(path)))): path for path in paths}
-        for paths in (images, masks)
-    )
-    is_one_to_one = by_image.keys() == by_mask.keys() and len(by_image) == len(images) == len(masks) > 1
-    return {mask: by_image[numbers] for numbers, mask in by_mask.items()} if is_one_to_one else {}
+    image_by_numbers = {_list_numbers(path): path for path in images}
+    mask_by_numbers = {_list_numbers(path): path for path in masks}
+    are_unique = len(image_by_numbers) == len(images) == len(masks)
+    if len(images) < 2 or not are_unique or image_by_numbers.keys() != mask_by_numbers.keys():
+        return {}
+    return {mask: image_by_numbers[numbers] for numbers, mask in mask_by_numbers.items()}
+
+
+def _list_numbers(path: Path) -> Words:
+    return tuple(word for word in split_words(strip_media_suffix(path)) if word.isdecimal())
 
 
 def find_suffix(image: Path, mask: Path) -> str:

@@ -1,6 +1,10 @@
 """Align an NRRD segmentation with a clip: by their affines or, if one of them has none, voxel to pixel.
 
-3D Slicer may crop a segmentation to its extent, and reverses the slices of a left-handed volume when it loads one.
+The result is a `Placement`: which axes of the file are x, y and time, and which frame each index along time shows.
+
+Such files usually come from 3D Slicer, in one of two forms. In a *volume*, one of the three spatial axes counts the
+frames. A *sequence* has a fourth axis for time, and each of its *items* is the segmentation of one frame. Slicer may
+crop a segmentation to its extent, and reverses the slices of a left-handed volume when it loads one.
 """
 
 from collections.abc import Sequence
@@ -27,19 +31,33 @@ from medvid_standard.formats.planes import SAME_SLICE_MM, find_alignment
 _TIME_FIRST = ((2, 1, 0), (1, 2, 0))
 """The axes of x, y and time in arrays that programs write without transposing them."""
 
+_MAX_FRAME_OFFSET = 0.25  # how far a slice may lie from its frame, in frames
+
 
 class _Grid(NamedTuple):
     """The position of a segmentation within its reference volume, the one on which it was annotated.
 
     Attributes:
-        steps: the affine [3,4] from the file's voxel indices to those of the reference volume.
+        to_reference: the affine [3,4] from the file's voxel indices to those of the reference volume.
         lengths: the shape of the reference volume; None if unknown.
-        is_placed: whether it has a real position, and not the default origin that a converter writes.
+        has_position: whether it has a real position, and not the default origin that a converter writes.
     """
 
-    steps: Array
+    to_reference: Array
     lengths: tuple[int, ...] | None
-    is_placed: bool
+    has_position: bool
+
+
+class _ClipGeometry(NamedTuple):
+    """The position of a clip in the patient.
+
+    Attributes:
+        affine: from (column, row, depth) to LPS patient coordinates.
+        is_depth_time: whether depth is the frame index, and not the distance from the image plane in mm.
+    """
+
+    affine: Array
+    is_depth_time: bool
 
 
 def place_nrrd(mask_header: Header, video: Source, num_frames: int, size: tuple[int, int]) -> Placement:
@@ -50,38 +68,21 @@ def place_nrrd(mask_header: Header, video: Source, num_frames: int, size: tuple[
     """
     path = mask_header.file[0]
     grid = find_reference_grid(mask_header)
-    target = _read_clip_affine(video, num_frames)
+    clip_geometry = _read_clip_geometry(video, num_frames)
     items = _list_item_frames(mask_header, video, num_frames)
-    if target is not None and mask_header.affine is not None:
-        affine = target[0]
-        is_depth_time = target[1] and time_axis(mask_header) is None
-        steps = (np.linalg.inv(affine) @ mask_header.affine)[:3]
-        if (
-            not is_depth_time
-            and time_axis(mask_header) is None
-            and (grid.lengths or (0, 0, num_frames))[2] == num_frames > 1
+    if clip_geometry is not None and mask_header.affine is not None:
+        to_clip = (np.linalg.inv(clip_geometry.affine) @ mask_header.affine)[:3]
+        if placement := _place_by_position(
+            mask_header, grid, to_clip, clip_geometry.is_depth_time, num_frames, size, items
         ):
-            start = np.linalg.solve(grid.steps[:, :3], -grid.steps[:, 3])  # a cine that was loaded as a volume
-            steps[2] = grid.steps[2] if abs(steps[2] @ (*start, 1)) <= SAME_SLICE_MM else np.nan
-            is_depth_time = True
-        sizes_agree = grid.lengths is None or not is_depth_time or sorted(grid.lengths) == sorted((*size, num_frames))
-        if sizes_agree and (placement := _fit_placement(mask_header, steps, num_frames, size, is_depth_time, items)):
             return placement
-        if grid.is_placed and not _is_default(affine):
+        if grid.has_position and not _is_default(clip_geometry.affine):
             raise DataError(
                 f"{path} does not lie on the {num_frames} frames of {size[1]} x {size[0]} pixels of its clip, by the "
                 "positions in both headers. Draw it with the clip as the source volume, and time as the third axis."
             )
-    # Without usable positions, match by shape.
-    is_volume = time_axis(mask_header) is None
-    expected_lengths = (size[1], size[0], num_frames if is_volume else 1)
-    lengths = grid.lengths or expected_lengths
-    for order in ((0, 1, 2), *(_TIME_FIRST if is_volume else ())):
-        fits = tuple(lengths[axis] for axis in order) == expected_lengths
-        if fits and (
-            placement := _fit_placement(mask_header, grid.steps[list(order)], num_frames, size, is_volume, items)
-        ):
-            return placement
+    if placement := _place_by_shape(mask_header, grid, num_frames, size, items):
+        return placement
     mask_lengths = grid.lengths or tuple(mask_header.sizes[axis] for axis in mask_header.spatial)
     time = time_axis(mask_header)
     count = mask_lengths[2] if time is None else mask_header.sizes[time]
@@ -90,6 +91,49 @@ def place_nrrd(mask_header: Header, video: Source, num_frames: int, size: tuple[
         f"{num_frames} frames of {size[1]} x {size[0]} pixels of its clip. Pair it with the clip that it was drawn on, "
         "or save it again with the geometry of that clip."
     )
+
+
+def _place_by_position(
+    mask_header: Header,
+    grid: _Grid,
+    to_clip: Array,
+    is_clip_depth_time: bool,
+    num_frames: int,
+    size: tuple[int, int],
+    items: Sequence[int],
+) -> Placement | None:
+    """Place a segmentation by ``to_clip``, the affine [3,4] from its voxels to the clip's (column, row, depth)."""
+    is_volume = time_axis(mask_header) is None
+    is_depth_time = is_clip_depth_time and is_volume
+    has_slice_per_frame = num_frames > 1 and (not grid.lengths or grid.lengths[2] == num_frames)
+    if is_volume and not is_depth_time and has_slice_per_frame:
+        # The cine was loaded as a volume. If its first slice lies in the clip's plane, the slice index is the frame.
+        first_voxel = np.linalg.solve(grid.to_reference[:, :3], -grid.to_reference[:, 3])
+        is_in_plane = abs(to_clip[2] @ (*first_voxel, 1)) <= SAME_SLICE_MM
+        if not is_in_plane:
+            return None
+        to_clip = np.vstack([to_clip[:2], grid.to_reference[2]])
+        is_depth_time = True
+    if is_depth_time and grid.lengths is not None and sorted(grid.lengths) != sorted((*size, num_frames)):
+        return None
+    return _fit_placement(mask_header, to_clip, num_frames, size, is_depth_time, items)
+
+
+def _place_by_shape(
+    mask_header: Header, grid: _Grid, num_frames: int, size: tuple[int, int], items: Sequence[int]
+) -> Placement | None:
+    """Place a segmentation voxel to pixel, in the first order of its axes that gives the shape of the clip."""
+    is_volume = time_axis(mask_header) is None
+    height, width = size
+    clip_shape = (width, height, num_frames if is_volume else 1)
+    reference_shape = grid.lengths or clip_shape
+    axis_orders = [(0, 1, 2), *_TIME_FIRST] if is_volume else [(0, 1, 2)]
+    for order in axis_orders:
+        if tuple(reference_shape[axis] for axis in order) != clip_shape:
+            continue
+        if placement := _fit_placement(mask_header, grid.to_reference[list(order)], num_frames, size, is_volume, items):
+            return placement
+    return None
 
 
 def find_reference_grid(mask_header: Header) -> _Grid:
@@ -109,31 +153,34 @@ def find_reference_grid(mask_header: Header) -> _Grid:
         offset = np.array([int(value) for value in mask_header.fields.get(OFFSET, "0 0 0").split()]).reshape(3)
     except ValueError:
         raise make_damage_error(mask_header, "its offset is not three integers") from None
-    is_placed = affine is not None and bool((affine[:3, 3] - affine[:3, :3] @ offset).round(3).any())
+    has_position = affine is not None and bool((affine[:3, 3] - affine[:3, :3] @ offset).round(3).any())
     sizes = None if OFFSET in mask_header.fields else tuple(mask_header.sizes[axis] for axis in mask_header.spatial)
-    return _Grid(np.column_stack([np.eye(3), offset]), sizes, is_placed)
+    return _Grid(np.column_stack([np.eye(3), offset]), sizes, has_position)
 
 
 def _is_default(affine: Array) -> bool:
+    """Return whether an affine has its origin at zero, as converters write when the position is unknown."""
     return not affine[:3, 3].round(3).any()
 
 
-def _read_clip_affine(video: Source, num_frames: int) -> tuple[Array, bool] | None:
-    """Return the affine from (column, row, depth) to LPS patient coordinates; None if the clip has no position.
-
-    The flag is true if depth is the frame index, and false if it is the distance from the image plane in mm.
-    """
+def _read_clip_geometry(video: Source, num_frames: int) -> _ClipGeometry | None:
+    """Return the position of a clip in the patient; None if it has none."""
     if video.reader == "nrrd":
         clip_header = header(video.paths[0])
         x, y, time = nrrd.identify_axes(clip_header)
         if clip_header.affine is None:
             return None
-        order = [clip_header.spatial.index(x), clip_header.spatial.index(y)]
-        return clip_header.affine[:, [*order, 3 - sum(order), 3]], time in clip_header.spatial
-    if video.reader == "nifti" and (layout := nifti.layout(video.paths[0])).affines and layout.shape[3] == 1:
-        return layout.affines[0], True
+        x_column = clip_header.spatial.index(x)
+        y_column = clip_header.spatial.index(y)
+        depth_column = 3 - x_column - y_column  # the remaining one of 0, 1 and 2
+        affine = clip_header.affine[:, [x_column, y_column, depth_column, 3]]
+        return _ClipGeometry(affine, is_depth_time=time in clip_header.spatial)
+    if video.reader == "nifti":
+        layout = nifti.layout(video.paths[0])
+        if layout.affines and layout.shape[3] == 1:
+            return _ClipGeometry(layout.affines[0], is_depth_time=True)
     plane = read_frame_geometry(video, num_frames)[0].plane
-    return None if plane is None else (np.linalg.inv(plane.to_pixels()), False)
+    return None if plane is None else _ClipGeometry(np.linalg.inv(plane.to_pixels()), is_depth_time=False)
 
 
 def _list_item_frames(mask_header: Header, video: Source, num_frames: int) -> Sequence[int]:
@@ -145,54 +192,61 @@ def _list_item_frames(mask_header: Header, video: Source, num_frames: int) -> Se
         return range(num_frames)
     gaps = np.abs(times[:, None] - clip_times)
     nearest = tuple(gaps.argmin(1).tolist())
-    are_on_frames = gaps.min(1).max() <= np.abs(np.diff(clip_times)).min() / 4 and len(set(nearest)) == len(nearest)
+    frame_interval = np.abs(np.diff(clip_times)).min()
+    are_on_frames = gaps.min(1).max() <= _MAX_FRAME_OFFSET * frame_interval and len(set(nearest)) == len(nearest)
     return nearest if are_on_frames else range(num_frames)
 
 
 def _fit_placement(
-    mask_header: Header, steps: Array, num_frames: int, size: tuple[int, int], is_depth_time: bool, items: Sequence[int]
+    mask_header: Header,
+    to_clip: Array,
+    num_frames: int,
+    size: tuple[int, int],
+    is_depth_time: bool,
+    items: Sequence[int],
 ) -> Placement | None:
     """Return the placement that an affine implies; None if the segmentation then does not fit the clip.
 
     Args:
         mask_header: the header of the segmentation.
-        steps: the affine [3,4] from its voxel indices to (column, row, depth) in the clip.
+        to_clip: the affine [3,4] from its voxel indices to (column, row, depth) in the clip.
         num_frames: the number of frames of the clip.
         size: their height and width.
         is_depth_time: whether depth is the frame index, and not the distance from the image plane.
         items: the frame of each item, if the segmentation is a sequence.
     """
-    if not np.isfinite(steps).all():
+    if not np.isfinite(to_clip).all():
         return None
-    depth_axis = int(np.argmax(np.abs(steps[2, :3])))
+    depth_axis = int(np.argmax(np.abs(to_clip[2, :3])))
     x, y = (axis for axis in range(3) if axis != depth_axis)
     axes: Sequence[int] = mask_header.spatial
     lengths = [mask_header.sizes[axis] for axis in axes]
-    turn = find_alignment(steps[:2, [x, y, 3]], (lengths[y], lengths[x]), size, exact=True)
-    step = steps[2, depth_axis]
-    start = steps[2, 3]
-    tilt = abs(steps[2, x]) * lengths[x] + abs(steps[2, y]) * lengths[y]
-    if turn is None or turn.size((lengths[y], lengths[x])) != size or tilt > SAME_SLICE_MM or not step:
+    slice_size = (lengths[y], lengths[x])
+    num_slices = lengths[depth_axis]
+    turn = find_alignment(to_clip[:2, [x, y, 3]], slice_size, size, exact=True)
+    depth_step = to_clip[2, depth_axis]
+    first_depth = to_clip[2, 3]
+    tilt = abs(to_clip[2, x]) * lengths[x] + abs(to_clip[2, y]) * lengths[y]  # how much depth varies within a slice
+    if turn is None or turn.size(slice_size) != size or tilt > SAME_SLICE_MM or not depth_step:
         return None
+
+    if is_depth_time:  # each slice must be one frame, in forward or reverse order
+        first_frame = round(first_depth)
+        direction = 1 if depth_step > 0 else -1
+        frames = range(first_frame, first_frame + direction * num_slices, direction)
+        largest_offset = abs(first_depth - first_frame) + abs(depth_step - direction) * (num_slices - 1)
+        is_inside_clip = min(frames[0], frames[-1]) >= 0 and max(frames[0], frames[-1]) < num_frames
+        if largest_offset >= _MAX_FRAME_OFFSET or not is_inside_clip:
+            return None
+        return Placement(axes[x], axes[y], axes[depth_axis], frames, None, turn)
+
+    # Depth is a distance, so only the slice in the clip's plane is used.
+    slice_index = min(max(round(-first_depth / depth_step), 0), num_slices - 1)
+    distance_mm = abs(first_depth + slice_index * depth_step)
     time = time_axis(mask_header)
-    if is_depth_time:
-        first = round(start)
-        direction = 1 if step > 0 else -1
-        frame_range = range(first, first + direction * lengths[depth_axis], direction)
-        is_on_frames = abs(start - first) + abs(step - direction) * (lengths[depth_axis] - 1) < 0.25
-        is_inside = min(frame_range[0], frame_range[-1]) >= 0 and max(frame_range[0], frame_range[-1]) < num_frames
-        return (
-            Placement(axes[x], axes[y], axes[depth_axis], frame_range, None, turn)
-            if is_on_frames and is_inside
-            else None
-        )
-    slice_index = min(max(round(-start / step), 0), lengths[depth_axis] - 1)
-    if abs(start + slice_index * step) > SAME_SLICE_MM or (1 if time is None else mask_header.sizes[time]) != len(
-        items
-    ):
+    num_items = 1 if time is None else mask_header.sizes[time]
+    if distance_mm > SAME_SLICE_MM or num_items != len(items):
         return None
-    if time is None:
-        return Placement(
-            axes[x], axes[y], axes[depth_axis], range(-slice_index, lengths[depth_axis] - slice_index), None, turn
-        )
+    if time is None:  # the clip has one frame, so number the slices such that this one is frame 0
+        return Placement(axes[x], axes[y], axes[depth_axis], range(-slice_index, num_slices - slice_index), None, turn)
     return Placement(axes[x], axes[y], time, items, (axes[depth_axis], slice_index), turn)

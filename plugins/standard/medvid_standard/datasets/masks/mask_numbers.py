@@ -1,4 +1,9 @@
-"""Match mask files to the frames of a video by the numbers in their names."""
+"""Match mask files to the frames of a video by the numbers in their names.
+
+The masks ``patient3_frame04.png`` and ``patient3_frame11.png`` belong to frames 4 and 11, or to 3 and 10 if their
+numbers count from 1. `infer_frame_numbers` decides which number in a name is the frame, `infer_first_frame` where the
+count starts, and `pair_by_frame_number` uses both. As many masks as there are frames are simply paired in order.
+"""
 
 import itertools
 import re
@@ -47,32 +52,11 @@ def infer_frame_numbers(masks: Sequence[Path], num_frames: int, clip: str) -> li
     Raises:
         DataError: two masks have the number of one frame.
     """
-    if len(masks) > 1 and all(_DECIMAL.search(path.stem) for path in masks):
-        times = {_DECIMAL.findall(path.stem)[-1] for path in masks}
-        if len(times) == len(masks):
-            return None
-    names = [path.stem for path in masks]
-    if not clip.isdigit() and all(re.match(rf"{re.escape(clip)}[-_. ]", name) for name in names):
-        names = [name.removeprefix(clip) for name in names]
-    if len({tuple(_VIEW_OR_PATIENT.findall(name)) for name in names}) == 1:
-        names = [_VIEW_OR_PATIENT.sub("", name) for name in names]
-    rows = [[int(digits) for digits in _NUMBER.findall(name)] for name in names]
-    min_length = min(map(len, rows))
-    columns = [[row[position] for row in rows] for position in (*range(min_length), *range(-min_length, 0))]
-    varied = [column for column in columns if len(set(column)) > 1]
-    distinct = [column for column in columns if len(set(column)) == len(masks)]
-    explicit_numbers = parse_frame_numbers(masks)
-    if explicit_numbers and (len(set(explicit_numbers)) > 1 or not distinct or len(masks) < num_frames):
-        numbers = explicit_numbers
-    elif distinct:
-        fitting = [column for column in distinct if max(column) <= num_frames]
-        if len(masks) < num_frames and len({tuple(column) for column in fitting}) > 1:
-            return None
-        numbers = fitting[-1] if fitting else distinct[0]
-    elif not columns or (len(masks) == num_frames and _is_counter(varied, rows)):
+    if len(masks) > 1 and _read_timestamps(masks) is not None:
         return None
-    else:
-        numbers = (varied or columns)[0]
+    numbers = _choose_numbers(masks, num_frames, clip)
+    if numbers is None:
+        return None
     number, count = Counter(numbers).most_common(1)[0]
     if count > 1:
         duplicates = [path.name for path, mask_number in zip(masks, numbers, strict=True) if mask_number == number]
@@ -84,12 +68,59 @@ def infer_frame_numbers(masks: Sequence[Path], num_frames: int, clip: str) -> li
     return numbers
 
 
-def _is_counter(varied: Sequence[Sequence[int]], rows: Sequence[Sequence[int]]) -> bool:
-    """Whether several numbers may count together, as seconds and frames do: the first rises slowly, without a gap."""
-    if not varied or len({tuple(row) for row in rows}) < len(rows):
+def _read_timestamps(masks: Sequence[Path]) -> list[float] | None:
+    """Return the last decimal number in each name, such as 1.25 for ``t_1.25.png``, if all have a different one."""
+    decimals = [_DECIMAL.findall(path.stem) for path in masks]
+    if not all(decimals):
+        return None
+    timestamps = [matches[-1] for matches in decimals]
+    return [float(text) for text in timestamps] if len(set(timestamps)) == len(masks) else None
+
+
+def _strip_shared_words(masks: Sequence[Path], clip: str) -> list[str]:
+    """Return the names of masks without the clip's name, view and patient, provided that all names have the same."""
+    names = [path.stem for path in masks]
+    if not clip.isdigit() and all(re.match(rf"{re.escape(clip)}[-_. ]", name) for name in names):
+        names = [name.removeprefix(clip) for name in names]
+    if len({tuple(_VIEW_OR_PATIENT.findall(name)) for name in names}) == 1:
+        names = [_VIEW_OR_PATIENT.sub("", name) for name in names]
+    return names
+
+
+def _choose_numbers(masks: Sequence[Path], num_frames: int, clip: str) -> list[int] | None:
+    """Return the likeliest frame number of each mask, see `infer_frame_numbers`. The numbers may repeat.
+
+    The numbers in the names form a table with a row for each mask: ``s1_04`` and ``s1_11`` give the columns [1, 1] and
+    [4, 11]. Columns are taken from both ends of the names, which may hold different counts of numbers.
+    """
+    rows = [[int(digits) for digits in _NUMBER.findall(name)] for name in _strip_shared_words(masks, clip)]
+    min_length = min(map(len, rows))
+    columns = [[row[position] for row in rows] for position in (*range(min_length), *range(-min_length, 0))]
+    varying_columns = [column for column in columns if len(set(column)) > 1]
+    unique_columns = [column for column in columns if len(set(column)) == len(masks)]
+    is_sparse = len(masks) < num_frames
+
+    explicit_numbers = parse_frame_numbers(masks)  # those after the word "frame"
+    if explicit_numbers and (len(set(explicit_numbers)) > 1 or not unique_columns or is_sparse):
+        return explicit_numbers
+    if unique_columns:
+        columns_in_range = [column for column in unique_columns if max(column) <= num_frames]
+        is_ambiguous = len({tuple(column) for column in columns_in_range}) > 1
+        if is_sparse and is_ambiguous:
+            return None
+        return columns_in_range[-1] if columns_in_range else unique_columns[0]
+    if not columns or (len(masks) == num_frames and _is_counter(varying_columns, rows)):
+        return None
+    return (varying_columns or columns)[0]  # these repeat, which the caller reports
+
+
+def _is_counter(varying_columns: Sequence[Sequence[int]], rows: Sequence[Sequence[int]]) -> bool:
+    """Return whether several numbers may count together, as seconds and frames do in 0_00, 0_01, 1_00, 1_01."""
+    if not varying_columns or len({tuple(row) for row in rows}) < len(rows):
         return False
-    first = set(varied[0])
-    return max(first) - min(first) + 1 == len(first) <= len(rows) / 2
+    leading_values = set(varying_columns[0])
+    are_consecutive = max(leading_values) - min(leading_values) + 1 == len(leading_values)
+    return are_consecutive and len(leading_values) <= len(rows) / 2
 
 
 def infer_first_frame(numbers: Sequence[int], num_frames: int) -> int | None:
@@ -131,14 +162,15 @@ def pair_by_frame_number(
     )
     if len(masks) == num_frames and (first < 0 or numbers is None or num_frames == 1):
         return _pair_in_order(masks, numbers)
-    if len(masks) > num_frames or numbers is None or (len(masks) < num_frames and not sparse):
+    needs_sparse = len(masks) < num_frames and not sparse
+    if len(masks) > num_frames or numbers is None or needs_sparse:
         fault = f"{mismatch} of {video}. Give one mask per frame, named by the number of its frame, as in frame_12.png"
-        raise make_sparse_error(fault) if len(masks) < num_frames and not sparse else DataError(f"{fault}.")
+        raise make_sparse_error(fault) if needs_sparse else DataError(f"{fault}.")
     known_first = first if first >= 0 else infer_first_frame(numbers, num_frames)
     start = known_first or 0
-    if out_of_range := [
-        path.name for path, number in zip(masks, numbers, strict=True) if not 0 <= number - start < num_frames
-    ]:
+    valid_numbers = range(start, start + num_frames)
+    out_of_range = [path.name for path, number in zip(masks, numbers, strict=True) if number not in valid_numbers]
+    if out_of_range:
         raise DataError(
             f"{mismatch} of {video}, numbered {start} to {start + num_frames - 1}: there is no frame for "
             f"{join_truncated(out_of_range, 3)}. Name each mask after the number of its frame in this video."
@@ -155,12 +187,10 @@ def _pair_in_order(masks: Sequence[Path], numbers: Sequence[int] | None) -> tupl
     if len(masks) == 1:
         return (str(masks[0]),), ()
     if numbers is None:
-        decimals = [_DECIMAL.findall(path.stem) for path in masks]
-        if all(decimals) and len({matches[-1] for matches in decimals}) == len(masks):
-            times = [float(matches[-1]) for matches in decimals]
+        if (times := _read_timestamps(masks)) is not None:
             return tuple(str(path) for _, path in sorted(zip(times, masks, strict=True))), ()
         return tuple(map(str, masks)), (_UNNUMBERED_WARNING,)
     ordered = sorted(zip(numbers, masks, strict=True))
-    steps = {later[0] - earlier[0] for earlier, later in itertools.pairwise(ordered)}
+    steps = {later - earlier for earlier, later in itertools.pairwise(sorted(numbers))}
     has_gaps = max(steps) >= 2 * min(steps)  # times in ms rise in nearly equal steps
     return tuple(str(path) for _, path in ordered), (_GAPS_WARNING,) if has_gaps else ()

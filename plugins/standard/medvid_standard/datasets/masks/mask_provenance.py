@@ -1,4 +1,8 @@
-"""Recognise the NIfTI masks of ``predict`` and the PNG masks of ``annotate`` by marks that move with their files."""
+"""Tell masks that a model made from manual ones, for the NIfTI files of ``predict`` and the PNG files of ``annotate``.
+
+Both commands write a mark with checksums into the file itself, so it survives copying. A frame that still matches its
+checksum is model-labelled; one that differs was corrected by hand. For the PNG files of ``predict``, see `model_masks`.
+"""
 
 import functools
 import zlib
@@ -33,13 +37,13 @@ def mark_nifti_predictions(case: Case) -> Case:
     """Return the case with ``model_labelled`` set to the uncorrected frames of NIfTI masks from ``predict``."""
     paths = case.streams["mask"].paths if "mask" in case.streams else ()
     if len(paths) == case.frames:
-        frames = tuple(frame for frame, path in enumerate(paths) if _recall_unchanged(path, 1))
+        frames = tuple(frame for frame, path in enumerate(paths) if _find_unchanged_cached(path, 1))
     else:
-        frames = _recall_unchanged(paths[0], case.frames) if paths else ()
+        frames = _find_unchanged_cached(paths[0], case.frames) if paths else ()
     return replace(case, model_labelled=tuple(filter(case.is_labelled, frames))) if frames else case
 
 
-def _recall_unchanged(path: str, num_frames: int) -> tuple[int, ...]:
+def _find_unchanged_cached(path: str, num_frames: int) -> tuple[int, ...]:
     """Return `_find_unchanged` for a NIfTI file, through the cache of file information."""
     if not path.lower().endswith((".nii", ".nii.gz")):
         return ()

@@ -1,13 +1,22 @@
-"""DICOM Segmentations as masks: match each layer to a frame of the clip, and each segment to a class.
+"""Use DICOM Segmentations as masks: match their frames to those of the clip, and their segments to classes.
 
-A *segment* is one labelled structure, and a *layer* is one frame of the Segmentation file. Errors name no file, as
-exports name files after patients: the caller names the row or the case.
+A *segment* is one labelled structure, with a number and a label, such as 2 "Myocardium". A *layer* is one frame of the
+Segmentation file: usually the mask of one segment on one frame of the clip. There are two steps:
+
+1. `make_segments_source`, for one clip, finds the frame of each layer: by the layer's reference to its source image
+   (SOP instance and frame number), or else by its position in the patient.
+2. `assign_segment_classes`, for the whole data set, gives each segment a class: by its label, or else by its number.
+
+Functions with a parameter ``notes`` append warnings for the user to that list. Errors name no file, as exports name
+files after patients: the caller names the row or the case.
 """
 
 import contextlib
+import functools
 import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 import numpy as np
 
@@ -43,6 +52,11 @@ _DUPLICATE_WARNING = (
 )
 
 
+class _Segment(NamedTuple):
+    number: int
+    label: str
+
+
 def make_segments_source(
     paths: Sequence[str], images: Sequence[FrameGeometry], size: tuple[int, int], mask_plan: MaskPlan
 ) -> tuple[Source, tuple[int, ...] | None, tuple[Note, ...]]:
@@ -57,15 +71,12 @@ def make_segments_source(
     layers_by_frame: list[list[SegmentationFrame]] = [[] for _ in images]
     notes: list[Note] = []
     slice_errors = []
-    for file, path in enumerate(paths):
+    for file_index, path in enumerate(paths):
         segmentation = dicom_seg.read_segmentation_header(path)
         try:
             for layer, frame in _match_layers(segmentation, images, notes):
-                layers_by_frame[frame].append(
-                    SegmentationFrame(
-                        file, layer, _find_orientation(segmentation, layer, images[frame], size, mask_plan.resize)
-                    )
-                )
+                turn = _find_orientation(segmentation, layer, images[frame], size, mask_plan.resize)
+                layers_by_frame[frame].append(SegmentationFrame(file_index, layer, turn))
         except OtherSliceError as error:
             slice_errors.append(error)
     if len(slice_errors) == len(paths):
@@ -83,8 +94,8 @@ def _match_layers(
     segmentation: Segmentation, images: Sequence[FrameGeometry], notes: list[Note]
 ) -> list[tuple[int, int]]:
     """Return (layer, frame) for each layer that belongs to the clip, by its references to source images if possible."""
-    clip_instances = {image.instance for image in images}
-    if clip_instances == {""}:
+    is_dicom_clip = {image.instance for image in images} != {""}
+    if not is_dicom_clip:  # assume that it is a converted copy of the file that the Segmentation refers to
         notes.append(_UNCHECKED_WARNING)
         if len(segmentation.instances) == 1:
             (instance,) = segmentation.instances
@@ -94,25 +105,33 @@ def _match_layers(
             "The DICOM Segmentation was drawn on another cine or slice: it refers to none of the clip's images. Pair "
             "it with the clip that it was drawn on. If the files were anonymised, both need the same new UIDs."
         )
+
+    # A reference is (SOP instance, frame number from 1 or None). Only references to this clip count.
     frame_counts = {image.instance: image.frames for image in images}
-    clip_sources = [[source for source in layer.sources if source[0] in frame_counts] for layer in segmentation.layers]
-    source_by_layer = {layer: sources[0] for layer, sources in enumerate(clip_sources) if sources}
-    has_several_sources = any(len(sources) > 1 for sources in clip_sources)
-    lacks_frame_number = any(number is None and frame_counts[uid] > 1 for uid, number in source_by_layer.values())
-    is_ambiguous = has_several_sources or lacks_frame_number
-    if is_ambiguous or "" in frame_counts or not all(layer.sources for layer in segmentation.layers):
+    references = [
+        [(instance, number) for instance, number in layer.sources if instance in frame_counts]
+        for layer in segmentation.layers
+    ]
+    reference_by_layer = {layer: candidates[0] for layer, candidates in enumerate(references) if candidates}
+    has_several_references = any(len(candidates) > 1 for candidates in references)
+    lacks_frame_number = any(number is None and frame_counts[uid] > 1 for uid, number in reference_by_layer.values())
+    lacks_references = "" in frame_counts or not all(layer.sources for layer in segmentation.layers)
+    if has_several_references or lacks_frame_number or lacks_references:
         return _match_layers_by_plane(segmentation, images, notes)
-    for instance, number in source_by_layer.values():
+
+    frame_by_reference = {(image.instance, image.number): frame for frame, image in enumerate(images)}
+    pairs = []
+    for layer, (instance, number) in reference_by_layer.items():
         if number is not None and not 1 <= number <= frame_counts[instance]:
             raise DataError(
                 f"The DICOM Segmentation refers to frame {number} of a file whose frames are numbered 1 to "
                 f"{frame_counts[instance]}. Pair it with the uncut original, or export it again."
             )
-    frames = {(image.instance, image.number): frame for frame, image in enumerate(images)}
-    keys = {layer: (instance, number or 1) for layer, (instance, number) in source_by_layer.items()}
-    if pairs := [(layer, frames[key]) for layer, key in keys.items() if key in frames]:
-        return pairs
-    raise _make_other_slice_error()
+        if (frame := frame_by_reference.get((instance, number or 1))) is not None:
+            pairs.append((layer, frame))
+    if not pairs:
+        raise _make_other_slice_error()
+    return pairs
 
 
 def _may_belong_to(segmentation: Segmentation, images: Sequence[FrameGeometry]) -> bool:
@@ -126,24 +145,12 @@ def _match_layers_by_plane(
     segmentation: Segmentation, images: Sequence[FrameGeometry], notes: list[Note]
 ) -> list[tuple[int, int]]:
     """Match layers without usable references to frames: by position, then by temporal position, else in order."""
-    planes: dict[Plane | None, list[int]] = {}
-    for frame, image in enumerate(images):
-        planes.setdefault(image.plane, []).append(frame)
-    runs: dict[tuple[int, tuple[int, ...]], list[int]] = {}
-    frames_by_plane: dict[Plane | None, tuple[int, ...]] = {}
-    for number, layer in enumerate(segmentation.layers):
-        if layer.plane not in frames_by_plane:
-            matching_planes = [
-                plane for plane in planes if not plane or not layer.plane or plane.holds(layer.plane, segmentation.size)
-            ]
-            frames_by_plane[layer.plane] = tuple(sorted(frame for plane in matching_planes for frame in planes[plane]))
-        if frames_by_plane[layer.plane]:
-            runs.setdefault((layer.segment, frames_by_plane[layer.plane]), []).append(number)
-    if not runs:
+    layer_groups = _group_layers(segmentation, images)
+    if not layer_groups:
         raise _make_other_slice_error()
     pairs: list[tuple[int, int]] = []
-    for (_, frames), layers in runs.items():
-        phases = _read_temporal_positions([segmentation.layers[number] for number in layers], len(frames))
+    for (_, frames), layers in layer_groups.items():
+        phases = _read_temporal_positions([segmentation.layers[index] for index in layers], len(frames))
         if phases is None and len(layers) != len(frames):
             if segmentation.instances and not images[0].instance:
                 raise DataError(
@@ -159,6 +166,32 @@ def _match_layers_by_plane(
             notes.append(_IN_ORDER_WARNING)
         pairs += zip(layers, frames if phases is None else [frames[phase] for phase in phases], strict=True)
     return pairs
+
+
+def _group_layers(
+    segmentation: Segmentation, images: Sequence[FrameGeometry]
+) -> dict[tuple[int, tuple[int, ...]], list[int]]:
+    """Map (segment number, the clip's frames in a plane) to the indices of that segment's layers in that plane.
+
+    An unknown plane matches every other. Layers in none of the clip's planes are skipped.
+    """
+    frames_by_clip_plane: dict[Plane | None, list[int]] = {}
+    for frame, image in enumerate(images):
+        frames_by_clip_plane.setdefault(image.plane, []).append(frame)
+
+    @functools.cache
+    def find_frames(layer_plane: Plane | None) -> tuple[int, ...]:
+        frames: list[int] = []
+        for clip_plane, plane_frames in frames_by_clip_plane.items():
+            if not clip_plane or not layer_plane or clip_plane.holds(layer_plane, segmentation.size):
+                frames += plane_frames
+        return tuple(sorted(frames))
+
+    layer_groups: dict[tuple[int, tuple[int, ...]], list[int]] = {}
+    for index, layer in enumerate(segmentation.layers):
+        if frames := find_frames(layer.plane):
+            layer_groups.setdefault((layer.segment, frames), []).append(index)
+    return layer_groups
 
 
 def _read_temporal_positions(layers: Sequence[Layer], num_frames: int) -> list[int] | None:
@@ -217,77 +250,96 @@ def assign_segment_classes(
     ]
     if not labels_by_file:
         return list(cases), mask_plan
-    segments = sorted({segment for labels in labels_by_file for segment in labels.items()})
-    names: dict[str, str] = {}
-    for _, label in segments:
-        names.setdefault(term_key(label), label)
-    notes: list[Note] = []
-    new_data = NewData.get_current()
-    if new_data and not (config.classes or config.mask_values or config.mask_nonzero):
-        model_keys = {term_key(name) for name in (*new_data.list_classes("segmentation"), *new_data.mapped)}
+    segments = sorted({_Segment(number, label) for labels in labels_by_file for number, label in labels.items()})
+    label_by_key: dict[str, str] = {}  # a key is a label normalised by `term_key`, so that spellings compare equal
+    for segment in segments:
+        label_by_key.setdefault(term_key(segment.label), segment.label)
+
+    trained_model = NewData.get_current()  # None unless the data are read for a trained model
+    if trained_model and not _defines_classes(config):
+        model_keys = {term_key(name) for name in (*trained_model.list_classes("segmentation"), *trained_model.mapped)}
         model_keys -= {"background"}
-        if model_keys.isdisjoint(names):  # labels such as Segment 1 do not identify a class
-            config = replace(config, **new_data.inherit("classes", "mask_values"))
+        if model_keys.isdisjoint(label_by_key):  # labels such as Segment 1 do not identify a class
+            config = replace(config, **trained_model.inherit("classes", "mask_values"))
             mask_plan = make_mask_plan(config)
-    if not (config.classes or config.mask_values or config.mask_nonzero) and len(segment_sources) == len(sources):
-        foreground = tuple(label for key, label in names.items() if key != "background")
-        mask_plan = make_mask_plan(
-            replace(config, classes=foreground if len(foreground) < 2 else ("background", *foreground))
-        )
+
+    notes: list[Note] = []
+    are_all_segmentations = len(segment_sources) == len(sources)
+    if are_all_segmentations and not _defines_classes(config):  # each label becomes a class
+        foreground = tuple(label for key, label in label_by_key.items() if key != "background")
+        classes = foreground if len(foreground) < 2 else ("background", *foreground)
+        mask_plan = make_mask_plan(replace(config, classes=classes))
         if len(foreground) > 1 and all(len(labels) == 1 for labels in labels_by_file):
             notes.append(
                 "the DICOM Segmentations have one segment each, and each label is a class: "
                 f"{join_truncated(foreground)}. If they all mean the same, set dataset.mask_nonzero=true"
             )
-    class_map = _map_segments_to_classes(segments, names, mask_plan, bool(config.mask_values), notes)
+    class_map = _map_segments_to_classes(segments, label_by_key, mask_plan, bool(config.mask_values), notes)
     return [_apply_class_map(case, class_map, mask_plan, config, notes) for case in cases], mask_plan
 
 
+def _defines_classes(config: MaskConfig) -> bool:
+    return bool(config.classes or config.mask_values or config.mask_nonzero)
+
+
 def _map_segments_to_classes(
-    segments: Sequence[tuple[int, str]],
-    names: Mapping[str, str],
+    segments: Sequence[_Segment],
+    label_by_key: Mapping[str, str],
     mask_plan: MaskPlan,
     has_mask_values: bool,
     notes: list[Note],
-) -> dict[tuple[int, str], int]:
-    """Return the class of each segment, given as number and label."""
+) -> dict[_Segment, int]:
+    """Return the class index of each segment: by label if the labels and class names agree, or else by number."""
     if mask_plan.nonzero:
         return dict.fromkeys(segments, 1)
     num_classes = max(2, len(mask_plan.classes))
-    class_by_key = {term_key(name): number for number, name in enumerate(mask_plan.classes[1 - num_classes :], 1)}
-    segment_list = join_truncated([f"{number} {label!r}" for number, label in segments], 8)
-    if names.keys() <= class_by_key.keys() or class_by_key.keys() <= names.keys():
-        if unused := [label for key, label in names.items() if key not in class_by_key and key != "background"]:
-            notes.append(
-                Remark(
-                    "note", f"segments that dataset.classes does not name count as background: {join_truncated(unused)}"
-                )
-            )
-        return {segment: class_by_key.get(term_key(segment[1]), 0) for segment in segments}
-    if len(names) == 1 and num_classes == 2:
+    foreground = mask_plan.classes[1:] or mask_plan.classes  # a binary task does not name its background
+    class_by_key = {term_key(name): index for index, name in enumerate(foreground, 1)}
+
+    labels_fit_classes = label_by_key.keys() <= class_by_key.keys() or class_by_key.keys() <= label_by_key.keys()
+    if labels_fit_classes:
+        if unused := [label for key, label in label_by_key.items() if key not in class_by_key and key != "background"]:
+            text = f"segments that dataset.classes does not name count as background: {join_truncated(unused)}"
+            notes.append(Remark("note", text))
+        return {segment: class_by_key.get(term_key(segment.label), 0) for segment in segments}
+    if len(label_by_key) == 1 and num_classes == 2:
         return dict.fromkeys(segments, 1)
-    values = {value: number for number, value in enumerate(mask_plan.values if has_mask_values else range(num_classes))}
+
+    # Read the number of a segment like the pixel value of any other mask.
+    values = mask_plan.values if has_mask_values else range(num_classes)
+    class_by_number = {value: index for index, value in enumerate(values)}
     if mask_plan.ignore > 0:
-        values[mask_plan.ignore] = UNLABELLED
-    class_map = {segment: values.get(segment[0], -1) for segment in segments}
-    one_number_each = len({(number, term_key(label)) for number, label in segments}) == len(names)
-    if not one_number_each or any(
-        class_index < 0 or class_by_key.get(term_key(label), class_index) != class_index
-        for (_, label), class_index in class_map.items()
-    ):
+        class_by_number[mask_plan.ignore] = UNLABELLED
+    segment_list = join_truncated([f"{number} {label!r}" for number, label in segments], 8)
+    if not _do_numbers_fit(segments, class_by_number, class_by_key):
         raise DataError(
             f"The segments of the DICOM Segmentations ({segment_list}) fit dataset.classes={list(mask_plan.classes)} "
             "neither by label nor by number. Name the classes as the segments are labelled; or set neither "
             "dataset.classes nor dataset.mask_values, which makes a class of each label; or set "
             "dataset.mask_nonzero=true for one class."
         )
-    if not has_mask_values or len({number for number, _ in segments}) < len(names):
+    labels_share_a_number = len({segment.number for segment in segments}) < len(label_by_key)
+    if not has_mask_values or labels_share_a_number:
         notes.append(f"segments are assigned to classes by their numbers, whatever their labels: {segment_list}")
-    return class_map
+    return {segment: class_by_number[segment.number] for segment in segments}
+
+
+def _do_numbers_fit(
+    segments: Sequence[_Segment], class_by_number: Mapping[int, int], class_by_key: Mapping[str, int]
+) -> bool:
+    """Return whether each label has one number in all files, and that number a class which the label allows."""
+    number_by_key: dict[str, int] = {}
+    for number, label in segments:
+        key = term_key(label)
+        if number_by_key.setdefault(key, number) != number or number not in class_by_number:
+            return False
+        if key in class_by_key and class_by_key[key] != class_by_number[number]:
+            return False
+    return True
 
 
 def _apply_class_map(
-    case: Case, class_map: Mapping[tuple[int, str], int], mask_plan: MaskPlan, config: MaskConfig, notes: Sequence[Note]
+    case: Case, class_map: Mapping[_Segment, int], mask_plan: MaskPlan, config: MaskConfig, notes: Sequence[Note]
 ) -> Case:
     """Return a case whose segments have these classes."""
     source = case.streams.get("mask")
@@ -295,13 +347,13 @@ def _apply_class_map(
         return case
     segmentations = [dicom_seg.read_segmentation_header(path) for path in source.paths]
     classes = tuple(
-        tuple((segment[0], class_map[segment]) for segment in segmentation.labels.items())
+        tuple((number, class_map[_Segment(number, label)]) for number, label in segmentation.labels.items())
         for segmentation in segmentations
     )
     values = tuple(range(max(2, len(mask_plan.classes))))
     options = replace(source.options, classes=classes)
     source = replace(source, values=values, ignore=UNLABELLED, configured=True, options=options)
-    if (config.mask_values or config.mask_nonzero) and _is_plain(options, segmentations[0], mask_plan):
+    if (config.mask_values or config.mask_nonzero) and _reads_as_plain_cine(options, segmentations[0], mask_plan):
         source = mask_plan.source("dicom", source.paths)
     elif (len(segmentations) > 1 or segmentations[0].may_overlap) and _has_overlap(source):
         notes = [*notes, _OVERLAP_WARNING]
@@ -309,48 +361,48 @@ def _apply_class_map(
         notes = [*notes, _DUPLICATE_WARNING]
     # A frame counts as manually annotated only if no model has contributed to it.
     model_frames = tuple(
-        frame for frame, parts in enumerate(options.parts) if any(segmentations[part.file].predicted for part in parts)
+        frame
+        for frame, layers in enumerate(options.parts)
+        if any(segmentations[layer.file].predicted for layer in layers)
     )
     return replace(
         case, streams={**case.streams, "mask": source}, model_labelled=model_frames, notes=(*case.notes, *notes)
     )
 
 
-def _is_plain(segments: SegmentationMasks, segmentation: Segmentation, mask_plan: MaskPlan) -> bool:
+def _reads_as_plain_cine(segments: SegmentationMasks, segmentation: Segmentation, mask_plan: MaskPlan) -> bool:
     """Return whether a Segmentation gives the same masks if it is read as an ordinary DICOM cine.
 
     That simpler source is then used, because stored runs identify the masks by it.
     """
-    if (
-        len(segments.classes) > 1
-        or segmentation.threshold
-        or segmentation.background_values - {0}
-        or segmentation.size != segments.size
-    ):
+    has_one_file = len(segments.classes) <= 1
+    is_fractional = bool(segmentation.threshold)
+    has_nonzero_background = bool(segmentation.background_values - {0})
+    if not has_one_file or is_fractional or has_nonzero_background or segmentation.size != segments.size:
         return False
-    if (
-        not segmentation.background_values and segmentation.size[0] * segmentation.size[1] % 8
-    ):  # pydicom needs frames of whole bytes
+
+    is_label_map = bool(segmentation.background_values)  # otherwise it has one bit for each pixel
+    height, width = segmentation.size
+    if not is_label_map and height * width % 8:  # pydicom needs frames of whole bytes
         return False
-    raw = [
-        (number if segmentation.background_values else 1, class_index) for number, class_index in segments.classes[0]
-    ]
-    return (
-        len(segmentation.layers) == len(segments.parts)
-        and all(parts == (SegmentationFrame(0, frame, Turn()),) for frame, parts in enumerate(segments.parts))
-        and (
-            mask_plan.nonzero
-            or all(dict(enumerate(mask_plan.values)).get(class_index) == value for value, class_index in raw)
-        )
-        and mask_plan.values[:1] in ((), (0,))
+
+    has_one_layer_per_frame = len(segmentation.layers) == len(segments.parts) and all(
+        layers == (SegmentationFrame(0, frame, Turn()),) for frame, layers in enumerate(segments.parts)
     )
+    value_by_class = dict(enumerate(mask_plan.values))
+    values_give_same_classes = mask_plan.nonzero or all(
+        value_by_class.get(class_index) == (number if is_label_map else 1)
+        for number, class_index in segments.classes[0]
+    )
+    is_background_zero = value_by_class.get(0, 0) == 0
+    return has_one_layer_per_frame and values_give_same_classes and is_background_zero
 
 
 def _has_overlap(source: Source) -> bool:
     """Return whether two classes share a pixel. Read errors are ignored here, and reported when masks are loaded."""
     with contextlib.suppress(DataError):
-        for frame, parts in enumerate(source.options.parts):
-            areas = list(class_areas(source, frame).values()) if len(parts) > 1 and len(source.values) > 2 else []
+        for frame, layers in enumerate(source.options.parts):
+            areas = list(class_areas(source, frame).values()) if len(layers) > 1 and len(source.values) > 2 else []
             if len(areas) > 1 and np.sum(areas, axis=0).max() > 1:
                 return True
     return False
@@ -359,8 +411,8 @@ def _has_overlap(source: Source) -> bool:
 def _is_annotated_twice(source: Source) -> bool:
     """Return whether two files give a pixel the same class. Read errors are ignored, as in `_has_overlap`."""
     with contextlib.suppress(DataError):
-        for frame, parts in enumerate(source.options.parts):
-            files = {part.file for part in parts}
+        for frame, layers in enumerate(source.options.parts):
+            files = {layer.file for layer in layers}
             areas_by_file = [class_areas(source, frame, file) for file in files] if len(files) > 1 else []
             for first, second in itertools.combinations(areas_by_file, 2):
                 if any((first[number] & second[number]).any() for number in first.keys() & second.keys()):

@@ -1,10 +1,17 @@
-"""The mask settings that all layouts share, the plan for reading masks that follows from them, and sanity checks."""
+"""The mask settings that all data layouts share, and checks for masks that would be misread.
+
+`MaskConfig` holds the settings as the user gives them. `make_mask_plan` validates them and fills in the defaults:
+``classes=("background", "cavity", "wall")`` gets the pixel values 0, 1 and 2, and a single class 0 and 255. The
+resulting `MaskPlan` makes the `Source` from which each case's masks are read. `check_masks` rejects inverted masks and
+inconsistent palettes.
+"""
 
 import contextlib
 import itertools
 from collections.abc import Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass, replace
 from pathlib import Path
+from typing import NamedTuple
 
 from medvid.cohort.new_data import NewData
 from medvid.media import video
@@ -57,6 +64,7 @@ class MaskConfig:
     mask_first_frame: int = -1
     accept_guesses: bool = False
 
+    # The settings that describe one particular folder, and which other data do not inherit from a training run.
     OF_FOLDER = frozenset(
         ("classes", "mask_values", "mask_nonzero", "mask_ignore", "mask_sparse", "mask_empty", "mask_first_frame")
     )
@@ -168,9 +176,11 @@ def make_mask_plan(config: MaskConfig) -> MaskPlan:
         )
     if config.mask_empty not in ("", "absent", ABSENT_IN_IMAGES, "unlabelled", "unlabeled"):
         raise ConfigError(f"dataset.mask_empty={config.mask_empty} must be absent or unlabelled.")
-    new_data = NewData.get_current()
-    if new_data and new_data.outputs and new_data.of_run.get("mask_empty") == "absent" and not config.mask_sparse:
-        config = replace(config, **new_data.inherit("mask_empty"))
+    trained_model = NewData.get_current()  # None unless the data are read for a trained model
+    if trained_model and trained_model.outputs and not config.mask_sparse:
+        was_empty_absent = trained_model.of_run.get("mask_empty") == "absent"
+        if was_empty_absent:
+            config = replace(config, **trained_model.inherit("mask_empty"))
     if not values and not config.mask_nonzero:
         binary = (0, 1) if config.mask_ignore == 255 else (0, 255)
         values = binary if len(classes) == 1 else tuple(range(len(classes)))
@@ -180,7 +190,7 @@ def make_mask_plan(config: MaskConfig) -> MaskPlan:
         config.mask_nonzero,
         config.mask_ignore,
         config.mask_resize,
-        sparse=config.mask_sparse or new_data is not None,  # in new data, any frame may lack a mask
+        sparse=config.mask_sparse or trained_model is not None,  # when a model is applied, any frame may lack a mask
         empty=config.mask_empty.replace("unlabeled", "unlabelled"),
         first=config.mask_first_frame,
     )
@@ -236,17 +246,28 @@ def _require_one_palette(sources: Sequence[Source]) -> None:
                     )
 
 
+class _InvertedMask(NamedTuple):
+    """A mask that is white at all four corners; ``location`` names its case and frame."""
+
+    is_all_white: bool
+    location: str
+
+
 def _require_black_background(annotated: Sequence[Case], config: MaskConfig) -> None:
-    """Reject inverted masks: black objects on white (as from ImageJ), detected by white corners, or no black at all."""
+    """Reject inverted masks: black objects on white (as from ImageJ), detected by white corners, or no black at all.
+
+    A class counts as inverted only if all of its sampled masks are.
+    """
     valid_classes: set[int] = set()
-    suspects: dict[int, list[tuple[bool, str]]] = {}  # class → (is all white, location) of masks with white corners
+    suspects_by_class: dict[int, list[_InvertedMask]] = {}
     for class_index, location, foreground in _sample_masks(annotated):
         corners = foreground[[0, 0, -1, -1], [0, -1, 0, -1]]
         if corners.all():
-            suspects.setdefault(class_index, []).append((bool(foreground.all()), location))
+            suspects_by_class.setdefault(class_index, []).append(_InvertedMask(bool(foreground.all()), location))
         else:
             valid_classes.add(class_index)
-    inverted = [min(examples) for class_index, examples in suspects.items() if class_index not in valid_classes]
+    # min prefers an example that is not all white, for which the advice below is more specific.
+    inverted = [min(masks) for class_index, masks in suspects_by_class.items() if class_index not in valid_classes]
     if not inverted:
         return
     is_all_white, location = inverted[0]
@@ -256,7 +277,8 @@ def _require_black_background(annotated: Sequence[Case], config: MaskConfig) -> 
             f"The masks are {'nowhere black' if is_all_white else 'white at all corners'} ({location}), as if objects "
             "were black or in colour on white. Save the object white on black."
         )
-    value = max(getattr(stream.options, "stored", stream).values, default=255)
+    raw_source = getattr(stream.options, "stored", stream)  # a `MaskStack` keeps the raw values in a nested source
+    value = max(raw_source.values, default=255)
     further_setting = " and dataset.mask_nonzero=false" if config.mask_nonzero else ""
     raise DataError(
         f"The masks are white at all corners ({location}), as if objects were black. "
@@ -274,7 +296,8 @@ def _sample_masks(annotated: Sequence[Case]) -> Iterator[tuple[int, str, Array]]
     for case in sampled_cases:
         labelled = case.labelled or range(case.frames)
         step = 1 + len(labelled) * len(sampled_cases) // _NUM_SAMPLED_MASKS
-        for frame in labelled[min(step, len(labelled)) // 2 :: step]:
+        middle_of_first_step = min(step, len(labelled)) // 2
+        for frame in labelled[middle_of_first_step::step]:
             for number, source in enumerate(_list_binary_sources(case.streams["mask"])):
                 with contextlib.suppress(DataError):
                     mask = read_masks(source, [frame])[0]

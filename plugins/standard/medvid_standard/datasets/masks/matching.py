@@ -1,9 +1,13 @@
-"""Match masks to the frames of each case. Every layout with masks uses this module.
+"""Match mask files to the frames of each clip. Every data layout with masks uses this module, in two steps.
 
-`attach_masks` matches the masks of one case: images by name or number, NIfTI by position, a DICOM Segmentation by its
-references, and videos and TIFF stacks frame by frame. `resolve_masks` then decides what depends on the whole data set:
-the classes of segments, whether frame numbers start at 0 or 1, which masks are a model's predictions, and whether an
-empty mask means that the object is absent or that the frame is unlabelled.
+1. `attach_masks` matches the masks of one case: images by name or number (``frame_12.png`` to frame 12), NIfTI and NRRD
+   by position, a DICOM Segmentation by its references, and videos and TIFF stacks frame by frame.
+2. `resolve_masks` then decides what depends on the whole data set: the classes of segments, whether frame numbers start
+   at 0 or 1, which masks are a model's predictions, and whether an empty mask means that the object is absent (the
+   frame is trained on and scored) or that the frame is unlabelled (it is ignored).
+
+A `Media` is the files of a clip or of its masks; a `Source` adds how to decode them. Both have a ``reader``, the name
+of their format, where ``"frames"`` means image files. In a tuple with a mask path for each frame, ``""`` means no mask.
 """
 
 from collections.abc import Collection, Sequence
@@ -62,7 +66,10 @@ from medvid_standard.formats.planes import Turn
 if TYPE_CHECKING:
     from medvid_standard.datasets.clips import Media
 
-_MAX_SPECK_PIXELS = 8  # pixels: too few to be an outline
+_MAX_SPECK_PIXELS = 8  # a speck is a mark too small to be an outline
+_MIN_OUTLINE_TO_SPECK_RATIO = 30  # of their areas
+_MAX_OUTLINE_AREA_RATIO = 4  # of the largest outline in a clip to the smallest, for specks to count as stray
+_FRAME_RATE_TOLERANCE = 0.01
 _EXIF_WARNING = (
     "the frames are turned or mirrored by their EXIF orientation and the masks are not: masks drawn in a program that "
     "ignores EXIF do not lie on them. Look at the masks on the page of data check"
@@ -124,8 +131,7 @@ def attach_masks(case: Case, masks: Media, plan: MaskPlan, images: Media, *, opt
     """
     if set(images.paths) <= set(masks.paths):
         raise DataError(f"{images} is both the clip and its mask. Name the files of the masks instead.")
-    has_several = images.reader == masks.reader == "frames" and len(masks.paths) > case.frames == 1
-    if has_several and len(find_owners(images.paths, masks.paths)) == len(masks.paths):
+    if _has_several_masks_of_one_image(images, case.frames, masks):
         return join_masks(case, [masks.paths], plan)
     try:
         source, labelled, notes, model_frames = _match(images, case.frames, masks, plan)
@@ -137,37 +143,69 @@ def attach_masks(case: Case, masks: Media, plan: MaskPlan, images: Media, *, opt
     return replace(case, streams=streams, labelled=labelled, model_labelled=model_frames, notes=(*case.notes, *notes))
 
 
+def _has_several_masks_of_one_image(images: Media, num_frames: int, masks: Media) -> bool:
+    """Return whether the clip is one image with several masks named after it, such as one for each lesion."""
+    if images.reader != "frames" or masks.reader != "frames" or num_frames != 1 or len(masks.paths) < 2:
+        return False
+    return len(find_owners(images.paths, masks.paths)) == len(masks.paths)
+
+
 def _match(images: Media, num_frames: int, masks: Media, plan: MaskPlan) -> _Match:
     """Match masks to the frames of a clip, by the method that suits their file format."""
     video = images.source()
     paths = tuple(map(str, masks.paths))
     if _are_segmentations(masks):
-        return _Match(
-            *make_segments_source(
-                list(dict.fromkeys(paths)), read_frame_geometry(video, num_frames), image_size(video), plan
-            )
-        )
-    if masks.reader == series.READER or (masks.reader == "dicom" and masks.read_header().frames == 1 < num_frames):
+        distinct_paths = list(dict.fromkeys(paths))
+        geometries = read_frame_geometry(video, num_frames)
+        source, labelled, notes = make_segments_source(distinct_paths, geometries, image_size(video), plan)
+        return _Match(source, labelled, notes)
+    if _has_dicom_file_per_frame(masks, num_frames):
         size = image_size(video)
         paths, alignment = pair_dicom(masks, video, num_frames, size, sparse=plan.sparse)
         return _match_files(DICOM_FILES, paths, alignment, size, plan)
     if masks.reader == "nrrd":
         return _match_nrrd(video, num_frames, paths[0], plan)
-    if is_one_per_frame(masks, num_frames):
+    if is_one_per_frame(masks, num_frames):  # NIfTI files
         paths, notes = _pair_by_name(images, num_frames, masks, plan)
         size = image_size(video)
         alignment = place_volumes(paths, video, size)
         return _match_files(NIFTI_FILES, paths, alignment._replace(notes=(*notes, *alignment.notes)), size, plan)
-    if masks.reader == "nifti" and (images.reader != "nifti" or min(nifti.layout(paths[0]).shape[2:]) > 1):
+    if masks.reader == "nifti" and (images.reader != "nifti" or _has_several_slices_and_times(paths[0])):
         return _match_nifti(video, num_frames, paths[0], plan)
-    pages = count_pages(paths[0]) if masks.reader == "frames" and len(paths) == 1 else 1
-    if masks.reader == "frames" and pages == 1:
+    if masks.reader == "frames":
+        return _match_images(images, num_frames, masks, plan)
+    return _match_frame_by_frame(images, num_frames, masks, plan)
+
+
+def _has_dicom_file_per_frame(masks: Media, num_frames: int) -> bool:
+    """Return whether masks are a DICOM series, or a single DICOM image for a longer clip."""
+    if masks.reader == series.READER:
+        return True
+    return masks.reader == "dicom" and masks.read_header().frames == 1 and num_frames > 1
+
+
+def _has_several_slices_and_times(nifti_path: str) -> bool:
+    return min(nifti.layout(nifti_path).shape[2:]) > 1
+
+
+def _match_images(images: Media, num_frames: int, masks: Media, plan: MaskPlan) -> _Match:
+    """Match masks in image files: one file for each labelled frame, or one TIFF stack with a page for each frame."""
+    paths = tuple(map(str, masks.paths))
+    num_pages = count_pages(paths[0]) if len(paths) == 1 else 1
+    if num_pages == 1:
         paths, notes = _pair_by_name(images, num_frames, masks, plan)
         return _Match(plan.source("frames", paths), find_labelled_frames(paths), notes)
-    _require_count(images, num_frames, masks, pages if pages > 1 else masks.read_header().frames)
-    if pages > 1:
-        return _Match(_make_stack_source(PAGES, paths, MaskStack(plan.source("frames", ()), image_size(video)), plan))
+    _require_count(images, num_frames, masks, num_pages)
+    stack = MaskStack(plan.source("frames", ()), image_size(images.source()))
+    return _Match(_make_stack_source(PAGES, paths, stack, plan))
+
+
+def _match_frame_by_frame(images: Media, num_frames: int, masks: Media, plan: MaskPlan) -> _Match:
+    """Match a file that holds one mask for each frame in the same order, such as a video."""
+    _require_count(images, num_frames, masks, masks.read_header().frames)
+    paths = tuple(map(str, masks.paths))
     if images.reader == masks.reader and get_format_spec(masks.reader).located:
+        # The format stores positions, and its reader aligns the mask with the clip given as a further path.
         paths = (*paths, str(images.paths[0]))
         load_format(masks.reader).size(*paths)  # raises if the mask is at another position
     has_other_rate = masks.reader == "video" and _describe_rate_mismatch(images, masks)
@@ -178,7 +216,7 @@ def _describe_rate_mismatch(images: Media, masks: Media) -> str:
     """Return a sentence on the frame rates of a clip and its masks if they differ."""
     mask_fps = masks.read_header().fps
     clip_fps = images.read_header().fps
-    are_different = mask_fps and clip_fps and abs(mask_fps / clip_fps - 1) > 0.01
+    are_different = mask_fps and clip_fps and abs(mask_fps / clip_fps - 1) > _FRAME_RATE_TOLERANCE
     return f" The masks have {mask_fps:.4g} frames a second, the clip {clip_fps:.4g}." if are_different else ""
 
 
@@ -196,6 +234,7 @@ def _require_count(images: Media, num_frames: int, masks: Media, num_masks: int)
 
 
 def _make_stack_source(reader: str, paths: tuple[str, ...], stack: MaskStack, plan: MaskPlan) -> Source:
+    """Return a source that yields class indices, for masks that ``stack`` locates in their files and decodes."""
     values = tuple(range(max(2, len(plan.classes))))
     return Source(reader=reader, paths=paths, values=values, ignore=UNLABELLED, configured=True, options=stack)
 
@@ -204,11 +243,13 @@ def _match_nifti(video: Source, num_frames: int, path: str, plan: MaskPlan) -> _
     """Match a NIfTI mask by its position."""
     size = image_size(video)
     shape = nifti.layout(path).shape
-    positions, depth_axis, turn, notes = align_with_stack(path, video, num_frames) or align_nifti_mask(
-        path, read_frame_geometry(video, num_frames), size
-    )
-    as_stored = tuple((number, time) for number in range(shape[2]) for time in range(shape[3]))
-    if (positions, depth_axis, turn) == (as_stored, 2, Turn()):
+    alignment = align_with_stack(path, video, num_frames)
+    if alignment is None:
+        alignment = align_nifti_mask(path, read_frame_geometry(video, num_frames), size)
+    positions, depth_axis, turn, notes = alignment
+    file_order = tuple((slice_index, time) for slice_index in range(shape[2]) for time in range(shape[3]))
+    is_already_aligned = positions == file_order and depth_axis == 2 and turn == Turn()
+    if is_already_aligned:
         return _Match(plan.source("nifti", (path,)), notes=notes)
     stack = MaskStack(plan.source("nifti", ()), size, positions, depth_axis, turn)
     return _Match(_make_stack_source(SLICES, (path,), stack, plan), notes=notes)
@@ -233,12 +274,10 @@ def _match_nrrd(video: Source, num_frames: int, path: str, plan: MaskPlan) -> _M
         frame: is_predicted
         for frame, _, is_predicted in nrrd_segments.iter_labelled_frames(header, volume.placement, num_frames)
     }
-    labelled = (
-        None if len(is_predicted_by_frame) == num_frames or plan.empty == "absent" else tuple(is_predicted_by_frame)
-    )
-    return _Match(
-        source, labelled, model_frames=tuple(frame for frame in is_predicted_by_frame if is_predicted_by_frame[frame])
-    )
+    are_all_labelled = len(is_predicted_by_frame) == num_frames or plan.empty == "absent"
+    labelled = None if are_all_labelled else tuple(is_predicted_by_frame)
+    model_frames = tuple(frame for frame, is_predicted in is_predicted_by_frame.items() if is_predicted)
+    return _Match(source, labelled, model_frames=model_frames)
 
 
 def _match_files(
@@ -253,36 +292,31 @@ def _pair_by_name(
     images: Media, num_frames: int, masks: Media, plan: MaskPlan
 ) -> tuple[tuple[str, ...], tuple[Note, ...]]:
     """Return the mask file of each frame, and notes: image files are paired by name, other frames by number."""
-    notes: tuple[Note, ...] = ()
-    if images.reader == "frames" and num_frames == len(masks.paths) == 1:
-        return (str(masks.paths[0]),), notes
     if images.reader == "frames":
-        paths = pair_masks_with_frames(images.paths, masks.paths, str(masks), sparse=plan.sparse)
-    elif are_predicted(masks.paths) and all(path.stem.isdecimal() for path in masks.paths):
-        first = max(plan.first, 0)  # as predict counts
+        if num_frames == len(masks.paths) == 1:
+            return (str(masks.paths[0]),), ()
+        return pair_masks_with_frames(images.paths, masks.paths, str(masks), sparse=plan.sparse), ()
+    if are_predicted(masks.paths) and all(path.stem.isdecimal() for path in masks.paths):
+        first = max(plan.first, 0)  # predict numbers its masks from 0, so there is nothing to guess
         paths, _ = pair_by_frame_number(masks.paths, num_frames, images.origin, sparse=plan.sparse, first=first)
-    elif named_paths := _pair_by_dicom_name(images.paths, masks.paths):
-        if not plan.sparse and "" in named_paths:
-            raise make_sparse_error(
-                f"{masks}: {named_paths.count('')} of {num_frames} frames have no mask. Add the masks"
-            )
-        paths = named_paths
-    else:
-        paths, notes = pair_by_frame_number(
-            masks.paths, num_frames, images.origin, sparse=plan.sparse, first=plan.first
-        )
-    return paths, notes
+        return paths, ()
+    if paths := _pair_by_dicom_name(images.paths, masks.paths):
+        if not plan.sparse and "" in paths:
+            raise make_sparse_error(f"{masks}: {paths.count('')} of {num_frames} frames have no mask. Add the masks")
+        return paths, ()
+    return pair_by_frame_number(masks.paths, num_frames, images.origin, sparse=plan.sparse, first=plan.first)
 
 
 def _pair_by_dicom_name(files: Sequence[Path], masks: Sequence[Path]) -> tuple[str, ...]:
-    """Return the mask of each frame if all masks are named after DICOM files of one frame each; else nothing."""
-    frames = {name: frame for frame, path in enumerate(files) for name in (path.name, strip_media_suffix(path))}
-    if not 1 < len({strip_media_suffix(path) for path in files}) == len(files):
+    """Return the mask of each frame if all are named after DICOM files, as IM3_gt.png is after IM3.dcm; else ()."""
+    frame_by_name = {name: frame for frame, path in enumerate(files) for name in (path.name, strip_media_suffix(path))}
+    has_distinct_names = len({strip_media_suffix(path) for path in files}) == len(files)
+    if len(files) < 2 or not has_distinct_names:
         return ()
     mask_by_frame = {}
     for mask in masks:
-        ends = [end for end, letter in enumerate(mask.name) if letter in "._- "]
-        frame = next((frames[mask.name[:end]] for end in reversed(ends) if mask.name[:end] in frames), None)
+        prefixes = [mask.name[:end] for end, letter in enumerate(mask.name) if letter in "._- "]
+        frame = next((frame_by_name[prefix] for prefix in reversed(prefixes) if prefix in frame_by_name), None)
         if frame is None or frame in mask_by_frame:
             return ()
         mask_by_frame[frame] = str(mask)
@@ -299,41 +333,67 @@ def resolve_masks(
     """
     if plan is None:
         return list(cases), []
-    new_data = NewData.get_current()
+    trained_model = NewData.get_current()  # None unless the data are read for a trained model
     user_config = config
-    if new_data:
-        if not new_data.list_classes("segmentation"):  # the masks are not used
+    if trained_model:
+        if not trained_model.list_classes("segmentation"):  # the masks are not used
             return list(cases), [plan.output()]
-        cases, config = fit_to_model(cases, config, new_data)
+        cases, config = fit_to_model(cases, config, trained_model)
         plan = replace(plan_masks(config), sparse=config.mask_sparse)
-    cases, plan = assign_segment_classes(_unify_first_frame(cases), plan, config)
-    cases, plan, predicted = apply_model_masks(cases, plan, config)
+    cases = _unify_first_frame(cases)
+    cases, plan = assign_segment_classes(cases, plan, config)
+    cases, plan, predicted_indices = apply_model_masks(cases, plan, config)
     if len(plan.values) == 2 and not config.mask_values:
         cases = adopt_only_value(cases, plan)
 
-    manual_cases = [case for index, case in enumerate(cases) if "mask" in case.streams and index not in predicted]
-    manual_cases = [case for case in manual_cases if not is_declared_healthy(case)]
-    has_values_of_run = new_data and config.mask_values == new_data.of_run.get("mask_values")
-    checked_config = config if has_values_of_run else user_config
+    manual_cases = [case for index, case in enumerate(cases) if _has_masks(case) and index not in predicted_indices]
+    # Explicit mask values switch the checks off. Those of the training run count as explicit, but inferred ones do not.
+    uses_training_values = trained_model and config.mask_values == trained_model.of_run.get("mask_values")
+    checked_config = config if uses_training_values else user_config
     check_masks([case for case in manual_cases if case.streams["mask"].reader != SEGMENTS], checked_config)
 
-    # If unlabelled frames have no file in this data set, an empty file must be a deliberate "no object".
-    annotated = [case for case in manual_cases if case.mask_count] if new_data else manual_cases
+    annotated = [case for case in manual_cases if case.mask_count] if trained_model else manual_cases
     omits_unlabelled = any(case.labelled is not None and _has_file_per_frame(case) for case in annotated)
     for index, case in enumerate(cases):
-        if "mask" not in case.streams or is_declared_healthy(case):
+        if not _has_masks(case):
             continue
-        is_empty_absent = omits_unlabelled and _has_file_per_frame(case)
-        is_empty_absent |= plan.empty == ABSENT_IN_IMAGES and _are_images(case)
-        is_empty_absent |= case.labelled is not None and case.streams["mask"].reader == SEGMENTS
-        is_empty_absent |= index in predicted or bool(case.model_labelled)  # a model has seen every frame
-        if plan.empty == "unlabelled" or (plan.sparse and plan.empty != "absent" and not is_empty_absent):
-            cases[index] = _unlabel_empty_frames(case, plan)
-        elif new_data and not (is_empty_absent or plan.empty) and _may_be_sparse(case, new_data):
-            cases[index] = replace(case, notes=(*case.notes, _EMPTY_SCORED_WARNING))
+        is_empty_absent = index in predicted_indices or _is_empty_absent(case, plan, omits_unlabelled)
+        cases[index] = _interpret_empty_masks(case, plan, is_empty_absent, trained_model)
         if _has_exif_mismatch(case):
             cases[index] = replace(cases[index], notes=(*cases[index].notes, _EXIF_WARNING))
     return _add_shared_mask_warnings(cases), [plan.output()]
+
+
+def _has_masks(case: Case) -> bool:
+    """Return whether a case has masks, other than the implicit empty ones of a clip that is declared healthy."""
+    return "mask" in case.streams and not is_declared_healthy(case)
+
+
+def _is_empty_absent(case: Case, plan: MaskPlan, omits_unlabelled: bool) -> bool:
+    """Return whether an empty mask means "no object" in this case, even if only some frames are annotated.
+
+    ``omits_unlabelled`` is whether the data set marks unlabelled frames by leaving out their mask files.
+    """
+    if omits_unlabelled and _has_file_per_frame(case):  # an empty file is then deliberate
+        return True
+    if plan.empty == ABSENT_IN_IMAGES and _are_images(case):
+        return True
+    if case.labelled is not None and case.streams["mask"].reader == SEGMENTS:  # it leaves out the unlabelled frames
+        return True
+    return bool(case.model_labelled)  # a model has processed every frame
+
+
+def _interpret_empty_masks(case: Case, plan: MaskPlan, is_empty_absent: bool, trained_model: NewData | None) -> Case:
+    """Unlabel the frames with empty masks if the settings call for it, or warn if they perhaps should."""
+    if plan.empty == "unlabelled":
+        return _unlabel_empty_frames(case, plan)
+    if plan.empty == "absent" or is_empty_absent:
+        return case
+    if plan.sparse:
+        return _unlabel_empty_frames(case, plan)
+    if trained_model and not plan.empty and _may_be_sparse(case, trained_model):
+        return replace(case, notes=(*case.notes, _EMPTY_SCORED_WARNING))
+    return case
 
 
 def _unlabel_empty_frames(case: Case, plan: MaskPlan) -> Case:
@@ -346,26 +406,32 @@ def _unlabel_empty_frames(case: Case, plan: MaskPlan) -> Case:
     return replace(sparse_case, model_labelled=model_frames, notes=notes)
 
 
-def _may_be_sparse(case: Case, new_data: NewData) -> bool:
+def _may_be_sparse(case: Case, trained_model: NewData) -> bool:
     """Return whether empty masks may mean unlabelled: they did in training, or at most half of the masks are filled."""
     areas = _measure_areas(case)
     if areas is None or len(areas) == case.mask_count:
         return False
-    was_sparse = new_data.of_run.get("mask_sparse") or new_data.of_run.get("mask_empty", "").startswith("unlabel")
+    run_settings = trained_model.of_run
+    was_sparse = run_settings.get("mask_sparse") or run_settings.get("mask_empty", "").startswith("unlabel")
     return bool(was_sparse) or 0 < len(areas) <= case.mask_count / 2
 
 
 def _add_shared_mask_warnings(cases: Sequence[Case]) -> list[Case]:
     """Warn of mask files that several patients share, unless they are empty or Segmentations, which identify clips."""
-    cases_by_files: dict[tuple[str, ...], list[int]] = {}
+    indices_by_files: dict[tuple[str, ...], list[int]] = {}
     for index, case in enumerate(cases):
-        if (source := case.streams.get("mask")) and source.reader != SEGMENTS and any(source.paths):
-            cases_by_files.setdefault(source.paths[:1] if source.reader == "nifti" else source.paths, []).append(index)
+        source = case.streams.get("mask")
+        if source and source.reader != SEGMENTS and any(source.paths):
+            mask_files = source.paths[:1] if source.reader == "nifti" else source.paths  # a second NIfTI is the clip
+            indices_by_files.setdefault(mask_files, []).append(index)
     sharing_cases: set[int] = set()
-    for indices in cases_by_files.values():
+    for indices in indices_by_files.values():
         clips = {cases[index].streams["video"].paths for index in indices}
-        if len(clips) > 1 and len({cases[index].group_id for index in indices}) > 1:
-            sharing_cases.update(indices if _measure_areas(cases[indices[0]]) != {} else ())
+        patients = {cases[index].group_id for index in indices}
+        if len(clips) > 1 and len(patients) > 1:
+            are_empty = _measure_areas(cases[indices[0]]) == {}
+            if not are_empty:
+                sharing_cases.update(indices)
     return [
         replace(case, notes=(*case.notes, _SHARED_MASKS_WARNING)) if index in sharing_cases else case
         for index, case in enumerate(cases)
@@ -373,6 +439,7 @@ def _add_shared_mask_warnings(cases: Sequence[Case]) -> list[Case]:
 
 
 def _are_images(case: Case) -> bool:
+    """Return whether the masks of a case are image files."""
     return "mask" in case.streams and case.streams["mask"].reader in ("frames", class_masks.READER)
 
 
@@ -381,25 +448,35 @@ def _has_file_per_frame(case: Case) -> bool:
 
 
 def _unify_first_frame(cases: Sequence[Case]) -> list[Case]:
-    """Resolve cases whose mask numbers may start at 0 or at 1 like the other cases, if those agree."""
+    """Resolve cases whose mask numbers may start at 0 or at 1 like the other cases, if those agree.
+
+    Masks 3 and 7 of a clip are ambiguous. If another clip of 20 frames has a mask 20, both clips count from 1.
+    """
     if not any(has_code(case.notes, COUNTED_FROM_0.code) for case in cases):
         return list(cases)
-    first_numbers = set()
-    for case in cases:
-        is_paired_by_number = _has_file_per_frame(case) and case.streams["mask"].reader != DICOM_FILES
-        if is_paired_by_number and case.streams["video"].reader not in ("frames", series.READER) and case.frames > 1:
-            files = [Path(path) for path in case.streams["mask"].paths if path]
-            numbers = infer_frame_numbers(files, case.frames, strip_media_suffix(Path(case.streams["video"].paths[0])))
-            first_numbers.add(infer_first_frame(numbers, case.frames) if numbers else None)
-    known_firsts = first_numbers - {None}
-    if not known_firsts and (new_data := NewData.get_current()) and new_data.of_run.get("mask_first_frame") in (0, 1):
-        known_firsts = set(new_data.inherit("mask_first_frame").values())
-    if len(known_firsts) != 1:
+    first_numbers = {_infer_first_number(case) for case in cases} - {None}
+    trained_model = NewData.get_current()
+    if not first_numbers and trained_model and trained_model.of_run.get("mask_first_frame") in (0, 1):
+        first_numbers = set(trained_model.inherit("mask_first_frame").values())
+    if len(first_numbers) != 1:
         return list(cases)
+    counts_from_one = first_numbers == {1}
     return [
-        _apply_first_frame(case, known_firsts == {1}) if has_code(case.notes, COUNTED_FROM_0.code) else case
+        _apply_first_frame(case, counts_from_one) if has_code(case.notes, COUNTED_FROM_0.code) else case
         for case in cases
     ]
+
+
+def _infer_first_number(case: Case) -> int | None:
+    """Return whether a case's mask names count from 0 or 1; None if unclear, or if they are not paired by number."""
+    if not _has_file_per_frame(case) or case.streams["mask"].reader == DICOM_FILES:
+        return None
+    video = case.streams["video"]
+    if video.reader in ("frames", series.READER) or case.frames <= 1:
+        return None
+    mask_paths = [Path(path) for path in case.streams["mask"].paths if path]
+    numbers = infer_frame_numbers(mask_paths, case.frames, strip_media_suffix(Path(video.paths[0])))
+    return infer_first_frame(numbers, case.frames) if numbers else None
 
 
 def _apply_first_frame(case: Case, counts_from_one: bool) -> Case:
@@ -436,14 +513,16 @@ def _find_stray_marks(case: Case, areas: dict[int, int]) -> list[int]:
     An object that enters or leaves the view is really small. So a speck is not stray if the areas in the other frames
     vary widely, or if it touches the edge of the image.
     """
-    outlines = [area for area in areas.values() if area > _MAX_SPECK_PIXELS]
-    if not outlines or min(outlines) < max(outlines) / 4:
+    outline_areas = [area for area in areas.values() if area > _MAX_SPECK_PIXELS]
+    if not outline_areas or min(outline_areas) < max(outline_areas) / _MAX_OUTLINE_AREA_RATIO:
         return []
-    specks = [frame for frame, area in areas.items() if area <= min(_MAX_SPECK_PIXELS, min(outlines) / 30)]
-    if not specks:
+    max_speck_area = min(_MAX_SPECK_PIXELS, min(outline_areas) / _MIN_OUTLINE_TO_SPECK_RATIO)
+    speck_frames = [frame for frame, area in areas.items() if area <= max_speck_area]
+    if not speck_frames:
         return []
-    inner = read_masks(case.streams["mask"], specks, image_size(case.streams["video"]))[:, 1:-1, 1:-1]
-    return [frame for frame, mask in zip(specks, inner, strict=True) if (mask != 0).sum() == areas[frame]]
+    masks = read_masks(case.streams["mask"], speck_frames, image_size(case.streams["video"]))
+    interiors = masks[:, 1:-1, 1:-1]  # without the pixels at the edge
+    return [frame for frame, mask in zip(speck_frames, interiors, strict=True) if (mask != 0).sum() == areas[frame]]
 
 
 def label_outlined_frames(case: Case, marked: Collection[int], strays: Collection[int]) -> Case:
@@ -461,7 +540,8 @@ def _has_exif_mismatch(case: Case) -> bool:
     if video.reader != "frames" or not _are_images(case) or not any(masks.paths):
         return False
     try:
-        orientation = frame_files.read_exif_orientation(video.paths[(case.labelled or (0,))[0]])
+        first_labelled = case.labelled[0] if case.labelled else 0
+        orientation = frame_files.read_exif_orientation(video.paths[first_labelled])
         # EXIF orientations 2 to 4 flip or rotate by 180 degrees. 5 to 8 swap the axes, which only a square hides.
         keeps_size = 1 < orientation < 5 or (orientation >= 5 and len(set(image_size(video))) == 1)
         return keeps_size and frame_files.read_exif_orientation(next(filter(None, masks.paths))) == 1

@@ -3,6 +3,9 @@
 ``predict`` marks each PNG file with a private chunk that lists the model's classes, and records checksums next to the
 folder (see `medvid.prediction.writing.write_masks`). A file is model-labelled if it still has its mark or, in its
 original folder, still matches its checksum. Any other file among them counts as a manual annotation.
+
+A model and a data set may order or name their classes differently. For a model with (background, atrium, ventricle)
+and data with (background, ventricle), the *class table* is (0, 0, 1): the data's class for each class of the model.
 """
 
 import struct
@@ -43,7 +46,7 @@ Classes = tuple[str, ...]
 
 
 class _Origin(NamedTuple):
-    """The classes of the model that made a case's masks, and the frames whose masks are still the model's."""
+    """The classes of the model that made a case's masks (empty if unknown), and the frames that are uncorrected."""
 
     classes: Classes
     frames: tuple[int, ...]
@@ -157,27 +160,30 @@ def apply_model_masks(
         DataError: the model's classes do not fit those of the data set.
     """
     origins = {index: origin for index, case in enumerate(cases) if (origin := _find_origin(case))}
-    predicted = {index for index, origin in origins.items() if origin.classes}
-    if predicted and not config.classes:
-        are_all_predicted = len(predicted) == sum(
-            "mask" in case.streams and not is_declared_healthy(case) for case in cases
-        )
-        mask_plan = _adopt_model_classes(
-            mask_plan, [origins[index].classes for index in sorted(predicted)], config, are_all_predicted
-        )
-    updated = list(map(_mark_other_files, cases))
-    for number, origin in origins.items():
-        case = cases[number]
+    classes_by_index = {index: origin.classes for index, origin in origins.items() if origin.classes}
+    if classes_by_index and not config.classes:
+        cases_with_masks = [case for case in cases if "mask" in case.streams and not is_declared_healthy(case)]
+        are_all_predicted = len(classes_by_index) == len(cases_with_masks)
+        mask_plan = _adopt_model_classes(mask_plan, list(classes_by_index.values()), config, are_all_predicted)
+    updated_cases = [_mark_other_files(case) for case in cases]
+    for index, origin in origins.items():
+        case = cases[index]
         if origin.classes:
             source = _make_predicted_source(case, origin, mask_plan, bool(config.mask_values))
-            updated[number] = replace(case, streams={**case.streams, "mask": source}, model_labelled=origin.frames)
-            continue
-        if mask_plan.values == (0, 255) and not config.mask_values:
-            source = replace(case.streams["mask"], values=(0, 1))
-            notes = case.notes if origin.frames else (*case.notes, _UNMARKED_WARNING)
-            case = replace(case, streams={**case.streams, "mask": source}, notes=notes)
-        updated[number] = replace(case, model_labelled=case.model_labelled or origin.frames)
-    return updated, mask_plan, predicted
+            updated_cases[index] = replace(case, streams={**case.streams, "mask": source}, model_labelled=origin.frames)
+        else:
+            updated_cases[index] = _apply_unnamed_origin(case, origin, mask_plan, config)
+    return updated_cases, mask_plan, set(classes_by_index)
+
+
+def _apply_unnamed_origin(case: Case, origin: _Origin, mask_plan: MaskPlan, config: MaskConfig) -> Case:
+    """Set up masks that have medvid's palette but no list of classes: from ``annotate``, or saved again elsewhere."""
+    has_default_binary_values = mask_plan.values == (0, 255) and not config.mask_values
+    if has_default_binary_values:  # in that palette, the object has the index 1
+        source = replace(case.streams["mask"], values=(0, 1))
+        notes = case.notes if origin.frames else (*case.notes, _UNMARKED_WARNING)
+        case = replace(case, streams={**case.streams, "mask": source}, notes=notes)
+    return replace(case, model_labelled=case.model_labelled or origin.frames)
 
 
 def _mark_other_files(case: Case) -> Case:
@@ -186,12 +192,12 @@ def _mark_other_files(case: Case) -> Case:
     if source is None or not isinstance(source.options, Layers):
         return mark_nifti_predictions(case)
     files = zip(source.paths, source.options.files, strict=True)
-    return replace(
-        case, model_labelled=tuple(sorted({frame for path, (frame, _) in files if _read_marked_classes(path)}))
-    )
+    model_frames = {frame for path, (frame, _) in files if _read_marked_classes(path)}
+    return replace(case, model_labelled=tuple(sorted(model_frames)))
 
 
 def _get_foreground(classes: Classes) -> Classes:
+    """Return the classes without the background, which a binary task does not name."""
     return classes[1:] or classes
 
 
@@ -214,10 +220,11 @@ def _map_model_classes(case: Case, classes: Classes, mask_plan: MaskPlan) -> tup
         return (0, *(1 for _ in model_names))
     if {*model_names} <= {*data_names} or {*data_names} <= {*model_names}:
         return (0, *(data_names.index(name) + 1 if name in data_names else 0 for name in model_names))
-    if len(model_names) == len(data_names) and all(
+    fit_in_order = len(model_names) == len(data_names) and all(
         model_name == data_name or model_name not in data_names
         for model_name, data_name in zip(model_names, data_names, strict=True)
-    ):
+    )
+    if fit_in_order:  # no name that both have is at different positions
         return tuple(range(len(data_names) + 1))
     raise DataError(
         f"The masks of case {case.case_id!r} were predicted for the classes {list(classes)}, but the data have "
@@ -227,22 +234,22 @@ def _map_model_classes(case: Case, classes: Classes, mask_plan: MaskPlan) -> tup
 
 
 def _make_predicted_source(case: Case, origin: _Origin, mask_plan: MaskPlan, has_values: bool) -> Source:
-    """Return the stream of predicted masks; a plain one if that reads them all alike."""
+    """Return the stream of predicted masks: a plain one if possible, or else one for `read_corrected`."""
     source = case.streams["mask"]
-    table = _map_model_classes(case, origin.classes, mask_plan)
+    class_table = _map_model_classes(case, origin.classes, mask_plan)
     num_classes = len(_get_foreground(mask_plan.classes)) + 1
     has_corrections = len(origin.frames) < case.mask_count
-    if num_classes == 2 and all(table[1:]) and not (has_values and has_corrections):
+    is_every_class_foreground = num_classes == 2 and all(class_table[1:])
+    if is_every_class_foreground and not (has_values and has_corrections):
         return replace(source, values=(), nonzero=True)
     index_source = replace(source, values=tuple(range(num_classes)), nonzero=False, ignore=UNLABELLED)
-    if table == index_source.values and not has_corrections:
+    has_same_indices = class_table == index_source.values
+    if has_same_indices and not has_corrections:
         return index_source
-    manual_source = replace(
-        mask_plan.source("frames", ()), nonzero=mask_plan.nonzero or (num_classes == 2 and not has_values)
-    )
-    return replace(
-        index_source, reader=READER, options=Corrected(table, manual_source, image_size(case.streams["video"]))
-    )
+    is_nonzero_foreground = mask_plan.nonzero or (num_classes == 2 and not has_values)
+    manual_source = replace(mask_plan.source("frames", ()), nonzero=is_nonzero_foreground)
+    options = Corrected(class_table, manual_source, image_size(case.streams["video"]))
+    return replace(index_source, reader=READER, options=options)
 
 
 def _decode_colours(path: str, raw: Array, num_classes: int) -> Array | None:
@@ -250,16 +257,16 @@ def _decode_colours(path: str, raw: Array, num_classes: int) -> Array | None:
     colours = palette(num_classes)
     if raw.ndim == 3:  # paint programs save colours, not their numbers
         mask = np.full(raw.shape[:2], UNLABELLED, np.uint8)
-        for number, colour in enumerate(colours):
-            mask[(raw == colour).all(-1)] = number
+        for class_index, colour in enumerate(colours):
+            mask[(raw == colour).all(-1)] = class_index
         return None if (mask == UNLABELLED).any() else mask
     index_by_colour = {colour.tobytes(): index for index, colour in enumerate(colours)}
     file_colours = read_class_colours(path)
     if not file_colours or not index_by_colour.keys() >= set(file_colours.values()):
         return None
-    table = np.full(256, UNLABELLED, np.uint8)
-    table[list(file_colours)] = [index_by_colour[colour] for colour in file_colours.values()]
-    classes: Array = table[raw]
+    class_by_pixel_value = np.full(256, UNLABELLED, np.uint8)
+    class_by_pixel_value[list(file_colours)] = [index_by_colour[colour] for colour in file_colours.values()]
+    classes: Array = class_by_pixel_value[raw]
     return classes
 
 
@@ -270,8 +277,8 @@ def read_corrected(source: Source, frames: Sequence[int]) -> Array:
         DataError: a file cannot be read, has another size, or holds a colour or value of no class.
     """
     options: Corrected = source.options
-    table = np.full(256, UNLABELLED, np.uint8)
-    table[: len(options.table)] = options.table
+    class_table = np.full(256, UNLABELLED, np.uint8)
+    class_table[: len(options.table)] = options.table
     masks = np.full((len(frames), *options.size), UNLABELLED, np.uint8)
     for position, frame in enumerate(frames):
         if not (path := source.paths[frame]):
@@ -283,6 +290,6 @@ def read_corrected(source: Source, frames: Sequence[int]) -> Array:
                 f"The mask {path} holds colours of no class. Correct it with the colours that it had, and with a "
                 "pencil: a brush blends them."
             )
-        classes = to_classes(raw, options.drawn, path) if mask is None else table[mask]
+        classes = to_classes(raw, options.drawn, path) if mask is None else class_table[mask]
         masks[position] = fit_mask_to_frame(classes, options.size, options.drawn, path, frame)
     return masks

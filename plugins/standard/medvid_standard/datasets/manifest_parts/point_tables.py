@@ -1,0 +1,250 @@
+"""Read a table of keypoints, and divide its rows among the clips that refer to it.
+
+The usual table has a row for each point. Coordinates are in pixels, and frames count from 0::
+
+    video,frame,point,x,y,visibility
+    a.mp4,0,apex,112.5,40,1
+    a.mp4,0,base,98,171,0
+    b.mp4,7,apex,120,44,1
+
+Clip a.mp4 gets ``{(0, "apex"): (112.5, 40)}``, since its base is not visible, and b.mp4 ``{(7, "apex"): (120, 44)}``.
+The columns ``video`` and ``visibility`` are optional. DeepLabCut's format, which has columns for each point, is first
+converted to this one by `deeplabcut_table`.
+
+Functions with a parameter ``notes`` append warnings for the user to that list. They end up in `PointFile.notes`.
+"""
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import NamedTuple
+
+from medvid_core.data.cases import Point
+from medvid_core.errors import DataError
+from medvid_core.remarks import Note, Remark
+from medvid_standard.datasets.coordinates import is_fraction
+from medvid_standard.datasets.manifest_parts.deeplabcut_table import open_body_parts
+from medvid_standard.datasets.manifest_parts.events.files import COLUMNS, group_rows
+from medvid_standard.datasets.manifest_parts.events.spans import (
+    CLIP_COLUMN,
+    FRAME_COLUMN,
+    list_table_notes,
+    read_frame_numbers,
+)
+from medvid_standard.datasets.manifest_parts.video_rows import Video, match_videos
+from medvid_standard.tables import Table, open_table
+from medvid_standard.tables.numbers import parse_number_cell
+
+# Each column, with the other headers that are accepted for it.
+_REQUIRED_COLUMNS = {
+    "frame": FRAME_COLUMN,
+    "point": ("keypoint", "landmark", "bodypart", "joint", "point_name", "label", "name"),
+    "x": ("x_px",),
+    "y": ("y_px",),
+}
+_OPTIONAL_COLUMNS = {
+    "visibility": ("visible", "is_visible", "vis", "v"),
+    "likelihood": ("confidence", "conf", "score", "probability"),
+    "outside": (),
+    "image_width": ("frame_width", "video_width", "original_width", "img_width"),
+    "image_height": ("frame_height", "video_height", "original_height", "img_height"),
+    "video": (*CLIP_COLUMN["video"], *COLUMNS["video"]),
+}
+_FLAG_BY_WORD = dict.fromkeys(("true", "yes", "y", "visible", "occluded", "wahr"), 1.0)
+_FLAG_BY_WORD |= dict.fromkeys(("false", "no", "n", "invisible", "not visible", "hidden", "absent", "falsch"), 0.0)
+_COCO_VISIBILITY_FLAGS = {0, 1, 2}
+
+
+@dataclass(frozen=True)
+class PointFile:
+    """The keypoints of one clip, as read from a table.
+
+    Attributes:
+        path: the table's file.
+        coordinates: (frame, name of the point) → (x, y).
+        size: height and width of the annotated image, if the table gives them.
+        notes: warnings for the user, which become `Case.notes`.
+        names: for a DeepLabCut table, the names of the points in the order of its columns.
+        images: for a DeepLabCut table that lists image files, the image of each row. The keys of ``coordinates`` then
+            hold row numbers in place of frames.
+    """
+
+    path: Path
+    coordinates: dict[tuple[int, str], Point]
+    size: tuple[float, float] | None
+    notes: list[Note]
+    names: tuple[str, ...] = field(default=(), kw_only=True)
+    images: Mapping[int, Path] = field(default_factory=dict, kw_only=True)
+
+
+class _Keypoint(NamedTuple):
+    """One named point in one frame."""
+
+    frame: int
+    name: str
+    position: Point
+
+
+def read_point_table(path: Path, videos: Sequence[Video], min_likelihood: float) -> Iterator[tuple[int, PointFile]]:
+    """Read a table, and yield (row number in the manifest, keypoints) for each of the videos that refer to it."""
+    table_by_body_part, image_by_row = open_body_parts(path)  # both are empty unless it is DeepLabCut's format
+    tables = list(table_by_body_part.values()) or [open_table(path, _REQUIRED_COLUMNS, _OPTIONAL_COLUMNS)]
+    notes: list[Note] = []
+    keypoints_by_row: dict[int, list[_Keypoint]] = {}
+    for table in tables:
+        for row, keypoint in _read_keypoints(table, min_likelihood, notes).items():
+            keypoints_by_row.setdefault(row, []).append(keypoint)
+
+    table = tables[-1]
+    if table_by_body_part:  # DeepLabCut has no column for the video, so the path of each row's image identifies it
+        table = replace(table, rows=[(row, {"video": str(image_by_row.get(row, ""))}) for row in keypoints_by_row])
+    for video, video_table in _divide_by_video(table, videos).items():
+        point_file = _collect_points(video_table, keypoints_by_row, list(notes))
+        yield video.row, replace(point_file, names=tuple(table_by_body_part), images=image_by_row)
+
+
+def _read_keypoints(table: Table, min_likelihood: float, notes: list[Note]) -> dict[int, _Keypoint]:
+    """Return the keypoint of each row that has usable coordinates."""
+    position_by_row = _read_positions(table, min_likelihood, notes)
+    frame_column = table.column("frame")
+    frame_texts = {row: frame_column.texts[row] for row in position_by_row if row in frame_column.texts}
+    frame_by_row = read_frame_numbers(replace(frame_column, texts=frame_texts))
+    name_by_row = table.column("point").texts
+    keypoints = {}
+    for row, position in position_by_row.items():
+        if row not in frame_by_row or row not in name_by_row:
+            raise DataError(
+                f"{table.path}, row {row}: a point needs a name, and the number of its frame, counted from 0."
+            )
+        keypoints[row] = _Keypoint(frame_by_row[row], name_by_row[row], position)
+    return keypoints
+
+
+def _divide_by_video(table: Table, videos: Sequence[Video]) -> dict[Video, Table]:
+    """Return for each video a table with only its rows."""
+    videos_by_name = match_videos(table, videos)
+    table_by_video = {video: replace(table, rows=[]) for video in videos}
+    for name, group in group_rows(table, "video").items():
+        for video in videos_by_name[name]:
+            table_by_video[video].rows.extend(group.rows)
+    return table_by_video
+
+
+def _collect_points(table: Table, keypoints_by_row: Mapping[int, list[_Keypoint]], notes: list[Note]) -> PointFile:
+    """Return the points in a table of one video. A row may be repeated, but must not contradict another."""
+    listed_points: list[tuple[int, Point]] = []
+    coordinates: dict[tuple[int, str], Point] = {}
+    for row, _ in table.rows:
+        for frame, name, position in keypoints_by_row.get(row, ()):
+            listed_points.append((row, position))
+            first_position = coordinates.setdefault((frame, name), position)
+            if first_position != position:
+                raise DataError(
+                    f"{table.path}, row {row}: the point {name!r} of frame {frame} is listed twice. Remove one."
+                )
+    if len(coordinates) < len(listed_points):
+        notes.append(Remark("note", "the table of points repeats rows, which count once"))
+    _check_pixel_units(table.path, listed_points, notes)
+    notes += list_table_notes(table, "the table of points")
+    return PointFile(table.path, coordinates, _read_image_size(table), notes)
+
+
+def _check_pixel_units(path: Path, points: Sequence[tuple[int, Point]], notes: list[Note]) -> None:
+    """Reject (row, position) pairs that look normalised to the range 0 to 1. Only warn if fewer than half do."""
+    if not points:
+        return
+    normalised_rows = [row for row, position in points if is_fraction(position)]
+    are_mostly_normalised = 2 * len(normalised_rows) >= len(points)
+    largest_coordinate = max(max(position) for _, position in points)
+    if are_mostly_normalised or largest_coordinate <= 1:
+        first_row, _ = points[0]
+        example_row = normalised_rows[0] if normalised_rows else first_row
+        raise DataError(
+            f"{path}, row {example_row}: no x or y is above 1. They must be pixels of the clip, not "
+            "fractions of its width and height."
+        )
+    if normalised_rows:
+        notes.append("some points lie inside the first pixel: they must be pixels, not fractions of width and height")
+
+
+def _read_positions(table: Table, min_likelihood: float, notes: list[Note]) -> dict[int, Point]:
+    """Return (x, y) by row, without points that are hidden, outside, placeholders or below ``min_likelihood``."""
+    x_by_row = table.column("x").numbers("px")
+    y_by_row = table.column("y").numbers("px")
+    if x_by_row.keys() != y_by_row.keys():
+        notes.append("points with only one of x and y are left out")
+    visibilities, likelihoods = _read_visibilities_and_likelihoods(table, notes)
+    outside_flags = _read_flags(table, "outside", notes)
+    if min_likelihood and x_by_row and not likelihoods:
+        notes.append("dataset.min_likelihood has no effect on a table of points without a column likelihood")
+
+    positions = {}
+    for row, x in x_by_row.items():
+        is_hidden = visibilities.get(row, 1) <= 0
+        if row not in y_by_row or is_hidden or outside_flags.get(row):
+            continue
+        y = y_by_row[row]
+        if _is_placeholder(x, y, is_flagged_visible=row in visibilities):
+            notes.append(f"points at {x:g},{y:g} are taken for not placed, and are left out")
+        elif min_likelihood and likelihoods.get(row, math.inf) < min_likelihood:
+            notes.append(f"points with a likelihood below {min_likelihood:g} are left out (dataset.min_likelihood)")
+        else:
+            positions[row] = x, y
+
+    are_percentages = max(likelihoods.values(), default=0) > 50
+    low_likelihood = 50 if are_percentages else 0.5
+    if not min_likelihood and any(likelihoods[row] < low_likelihood for row in positions if row in likelihoods):
+        header = table.found.get("likelihood") or table.found.get("visibility", "likelihood")
+        notes.append(
+            f"points with a low likelihood (column {header}) are used like all others: to leave them out, add "
+            f"dataset.min_likelihood={low_likelihood:g}"
+        )
+    notes[:] = dict.fromkeys(notes)  # keep each warning once, however many rows caused it
+    return positions
+
+
+def _is_placeholder(x: float, y: float, *, is_flagged_visible: bool) -> bool:
+    """Return whether a position is what tools write for a missing point, such as 0,0 or -1,-1."""
+    if x != y:
+        return False
+    if x == 0:
+        return not is_flagged_visible  # a visible point may really lie in the corner
+    return x < 0 and x.is_integer()
+
+
+def _read_visibilities_and_likelihoods(table: Table, notes: list[Note]) -> tuple[dict[int, float], dict[int, float]]:
+    """Return the visibility and the likelihood of each row that has one."""
+    visibilities = _read_flags(table, "visibility", notes)
+    likelihoods = _read_flags(table, "likelihood", notes)
+    is_header_v = table.found.get("visibility", "").lower() == "v"
+    if is_header_v and not set(visibilities.values()) <= _COCO_VISIBILITY_FLAGS:
+        visibilities = {}  # this v is something else, such as a velocity
+    if not likelihoods and any(0 < value < 1 for value in visibilities.values()):
+        likelihoods = visibilities  # MediaPipe's visibility is a probability
+    return visibilities, likelihoods
+
+
+def _read_flags(table: Table, column_name: str, notes: list[Note]) -> dict[int, float]:
+    """Read a column of numbers, or of words such as true (1) and false (0). Other words only cause a warning."""
+    column = table.column(column_name)
+    values = {}
+    for row, text in column.texts.items():
+        if text.lower() in _FLAG_BY_WORD:
+            values[row] = _FLAG_BY_WORD[text.lower()]
+        elif (number := parse_number_cell(text)) is not None:
+            values[row] = number.value
+        else:
+            notes.append(f"the column {column.name} has cells that are no number, true or false: their points are used")
+    return values
+
+
+def _read_image_size(table: Table) -> tuple[float, float] | None:
+    """Return the height and width of the annotated image; None if the table does not give them."""
+    heights = set(table.column("image_height").numbers("px").values())
+    widths = set(table.column("image_width").numbers("px").values())
+    if not heights or not widths:
+        return None
+    if len(heights) > 1 or len(widths) > 1 or min(heights | widths) <= 0:
+        raise DataError(f"{table.path}: width and height of the picture must be above 0, and the same in every row.")
+    return heights.pop(), widths.pop()
