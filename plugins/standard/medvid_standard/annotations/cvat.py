@@ -1,4 +1,20 @@
-"""Read "CVAT for video 1.1" and "CVAT for images 1.1", as exported from a job, a task or a project.
+"""Reader of "CVAT for video 1.1" and "CVAT for images 1.1", as exported from a job, a task or a project.
+
+In CVAT, a *task* is one video or set of images, a *job* is a range of its frames, and a *project* is a set of tasks,
+grouped into *subsets* such as Train. A *track* follows one object: a person draws its *keyframes*, CVAT interpolates
+between them, and an ``outside`` keyframe ends it. After a ``<meta>`` element that describes the tasks, the format for
+video lists tracks::
+
+    <track id="0" label="cyst">
+      <polygon frame="4" keyframe="1" outside="0" points="10,10;30,10;20,25"/>
+      <polygon frame="5" keyframe="0" outside="0" points="11,10;31,10;21,25"/>
+      <polygon frame="6" keyframe="1" outside="1" points="12,10;32,10;22,25"/>
+    </track>
+
+Here frame 4 gets a manual outline and frame 5 an interpolated one. Frame 6 shows no cyst, and all others are
+unlabelled. The format for images has an ``<image>`` element for each image or frame instead, with its shapes and tags.
+
+`read` collects the tracks and tags of each task. `_fit_to_video` converts them to frames once the video is known.
 
 CVAT reads and writes this format in its server, not in a library. The rules follow ``cvat/apps/dataset_manager`` there:
 
@@ -29,8 +45,8 @@ from medvid_standard.annotations.files import AnnotationFile, report_damage_in
 from medvid_standard.annotations.shapes import Mask, Shape, Size, interpolate_geometry
 from medvid_standard.annotations.skeletons import split_cvat_skeletons
 
-_START = re.compile(rb"<annotations(\s[^>]*)?>\s*(<!--.*?-->\s*)*<(version|meta|track|image)\b", re.DOTALL)
-_FRAME = re.compile(r"frame_([0-9]{6,9})(\.png)?", re.IGNORECASE)
+_FILE_START = re.compile(rb"<annotations(\s[^>]*)?>\s*(<!--.*?-->\s*)*<(version|meta|track|image)\b", re.DOTALL)
+_FRAME_IMAGE_NAME = re.compile(r"frame_([0-9]{6,9})(\.png)?", re.IGNORECASE)
 _TYPES_WITHOUT_AREA = ("tag", "polyline", "cuboid", "skeleton", "rectangle", "points")
 """Label types and elements that define no mask class."""
 _MODEL_TAGS_SKIPPED = Remark("note", "tags that a model has set are left out")
@@ -51,6 +67,27 @@ class _FrameShape(NamedTuple):
     outside: bool = False
 
 
+class _TrackShape(NamedTuple):
+    """A shape with the position of its track in the file, which orders the shapes of a frame."""
+
+    track_index: int
+    frame_shape: _FrameShape
+
+
+class _TrackFrames(NamedTuple):
+    """The shapes of a track, by what they prove.
+
+    Attributes:
+        visible: keyframes and the shapes interpolated between them; they label their frames.
+        exits: the ``outside`` keyframes that the annotator set; they show that the object is gone.
+        trailing: copies of the last keyframe on later frames, which nobody may have looked at.
+    """
+
+    visible: list[_FrameShape]
+    exits: list[_FrameShape]
+    trailing: list[_FrameShape]
+
+
 @dataclass
 class _Task:
     """A CVAT task or job: its metadata, and the annotations read so far.
@@ -62,10 +99,10 @@ class _Task:
         size: height and width of the video.
         shown: the frames that CVAT displayed; None if unknown.
         offset: what a project export adds to the numbers of these frames.
-        job_boundaries: the first frame after each job, where CVAT itself ends tracks.
+        job_stops: the first frame after each job, where CVAT itself ends tracks.
         subset: the subset of its project, such as Train.
         is_complete: whether CVAT itself wrote the file, so that a missing frame was deleted.
-        listed: the frames that the format for images lists.
+        listed_frames: the frames that the format for images lists.
         tracks: the shapes of each track, in frame order.
         tags: frame number, as in the file, and label of each tag.
         empty: frame that is tagged as empty → whether a model tagged it.
@@ -78,10 +115,10 @@ class _Task:
     size: Size | None = None
     shown: range | None = None
     offset: int = 0
-    job_boundaries: frozenset[int] = frozenset()
+    job_stops: frozenset[int] = frozenset()
     subset: str = ""
     is_complete: bool = False
-    listed: set[int] = field(default_factory=set)
+    listed_frames: set[int] = field(default_factory=set)
     tracks: list[list[_FrameShape]] = field(default_factory=list)
     tags: list[tuple[int, str]] = field(default_factory=list)
     empty: dict[int, bool] = field(default_factory=dict)
@@ -90,7 +127,7 @@ class _Task:
 
 def recognises(file: AnnotationFile, head: bytes) -> bool:
     """Whether a file begins as those of CVAT do."""
-    return bool(_START.search(head.replace(b"\0", b"")))  # editors on Windows may have saved it as UTF-16
+    return bool(_FILE_START.search(head.replace(b"\0", b"")))  # editors on Windows may have saved it as UTF-16
 
 
 def read(file: AnnotationFile, *, landmarks: bool = False) -> list[Drawing]:
@@ -99,10 +136,10 @@ def read(file: AnnotationFile, *, landmarks: bool = False) -> list[Drawing]:
     Raises:
         DataError: if the file is damaged.
     """
-    tasks: dict[str, _Task] = {"": _Task()}
-    declared: tuple[str, ...] = ()
+    tasks: dict[str, _Task] = {"": _Task()}  # for a file without <meta>
+    declared_classes: tuple[str, ...] = ()
     drawings: list[Drawing] = []
-    has_area: dict[str | None, bool] = {}
+    has_area_by_label: dict[str | None, bool] = {}  # for each label in use, whether any of its shapes can make a mask
     elements = iter_top_elements(file)
     if landmarks:
         elements = split_cvat_skeletons(elements)
@@ -110,23 +147,20 @@ def read(file: AnnotationFile, *, landmarks: bool = False) -> list[Drawing]:
         if element.tag == "meta":
             with report_damage_in(file, "the description of its task"):
                 tasks = _read_tasks(element)
-                declared = _read_classes(element)
+                declared_classes = _read_classes(element)
         elif element.tag in ("track", "image"):
-            task = next(iter(tasks.values())) if len(tasks) == 1 else tasks.get(element.get("task_id", ""))
-            if task is None:
-                raise DataError(
-                    f"{file}: {element.tag} {element.get('id')} is of no task in the file. Export it again."
-                )
+            task = _find_task(file, element, tasks)
             if element.tag == "track":
                 task.tracks.append(_read_track(file, element, task))
             elif drawing := _read_image(file, element, task):
                 drawings.append(drawing)
             for shape in element:
                 label = shape.get("label", element.get("label"))
-                has_area[label] = has_area.get(label, False) or shape.tag not in _TYPES_WITHOUT_AREA
-    classes = tuple(label for label in declared if has_area.get(label, True))
+                has_area_by_label[label] = has_area_by_label.get(label, False) or shape.tag not in _TYPES_WITHOUT_AREA
     if landmarks:
-        classes = tuple(filter(None, has_area))
+        classes = tuple(filter(None, has_area_by_label))
+    else:
+        classes = tuple(label for label in declared_classes if has_area_by_label.get(label, True))
     drawings = [replace(drawing, classes=classes) for drawing in drawings]
     for task in tasks.values():
         base = Drawing(file=str(file), video=task.source, task=task.name, size=task.size, classes=classes)
@@ -135,6 +169,14 @@ def read(file: AnnotationFile, *, landmarks: bool = False) -> list[Drawing]:
         elif task.notes:
             drawings.append(replace(base, notes=tuple(task.notes)))
     return drawings
+
+
+def _find_task(file: AnnotationFile, element: Element, tasks: Mapping[str, _Task]) -> _Task:
+    """Return the task to which a ``<track>`` or ``<image>`` belongs; ``tasks`` are by id."""
+    task = next(iter(tasks.values())) if len(tasks) == 1 else tasks.get(element.get("task_id", ""))
+    if task is None:
+        raise DataError(f"{file}: {element.tag} {element.get('id')} is of no task in the file. Export it again.")
+    return task
 
 
 def list_saved_frames(file: AnnotationFile, subset: str) -> dict[str, range]:
@@ -171,7 +213,7 @@ def _remove_offset(file: AnnotationFile, task: _Task) -> _Task:
     return replace(
         task,
         offset=offset,
-        listed={frame - offset for frame in task.listed},
+        listed_frames={frame - offset for frame in task.listed_frames},
         tags=[(frame - offset, label) for frame, label in task.tags],
         tracks=[
             [frame_shape._replace(frame=frame_shape.frame - offset) for frame_shape in track] for track in task.tracks
@@ -181,15 +223,15 @@ def _remove_offset(file: AnnotationFile, task: _Task) -> _Task:
 
 
 def _read_classes(meta: Element) -> tuple[str, ...]:
+    """Return the labels that ``<meta>`` declares and that can be classes of a mask."""
     labels = meta.findall("*/labels/label")
     names = [label.findtext("name", "") for label in labels if label.findtext("type") not in _TYPES_WITHOUT_AREA]
-    skeleton_points = {
-        label.findtext("name") for label in labels if label.findtext("parent")
-    }  # the points of skeletons
+    skeleton_points = {label.findtext("name") for label in labels if label.findtext("parent")}
     return tuple(name for name in names if name and name not in skeleton_points and not _means_empty(name))
 
 
 def _means_empty(label: str) -> bool:
+    """Whether this is the tag "no-object", in any spelling, which marks a frame as showing nothing."""
     return re.sub(r"[ _]", "-", label.lower()) == NO_OBJECT
 
 
@@ -224,7 +266,7 @@ def _read_tasks(meta: Element) -> dict[str, _Task]:
             size=None if size is None else (int(size.findtext("height", "")), int(size.findtext("width", ""))),
             shown=shown,
             offset=offset,
-            job_boundaries=frozenset(start + (end + 1) * stride for end in ends),
+            job_stops=frozenset(start + (end + 1) * stride for end in ends),
             subset=subset or "",
             is_complete=meta.find("dumped") is not None,
         )
@@ -233,6 +275,7 @@ def _read_tasks(meta: Element) -> dict[str, _Task]:
 
 
 def _read_track(file: AnnotationFile, track: Element, task: _Task) -> list[_FrameShape]:
+    """Return the shapes of a ``<track>`` in frame order. Skipped shapes add a note to ``task``."""
     frame_shapes = []
     track_origin = read_origin(track)
     for element in track:
@@ -256,13 +299,17 @@ def _describe_skipped_shape(element: Element, label: str | None) -> Remark:
 
 
 def _read_image(file: AnnotationFile, image: Element, task: _Task) -> Drawing | None:
-    """Return the drawing of an image; that of a video's frame is added to its task instead."""
+    """Read an ``<image>``, which is either an image file or one frame of a task's video.
+
+    An image file gets a drawing of its own. For a frame, the shapes and tags are added to ``task``, each shape as a
+    track of one frame, and None is returned.
+    """
     name = image.get("name", "")
     location = f"frame {image.get('id')}"
     with report_damage_in(file, location):
         size = (int(image.attrib["height"]), int(image.attrib["width"])) if "height" in image.attrib else None
         is_video_task = task.is_video is not False and bool(task.source or task.is_video)
-        is_video_frame = not name or (is_video_task and _FRAME.fullmatch(name))
+        is_video_frame = not name or (is_video_task and _FRAME_IMAGE_NAME.fullmatch(name))
         frame = int(image.attrib["id"]) if is_video_frame else 0
     frame_shapes = []
     empty_tags_by_model = []  # for each "no-object" tag, whether a model set it
@@ -286,7 +333,7 @@ def _read_image(file: AnnotationFile, image: Element, task: _Task) -> Drawing | 
     is_predicted_empty = is_tagged_empty and all(empty_tags_by_model)
     if is_video_frame:
         task.size = task.size or size
-        task.listed.add(frame)
+        task.listed_frames.add(frame)
         task.tracks += [[frame_shape] for frame_shape in frame_shapes]
         task.tags += [(frame, label) for label in tags]
         if is_tagged_empty:
@@ -313,7 +360,7 @@ def _list_shapes(frame_shapes: Sequence[_FrameShape], is_manually_empty: bool) -
 
 def _fit_to_video(task: _Task, base: Drawing, case: Case) -> Drawing:
     """Convert the tracks and tags of a task to annotations for each frame of its video."""
-    index_by_frame = _index_exported_frames(task, base, case)
+    index_by_frame = _index_exported_frames(task, base, case)  # empty unless the video is a folder of exported frames
     last_frame = max(index_by_frame) if index_by_frame else case.frames - 1
     visible_frames = [frame_shape.frame for track in task.tracks for frame_shape in track if not frame_shape.outside]
     if beyond_end := [frame for frame in visible_frames if frame > last_frame]:
@@ -325,13 +372,29 @@ def _fit_to_video(task: _Task, base: Drawing, case: Case) -> Drawing:
     shown_in_video = range(shown.start, min(shown.stop, last_frame + 1), shown.step)
     tracks = [_expand_track(track, task, shown_in_video) for track in task.tracks]
 
-    # Collect the shapes of each frame, with the index of their track. A frame on which a track ends is labelled too.
-    shapes_by_frame: dict[int, list[tuple[int, _FrameShape]]] = {frame: [] for frame in task.empty}
+    notes = list(task.notes)
+    if any(track.trailing for track in tracks):
+        notes.append(_AFTER_LAST_KEYFRAME)
+    if not index_by_frame and (shown.start > 0 or shown[-1] + shown.step < case.frames):
+        notes.append(_PARTIAL_COVERAGE)
+    drawing = replace(
+        _combine_tracks(tracks, task, base),
+        shown=task.shown,
+        unseen=frozenset(_find_deleted_frames(task, shown)),
+        tags=tuple(Tag(label, range(frame, frame + 1)) for frame, label in task.tags),
+        notes=tuple(notes),
+    )
+    return _renumber_frames(drawing, task, index_by_frame, case) if index_by_frame else drawing
+
+
+def _combine_tracks(tracks: Sequence[_TrackFrames], task: _Task, base: Drawing) -> Drawing:
+    """Return ``base`` with its labelled frames: those with a shape, with the end of a track, or tagged as empty."""
+    shapes_by_frame: dict[int, list[_TrackShape]] = {frame: [] for frame in task.empty}
     empty_by_model = {frame for frame, is_predicted in task.empty.items() if is_predicted}
-    ended: dict[int, frozenset[str]] = {}
+    ended_labels: dict[int, frozenset[str]] = {}  # frame → the labels of the tracks that end on it
     for track_index, track in enumerate(tracks):
         for frame_shape in track.visible:
-            shapes_by_frame.setdefault(frame_shape.frame, []).append((track_index, frame_shape))
+            shapes_by_frame.setdefault(frame_shape.frame, []).append(_TrackShape(track_index, frame_shape))
         for frame_shape in track.exits:
             frame = frame_shape.frame
             if frame_shape.shape.origin != "model":
@@ -339,62 +402,60 @@ def _fit_to_video(task: _Task, base: Drawing, case: Case) -> Drawing:
             elif frame not in shapes_by_frame:
                 empty_by_model.add(frame)
             shapes_by_frame.setdefault(frame, [])
-            ended[frame] = ended.get(frame, frozenset()) | {frame_shape.shape.label}
+            ended_labels[frame] = ended_labels.get(frame, frozenset()) | {frame_shape.shape.label}
 
-    # An interpolated box does not prove that anybody looked at a frame.
+    # Shapes after a track's last keyframe count on annotated frames: the annotator saw them there, and left them.
+    # For an outline, a frame with only interpolated boxes is not enough, since nobody may have looked at it.
     unreviewed_frames = {
         frame
-        for frame, entries in shapes_by_frame.items()
-        if frame not in ended and not any(shape.keyframe or shape.shape.is_outline for _, shape in entries)
+        for frame, track_shapes in shapes_by_frame.items()
+        if frame not in ended_labels
+        and not any(frame_shape.keyframe or frame_shape.shape.is_outline for _, frame_shape in track_shapes)
     }
-    # Shapes after a track's last keyframe count on annotated frames: the annotator saw them there, and left them.
     for track_index, track in enumerate(tracks):
         for frame_shape in track.trailing:
             frame = frame_shape.frame
             is_stale = frame_shape.shape.is_outline and frame in unreviewed_frames
             if frame in shapes_by_frame and frame not in task.empty and not is_stale:
-                shapes_by_frame[frame].append((track_index, frame_shape))
+                shapes_by_frame[frame].append(_TrackShape(track_index, frame_shape))
 
     frames = {}
-    for frame, entries in sorted(shapes_by_frame.items()):
-        in_track_order = [frame_shape for _, frame_shape in sorted(entries, key=lambda entry: entry[0])]
-        frames[frame] = _list_shapes(in_track_order, is_manually_empty=task.empty.get(frame) is False)
-    empty_by_model = {frame for frame in empty_by_model if not frames[frame]}
-    ended = {frame: labels for frame, labels in ended.items() if not frames[frame] and frame not in task.empty}
-    notes = list(task.notes)
-    if any(track.trailing for track in tracks):
-        notes.append(_AFTER_LAST_KEYFRAME)
-    tags = task.tags
-    unseen = _list_deleted(task, shown)
-
-    if index_by_frame:  # the video is a folder of exported frames, which may lack some
-        if missing := [frame for frame in (*frames, *dict(tags)) if frame not in index_by_frame]:
-            raise DataError(f"{base.file}: frame {missing[0]} was drawn on, but {case.case_id} has no image of it.")
-        frames = {index_by_frame[frame]: shapes for frame, shapes in frames.items()}
-        empty_by_model = {index_by_frame[frame] for frame in empty_by_model}
-        ended = {index_by_frame[frame]: labels for frame, labels in ended.items()}
-        tags = [(index_by_frame[frame], label) for frame, label in tags]
-        unseen = {index_by_frame[frame] for frame in unseen if frame in index_by_frame}
-    elif shown.start > 0 or shown[-1] + shown.step < case.frames:
-        notes.append(_PARTIAL_COVERAGE)
+    for frame, track_shapes in sorted(shapes_by_frame.items()):
+        track_shapes.sort(key=lambda track_shape: track_shape.track_index)
+        frame_shapes = [track_shape.frame_shape for track_shape in track_shapes]
+        frames[frame] = _list_shapes(frame_shapes, is_manually_empty=task.empty.get(frame) is False)
     return replace(
         base,
-        shown=None if index_by_frame else task.shown,
-        unseen=frozenset(unseen),
         frames=frames,
-        tags=tuple(Tag(label, range(frame, frame + 1)) for frame, label in tags),
-        empty_by_model=frozenset(empty_by_model),
-        ended=ended,
-        notes=tuple(notes),
+        empty_by_model=frozenset(frame for frame in empty_by_model if not frames[frame]),
+        ended={
+            frame: labels for frame, labels in ended_labels.items() if not frames[frame] and frame not in task.empty
+        },
     )
 
 
-def _list_deleted(task: _Task, shown: range) -> set[int]:
+def _renumber_frames(drawing: Drawing, task: _Task, index_by_frame: Mapping[int, int], case: Case) -> Drawing:
+    """Replace CVAT's frame numbers by indices in a folder of exported frames, which may lack some of them."""
+    tagged_frames = [frame for frame, _ in task.tags]
+    if missing := [frame for frame in (*drawing.frames, *tagged_frames) if frame not in index_by_frame]:
+        raise DataError(f"{drawing.file}: frame {missing[0]} was drawn on, but {case.case_id} has no image of it.")
+    return replace(
+        drawing,
+        shown=None,
+        unseen=frozenset(index_by_frame[frame] for frame in drawing.unseen if frame in index_by_frame),
+        frames={index_by_frame[frame]: shapes for frame, shapes in drawing.frames.items()},
+        tags=tuple(Tag(label, range(index_by_frame[frame], index_by_frame[frame] + 1)) for frame, label in task.tags),
+        empty_by_model=frozenset(index_by_frame[frame] for frame in drawing.empty_by_model),
+        ended={index_by_frame[frame]: labels for frame, labels in drawing.ended.items()},
+    )
+
+
+def _find_deleted_frames(task: _Task, shown: range) -> set[int]:
     """Return the frames that were deleted in CVAT: those missing from its list of images, or from within a track."""
     if not task.is_complete:
         return set()
-    if task.listed:
-        return set(shown) - task.listed
+    if task.listed_frames:
+        return set(shown) - task.listed_frames
     pairs = (pair for track in task.tracks for pair in itertools.pairwise(track) if not pair[0].outside)
     return {frame for earlier, later in pairs for frame in range(earlier.frame + shown.step, later.frame, shown.step)}
 
@@ -409,8 +470,9 @@ def _index_exported_frames(task: _Task, base: Drawing, case: Case) -> Mapping[in
     if source.reader != "frames":
         return {}
     names = [Path(path).name for path in source.paths]
-    numbers = [int(match[1]) - task.offset for match in map(_FRAME.fullmatch, names) if match]
-    if task.is_video and len(numbers) == len(names) and task.shown and set(numbers) <= set(task.shown):
+    numbers = [int(match[1]) - task.offset for match in map(_FRAME_IMAGE_NAME.fullmatch, names) if match]
+    are_all_numbered = len(numbers) == len(names)
+    if task.is_video and are_all_numbered and task.shown and set(numbers) <= set(task.shown):
         return {number: index for index, number in enumerate(numbers)}
     if task.is_video is False and names != sorted(names):
         raise DataError(
@@ -418,14 +480,6 @@ def _index_exported_frames(task: _Task, base: Drawing, case: Case) -> Mapping[in
             'alphabetical order, which is not that of their numbers. Export the task as "CVAT for images 1.1".'
         )
     return {}
-
-
-class _TrackFrames(NamedTuple):
-    """The shapes of a track: visible ones, the ``outside`` keyframes that end it, and repeats after its last one."""
-
-    visible: list[_FrameShape]
-    exits: list[_FrameShape]
-    trailing: list[_FrameShape]
 
 
 def _expand_track(frame_shapes: Sequence[_FrameShape], task: _Task, shown: range) -> _TrackFrames:
@@ -436,7 +490,7 @@ def _expand_track(frame_shapes: Sequence[_FrameShape], task: _Task, shown: range
     until_job_end = {  # frames between a keyframe and the end of its job, where CVAT itself closed the track
         frame
         for start, end in itertools.pairwise(keyframes)
-        if end.outside and end.frame in task.job_boundaries
+        if end.outside and end.frame in task.job_stops
         for frame in range(start.frame + 1, end.frame)
     }
     for frame_shape in frame_shapes:
@@ -453,15 +507,11 @@ def _expand_track(frame_shapes: Sequence[_FrameShape], task: _Task, shown: range
             continue
         frames_between = range(start.frame + shown.step, min(end.frame, shown.stop), shown.step)
         is_single_shape = not frames_between and (index == 0 or keyframes[index - 1].outside)
-        if end.outside and not is_single_shape and end.frame not in task.job_boundaries and end.frame < shown.stop:
+        is_ended_by_cvat = is_single_shape or end.frame in task.job_stops
+        if end.outside and not is_ended_by_cvat and end.frame < shown.stop:
             track.exits.append(end)
         if has_keyframes_only and until_job_end.isdisjoint(frames_between):
-            for frame in frames_between:
-                fraction = (frame - start.frame) / (end.frame - start.frame)
-                if geometry := interpolate_geometry(start.shape.geometry, end.shape.geometry, fraction):
-                    track.visible.append(
-                        _copy_to_frame(start._replace(shape=replace(start.shape, geometry=geometry)), frame)
-                    )
+            track.visible.extend(_interpolate_keyframes(start, end, frames_between))
 
     if len(track.visible) == 1 and not track.trailing:  # a single shape: its track id identifies no object
         track.visible[0] = track.visible[0]._replace(shape=replace(track.visible[0].shape, track=""))
@@ -473,6 +523,18 @@ def _expand_track(frame_shapes: Sequence[_FrameShape], task: _Task, shown: range
     return track
 
 
+def _interpolate_keyframes(start: _FrameShape, end: _FrameShape, frames: range) -> list[_FrameShape]:
+    """Return the shapes on the frames between two keyframes; none if their geometries cannot be interpolated."""
+    frame_shapes = []
+    for frame in frames:
+        fraction = (frame - start.frame) / (end.frame - start.frame)
+        if geometry := interpolate_geometry(start.shape.geometry, end.shape.geometry, fraction):
+            moved_keyframe = start._replace(shape=replace(start.shape, geometry=geometry))
+            frame_shapes.append(_copy_to_frame(moved_keyframe, frame))
+    return frame_shapes
+
+
 def _copy_to_frame(keyframe: _FrameShape, frame: int) -> _FrameShape:
+    """Return a keyframe's shape on another frame, where it counts as interpolated unless a model made it."""
     shape = keyframe.shape if keyframe.shape.origin == "model" else replace(keyframe.shape, origin="interpolated")
     return keyframe._replace(frame=frame, shape=shape, keyframe=False)

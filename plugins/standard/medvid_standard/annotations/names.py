@@ -1,8 +1,18 @@
 """Match the video and image names in annotation files to the videos and frames on disk.
 
-Tools record the paths of another computer, so paths are compared from their end, ignoring suffix and case. Among videos
-that match equally well, the name of the task decides, then the name and folder of the annotation file. A remaining tie
-is an error. The frame number in an image's name is only a proposal: the pixel comparison in `evidence` overrules it.
+Tools record the paths of another computer, so paths are compared from their end, ignoring suffix and case. With
+``p1/scan.mp4``, ``p2/scan.mp4`` and the folder of frames ``p3/`` on disk:
+
+- the video ``C:/export/P2/Scan.avi`` is ``p2/scan.mp4``;
+- the image ``p3/0005.png`` is that file in the folder of frames;
+- the image ``p1/scan_000012.png`` was saved from ``p1/scan.mp4``, and has the frame number 12;
+- the video ``scan.mp4`` matches two. The name of the tool's task then decides, and after it the name and folder of the
+  annotation file (see `_MatchRank`). A remaining tie is an error.
+
+The frame number in an image's name is only a proposal: the pixel comparison in `evidence` overrules it. Images that
+turn out to be no frames of the video remain an *image clip*: a video made of those image files themselves.
+
+Throughout this module, an integer ``video`` is an index into `VideoMatcher.cases`.
 """
 
 import functools
@@ -14,6 +24,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import NamedTuple
 from urllib.parse import unquote
 
 from medvid.cohort.new_data import NewData
@@ -71,6 +82,32 @@ class DrawingMatch:
     is_frame_from_pixels: bool = False
 
 
+class _FrameFile(NamedTuple):
+    """A file that is one frame of a video."""
+
+    video: int
+    frame: int
+    path: PathParts
+
+
+class _MatchRank(NamedTuple):
+    """How well a name matches the path of a video or frame. Fields are compared in order, and larger is better.
+
+    Attributes:
+        name_overlap: the number of trailing components that the name shares with the path.
+        task_overlap: the same for the name of the tool's task and the video.
+        is_video_file: a video file is preferred to the images that were saved from it.
+        relative_overlap: as ``name_overlap``, with the annotation file's folder or stem put before the name.
+        folder_overlap: the number of leading folders that the annotation file shares with the path.
+    """
+
+    name_overlap: int
+    task_overlap: int
+    is_video_file: bool
+    relative_overlap: int
+    folder_overlap: int
+
+
 class VideoMatcher:
     """Matches drawings to videos and frames by name.
 
@@ -83,28 +120,31 @@ class VideoMatcher:
     def __init__(self, cases: Sequence[Case], first_frame: int, *, has_all_videos: bool) -> None:
         self.cases = cases
         self.first_frame = first_frame
-        self.alone = has_all_videos
-        self.paths = [_split_path(_video_path(case)) for case in cases]
+        self.has_all_videos = has_all_videos
+        self.paths = [_split_path(_get_video_path(case)) for case in cases]
         self.ids = [_split_path(case.case_id) for case in cases]
-        self._archives: dict[Path, dict[str, list[str]]] = {}
-        self.by_name: dict[str, set[int]] = {}
+        self._archives: dict[Path, dict[str, list[str]]] = {}  # archive → image name → members; filled on demand
+        self.by_name: dict[str, set[int]] = {}  # the last component of a path or case id → videos
         for video, names in enumerate(zip(self.paths, self.ids, strict=True)):
             for name in filter(None, names):
                 self.by_name.setdefault(name[-1], set()).add(video)
 
     @functools.cached_property
-    def _by_image(self) -> dict[PathParts, list[tuple[int, int, PathParts]]]:
-        """For each file that is one frame: its name, with and without its folder → its video, frame and path."""
-        frames_by_name: dict[PathParts, list[tuple[int, int, PathParts]]] = {}
+    def _frame_files_by_ending(self) -> dict[PathParts, list[_FrameFile]]:
+        """The files that are one frame each, by the last component of their path and by the last two."""
+        frame_files: dict[PathParts, list[_FrameFile]] = {}
         for video, case in enumerate(self.cases):
-            if len(set(paths := case.streams["video"].paths)) == case.frames:
-                for frame, name in enumerate(map(_split_path, paths)):
-                    for end in {name[-1:], name[-2:]}:
-                        frames_by_name.setdefault(end, []).append((video, frame, name))
-        return frames_by_name
+            paths = case.streams["video"].paths
+            has_file_per_frame = len(set(paths)) == case.frames
+            if has_file_per_frame:
+                for frame, path in enumerate(map(_split_path, paths)):
+                    for ending in {path[-1:], path[-2:]}:
+                        frame_files.setdefault(ending, []).append(_FrameFile(video, frame, path))
+        return frame_files
 
     @functools.cached_property
-    def _by_instance(self) -> dict[str, set[int]]:
+    def _videos_by_dicom_instance(self) -> dict[str, set[int]]:
+        """The videos by the pseudonymised SOP Instance UIDs of their DICOM files."""
         videos_by_instance: dict[str, set[int]] = {}
         for video, case in enumerate(self.cases):
             if (source := case.streams["video"]).reader in series.DICOM_READERS:
@@ -134,39 +174,52 @@ class VideoMatcher:
             matches += drawing_matches
             if not drawing_matches and not drawing.is_blank:
                 unmatched.append(drawing)
+        accepted, rejected = self._reject_other_folders(matches)
+        return accepted, [*unmatched, *rejected]
 
-        # If a file lists p/1.png and q/2.png, and only the folder p exists, then q/2.png is no frame of it.
+    def _reject_other_folders(self, matches: Sequence[DrawingMatch]) -> tuple[list[DrawingMatch], list[Drawing]]:
+        """Reject the matches whose folders fit their video less well than those of other drawings in the same file.
+
+        If a file lists ``p/1.png`` and ``q/2.png``, and only the folder ``p`` exists, ``q/2.png`` is no frame of it.
+
+        Returns:
+            The remaining matches, and the non-blank drawings of the rejected ones.
+        """
         folder_counts = [self._count_common_folders(match) for match in matches]
         max_common_by_video: dict[int, int] = {}
         for match, (num_common, _) in zip(matches, folder_counts, strict=True):
             max_common_by_video[match.video] = max(num_common, max_common_by_video.get(match.video, 0))
         accepted = []
+        rejected = []
         for match, (num_common, num_folders) in zip(matches, folder_counts, strict=True):
             if num_common >= min(num_folders, max_common_by_video[match.video]):
                 accepted.append(match)
             elif not match.drawing.is_blank:
-                unmatched.append(match.drawing)
-        return accepted, unmatched
+                rejected.append(match.drawing)
+        return accepted, rejected
 
     def _count_common_folders(self, match: DrawingMatch) -> tuple[int, int]:
         """Return how many trailing folders of a drawing's path equal its video's, and how many folders it has."""
         folders = _split_path(match.drawing.image or match.drawing.video)[:-1]
         video_path = self.paths[match.video]
-        return max(_common_suffix_length(folders, video_path), _common_suffix_length(folders, video_path[:-1])), len(
-            folders
-        )
+        num_common = max(_common_suffix_length(folders, video_path), _common_suffix_length(folders, video_path[:-1]))
+        return num_common, len(folders)
 
     def _match_drawing(self, file: AnnotationFile, drawing: Drawing, is_only_target: bool) -> list[DrawingMatch]:
-        """Match one drawing. If it is the only one that its file annotates, the file's name and folder count too."""
+        """Match one drawing by its DICOM UIDs, its image, or the name of its video or task.
+
+        If these names fail and its file annotates nothing else (``is_only_target``), the file's own name is tried, and
+        then the only video that there is.
+        """
         if drawing.uids:
-            videos = {video for uid in drawing.uids for video in self._by_instance.get(uid, ())}
+            videos = {video for uid in drawing.uids for video in self._videos_by_dicom_instance.get(uid, ())}
             return [DrawingMatch(file, drawing, video) for video in sorted(videos)]
         if drawing.image:
             return self._match_image(file, drawing)
         for name in (_split_path(drawing.video), _split_path(drawing.task)):
             if named_videos := self._find_by_name(name, file, drawing):
                 return [
-                    DrawingMatch(file, drawing, video, notes=self._notes_on_match(name, video))
+                    DrawingMatch(file, drawing, video, notes=self._note_other_folder(name, video))
                     for video in named_videos
                 ]
         is_unnamed = not drawing.video
@@ -181,37 +234,52 @@ class VideoMatcher:
         return []
 
     def _match_image(self, file: AnnotationFile, drawing: Drawing) -> list[DrawingMatch]:
-        """Match an image to the video that its name refers to, or else to the clip of loose images that holds it."""
+        """Match the drawing of an image, which is a file in a folder of frames, or was saved from a video file.
+
+        If both fit, the video file is returned, with the folder as its `DrawingMatch.image_clip_match`.
+        """
         name = _split_path(drawing.image)
         frame_matches = self._match_frame_files(name, file, drawing)
-        video, number = (self._parse_picture_name(name[-1]) if name else None) or (None, None)
-        is_only_a_number = video == "" and _EXPORT_FOLDERS.issuperset(name[:-1])
+
+        # Find the video file: "scan_000012" names it, whereas "frame_000012" leaves it to the task or the file's name.
+        parsed_name = self._parse_image_name(name[-1]) if name else None
+        video_name, number = parsed_name or (None, None)
+        is_only_a_number = video_name == "" and _EXPORT_FOLDERS.issuperset(name[:-1])
         videos = []
         notes = tuple[Note, ...]()
         if is_only_a_number:
             videos = self._find_by_name(_split_path(drawing.task), file, drawing, files_only=True)
             videos = videos or self._find_by_file_name(file, drawing, files_only=True)
-            if videos and file.member and len(name) == 1:  # every export has a frame_000000.png
-                frame_matches = [
-                    match for match in frame_matches if self.paths[match.video][-1:] == self.paths[videos[0]][-1:]
-                ]
+            if videos and file.member and len(name) == 1:
+                # Every export has a frame_000000.png, so only a folder that is named after the video can hold this one.
+                video_ending = self.paths[videos[0]][-1:]
+                frame_matches = [match for match in frame_matches if self.paths[match.video][-1:] == video_ending]
             if not videos and not frame_matches:
                 videos = list(filter(self._is_video_file, self._find_only_video(file)))
                 notes = (Remark("note", _MATCHED_BY_FILE),)
-        elif video is not None:
-            videos = self._find_by_name((*name[:-1], *_split_path(video)), file, drawing, files_only=True)
-        image_file = self._find_in_archive(name, file) if videos else None
-        if len(frame_matches) > 1 and not image_file:
-            raise self._ambiguity_error(drawing, f"the image {drawing.image}", [match.video for match in frame_matches])
+        elif video_name is not None:
+            videos = self._find_by_name((*name[:-1], *_split_path(video_name)), file, drawing, files_only=True)
+
+        archived_image = self._find_in_archive(name, file) if videos else None
+        if len(frame_matches) > 1 and not archived_image:
+            raise self._make_ambiguity_error(
+                drawing, f"the image {drawing.image}", [match.video for match in frame_matches]
+            )
         if not videos:
             return frame_matches
+
+        # Find the image's pixels, so that they can be compared with the video's.
         image_clip_match = frame_matches[0] if len(frame_matches) == 1 else None
-        if image_clip_match and not image_file:
-            image_file = AnnotationFile(
-                Path(self.cases[image_clip_match.video].streams["video"].paths[image_clip_match.frame or 0])
-            )
-        elif not image_file:
-            image_file = file if drawing.holds_image else self._find_beside(file, drawing, videos[0])
+        image_file: AnnotationFile | None
+        if archived_image:
+            image_file = archived_image
+        elif image_clip_match:
+            clip_paths = self.cases[image_clip_match.video].streams["video"].paths
+            image_file = AnnotationFile(Path(clip_paths[image_clip_match.frame or 0]))
+        elif drawing.holds_image:
+            image_file = file
+        else:
+            image_file = self._find_image_beside(file, drawing, videos[0])
         return [
             DrawingMatch(
                 file,
@@ -225,15 +293,15 @@ class VideoMatcher:
             )
         ]
 
-    def _parse_picture_name(self, name: str) -> tuple[str, int] | None:
+    def _parse_image_name(self, name: str) -> tuple[str, int] | None:
         """Return the video and frame number in an image's name. An apparent upload prefix may belong to the name."""
         parsed = parse_image_name(name)
         is_known = parsed and not self.by_name.keys().isdisjoint(_split_path(parsed[0]))
         return parsed if is_known else parse_image_name(UPLOAD_PREFIX.sub("", name))
 
-    def _find_beside(self, file: AnnotationFile, drawing: Drawing, video: int) -> AnnotationFile | None:
+    def _find_image_beside(self, file: AnnotationFile, drawing: Drawing, video: int) -> AnnotationFile | None:
         """Find an image beside the annotation file or the video. Such an image belongs to no clip."""
-        folders = file.path.parent, Path(_video_path(self.cases[video])).parent
+        folders = file.path.parent, Path(_get_video_path(self.cases[video])).parent
         paths = (folder / drawing.image.replace("\\", "/").rpartition("/")[2] for folder in folders)
         return next((AnnotationFile(path) for path in paths if os.path.isfile(path)), None)
 
@@ -242,11 +310,13 @@ class VideoMatcher:
         if len(name) > 1:
             likely_endings = [name[-2:]]
         else:
-            nearby_paths = (_split_path(drawing.task), _folders_of(file), _split_path(str(file.path))[:-1])
+            nearby_paths = (_split_path(drawing.task), _list_folders(file), _split_path(str(file.path))[:-1])
             likely_endings = [(*path[-1:], *name) for path in nearby_paths]
         # Every folder may have a 0001.png, so all are compared only if the likely ones have none.
         endings = [*(ending for ending in likely_endings if len(ending) > 1), name[-1:]]
-        frame_files = next((self._by_image[ending] for ending in endings if ending in self._by_image), [])
+        frame_files = next(
+            (self._frame_files_by_ending[ending] for ending in endings if ending in self._frame_files_by_ending), []
+        )
         ranks = [self._rank(name, path, video, file, drawing) for video, _, path in frame_files]
         matches = []
         for index in _indices_of_best(ranks):
@@ -265,12 +335,11 @@ class VideoMatcher:
                         members_by_name.setdefault(_split_path(member)[-1], []).append(member)
         members = self._archives.get(file.path, {}).get(name[-1], [])
         folder = _split_path(file.member)[:-1]
-        best = _indices_of_best(
-            [
-                (_common_suffix_length(name, path), _common_suffix_length(folder[::-1], path[::-1]))
-                for path in map(_split_path, members)
-            ]
-        )
+        ranks = [
+            (_common_suffix_length(name, path), _common_prefix_length(folder, path))
+            for path in map(_split_path, members)
+        ]
+        best = _indices_of_best(ranks)
         return AnnotationFile(file.path, members[best[0]]) if len(best) == 1 else None
 
     def _is_video_file(self, video: int) -> bool:
@@ -294,7 +363,7 @@ class VideoMatcher:
         best = [videos[index] for index in _indices_of_best(ranks)]
         is_stack = len({self.paths[video] for video in best}) == 1 and file.name.lower().endswith(".nrrd")
         if len(best) > 1 and not is_stack:
-            raise self._ambiguity_error(drawing, f"the video {'/'.join(name)}", best)
+            raise self._make_ambiguity_error(drawing, f"the video {'/'.join(name)}", best)
         return best
 
     def _find_by_file_name(self, file: AnnotationFile, drawing: Drawing, files_only: bool = False) -> list[int]:
@@ -302,13 +371,9 @@ class VideoMatcher:
         export_name = next(
             (folder.name for folder in file.path.parents if folder.name.lower() not in _EXPORT_FOLDERS), ""
         )
-        for candidate in (
-            file.name,
-            *_split_path(file.member)[-2::-1],
-            file.path.name,
-            file.path.parent.name,
-            export_name,
-        ):
+        archive_folders = reversed(_split_path(file.member)[:-1])
+        for candidate in (file.name, *archive_folders, file.path.name, file.path.parent.name, export_name):
+            # Strip what tools add: "task_scan_annotations_DATE_cvat" and "scan_masks.json" both become "scan".
             name = "".join(_split_path(candidate))
             if name not in self.by_name and (exported := _CVAT_ARCHIVE.fullmatch(name)):
                 name = "".join(_split_path(exported[1]))
@@ -323,29 +388,29 @@ class VideoMatcher:
         folder = _split_path(str(file.path))[:-1]
         videos = [video for video, path in enumerate(self.paths) if path[: len(folder)] == folder]
         videos = videos or list(range(len(self.cases)))
-        return videos if self.alone and len(videos) == 1 else []
+        return videos if self.has_all_videos and len(videos) == 1 else []
 
-    def _rank(
-        self, name: PathParts, path: PathParts, video: int, file: AnnotationFile, drawing: Drawing
-    ) -> tuple[int, ...]:
-        """Return a sort key for how well a name matches the path of a video or frame; larger is better."""
-        folder = _folders_of(file)
+    def _rank(self, name: PathParts, path: PathParts, video: int, file: AnnotationFile, drawing: Drawing) -> _MatchRank:
+        """Return a sort key for how well a name matches the path of a video or frame."""
+        folder = _list_folders(file)
         task = _split_path(drawing.task)
         file_name = _split_path(file.path.stem)
         video_paths = (self.ids[video], self.paths[video], self.paths[video][:-1])
-        return (
-            _common_suffix_length(name, path),
-            max(_common_suffix_length(task, video_path) for video_path in video_paths),
-            self._is_video_file(video),  # prefer a video to the images that were saved from it
-            max(_common_suffix_length((*folder, *name), path), _common_suffix_length((*file_name, *name), path)),
-            _common_suffix_length(folder[::-1], path[::-1]),  # the common prefix
+        return _MatchRank(
+            name_overlap=_common_suffix_length(name, path),
+            task_overlap=max(_common_suffix_length(task, video_path) for video_path in video_paths),
+            is_video_file=self._is_video_file(video),
+            relative_overlap=max(_common_suffix_length((*prefix, *name), path) for prefix in (folder, file_name)),
+            folder_overlap=_common_prefix_length(folder, path),
         )
 
-    def _notes_on_match(self, name: PathParts, video: int) -> tuple[Note, ...]:
+    def _note_other_folder(self, name: PathParts, video: int) -> tuple[Note, ...]:
+        """Return a note if a name has folders, and only its last component matches the video."""
         num_common = max(_common_suffix_length(name, self.paths[video]), _common_suffix_length(name, self.ids[video]))
-        return (_OTHER_FOLDER,) if num_common == 1 < len(name) else ()
+        is_other_folder = num_common == 1 and len(name) > 1
+        return (_OTHER_FOLDER,) if is_other_folder else ()
 
-    def _ambiguity_error(self, drawing: Drawing, subject: str, videos: Sequence[int]) -> DataError:
+    def _make_ambiguity_error(self, drawing: Drawing, subject: str, videos: Sequence[int]) -> DataError:
         return DataError(
             f"{drawing.file}: {subject} may belong to any of "
             f"{join_truncated([self.cases[video].case_id for video in videos])}. "
@@ -360,40 +425,49 @@ class VideoMatcher:
     def resolve_frame_numbers(self, matches: Sequence[DrawingMatch], default_first: int | None) -> list[DrawingMatch]:
         """Convert the numbers in the image names of one video's matches to frame indices from 0.
 
-        If they may count from 0 or from 1, they count from ``default_first``, as those of the other videos do.
+        The number of the first frame is the configured one, else the one that fits this video, else ``default_first``
+        (which fits the other videos), else that of the trained run, else 0.
 
         Raises:
             DataError: if the images may be every Nth frame, renumbered.
         """
-        annotated = [match for match in matches if match.is_frame_from_name and not match.drawing.is_blank]
-        first = self.first_frame if self.first_frame >= 0 else self.detect_first_number(matches)
-        if first is None:
-            first = default_first
+        annotated_matches = [match for match in matches if match.is_frame_from_name and not match.drawing.is_blank]
+        is_configured = self.first_frame >= 0
+        first_number = self.first_frame if is_configured else self.detect_first_number(matches)
+        if first_number is None:
+            first_number = default_first
+        if annotated_matches and first_number is None and (new_data := NewData.get_current()):
+            first_number = new_data.inherit("mask_first_frame").get("mask_first_frame")
         notes: tuple[Note, ...] = ()
-        if annotated and first is None and (new_data := NewData.get_current()):
-            first = new_data.inherit("mask_first_frame").get("mask_first_frame")
-        if annotated and self.first_frame < 0:
-            case = self.cases[annotated[0].video]
+        if annotated_matches and not is_configured:
             numbers = {match.frame or 0 for match in matches if match.is_frame_from_name}
-            has_cvat_names = all(_CVAT_FRAME.fullmatch(_split_path(match.drawing.image)[-1]) for match in annotated)
-            if mask_numbers.may_be_renumbered(numbers, case.frames) and not (has_cvat_names and first == 0):
-                raise DataError(
-                    f"{annotated[0].file}: {annotated[0].drawing.image} and the other images are numbered without a "
-                    f"gap, and are too few to be the frames of {case.case_id}. If only every Nth frame was saved, put "
-                    "the pictures beside the video. If they are its first frames, set "
-                    f"dataset.mask_first_frame={min(numbers)}."
-                )
-            notes = (mask_numbers.COUNTED_FROM_0,) if first is None else ()
+            self._reject_renumbered_images(annotated_matches, numbers, first_number)
+            notes = (mask_numbers.COUNTED_FROM_0,) if first_number is None else ()
         resolved = []
         for match in matches:
             if match.is_frame_from_name and match.frame is not None:
-                resolved.append(replace(match, frame=match.frame - (first or 0), notes=(*match.notes, *notes)))
+                resolved.append(replace(match, frame=match.frame - (first_number or 0), notes=(*match.notes, *notes)))
             else:
                 resolved.append(match)
         return resolved
 
+    def _reject_renumbered_images(
+        self, matches: Sequence[DrawingMatch], numbers: set[int], first_number: int | None
+    ) -> None:
+        """Raise a `DataError` if the numbers of a video's images may count the saved images, and not its frames."""
+        case = self.cases[matches[0].video]
+        has_cvat_names = all(_CVAT_FRAME.fullmatch(_split_path(match.drawing.image)[-1]) for match in matches)
+        are_cvat_frame_numbers = has_cvat_names and first_number == 0
+        if mask_numbers.may_be_renumbered(numbers, case.frames) and not are_cvat_frame_numbers:
+            raise DataError(
+                f"{matches[0].file}: {matches[0].drawing.image} and the other images are numbered without a "
+                f"gap, and are too few to be the frames of {case.case_id}. If only every Nth frame was saved, put "
+                "the pictures beside the video. If they are its first frames, set "
+                f"dataset.mask_first_frame={min(numbers)}."
+            )
 
-def _video_path(case: Case) -> str:
+
+def _get_video_path(case: Case) -> str:
     """Return the one file of a video, or the folder of its files."""
     source = case.streams["video"]
     is_file = len(set(source.paths)) == 1 and source.reader != "frames"
@@ -402,7 +476,7 @@ def _video_path(case: Case) -> str:
 
 @functools.lru_cache(maxsize=64)
 def _split_path(text: str) -> PathParts:
-    """Split a path of any system, or a URL."""
+    """Split a path of any system, or a URL: ``Export/P2/Scan.avi`` becomes ``("export", "p2", "scan")``."""
     text = unquote(text.partition("?")[0]) if "://" in text else text
     components = [
         component
@@ -413,7 +487,7 @@ def _split_path(text: str) -> PathParts:
 
 
 @functools.lru_cache(maxsize=1)
-def _folders_of(file: AnnotationFile) -> PathParts:
+def _list_folders(file: AnnotationFile) -> PathParts:
     """Return the folders of a file, with those inside its archive."""
     return (*_split_path(str(file.path))[:-1], *_split_path(file.member)[:-1])
 
@@ -424,6 +498,11 @@ def _common_suffix_length(first: PathParts, second: PathParts) -> int:
         if first_name != second_name:
             return count
     return min(len(first), len(second))
+
+
+def _common_prefix_length(first: PathParts, second: PathParts) -> int:
+    """Return the number of leading components that two paths share."""
+    return _common_suffix_length(first[::-1], second[::-1])
 
 
 def _indices_of_best(ranks: Sequence[tuple[int, ...]]) -> list[int]:

@@ -1,4 +1,15 @@
-"""Find the videos of a folder, and attach their annotations to them."""
+"""Find the videos of a folder, and attach their annotations to them.
+
+`read_annotated_videos` does this in five steps:
+
+1. List the videos: video files, DICOM files and folders of frames (`list_videos`).
+2. Find the annotation files, and read each into `Drawing` objects: the annotations of one video or image (`files`).
+3. Match each drawing to a video by name (`names`) and, for an image saved from a video, by its pixels (`evidence`).
+4. Merge all drawings of a video into one (`joining`).
+5. Give labels that differ only in spelling, such as "Cyst" and "cyst", one name in all videos.
+
+A `Listing` is passed along to collect the report for the user: the files that were skipped and why, and notes.
+"""
 
 import functools
 from collections.abc import Iterable, Sequence
@@ -36,8 +47,8 @@ from medvid_standard.formats.dicom import is_segmentation
 from medvid_standard.tables.spellings import group_spellings
 from medvid_standard.tables.spellings import quote_spellings as list_spellings
 
-_NO_VIDEO = "it has shapes on a video or image that is not there: add that, or name the file after its video"
-_UNREADABLE = "it may hold annotations, and cannot be read: export or copy it again"
+_NO_VIDEO_REASON = "it has shapes on a video or image that is not there: add that, or name the file after its video"
+_UNREADABLE_REASON = "it may hold annotations, and cannot be read: export or copy it again"
 
 
 @dataclass(frozen=True)
@@ -68,20 +79,24 @@ def read_annotated_videos(listing: Listing, config: AnnotationsConfig) -> list[A
         DataError: if an annotation file is damaged, does not fit its video, or fits several; or none fits any.
     """
     root = listing.root
-    is_annotation = holds_annotations(root)
-    is_one_video = root.is_file() and not is_annotation  # the files beside it may well be those of other videos
-    index = list_videos(root, config.stills is True if config.landmarks else config.stills)
+    is_annotation_file = holds_annotations(root)
+    is_one_video = root.is_file() and not is_annotation_file  # the files beside it may well be those of other videos
+    # For landmarks, images are stills only if the user sets that; it is not detected.
+    stills = (config.stills is True) if config.landmarks else config.stills
+    index = list_videos(root, stills)
     listing.skipped |= index.skipped
     listing.paths |= index.paths
-    is_given = bool(config.annotations) or is_annotation
-    if is_given:
-        files = _list_given_files(_locate(config.annotations, root) if config.annotations else root)
+
+    are_files_named = bool(config.annotations) or is_annotation_file
+    if are_files_named:
+        files = _list_given_files(_locate_annotations(config.annotations, root) if config.annotations else root)
     elif is_one_video:
-        files = _find_files(iter_candidate_files(root.parent, deep=False), Listing(root.parent, listing.layout))
+        unreported_listing = Listing(root.parent, listing.layout)
+        files = _find_files(iter_candidate_files(root.parent, deep=False), unreported_listing)
     else:
         files = _find_files(iter_candidate_files(root), listing)
 
-    matcher = VideoMatcher(index.cases, config.mask_first_frame, has_all_videos=is_given or not is_one_video)
+    matcher = VideoMatcher(index.cases, config.mask_first_frame, has_all_videos=are_files_named or not is_one_video)
     matches: list[DrawingMatch] = []
     unmatched: list[tuple[AnnotationFile, Drawing]] = []
     for file, format_name in files:
@@ -91,48 +106,55 @@ def read_annotated_videos(listing: Listing, config: AnnotationsConfig) -> list[A
         file_matches, unmatched_drawings = matcher.match_drawings(file, drawings)
         matches += file_matches
         unmatched += [(file, drawing) for drawing in unmatched_drawings]
-    if unmatched and matcher.alone and all(match.drawing.is_blank for match in matches):
-        raise DataError(_explain_unmatched(unmatched[0][1], index, root))
+    has_matched_annotations = any(not match.drawing.is_blank for match in matches)
+    if unmatched and matcher.has_all_videos and not has_matched_annotations:
+        _, first_unmatched = unmatched[0]
+        raise DataError(_explain_unmatched(first_unmatched, index, root))
     if not is_one_video:
         for file, drawing in unmatched:
             _skip_unmatched(file, drawing, index, listing)
 
-    requested = (*config.classes, *config.labels)
-    canonical = _choose_spellings([match.drawing for match in matches], requested, listing.notes)
-    videos = _merge_matches(matches, matcher, canonical, listing)
+    requested_labels = (*config.classes, *config.labels)
+    canonical_labels = _choose_spellings([match.drawing for match in matches], requested_labels, listing.notes)
+    videos = _merge_matches(matches, matcher, canonical_labels, listing)
     drawings = [video.drawing for video in videos]
     # Again, since some drawings have labels only after they are fitted to their video.
-    canonical |= _choose_spellings(drawings, [*requested, *canonical.values()], listing.notes)
-    classes = tuple(dict.fromkeys(canonical.get(name, name) for name in _list_classes(drawings)))
-    return [replace(video, drawing=replace(video.drawing.rename(canonical), classes=classes)) for video in videos]
+    canonical_labels |= _choose_spellings(drawings, [*requested_labels, *canonical_labels.values()], listing.notes)
+    classes = tuple(dict.fromkeys(canonical_labels.get(name, name) for name in _list_classes(drawings)))
+    return [
+        replace(video, drawing=replace(video.drawing.rename(canonical_labels), classes=classes)) for video in videos
+    ]
 
 
 def _merge_matches(
     matches: Sequence[DrawingMatch], matcher: VideoMatcher, canonical_labels: dict[str, str], listing: Listing
 ) -> list[AnnotatedVideo]:
-    """Merge the matched drawings of each readable video."""
-    sizes: dict[int, Size] = {}
-    for video, case in enumerate(matcher.cases):
+    """Determine the frame of each matched image, and merge the drawings of each video. Unreadable ones are skipped."""
+    sizes: dict[int, Size] = {}  # of the readable videos, by their index
+    for video_index, case in enumerate(matcher.cases):
         with listing.skipping(case.case_id):
-            sizes[video] = image_size(case.streams["video"])
+            sizes[video_index] = image_size(case.streams["video"])
+
     matched_by_name = _group_by_video(match for match in matches if match.video in sizes)
     trusts_numbers = matcher.first_frame >= 0
     matched_by_pixels = []
-    for video, video_matches in matched_by_name.items():
-        matched_by_pixels += match_by_pixels(video_matches, matcher.cases[video], trusts_numbers)
+    for video_index, video_matches in matched_by_name.items():
+        matched_by_pixels += match_by_pixels(video_matches, matcher.cases[video_index], trusts_numbers)
     matches_by_video = _group_by_video(matched_by_pixels)
+
     # Clips of loose images that turned out to be copies of a video's frames are no videos themselves.
-    copied_clips = {
-        match.image_clip_match.video for match in matches if match.image_clip_match
-    } - matches_by_video.keys()
+    image_clips = {match.image_clip_match.video for match in matches if match.image_clip_match}
+    copied_clips = image_clips - matches_by_video.keys()
+    # If some videos show that image names count from 0 or from 1, and they agree, that holds for the others too.
     first_numbers = set(map(matcher.detect_first_number, matches_by_video.values())) - {None}
     default_first = first_numbers.pop() if len(first_numbers) == 1 else None
+
     annotated_videos = []
-    for video, case in enumerate(matcher.cases):
-        if video in sizes and video not in copied_clips:
-            video_matches = matcher.resolve_frame_numbers(matches_by_video.get(video, []), default_first)
-            drawing = merge_drawings(video_matches, case, sizes[video], canonical_labels)
-            annotated_videos.append(AnnotatedVideo(case, sizes[video], drawing))
+    for video_index, case in enumerate(matcher.cases):
+        if video_index in sizes and video_index not in copied_clips:
+            video_matches = matcher.resolve_frame_numbers(matches_by_video.get(video_index, []), default_first)
+            drawing = merge_drawings(video_matches, case, sizes[video_index], canonical_labels)
+            annotated_videos.append(AnnotatedVideo(case, sizes[video_index], drawing))
     return annotated_videos
 
 
@@ -144,7 +166,10 @@ def _group_by_video(matches: Iterable[DrawingMatch]) -> dict[int, list[DrawingMa
 
 
 def _choose_spellings(drawings: Sequence[Drawing], requested: Sequence[str], notes: list[Note]) -> dict[str, str]:
-    """Map each spelling of a class or tag to a canonical one: the requested spelling, or else the commonest."""
+    """Map each spelling of a class or tag to a canonical one: the requested spelling, or else the commonest.
+
+    Spellings that are merged are reported in ``notes``.
+    """
     canonical: dict[str, str] = {}
     shape_labels = [shape.label for drawing in drawings for shape in drawing.shapes]
     shape_labels = [label for label in shape_labels if normalise_label(label) not in NO_CLASSES]
@@ -179,7 +204,7 @@ def _skip_unmatched(file: AnnotationFile, drawing: Drawing, index: Index, listin
         listing.paths[name] = str(file)
     elif index.paths:
         name = pseudonym("file", name)
-        listing.skipped[name] = _NO_VIDEO
+        listing.skipped[name] = _NO_VIDEO_REASON
         listing.paths[name] = f"{file} ({video})" if video else str(file)
     else:
         listing.skipped.setdefault(name, _explain_unmatched(drawing, index, listing.root))
@@ -209,27 +234,30 @@ def list_videos(path: Path, stills: Stills = None) -> Index:
     """
     root = find_video_folder(path) if holds_annotations(path) else path
     divide = functools.partial(_find_clips, root=root, stills=stills)
-    is_frames = root.is_dir() and bool(list_files(root, IMAGES)) and not list_clips(root, volumes=True)
+    # Images directly in the root, with no video file beside them, may be frames themselves.
+    has_top_level_images = root.is_dir() and bool(list_files(root, IMAGES)) and not list_clips(root, volumes=True)
     try:
         index = list_videos_at(root, nested=True, volumes=True, divide=divide, by_recording=False)
     except DataError as error:
         if not root.is_dir():
             raise
-        if not is_frames:
+        if not has_top_level_images:
             raise DataError(
                 f"{root} holds no video and no folder of frames. Put the videos beside their annotation files, and "
                 "unpack an archive that holds images; or give the folder of the videos, and name the annotations apart."
             ) from error
         index = Index(cases=(), outputs=())
-    cases = [case for case in index.cases if not _in_result(Path(case.streams["video"].paths[0]), root)]
-    if is_frames and not cases:  # beside other videos, such images are previews or screenshots
+    cases = [case for case in index.cases if not _is_in_output_folder(Path(case.streams["video"].paths[0]), root)]
+
+    # Beside subfolders with videos, top-level images are previews or screenshots, unless they are annotated.
+    if has_top_level_images and not cases:
         index = list_videos_at(root, divide=divide, by_recording=False)
         cases = list(index.cases)
-    elif is_frames and any(holds_annotations(image.with_suffix(".json")) for image in list_files(root, IMAGES)):
-        cases = [
-            *list_videos_at(root, divide=divide, by_recording=False).cases,
-            *cases,
-        ]  # annotated images are no previews
+    elif has_top_level_images and any(
+        holds_annotations(path.with_suffix(".json")) for path in list_files(root, IMAGES)
+    ):
+        top_level_cases = list_videos_at(root, divide=divide, by_recording=False).cases
+        cases = [*top_level_cases, *cases]
     if root.is_dir():
         return replace(index, cases=tuple(merge_same_name_patients(join_splits(cases, root), root, stills)))
     return replace(index, cases=tuple(cases))
@@ -242,11 +270,12 @@ def _find_clips(media: Media, root: Path, stills: Stills) -> list[Media]:
     return [] if media.reader == "dicom" and is_segmentation(str(media.paths[0])) else [media]
 
 
-def _in_result(file: Path, root: Path) -> bool:
+def _is_in_output_folder(file: Path, root: Path) -> bool:
+    """Whether a file lies in the folder of a run or of predictions, somewhere below ``root``."""
     return any(is_output_folder(root / folder) for folder in file.relative_to(root).parents[:-1])
 
 
-def _locate(text: str, root: Path) -> Path:
+def _locate_annotations(text: str, root: Path) -> Path:
     """Return the file or folder that ``dataset.annotations`` names."""
     path = Path(text).expanduser()
     folder = root if root.is_dir() else root.parent
@@ -270,24 +299,26 @@ def _list_given_files(source: Path) -> list[RecognisedFile]:
 
 def _find_files(paths: Iterable[Path], listing: Listing) -> list[RecognisedFile]:
     """Return the annotation files among some paths, and report those that are unreadable or of no known format."""
-    hides_names = bool(listing.paths)
+    pseudonymises_names = bool(listing.paths)
     files: list[RecognisedFile] = []
-    unknown = []
+    unknown_format_paths = []
     for path in paths:
         try:
             path_files = list(iter_annotation_files(path))
         except DataError as error:
             name = path.name if path.name not in listing.skipped else f"{path.parent.name}/{path.name}"
-            if hides_names:
+            if pseudonymises_names:
                 name = pseudonym("file", path.name)
                 listing.paths[name] = str(path)
-            listing.skipped[name] = _UNREADABLE if hides_names else str(error)
+            listing.skipped[name] = _UNREADABLE_REASON if pseudonymises_names else str(error)
             continue
         files += path_files
         if not path_files and path.suffix.lower() in (".json", ".xml", ".zip"):
-            unknown.append(path.relative_to(listing.root).as_posix())
-    if unknown:
-        description = f"{len(unknown)} file(s)" if hides_names else join_truncated(unknown)
+            unknown_format_paths.append(path.relative_to(listing.root).as_posix())
+    if unknown_format_paths:
+        description = (
+            f"{len(unknown_format_paths)} file(s)" if pseudonymises_names else join_truncated(unknown_format_paths)
+        )
         listing.inform(f"{description}: not read, since they are in no known format of annotations")
     return files
 
@@ -295,11 +326,11 @@ def _find_files(paths: Iterable[Path], listing: Listing) -> list[RecognisedFile]
 def _explain_unmatched(drawing: Drawing, index: Index, path: Path) -> str:
     """Return why a drawing has no video: that cannot be read, or is not there."""
     annotated_path = Path((drawing.video or drawing.image).replace("\\", "/"))
-    names = {
-        strip_media_suffix(annotated_path),
-        annotated_path.parent.name,
-        *(parse_image_name(strip_media_suffix(annotated_path)) or ())[:1],
-    } - {""}
+    stem = strip_media_suffix(annotated_path)
+    names = {stem, annotated_path.parent.name}  # what its video may be called
+    if video_and_number := parse_image_name(stem):
+        names.add(video_and_number[0])
+    names.discard("")
     for video, reason in index.skipped.items():
         if strip_media_suffix(Path(video)) in names:
             return f"{drawing.file} has shapes on {annotated_path.name}, whose video cannot be read: {reason}"
