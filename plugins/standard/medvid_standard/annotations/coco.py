@@ -1,5 +1,15 @@
 """Reader of COCO (cocodataset.org/#format-data): images, or videos as COCO-VID, TAO and YouTube-VIS list them.
 
+Three lists refer to each other by id::
+
+    {"images": [{"id": 1, "file_name": "scan_0012.png", "height": 100, "width": 200}],
+     "categories": [{"id": 7, "name": "cyst"}],
+     "annotations": [{"image_id": 1, "category_id": 7, "segmentation": [[10, 10, 30, 10, 20, 25]]}]}
+
+This gives a `Drawing` of ``scan_0012.png`` with a triangle "cyst". COCO-VID and TAO add a list of ``videos``, and give
+each image a ``video_id`` and a frame number; such images are combined into one drawing for each video. YouTube-VIS is
+converted to plain COCO first.
+
 Tools list every image, so one without annotations is unlabelled, unless it is marked as `MODEL_LABELLED`.
 """
 
@@ -8,7 +18,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -28,25 +38,32 @@ from medvid_standard.annotations.json_files import (
 from medvid_standard.annotations.shapes import Box, Clicks, Geometry, Mask, Origin, Shape, Size
 from medvid_standard.annotations.skeletons import split_coco_skeletons
 
-Entry = Mapping[str, Any]
+JsonObject = Mapping[str, Any]
 
 MODEL_LABELLED = "model_labelled"
 """A key of images and of the ``attributes`` of annotations: true if a model made them."""
 
-_FROM_0 = "the COCO file lists no frame 0: its frame numbers are taken to count from 0 nevertheless"
+_COUNTED_FROM_0_NOTE = "the COCO file lists no frame 0: its frame numbers are taken to count from 0 nevertheless"
 _AFTER_LAST_KEYFRAME = Remark(
     "note", "a track stands still after its last keyframe, where nobody drew it: those frames are unlabelled"
 )
 
 
+class _VideoImage(NamedTuple):
+    """An image that the file assigns to a video, with its frame number as written there."""
+
+    number: int
+    drawing: Drawing
+
+
 def recognises(file: AnnotationFile, head: bytes) -> bool:
-    """See `medvid_standard.annotations.files.Format`."""
+    """Whether the start of a JSON file, ``head``, has the keys of COCO, and is not a file of image captions."""
     key_sets = (("images", "file_name", "id"), ("videos", "file_names"), ("annotations", "image_id", "category_id"))
     return any(has_keys(head, *keys) for keys in key_sets) and not has_keys(head, "caption")
 
 
 def read(file: AnnotationFile, *, landmarks: bool = False) -> Iterator[Drawing]:
-    """See `medvid_standard.annotations.files.Format`."""
+    """Yield a drawing for each image that belongs to no video, and then one for each video."""
     data = load_json(file)
     with report_damage_in(file):
         if "images" not in data:
@@ -56,12 +73,8 @@ def read(file: AnnotationFile, *, landmarks: bool = False) -> Iterator[Drawing]:
         images = {image["id"]: image for image in data["images"]}
         if len(images) < len(data["images"]):
             raise ValueError("two images have the same id")
-        annotations_by_image: dict[Any, list[Entry]] = {image_id: [] for image_id in images}
-        for entry in data.get("annotations") or ():
-            if entry["image_id"] not in images:
-                raise ValueError(f"an annotation is of the image {entry['image_id']!r}, which is not listed")
-            annotations_by_image[entry["image_id"]].append(entry)
-        labels = _category_names(data)
+        annotations_by_image = _group_annotations(data, images)
+        labels = _read_category_names(data)
         after_last_keyframe = _find_images_after_last_keyframe(annotations_by_image)
         videos = {video["id"]: video for video in data.get("videos") or ()}
         uploads = UploadNames(file)
@@ -70,51 +83,75 @@ def read(file: AnnotationFile, *, landmarks: bool = False) -> Iterator[Drawing]:
     subset = re.fullmatch(r"(?:instances|person_keypoints)_(.+)\.json", file.name)  # its images are in images/SUBSET
     base = Drawing(file=str(file), task=subset[1] if subset else "", classes=tuple(dict.fromkeys(labels.values())))
 
-    frames_by_video: dict[Any, list[tuple[int, Drawing]]] = {}
+    images_by_video: dict[Any, list[_VideoImage]] = {}
     for image_id, image in images.items():
         with report_damage_in(file, f"the frame {image.get('file_name', image_id)}"):
-            entries = annotations_by_image[image_id]
-            size = read_size(file, image, "height", "width") or _find_size_of_masks(file, entries)
-            shapes = tuple(shape for entry in entries for shape in _read_shapes(entry, labels, size))
-            is_predicted_empty = bool(image.get(MODEL_LABELLED)) and not shapes
-            drawing = replace(
-                base,
-                size=size,
-                frames={0: shapes} if shapes or is_predicted_empty else {},
-                empty_by_model=frozenset([0] if is_predicted_empty else []),
-            )
+            drawing = _read_image(file, base, image, annotations_by_image[image_id], labels)
             if image_id in after_last_keyframe:
                 drawing = replace(drawing, frames={}, notes=(_AFTER_LAST_KEYFRAME,))
-            frame = image.get("frame_index", image.get("frame_id"))
-            if frame is not None and _video_name(videos.get(image.get("video_id"), {})):
+            number = image.get("frame_index", image.get("frame_id"))
+            is_video_frame = number is not None and _get_video_name(videos.get(image.get("video_id"), {}))
+            if is_video_frame:
                 drawing = replace(drawing, image=image.get("file_name", "").replace("\\", "/"))
-                frames_by_video.setdefault(image["video_id"], []).append((round(parse_number(frame)), drawing))
+                video_image = _VideoImage(round(parse_number(number)), drawing)
+                images_by_video.setdefault(image["video_id"], []).append(video_image)
             elif drawing.frames or "file_name" in image:  # unannotated images reveal whether numbers start at 0 or 1
                 yield replace(drawing, image=restore_name(image["file_name"].replace("\\", "/")))
 
-    for video_id, frames in frames_by_video.items():
-        video_name = _video_name(videos[video_id])
+    for video_id, video_images in images_by_video.items():
+        video_name = _get_video_name(videos[video_id])
         with report_damage_in(file, f"the video {video_name}"):
             length = videos[video_id].get("length")
-            video = replace(
-                base, task="", video=video_name, length=None if length is None else round(parse_number(length))
-            )
-        yield replace(video, fit=functools.partial(_fit_to_video, video, frames))
+            num_frames = None if length is None else round(parse_number(length))
+        video_drawing = replace(base, task="", video=video_name, length=num_frames)
+        yield replace(video_drawing, fit=functools.partial(_fit_to_video, video_drawing, video_images))
 
 
-def _find_size_of_masks(file: AnnotationFile, entries: Sequence[Entry]) -> Size | None:
+def _group_annotations(data: JsonObject, images: Mapping[Any, JsonObject]) -> dict[Any, list[JsonObject]]:
+    """Return the annotations of each image, by its id."""
+    annotations_by_image: dict[Any, list[JsonObject]] = {image_id: [] for image_id in images}
+    for entry in data.get("annotations") or ():
+        if entry["image_id"] not in images:
+            raise ValueError(f"an annotation is of the image {entry['image_id']!r}, which is not listed")
+        annotations_by_image[entry["image_id"]].append(entry)
+    return annotations_by_image
+
+
+def _read_image(
+    file: AnnotationFile, base: Drawing, image: JsonObject, annotations: Sequence[JsonObject], labels: Mapping[Any, str]
+) -> Drawing:
+    """Return ``base`` with the size and the shapes of one image; ``labels`` are the category names by id."""
+    size = read_size(file, image, "height", "width") or _find_size_of_masks(file, annotations)
+    shapes = tuple(shape for entry in annotations for shape in _read_shapes(entry, labels, size))
+    is_predicted_empty = bool(image.get(MODEL_LABELLED)) and not shapes
+    return replace(
+        base,
+        size=size,
+        frames={0: shapes} if shapes or is_predicted_empty else {},
+        empty_by_model=frozenset([0] if is_predicted_empty else []),
+    )
+
+
+def _get_attributes(annotation: JsonObject) -> JsonObject:
+    """Return the ``attributes`` that CVAT and others add to an annotation; empty if it has none."""
+    attributes = annotation.get("attributes")
+    return attributes if isinstance(attributes, dict) else {}
+
+
+def _find_size_of_masks(file: AnnotationFile, entries: Sequence[JsonObject]) -> Size | None:
+    """Return the size of the first run-length encoded mask, for an image that states no size of its own."""
     sizes = (entry["segmentation"]["size"] for entry in entries if isinstance(entry.get("segmentation"), dict))
     return read_size(file, dict(zip("hw", next(sizes, ()), strict=False)), "h", "w")
 
 
-def _find_images_after_last_keyframe(entries: Mapping[Any, Sequence[Entry]]) -> set[Any]:
+def _find_images_after_last_keyframe(entries: Mapping[Any, Sequence[JsonObject]]) -> set[Any]:
     """Return the ids of images without a keyframe, on which CVAT has only repeated the last outline of a track."""
     repeats_by_track: dict[Any, list[Any]] = {}
     last_outline_by_track: dict[Any, Any] = {}
     keyframe_images = set()
     for image_id, image_entries in entries.items():
         for entry in image_entries:
-            attributes = entry["attributes"] if isinstance(entry.get("attributes"), dict) else {}
+            attributes = _get_attributes(entry)
             track = (entry.get("category_id"), attributes.get("track_id"))
             outline = entry.get("segmentation")
             if attributes.get("keyframe") is not False:
@@ -126,11 +163,11 @@ def _find_images_after_last_keyframe(entries: Mapping[Any, Sequence[Entry]]) -> 
     return {image_id for image_ids in repeats_by_track.values() for image_id in image_ids} - keyframe_images
 
 
-def _video_name(video: Entry) -> str:
+def _get_video_name(video: JsonObject) -> str:
     return str(video.get("file_name") or video.get("name") or "").replace("\\", "/")
 
 
-def _category_names(data: Entry) -> dict[Any, str]:
+def _read_category_names(data: JsonObject) -> dict[Any, str]:
     """Return the name of each category by id, without the unused supercategory that Roboflow lists as a category."""
     categories = data.get("categories") or ()
     used_ids = {entry.get("category_id") for entry in data.get("annotations") or ()}
@@ -144,7 +181,7 @@ def _category_names(data: Entry) -> dict[Any, str]:
     }
 
 
-def _convert_youtube_vis(data: Entry) -> Entry:
+def _convert_youtube_vis(data: JsonObject) -> JsonObject:
     """Convert YouTube-VIS, where an annotation lists a mask for each frame, to COCO with one annotation per image."""
     images = [
         {"id": (video["id"], frame), "file_name": name, "height": video.get("height"), "width": video.get("width")}
@@ -161,10 +198,10 @@ def _convert_youtube_vis(data: Entry) -> Entry:
     return {"images": images, "annotations": annotations, "categories": data["categories"]}
 
 
-def _fit_to_video(video: Drawing, images: Sequence[tuple[int, Drawing]], case: Case) -> Drawing:
+def _fit_to_video(video: Drawing, images: Sequence[_VideoImage], case: Case) -> Drawing:
     """Map a video's images to its frames: by file name if they are its frame files, else by their frame numbers."""
     source = case.streams["video"]
-    numbers = [frame for frame, _ in images]
+    numbers = [image.number for image in images]
     notes = tuple(dict.fromkeys(note for _, image in images for note in image.notes))
     frame_by_name = (
         {Path(path).stem: frame for frame, path in enumerate(source.paths)} if source.reader == "frames" else {}
@@ -172,13 +209,13 @@ def _fit_to_video(video: Drawing, images: Sequence[tuple[int, Drawing]], case: C
     names = [PurePosixPath(image.image).stem for _, image in images]
     if all(name in frame_by_name for name in names):
         numbers = [frame_by_name[name] for name in names]
-    elif min(numbers) > 0 and max(numbers) == case.frames:
+    elif min(numbers) > 0 and max(numbers) == case.frames:  # they can only count from 1
         numbers = [frame - 1 for frame in numbers]
     elif min(numbers) > 0:
-        notes += (_FROM_0,)
-    size = images[0][1].size
+        notes += (_COUNTED_FROM_0_NOTE,)
+    size = images[0].drawing.size
     frames: dict[int, tuple[Shape, ...]] = {}
-    empty = set()
+    empty_by_model = set()
     for frame, (_, image) in zip(numbers, images, strict=True):
         is_duplicate = image.frames and frame in frames
         has_other_size = image.size and size and image.size != size
@@ -188,16 +225,17 @@ def _fit_to_video(video: Drawing, images: Sequence[tuple[int, Drawing]], case: C
         if image.frames:
             frames[frame] = image.frames[0]
         if image.empty_by_model:
-            empty.add(frame)
-    return replace(video, size=size, frames=frames, empty_by_model=frozenset(empty), notes=notes)
+            empty_by_model.add(frame)
+    return replace(video, size=size, frames=frames, empty_by_model=frozenset(empty_by_model), notes=notes)
 
 
-def _read_shapes(entry: Entry, labels: Mapping[Any, str], size: Size | None) -> Iterator[Shape]:
+def _read_shapes(entry: JsonObject, labels: Mapping[Any, str], size: Size | None) -> Iterator[Shape]:
+    """Yield the shapes of one annotation; it has several if its outline consists of several polygons."""
     if "caption" in entry:
         return
     if entry["category_id"] not in labels:
         raise ValueError(f"an annotation is of the category {entry['category_id']!r}, which is not listed")
-    fields = {**entry, **(entry["attributes"] if isinstance(entry.get("attributes"), dict) else {})}
+    fields = {**entry, **_get_attributes(entry)}
     track = fields.get("track_id", fields.get("instance_id"))
     origin: Origin = "interpolated" if fields.get("keyframe") is False else "drawn"
     if fields.get(MODEL_LABELLED) in (True, "true"):
@@ -208,7 +246,7 @@ def _read_shapes(entry: Entry, labels: Mapping[Any, str], size: Size | None) -> 
         yield Shape(label, geometry, track="" if track is None else str(track), origin=origin, order=order)
 
 
-def _read_geometries(entry: Entry, size: Size | None) -> Iterator[Geometry]:
+def _read_geometries(entry: JsonObject, size: Size | None) -> Iterator[Geometry]:
     """Yield the outlines of an object; without any, its keypoints, or else its box."""
     segmentation = entry.get("segmentation") or []
     keypoints = entry.get("keypoints") or []  # x, y, visibility, x, y, visibility, ...
@@ -230,11 +268,11 @@ def _read_geometries(entry: Entry, size: Size | None) -> Iterator[Geometry]:
         yield Clicks(tuple((parse_number(x), parse_number(y)) for x, y, visible in points if visible))
     else:
         left, top, width, height = map(parse_number, entry["bbox"])
-        rotation = entry["attributes"].get("rotation") if isinstance(entry.get("attributes"), dict) else 0
+        rotation = _get_attributes(entry).get("rotation")
         yield Box(left, top, left + width, top + height, parse_number(rotation or 0))
 
 
-def _decode_rle(rle: Entry, size: Size | None) -> Mask:
+def _decode_rle(rle: JsonObject, size: Size | None) -> Mask:
     """Decode a mask in COCO's run-length encoding (RLE), which is in column-major order."""
     height, width = rle["size"]
     if size is None:

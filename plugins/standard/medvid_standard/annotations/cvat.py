@@ -101,7 +101,7 @@ class _Task:
         offset: what a project export adds to the numbers of these frames.
         job_stops: the first frame after each job, where CVAT itself ends tracks.
         subset: the subset of its project, such as Train.
-        is_complete: whether CVAT itself wrote the file, so that a missing frame was deleted.
+        is_written_by_cvat: whether CVAT itself wrote the file, so that a missing frame was deleted.
         listed_frames: the frames that the format for images lists.
         tracks: the shapes of each track, in frame order.
         tags: frame number, as in the file, and label of each tag.
@@ -117,7 +117,7 @@ class _Task:
     offset: int = 0
     job_stops: frozenset[int] = frozenset()
     subset: str = ""
-    is_complete: bool = False
+    is_written_by_cvat: bool = False
     listed_frames: set[int] = field(default_factory=set)
     tracks: list[list[_FrameShape]] = field(default_factory=list)
     tags: list[tuple[int, str]] = field(default_factory=list)
@@ -268,7 +268,7 @@ def _read_tasks(meta: Element) -> dict[str, _Task]:
             offset=offset,
             job_stops=frozenset(start + (end + 1) * stride for end in ends),
             subset=subset or "",
-            is_complete=meta.find("dumped") is not None,
+            is_written_by_cvat=meta.find("dumped") is not None,
         )
         offset += start + stride * count
     return tasks
@@ -452,7 +452,7 @@ def _renumber_frames(drawing: Drawing, task: _Task, index_by_frame: Mapping[int,
 
 def _find_deleted_frames(task: _Task, shown: range) -> set[int]:
     """Return the frames that were deleted in CVAT: those missing from its list of images, or from within a track."""
-    if not task.is_complete:
+    if not task.is_written_by_cvat:
         return set()
     if task.listed_frames:
         return set(shown) - task.listed_frames
@@ -501,7 +501,7 @@ def _expand_track(frame_shapes: Sequence[_FrameShape], task: _Task, shown: range
         else:
             track.visible.append(frame_shape)
 
-    has_keyframes_only = len(keyframes) == len(frame_shapes) and not task.is_complete
+    has_keyframes_only = len(keyframes) == len(frame_shapes) and not task.is_written_by_cvat
     for index, (start, end) in enumerate(itertools.pairwise(keyframes)):
         if start.outside:
             continue

@@ -19,6 +19,7 @@ NO_OBJECT = "no-object"
 """The label of the tag for a frame without any object."""
 
 _MAX_COORDINATE = 1e7
+_BLOCK_BYTES = 1 << 20
 
 
 def iter_top_elements(file: AnnotationFile) -> Iterator[Element]:
@@ -46,26 +47,29 @@ def iter_top_elements(file: AnnotationFile) -> Iterator[Element]:
     parser.EndElementHandler = close_element
     parser.CharacterDataHandler = builder.data
     parser.StartDoctypeDeclHandler = reject_doctype
-    last_frame = ""
+    last_frame = ""  # the last one that was parsed, to locate damage
     with file.open() as stream:
         while True:
-            block = stream.read(1 << 20)
+            block = stream.read(_BLOCK_BYTES)
             try:
                 parser.Parse(block, not block)
             except (expat.ExpatError, LookupError, ValueError) as error:  # the latter two for encodings
-                frame = next(
-                    filter(None, map(_last_frame_in, reversed([*closed_elements, *open_elements]))), last_frame
-                )
+                frame = _find_last_frame([*closed_elements, *open_elements]) or last_frame
                 location = f" near frame {frame}" if frame else ""
                 raise DataError(f"{file} is damaged{location}: {error}. Export it again.") from error
-            last_frame = next(filter(None, map(_last_frame_in, reversed(closed_elements))), last_frame)
+            last_frame = _find_last_frame(closed_elements) or last_frame
             yield from closed_elements
             closed_elements.clear()
             if not block:
                 return
 
 
-def _last_frame_in(element: Element) -> str:
+def _find_last_frame(elements: list[Element]) -> str:
+    """Return the last frame that any of the elements names; empty if there is none."""
+    return next(filter(None, map(_get_last_frame, reversed(elements))), "")
+
+
+def _get_last_frame(element: Element) -> str:
     """Return the last frame that an element names; empty if there is none."""
     if element.tag == "track" and len(element):
         element = element[-1]

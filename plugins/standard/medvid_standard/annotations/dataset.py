@@ -1,7 +1,20 @@
 """The data set ``annotations``: videos, and the files that an annotation tool has exported for them.
 
-Outlines become masks, tags become labels, and single points become landmarks. Frames without annotations are
-unlabelled. A table ``cases.csv`` may name the patient of each video; DICOM files name theirs.
+For example, with an export of CVAT, Label Studio, labelme, COCO, 3D Slicer or DICOM SEG::
+
+    data/
+      scan1.mp4
+      scan2.mp4
+      annotations.xml
+      cases.csv          optional: the patient of each video; DICOM files name theirs
+
+`videos.read_annotated_videos` finds the annotations of each video. This module turns them into an `Index`: the cases
+with their targets, and the outputs that a model needs for them. Outlines become masks (`outlines`), tags become labels
+of videos or frames (`tags`), and single points become landmarks (`landmarks`). Masks and labels may occur together;
+landmarks exclude both. Frames without annotations are unlabelled.
+
+When a trained model is tested on a new folder, `NewData.get_current` describes that model. Its outputs and some
+settings of its training run then guide how the folder is read.
 """
 
 import itertools
@@ -41,9 +54,11 @@ LAYOUT = "videos or folders of frames, and the files that an annotation tool has
 
 _MAX_FILES_TO_PROBE = 1000
 """How many files `can_read` opens, upper folders first. It is limited because it is called for every data folder."""
-_NOT_ANNOTATED = "no frame was drawn on"
-_NO_SPLITS = "the folders train, valid and test are no splits, since a video or patient lies in two of them or in none"
-_NOT_TRACKED = (
+_NOT_ANNOTATED_REASON = "no frame was drawn on"
+_UNUSABLE_SPLITS_NOTE = (
+    "the folders train, valid and test are no splits, since a video or patient lies in two of them or in none"
+)
+_UNTRACKED_CLASSES_NOTE = (
     "frames with an interpolated outline count as showing no class that is drawn only on other frames ({}): if it is "
     "visible there, draw it as a track too, or set dataset.interpolated=false"
 )
@@ -115,57 +130,82 @@ def index(root: Path | None, config: AnnotationsConfig) -> Index:
     has_outlines = any(shape.is_outline for video in videos for shape in video.drawing.shapes)
     has_frames_marked_empty = any(not shapes for video in videos for shapes in video.drawing.frames.values())
     has_masks = has_outlines or has_frames_marked_empty
-    try:
-        videos, tag_outputs = add_labels(videos, config, listing.notes)
-    except DataError as error:
-        wants_tags = config.tags or config.labels or config.untagged
-        if wants_tags or not has_masks:
-            raise
-        tag_outputs = []
-        listing.notes.append(Remark("finding", f"the tags are left out. {str(error).rstrip('.')}"))
+    videos, tag_outputs = _add_labels_if_usable(videos, config, listing, has_masks)
+
+    # With nothing else to learn, the points in the files may be landmarks.
     may_be_landmarks = not (has_outlines or tag_outputs or config.classes or (new_data and new_data.outputs))
     if may_be_landmarks and (landmark_index := _index_landmarks(root, config, is_requested=False)):
         return landmark_index
 
-    class_of = outlines.choose_classes(videos, config, listing) if has_masks or not tag_outputs else {}
-    classes = (BACKGROUND, *dict.fromkeys(class_of.values()))
-    cases = _list_annotated_cases(videos, class_of, classes, config, listing)
-    if not class_of:
+    has_tags_only = bool(tag_outputs) and not has_masks
+    class_by_label = {} if has_tags_only else outlines.choose_classes(videos, config, listing)
+    classes = (BACKGROUND, *dict.fromkeys(class_by_label.values()))
+    cases = _list_annotated_cases(videos, class_by_label, classes, config, listing)
+    if not class_by_label:
         listing.notes += describe_unused(config, "masks", *MASK_SETTINGS)
         return listing.make_index(cases, tag_outputs)
-    mask_output = OutputSpec(name="mask", task="segmentation", classes=classes if len(classes) > 2 else classes[1:])
+    is_binary = len(classes) <= 2  # then the output has one channel, and none for the background
+    mask_output = OutputSpec(name="mask", task="segmentation", classes=classes[1:] if is_binary else classes)
     return listing.make_index(add_healthy(cases, [mask_output], listing), [mask_output, *tag_outputs])
+
+
+def _add_labels_if_usable(
+    videos: list[AnnotatedVideo], config: AnnotationsConfig, listing: Listing, has_masks: bool
+) -> tuple[list[AnnotatedVideo], list[OutputSpec]]:
+    """Call `add_labels`. Beside masks, unusable tags get a note instead of an error, unless a setting requests them."""
+    try:
+        return add_labels(videos, config, listing.notes)
+    except DataError as error:
+        wants_tags = config.tags or config.labels or config.untagged
+        if wants_tags or not has_masks:
+            raise
+        listing.notes.append(Remark("finding", f"the tags are left out. {str(error).rstrip('.')}"))
+        return videos, []
 
 
 def _list_annotated_cases(
     videos: Sequence[AnnotatedVideo],
-    class_of: dict[str, str],
+    class_by_label: dict[str, str],
     classes: tuple[str, ...],
     config: AnnotationsConfig,
     listing: Listing,
 ) -> list[Case]:
-    """Return the cases that have masks or labels; ``class_of`` is the result of `choose_classes`."""
+    """Return the cases that have masks or labels, and record the others in ``listing`` as unannotated.
+
+    ``class_by_label`` maps each label that becomes a mask to its class, and is empty if no masks are made.
+    """
     cases = []
-    untracked = []
+    untracked_classes = []
     for video, case in zip(videos, _assign_patients([video.case for video in videos], listing), strict=True):
-        drawing = outlines.select_shapes(outlines.drop_incomplete_outlines(video.drawing, class_of), class_of, config)
-        if case.is_still and config.mask_empty == "absent" and not video.drawing.frames:
+        drawing = outlines.drop_incomplete_outlines(video.drawing, class_by_label)
+        drawing = outlines.select_shapes(drawing, class_by_label, config)
+        is_negative_image = case.is_still and config.mask_empty == "absent" and not video.drawing.frames
+        if is_negative_image:  # with this setting, an image without annotations shows no object
             drawing = replace(drawing, frames=dict.fromkeys(drawing.list_seen_frames(), ()))
-        if class_of and drawing.outlined:
+        if class_by_label and drawing.outlined:
             cases.append(outlines.add_masks(case, drawing, classes))
-            untracked += [f"{label} in {case.case_id}" for label in outlines.list_untracked_classes(drawing)]
+            untracked_classes += [f"{label} in {case.case_id}" for label in outlines.list_untracked_classes(drawing)]
         elif case.targets or case.frame_targets:
-            cases.append(replace(case, labelled=() if class_of else None, notes=(*case.notes, *drawing.notes)))
+            frames_with_masks = () if class_by_label else None  # None if the data set has no masks at all
+            cases.append(replace(case, labelled=frames_with_masks, notes=(*case.notes, *drawing.notes)))
         else:
-            listing.unwanted[case.case_id] = "only boxes or clicks were drawn" if drawing.frames else _NOT_ANNOTATED
+            listing.unwanted[case.case_id] = (
+                "only boxes or clicks were drawn" if drawing.frames else _NOT_ANNOTATED_REASON
+            )
             listing.unannotated.add(case.case_id)
-    if untracked:
-        listing.notes.append(Remark("guess", _NOT_TRACKED.format(join_truncated(untracked))))
+    if untracked_classes:
+        listing.notes.append(Remark("guess", _UNTRACKED_CLASSES_NOTE.format(join_truncated(untracked_classes))))
     return cases
 
 
 def _index_landmarks(root: Path, config: AnnotationsConfig, is_requested: bool) -> Index | None:
-    """Index the videos that have landmarks. Without any, raise a `DataError` if they were requested, else None."""
+    """Index the videos that have landmarks.
+
+    If the landmarks were not requested, but are only a guess, fewer than two kinds of points give None.
+
+    Raises:
+        DataError: if they were requested, and there are none.
+    """
     listing = _start_listing(root)
     videos = read_annotated_videos(listing, replace(config, landmarks=True))
     names = name_landmarks(videos, is_requested, listing.notes)
@@ -178,7 +218,7 @@ def _index_landmarks(root: Path, config: AnnotationsConfig, is_requested: bool) 
         raise ConfigError("dataset.classes chooses masks, but these points are read as landmarks. Leave it out.")
     listing.notes += describe_unused(config, "masks or tags", *MASK_SETTINGS, *TAG_SETTINGS)
     all_cases = _assign_patients([add_landmarks(video, names, config.interpolated) for video in videos], listing)
-    listing.unwanted |= {case.case_id: _NOT_ANNOTATED for case in all_cases if not case.points}
+    listing.unwanted |= {case.case_id: _NOT_ANNOTATED_REASON for case in all_cases if not case.points}
     listing.unannotated.update(listing.unwanted)
     cases = [case for case in all_cases if case.points]
     if len(cases) == 1:
@@ -204,12 +244,14 @@ def list_prompted_videos(root: Path, config: AnnotationsConfig, skipped: dict[st
     listing = Listing(root.absolute(), LAYOUT, skipped)
     whole_videos = read_annotated_videos(listing, config)
     videos = [recording for video in whole_videos for recording in _divide_video(video, listing)]
-    declared = videos[0].drawing.classes if videos else ()
-    class_of = outlines.map_requested_labels(config, declared, declared) or {label: label for label in declared}
-    classes = tuple(dict.fromkeys(class_of.values()))
+    declared_labels = videos[0].drawing.classes if videos else ()
+    class_by_label = outlines.map_requested_labels(config, declared_labels, declared_labels) or {
+        label: label for label in declared_labels
+    }
+    classes = tuple(dict.fromkeys(class_by_label.values()))
     config = replace(config, interpolated=True)
     return [
-        replace(video, drawing=replace(outlines.select_shapes(video.drawing, class_of, config), classes=classes))
+        replace(video, drawing=replace(outlines.select_shapes(video.drawing, class_by_label, config), classes=classes))
         for video in videos
     ]
 
@@ -219,10 +261,10 @@ def _divide_video(video: AnnotatedVideo, listing: Listing) -> list[AnnotatedVide
     cases = listing.divide([video.case])
     if len(cases) == 1:
         return [video]
-    frame_of = {path: frame for frame, path in enumerate(video.case.streams["video"].paths)}
+    frame_by_path = {path: frame for frame, path in enumerate(video.case.streams["video"].paths)}
     recordings = []
     for case in cases:
-        frames = [frame_of[path] for path in case.streams["video"].paths]
+        frames = [frame_by_path[path] for path in case.streams["video"].paths]
         recordings.append(replace(video, case=case, drawing=video.drawing.select_frames(frames)))
     return recordings
 
@@ -247,21 +289,21 @@ def _inherit_settings(root: Path, config: AnnotationsConfig, new_data: NewData) 
         inherited_settings.append("mask_empty")
     config = replace(config, **new_data.inherit(*inherited_settings))
     classes = new_data.list_classes("segmentation")
-    is_unnamed = config.mask_nonzero and not config.classes and not new_data.mapped
-    return replace(config, classes=classes) if is_unnamed and len(classes) == 1 else config
+    lacks_class_name = config.mask_nonzero and not config.classes and not new_data.mapped
+    return replace(config, classes=classes) if lacks_class_name and len(classes) == 1 else config
 
 
 def _assign_patients(cases: Sequence[Case], listing: Listing) -> list[Case]:
     """Apply ``cases.csv`` to the cases. Their splits are kept only if all have one and no patient is in two."""
     folder = listing.root if listing.root.is_dir() else find_video_folder(listing.root)
     table = read_cases(folder, [*(case.case_id for case in cases), *listing.skipped], listing.notes)
-    assigned = [apply_case_row(case, table.get(case.case_id, {})) for case in cases]
-    splits = {case.split for case in assigned}
-    patients = {case.group_id for case in assigned}
-    has_patient_in_two_splits = len({(case.group_id, case.split) for case in assigned}) > len(patients)
+    assigned_cases = [apply_case_row(case, table.get(case.case_id, {})) for case in cases]
+    splits = {case.split for case in assigned_cases}
+    patients = {case.group_id for case in assigned_cases}
+    has_patient_in_two_splits = len({(case.group_id, case.split) for case in assigned_cases}) > len(patients)
     has_complete_splits = "train" in splits and len(splits) > 1 and None not in splits
     if has_complete_splits and not has_patient_in_two_splits:
-        return assigned
+        return assigned_cases
     if len(splits) > 1:
-        listing.notes.append(Remark("finding", _NO_SPLITS))
-    return [replace(case, split=None) for case in assigned]
+        listing.notes.append(Remark("finding", _UNUSABLE_SPLITS_NOTE))
+    return [replace(case, split=None) for case in assigned_cases]

@@ -1,5 +1,8 @@
 """Read DICOM Segmentations as drawings; `medvid_standard.datasets.masks.mask_segments` matches their frames.
 
+A Segmentation (DICOM SEG) stores a mask for each *segment*, a numbered and named structure, and refers to the annotated
+images by their UIDs. Each segment on a frame becomes one `Shape`.
+
 Programs differ in whether they store empty frames, so those are unlabelled, unless a model produced them.
 """
 
@@ -27,7 +30,7 @@ _META_BYTES = 256
 
 
 def recognises(file: AnnotationFile, head: bytes) -> bool:
-    """See `medvid_standard.annotations.files.Format`."""
+    """Whether a file is a DICOM Segmentation; in an archive, judging by its first bytes alone."""
     if file.member:
         return any(uid in head[:_META_BYTES] for uid in _SOP_CLASSES)
     with suppress(DataError):  # other objects name these classes where they refer to a Segmentation
@@ -36,7 +39,7 @@ def recognises(file: AnnotationFile, head: bytes) -> bool:
 
 
 def read(file: AnnotationFile) -> Iterator[Drawing]:
-    """See `medvid_standard.annotations.files.Format`."""
+    """Yield one drawing, which has only the classes and the UIDs until it is fitted to its video."""
     if file.member:
         raise DataError(f"{file} is in an archive, from which DICOM Segmentations are not read. Unpack it.")
     with _prefix_errors(file):
@@ -47,15 +50,18 @@ def read(file: AnnotationFile) -> Iterator[Drawing]:
 
 
 def _fit_to_video(file: AnnotationFile, base: Drawing, case: Case) -> Drawing:
+    """Return ``base`` with the segments on each frame of a video."""
     path = str(file.path)
     video = case.streams["video"]
     segmentation = dicom_seg.read_segmentation_header(path)
     size = image_size(video)
     frames = {}
-    empty = set()
+    empty_by_model = set()
     with _prefix_errors(file):
         try:
-            source, _, notes = make_segments_source([path], read_frame_geometry(video, case.frames), size, _SPARSE)
+            source, _, notes = make_segments_source(
+                [path], read_frame_geometry(video, case.frames), size, _SPARSE_MASK_PLAN
+            )
         except OtherSliceError:
             if base.uids:  # a Segmentation references all slices of a stack, but may annotate only some
                 return base
@@ -64,7 +70,7 @@ def _fit_to_video(file: AnnotationFile, base: Drawing, case: Case) -> Drawing:
         class_by_segment = tuple((number, number + 1) for number in segmentation.labels)
         source = replace(source, options=replace(source.options, classes=(class_by_segment,)))
         is_all_automatic = segmentation.automatic >= segmentation.labels.keys()
-        for frame, layers in enumerate(source.options.parts):
+        for frame, stored_masks in enumerate(source.options.parts):
             masks = {class_index - 1: mask for class_index, mask in class_areas(source, frame).items() if mask.any()}
             shapes = tuple(
                 Shape(
@@ -75,14 +81,15 @@ def _fit_to_video(file: AnnotationFile, base: Drawing, case: Case) -> Drawing:
                 )
                 for number, mask in masks.items()
             )
-            if (layers or segmentation.predicted) and not shapes and is_all_automatic:
-                empty.add(frame)
-            if shapes or frame in empty:
+            is_covered = stored_masks or segmentation.predicted
+            if is_covered and not shapes and is_all_automatic:
+                empty_by_model.add(frame)
+            if shapes or frame in empty_by_model:
                 frames[frame] = shapes
-    return replace(base, size=size, frames=frames, empty_by_model=frozenset(empty), notes=notes)
+    return replace(base, size=size, frames=frames, empty_by_model=frozenset(empty_by_model), notes=notes)
 
 
-_SPARSE = make_mask_plan(MaskConfig(mask_sparse=True))
+_SPARSE_MASK_PLAN = make_mask_plan(MaskConfig(mask_sparse=True))
 
 
 @contextmanager

@@ -1,4 +1,11 @@
-"""The annotations of one video or image, in a form that is independent of the annotation tool."""
+"""The annotations of one video or image, in a form that is independent of the annotation tool.
+
+Every format is read into a `Drawing`. It distinguishes a frame that shows no object from one that nobody labelled::
+
+    Drawing(file="annotations.xml", video="scan.mp4", frames={4: (Shape("cyst", polygon),), 6: ()})
+
+Here frame 4 has an outline, frame 6 is known to be empty, and nothing is known about the other frames.
+"""
 
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
@@ -65,8 +72,8 @@ class Drawing:
         size: height and width according to the file; None if unknown.
         length: the number of frames of the video according to the file; None if unknown.
         classes: the names that the file declares, in its order, whether they are used or not.
-        frames: frame, from 0 → its shapes, which `joined` sorts from the back to the front. A frame without shapes was
-            marked as showing no object; a frame that is missing here is unlabelled.
+        frames: frame, from 0 → its shapes, which `merge_drawings` sorts from the back to the front. A frame without
+            shapes was marked as showing no object; a frame that is missing here is unlabelled.
         tags: the labels of its frames and of the whole video.
         empty_by_model: the frames without shapes on which a model, not a person, found nothing.
         ended: frame that has no shapes only because tracks end there → their labels. Other labels are unknown there.
@@ -122,19 +129,19 @@ class Drawing:
 
     def select_frames(self, frames: Sequence[int]) -> Drawing:
         """Return the drawing of a video made of only these frames, which are in ascending order. Tags are dropped."""
-        index_of = {frame: index for index, frame in enumerate(frames)}
+        index_by_frame = {frame: index for index, frame in enumerate(frames)}
         shown = self.shown
         if shown is not None:
             shown = range(bisect_left(frames, shown.start), bisect_left(frames, shown.stop))
         return replace(
             self,
             shown=shown,
-            unseen=frozenset(index_of[frame] for frame in self.unseen if frame in index_of),
+            unseen=frozenset(index_by_frame[frame] for frame in self.unseen if frame in index_by_frame),
             length=len(frames),
-            frames={index_of[frame]: shapes for frame, shapes in self.frames.items() if frame in index_of},
+            frames={index_by_frame[frame]: shapes for frame, shapes in self.frames.items() if frame in index_by_frame},
             tags=(),
-            empty_by_model=frozenset(index_of[frame] for frame in self.empty_by_model if frame in index_of),
-            ended={index_of[frame]: labels for frame, labels in self.ended.items() if frame in index_of},
+            empty_by_model=frozenset(index_by_frame[frame] for frame in self.empty_by_model if frame in index_by_frame),
+            ended={index_by_frame[frame]: labels for frame, labels in self.ended.items() if frame in index_by_frame},
         )
 
     @property

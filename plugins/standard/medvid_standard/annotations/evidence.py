@@ -1,4 +1,10 @@
-"""Find the video frames from which annotated images were saved, by comparing their pixels."""
+"""Find the video frames from which annotated images were saved, by comparing their pixels.
+
+People often save some frames of a video as images, and annotate those. The number in a name such as ``scan_0003.png``
+may then count frames from 0 or from 1, or count only the saved images, so that it is frame 30. A wrong guess would put
+the outline on another frame without any error. So wherever the image file is available, its thumbnail is compared
+with those of the frames, and the nearest frame is used.
+"""
 
 import base64
 import io
@@ -7,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import IO
 
 import numpy as np
 from PIL import Image
@@ -22,12 +29,16 @@ from medvid_standard.annotations.names import DrawingMatch
 THUMBNAIL_SIDE = 64
 """Images are compared at this size, where JPEG artefacts have faded and neighbouring frames still differ."""
 
+# Distances are mean squared differences of standardised thumbnails. In an echocardiogram, a JPEG copy of a frame lies
+# at 0.0002, and the other frames lie at 0.01 to 0.09.
 COPY_DISTANCE = 0.004
+"""Up to this distance, an image is a copy of a frame."""
 MAX_DISTANCE = 0.1
-"""Mean squared differences of standardised images: up to the first they are copies, beyond the second different.
+"""Beyond this distance, an image does not show a frame."""
 
-In an echocardiogram, a JPEG copy of a frame lies at 0.0002, and the other frames lie at 0.01 to 0.09.
-"""
+_MIN_RUNNER_UP_RATIO = 2  # between these two limits, every other frame must be this many times as far
+_MAX_REPEAT_RATIO = 1.5  # a copy that is at most this many times as far as the nearest frame repeats that frame
+_MIN_CONSISTENT_IMAGES = 3  # so many different images, all at their numbers, confirm the numbering
 
 _MIN_STD = 4.0
 """The smallest standard deviation, in grey levels, by which an image is divided, so that noise is not magnified."""
@@ -46,47 +57,60 @@ def match_by_pixels(matches: Sequence[DrawingMatch], case: Case, trusts_numbers:
     Raises:
         DataError: the frame of a shape remains unknown.
     """
-    comparable = [match for match in matches if match.image_file and not match.drawing.is_blank]
-    if not comparable:
+    comparable_matches = [match for match in matches if match.image_file and not match.drawing.is_blank]
+    if not comparable_matches:
         return list(matches)
-    by_number_only = [
+    number_only_matches = [
         match for match in matches if match.is_frame_from_name and (match.drawing.is_blank or not match.image_file)
     ]
-    already_placed = [match for match in matches if not match.is_frame_from_name]
-    numbers = [match.frame or 0 for match in comparable]
-    frames = find_frames([match.image_file for match in comparable if match.image_file], numbers, case)
-    if None in frames:
-        unmatched = comparable[frames.index(None)]
-        if all(match.image_clip_match for match in matches if match.is_frame_from_name and not match.drawing.is_blank):
-            note = f"its pictures differ from the frames of the video {case.case_id}, so they are a clip of their own"
-            in_image_clip = [
-                match.image_clip_match for match in (*comparable, *by_number_only) if match.image_clip_match
-            ]
-            return [*already_placed, *(replace(match, notes=(note,)) for match in in_image_clip)]
-        if trusts_numbers:
-            return list(matches)
-        raise DataError(
-            f"{unmatched.file}: the picture {unmatched.drawing.image} is no frame of the video {case.case_id}. Unpack "
-            "the pictures to train on them; or, if the numbers in their names are frames all the same, say from where "
-            "they count with dataset.mask_first_frame=0 or 1."
-        )
-    placed = [
-        replace(match, frame=frame, is_frame_from_name=False, is_frame_from_pixels=True)
-        for match, frame in zip(comparable, frames, strict=True)
-    ]
-    offsets = {number - (frame or 0) for number, frame in zip(numbers, frames, strict=True)}
-    if offsets in ({0}, {1}):  # the numbers are frame numbers, so they also hold for the other images
+    settled_matches = [match for match in matches if not match.is_frame_from_name]
+    numbers = [match.frame or 0 for match in comparable_matches]
+    frames = find_frames([match.image_file for match in comparable_matches if match.image_file], numbers, case)
+
+    if None not in frames:
+        placed_matches = [_place(match, frame) for match, frame in zip(comparable_matches, frames, strict=True)]
+        offsets = {number - (frame or 0) for number, frame in zip(numbers, frames, strict=True)}
+        return [*settled_matches, *placed_matches, *_place_by_number(number_only_matches, offsets, case)]
+
+    # Some image is no frame of this video.
+    can_form_image_clip = all(
+        match.image_clip_match for match in matches if match.is_frame_from_name and not match.drawing.is_blank
+    )
+    if can_form_image_clip:
+        note = f"its pictures differ from the frames of the video {case.case_id}, so they are a clip of their own"
+        clip_matches = [match.image_clip_match for match in (*comparable_matches, *number_only_matches)]
+        return [*settled_matches, *(replace(match, notes=(note,)) for match in clip_matches if match)]
+    if trusts_numbers:
+        return list(matches)
+    failed_match = comparable_matches[frames.index(None)]
+    raise DataError(
+        f"{failed_match.file}: the picture {failed_match.drawing.image} is no frame of the video {case.case_id}. "
+        "Unpack the pictures to train on them; or, if the numbers in their names are frames all the same, say from "
+        "where they count with dataset.mask_first_frame=0 or 1."
+    )
+
+
+def _place(match: DrawingMatch, frame: int | None) -> DrawingMatch:
+    return replace(match, frame=frame, is_frame_from_name=False, is_frame_from_pixels=True)
+
+
+def _place_by_number(matches: Sequence[DrawingMatch], offsets: set[int], case: Case) -> list[DrawingMatch]:
+    """Assign frames to the images that were not compared, if those that were show that numbers are frame numbers.
+
+    ``offsets`` are the differences between number and frame of the compared images.
+
+    Raises:
+        DataError: if they show otherwise, and one of these images is annotated.
+    """
+    if offsets in ({0}, {1}):
         (offset,) = offsets
-        for match in by_number_only:
-            placed.append(
-                replace(match, frame=(match.frame or 0) - offset, is_frame_from_name=False, is_frame_from_pixels=True)
-            )
-    elif unplaced := [match for match in by_number_only if not match.drawing.is_blank]:
+        return [_place(match, (match.frame or 0) - offset) for match in matches]
+    if unplaced := [match for match in matches if not match.drawing.is_blank]:
         raise DataError(
             f"{unplaced[0].file}: the picture {unplaced[0].drawing.image} is not there, and the numbers of the others "
             f"are not those of their frames in {case.case_id}. Add the picture."
         )
-    return [*already_placed, *placed]
+    return []
 
 
 def find_frames(images: Sequence[AnnotationFile], numbers: Sequence[int], case: Case) -> list[int | None]:
@@ -98,12 +122,14 @@ def find_frames(images: Sequence[AnnotationFile], numbers: Sequence[int], case: 
         DataError: an image or the video cannot be read.
     """
     thumbnails = np.stack(list(_read_thumbnails(images, image_size(case.streams["video"]))))
+    # The frames that a number means, counted from 0 or from 1, and one more on either side.
     neighbours = {frame for number in numbers for frame in range(number - 2, number + 2)}
     nearby_frames = sorted(frame for frame in neighbours if 0 <= frame < case.frames)
     for frames in (nearby_frames, range(case.frames)):
         nearest = _NearestFrames.search(thumbnails, np.array(numbers), case, frames)
         first_number = nearest.find_first_number()
-        if first_number is not None and (len(set(numbers)) > 2 or frames is not nearby_frames):
+        is_conclusive = len(set(numbers)) >= _MIN_CONSISTENT_IMAGES or frames is not nearby_frames
+        if first_number is not None and is_conclusive:
             return [number - first_number for number in numbers]
     return [
         int(frame) if is_match else None for frame, is_match in zip(nearest.frames, nearest.are_matches, strict=True)
@@ -117,13 +143,13 @@ class _NearestFrames:
     Attributes:
         frames: the nearest frame [N].
         best_distances: the distance from it [N].
-        second: the distance from the next best frame [N].
+        second_distances: the distance from the next best frame [N].
         numbered_distances: the distance from the frame with the image's number, counted from 0 and from 1 [2,N].
     """
 
     frames: Array
     best_distances: Array
-    second: Array
+    second_distances: Array
     numbered_distances: Array
 
     @classmethod
@@ -139,10 +165,8 @@ class _NearestFrames:
         for chunk in split_into_chunks(source, frames):
             for frame, pixels in zip(chunk, read_images(source, chunk), strict=True):
                 thumbnail = _make_thumbnail(Image.fromarray(pixels))
-                distances = (
-                    np.maximum(0, squared_norms - 2 * thumbnails @ thumbnail + thumbnail @ thumbnail)
-                    / THUMBNAIL_SIDE**2
-                )
+                squared_errors = np.maximum(0, squared_norms - 2 * thumbnails @ thumbnail + thumbnail @ thumbnail)
+                distances = squared_errors / THUMBNAIL_SIDE**2
                 wins_tie = (distances == best_distances) & (abs(frame - numbers) < abs(nearest - numbers))
                 is_nearer = (distances < best_distances) | wins_tie
                 second_distances = np.where(is_nearer, best_distances, np.fmin(second_distances, distances))
@@ -154,19 +178,18 @@ class _NearestFrames:
     @property
     def are_matches(self) -> Array:
         """Whether each image is a copy of its nearest frame, or a poorer copy that fits no other frame as well."""
-        return (self.best_distances <= COPY_DISTANCE) | (
-            (self.best_distances <= MAX_DISTANCE) & (2 * self.best_distances <= self.second)
-        )
+        is_copy = self.best_distances <= COPY_DISTANCE
+        is_similar = self.best_distances <= MAX_DISTANCE
+        is_unrivalled = _MIN_RUNNER_UP_RATIO * self.best_distances <= self.second_distances
+        return is_copy | (is_similar & is_unrivalled)
 
     def find_first_number(self) -> int | None:
         """Return 0 or 1 if every image shows the frame with its number, counted from there; else None."""
         is_nearest = (self.numbered_distances == self.best_distances) & (self.best_distances <= MAX_DISTANCE)
-        is_repeated = self.numbered_distances <= np.minimum(
-            1.5 * self.best_distances, COPY_DISTANCE
-        )  # the video shows that frame again
-        is_clear = self.are_matches.all() or len(set(self.frames.tolist())) > 2
-        first = int(self.numbered_distances.sum(1).argmin())
-        return first if is_clear and (is_nearest | is_repeated)[first].all() else None
+        is_repeated = self.numbered_distances <= np.minimum(_MAX_REPEAT_RATIO * self.best_distances, COPY_DISTANCE)
+        is_conclusive = self.are_matches.all() or len(set(self.frames.tolist())) >= _MIN_CONSISTENT_IMAGES
+        first_number = int(self.numbered_distances.sum(1).argmin())
+        return first_number if is_conclusive and (is_nearest | is_repeated)[first_number].all() else None
 
 
 def _read_thumbnails(image_files: Sequence[AnnotationFile], size: tuple[int, int]) -> Iterator[Array]:
@@ -177,24 +200,25 @@ def _read_thumbnails(image_files: Sequence[AnnotationFile], size: tuple[int, int
             try:
                 if image_file.member and image_file.path not in archives:
                     archives[image_file.path] = stack.enter_context(zipfile.ZipFile(image_file.path))
-                with (
-                    archives[image_file.path].open(image_file.member)
-                    if image_file.member
-                    else image_file.open() as stream
-                ):
-                    is_labelme = image_file.name.lower().endswith(".json")
-                    embedded_bytes = base64.b64decode(parse_json(stream.read())["imageData"]) if is_labelme else b""
-                    image = Image.open(io.BytesIO(embedded_bytes) if is_labelme else stream)
-                    yield (
-                        _make_thumbnail(image)
-                        if image.size == size[::-1]
-                        else np.full(THUMBNAIL_SIDE**2, np.nan, np.float32)
-                    )
+                opened = archives[image_file.path].open(image_file.member) if image_file.member else image_file.open()
+                with opened as stream:
+                    image = _open_image(image_file, stream)
+                    if image.size == size[::-1]:
+                        yield _make_thumbnail(image)
+                    else:
+                        yield np.full(THUMBNAIL_SIDE**2, np.nan, np.float32)
             except (OSError, ValueError, SyntaxError, zipfile.BadZipFile, Image.DecompressionBombError) as error:
                 raise_if_unavailable(error, f"The picture {image_file}")
                 raise DataError(
                     f"The picture {image_file} cannot be read ({error}). Export or copy it again."
                 ) from error
+
+
+def _open_image(image_file: AnnotationFile, stream: IO[bytes]) -> Image.Image:
+    """Open an image file, or the copy of the image that labelme embeds in its JSON file."""
+    if image_file.name.lower().endswith(".json"):
+        return Image.open(io.BytesIO(base64.b64decode(parse_json(stream.read())["imageData"])))
+    return Image.open(stream)
 
 
 def _make_thumbnail(image: Image.Image) -> Array:

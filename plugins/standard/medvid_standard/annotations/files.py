@@ -1,4 +1,9 @@
-"""The registry of annotation formats, and the search for annotation files in folders and zip archives."""
+"""The registry of annotation formats, and the search for annotation files in folders and zip archives.
+
+Files are found in three steps, each more costly than the last: `iter_candidate_files` selects them by name,
+`iter_annotation_files` recognises their format from their first bytes or their JSON keys, and `read_drawings` parses
+them with the module of that format.
+"""
 
 import importlib
 import os
@@ -126,14 +131,14 @@ def iter_candidate_files(folder: Path, *, deep: bool = True, results: bool = Fal
             continue
         for entry in sorted(entries, key=lambda entry: entry.name):
             if not entry.is_dir():
-                if entry.name.lower().endswith(".zip") or _formats_for(entry.name):
+                if entry.name.lower().endswith(".zip") or _list_possible_formats(entry.name):
                     yield Path(entry.path)
             elif deep and (real_path := Path(entry.path).resolve()) not in visited:
                 visited.add(real_path)
                 pending_folders.append(Path(entry.path))
 
 
-def _formats_for(name: str) -> list[str]:
+def _list_possible_formats(name: str) -> list[str]:
     """Return the formats that a file of this name may have."""
     by_suffix = [
         format_name for format_name, suffixes in FORMATS.items() if name.lower().endswith(tuple(filter(None, suffixes)))
@@ -155,14 +160,15 @@ def iter_annotation_files(path: Path) -> Iterator[RecognisedFile]:
                 yield from _detect_format(AnnotationFile(path), stream)
             return
         with zipfile.ZipFile(path) as archive:
-            excess = _describe_excess(archive)
+            refusal = _describe_excess(archive)
             for member in sorted(archive.namelist()):
                 file = AnnotationFile(path, member)
-                if excess and member.lower().endswith(
-                    _TEXT_SUFFIXES
-                ):  # not inspected; reading it later raises the error
-                    yield file, _formats_for(file.name)[0]
-                elif not (excess or member.endswith("/") or file.name.startswith(".")) and _formats_for(file.name):
+                is_folder_or_hidden = member.endswith("/") or file.name.startswith(".")
+                if refusal:
+                    # Nothing is unpacked. Any text file is passed on, so that reading it reports the refusal.
+                    if member.lower().endswith(_TEXT_SUFFIXES):
+                        yield file, _list_possible_formats(file.name)[0]
+                elif not is_folder_or_hidden and _list_possible_formats(file.name):
                     with archive.open(member) as member_stream:
                         yield from _detect_format(file, member_stream)
     except (*_UNREADABLE, RuntimeError) as error:  # zipfile's error for passwords and unknown compressions
@@ -181,14 +187,15 @@ def _describe_excess(archive: zipfile.ZipFile) -> str:
 
 
 def _detect_format(file: AnnotationFile, stream: IO[bytes]) -> list[RecognisedFile]:
-    heads = _read_keys(stream) if file.name.lower().endswith(".json") else [stream.read(HEAD_BYTES)]
+    """Return the file with the first format that recognises it, as a list of one; empty if none does."""
+    heads = _iter_key_sets(stream) if file.name.lower().endswith(".json") else [stream.read(HEAD_BYTES)]
     for head in heads:
-        if names := [name for name in _formats_for(file.name) if import_format(name).recognises(file, head)]:
+        if names := [name for name in _list_possible_formats(file.name) if import_format(name).recognises(file, head)]:
             return [(file, names[0])]
     return []
 
 
-def _read_keys(stream: IO[bytes]) -> Iterator[bytes]:
+def _iter_key_sets(stream: IO[bytes]) -> Iterator[bytes]:
     """Yield the keys seen so far in a JSON file, whenever new ones appear. One long outline could fill a fixed head."""
     keys: set[bytes] = set()
     overlap = b""  # the end of the previous block, in case a key spans two

@@ -1,4 +1,13 @@
-"""Validate drawings against their video, and merge those of several files and images into one."""
+"""Validate drawings against their video, and merge those of several files and images into one.
+
+A `Drawing` holds the annotations that one file has for one video or image. A frame may occur in several, for example
+in a model's predictions and in a person's corrections. They are merged class by class:
+
+- A manual outline replaces a predicted one, and so does a person's mark that the frame is empty.
+- Two manual outlines must cover the same pixels, and are then kept once; otherwise they are an error. The same holds
+  for two predicted ones, if there is no manual one.
+- Outlines of different classes, boxes and clicks are all kept.
+"""
 
 import itertools
 import re
@@ -13,7 +22,7 @@ from medvid_standard.annotations.drawings import IGNORE, NO_CLASSES, Drawing, no
 from medvid_standard.annotations.names import DrawingMatch
 from medvid_standard.annotations.shapes import Box, Pixels, Polygon, Shape, Size
 
-_SAME_VIDEO = "Give the very video that was annotated, neither cut nor resized."
+_SAME_VIDEO_ADVICE = "Give the very video that was annotated, neither cut nor resized."
 _DEFAULT_SEGMENT_NAME = re.compile(r"Segment_[0-9]+")
 """The names that the values of a label map are given."""
 
@@ -28,7 +37,8 @@ def merge_drawings(
     Raises:
         DataError: if a drawing does not fit the video, or two contradict each other about one class on one frame.
     """
-    drawings = _drop_label_maps([_fit_to_video(match, case, size).rename(canonical_labels) for match in matches], size)
+    drawings = [_fit_to_video(match, case, size).rename(canonical_labels) for match in matches]
+    drawings = _drop_label_maps(drawings, size)
     drawings_by_frame: dict[int, list[Drawing]] = {}
     for drawing in drawings:
         for frame in drawing.frames:
@@ -37,21 +47,14 @@ def merge_drawings(
         frame: _sort_back_to_front(_merge_frame(drawings_by_frame[frame], frame, case, size))
         for frame in sorted(drawings_by_frame)
     }
-    by_model = []
+    empty_by_model = []
     ended = {}
     for frame, frame_drawings in drawings_by_frame.items():
         if not frames[frame] and all(frame in drawing.empty_by_model for drawing in frame_drawings):
-            by_model.append(frame)
+            empty_by_model.append(frame)
         if all(frame in drawing.ended for drawing in frame_drawings):
             ended[frame] = frozenset(label for drawing in frame_drawings for label in drawing.ended[frame])
 
-    shown_ranges = {drawing.shown for drawing in drawings if not drawing.is_blank}
-    if len(shown_ranges) == 1:
-        shown = shown_ranges.pop()
-    elif any(shown_ranges):  # the files disagree, so no frame is known to have been displayed
-        shown = range(0)
-    else:
-        shown = None
     unseen = set[int]().union(*(drawing.unseen for drawing in drawings))
     saved_frames = {match.frame for match in matches if match.is_frame_from_name or match.is_frame_from_pixels}
     if saved_frames:  # only these frames were saved as images, so nobody saw the others
@@ -60,17 +63,27 @@ def merge_drawings(
     return Drawing(
         file=join_truncated(list(dict.fromkeys(str(match.file) for match in matches))),
         video=case.case_id,
-        shown=shown,
+        shown=_merge_shown_ranges(drawings),
         unseen=frozenset(unseen),
         size=size,
         length=case.frames,
         classes=tuple(dict.fromkeys(itertools.chain.from_iterable(drawing.classes for drawing in drawings))),
         frames=frames,
         tags=tuple(dict.fromkeys(tag for drawing in drawings for tag in drawing.tags)),
-        empty_by_model=frozenset(by_model),
+        empty_by_model=frozenset(empty_by_model),
         ended=ended,
         notes=tuple(dict.fromkeys(notes)),
     )
+
+
+def _merge_shown_ranges(drawings: Sequence[Drawing]) -> range | None:
+    """Return the frames that the tools displayed; None if no file records that."""
+    shown_ranges = {drawing.shown for drawing in drawings if not drawing.is_blank}
+    if len(shown_ranges) == 1:
+        return shown_ranges.pop()
+    if any(shown_ranges):  # the files disagree, so no frame is known to have been displayed
+        return range(0)
+    return None
 
 
 def _sort_back_to_front(shapes: tuple[Shape, ...]) -> tuple[Shape, ...]:
@@ -134,37 +147,49 @@ def _drop_label_maps(drawings: Sequence[Drawing], size: Size) -> list[Drawing]:
 def _fit_to_video(match: DrawingMatch, case: Case, size: Size) -> Drawing:
     """Return a drawing with the frame indices of its video, after checking its size and frame range."""
     drawing = match.drawing.fit(case) if match.drawing.fit else match.drawing
-    frames = drawing.frames
-    tags = drawing.tags
-    by_model = drawing.empty_by_model
-    video = f"the video {case.case_id}"
     if match.frame is not None:
-        frames = {match.frame: frames[0]} if 0 in frames else {}
-        by_model = frozenset(frames if by_model else ())
-        tags = tuple(replace(tag, frames=range(match.frame, match.frame + 1)) for tag in tags)
-    if not frames and not tags:
+        drawing = _move_to_frame(drawing, match.frame)
+    if not drawing.frames and not drawing.tags:
         return replace(drawing, frames={}, notes=(), fit=None)
-    annotated_frames = [*frames, *(tag.frames.start for tag in tags if tag.frames and not tag.by_player)]
-    location = f"{drawing.file}, {drawing.image or f'frame {min(annotated_frames, default=0)}'}"
+    _check_against_video(drawing, case, size, is_of_image=match.frame is not None)
+    frames = {frame: tuple(map(_normalise_shape, shapes)) for frame, shapes in drawing.frames.items()}
+    return replace(drawing, frames=frames, notes=(*drawing.notes, *match.notes))
+
+
+def _move_to_frame(drawing: Drawing, frame: int) -> Drawing:
+    """Move the annotations of an image, which are on frame 0, to the frame of the video that the image is."""
+    frames = {frame: drawing.frames[0]} if 0 in drawing.frames else {}
+    return replace(
+        drawing,
+        frames=frames,
+        tags=tuple(replace(tag, frames=range(frame, frame + 1)) for tag in drawing.tags),
+        empty_by_model=frozenset(frames if drawing.empty_by_model else ()),
+    )
+
+
+def _check_against_video(drawing: Drawing, case: Case, size: Size, is_of_image: bool) -> None:
+    """Raise a `DataError` if a drawing was made on a video of another size or length."""
+    video = f"the video {case.case_id}"
+    tagged_frames = [tag.frames.start for tag in drawing.tags if tag.frames and not tag.by_player]
+    annotated_frames = [*drawing.frames, *tagged_frames]
     if drawing.size and tuple(drawing.size) != size:
+        location = drawing.image or f"frame {min(annotated_frames, default=0)}"
         raise DataError(
-            f"{location}: it was drawn on {drawing.size[1]} x {drawing.size[0]} pixels, but {video} has {size[1]} x "
-            f"{size[0]}. {_SAME_VIDEO}"
+            f"{drawing.file}, {location}: it was drawn on {drawing.size[1]} x {drawing.size[0]} pixels, but {video} "
+            f"has {size[1]} x {size[0]}. {_SAME_VIDEO_ADVICE}"
         )
     frame_range = f"{video} has frames 0 to {case.frames - 1}"
     if outside_frames := [frame for frame in annotated_frames if not 0 <= frame < case.frames]:
-        raise DataError(f"{drawing.file}: frame {min(outside_frames)} was drawn on, but {frame_range}. {_SAME_VIDEO}")
-    last = drawing.shown[-1] if drawing.shown else 0
-    if match.frame is None and (last >= case.frames or drawing.length not in (None, case.frames)):
-        last = last if drawing.length is None else drawing.length - 1
-        raise DataError(f"{drawing.file} is of a video that ends with frame {last}, but {frame_range}. {_SAME_VIDEO}")
-    return replace(
-        drawing,
-        frames={frame: tuple(map(_normalise_shape, shapes)) for frame, shapes in frames.items()},
-        tags=tags,
-        empty_by_model=by_model,
-        notes=(*drawing.notes, *match.notes),
-    )
+        raise DataError(
+            f"{drawing.file}: frame {min(outside_frames)} was drawn on, but {frame_range}. {_SAME_VIDEO_ADVICE}"
+        )
+    last_shown = drawing.shown[-1] if drawing.shown else 0
+    has_other_length = last_shown >= case.frames or drawing.length not in (None, case.frames)
+    if has_other_length and not is_of_image:
+        last = last_shown if drawing.length is None else drawing.length - 1
+        raise DataError(
+            f"{drawing.file} is of a video that ends with frame {last}, but {frame_range}. {_SAME_VIDEO_ADVICE}"
+        )
 
 
 def _normalise_shape(shape: Shape) -> Shape:
@@ -178,26 +203,34 @@ def _merge_frame(drawings: Sequence[Drawing], frame: int, case: Case, size: Size
     """Merge the shapes that several drawings have on a frame. For each class, manual outlines replace predicted."""
     if len(drawings) == 1:
         return drawings[0].frames[frame]
-    manual_first = sorted(drawings, key=lambda drawing: _is_predicted(drawing, frame))
-    # Of drawings with equal shapes, the first is kept.
-    by_content = {_content_key(drawing.frames[frame]): drawing for drawing in reversed(manual_first)}
-    distinct = list(by_content.values())[::-1]
-    shape_lists = [list(drawing.frames[frame]) for drawing in distinct]
+    distinct_drawings = _drop_identical_drawings(drawings, frame)
+    shape_lists = [list(drawing.frames[frame]) for drawing in distinct_drawings]
     outlined_labels = {shape.label for shapes in shape_lists for shape in shapes if shape.is_outline}
     for label in sorted(outlined_labels - NO_CLASSES):
         is_predicted_by_index = {}  # only the drawings that label this class
-        for index, drawing in enumerate(distinct):
+        for index, drawing in enumerate(distinct_drawings):
             if (is_predicted := _is_class_predicted(drawing, frame, label)) is not None:
                 is_predicted_by_index[index] = is_predicted
-        manual = [index for index, is_predicted in is_predicted_by_index.items() if not is_predicted]
-        preferred = manual or list(is_predicted_by_index)
-        class_shapes = [[shape for shape in shape_lists[index] if shape.label == label] for index in preferred]
-        for index, shapes in zip(preferred[1:], class_shapes[1:], strict=True):
-            if not _are_alike(class_shapes[0], shapes, size):
-                raise _describe_conflict(distinct[preferred[0]], distinct[index], f"{label!r} on frame {frame}", case)
-        for index in is_predicted_by_index.keys() - preferred[:1]:
+        manual_indices = [index for index, is_predicted in is_predicted_by_index.items() if not is_predicted]
+
+        # One drawing supplies the outlines of this class. Those of equal rank must agree with it.
+        chosen_index, *rival_indices = manual_indices or list(is_predicted_by_index)
+        chosen_shapes = [shape for shape in shape_lists[chosen_index] if shape.label == label]
+        for index in rival_indices:
+            rival_shapes = [shape for shape in shape_lists[index] if shape.label == label]
+            if not _are_alike(chosen_shapes, rival_shapes, size):
+                subject = f"{label!r} on frame {frame}"
+                raise _describe_conflict(distinct_drawings[chosen_index], distinct_drawings[index], subject, case)
+        for index in is_predicted_by_index.keys() - {chosen_index}:
             shape_lists[index] = [shape for shape in shape_lists[index] if shape.label != label or not shape.is_outline]
     return tuple(itertools.chain.from_iterable(reversed(shape_lists)))
+
+
+def _drop_identical_drawings(drawings: Sequence[Drawing], frame: int) -> list[Drawing]:
+    """Keep one of the drawings that have the same shapes on a frame: a manual one if there is any, else the first."""
+    manual_first = sorted(drawings, key=lambda drawing: _is_predicted(drawing, frame))
+    by_content = {_make_content_key(drawing.frames[frame]): drawing for drawing in reversed(manual_first)}
+    return list(by_content.values())[::-1]
 
 
 def _describe_conflict(drawing: Drawing, other: Drawing, subject: str, case: Case) -> DataError:
@@ -210,7 +243,7 @@ def _describe_conflict(drawing: Drawing, other: Drawing, subject: str, case: Cas
     return DataError(f"{first} and {second} {conflict}. Remove one, or name the file to use with dataset.annotations.")
 
 
-def _content_key(shapes: Sequence[Shape]) -> object:
+def _make_content_key(shapes: Sequence[Shape]) -> object:
     """Return a key that is equal for two exports of the same annotations."""
     return tuple((shape.label, shape.geometry) for shape in shapes)
 

@@ -1,4 +1,10 @@
-"""Reader of labelme's format, a JSON file for each image, which tools derived from labelme also write."""
+"""Reader of labelme's format, a JSON file for each image, which tools derived from labelme also write.
+
+For example, this gives a `Drawing` of ``0012.png`` with a triangle "cyst" and the tag "benign"::
+
+    {"imagePath": "0012.png", "imageHeight": 100, "imageWidth": 200, "flags": {"benign": true},
+     "shapes": [{"label": "cyst", "shape_type": "polygon", "points": [[10, 10], [30, 10], [20, 25]]}]}
+"""
 
 import math
 import posixpath
@@ -22,37 +28,39 @@ from medvid_standard.annotations.json_files import (
 )
 from medvid_standard.annotations.shapes import Box, Clicks, Ellipse, Geometry, Mask, Point, Shape
 
-_LINES = ("line", "linestrip")
-_EMPTY = "a labelme file without shapes means that its frame shows no object: delete it if the frame is unlabelled"
+_LINE_TYPES = ("line", "linestrip")
+_EMPTY_FILE_NOTE = (
+    "a labelme file without shapes means that its frame shows no object: delete it if the frame is unlabelled"
+)
 
 
 def recognises(file: AnnotationFile, head: bytes) -> bool:
-    """See `medvid_standard.annotations.files.Format`."""
+    """Whether the start of a JSON file, ``head``, has the keys of labelme."""
     key_sets = (("shapes", "imagePath"), ("shapes", "label", "points"), ("imageData", "flags"))
     return any(has_keys(head, *keys) for keys in key_sets)
 
 
 def read(file: AnnotationFile) -> Iterator[Drawing]:
-    """See `medvid_standard.annotations.files.Format`."""
+    """Yield the one drawing of a file. Without any shape or flag, its image is taken to show no object."""
     data = load_json(file)
     with report_damage_in(file):
-        image = _find_image_name(file, data.get("imagePath") or f"{file.name[:-5]}.png")
+        image_name = _find_image_name(file, data.get("imagePath") or f"{file.name[:-5]}.png")
         entries = list(data["shapes"])
         size = read_size(file, data, "imageHeight", "imageWidth")
         tags = tuple(Tag(str(name), range(1)) for name, is_set in (data.get("flags") or {}).items() if is_set)
         is_empty = not entries and not tags  # flags alone classify the image
     shapes = []
-    notes = [_EMPTY] if is_empty else []
+    notes = [_EMPTY_FILE_NOTE] if is_empty else []
     for shape_number, entry in enumerate(entries, 1):
-        with report_damage_in(file, f"shape {shape_number} of the frame {PurePosixPath(image).name}"):
+        with report_damage_in(file, f"shape {shape_number} of the frame {PurePosixPath(image_name).name}"):
             label = str(entry["label"])
             group = entry.get("group_id")
-            if entry.get("shape_type") in _LINES:
+            if entry.get("shape_type") in _LINE_TYPES:
                 notes.append(f"the lines of {label!r} enclose no pixels, and are left out")
                 continue
             shapes.append(Shape(label, _read_geometry(file, entry), track="" if group is None else str(group)))
     frames = {0: tuple(shapes)} if shapes or is_empty else {}
-    drawing = Drawing(file=str(file), image=image, holds_image=bool(data.get("imageData")), size=size)
+    drawing = Drawing(file=str(file), image=image_name, holds_image=bool(data.get("imageData")), size=size)
     yield replace(drawing, frames=frames, tags=tags, notes=tuple(dict.fromkeys(notes)))
 
 

@@ -18,7 +18,9 @@ from medvid_standard.annotations.videos import AnnotatedVideo
 from medvid_standard.datasets.manifest_parts.points import drop_points_outside
 
 WHAT_LANDMARKS_ARE = "Landmarks are skeletons, named keypoints, or single points with a label each."
-_BY_MODEL = "points that a model has placed are learnt and scored like all others: check them in the annotation tool"
+_PREDICTED_POINTS_NOTE = (
+    "points that a model has placed are learnt and scored like all others: check them in the annotation tool"
+)
 
 
 def name_landmarks(videos: Sequence[AnnotatedVideo], is_requested: bool, notes: list[Note]) -> dict[str, str]:
@@ -28,16 +30,20 @@ def name_landmarks(videos: Sequence[AnnotatedVideo], is_requested: bool, notes: 
     are landmarks only if landmarks were requested or the points form a skeleton.
     """
     shapes = [shape for video in videos for shape in video.drawing.shapes]
-    counts = {(shape.label, len(shape.geometry.inside)) for shape in shapes if isinstance(shape.geometry, Clicks)}
-    prompts = {label for label, count in counts if count != 1}
-    labels = {label for label, _ in counts} - prompts
-    if prompts:
+    click_counts = {(shape.label, len(shape.geometry.inside)) for shape in shapes if isinstance(shape.geometry, Clicks)}
+    prompt_labels = {label for label, count in click_counts if count != 1}
+    point_labels = {label for label, _ in click_counts} - prompt_labels
+    if prompt_labels:
         notes.append(
-            f"the label {join_truncated(sorted(prompts))} is no landmark, since not all of its shapes are single points"
+            f"the label {join_truncated(sorted(prompt_labels))} is no landmark, since not all of its shapes are single "
+            "points"
         )
-    if not labels or (prompts and not is_requested and not any(SEPARATOR in label for label in labels)):
+    has_skeleton = any(SEPARATOR in label for label in point_labels)
+    may_be_prompts = prompt_labels and not is_requested and not has_skeleton
+    if not point_labels or may_be_prompts:
         return {}
-    names = {label: label.rpartition(SEPARATOR)[2] for label in videos[0].drawing.classes if label in labels}
+    # The point "hand::thumb" of a skeleton is called "thumb", or "hand-thumb" if names would collide.
+    names = {label: label.rpartition(SEPARATOR)[2] for label in videos[0].drawing.classes if label in point_labels}
     are_distinct = len(set(names.values())) == len(names)
     return names if are_distinct else {label: label.replace(SEPARATOR, "-") for label in names}
 
@@ -61,8 +67,8 @@ def add_landmarks(video: AnnotatedVideo, names: Mapping[str, str], interpolated:
                     "and medvid follows only one. Keep one, or give them different labels if they look different. To "
                     "make masks of clicks, use medvid-run annotate."
                 )
-            if shape.origin == "model" and _BY_MODEL not in notes:
-                notes.append(_BY_MODEL)
+            if shape.origin == "model" and _PREDICTED_POINTS_NOTE not in notes:
+                notes.append(_PREDICTED_POINTS_NOTE)
         if frame_points:
             points_by_frame[frame] = tuple(frame_points.get(label, (math.nan, math.nan)) for label in names)
     points_by_frame = drop_points_outside(points_by_frame, video.size, location, notes)

@@ -1,4 +1,13 @@
-"""Convert annotated outlines to segmentation masks. They are rasterised when they are read."""
+"""Convert annotated outlines to segmentation masks.
+
+A *label* is the name of a shape in an annotation file, and a *class* is a value of the mask. They are usually the same,
+but ``dataset.classes`` can select some labels, and ``dataset.mask_nonzero`` merges all into one class. An *outline* is
+a shape that encloses an object's pixels, such as a polygon; boxes and clicks are not.
+
+`choose_classes` maps labels to classes for the whole data set. For each video, `select_shapes` then keeps the frames
+that count as labelled, and `add_masks` attaches them to its case. No mask is stored: `read_drawn` rasterises the
+outlines when they are read.
+"""
 
 import hashlib
 from collections.abc import Mapping, Sequence
@@ -18,7 +27,9 @@ from medvid_standard.annotations.shapes import Shape
 from medvid_standard.annotations.videos import AnnotatedVideo
 from medvid_standard.datasets.listing import Listing
 
-_BOXES = "frames with a box or clicks in place of an outline are unlabelled: medvid-run annotate makes masks of them"
+_BOXES_NOTE = (
+    "frames with a box or clicks in place of an outline are unlabelled: medvid-run annotate makes masks of them"
+)
 
 
 @dataclass(frozen=True)
@@ -39,78 +50,89 @@ def choose_classes(videos: Sequence[AnnotatedVideo], config: AnnotationsConfig, 
         DataError: nothing was outlined. ConfigError: the settings do not fit the labels.
     """
     shapes = [shape for video in videos for shape in video.drawing.shapes]
-    declared = videos[0].drawing.classes if videos else ()
+    declared_labels = videos[0].drawing.classes if videos else ()
     annotated_labels = {shape.label for shape in shapes}
-    with_outline = {shape.label for shape in shapes if shape.is_outline}
-    outlined = [label for label in declared if label in with_outline]
+    labels_with_outline = {shape.label for shape in shapes if shape.is_outline}
+    outlined_labels = [label for label in declared_labels if label in labels_with_outline]
     has_frames = any(video.drawing.frames for video in videos)
-    if shapes and not outlined:
+    if shapes and not outlined_labels:
         raise DataError(
             f"The annotations of {listing.root} are boxes or clicks, and training needs masks or landmarks. "
             f"{WHAT_LANDMARKS_ARE} Make masks with: medvid-run annotate {shell_quote(listing.root)}"
         )
     new_data = NewData.get_current()
     if new_data and has_frames and not shapes:  # a model may be tested on frames that were all marked as empty
-        return {name: name for name in declared or new_data.list_classes("segmentation") if name != BACKGROUND}
-    if not declared or (listing.notes and not has_frames):
+        return {name: name for name in declared_labels or new_data.list_classes("segmentation") if name != BACKGROUND}
+    if not declared_labels or (listing.notes and not has_frames):
         notes_text = "; ".join(map(str, listing.notes))
         advice = (
             f"This was found: {notes_text}" if notes_text else "Name the exported file with dataset.annotations=PATH"
         )
         raise DataError(f"No outline or label was drawn on the videos at {listing.root}. {advice}.")
 
-    class_of = map_requested_labels(config, declared, outlined)
-    if not class_of and not config.mask_nonzero:
-        class_of = {label: label for label in declared if label in outlined or label not in annotated_labels}
-        if unused := [label for label in class_of if label not in outlined]:
+    class_by_label = map_requested_labels(config, declared_labels, outlined_labels)
+    if not class_by_label and not config.mask_nonzero:
+        class_by_label = {
+            label: label for label in declared_labels if label in outlined_labels or label not in annotated_labels
+        }
+        if unused_labels := [label for label in class_by_label if label not in outlined_labels]:
             listing.inform(
-                f"nothing was outlined for the label {join_truncated(unused)}: choose with dataset.classes=[…]"
+                f"nothing was outlined for the label {join_truncated(unused_labels)}: choose with dataset.classes=[…]"
             )
-        if box_only_labels := [label for label in declared if label not in class_of]:
+        if box_only_labels := [label for label in declared_labels if label not in class_by_label]:
             listing.inform(
                 f"the label {join_truncated(box_only_labels)} has boxes or clicks only, and is no class of the masks"
             )
-    if len(set(class_of.values())) >= UNLABELLED:
-        raise ConfigError(f"Masks hold {UNLABELLED - 1} labels at most, not {len(class_of)}. Set dataset.classes=[…].")
-    return class_of
+    if len(set(class_by_label.values())) >= UNLABELLED:
+        raise ConfigError(
+            f"Masks hold {UNLABELLED - 1} labels at most, not {len(class_by_label)}. Set dataset.classes=[…]."
+        )
+    return class_by_label
 
 
-def map_requested_labels(config: AnnotationsConfig, declared: Sequence[str], used: Sequence[str]) -> dict[str, str]:
+def map_requested_labels(
+    config: AnnotationsConfig, declared_labels: Sequence[str], used_labels: Sequence[str]
+) -> dict[str, str]:
     """Return the labels that the settings request, each with the name of its class; empty if they request none."""
     requested = [name for name in config.classes if name.lower() != BACKGROUND]
     if config.mask_nonzero:
         if len(requested) > 1:
             raise ConfigError("dataset.mask_nonzero=true makes one class of all labels: give dataset.classes one name.")
-        names = requested or used
-        return dict.fromkeys(used, names[0] if len(names) == 1 else "foreground")
+        names = requested or used_labels
+        return dict.fromkeys(used_labels, names[0] if len(names) == 1 else "foreground")
     for name in requested:
-        if declared and name not in declared:
+        if declared_labels and name not in declared_labels:
             raise ConfigError(
-                f"dataset.classes: the files have no label {name!r}, but {join_truncated(declared, 20)}."
-                f"{did_you_mean(name, declared)}"
+                f"dataset.classes: the files have no label {name!r}, but {join_truncated(declared_labels, 20)}."
+                f"{did_you_mean(name, declared_labels)}"
             )
     return {name: name for name in requested}
 
 
-def drop_incomplete_outlines(drawing: Drawing, class_of: Mapping[str, str]) -> Drawing:
+def drop_incomplete_outlines(drawing: Drawing, class_by_label: Mapping[str, str]) -> Drawing:
     """Drop the outlines of frames on which a label has only a box. Call this before merging labels, which hides it."""
     frames = dict(drawing.frames)
     for frame, shapes in drawing.frames.items():
         outlined = {shape.label for shape in shapes if shape.is_outline}
-        if any(shape.label in class_of and shape.label not in outlined for shape in shapes):
+        if any(shape.label in class_by_label and shape.label not in outlined for shape in shapes):
             frames[frame] = tuple(shape for shape in shapes if not shape.is_outline)
     return replace(drawing, frames=frames)
 
 
-def select_shapes(drawing: Drawing, class_of: Mapping[str, str], config: AnnotationsConfig) -> Drawing:
-    """Return a drawing with the shapes and frames that the settings choose, under the names of their classes."""
-    names = {**class_of, IGNORE: IGNORE}
+def select_shapes(drawing: Drawing, class_by_label: Mapping[str, str], config: AnnotationsConfig) -> Drawing:
+    """Return a drawing with the shapes and frames that the settings choose, under the names of their classes.
+
+    With ``dataset.mask_empty=absent``, the frames of an outlined video that the annotator saw and left without shapes
+    are added as empty.
+    """
+    names = {**class_by_label, IGNORE: IGNORE}
     frames = {}
     for frame, shapes in drawing.frames.items():
-        if frame in drawing.ended and drawing.ended[frame].isdisjoint(class_of) and config.mask_empty != "absent":
-            continue  # only the tracks of other labels end here
+        do_only_other_tracks_end = frame in drawing.ended and drawing.ended[frame].isdisjoint(class_by_label)
+        if do_only_other_tracks_end and config.mask_empty != "absent":
+            continue
         # The outline of a label that is not used still hides what lies behind it.
-        relevant_shapes = (shape for shape in shapes if shape.label in class_of or shape.is_outline)
+        relevant_shapes = (shape for shape in shapes if shape.label in class_by_label or shape.is_outline)
         renamed_shapes = tuple(replace(shape, label=names.get(shape.label, BACKGROUND)) for shape in relevant_shapes)
         if _is_labelled(renamed_shapes, was_marked_empty=not shapes, config=config):
             frames[frame] = renamed_shapes
@@ -118,11 +140,12 @@ def select_shapes(drawing: Drawing, class_of: Mapping[str, str], config: Annotat
     if config.mask_empty != "absent" or not selected.outlined:
         return selected
     unannotated_frames = [frame for frame in drawing.list_seen_frames() if frame not in drawing.frames]
-    by_model = unannotated_frames if selected.outlined == selected.model_labelled else ()
+    are_all_predicted = selected.outlined == selected.model_labelled
+    empty_by_model = unannotated_frames if are_all_predicted else ()
     return replace(
         drawing,
         frames={**dict.fromkeys(unannotated_frames, ()), **frames},
-        empty_by_model=drawing.empty_by_model.union(by_model),
+        empty_by_model=drawing.empty_by_model.union(empty_by_model),
     )
 
 
@@ -140,19 +163,24 @@ def _is_labelled(shapes: Sequence[Shape], was_marked_empty: bool, config: Annota
 
 def list_untracked_classes(drawing: Drawing) -> list[str]:
     """Return the classes that are outlined without a track, and not on every frame with an interpolated outline."""
-    frames = [drawing.frames[frame] for frame in drawing.outlined]
-    objects = [[shape for shape in shapes if shape.label not in NO_CLASSES] for shapes in frames]
-    interpolated = [shapes for shapes in objects if any(shape.origin == "interpolated" for shape in shapes)]
-    interpolated_labels = [{shape.label for shape in shapes} for shapes in interpolated]
-    used = {shape.label for shapes in objects for shape in shapes}
-    tracked = {shape.label for shapes in objects for shape in shapes if shape.track}
-    return sorted(label for label in used - tracked if any(label not in labels for labels in interpolated_labels))
+    objects_by_frame = [
+        [shape for shape in drawing.frames[frame] if shape.label not in NO_CLASSES] for frame in drawing.outlined
+    ]
+    interpolated_label_sets = [
+        {shape.label for shape in shapes}
+        for shapes in objects_by_frame
+        if any(shape.origin == "interpolated" for shape in shapes)
+    ]
+    used_labels = {shape.label for shapes in objects_by_frame for shape in shapes}
+    tracked_labels = {shape.label for shapes in objects_by_frame for shape in shapes if shape.track}
+    untracked_labels = used_labels - tracked_labels
+    return sorted(label for label in untracked_labels if any(label not in labels for labels in interpolated_label_sets))
 
 
 def add_masks(case: Case, drawing: Drawing, classes: tuple[str, ...]) -> Case:
     """Return a case with the masks of a drawing; the ``classes`` begin with the background."""
-    labelled = drawing.outlined
-    frames = {frame: tuple(shape for shape in drawing.frames[frame] if shape.is_outline) for frame in labelled}
+    labelled_frames = drawing.outlined
+    frames = {frame: tuple(shape for shape in drawing.frames[frame] if shape.is_outline) for frame in labelled_frames}
     digest = hashlib.sha256(ascii((drawing.size, classes)).encode())  # stored fingerprints depend on these very texts
     for frame, shapes in frames.items():
         geometries = [(shape.label, tuple(vars(shape.geometry).values())) for shape in shapes]
@@ -164,13 +192,13 @@ def add_masks(case: Case, drawing: Drawing, classes: tuple[str, ...]) -> Case:
         ignore=UNLABELLED,
         options=Outlines(digest.hexdigest(), outlines),
     )
-    boxes = [_BOXES] if len(labelled) < len(drawing.frames) else []
+    box_notes = [_BOXES_NOTE] if len(labelled_frames) < len(drawing.frames) else []
     return replace(
         case,
         streams={**case.streams, "mask": source},
-        labelled=None if len(labelled) == case.frames else labelled,
+        labelled=None if len(labelled_frames) == case.frames else labelled_frames,
         model_labelled=drawing.model_labelled,
-        notes=(*case.notes, *drawing.notes, *boxes),
+        notes=(*case.notes, *drawing.notes, *box_notes),
     )
 
 

@@ -1,4 +1,12 @@
-"""Group loose images into one clip per source video, however an annotation tool has distributed them into folders."""
+"""Group loose images into one clip per source video, however an annotation tool has distributed them into folders.
+
+Exports often mix the frames of several videos in one folder, and spread one video over the folders of several splits::
+
+    train/scan1_0001.png   train/scan1_0002.png   train/scan2_0001.png   valid/scan1_0003.png
+
+`divide_folder` separates ``scan1`` from ``scan2`` within a folder. `join_splits` then reunites the three frames of
+``scan1``, so that one video is not both trained and validated on.
+"""
 
 import os
 import re
@@ -35,25 +43,30 @@ def divide_folder(media: Media) -> list[Media]:
     folder = media.paths[0].parent
     names = [path.stem for path in media.paths]
     prefixes = {prefix[0] for name in names if (prefix := UPLOAD_PREFIX.match(name))}
-    if len(prefixes) == len(names) and re.search("[a-f]", "".join(prefixes)):
+    # Upload prefixes are random, so they all differ, and contain letters, unlike dates and record numbers.
+    has_upload_prefixes = len(prefixes) == len(names) and re.search("[a-f]", "".join(prefixes))
+    if has_upload_prefixes:
         names = [UPLOAD_PREFIX.sub("", name) for name in names]
     parsed = [parse_image_name(name) for name in names]
-    if 2 * parsed.count(None) > len(parsed):
+    are_most_unnumbered = 2 * parsed.count(None) > len(parsed)
+    if are_most_unnumbered:
         return [media]
     tasks = _list_cvat_tasks(folder)
-    video_of = {}
-    order = {}
+    video_by_path = {}
+    sort_key_by_path = {}
     for path, name, video_and_number in zip(media.paths, names, parsed, strict=True):
         video, number = video_and_number or (re.sub(ADDED_BY_ROBOFLOW, "", name), 0)
         video = video or next((task for task, frames in tasks.items() if number in frames), "")
-        video_of[path] = video
-        order[path] = (natural_key(video), number, path)
-    videos = group_series(sorted(media.paths, key=order.__getitem__), video_of)
-    if not (tasks or _is_split_folder(folder) or are_named_videos(videos)) or list(videos) == [""]:
+        video_by_path[path] = video
+        sort_key_by_path[path] = (natural_key(video), number, path)
+    videos = group_series(sorted(media.paths, key=sort_key_by_path.__getitem__), video_by_path)
+    may_mix_videos = tasks or _is_split_folder(folder) or are_named_videos(videos)
+    has_no_video_names = list(videos) == [""]
+    if not may_mix_videos or has_no_video_names:
         return [media]
-    index_of = {path: index for index, path in enumerate(media.paths)}
+    index_by_path = {path: index for index, path in enumerate(media.paths)}
     clips = [replace(media, paths=tuple(paths), label=video) for video, paths in videos.items()]
-    return sorted(clips, key=lambda clip: min(map(index_of.__getitem__, clip.paths)))
+    return sorted(clips, key=lambda clip: min(map(index_by_path.__getitem__, clip.paths)))
 
 
 def _is_split_folder(folder: Path) -> bool:
@@ -74,14 +87,17 @@ def join_splits(cases: Sequence[Case], root: Path) -> list[Case]:
 
     Images of one video that lie in several splits become one clip, which has no split.
     """
-    videos: dict[str, list[Case]] = {}
+    # The key of a clip that may be merged is its video's name after a "/", which keeps it apart from the case ids.
+    clips_by_key: dict[str, list[Case]] = {}
     for case in (_assign_split_and_patient(case, root) for case in cases):
         is_in_split_folder = case.split is not None and case.streams["video"].reader == "frames"
-        videos.setdefault(
-            f"/{_strip_generic_folders(case.case_id)}" if is_in_split_folder else case.case_id, []
-        ).append(case)
+        key = f"/{_strip_generic_folders(case.case_id)}" if is_in_split_folder else case.case_id
+        clips_by_key.setdefault(key, []).append(case)
     existing_ids = {case.case_id for case in cases}
-    return [case for name, clips in videos.items() for case in _merge_clips(clips, name[1:] or root.name, existing_ids)]
+    merged_cases = []
+    for key, clips in clips_by_key.items():
+        merged_cases += _merge_clips(clips, key[1:] or root.name, existing_ids)
+    return merged_cases
 
 
 def _strip_generic_folders(name: str) -> str:
@@ -89,6 +105,7 @@ def _strip_generic_folders(name: str) -> str:
 
 
 def _assign_split_and_patient(case: Case, root: Path) -> Case:
+    """Return a case with the split that one of its folders names, and with its patient as ``group_id``."""
     source = case.streams["video"]
     folder = Path(source.paths[0]).parent
     split = next((SPLITS[name.lower()] for name in folder.relative_to(root).parts if name.lower() in SPLITS), None)
@@ -110,10 +127,11 @@ def _merge_clips(cases: list[Case], name: str, existing_ids: set[str]) -> list[C
         for case in cases
     ]
     numbers_by_clip = [{path: name[1] for path, name in clip_names.items() if name} for clip_names in parsed]
-    number_of = {path: number for numbers in numbers_by_clip for path, number in numbers.items()}
-    are_disjoint = len(set(number_of.values())) == sum(len(set(numbers.values())) for numbers in numbers_by_clip)
-    if not are_disjoint or len(number_of) < sum(case.frames for case in cases):
+    number_by_path = {path: number for numbers in numbers_by_clip for path, number in numbers.items()}
+    are_disjoint = len(set(number_by_path.values())) == sum(len(set(numbers.values())) for numbers in numbers_by_clip)
+    are_all_numbered = len(number_by_path) >= sum(case.frames for case in cases)
+    if not are_disjoint or not are_all_numbered:
         return cases
-    paths = sorted(number_of, key=lambda path: (number_of[path], os.path.basename(path)))
+    paths = sorted(number_by_path, key=lambda path: (number_by_path[path], os.path.basename(path)))
     case_id = cases[0].case_id if name in existing_ids else name
     return [Media("frames", tuple(map(Path, paths))).case(case_id, cases[0].group_id)]

@@ -1,4 +1,9 @@
-"""Read 3D Slicer's .seg.nrrd files and label maps, with time as their third axis or as the axis of a sequence."""
+"""Read 3D Slicer's .seg.nrrd files and label maps, with time as their third axis or as the axis of a sequence.
+
+A file is matched to its video by its name: ``scan.seg.nrrd`` and ``scan_mask.nrrd`` belong to ``scan``. A single slice
+whose name ends with a number, such as ``scan_0012.seg.nrrd``, belongs to the image of that name. Files that medvid has
+predicted also name their video, in `VIDEO_TAG`.
+"""
 
 import functools
 import re
@@ -27,12 +32,12 @@ _MASK_SUFFIX = re.compile(
 
 
 def recognises(file: AnnotationFile, head: bytes) -> bool:
-    """See `medvid_standard.annotations.files.Format`."""
+    """Whether a file is a segmentation or a label map; in an archive, judging by its name alone."""
     return file.name.lower().endswith(".seg.nrrd") if file.member else nrrd.is_segmentation(str(file.path))
 
 
 def read(file: AnnotationFile) -> Iterator[Drawing]:
-    """See `medvid_standard.annotations.files.Format`."""
+    """Yield the drawing of a video or an image; none if the file has no pixels."""
     if file.member:
         raise DataError(f"{file} is in an archive, from which 3D Slicer's files are not read. Unpack it.")
     file_header = header(str(file.path))
@@ -44,10 +49,12 @@ def read(file: AnnotationFile) -> Iterator[Drawing]:
     video = unquote(segment_list[0].tags.get(VIDEO_TAG, "")) if segment_list else ""
     if file.name == f"{file_stem(video)}.seg.nrrd":  # under another name, it may have served as a template
         base = replace(base, video=video)
-    lengths = find_reference_grid(file_header).lengths
-    if not base.video and lengths and lengths[2] == 1 and time_axis(file_header) is None and re.search(r"\d$", name):
+    lengths = find_reference_grid(file_header).lengths  # width, height and depth of the annotated volume
+    may_name_an_image = not base.video and re.search(r"\d$", name)
+    if may_name_an_image and lengths and lengths[2] == 1 and time_axis(file_header) is None:
         size = lengths[1], lengths[0]
-        yield _read_masks(replace(base, image=f"{name}.png"), file_header, Source(reader="frames", paths=()), 1, size)
+        image_drawing = replace(base, image=f"{name}.png")
+        yield _read_masks(image_drawing, file_header, Source(reader="frames", paths=()), num_frames=1, size=size)
     else:
         yield replace(base, fit=functools.partial(_fit_to_video, base, str(file.path)))
 
@@ -64,7 +71,7 @@ def _fit_to_video(base: Drawing, path: str, case: Case) -> Drawing:
 
 def _read_masks(base: Drawing, file_header: Header, video: Source, num_frames: int, size: Size) -> Drawing:
     frames = {}
-    empty = set()
+    empty_by_model = set()
     placement = place_nrrd(file_header, video, num_frames, size)
     for frame, masks, is_predicted in iter_labelled_frames(file_header, placement, num_frames):
         origin: Origin = "model" if is_predicted else "drawn"
@@ -73,5 +80,5 @@ def _read_masks(base: Drawing, file_header: Header, video: Source, num_frames: i
             for segment, mask in masks
         )
         if is_predicted and not masks:
-            empty.add(frame)
-    return replace(base, size=size, frames=frames, empty_by_model=frozenset(empty))
+            empty_by_model.add(frame)
+    return replace(base, size=size, frames=frames, empty_by_model=frozenset(empty_by_model))

@@ -1,4 +1,9 @@
-"""Rewrite the skeletons of CVAT and COCO as single points, each with its own label, and drop all other shapes."""
+"""Rewrite the skeletons of CVAT and COCO as single points, each with its own label, and drop all other shapes.
+
+A skeleton is an object with named keypoints. One called "hand" with the keypoints "thumb" and "wrist" becomes two
+points, labelled ``hand::thumb`` and ``hand::wrist``. The result is still in the file's format, so that its usual reader
+can read it.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
@@ -18,9 +23,9 @@ def split_cvat_skeletons(elements: Iterable[Element]) -> Iterator[Element]:
                 parent = element
                 if element.tag == "track":
                     parent = tracks.setdefault(label, Element("track", element.attrib, label=label))
-                outside = max(skeleton.get("outside", "0"), point.get("outside", "0"))
+                outside = max(skeleton.get("outside", "0"), point.get("outside", "0"))  # "1" if either is hidden
                 SubElement(parent, "points", skeleton.attrib | point.attrib, label=label, outside=outside)
-        if element.tag != "meta":
+        if element.tag != "meta":  # keep only points; those that are outside matter only in a track, which they end
             points = element.findall("points")
             element[:] = [point for point in points if element.tag == "track" or point.get("outside") != "1"]
         yield from tracks.values() or [element]

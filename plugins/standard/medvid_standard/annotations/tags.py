@@ -1,9 +1,23 @@
-"""Convert tags to video labels and frame labels: CVAT's tags, labelme's flags, and Label Studio's choices."""
+"""Convert tags to video labels and frame labels: CVAT's tags, labelme's flags, and Label Studio's choices.
+
+A `Tag` is a class name on a whole video, or on a range of its frames. Some tools can tag frames only, so unless
+``dataset.tags`` decides it, the kind of label is inferred:
+
+- If each video has its tags on a single frame, or on nearly all frames, they are *video labels*: "benign" on frame 0
+  labels the whole video. With at most one per video they make a classification output, else a multilabel one.
+- Otherwise they are *frame labels*: "systole" on frames 0 to 9 and "diastole" on 10 to 29 label these frames.
+
+Label Studio's *timeline* labels count the frames of its video player, whose rate need not be the video's, and its
+labels of the sound track count seconds. Both are converted to video frames first.
+
+Functions with a ``notes`` parameter append to it what they assumed, for the user.
+"""
 
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from statistics import median_low
+from typing import NamedTuple
 
 from medvid.cohort.new_data import NewData
 from medvid_core.data.cases import Case
@@ -39,6 +53,15 @@ _UNKNOWN_PLAYER_RATE = Remark(
 )
 _DEFAULT_FPS = 24.0  # Label Studio's frameRate if the labelling configuration sets none
 _TEMPLATE_FPS = 25.0  # that of its templates
+_ROUNDING_TOLERANCE = 1e-6  # keeps floating-point error from rounding a whole frame number up to the next
+
+
+class _Timeline(NamedTuple):
+    """Where the last timeline label of a video ends, in the player's frames, and the video's length and rate."""
+
+    end: int
+    num_frames: int
+    fps: float
 
 
 def add_labels(
@@ -58,43 +81,21 @@ def add_labels(
             f"{did_you_mean(unknown[0], tag_names)}"
         )
     if config.tags == "none" or not tag_names:
-        unused = "labels" if config.tags == "none" else "tags"
-        notes += describe_unused(config, "tags", unused, "untagged", "unmarked", "timeline_fps")
+        unused_setting = "labels" if config.tags == "none" else "tags"
+        notes += describe_unused(config, "tags", unused_setting, "untagged", "unmarked", "timeline_fps")
         return list(videos), []
-    new_data = NewData.get_current()
-    if new_data and (trained_labels := set(new_data.of_run.get("labels", ()))):
-        label_sets = ({tag.label for tag in video.drawing.tags} for video in videos)
-        # Further tags beside the trained ones describe something else, such as quality.
-        if any(labels & trained_labels and labels - trained_labels for labels in label_sets):
-            config = replace(config, **new_data.inherit("labels"))
+    config = _inherit_labels(videos, config)
     names = config.labels or tag_names
 
-    default_fps = 0.0
-    if not any(tag.by_player and tag.label in names for video in videos for tag in video.drawing.tags):
-        notes += describe_unused(config, "timeline labels", "timeline_fps")
-    elif config.timeline_fps < 0 and config.tags != "video":
-        default_fps = _detect_player_rate(videos, notes)
-    tags_by_video = [
-        [_to_video_frames(tag, video.case, config, default_fps) for tag in video.drawing.tags if tag.label in names]
-        for video in videos
-    ]
+    tags_by_video = _select_tags(videos, names, config, notes)
     is_scope_set = config.tags or config.untagged or config.unmarked == "background"
     are_video_labels = not is_scope_set and all(map(_are_video_labels, tags_by_video, videos, strict=False))
     if are_video_labels and any(tag.frames is not None for tags in tags_by_video for tag in tags):
         notes.append(_TAGS_LABEL_VIDEO)
     if are_video_labels or config.tags == "video":
-        tags_by_video = [[Tag(tag.label) for tag in tags] for tags in tags_by_video]
+        tags_by_video = [[Tag(tag.label) for tag in tags] for tags in tags_by_video]  # without their frames
 
-    cases = [video.case for video in videos]
-    outputs = []
-    video_labels = [{tag.label for tag in tags if tag.frames is None} for tags in tags_by_video]
-    if classes := _list_classes(names, set[str]().union(*video_labels)):
-        has_single_labels = all(len(labels) <= 1 for labels in video_labels)
-        is_exclusive = has_single_labels and not (new_data and new_data.list_classes("multilabel"))
-        outputs.append(
-            OutputSpec(name="label", task="classification" if is_exclusive else "multilabel", classes=classes)
-        )
-        cases = [_label_video(case, labels, outputs[0]) for case, labels in zip(cases, video_labels, strict=True)]
+    cases, outputs = _label_videos([video.case for video in videos], tags_by_video, names)
     if frame_labels := {tag.label for tags in tags_by_video for tag in tags if tag.frames is not None}:
         used_names = [name for name in names if name in frame_labels]
         classes = tuple(dict.fromkeys(filter(None, (config.untagged, *used_names))))
@@ -105,26 +106,73 @@ def add_labels(
     return [replace(video, case=case) for video, case in zip(videos, cases, strict=True)], outputs
 
 
-def _detect_player_rate(videos: Sequence[AnnotatedVideo], notes: list[Note]) -> float:
-    """Infer the player's rate for timelines without one: at it, most end with their video, and none after it.
+def _inherit_labels(videos: Sequence[AnnotatedVideo], config: AnnotationsConfig) -> AnnotationsConfig:
+    """When a trained model is tested, take ``dataset.labels`` from its run if a video mixes these tags with others.
 
-    0 stands for each video's own frame rate.
+    The other tags then describe something else, such as quality.
+    """
+    new_data = NewData.get_current()
+    if new_data and (trained_labels := set(new_data.of_run.get("labels", ()))):
+        label_sets = ({tag.label for tag in video.drawing.tags} for video in videos)
+        if any(labels & trained_labels and labels - trained_labels for labels in label_sets):
+            return replace(config, **new_data.inherit("labels"))
+    return config
+
+
+def _select_tags(
+    videos: Sequence[AnnotatedVideo], names: Sequence[str], config: AnnotationsConfig, notes: list[Note]
+) -> list[list[Tag]]:
+    """Return the tags of each video that have one of these names, with their ranges in video frames."""
+    has_timeline_labels = any(tag.by_player and tag.label in names for video in videos for tag in video.drawing.tags)
+    is_rate_set = config.timeline_fps >= 0
+    default_fps = 0.0
+    if not has_timeline_labels:
+        notes += describe_unused(config, "timeline labels", "timeline_fps")
+    elif not is_rate_set and config.tags != "video":
+        default_fps = _detect_player_rate(videos, notes)
+    return [
+        [_to_video_frames(tag, video.case, config, default_fps) for tag in video.drawing.tags if tag.label in names]
+        for video in videos
+    ]
+
+
+def _label_videos(
+    cases: list[Case], tags_by_video: Sequence[Sequence[Tag]], names: Sequence[str]
+) -> tuple[list[Case], list[OutputSpec]]:
+    """Return the cases with their video labels, and the output for these; no output if there are none."""
+    label_sets = [{tag.label for tag in tags if tag.frames is None} for tags in tags_by_video]
+    classes = _list_classes(names, set[str]().union(*label_sets))
+    if not classes:
+        return cases, []
+    new_data = NewData.get_current()
+    is_model_multilabel = new_data and new_data.list_classes("multilabel")
+    is_exclusive = all(len(labels) <= 1 for labels in label_sets) and not is_model_multilabel
+    output = OutputSpec(name="label", task="classification" if is_exclusive else "multilabel", classes=classes)
+    return [_label_video(case, labels, output) for case, labels in zip(cases, label_sets, strict=True)], [output]
+
+
+def _detect_player_rate(videos: Sequence[AnnotatedVideo], notes: list[Note]) -> float:
+    """Infer the player's frame rate for timelines that do not reveal it; 0 stands for each video's own rate.
+
+    A rate fits if, within one frame, most timelines end with their video and none ends after it. For example, labels
+    that end at frame 240 of a video of 10 s at 30 fps were counted at 24 fps.
     """
     timelines = []
     for video in videos:
         ends = [tag.frames.stop for tag in video.drawing.tags if tag.frames and tag.by_player and not tag.player_fps]
         if ends and video.case.fps:
-            timelines.append((max(ends), video.case.frames, video.case.fps))
-    errors = {}
+            timelines.append(_Timeline(max(ends), video.case.frames, video.case.fps))
+    error_by_rate = {}
     for rate in (0.0, _DEFAULT_FPS, _TEMPLATE_FPS):
-        overruns = [end - frames * (rate or fps) / fps for end, frames, fps in timelines]
+        overruns = [end - num_frames * (rate or fps) / fps for end, num_frames, fps in timelines]
         if overruns and max(overruns) <= 1 and median_low(overruns) > -1:
-            errors[rate] = sum(map(abs, overruns))
-    if errors:
-        return min(errors, key=errors.__getitem__)
+            error_by_rate[rate] = sum(map(abs, overruns))
+    if error_by_rate:
+        return min(error_by_rate, key=error_by_rate.__getitem__)
     if (new_data := NewData.get_current()) and new_data.of_run.get("timeline_fps"):
         return float(new_data.inherit("timeline_fps")["timeline_fps"])
-    if any(end * abs(fps / _DEFAULT_FPS - 1) >= 1 for end, _, fps in timelines):  # the default would move a label
+    would_default_move_a_label = any(timeline.end * abs(timeline.fps / _DEFAULT_FPS - 1) >= 1 for timeline in timelines)
+    if would_default_move_a_label:
         notes.append(_UNKNOWN_PLAYER_RATE)
     return 0.0
 
@@ -138,28 +186,30 @@ def _to_video_frames(tag: Tag, case: Case, config: AnnotationsConfig, default_fp
     if tag.frames is None or not tag.by_player:
         return tag
     rate = config.timeline_fps if config.timeline_fps >= 0 else tag.player_fps or default_fps
-    ratio = case.fps / rate if case.fps and rate else 1.0
-    start, stop = (math.ceil(frame * ratio - 1e-6) for frame in (tag.frames.start, tag.frames.stop))
+    ratio = case.fps / rate if case.fps and rate else 1.0  # video frames per player frame
+    start = math.ceil(tag.frames.start * ratio - _ROUNDING_TOLERANCE)
+    stop = math.ceil(tag.frames.stop * ratio - _ROUNDING_TOLERANCE)
     if stop > case.frames + math.ceil(ratio):
         raise DataError(
             f"The timeline label {tag.label!r} ends with frame {tag.frames.stop}, but the video {case.case_id} has "
             f"{case.frames} frames. Give the frameRate of the labelling configuration with dataset.timeline_fps."
         )
+    # The range keeps at least one frame, and stays within the video.
     return replace(tag, frames=range(min(start, case.frames - 1), min(max(stop, start + 1), case.frames)))
 
 
 def _are_video_labels(tags: Sequence[Tag], video: AnnotatedVideo) -> bool:
     """Whether all tags of a video are on the same single frame, or each is on nearly all frames that were shown."""
-    frames: dict[str, set[int]] = {}
+    frames_by_label: dict[str, set[int]] = {}
     for tag in tags:
         if tag.by_player or tag.seconds:
             return False
         if tag.frames is not None:
-            frames.setdefault(tag.label, set()).update(tag.frames)
-    tagged = set[int]().union(*frames.values())
-    seen = tagged.union(video.drawing.list_seen_frames())
-    min_frames = max(len(seen) - SLACK_FRAMES, NEARLY_ALL * len(seen))
-    return len(tagged) <= 1 or all(len(tagged_frames) >= min_frames for tagged_frames in frames.values())
+            frames_by_label.setdefault(tag.label, set()).update(tag.frames)
+    tagged_frames = set[int]().union(*frames_by_label.values())
+    seen_frames = tagged_frames.union(video.drawing.list_seen_frames())
+    min_frames = max(len(seen_frames) - SLACK_FRAMES, NEARLY_ALL * len(seen_frames))
+    return len(tagged_frames) <= 1 or all(len(frames) >= min_frames for frames in frames_by_label.values())
 
 
 def _list_classes(order: Iterable[str], used: set[str]) -> tuple[str, ...]:
@@ -182,36 +232,38 @@ def _label_video(case: Case, tags: set[str], output: OutputSpec) -> Case:
 
 def _label_frames(
     cases: Sequence[Case],
-    tags: Sequence[Sequence[Tag]],
+    tags_by_video: Sequence[Sequence[Tag]],
     videos: Sequence[AnnotatedVideo],
     classes: Sequence[str],
     config: AnnotationsConfig,
     notes: list[Note],
 ) -> tuple[list[Case], list[OutputSpec]]:
-    """Return the cases with the labels of the frames that the tool has shown, and the outputs."""
-    shown = [
-        sorted({*video.drawing.list_seen_frames(), *(frame for tag in video_tags for frame in tag.frames or ())})
-        for video, video_tags in zip(videos, tags, strict=True)
+    """Return the cases with their frame labels, and the outputs for these. Frames that were not shown get NaN."""
+    shown_frames_by_video = [
+        sorted({*video.drawing.list_seen_frames(), *(frame for tag in tags for frame in tag.frames or ())})
+        for video, tags in zip(videos, tags_by_video, strict=True)
     ]
     marked_videos = [
-        _mark_frames(case, video_tags, frames, config)
-        for case, video_tags, frames in zip(cases, tags, shown, strict=True)
+        _mark_frames(case, tags, shown_frames, config)
+        for case, tags, shown_frames in zip(cases, tags_by_video, shown_frames_by_video, strict=True)
     ]
-    exported = [marked for marked, video in zip(marked_videos, videos, strict=True) if video.drawing.file]
-    outputs = label_frames(exported, classes, "unknown" if config.untagged else config.unmarked, notes)
+    # `label_frames` fills in the `targets` and `notes` of these: the videos that some annotation file mentions.
+    exported_videos = [marked for marked, video in zip(marked_videos, videos, strict=True) if video.drawing.file]
+    outputs = label_frames(exported_videos, classes, "unknown" if config.untagged else config.unmarked, notes)
     _list_classes(classes, {name for output in outputs for name in output.classes})  # raises for a single class
-    labelled = []
-    for case, frames, marked in zip(cases, shown, marked_videos, strict=True):
+
+    labelled_cases = []
+    for case, shown_frames, marked_video in zip(cases, shown_frames_by_video, marked_videos, strict=True):
         targets = {}
-        for name, values in marked.targets.items():
-            value_by_frame = dict(zip(frames, values, strict=True))
+        for name, values in marked_video.targets.items():
+            value_by_frame = dict(zip(shown_frames, values, strict=True))
             targets[name] = tuple(value_by_frame.get(frame, math.nan) for frame in range(case.frames))
-        labelled.append(replace(case, frame_targets=targets, notes=(*case.notes, *marked.notes)))
-    return labelled, outputs
+        labelled_cases.append(replace(case, frame_targets=targets, notes=(*case.notes, *marked_video.notes)))
+    return labelled_cases, outputs
 
 
 def _mark_frames(case: Case, tags: Sequence[Tag], shown: Sequence[int], config: AnnotationsConfig) -> MarkedVideo:
-    """Return the tags as marks on a video that consists of the shown frames."""
+    """Return the tags as `Mark` intervals, as tables of events give them, on a video of only the ``shown`` frames."""
     labels_by_frame: dict[int, set[str]] = {}
     for tag in tags:
         for frame in tag.frames or ():

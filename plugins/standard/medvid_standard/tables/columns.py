@@ -1,4 +1,14 @@
-"""Parse the cells of a column as numbers, dates, times or names. Ambiguous cells are resolved by the other cells."""
+"""Parse the cells of a column as numbers, dates, times or names. Ambiguous cells are resolved by the other cells.
+
+For example:
+
+- ``1,234`` is 1.234 in a column that also has ``0,5``, and 1234 in one that has ``1,234,567``.
+- ``03/04/2021`` is the 3rd of April in a column that also has ``25/04/2021``.
+- ``benign`` becomes ``Benign`` in a column where that spelling is commoner.
+
+A number or date that the table does not settle raises a `DataError` that names its row. `Header` looks columns up by
+name.
+"""
 
 import datetime
 import re
@@ -30,7 +40,7 @@ MAX_QUOTED_CHARACTERS = 60
 
 _SCIENTIFIC_NOTATION = re.compile(r"\d(?:[.,]\d+)?[Ee]\+\d\d")
 
-_UNIT = re.compile(r"(.+?)(?:[(\[]([^()\[\]]{1,12})[)\]]|(%))")
+_NAME_WITH_UNIT = re.compile(r"(.+?)(?:[(\[]([^()\[\]]{1,12})[)\]]|(%))")
 
 
 def format_rows(numbers: Iterable[int]) -> str:
@@ -44,6 +54,36 @@ def format_rows(numbers: Iterable[int]) -> str:
 
 def _is_placeholder_id(text: str) -> bool:
     return (len(text) > 2 and is_placeholder(text)) or text.lower() == "same"
+
+
+def _explain_unreadable_date(text: str, has_candidates: bool) -> str:
+    if re.fullmatch(r"\d{5}([.,]\d+)?", text):
+        return "it may be a spreadsheet's count of days"
+    if has_candidates:
+        return "day and month could be in either order"
+    return "it is no day of the calendar"
+
+
+def _find_class_placeholders(texts: set[str], configured_names: set[str]) -> set[str]:
+    """Return the texts in a column of classes that mean "unknown"."""
+    possible_classes = {text for text in texts if text.isalpha() and len(text) == 2}  # such as ND
+    if any(text.startswith("+") for text in texts):
+        possible_classes.add("-")  # the opposite of +
+    return {text for text in texts - configured_names - possible_classes if is_missing_value(text)}
+
+
+def _normalise_numeric_classes(class_by_text: Mapping[str, str], configured_names: set[str]) -> dict[str, str]:
+    """Give classes that are numbers an ordinary minus sign, so that they are ordered by value, and drop ``.0``."""
+    normalised = dict(class_by_text)
+    for text, name in class_by_text.items():
+        if name not in configured_names and re.fullmatch(r"-[\d.]+", normalise_characters(name)):
+            normalised[text] = normalise_characters(name)
+    without_zeros = {text: strip_decimal_zeros(name) for text, name in normalised.items() if name}
+    are_integers = all(name.lstrip("+-").isdecimal() for name in without_zeros.values())
+    for text, name in without_zeros.items():
+        if normalised[text] not in configured_names and (are_integers or name in configured_names):
+            normalised[text] = name
+    return normalised
 
 
 @dataclass(frozen=True)
@@ -108,13 +148,17 @@ class TableColumn:
         ambiguous_marks = {row: number.mark for row, number in numbers.items() if number.unsure}
         if not ambiguous_marks:
             return values
-        marks = {number.mark for number in numbers.values() if number.mark and not number.unsure}
-        marks = marks or set(self.decimal())
-        groupings = {number.grouping for number in numbers.values()}
+        # What the unambiguous cells use: those of this column, or else those of the whole table.
+        decimal_marks = {number.mark for number in numbers.values() if number.mark and not number.unsure}
+        decimal_marks = decimal_marks or set(self.decimal())
+        thousands_marks = {number.grouping for number in numbers.values()}
         for row, mark in ambiguous_marks.items():
-            if mark in groupings and mark not in marks:
+            is_thousands_mark = mark in thousands_marks and mark not in decimal_marks
+            is_point_by_default = mark != "," and "," not in decimal_marks
+            is_decimal_mark = decimal_marks == {mark} or is_point_by_default
+            if is_thousands_mark:
                 values[row] = float(round(values[row] * 1000))
-            elif marks != {mark} and (mark == "," or "," in marks):
+            elif not is_decimal_mark:
                 text = self.texts[row]
                 raise DataError(
                     f"{self.where(row)}: {text!r} may mean {values[row]:g} or {values[row] * 1000:.0f}. Write numbers "
@@ -135,13 +179,8 @@ class TableColumn:
                 f"{self.where(second)}: {self.texts[second]!r} has another unit than {self.texts[first]!r} in row "
                 f"{first}. Use one unit in the whole column."
             )
-        fraction_rows = [row for row, number in numbers.items() if not number.unit and 0 < number.value < 1]
-        if fraction_rows and "%" in first_row_by_unit and max(values[row] for row in numbers if numbers[row].unit) > 1:
-            raise DataError(
-                f"{self.where(fraction_rows[0])}: {self.texts[fraction_rows[0]]!r} may be a fraction, while row "
-                f"{first_row_by_unit['%']} has {self.texts[first_row_by_unit['%']]!r}. "
-                "Use one unit in the whole column."
-            )
+        if "%" in first_row_by_unit:
+            self._reject_fractions(numbers, values, percentage_row=first_row_by_unit["%"])
         if not target_unit:
             return values
         for row, number in numbers.items():
@@ -157,8 +196,19 @@ class TableColumn:
                     f"{self.where(row)}: the unit of {self.texts[row]!r} is {unit}. Write it in {target_unit}."
                 )
             if scale != 1:
-                values[row] = float(f"{values[row] * scale:.12g}")
+                values[row] = float(f"{values[row] * scale:.12g}")  # without floating-point error in the last digits
         return values
+
+    def _reject_fractions(
+        self, numbers: Mapping[int, ParsedNumber], values: Mapping[int, float], percentage_row: int
+    ) -> None:
+        """Raise a `DataError` for a bare ``0.55`` beside ``60%``: it may mean 55 % or 0.55 %."""
+        fraction_rows = [row for row, number in numbers.items() if not number.unit and 0 < number.value < 1]
+        if fraction_rows and max(values[row] for row in numbers if numbers[row].unit) > 1:
+            raise DataError(
+                f"{self.where(fraction_rows[0])}: {self.texts[fraction_rows[0]]!r} may be a fraction, while row "
+                f"{percentage_row} has {self.texts[percentage_row]!r}. Use one unit in the whole column."
+            )
 
     def seconds(self) -> dict[int, float]:
         """Read seconds, or clock times: ``1:05`` is 65 seconds, and so is ``0:01:05``.
@@ -166,9 +216,9 @@ class TableColumn:
         Raises:
             DataError: a cell is neither.
         """
-        clocks = {row: time for row, text in self.texts.items() if (time := clock_seconds(text)) is not None}
-        other_texts = {row: text for row, text in self.texts.items() if row not in clocks}
-        seconds = clocks | TableColumn(self.table, self.name, other_texts, self.notes, self.decimal).numbers("s")
+        clock_times = {row: time for row, text in self.texts.items() if (time := clock_seconds(text)) is not None}
+        other_texts = {row: text for row, text in self.texts.items() if row not in clock_times}
+        seconds = clock_times | TableColumn(self.table, self.name, other_texts, self.notes, self.decimal).numbers("s")
         return dict(sorted(seconds.items()))
 
     def dates(self) -> dict[int, datetime.datetime]:
@@ -181,7 +231,7 @@ class TableColumn:
             DataError: a cell is no date, or the order of day and month is unknown.
         """
         texts = self.known()
-        readings_by_text = {text: parse_date_candidates(text) for text in set(texts.values())}
+        readings_by_text = {text: parse_date_candidates(text) for text in set(texts.values())}  # order → date
         proven_orders = {order for dates in readings_by_text.values() if len(dates) == 1 for order in dates} - {""}
         date_by_row = {}
         for row, text in texts.items():
@@ -193,12 +243,7 @@ class TableColumn:
                 orders = proven_orders or ({"dmy"} if is_dotted else set(date_by_order))
                 candidates = {date_by_order[order] for order in orders if order in date_by_order}
             if len(candidates) != 1:
-                if re.fullmatch(r"\d{5}([.,]\d+)?", text):
-                    reason = "it may be a spreadsheet's count of days"
-                elif candidates:
-                    reason = "day and month could be in either order"
-                else:
-                    reason = "it is no day of the calendar"
+                reason = _explain_unreadable_date(text, has_candidates=bool(candidates))
                 raise DataError(
                     f"{self.where(row)}: the date is ambiguous or invalid ({reason}). Write it as year-month-day: "
                     "2020-12-31."
@@ -236,23 +281,10 @@ class TableColumn:
         """
         texts = texts or list(self.texts.values())
         configured_names = set(configured)
-        distinct_texts = set(texts)
-        not_placeholders = {text for text in distinct_texts if text.isalpha() and len(text) == 2}  # ND may be a class
-        if any(text.startswith("+") for text in distinct_texts):
-            not_placeholders.add("-")  # the opposite of +
-        placeholders = {text for text in distinct_texts - configured_names - not_placeholders if is_missing_value(text)}
+        placeholders = _find_class_placeholders(set(texts), configured_names)
         self.known(placeholders.__contains__)  # adds the note on them
         class_by_text = self.unified(configured, setting, texts) | dict.fromkeys(placeholders, "")
-        for text, name in class_by_text.items():
-            if name not in configured_names and re.fullmatch(r"-[\d.]+", normalise_characters(name)):
-                class_by_text[text] = normalise_characters(
-                    name
-                )  # with an ordinary minus sign, grades are ordered by value
-        without_zeros = {text: strip_decimal_zeros(name) for text, name in class_by_text.items() if name}
-        are_integers = all(name.lstrip("+-").isdecimal() for name in without_zeros.values())
-        for text, name in without_zeros.items():
-            if class_by_text[text] not in configured_names and (are_integers or name in configured_names):
-                class_by_text[text] = name
+        class_by_text = _normalise_numeric_classes(class_by_text, configured_names)
         class_counts = Counter(class_by_text[text] for text in texts if class_by_text[text])
         for warning in warn_of_suspicious_classes(class_counts, configured_names):
             self.note(warning)
@@ -305,7 +337,7 @@ def column_key(name: str) -> str:
 
 def split_header(name: str) -> tuple[str, str]:
     """Return a column's name and the unit behind it, if any: ``LVIDd`` and ``mm`` for ``LVIDd (mm)``."""
-    match = _UNIT.fullmatch(name) if name.endswith((")", "]", "%")) else None
+    match = _NAME_WITH_UNIT.fullmatch(name) if name.endswith((")", "]", "%")) else None
     unit = normalise_unit(match[2] or match[3]) if match else ""
     return (match[1].strip(), unit) if match and unit else (name, "")
 
@@ -328,7 +360,8 @@ class Header:
         """Return the best matching columns for the first of these names that has any; several if they tie."""
         for name in names:
             columns = self._by_lower_case.get(name.lower(), [])
-            if name in columns and name != name.lower():
+            is_exact_with_capitals = name in columns and name != name.lower()  # then "EF" is preferred to "ef"
+            if is_exact_with_capitals:
                 return [column for column in columns if column == name]
             if key := column_key(name):
                 columns = columns or self._by_key.get(key) or self._by_key_without_unit.get(key, [])

@@ -27,7 +27,10 @@ _CENTURY_PIVOT = 68  # as in POSIX, two-digit years up to this are 20xx, and lat
 
 
 def parse_date_candidates(text: str) -> dict[str, datetime.datetime]:
-    """Return the dates that a cell may mean, keyed by ``dmy`` and ``mdy`` if the order matters, else by ``""``."""
+    """Return the dates that a cell may mean, keyed by ``dmy`` and ``mdy`` if the order matters, else by ``""``.
+
+    ``03/04/2021`` gives both orders, ``25/04/2021`` only ``dmy``, and ``3 April 2021`` the key ``""``.
+    """
     text = normalise_characters(text)
     if len(text) > _MAX_DATE_LENGTH:
         return {}
@@ -39,14 +42,14 @@ def parse_date_candidates(text: str) -> dict[str, datetime.datetime]:
         except ValueError:
             pass
     text = _WEEKDAY.sub("", text.lower())
-    clock = (0, 0, 0)
+    time_of_day = (0, 0, 0)
     if time := _TIME.search(text):
         hour = int(time[1])
         if time[4]:  # a.m. or p.m.
             hour %= 12
             if time[4] == "p":
                 hour += 12
-        clock = (hour, int(time[2]), int(time[3] or 0))
+        time_of_day = (hour, int(time[2]), int(time[3] or 0))
         text = text[: time.start()]
     date_by_order = {}
     for order, (year, month, day) in _split_date(text).items():
@@ -54,7 +57,7 @@ def parse_date_candidates(text: str) -> dict[str, datetime.datetime]:
         if len(year) != 4:
             full_year += 2000 if full_year <= _CENTURY_PIVOT else 1900
         try:
-            date_by_order[order] = datetime.datetime(full_year, int(month), int(day), *clock)
+            date_by_order[order] = datetime.datetime(full_year, int(month), int(day), *time_of_day)
         except ValueError:
             continue
     return date_by_order
@@ -66,11 +69,12 @@ def _split_date(text: str) -> dict[str, tuple[str, str, str]]:
     if len(tokens) != 3:
         return {}
     numbers = [token for token in tokens if token.isdecimal()]
-    if len(numbers) == 2:
+    if len(numbers) == 2:  # the month is a word, perhaps abbreviated
         (word,) = set(tokens) - set(numbers)
         months = [month for month, names in enumerate(_MONTHS, 1) if len(word) > 2 and f" {word}" in f" {names}"]
         day, year = reversed(numbers) if len(numbers[0]) == 4 else numbers
-        return {"": (year, str(months[0]), day)} if len(months) == 1 and len(year) in (2, 4) and len(day) < 3 else {}
+        is_date = len(months) == 1 and len(year) in (2, 4) and len(day) < 3
+        return {"": (year, str(months[0]), day)} if is_date else {}
     first, second, third = tokens
     if len(numbers) < 3 or len(second) > 2:
         return {}

@@ -1,4 +1,11 @@
-"""Read a table file into lines of cells. The separator, or the sheet, is chosen by the columns that are expected."""
+"""Read a table file into lines of cells, without yet interpreting them.
+
+A text file does not state its separator, a workbook may have several sheets, and titles may precede the header. All
+three are settled by the columns that the caller expects: the separator, the sheet and the line that give most of them
+win. If ``video`` and ``ef`` are expected, ``Video;EF;Size, in mm`` is split at the semicolons.
+
+Functions with a ``notes`` parameter append to it what they guessed or skipped, for the user.
+"""
 
 import contextlib
 import csv
@@ -23,6 +30,8 @@ WIDE_TABLE_COLUMNS = 1000
 """A table with more columns than this is neither searched nor padded line by line."""
 
 _HEADER_SEARCH_LINES = 50  # the header must be among this many first lines
+_SEPARATOR_SEARCH_CHARACTERS = 1 << 23  # the separator is chosen from this much of the text
+_ZIP_SIGNATURE = b"PK\x03\x04"  # a workbook is a zip archive
 _NAMED_SEPARATOR = re.compile(r'\s*"?sep=([^"\r\n ])"?[ ,;\t]*(?=[\r\n]|$)', re.IGNORECASE)  # Excel's first line
 _UNSUPPORTED_SIGNATURE = re.compile(
     rb"\xd0\xcf\x11\xe0|%PDF|\{\\rtf|(\xef\xbb\xbf)?\s*<(!doctype|html|table|\?xml)", re.IGNORECASE
@@ -44,15 +53,14 @@ def find_header(lines: Sequence[Line], expected_columns: Synonyms) -> HeaderLine
     typical_width = Counter(widths).most_common(1)[0][0]
     candidates = []
     for line_index, width in enumerate(widths):
+        # In a line of one or two cells, "Patient:" introduces a value, and names no column.
         header = Header({cell for cell in lines[line_index][1] if width > 2 or not cell.endswith(":")})
         num_matches = sum(bool(header.matches(names)) for names in expected_columns.values())
         candidates.append(HeaderLine(line_index, num_matches))
-        if (
-            num_matches
-            and width >= max(typical_width, 2)
-            and (num_matches >= min(2, len(expected_columns)) or width > WIDE_TABLE_COLUMNS)
-        ):
-            break
+        is_full_width = width >= max(typical_width, 2)
+        has_enough_matches = num_matches >= min(2, len(expected_columns)) or width > WIDE_TABLE_COLUMNS
+        if num_matches and is_full_width and has_enough_matches:
+            break  # the lines below are data
     return max(candidates, key=lambda line: (line.num_matches, widths[line.line_index] >= min(typical_width, 2)))
 
 
@@ -76,7 +84,7 @@ def read_lines(path: Path, expected_columns: Synonyms, notes: list[Note]) -> lis
             f"{path} is in a format that medvid does not read (.xls, .xlsb, .ods, .numbers, HTML, RTF, PDF, or a "
             "workbook with a password). Save it as .xlsx or CSV."
         )
-    if data.startswith(b"PK\x03\x04"):
+    if data.startswith(_ZIP_SIGNATURE):
         lines = _read_best_sheet(path, data, expected_columns, notes)
     else:
         lines = _parse_text(path, decode(path, data, notes), expected_columns, notes)
@@ -84,6 +92,7 @@ def read_lines(path: Path, expected_columns: Synonyms, notes: list[Note]) -> lis
 
 
 def _read_best_sheet(path: Path, data: bytes, expected_columns: Synonyms, notes: list[Note]) -> list[Line]:
+    """Return the lines of the sheet that has most of the expected columns; in a tie, the first that has data rows."""
     from medvid_standard.tables.workbooks import read_sheets  # openpyxl is slow to import
 
     scored_sheets = [
@@ -94,10 +103,13 @@ def _read_best_sheet(path: Path, data: bytes, expected_columns: Synonyms, notes:
     if not scored_sheets:
         return []
     best_score, sheet = max(scored_sheets, key=lambda scored: (scored[0], len(scored[1].lines) > 1))
-    rivals = [repr(other.name) for score, other in scored_sheets if other is not sheet and (score or not best_score)]
-    if rivals:
+    other_sheet_names = [
+        repr(other.name) for score, other in scored_sheets if other is not sheet and (score or not best_score)
+    ]
+    if other_sheet_names:
         notes.append(
-            f"{path.name}: the sheet {sheet.name!r} was read, not {join_truncated(rivals)}: keep all rows in one sheet"
+            f"{path.name}: the sheet {sheet.name!r} was read, not {join_truncated(other_sheet_names)}: "
+            "keep all rows in one sheet"
         )
     if sheet.hidden:
         notes.append(Remark("note", f"{path.name}: hidden or filtered rows are read too: {format_rows(sheet.hidden)}"))
@@ -109,25 +121,23 @@ def _read_best_sheet(path: Path, data: bytes, expected_columns: Synonyms, notes:
 
 def _split_single_column(path: Path, lines: list[Line], expected_columns: Synonyms, notes: list[Note]) -> list[Line]:
     """Split lines that are entirely in one cell, as a spreadsheet saves them if it expected another separator."""
-    if (
-        not lines
-        or not expected_columns
-        or any(any(cells[1:]) for _, cells in lines)
-        or find_header(lines, expected_columns).num_matches
-    ):
+    is_single_column = bool(lines) and not any(any(cells[1:]) for _, cells in lines)
+    if not is_single_column or not expected_columns or find_header(lines, expected_columns).num_matches:
         return lines
     text = "\n".join(cells[0] for _, cells in lines)
-    if not re.search("[,;\t]", text) or text.count("\n") >= len(lines):
+    has_multiline_cells = text.count("\n") >= len(lines)
+    if not re.search("[,;\t]", text) or has_multiline_cells:
         return lines
     return [(lines[number - 1][0], cells) for number, cells in _parse_text(path, text, expected_columns, notes)]
 
 
 def _parse_text(path: Path, text: str, expected_columns: Synonyms, notes: list[Note]) -> list[Line]:
+    """Split a text at the separator that its first line declares (``sep=;``), or else at the one that fits best."""
     if declaration := _NAMED_SEPARATOR.match(text):
         separator = declaration[1]
         text = "\n" * declaration[0].count("\n") + text[declaration.end() :]  # the rows keep their numbers
     else:
-        separator = _choose_separator(path, text[: 1 << 23], expected_columns)
+        separator = _choose_separator(path, text[:_SEPARATOR_SEARCH_CHARACTERS], expected_columns)
     if separator == "," and text.partition("\n")[0].rstrip().endswith(";"):
         text = re.sub(r"(?<!;);+(?=\r?$)", "", text, flags=re.MULTILINE)  # a spreadsheet's padding for empty columns
     lines = split_lines(path, text, separator)
@@ -156,11 +166,11 @@ def _choose_separator(path: Path, text: str, expected_columns: Synonyms) -> str:
 
     Of 600 tables with a title above the header, `csv.Sniffer` gets 175 right, and this function all.
     """
-    present = [separator for separator in ",;\t| " if separator in text]
-    if present in ([","], [";"], ["\t"]):
-        return present[0]
+    separators = [separator for separator in ",;\t| " if separator in text]
+    if separators in ([","], [";"], ["\t"]):
+        return separators[0]
     scores: dict[str, _SeparatorScore] = {}
-    for separator in present:
+    for separator in separators:
         if separator == " " and any(score.num_matches or score.is_regular for score in scores.values()):
             break
         lines: list[Line] = []
@@ -181,7 +191,7 @@ def split_lines(path: Path, text: str, separator: str) -> list[Line]:
     Raises:
         DataError: quotation marks do not match, or a cell or the table is too large.
     """
-    if '" ' in text and separator != " ":
+    if '" ' in text and separator != " ":  # remove spaces after a closing quotation mark, which `csv` rejects
         text = re.sub(rf'(?<=[^"{re.escape(separator)}])" +(?=[{re.escape(separator)}\r\n]|$)', '"', text)
     lines: list[Line] = []
     try:

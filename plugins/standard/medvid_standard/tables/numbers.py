@@ -20,10 +20,12 @@ _UNITS |= {unit: unit for unit in ("%", "°", "mmhg", "bpm", "px", "fps", "kg/m2
 _UNITS |= {unit + ending: f"{unit}s" for unit in ("year", "month", "week", "day") for ending in ("", "s")}
 _UNITS |= {"cc": "ml", "cm3": "ml", "um": "μm", "sec": "s", "seconds": "s", "hz": "fps", "percent": "%", "deg": "°"}
 _UNITS |= {"y": "years", "yr": "years", "yrs": "years", "d": "days", "pixel": "px", "pixels": "px", "lbs": "lb"}
+# Sign, digits with their separators, exponent and unit.
 _NUMBER = re.compile(r"([-+]?) ?([.,]?\d(?:[\d.,' ]*[\d.,])?)(e[-+]?\d+)? ?(\D.*)?")
+# Digits such as 1.234,5: the whole part, its thousands separator, the decimal mark and the decimals.
 _GROUPED = re.compile(r"([1-9]\d{0,2}([,.' ])\d{3}(?:\2\d{3})*)(?:(?!\2)([.,])(\d*))?")
-_SIMPLE = re.compile(r"\d*([.,]?)\d*")
-_AMBIGUOUS = re.compile(r"[1-9]\d{0,2}([.,])\d{3}")
+_SIMPLE = re.compile(r"\d*([.,]?)\d*")  # digits with at most one separator, such as 55,5
+_AMBIGUOUS = re.compile(r"[1-9]\d{0,2}([.,])\d{3}")  # such as 1,234
 _MAX_NUMBER_LENGTH = 400
 
 
@@ -81,11 +83,10 @@ def parse_number_cell(text: str) -> ParsedNumber | None:
     else:
         return None
     value = float(sign + digits + exponent)
-    return (
-        ParsedNumber(value, normalise_unit(unit_text) if unit_text else "", mark, is_ambiguous, grouping)
-        if math.isfinite(value)
-        else None
-    )
+    if not math.isfinite(value):
+        return None
+    unit = normalise_unit(unit_text) if unit_text else ""
+    return ParsedNumber(value, unit, mark, is_ambiguous, grouping)
 
 
 def strip_decimal_zeros(text: str) -> str:

@@ -1,8 +1,17 @@
-"""Plausibility checks of a numeric column: impossible values, missing-value codes such as 999, and mixed units."""
+"""Plausibility checks of a numeric column: impossible values, missing-value codes such as 999, and mixed units.
+
+A column of a well-known `Quantity`, such as the ejection fraction, is checked against its ranges. A value that is not
+*possible* is dropped; one that is possible, but far from *plausible*, is kept with a note; and values that fit only
+another unit are an error.
+
+Other columns can only be compared with themselves, so nothing is dropped. Among values from 50 to 70, each of these
+gets a note: 999 (a code for "unknown"), 0.55 (a fraction among percentages), 5500 (an outlier) and 550 (a slipped
+decimal point).
+"""
 
 import itertools
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from statistics import median, median_low
 
 from medvid.cohort.new_data import NewData
@@ -16,6 +25,9 @@ _OTHER_UNIT_FACTOR = 5  # a value this many times larger or smaller than the med
 _OUTLIER_FACTOR = 15  # a value that is this factor beyond all others is an outlier
 _MAGNITUDE_FACTOR = 8  # a factor that counts as an order of magnitude
 _NARROW_RANGE_FACTOR = 5  # values within this factor of each other establish the scale of their column
+_MIN_VALUES_FOR_OUTLIERS = 4  # the different typical values that a column needs before outliers are reported
+_MIN_VALUES_FOR_SLIPS = 6  # the same for slipped decimal points
+_ROWS_PER_SLIP = 20  # if more than one row in so many is atypical, they are not taken for slips
 
 
 def drop_impossible_values(
@@ -44,27 +56,36 @@ def drop_impossible_values(
                 )
             )
         return dict(values)
-    possible = (
-        dict(values)
-        if known_quantity is None or not values
-        else _check_against_quantity(column, values, known_quantity)
-    )
-    if codes := _find_missing_value_codes(possible.values()):
-        rows = [row for row, value in possible.items() if value in codes]
-        text = f"{_format_values(possible, rows)} far from all other values: if that means unknown, empty these cells"
-        column.note(text if _may_be_measured(codes, set(possible.values()) - codes) else Remark("guess", text))
-    elif known_quantity is None and (rows := _find_fractions(possible)):
-        text = f"{_format_values(possible, rows)} may be fractions among percentages: use one unit in the whole column"
-        percentages = [value for value in possible.values() if value >= 1]
+    if known_quantity is None or not values:
+        possible_values = dict(values)
+    else:
+        possible_values = _check_against_quantity(column, values, known_quantity)
+    if codes := _find_missing_value_codes(possible_values.values()):
+        _note_missing_value_codes(column, possible_values, codes)
+    elif known_quantity is None:
+        _note_inconsistent_values(column, possible_values)
+    return possible_values
+
+
+def _note_missing_value_codes(column: TableColumn, values: Mapping[int, float], codes: set[float]) -> None:
+    rows = [row for row, value in values.items() if value in codes]
+    text = f"{_format_values(values, rows)} far from all other values: if that means unknown, empty these cells"
+    column.note(text if _may_be_measured(codes, set(values.values()) - codes) else Remark("guess", text))
+
+
+def _note_inconsistent_values(column: TableColumn, values: Mapping[int, float]) -> None:
+    """Note the first kind of error that the values suggest: fractions among percentages, outliers or decimal slips."""
+    if rows := _find_fractions(values):
+        text = f"{_format_values(values, rows)} may be fractions among percentages: use one unit in the whole column"
+        percentages = [value for value in values.values() if value >= 1]
         is_skewed = max(percentages) > _NARROW_RANGE_FACTOR * min(percentages)  # as volumes are, of which some are tiny
         column.note(text if is_skewed else Remark("guess", text))
-    elif known_quantity is None and (rows := _find_outliers(possible)):
+    elif rows := _find_outliers(values):
         column.note(
-            f"{_format_values(possible, rows)} far from all other values: check these cells for their unit and sign"
+            f"{_format_values(values, rows)} far from all other values: check these cells for their unit and sign"
         )
-    elif known_quantity is None and (rows := _find_decimal_slips(possible)):
-        column.note(f"{_format_values(possible, rows)} about ten times off all other values: check the decimal point")
-    return possible
+    elif rows := _find_decimal_slips(values):
+        column.note(f"{_format_values(values, rows)} about ten times off all other values: check the decimal point")
 
 
 def read_measurements(column: TableColumn, name: str, unit: str) -> dict[int, float]:
@@ -74,7 +95,7 @@ def read_measurements(column: TableColumn, name: str, unit: str) -> dict[int, fl
     return drop_impossible_values(converted, values, find_quantity(name))
 
 
-def _format_values(values: Mapping[int, float], rows: list[int]) -> str:
+def _format_values(values: Mapping[int, float], rows: Collection[int]) -> str:
     return f"{join_truncated([f'{value:g}' for value in sorted({values[row] for row in rows})])} in {format_rows(rows)}"
 
 
@@ -86,14 +107,16 @@ def _check_against_quantity(
     column: TableColumn, values: Mapping[int, float], known_quantity: Quantity
 ) -> dict[int, float]:
     """Drop the values that are impossible for a quantity, in the unit in which most values are plausible."""
-    measured = [value for value in values.values() if value and not _is_missing_value_code(value)]
+    measured_values = [value for value in values.values() if value and not _is_missing_value_code(value)]
     header_unit = split_unit(column.name)[1]
     plausible_by_unit = {
-        unit: [value for value in measured if known_quantity.is_plausible(value, unit)] for unit in known_quantity.sizes
+        unit: [value for value in measured_values if known_quantity.is_plausible(value, unit)]
+        for unit in known_quantity.sizes
     }
     unit = max(plausible_by_unit, key=lambda unit: (len(plausible_by_unit[unit]), unit == header_unit))
     quantity_name = known_quantity.name.replace("_", " ")
-    if 2 * len({*itertools.chain(*plausible_by_unit.values())}) < len(set(measured)):
+    plausible_in_any_unit = set(itertools.chain(*plausible_by_unit.values()))
+    if 2 * len(plausible_in_any_unit) < len(set(measured_values)):
         column.note(f"most values are not plausible for {quantity_name}; they are used as they are")
         return dict(values)
     if header_unit in plausible_by_unit and header_unit != unit:
@@ -114,20 +137,22 @@ def _check_against_quantity(
                 f"{other_unit}, while other values, around {median_value:g}, fit {unit}. "
                 "Use one unit in the whole column."
             )
-    impossible = [row for row in implausible_rows if not known_quantity.is_possible(values[row], unit)]
-    if impossible:
-        column.note(f"{_format_values(values, impossible)} impossible for {quantity_name}, and taken for unknown")
-    impossible_rows = set(impossible)
+    impossible_rows = {row for row in implausible_rows if not known_quantity.is_possible(values[row], unit)}
+    if impossible_rows:
+        column.note(f"{_format_values(values, impossible_rows)} impossible for {quantity_name}, and taken for unknown")
 
     def is_far_from_plausible(value: float) -> bool:
         """Published data reach a little beyond the plausible range, so that alone gets no note."""
         return not known_quantity.is_plausible(2 * value, unit) and not known_quantity.is_plausible(value / 1.25, unit)
 
     rare_rows = set(implausible_rows) - impossible_rows
-    suspicious = [row for row in rare_rows if _is_missing_value_code(values[row]) or is_far_from_plausible(values[row])]
-    if suspicious:
+    suspicious_rows = [
+        row for row in rare_rows if _is_missing_value_code(values[row]) or is_far_from_plausible(values[row])
+    ]
+    if suspicious_rows:
         column.note(
-            f"{_format_values(values, suspicious)} hardly plausible for {quantity_name}, but used: check these cells"
+            f"{_format_values(values, suspicious_rows)} hardly plausible for {quantity_name}, but used: "
+            "check these cells"
         )
     return {row: value for row, value in values.items() if row not in impossible_rows}
 
@@ -141,7 +166,9 @@ def _find_missing_value_codes(values: Iterable[float]) -> set[float]:
     low = min(measured_values)
     high = max(measured_values)
     margin = max(3 * (high - low), abs(low), abs(high))
-    return {code for code in codes if not low - margin <= code <= high + margin or (code < 0 <= low and high >= 10)}
+    far_codes = {code for code in codes if not low - margin <= code <= high + margin}
+    has_positive_scale = low >= 0 and high >= 10  # then any negative code stands out, however near it is
+    return far_codes | {code for code in codes if code < 0 and has_positive_scale}
 
 
 def _may_be_measured(codes: set[float], measured_values: set[float]) -> bool:
@@ -156,7 +183,8 @@ def _find_outliers(values: Mapping[int, float]) -> list[int]:
     median_value = median_low(values.values()) if values else 0
     scaled = {row: value / median_value for row, value in values.items() if value and median_value}
     typical = [value for value in scaled.values() if 1 / _OUTLIER_FACTOR < value < _OUTLIER_FACTOR]
-    if len(set(typical)) < 4 or 2 * len(typical) <= len(values) or max(typical) > _NARROW_RANGE_FACTOR * min(typical):
+    are_most_typical = len(set(typical)) >= _MIN_VALUES_FOR_OUTLIERS and 2 * len(typical) > len(values)
+    if not are_most_typical or max(typical) > _NARROW_RANGE_FACTOR * min(typical):
         return []
     low = min(typical)
     high = max(typical)
@@ -172,15 +200,12 @@ def _find_decimal_slips(values: Mapping[int, float]) -> list[int]:
     median_value = median_low(values.values()) if values else 0
     typical = {value for value in values.values() if median_value / 2 < value < 2 * median_value}
     outlier_rows = [row for row, value in values.items() if value not in typical]
-    if len(typical) < 6 or len(outlier_rows) > max(1, len(values) / 20):
+    if len(typical) < _MIN_VALUES_FOR_SLIPS or len(outlier_rows) > max(1, len(values) / _ROWS_PER_SLIP):
         return []
     low = min(typical)
     high = max(typical)
-    return (
-        outlier_rows
-        if all(low <= values[row] / 10 <= high or low <= values[row] * 10 <= high for row in outlier_rows)
-        else []
-    )
+    are_all_slips = all(low <= values[row] / 10 <= high or low <= values[row] * 10 <= high for row in outlier_rows)
+    return outlier_rows if are_all_slips else []
 
 
 def note_other_scale(column: TableColumn, values: Mapping[int, float]) -> None:
@@ -202,4 +227,5 @@ def _find_fractions(values: Mapping[int, float]) -> list[int]:
     large = [value for value in values.values() if value >= 1]
     if not small or not large or max(large) > 100 or min(large) < _OUTLIER_FACTOR * max(small.values()):
         return []
+    # Multiplied by 100, the smallest fraction must reach half of the smallest percentage.
     return list(small) if 200 * min(small.values()) >= min(large) else []

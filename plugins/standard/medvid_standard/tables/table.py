@@ -1,4 +1,21 @@
-"""Find the table in a file: its header, and the rows that hold data."""
+"""Find the table in a file: its header, and the rows that hold data.
+
+Hand-made tables have titles, totals and headers in any spelling. Given this file::
+
+    Echo study 2021
+    File Name;EF
+    a.avi;55,5
+    b.avi;NA
+    Total;
+
+``open_table(path, {"video": ("file name",), "ef": ()})`` returns these rows, under their numbers in the file::
+
+    [(3, {"video": "a.avi", "ef": "55,5"}), (4, {"video": "b.avi", "ef": ""})]
+
+Cells stay text until a `TableColumn` parses them. A *line* is a list of cells as the file has it, and a *row* is a line
+of data with its cells by column name. A *requested name*, such as ``video``, is what the caller calls a column. Helpers
+append what they skip or guess to `Table.notes`.
+"""
 
 import functools
 import itertools
@@ -33,14 +50,16 @@ Cells = dict[str, str]
 
 _UNKNOWN = frozenset(UNKNOWN)
 _MAX_LISTED_COLUMNS = 40
+_MAX_CELLS_FOR_DECIMAL_MARK = 20_000
 _INDEX_COLUMN_NAME = re.compile(r"Unnamed: \d+|\.\.\.\d+")
-_HORIZONTAL_RULE = re.compile(r"[-=:+ ]{2,}")
+_HORIZONTAL_RULE_CELL = re.compile(r"[-=:+ ]{2,}")
 _INTEGER = re.compile(r"-?[0-9]+")
 _DECIMALS = re.compile(r"[0-9]{1,4}")
-_COMMENT = re.compile(r"((comment|note|remark)s?|kommentar|bemerkung(en)?|commentaires?)?")
+_COMMENT_COLUMN_KEY = re.compile(r"((comment|note|remark)s?|kommentar|bemerkung(en)?|commentaires?)?")
 _TOTAL = re.compile(r"(grand |sub-?)?totals?|summe|gesamt\w*|insgesamt|totale?|totaal|合计|合計", re.IGNORECASE)
 _SUMMARY = re.compile(r"sum|mean|average|avg|median|sd|std|min|max|count|mittelwert|anzahl|n ?= ?\d+", re.IGNORECASE)
 _FOOTNOTE = re.compile(r"[#*†‡]|(notes?|source|legend|quelle|hinweis)\b|\(?\d+ (rows?|records?)|\S+\s+\S+\s+\S", re.I)
+_FORMULA = re.compile(r"=(\(formula\)|[A-Z.]+\(|\$?[A-Z]+\$?\d)")  # `workbooks.UNCALCULATED`, =SUM(… or =A1
 
 
 @dataclass(frozen=True)
@@ -73,8 +92,9 @@ class Table:
 
     @functools.cached_property
     def _decimal(self) -> str:
-        """The decimal mark of the first 20,000 cells, if they use only one."""
-        cells = itertools.islice((cell for _, row in self.rows for cell in row.values()), 20_000)
+        """The decimal mark of the table's first cells, if they use only one; else empty."""
+        all_cells = (cell for _, row in self.rows for cell in row.values())
+        cells = itertools.islice(all_cells, _MAX_CELLS_FOR_DECIMAL_MARK)
         numbers = (parse_number_cell(cell) for cell in cells if "," in cell or "." in cell)
         marks = {number.mark for number in numbers if number and number.mark and not number.unsure}
         return marks.pop() if len(marks) == 1 else ""
@@ -109,33 +129,43 @@ def open_table(
     Raises:
         DataError: the file is missing, too large or no table, or a column is missing or there twice.
     """
-    required = _add_synonyms(columns, literal)
+    required_columns = _add_synonyms(columns, literal)
     optional_columns = _add_synonyms(optional, literal)
-    expected_columns = required | {name: names for name, names in optional_columns.items() if name not in required}
+    expected_columns = required_columns | {
+        name: synonyms for name, synonyms in optional_columns.items() if name not in required_columns
+    }
     notes: list[Note] = []
     lines = read_lines(path, expected_columns, notes)
-    start = find_header(lines, expected_columns).line_index
-    header, body = _split_off_header(lines[start:])
+
+    header_index = find_header(lines, expected_columns).line_index
+    header, body = _split_off_header(lines[header_index:])
     table = Table(path, [name for name in header if name], _find_columns(path, header, expected_columns), [], notes)
-    for name in required:
-        if name not in table.found:
-            raise DataError(
-                f"{path} has no column {name!r}.{did_you_mean(name, table.header)} It must have: "
-                f"{', '.join(required)}. Columns found: {table.listing() or 'none, it is empty'}."
-            )
-    if full_rows_above := [
-        number for number, cells in lines[:start] if sum(map(bool, cells)) >= max(3, len(table.header))
-    ]:
-        notes.append(Remark("note", f"{path.name}: left out above the header: {format_rows(full_rows_above)}"))
+    _require_columns(table, required_columns)
+    _note_rows_above_header(table, lines[:header_index])
+
     body = _drop_non_data_rows(table, body)
-    table.rows.extend(_iter_rows(table, header, body, keep or {}, has_header=bool(table.found or not expected_columns)))
+    has_header = bool(table.found or not expected_columns)
+    table.rows.extend(_iter_rows(table, header, body, keep or {}, has_header))
     _note_unnamed_columns(table, header, body)
-    for name in decimals:
-        if name in table.found and (rows := _find_split_numbers(path, header, body, header.index(table.found[name]))):
-            text = f"in {format_rows(rows)} a decimal comma seems to split the number into two cells: write a point"
-            table.column(name).note(Remark("guess", text))
+    _note_split_numbers(table, header, body, decimals)
     _clear_error_cells(table)
     return table
+
+
+def _require_columns(table: Table, names: Collection[str]) -> None:
+    for name in names:
+        if name not in table.found:
+            raise DataError(
+                f"{table.path} has no column {name!r}.{did_you_mean(name, table.header)} It must have: "
+                f"{', '.join(names)}. Columns found: {table.listing() or 'none, it is empty'}."
+            )
+
+
+def _note_rows_above_header(table: Table, lines: Sequence[Line]) -> None:
+    """Note the skipped lines above the header that have as many cells as data, unlike a title."""
+    min_cells = max(3, len(table.header))
+    if row_numbers := [number for number, cells in lines if sum(map(bool, cells)) >= min_cells]:
+        table.notes.append(Remark("note", f"{table.path.name}: left out above the header: {format_rows(row_numbers)}"))
 
 
 def _add_synonyms(names: Names, literal: bool) -> dict[str, Sequence[str]]:
@@ -149,7 +179,7 @@ def _split_off_header(lines: Sequence[Line]) -> tuple[list[str], list[Line]]:
     if not lines:
         return [], []
     (_, header), *body = lines
-    if body and all(_HORIZONTAL_RULE.fullmatch(cell) for cell in body[0][1] if cell):
+    if body and all(_HORIZONTAL_RULE_CELL.fullmatch(cell) for cell in body[0][1] if cell):
         body = body[1:]  # the line that Markdown and database clients draw below a header
     starts_with_row_number = (
         len(cells) == len(header) + 1 and cells[0] == str(row) for row, (_, cells) in enumerate(body, 1)
@@ -161,55 +191,61 @@ def _split_off_header(lines: Sequence[Line]) -> tuple[list[str], list[Line]]:
 
 def _find_columns(path: Path, header: Sequence[str], expected_columns: Synonyms) -> dict[str, str]:
     """Return the column for each expected name; a column is assigned to the first name that it matches."""
-    index = Header(header)
+    header_index = Header(header)
     column_by_name: dict[str, str] = {}
-    taken: set[str] = set()
+    assigned_columns: set[str] = set()
     for name, names in expected_columns.items():
-        matches = [column for column in index.matches(names) if column not in taken]
+        matches = [column for column in header_index.matches(names) if column not in assigned_columns]
         if len(matches) > 1:
             raise DataError(
                 f"{path} has the column {name!r} more than once ({quote_spellings(matches)}). Rename or remove one."
             )
         if matches:
             column_by_name[name] = matches[0]
-            taken.add(matches[0])
+            assigned_columns.add(matches[0])
     return column_by_name
 
 
 def _drop_non_data_rows(table: Table, body: Sequence[Line]) -> list[Line]:
     """Drop totals and comments, and the summaries and footnotes at the end."""
-    dropped = set()
+    dropped_indices = set()
     is_at_end = True
     for index in reversed(range(len(body))):
         number, cells = body[index]
-        follows_blank_line = index > 0 and number > body[index - 1][0] + 1  # below an empty line
+        follows_blank_line = index > 0 and number > body[index - 1][0] + 1  # empty lines leave a gap in the numbers
         is_at_end = is_at_end and _is_non_data_row(table, cells, follows_blank_line, is_at_end=True)
         if is_at_end or _is_non_data_row(table, cells, follows_blank_line, is_at_end=False):
-            dropped.add(index)
-    if dropped:
-        rows = format_rows(body[index][0] for index in dropped)
+            dropped_indices.add(index)
+    if dropped_indices:
+        rows = format_rows(body[index][0] for index in dropped_indices)
         table.notes.append(Remark("note", f"{table.path.name}: left out as totals or remarks: {rows}"))
-    return [line for index, line in enumerate(body) if index not in dropped]
+    return [line for index, line in enumerate(body) if index not in dropped_indices]
 
 
 def _is_non_data_row(table: Table, cells: Sequence[str], follows_blank_line: bool, is_at_end: bool) -> bool:
-    """Whether a line looks like a comment or a total, or at the end like a summary or a footnote, and names no file."""
-    first = next(filter(None, cells))
-    word = first.rstrip(": ")
-    is_comment = first.startswith("# ")
+    """Whether a line is a comment or a total or, at the end of the table, a summary or a footnote.
+
+    Examples are ``# checked``, ``Total``, ``Mean`` and ``* measured twice``. A line that names an existing file is
+    data, whatever it looks like.
+    """
+    first_cell = next(filter(None, cells))
+    word = first_cell.rstrip(": ")
+    is_comment = first_cell.startswith("# ")
     is_total = bool(_TOTAL.fullmatch(word))
     if not (is_at_end or is_comment or is_total):
         return False
     num_filled = sum(map(bool, cells))
     is_short = num_filled < len(table.header)
     if is_total or _SUMMARY.fullmatch(word):
-        is_remark = is_short or follows_blank_line or (is_at_end and is_total)
+        looks_like_non_data = is_short or follows_blank_line or (is_at_end and is_total)
     else:
         is_alone = num_filled == 1 and bool(cells[0]) and (len(table.header) > 1 or follows_blank_line)
-        is_prose = bool(_FOOTNOTE.match(first)) and not re.search(r"\.[A-Za-z]\w{1,4}$", first)
-        is_remark = is_comment or (is_prose and (is_alone or (follows_blank_line and is_short)))
-    names = {first, *(cell for cell in cells if any(map(str.isalpha, cell)))}
-    return is_remark and not any(os.path.exists(table.path.parent / name) for name in names)
+        has_file_suffix = re.search(r"\.[A-Za-z]\w{1,4}$", first_cell)
+        is_prose = bool(_FOOTNOTE.match(first_cell)) and not has_file_suffix
+        is_footnote = is_prose and (is_alone or (follows_blank_line and is_short))
+        looks_like_non_data = is_comment or is_footnote
+    possible_paths = {first_cell, *(cell for cell in cells if any(map(str.isalpha, cell)))}
+    return looks_like_non_data and not any(os.path.exists(table.path.parent / path) for path in possible_paths)
 
 
 def _name_columns(table: Table, header: Sequence[str]) -> list[str]:
@@ -218,9 +254,12 @@ def _name_columns(table: Table, header: Sequence[str]) -> list[str]:
     names = []
     counts = Counter[str]()
     for column in header:
-        name = requested_name_by_column.get(
-            column, f"table_{column.lower()}" if column.lower() in table.found else column
-        )
+        if column in requested_name_by_column:
+            name = requested_name_by_column[column]
+        elif column.lower() in table.found:  # another column was found under this name
+            name = f"table_{column.lower()}"
+        else:
+            name = column
         counts[name] += 1
         names.append(f"{name} ({counts[name]})" if name and counts[name] > 1 else name)
     return names
@@ -236,18 +275,21 @@ def _iter_rows(
     """
     names = first_names = _name_columns(table, header)
     first_keys = [column_key(column) for column in header]
-    name_of_key = {key: name for key, name in zip(first_keys, names, strict=True) if key}
+    name_by_key = {key: name for key, name in zip(first_keys, names, strict=True) if key}
     used_columns = list(table.found.values()) or table.header
     used_keys = set(map(column_key, used_columns))
     header_spellings = {spell(column) for column in used_columns for spell in (str, str.lower, str.upper, str.title)}
     empty_row = dict.fromkeys(filter(None, names) if len(names) <= WIDE_TABLE_COLUMNS else table.found, "")
     for number, cells in body:
-        if has_header and not header_spellings.isdisjoint(cells):
+        may_be_header = has_header and not header_spellings.isdisjoint(cells)  # a quick test, made for every row
+        if may_be_header:
             keys = [column_key(cell) for cell in cells]
-            if used_keys.issubset(keys):
-                names = first_names if keys == first_keys else [name_of_key.get(key, "") for key in keys]
+            is_repeated_header = used_keys.issubset(keys)
+            if is_repeated_header:
+                names = first_names if keys == first_keys else [name_by_key.get(key, "") for key in keys]
                 continue
-            if len(name_of_key.keys() & keys) > max(1, len(name_of_key) // 2):
+            has_most_header_names = len(name_by_key.keys() & keys) > max(1, len(name_by_key) // 2)
+            if has_most_header_names:
                 raise DataError(
                     f"{table.path}, row {number}: a second header has other columns than the first. Give both parts "
                     "the same columns."
@@ -280,46 +322,58 @@ def _note_unnamed_columns(table: Table, header: Sequence[str], body: Sequence[Li
         for index, cell in enumerate(cells):
             if cell and index in cells_by_index:
                 cells_by_index[index].append(cell)
-    unnamed = []
+    unnamed_positions = []
     for index, cells in cells_by_index.items():
         holds_row_numbers = all(map(str.isdecimal, cells)) and (index == 0 or len(set(cells)) == len(cells))
         if 2 * len(cells) > len(body) and not holds_row_numbers:
-            unnamed.append(str(index + 1))
-    if unnamed:
+            unnamed_positions.append(str(index + 1))
+    if unnamed_positions:
         table.notes.append(
-            f"{table.path.name}: left out for lack of a name in the header: column {join_truncated(unnamed)}"
+            f"{table.path.name}: left out for lack of a name in the header: column {join_truncated(unnamed_positions)}"
         )
+
+
+def _note_split_numbers(table: Table, header: Sequence[str], body: Sequence[Line], names: Collection[str]) -> None:
+    for name in names:
+        if name not in table.found:
+            continue
+        if rows := _find_split_numbers(table.path, header, body, header.index(table.found[name])):
+            text = f"in {format_rows(rows)} a decimal comma seems to split the number into two cells: write a point"
+            table.column(name).note(Remark("guess", text))
 
 
 def _find_split_numbers(path: Path, header: Sequence[str], body: Sequence[Line], column_index: int) -> list[int]:
     """Return the rows in which a decimal comma without quotation marks seems to split the number of a column.
 
-    There, a whole number is followed by digits in a column of comments or words, or in a row with a cell too many.
+    Under the header ``video,ef,comment``, the line ``a.avi,55,5`` reads as 55 with the comment "5". So a whole number
+    is suspect if digits follow it in a column of comments or words, or in a row with a cell too many.
     """
-    cells_by_row = {number: cells for number, cells in body if any(cells[column_index + 1 : column_index + 2])}
+    next_index = column_index + 1
+    cells_by_row = {number: cells for number, cells in body if next_index < len(cells) and cells[next_index]}
     split_rows = [
         row
         for row, cells in cells_by_row.items()
-        if _INTEGER.fullmatch(cells[column_index]) and _DECIMALS.fullmatch(cells[column_index + 1])
+        if _INTEGER.fullmatch(cells[column_index]) and _DECIMALS.fullmatch(cells[next_index])
     ]
-    if not split_rows or column_index + 1 >= len(header):
+    if not split_rows or next_index >= len(header):
         return []
-    other_neighbours = [cells_by_row[row][column_index + 1] for row in cells_by_row.keys() - split_rows]
-    has_words = (
-        len(other_neighbours) > 2 * len(split_rows)
-        and all(text[0].isalpha() for text in other_neighbours)
-        and max(map(len, other_neighbours)) > 4
+    other_next_cells = [cells_by_row[row][next_index] for row in cells_by_row.keys() - split_rows]
+    is_word_column = (
+        len(other_next_cells) > 2 * len(split_rows)
+        and all(text[0].isalpha() for text in other_next_cells)
+        and max(map(len, other_next_cells)) > 4
     )
-    next_column = column_key(header[column_index + 1])
-    has_comments = _COMMENT.fullmatch(next_column) and (next_column or 2 * len(split_rows) <= len(body))
-    if not has_words and not has_comments:
-        is_regular = 2 * sum(len(cells) == len(header) for _, cells in body) > len(body)
-        split_rows = [row for row in split_rows if is_regular and len(cells_by_row[row]) > len(header)]
-    is_comma = (
-        split_rows
-        and ",".join(cells_by_row[split_rows[0]][column_index : column_index + 2]).encode() in path.read_bytes()
-    )
-    return split_rows if is_comma else []
+    next_key = column_key(header[next_index])
+    # A column without a name counts as one of comments, unless most of its rows hold such digits.
+    is_comment_column = _COMMENT_COLUMN_KEY.fullmatch(next_key) and (next_key or 2 * len(split_rows) <= len(body))
+    if not is_word_column and not is_comment_column:
+        do_most_rows_fit = 2 * sum(len(cells) == len(header) for _, cells in body) > len(body)
+        split_rows = [row for row in split_rows if do_most_rows_fit and len(cells_by_row[row]) > len(header)]
+    if not split_rows:
+        return []
+    first_number = ",".join(cells_by_row[split_rows[0]][column_index : next_index + 1])
+    is_comma_separated = first_number.encode() in path.read_bytes()
+    return split_rows if is_comma_separated else []
 
 
 def _clear_error_cells(table: Table) -> None:
@@ -330,7 +384,7 @@ def _clear_error_cells(table: Table) -> None:
             if cell[:1] in ("#", "E") and is_error(cell):
                 errors.setdefault(name, {})[number] = cell
                 row[name] = ""
-            elif cell[:1] == "=" and name in table.found and re.match(r"=(\(formula\)|[A-Z.]+\(|\$?[A-Z]+\$?\d)", cell):
+            elif cell[:1] == "=" and name in table.found and _FORMULA.match(cell):
                 raise DataError(
                     f"{table.path}, row {number}, column {table.found[name]}: the file holds a formula without its "
                     "result. Open it in a spreadsheet program and save it again."

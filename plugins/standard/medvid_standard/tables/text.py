@@ -1,4 +1,9 @@
-"""Decode a table file, detecting its character encoding, and clean the text of its cells."""
+"""Decode a table file, detecting its character encoding, and clean the text of its cells.
+
+Unicode encodings are recognised by their bytes. Anything else is in a legacy *code page*, which has to be guessed: the
+byte 0xFC in ``M?ller`` is "ü" in Windows-1252 and "¸" in Mac Roman, and the letter is the likelier. The guess is
+reported in ``notes``.
+"""
 
 import codecs
 import json
@@ -14,29 +19,29 @@ from medvid_standard import limits
 Line = tuple[int, list[str]]
 """The number of a row, as an editor or spreadsheet shows it, and its cells."""
 
-_BLANK = (
+_BLANK_CHARACTERS = (
     " \t\r\n\v\f\x1a\x1c\x1d\x1e\x1f\x85\u00a0\u1680\u2028\u2029\u202f\u205f\u3000"
     + "".join(map(chr, range(0x2000, 0x200B)))
     + INVISIBLE_CHARACTERS
 )
-_QUOTES = {"'": "'", "‘": "’", "’": "’", "“": "”", "”": "”", "„": "“”", "«": "»"}
-_WESTERN = {"cp1252": "Windows-1252", "mac_roman": "Mac Roman", "cp850": "DOS 850", "cp1250": "Windows-1250"}
+_CLOSING_QUOTES = {"'": "'", "‘": "’", "’": "’", "“": "”", "”": "”", "„": "“”", "«": "»"}
+_WESTERN_CODE_PAGES = {"cp1252": "Windows-1252", "mac_roman": "Mac Roman", "cp850": "DOS 850", "cp1250": "Windows-1250"}
 _OTHER_SCRIPTS = ["cp1251", "cp1253", "cp1255", "cp1256", "cp874", "cp932", "cp949", "cp950", "gb18030"]
 # How strongly each accented letter suggests that an encoding is right.
-_LETTERS = dict.fromkeys("äöüßéèêàâçñáíóúãõåæøôîïëùûœ", 1.0) | dict.fromkeys("ìòšžčćłąęśźżńřěůőűășşţ", 0.8)
+_LETTER_SCORES = dict.fromkeys("äöüßéèêàâçñáíóúãõåæøôîïëùûœ", 1.0) | dict.fromkeys("ìòšžčćłąęśźżńřěůőűășşţ", 0.8)
 _SIGNS = "\u00a0°µ±²³×–—‘’“”„€"
 _SAMPLE_BYTES = 1 << 16
 
 
 def clean_cell(cell: str) -> str:
     """Return a cell without the spaces around it, typographic quotes, and Excel's marks for text: ``'7``, ``="7"``."""
-    cell = cell.strip(_BLANK)
+    cell = cell.strip(_BLANK_CHARACTERS)
     if "'" in cell and not cell[0] == cell[-1] == "'" and (text := restore_text(cell)) != cell:
         return str(text)
     if len(cell) < 2 or cell[0].isalnum():
         return cell
-    if cell[-1] in _QUOTES.get(cell[0], ""):
-        return cell[1:-1].strip(_BLANK)
+    if cell[-1] in _CLOSING_QUOTES.get(cell[0], ""):
+        return cell[1:-1].strip(_BLANK_CHARACTERS)
     return cell[2:-1] if cell.startswith('="') and cell.endswith('"') else cell.removeprefix("'")
 
 
@@ -62,9 +67,9 @@ def decode(path: Path, data: bytes, notes: list[Note]) -> str:
     check_size(path, rows=max(data.count(b"\n"), data.count(b"\r")) - 1)
     encoding = json.detect_encoding(data)  # UTF-8, -16 or -32, with or without a byte order mark
     # That detects UTF-16 without a mark only if it begins with ASCII, so compare the zeros at odd and even offsets.
-    surplus = data[1:_SAMPLE_BYTES:2].count(0) - data[:_SAMPLE_BYTES:2].count(0)
-    if encoding == "utf-8" and 4 * abs(surplus) > len(data[:_SAMPLE_BYTES]):
-        encoding = "utf-16-le" if surplus > 0 else "utf-16-be"
+    zero_surplus = data[1:_SAMPLE_BYTES:2].count(0) - data[:_SAMPLE_BYTES:2].count(0)
+    if encoding == "utf-8" and 4 * abs(zero_surplus) > len(data[:_SAMPLE_BYTES]):
+        encoding = "utf-16-le" if zero_surplus > 0 else "utf-16-be"
     try:
         text = data.decode(encoding).rstrip("\0")
     except UnicodeDecodeError:
@@ -72,7 +77,7 @@ def decode(path: Path, data: bytes, notes: list[Note]) -> str:
         text = "\0" if is_binary else _decode_code_page(path, data.removeprefix(codecs.BOM_UTF8), notes)
     if "\0" in text:  # no path may contain it
         raise DataError(f"{path} cannot be read as a CSV table (it contains zero bytes). Save it as CSV in UTF-8.")
-    return text.lstrip("\ufeff").removeprefix("ï»¿")
+    return text.lstrip("\ufeff").removeprefix("ï»¿")  # a byte order mark, also one that was misread as Windows-1252
 
 
 def _decode_code_page(path: Path, data: bytes, notes: list[Note]) -> str:
@@ -80,13 +85,13 @@ def _decode_code_page(path: Path, data: bytes, notes: list[Note]) -> str:
     lines = data.splitlines(keepends=True)
     texts = [_try_decode_utf8(line) for line in lines]
     encoding = _guess_code_page(b"".join(line for line, text in zip(lines, texts, strict=True) if text is None))
-    message = f"{path.name} is not in UTF-8 and was read as {_WESTERN.get(encoding, encoding)}"
+    message = f"{path.name} is not in UTF-8 and was read as {_WESTERN_CODE_PAGES.get(encoding, encoding)}"
     if any(text and not text.isascii() for text in texts):
         warning = f"{message}, but some rows look like UTF-8: check that no patient or class is read in two spellings"
         notes.append(Remark("doubt", warning))
     else:
         notes.append(Remark("note", f"{message}: if letters look wrong, save it as CSV UTF-8"))
-    if encoding in _WESTERN:  # rows may have been appended in UTF-8
+    if encoding in _WESTERN_CODE_PAGES:  # rows may have been appended in UTF-8
         return "".join(text or line.decode(encoding) for line, text in zip(lines, texts, strict=True))
     try:
         return data.decode(encoding)
@@ -98,16 +103,18 @@ def _decode_code_page(path: Path, data: bytes, notes: list[Note]) -> str:
 def _guess_code_page(data: bytes) -> str:
     """Return the encoding of some lines: by charset-normalizer if whole words lie beyond ASCII, else by the accents."""
     sample = b"".join(data.splitlines(keepends=True)[:500])[:_SAMPLE_BYTES]
+    # Runs of non-ASCII bytes. In double-byte encodings, every second byte of a run may be in the range of ASCII.
     runs = re.findall(rb"[\x80-\xff](?:[\x40-\x7e]?[\x80-\xff])*", sample)
-    if 2 * sum(len(run) for run in runs if len(run) > 3) > sum(map(len, runs)):
+    is_other_script = 2 * sum(len(run) for run in runs if len(run) > 3) > sum(map(len, runs))
+    if is_other_script:
         from charset_normalizer import from_bytes
 
         cells = (cell for cell in re.split(rb'[,;"\t\r\n]', sample) if not cell.isascii())
         if best := from_bytes(b" ".join(cells), cp_isolation=_OTHER_SCRIPTS).best():
             return best.encoding
     # Of 360 tables in Windows-1252 and Mac Roman, charset-normalizer gets 129 right, and this score 355.
-    possible = [name for name in _WESTERN if "\ufffd" not in data.decode(name, "replace")]
-    return max(possible, key=lambda name: _score_accents(sample.decode(name)))
+    decodable_pages = [name for name in _WESTERN_CODE_PAGES if "\ufffd" not in data.decode(name, "replace")]
+    return max(decodable_pages, key=lambda name: _score_accents(sample.decode(name)))
 
 
 def _try_decode_utf8(line: bytes) -> str | None:
@@ -125,8 +132,8 @@ def _score_accents(text: str) -> float:
             continue
         if char in _SIGNS:
             score += 0.5 if before.isalpha() and after.isalpha() else 1
-        elif char.lower() not in _LETTERS or (char.isupper() and before.islower()):
+        elif char.lower() not in _LETTER_SCORES or (char.isupper() and before.islower()):
             score -= 1
         elif before.isalpha() or after.isalpha():
-            score += _LETTERS[char.lower()]
+            score += _LETTER_SCORES[char.lower()]
     return score

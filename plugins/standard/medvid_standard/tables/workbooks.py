@@ -1,5 +1,9 @@
 """Reader of Excel workbooks (Office Open XML), which converts every cell to text.
 
+A workbook is a zip archive of XML files, called *parts*: one for each sheet, one for the texts that cells share, and
+one for styles. A cell's style matters to its value: 44197 with a date format is ``2021-01-01``, and 0.55 with a
+percentage format is ``55%``.
+
 The sheets are parsed here. openpyxl's streaming reader omits merged cells and hidden rows, its other reader builds
 every cell that a sheet claims, and both fail on Strict Open XML and on the loose styles that instruments write.
 """
@@ -66,7 +70,7 @@ def read_sheets(path: Path, data: bytes) -> list[Sheet]:
             limits.check_bytes(f"What {path} unpacks to", size, limit, "Save the sheet as CSV.")
             if "xl/workbook.xml" not in archive.namelist():
                 raise DataError(f"{path} is not an Excel workbook that medvid reads. Save it as .xlsx or CSV.")
-            return list(_Workbook(path, archive).sheets())
+            return list(_Workbook(path, archive).iter_sheets())
     except (zipfile.BadZipFile, zlib.error, ParseError, EOFError, LookupError, RuntimeError, ValueError) as error:
         raise_if_unavailable(error, str(path))
         raise DataError(
@@ -90,11 +94,11 @@ class _Workbook:
         part_by_type = {kind: part for kind, part in part_by_type.items() if part in archive.namelist()}
         items = self._iter_elements(part_by_type["sharedStrings"], "si") if "sharedStrings" in part_by_type else ()
         self._strings = [_read_string(item) for item in items]
-        self._styles = (
-            _read_styles(parse(archive.open(part_by_type["styles"])).getroot()) if "styles" in part_by_type else {}
-        )
+        self._styles: dict[str, _Style] = {}
+        if "styles" in part_by_type:
+            self._styles = _read_styles(parse(archive.open(part_by_type["styles"])).getroot())
         self._epoch = MAC_EPOCH if self._is_set("workbookPr", "date1904") else WINDOWS_EPOCH
-        self._recalculate = self._is_set("calcPr", "fullCalcOnLoad")
+        self._needs_recalculation = self._is_set("calcPr", "fullCalcOnLoad")
 
     def _is_set(self, tag: str, name: str) -> bool:
         return any(element.get(name) in _TRUE for element in self._root.iterfind(f"{{*}}{tag}"))
@@ -107,7 +111,7 @@ class _Workbook:
                     yield element
                     element.clear()
 
-    def sheets(self) -> Iterator[Sheet]:
+    def iter_sheets(self) -> Iterator[Sheet]:
         """Yield the visible sheets."""
         for sheet in self._root.iterfind("{*}sheets/{*}sheet"):
             link = next((value for name, value in sheet.items() if name.endswith("}id")), "")
@@ -117,31 +121,31 @@ class _Workbook:
     def _read_sheet(self, name: str, part: str) -> Sheet:
         """Read the cells that exist, whatever size the sheet claims."""
         sheet = Sheet(name)
-        number = 0
+        row_number = 0
         rows: dict[int, dict[int, str]] = {}
         merged_ranges = []
         for element in self._iter_elements(part, "row", "mergeCell"):
-            if "ref" in element.attrib:
+            if "ref" in element.attrib:  # a mergeCell
                 merged_ranges.append(range_boundaries(element.attrib["ref"]))
                 continue
             check_size(self._path, len(rows), len(element))
-            number = int(element.get("r", number + 1))
+            row_number = int(element.get("r", row_number + 1))
             cells, is_struck = self._read_row(element)
             if cells:
-                rows[number] = cells
+                rows[row_number] = cells
                 if element.get("hidden") in _TRUE:
-                    sheet.hidden.append(number)
+                    sheet.hidden.append(row_number)
                 if is_struck:
-                    sheet.struck.append(number)
-        numbers = sorted(rows)
+                    sheet.struck.append(row_number)
+        row_numbers = sorted(rows)
         for left, top, _, bottom in merged_ranges:  # a merged cell's text is repeated in each of its rows
             if text := rows.get(top, {}).get(left, ""):
-                for index in range(bisect.bisect(numbers, top), bisect.bisect(numbers, bottom)):
-                    rows[numbers[index]][left] = text
+                for index in range(bisect.bisect(row_numbers, top), bisect.bisect(row_numbers, bottom)):
+                    rows[row_numbers[index]][left] = text
         columns = sorted({column for row in rows.values() for column in row})
         if len(columns) * len(rows) > max(_ALWAYS_ALLOWED_SIZE, _MAX_EXPANSION * sum(map(len, rows.values()))):
             raise DataError(f"{self._path} has a few cells spread over {len(columns):,} columns. Keep only the table.")
-        sheet.lines.extend((number, [rows[number].get(column, "") for column in columns]) for number in numbers)
+        sheet.lines.extend((number, [rows[number].get(column, "") for column in columns]) for number in row_numbers)
         return sheet
 
     def _read_row(self, row: Element) -> tuple[dict[int, str], bool]:
@@ -160,13 +164,16 @@ class _Workbook:
         return cells, is_struck
 
     def _read_cell(self, cell: Element, style: _Style) -> str:
+        # v: the value, f: a formula, is: an inline string
         children = {child.tag.rpartition("}")[2]: child for child in cell}
         kind = cell.get("t", "n")  # s: shared string, b: boolean, d: date, n: number
         value = (children["v"].text or "") if "v" in children else ""
         if "is" in children:
             return _read_string(children["is"])
+        lacks_result = not value and kind != "str"
         # XlsxWriter stores 0 for every result, and sets the flag for a recalculation.
-        if "f" in children and ((not value and kind != "str") or (self._recalculate and value == "0")):
+        has_dummy_result = self._needs_recalculation and value == "0"
+        if "f" in children and (lacks_result or has_dummy_result):
             return UNCALCULATED
         if not value:
             return ""
