@@ -1,4 +1,24 @@
-"""Score a trained model on a data set, independently of its training."""
+"""The command ``evaluate``: score a trained model on a data set, independently of its training.
+
+`score_model` takes these steps:
+
+1. Plan: read the data, exclude patients that the model has seen, and match the classes (`plan_evaluation`).
+2. Predict and score each case. Finished cases are cached, so an interrupted command resumes (`RowCache`).
+3. Look for problems, such as images that are out of distribution, and score trivial baselines for comparison.
+4. Write the results to a new folder beside the model::
+
+    evaluation-camus-test/
+        cases.csv         one row of scores per case
+        summary.json      the "record": the settings, the scores over all cases, the baselines and the notes
+        evaluation.html   the report
+        stated/           only if the data list reference values
+
+A reference value is a number that comes with the data, such as the ejection fraction of a clinical report. A second
+evaluation compares these values with what is measured on the predicted masks. If the data have nothing else to score,
+that comparison is the only evaluation, and is written to the folder itself.
+
+With several processes, each runs all of this on its shard of the cases, and only the main process writes results.
+"""
 
 import dataclasses
 import functools
@@ -7,7 +27,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from accelerate import Accelerator
 from torch import nn
@@ -19,14 +39,14 @@ from medvid.cohort.preparation import PreparedCases
 from medvid.cohort.pseudonyms import key_fingerprint, write_paths
 from medvid.evaluation.alarms import describe_in_sample_thresholds, set_alarm_thresholds
 from medvid.evaluation.baselines import score_baselines
-from medvid.evaluation.cache import FOLDER as UNFINISHED
+from medvid.evaluation.cache import FOLDER as ROW_CACHE_FOLDER
 from medvid.evaluation.cache import RowCache, remove_row_cache
 from medvid.evaluation.exchanged import warn_of_exchanged_classes
 from medvid.evaluation.internal_test import compare_with_internal_test
 from medvid.evaluation.metric_choice import build_metrics, describe_absent_metrics, find_directions
 from medvid.evaluation.plan import EvaluationPlan, check_settings, plan_evaluation
 from medvid.evaluation.prompting import load_prompt_module
-from medvid.evaluation.reference_values import FOLDER as STATED
+from medvid.evaluation.reference_values import FOLDER as REFERENCE_FOLDER
 from medvid.evaluation.reference_values import MeasuredAnswers, measure_for_comparison, read_reference_values
 from medvid.evaluation.scored import Scored
 from medvid.evaluation.scorer import (
@@ -79,6 +99,18 @@ _RESULT_TOLERANCE = 1e-4
 """Two values of a metric that differ by less than this count as the same result."""
 
 
+class _InputCheck(NamedTuple):
+    """How the images of one case compare with the model's training data.
+
+    Attributes:
+        shift: how they are out of distribution; false if they are not.
+        normalisation_warnings: warnings about test-time normalisation that was not applied.
+    """
+
+    shift: DistributionShift
+    normalisation_warnings: list[str]
+
+
 @open_console("evaluate")
 def score_model(
     run_or_file: Path,
@@ -97,9 +129,9 @@ def score_model(
     Args:
         run_or_file: a run directory, a model file, or the folder of a cross-validation, to score the mean over its
             models.
+        data: the data set, as given to ``--data``; None for the data that the model was trained with.
         split: ``train``, ``val``, ``test`` or ``all``; None for ``test`` if the run or the data define a test split,
             else ``all``.
-            are, else ``all``.
         out: where to write; None for a folder beside the model.
         settings: ``key=value`` overrides of the run's settings. `plan.SETTABLE` lists the allowed keys.
         show: writes the HTML report of a result, after its tables are written.
@@ -111,34 +143,28 @@ def score_model(
 
     Raises:
         ConfigError: a model file without its run needs ``data``; or model and data have no common class; or a
-            setting that cannot be changed after training; or a column of ``by`` that no case has. DataError: the
-            folder to write to is not empty, or in use; or there is no case to score.
+            setting that cannot be changed after training; or a column of ``by`` that no case has.
+        DataError: the folder to write to is not empty, or in use; or there is no case to score.
     """
     check_settings(settings)
     predictor = Predictor.load(run_or_file, progress=True, precision=precision)
     accelerator = predictor.accelerator
     loaded = predictor.stored
     plan_measuring = functools.partial(plan_evaluation, loaded, data, split, settings, by, only_measures=True)
-    measured = None
+    measured = None  # set if only measurements are scored, in place of the model's outputs
     try:
         plan = plan_evaluation(loaded, data, split, settings, by)
-    except (ConfigError, DataError) as error:
-        # The model's outputs cannot be scored, but the data may list reference values for its measurements.
-        try:
-            plan = plan_measuring()
-        except ConfigError, DataError:
-            raise error from None
-        if any(case.mask_count for case in plan.index.cases):
-            raise
-        comparison = _measure_if_stated(plan, predictor)
+    except ConfigError, DataError:
+        comparison = _fall_back_to_measurements(plan_measuring, predictor)
         if comparison is None:
             raise
         plan, measured = comparison
     check_processes_have_same_data(accelerator, plan.index.cases)
-    name = _name_folder(plan, loaded, precision)
+
+    default_folder = loaded.home / _make_folder_name(plan, loaded, precision)
     if numbered and out is None:
-        out = broadcast_from_main(accelerator, lambda: find_free_folder(loaded.home / name))
-    with reserve_folder(accelerator, out or loaded.home / name, check=require_free) as folder:
+        out = broadcast_from_main(accelerator, lambda: find_free_folder(default_folder))
+    with reserve_folder(accelerator, out or default_folder, check=require_free) as folder:
         try:
             scored = _run_evaluation(plan, predictor, folder, measured)
             with _open_log(folder, accelerator):
@@ -146,9 +172,10 @@ def score_model(
                     scored.progress.say(write_paths(folder, plan.index.paths))
                 try:
                     if not measured:
-                        scored.record["notes"].extend(
-                            _compare_with_stated(plan, plan_measuring, predictor, folder / STATED, show)
+                        notes = _compare_with_reference_values(
+                            plan, plan_measuring, predictor, folder / REFERENCE_FOLDER, show
                         )
+                        scored.record["notes"].extend(notes)
                 except Exception:  # save the main evaluation even if the comparison fails
                     _write_results(scored, accelerator, show)
                     raise
@@ -156,6 +183,22 @@ def score_model(
         except KeyboardInterrupt as error:
             raise StoppedError("Stopped. What was scored is kept: the same command goes on from there.") from error
     return scored
+
+
+def _fall_back_to_measurements(
+    plan_measuring: Callable[[], EvaluationPlan], predictor: Predictor
+) -> tuple[EvaluationPlan, MeasuredAnswers] | None:
+    """Measure the videos of data on which the model's outputs cannot be scored; None if that is no way out either.
+
+    Data with masks get None: the user probably wants the masks scored, and should see why that has failed.
+    """
+    try:
+        plan = plan_measuring()
+    except ConfigError, DataError:
+        return None
+    if any(case.mask_count for case in plan.index.cases):
+        return None
+    return _measure_if_referenced(plan, predictor)
 
 
 def _open_log(folder: Path, accelerator: Accelerator) -> AbstractContextManager[None]:
@@ -196,9 +239,9 @@ def score_validation(loaded: LoadedModel, data: str | None, settings: Sequence[s
             plan.group_into_studies(videos),
             scorer,
             accelerator,
-            lambda c: progress.track(c, "validation"),
+            lambda cases: progress.track(cases, "validation"),
         )
-    unprepared_notes = _describe_unprepared(prepared)
+    unprepared_notes = _describe_preprocessing_failures(prepared)
     predictor.say(
         "note",
         [*collect_flaws(plan.notes).get(Flaw.MODEL_LABELLED, ()), *list_unreadable_cases(rows), *unprepared_notes],
@@ -210,21 +253,20 @@ def score_validation(loaded: LoadedModel, data: str | None, settings: Sequence[s
 def _can_measure(plan: EvaluationPlan) -> bool:
     """Return whether measurements can be compared: the model yields some, without prompts, and the data are real."""
     is_prompted = plan.composed.config.evaluate.prompt != "none"
-    return bool(plan.info.preprocess or find_mask_output(plan.info.outputs)) and not (
-        is_prompted or plan.index.synthetic
-    )
+    yields_measurements = bool(plan.info.preprocess or find_mask_output(plan.info.outputs))
+    return yields_measurements and not is_prompted and not plan.index.synthetic
 
 
-def _measure_if_stated(plan: EvaluationPlan, predictor: Predictor) -> tuple[EvaluationPlan, MeasuredAnswers] | None:
+def _measure_if_referenced(plan: EvaluationPlan, predictor: Predictor) -> tuple[EvaluationPlan, MeasuredAnswers] | None:
     """Call `measure_for_comparison` if there are measurements and reference values; otherwise return None."""
-    if not (_can_measure(plan) and any(map(read_reference_values, plan.cases))):
+    if not _can_measure(plan) or not any(map(read_reference_values, plan.cases)):
         return None
     scorer, videos, prepared = prepare_scoring(plan, predictor)
-    plan = dataclasses.replace(plan, notes=[*plan.notes, *_describe_unprepared(prepared)])
+    plan = dataclasses.replace(plan, notes=[*plan.notes, *_describe_preprocessing_failures(prepared)])
     return measure_for_comparison(plan, predictor, videos, scorer.windows)
 
 
-def _compare_with_stated(
+def _compare_with_reference_values(
     plan: EvaluationPlan,
     plan_measuring: Callable[[], EvaluationPlan],
     predictor: Predictor,
@@ -235,10 +277,11 @@ def _compare_with_stated(
 
     If the whole data set is scored, ``plan_measuring`` adds the unannotated videos, which belong to no split.
     """
+    has_unannotated_videos = bool(plan.index.skipped or plan.index.unlabelled)
     try:
-        if plan.split == "all" and (plan.index.skipped or plan.index.unlabelled) and _can_measure(plan):
+        if plan.split == "all" and has_unannotated_videos and _can_measure(plan):
             plan = plan_measuring()
-        comparison = _measure_if_stated(plan, predictor)
+        comparison = _measure_if_referenced(plan, predictor)
     except DataError as error:
         predictor.say("note", [str(error)])
         return [str(error)]
@@ -253,85 +296,59 @@ def _compare_with_stated(
 def _run_evaluation(
     plan: EvaluationPlan, predictor: Predictor, folder: Path, measured: MeasuredAnswers | None
 ) -> Scored:
-    """Score the model's predictions (or ``measured``, if given) and the baselines, and log the progress."""
+    """Score the model and the baselines, print the progress and the notes, and return everything for the report.
+
+    If ``measured`` is given, these precomputed measurements are scored in place of the model's predictions.
+    """
     accelerator = predictor.accelerator
     loaded = predictor.stored
-    scan = predictor.scan
     progress = predictor.progress
+    model = measured or loaded.model
+
+    # Prepare, and announce what will be scored.
     scorer, videos, prepared = prepare_scoring(plan, predictor)
     cases = plan.group_into_studies(videos)
-    alarms = plan.info.alarms or StoredRun(loaded.home).training_record.get("alarm_thresholds") or {}
-    notes = [*plan.notes, *_describe_unprepared(prepared), *describe_alarms(plan.info)]
-    if threshold_warning := describe_in_sample_thresholds(scorer.metrics, scorer.others, alarms, plan.split):
-        notes.append(threshold_warning)
-    requested = _describe_request(plan, loaded, scorer)
-    metric_code = fingerprint_metrics(plan.outputs, plan.metrics)
-    cache_key = {"by": registry().distributions, **requested}
-    if metric_code:
-        cache_key["code"] = metric_code
-    cache = RowCache(folder, cache_key, plan.group_into_studies(plan.cases), accelerator)
-    resume_note = f"; {len(cache)} of them were scored before this command was stopped" if cache else ""
-    total = len(plan.group_into_studies(plan.index.cases)) + (0 if plan.is_training_data else len(plan.index.skipped))
-    progress.say(f"scoring  {len(cases)} of {counted(total, 'case')}, split {plan.split}{resume_note}")
-    progress.say(format_weights_lines(loaded.initial_weights)[0], "detail")
-    show_scan_backend(progress, scan)
-    for line in (*format_gpu_warning(accelerator.device), *format_preparation_lines(prepared.record)):
-        progress.say(line, "once")
+    alarm_thresholds = plan.info.alarms or StoredRun(loaded.home).training_record.get("alarm_thresholds") or {}
+    notes = [*plan.notes, *_describe_preprocessing_failures(prepared), *describe_alarms(plan.info)]
+    if warning := describe_in_sample_thresholds(scorer.metrics, scorer.others, alarm_thresholds, plan.split):
+        notes.append(warning)
+    request = _record_request(plan, loaded, scorer)
+    cache = _open_row_cache(plan, request, folder, accelerator)
+    _print_header(plan, predictor, prepared, len(cases), len(cache))
     show_notes(progress, notes)
-    planned_mapping = requested["mapping"].get("said", [])
-    _print_mapping(planned_mapping, progress)
+    printed_mapping = request["mapping"].get("said", [])  # "said" holds the lines that describe the class mapping
+    _print_mapping(printed_mapping, progress)
+
+    # Predict, and score each case.
     with progress:
         track = functools.partial(progress.track, title="evaluating")
-        rows = score_cases(measured or loaded.model, cases, scorer, accelerator, track, cache)
+        rows = score_cases(model, cases, scorer, accelerator, track, cache)
     if measured:
         for row in rows:
             row |= measured.describe_case(row["case_id"])
-    set_alarm_thresholds(rows, alarms)
+    set_alarm_thresholds(rows, alarm_thresholds)
 
-    input_warnings = _check_inputs(plan, cases, predictor, scorer)
-    distribution_shifts = {case_id: shift for case_id, (shift, _) in input_warnings.items() if shift}
-    unused_notes = group_remarks({case_id: messages for case_id, (_, messages) in input_warnings.items()})
-    is_estimated = not scorer.others and any("estimated_dice" in row for row in rows)
-    swap_notes = warn_of_exchanged_classes(rows, plan.outputs) if not plan.is_training_data else ()
-    shift_notes = group_remarks(
-        {case_id: [shift.note if is_estimated else shift.caution] for case_id, shift in distribution_shifts.items()}
-    )
+    # Summarise, and look for problems.
+    input_checks = _check_inputs(plan, cases, predictor, scorer)
     results = summarise(rows, scorer.metrics)
-    absent_metric_notes = describe_absent_metrics(
-        [name for name in plan.metrics if name in plan.composed.config.metrics], results
-    )
-    for note in (
+    requested_metrics = [name for name in plan.metrics if name in plan.composed.config.metrics]
+    result_notes = [
         *_describe_scoring_problems(cases, rows, plan.outputs),
-        *swap_notes,
-        *unused_notes,
-        *shift_notes,
-        *absent_metric_notes,
-    ):
+        *(() if plan.is_training_data else warn_of_exchanged_classes(rows, plan.outputs)),
+        *_describe_input_checks(input_checks, rows, scorer),
+        *describe_absent_metrics(requested_metrics, results),
+    ]
+    for note in result_notes:
         notes.append(note)
         progress.note(note)
-
-    # The run's stored baselines are reused if this evaluation reproduces the run's test results.
-    run_record = StoredRun(loaded.home).training_record
-    is_own_test = plan.is_training_data and plan.split == run_record.get("split")
-    earlier_results = (run_record.get("results") or {}) if is_own_test else {}
-    if earlier_results and _matches_run_results(results, earlier_results) and run_record.get("baselines"):
-        baselines = {"baselines": run_record["baselines"]}
-    else:
-        scored_cases = [case for case, row in zip(cases, rows, strict=True) if row["scored_frames"]]
-        training_cases = _list_training_cases(plan, run_record) if is_own_test and not measured else []
-        scores = _score_baselines(plan, training_cases, scored_cases, scorer, accelerator, progress)
-        scores |= score_single_frames(rows, scorer)
-        if training_cases:
-            baselines = {"baselines": _add_earlier_baselines(scores, results, run_record)}
-        else:
-            baselines = {"baselines": scores, "baselines_fitted_to": "scored"}
+    baseline_entries = _record_baselines(plan, predictor, scorer, cases, rows, results, is_measured=bool(measured))
 
     record = {
-        **requested,
+        **request,
         "weights": loaded.initial_weights,
         **({"variant": plan.info.variant} if plan.info.variant else {}),
         "mapping": plan.matching.record(rows) if plan.matching else {},
-        "scan": scan,
+        "scan": predictor.scan,
         "preprocess": prepared.record,
         "results": results,
         "test_sets": {
@@ -339,20 +356,20 @@ def _run_evaluation(
         },
         **score_live(rows, scorer),
         "own_test": {} if measured else compare_with_internal_test(plan, loaded, results),
-        **baselines,
-        "alarm_thresholds": alarms,
+        **baseline_entries,
+        "alarm_thresholds": alarm_thresholds,
         "notes": list(map(str, notes)),
         "flaws": collect_flaws(notes),
-        "unlike_training": sorted(distribution_shifts),
+        "unlike_training": sorted(case_id for case_id, check in input_checks.items() if check.shift),
         "finished": format_now(),
         **describe_environment(registry(), accelerator.device, accelerator.num_processes),
     }
-    _print_mapping([line for line in record["mapping"].get("said", []) if line not in planned_mapping], progress)
+    _print_mapping([line for line in record["mapping"].get("said", []) if line not in printed_mapping], progress)
     return Scored(
         folder=folder,
         trained=False,
         record=record,
-        model=measured or loaded.model,
+        model=model,
         index=plan.index,
         cases=cases,
         rows=rows,
@@ -361,6 +378,63 @@ def _run_evaluation(
         progress=progress,
         columns={column: [values[case.case_id] for case in cases] for column, values in plan.columns.items()},
     )
+
+
+def _open_row_cache(
+    plan: EvaluationPlan, request: Mapping[str, Any], folder: Path, accelerator: Accelerator
+) -> RowCache:
+    """Open the cache of scored cases. Its rows are reused only with the same request, packages and metric code."""
+    metric_fingerprints = fingerprint_metrics(plan.outputs, plan.metrics)
+    cache_key = {"by": registry().distributions, **request}
+    if metric_fingerprints:
+        cache_key["code"] = metric_fingerprints
+    return RowCache(folder, cache_key, plan.group_into_studies(plan.cases), accelerator)
+
+
+def _print_header(
+    plan: EvaluationPlan, predictor: Predictor, prepared: PreparedCases, num_cases: int, num_cached: int
+) -> None:
+    """Print how many cases will be scored, and with which weights, hardware and preprocessing."""
+    progress = predictor.progress
+    resume_note = f"; {num_cached} of them were scored before this command was stopped" if num_cached else ""
+    num_available = len(plan.group_into_studies(plan.index.cases))
+    if not plan.is_training_data:
+        num_available += len(plan.index.skipped)
+    progress.say(f"scoring  {num_cases} of {counted(num_available, 'case')}, split {plan.split}{resume_note}")
+    progress.say(format_weights_lines(predictor.stored.initial_weights)[0], "detail")
+    show_scan_backend(progress, predictor.scan)
+    for line in (*format_gpu_warning(predictor.accelerator.device), *format_preparation_lines(prepared.record)):
+        progress.say(line, "once")
+
+
+def _record_baselines(
+    plan: EvaluationPlan,
+    predictor: Predictor,
+    scorer: Scorer,
+    cases: Sequence[Case],
+    rows: Sequence[CaseRow],
+    results: dict[str, float],
+    is_measured: bool,
+) -> dict[str, Any]:
+    """Return the entries of ``summary.json`` on trivial baselines, such as always predicting the same value.
+
+    - If the evaluation repeats the run's test and gets the same results, the run's baselines are copied.
+    - If it repeats that test with other results (other metrics, say), they are fitted to the training cases again.
+    - Otherwise they are fitted to the scored cases, and the entry ``baselines_fitted_to`` records that.
+    """
+    run_record = StoredRun(predictor.stored.home).training_record
+    repeats_run_test = plan.is_training_data and plan.split == run_record.get("split")
+    run_results = (run_record.get("results") or {}) if repeats_run_test else {}
+    if run_results and _matches_run_results(results, run_results) and run_record.get("baselines"):
+        return {"baselines": run_record["baselines"]}
+
+    scored_cases = [case for case, row in zip(cases, rows, strict=True) if row["scored_frames"]]
+    training_cases = _list_baseline_training_cases(plan, run_record) if repeats_run_test and not is_measured else []
+    scores = _score_baselines(plan, training_cases, scored_cases, scorer, predictor.accelerator, predictor.progress)
+    scores |= score_single_frames(rows, scorer)
+    if training_cases:
+        return {"baselines": _add_run_baselines(scores, results, run_record)}
+    return {"baselines": scores, "baselines_fitted_to": "scored"}
 
 
 def _matches_run_results(results: dict[str, float], run_results: dict[str, float | None]) -> bool:
@@ -372,7 +446,7 @@ def _matches_run_results(results: dict[str, float], run_results: dict[str, float
     )
 
 
-def _list_training_cases(plan: EvaluationPlan, run_record: Mapping[str, Any]) -> list[Case]:
+def _list_baseline_training_cases(plan: EvaluationPlan, run_record: Mapping[str, Any]) -> list[Case]:
     """Return the cases to which the run has fitted its baselines; none if other classes are scored now."""
     if plan.matching:
         return []
@@ -383,7 +457,7 @@ def _list_training_cases(plan: EvaluationPlan, run_record: Mapping[str, Any]) ->
     return list(mark_unknown_classes(cases, plan.outputs, partial_classes)) if partial_classes else cases
 
 
-def _add_earlier_baselines(
+def _add_run_baselines(
     scores: dict[str, dict[str, float]], results: dict[str, float], run_record: Mapping[str, Any]
 ) -> dict[str, dict[str, float]]:
     """Add the run's stored baselines, such as the untrained network, if the common metrics reproduce its results."""
@@ -422,27 +496,34 @@ def _score_baselines(
 
 def _check_inputs(
     plan: EvaluationPlan, cases: Sequence[Case], predictor: Predictor, scorer: Scorer
-) -> dict[str, tuple[DistributionShift, list[str]]]:
-    """Compare each case with the training data. The cases are sharded across the processes.
-
-    Returns:
-        By case id: how its images are out of distribution, and warnings about test-time normalisation that was not
-        applied.
-    """
+) -> dict[str, _InputCheck]:
+    """Compare each case with the training data, and return the findings by case id. The processes share the work."""
     if plan.index.synthetic and (plan.info.synthetic or not plan.info.pictures):  # no real data are involved
         return {}
     accelerator = predictor.accelerator
     progress = predictor.progress
-    warnings_by_case = {}
-    group = create_waiting_group(accelerator.num_processes)
+    checks = {}
+    process_group = create_waiting_group(accelerator.num_processes)
     shard = cases[accelerator.process_index :: accelerator.num_processes]
     with progress:
         for case in progress.track(shard, "comparing"):
-            with suppress(DataError):  # scoring has reported it
+            with suppress(DataError):  # an unreadable case has been reported during scoring
                 adaptations = predictor.choose_adaptations(case, scorer.windows)
-                unused = warn_of_unused(plan.info, case, scorer.windows.clip, adaptations)
-                warnings_by_case[case.case_id] = detect_distribution_shift(plan.info, case, adaptations), unused
-    return gather_results(warnings_by_case, accelerator.num_processes, group)
+                warnings = warn_of_unused(plan.info, case, scorer.windows.clip, adaptations)
+                checks[case.case_id] = _InputCheck(detect_distribution_shift(plan.info, case, adaptations), warnings)
+    return gather_results(checks, accelerator.num_processes, process_group)
+
+
+def _describe_input_checks(checks: Mapping[str, _InputCheck], rows: Sequence[CaseRow], scorer: Scorer) -> list[str]:
+    """Return notes on the findings of `_check_inputs`. Cases with the same finding share one note."""
+    normalisation_notes = group_remarks({case_id: check.normalisation_warnings for case_id, check in checks.items()})
+    # A shift is a plain note, not a warning, if the model predicts only masks and estimates their quality itself.
+    estimates_quality = not scorer.others and any("estimated_dice" in row for row in rows)
+    shifts = {case_id: check.shift for case_id, check in checks.items() if check.shift}
+    shift_notes = group_remarks(
+        {case_id: [shift.note if estimates_quality else shift.caution] for case_id, shift in shifts.items()}
+    )
+    return [*normalisation_notes, *shift_notes]
 
 
 def _describe_scoring_problems(
@@ -454,13 +535,14 @@ def _describe_scoring_problems(
     for case, row in pairs:
         yield from note_unreadable_clips(case, row.scored)
     yield from list_unreadable_cases(rows)
+    # A case whose row names a problem or a withheld value is reported elsewhere. The other unscored ones lack labels.
     explained_ids = {row["case_id"] for row in rows if any(key.startswith(("problem", "withheld/")) for key in row)}
     unscored_ids = [row["case_id"] for row in rows if not row["scored_frames"]]
     if unlabelled_ids := [case_id for case_id in unscored_ids if case_id not in explained_ids]:
         count = counted(len(unlabelled_ids), "case")
         yield f"{count} without a label or mask to score left out: {join_truncated(unlabelled_ids, 20)}"
-    if unseen := list_unseen_classes(rows, outputs):
-        yield f"no scored case holds {join_truncated(unseen)}: the result says nothing about it"
+    if absent_classes := list_unseen_classes(rows, outputs):
+        yield f"no scored case holds {join_truncated(absent_classes)}: the result says nothing about it"
 
 
 def prepare_scoring(plan: EvaluationPlan, predictor: Predictor) -> tuple[Scorer, Sequence[Case], PreparedCases]:
@@ -468,13 +550,13 @@ def prepare_scoring(plan: EvaluationPlan, predictor: Predictor) -> tuple[Scorer,
     config = plan.composed.config
     info = plan.info
     progress = predictor.progress
-    pointing = load_prompt_module(plan.composed.model, config.evaluate)
+    prompter = load_prompt_module(plan.composed.model, config.evaluate)
     # The clip settings may differ from those of training.
     clip_config = info.clip_config(config.clip, frames=config.clip.frames, blend=config.clip.blend)
     clips, preparation = plan_clips(info, clip_config, plan.cases, config.cache)
     metrics = build_metrics(plan.metrics, plan.outputs)
     scorer = Scorer(
-        plan.outputs, metrics, clips, predictor.device, config.evaluate, pointing, progress.frames, plan.matching
+        plan.outputs, metrics, clips, predictor.device, config.evaluate, prompter, progress.frames, plan.matching
     )
     if preparation is None:
         return scorer, plan.cases, PreparedCases({}, {}, {})
@@ -482,12 +564,12 @@ def prepare_scoring(plan: EvaluationPlan, predictor: Predictor) -> tuple[Scorer,
     return scorer, prepared.select(plan.cases), prepared
 
 
-def _describe_unprepared(prepared: PreparedCases) -> list[Note]:
+def _describe_preprocessing_failures(prepared: PreparedCases) -> list[Note]:
     return [Flaw.SKIPPED_CASES.make_warning(f"left out {line}") for line in describe_failures(prepared.skipped)]
 
 
-def _describe_request(plan: EvaluationPlan, loaded: LoadedModel, scorer: Scorer) -> dict[str, Any]:
-    """Return what was requested, as recorded in ``summary.json``."""
+def _record_request(plan: EvaluationPlan, loaded: LoadedModel, scorer: Scorer) -> dict[str, Any]:
+    """Return the entries of ``summary.json`` that are known before scoring: the model, the data and the settings."""
     config = plan.composed.config
     clip = scorer.clips.config
     return {
@@ -548,8 +630,11 @@ def _write_results(
     scored.progress.say(f"wrote    {scored.folder}", "script")
 
 
-def _name_folder(plan: EvaluationPlan, loaded: LoadedModel, precision: str) -> str:
-    """Return a folder name that distinguishes data sets, their locations, splits, calibrated models and precisions."""
+def _make_folder_name(plan: EvaluationPlan, loaded: LoadedModel, precision: str) -> str:
+    """Return the default name of the output folder, such as ``evaluation-camus-test``.
+
+    The data's folder, the file name of a calibrated model and ``bf16`` are added where they apply.
+    """
     config = plan.composed.config
     dataset = config.dataset.name.replace("/", "-")
     name_parts = ["evaluation", dataset]
@@ -569,7 +654,7 @@ def find_free_folder(default_folder: Path) -> Path:
     """Return the first of ``NAME``, ``NAME-1``, … that holds no evaluation or only an interrupted one."""
     numbered_folders = (default_folder.with_name(f"{default_folder.name}-{number}") for number in itertools.count(1))
     folders = itertools.chain([default_folder], numbered_folders)
-    return next(folder for folder in folders if (folder / UNFINISHED).exists() or not StoredRun(folder).kind)
+    return next(folder for folder in folders if (folder / ROW_CACHE_FOLDER).exists() or not StoredRun(folder).kind)
 
 
 def require_free(folder: Path) -> None:
@@ -578,7 +663,7 @@ def require_free(folder: Path) -> None:
     Raises:
         DataError: it holds anything else.
     """
-    if (folder / UNFINISHED).exists():  # the tables may be written already, but not the report
+    if (folder / ROW_CACHE_FOLDER).exists():  # the tables may be written already, but not the report
         return
     if (folder / StoredRun.SUMMARY).exists() or (folder / StoredRun.CASES).exists():
         raise DataError(f"{folder} already holds an evaluation. Choose another --out.")

@@ -1,4 +1,9 @@
-"""Plan an evaluation: resolve its settings, and choose its cases, class mapping, metrics and pooling."""
+"""Plan an evaluation: resolve its settings, and choose its cases, class mapping, metrics and pooling.
+
+Planning predicts nothing, so mistakes in the settings or the data are reported at once. `evaluator` then carries out
+the `EvaluationPlan`. A "study" is one examination of a patient, with several videos; "pooling" combines the
+predictions for these videos into one, and the study is then scored as a single case.
+"""
 
 import dataclasses
 import functools
@@ -55,7 +60,7 @@ class EvaluationPlan:
         split: the split that is scored: ``train``, ``val``, ``test`` or ``all``.
         matching: the mapping between the model's classes and the data's; None if they are the same.
         outputs: the outputs that are scored.
-        metrics: the names of the metrics.
+        metrics: the names of the metrics; the first is the headline result.
         cases: the cases to score, each with the annotations that these outputs need.
         columns: the subgroup columns, as column name → case id → value.
         split_by_case: case id → the split of the run that contains its recording.
@@ -63,7 +68,8 @@ class EvaluationPlan:
         seen_ids: the ids of scored cases whose patients the model was trained or validated on.
         excluded_ids: the ids of cases that are excluded for that reason.
         notes: notes and warnings for the reader of the result.
-        stated: if measurements are compared with reference values, reference column → measured column.
+        stated: empty unless measurements are compared with reference values in the data (see `reference_values`). It
+            then maps each reference column to the measured column, such as ``EF`` → ``ejection_fraction_percent``.
     """
 
     info: ModelInfo
@@ -103,8 +109,9 @@ def check_other_data(
     If the config of the ``training`` is given, the patient ids of both data sets are also checked for overlap.
     """
     check_settings(settings)
-    compose = functools.partial(resolve_config_for_model, info, data, config_file=None)
-    composed, index = InheritedDatasetSettings(info, data, settings, None).read(compose, index_data, info.outputs)
+    resolve_config = functools.partial(resolve_config_for_model, info, data, config_file=None)
+    inherited_settings = InheritedDatasetSettings(info, data, settings, None)
+    composed, index = inherited_settings.read(resolve_config, index_data, info.outputs)
     _match_outputs(info.outputs, index, composed, is_training_data=False)
     if training is not None:
         check_patient_id_collisions(training, composed, index)
@@ -121,54 +128,53 @@ def plan_evaluation(
 ) -> EvaluationPlan:
     """Open the data and choose the cases, raising every error that can be found before scoring.
 
-    With ``only_measures``, only measurements are compared, so the data need no annotations for the model's outputs.
+    Args:
+        loaded: the model, with the folder of its run.
+        data: the data set, as given to ``--data``; None for the data that the model was trained with.
+        split: ``train``, ``val``, ``test`` or ``all``; None for the default of `select_cases`.
+        settings: the user's ``key=value`` overrides.
+        by: the metadata columns that define subgroups, such as ``sex``.
+        only_measures: whether only measurements will be compared with reference values. The data then need no
+            annotations for the model's outputs.
     """
     info = get_model_info(loaded.model)
-    abilities = detect_capabilities(loaded.model)
-    has_stage = abilities.temporal_stage is not None
-    composed, index = _read_config_and_index(loaded, data, expand_stage_setting(settings, has_stage), only_measures)
+    capabilities = detect_capabilities(loaded.model)
+    expanded_settings = expand_stage_setting(settings, capabilities.temporal_stage is not None)
+    composed, index = _read_config_and_index(loaded, data, expanded_settings, only_measures)
     selection = select_cases(composed, loaded, index, split, settings)
+
+    # Convert the ground truth to the classes that both the model and the data have.
     uses_run_data = data is None and bool(selection.split_by_case)
     selected_index = dataclasses.replace(index, cases=tuple(selection.cases))
-    matching = None if only_measures else _match_outputs(info.outputs, selected_index, composed, uses_run_data)
-    if matching:
-        selection = dataclasses.replace(selection, cases=list(matching.cases))
-    if selection.is_training_data and (partial_classes := composed.config.train.partial_classes):
-        if matching:
-            raise ConfigError(
-                f"These videos are scored with train.partial_classes=[{','.join(partial_classes)}], so their classes "
-                "cannot be mapped. Leave evaluate.map and dataset.classes as they were in training."
-            )
-        selection = dataclasses.replace(
-            selection, cases=mark_unknown_classes(selection.cases, info.outputs, partial_classes)
-        )
-    outputs = matching.outputs if matching else info.outputs
+    class_mapping = None if only_measures else _match_outputs(info.outputs, selected_index, composed, uses_run_data)
+    selection = _convert_ground_truth(selection, class_mapping, composed, info.outputs)
+    outputs = class_mapping.outputs if class_mapping else info.outputs
+
+    # Group the videos into studies. `use_pooling` updates the model's metadata, so these are read again below.
     default_pooling = "none" if composed.config.study.pool == "none" else "auto"
-    pooling = use_pooling(loaded.model, matching.cases if matching else index.cases, settings, default_pooling)
+    all_videos = class_mapping.cases if class_mapping else index.cases
+    pooling = use_pooling(loaded.model, all_videos, settings, default_pooling)
     studies = merge_into_studies(selection.cases, pooling, index.cases)
     if not studies:
         raise DataError(f"No {selection.split} video has one of study.views={list(pooling['views'])}. Name more views.")
-    metrics = matching.metrics if matching else resolve_metric_names(composed.config.metrics, outputs, index.cases)
-    record = (StoredRun(loaded.runs[0]) if loaded.runs else StoredRun.of_model(loaded.file)).training_record
+    updated_info = get_model_info(loaded.model)
+
+    if class_mapping:
+        metrics = class_mapping.metrics
+    else:
+        metrics = resolve_metric_names(composed.config.metrics, outputs, index.cases)
+    run = StoredRun(loaded.runs[0]) if loaded.runs else StoredRun.of_model(loaded.file)
+    annotated_cases = () if only_measures else selection.cases
     return EvaluationPlan(
-        info=get_model_info(loaded.model),
+        info=updated_info,
         composed=composed,
         index=index,
         split=selection.split,
-        matching=matching,
+        matching=class_mapping,
         outputs=outputs,
-        metrics=choose_first_metric(metrics, composed, outputs, () if only_measures else selection.cases, record),
+        metrics=choose_first_metric(metrics, composed, outputs, annotated_cases, run.training_record),
         cases=[drop_unneeded_masks(case, outputs) for case in selection.cases],
-        columns={
-            column: dict(
-                zip(
-                    (s.case_id for s in studies),
-                    get_subgroup_values(column, studies, selection.split_by_case),
-                    strict=True,
-                )
-            )
-            for column in by
-        },
+        columns={column: _read_subgroups(column, studies, selection.split_by_case) for column in by},
         split_by_case=selection.split_by_case,
         is_training_data=selection.is_training_data,
         seen_ids=list(selection.seen_ids),
@@ -183,12 +189,39 @@ def plan_evaluation(
             *collect_format_notes(selection.cases, info.black_out),
             *describe_pooling(selection.cases, pooling),
             *warn_of_other_views(info.pooling, studies),
-            *describe_calibration(get_model_info(loaded.model)),
-            *note_inactive_temporal_stage(abilities),
+            *describe_calibration(updated_info),
+            *note_inactive_temporal_stage(capabilities),
             *note_frame_rate_mismatch(info, selection.cases, composed.config.clip.adapt),
             *note_pretraining_overlap(info, composed.original),
         ],
     )
+
+
+def _convert_ground_truth(
+    selection: Selection, class_mapping: DatasetMapping | None, composed: ResolvedConfig, outputs: Sequence[OutputSpec]
+) -> Selection:
+    """Return the selection with its ground truth as it is scored.
+
+    The classes are mapped, if there is a mapping. In the training data, the classes that are annotated in only some
+    videos (``train.partial_classes``) are marked as unknown in the other videos, as they were in training.
+    """
+    partial_classes = composed.config.train.partial_classes if selection.is_training_data else ()
+    if class_mapping and partial_classes:
+        raise ConfigError(
+            f"These videos are scored with train.partial_classes=[{','.join(partial_classes)}], so their classes "
+            "cannot be mapped. Leave evaluate.map and dataset.classes as they were in training."
+        )
+    if class_mapping:
+        return dataclasses.replace(selection, cases=list(class_mapping.cases))
+    if partial_classes:
+        return dataclasses.replace(selection, cases=mark_unknown_classes(selection.cases, outputs, partial_classes))
+    return selection
+
+
+def _read_subgroups(column: str, cases: Sequence[Case], split_by_case: Mapping[str, str]) -> dict[str, str]:
+    """Return case id → its value in a subgroup column."""
+    values = get_subgroup_values(column, cases, split_by_case)
+    return {case.case_id: value for case, value in zip(cases, values, strict=True)}
 
 
 def _read_config_and_index(
@@ -196,19 +229,21 @@ def _read_config_and_index(
 ) -> tuple[ResolvedConfig, Index]:
     """Return the settings and the cases. The run's own data are read as in training, even if they have been moved."""
     info = get_model_info(loaded.model)
-    compose = functools.partial(_resolve_config, loaded, data)
-    inheritance = InheritedDatasetSettings(info, data, settings, StoredRun.of_model(loaded.file).config_file)
+    resolve_config = functools.partial(_resolve_config, loaded, data)
+    inherited_settings = InheritedDatasetSettings(info, data, settings, StoredRun.of_model(loaded.file).config_file)
     runs = [StoredRun(folder) for folder in loaded.runs] or [StoredRun.of_model(loaded.file)]
     if only_measures:
-        return inheritance.read(compose, _index_all_videos)
-    return inheritance.read_copy(compose, runs) or inheritance.read(compose, index_data, info.outputs)
+        return inherited_settings.read(resolve_config, _index_all_videos)
+    return inherited_settings.read_copy(resolve_config, runs) or inherited_settings.read(
+        resolve_config, index_data, info.outputs
+    )
 
 
 def _index_all_videos(composed: ResolvedConfig) -> Index:
     """Return all videos, with whatever annotations they have."""
     try:
         index = index_data(composed)
-    except DataError:
+    except DataError:  # as when no video is annotated
         return list_videos(composed)
     return add_unannotated(index, list_videos(composed)) if index.skipped or index.unlabelled else index
 
@@ -235,7 +270,7 @@ def _resolve_config(loaded: LoadedModel, data: str | None, settings: Sequence[st
     config_file = StoredRun.of_model(loaded.file).config_file
     if config_file is None and data is None:
         raise ConfigError(f"{loaded.file} has no run beside it, so its data are unknown. Name them with --data.")
-    # overlaps are checked against the model's clips, not those of a preset
+    # The model's own clip length comes first, so that an overlap is validated against it and not against a preset's.
     overlap = (f"clip.overlap={info.overlap}",) if info.overlap else ()
     clip_overrides = (f"clip.frames={info.frames}", f"clip.blend={info.blend}", *overlap)
     # these two settings of the run describe its training data, so they are reset for other data
@@ -251,8 +286,7 @@ def _match_outputs(
     Raises:
         ConfigError: they cannot be compared.
     """
-    data_outputs = {(output.name, output.task, output.classes) for output in index.outputs}
-    has_same_outputs = not composed.config.evaluate.map and all(
-        (o.name, o.task, o.classes) in data_outputs for o in outputs
-    )
+    data_signatures = {(output.name, output.task, output.classes) for output in index.outputs}
+    model_signatures = {(output.name, output.task, output.classes) for output in outputs}
+    has_same_outputs = not composed.config.evaluate.map and model_signatures <= data_signatures
     return None if has_same_outputs and is_training_data else match(outputs, index, composed)

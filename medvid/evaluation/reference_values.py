@@ -1,7 +1,19 @@
 """Compare a model's measurements with reference values in the data, such as the ejection fraction of a report.
 
-Messages call these the "stated" values. The measurements are treated as regression predictions, so they get the same
-metrics, plots and subgroup analyses. A measurement that is too unreliable to report is "withheld", with a reason.
+Messages call these the "stated" values. For example, take this manifest and a model that segments the left ventricle::
+
+    video,EF (%),age
+    a.avi,55,61
+    b.avi,-1,70
+
+1. Each numeric column is matched by name with a measurement (`Value`) that ``predict`` yields. ``EF (%)`` matches the
+   ejection fraction; ``age`` matches nothing, and gets a note.
+2. Every video is measured. Two views of one study are merged into biplane values.
+3. The comparison is set up as an ordinary regression: the reference values become the targets, and `MeasuredAnswers`
+   plays the model. So it gets the same metrics, plots and subgroup analyses as any regression.
+
+An impossible reference value, like the -1 of ``b.avi``, is left out. So is a measurement that is too unreliable to
+report: it is "withheld", and `Value.withheld` holds the reason.
 """
 
 import math
@@ -39,11 +51,16 @@ _ALIASES = {
     "lvesv": "esv",
     "gls": "longitudinal_strain",
 }
+"""Common abbreviations in column names → the name of the measurement."""
 
 _UNITS = ("percent", "ml", "mm", "cm", "pixels")
 """The unit suffixes that a column name may have."""
 
 _POSITIVE_UNITS = ("ml", "mm", "pixels", "bpm", "steps/min")
+"""The units of quantities that cannot be zero or negative."""
+
+_MAX_PROBED_VIDEOS = 3
+"""How many videos are tried in order to learn which measurements the model yields."""
 
 
 class MeasuredAnswers(Answers):
@@ -69,7 +86,7 @@ class MeasuredAnswers(Answers):
         }
 
     def describe_case(self, case_id: str) -> dict[str, str]:
-        """Return the table columns with the reasons for withheld values, and a flag for biplane values."""
+        """Return a case's extra cells for ``cases.csv``: why values are withheld, and whether they are biplane."""
         case_values = self.values.get(case_id, {})
         reasons = {f"withheld/{name}": value.withheld for name, value in case_values.items() if value.withheld}
         return reasons | ({"biplane": "yes"} if case_id in self.joined else {})
@@ -80,7 +97,8 @@ def read_reference_values(case: Case) -> dict[str, float]:
     numbers = {name: value for name, value in case.targets.items() if isinstance(value, float)}
     for name, text in case.metadata.items():
         with suppress(ValueError):
-            number = re.sub(r",(?=\d{1,2}$)", ".", text.removesuffix("%").strip())  # 3,250 may mean either
+            # "55,5 %" has a decimal comma. A comma before three digits might separate thousands, and is not read.
+            number = re.sub(r",(?=\d{1,2}$)", ".", text.removesuffix("%").strip())
             numbers.setdefault(name, float(number))
     return {name: value for name, value in numbers.items() if math.isfinite(value) and not name.endswith("_frame")}
 
@@ -94,39 +112,49 @@ def measure_for_comparison(
         DataError: a column cannot be compared.
     """
     predictor = predictor.unchecked()
-    names = list(dict.fromkeys(name for case in videos for name in read_reference_values(case)))
-    probes = (_measure_video(predictor, case, windows).values for case in videos[:3])
-    available_values = next(filter(None, probes), ()) if names else ()
-    columns = {name: value for name in names if (value := _find_value(name, available_values))}
-    cases = [case for case in videos if read_reference_values(case).keys() & columns.keys()]
+
+    # Match the columns with the measurements of the first video that has any.
+    column_names = list(dict.fromkeys(name for case in videos for name in read_reference_values(case)))
+    probes = (_measure_video(predictor, case, windows).values for case in videos[:_MAX_PROBED_VIDEOS])
+    available = next(filter(None, probes), ()) if column_names else ()
+    measurement_by_column = {name: value for name in column_names if (value := _find_measurement(name, available))}
+    cases = [case for case in videos if read_reference_values(case).keys() & measurement_by_column.keys()]
     if not cases:
         return None
-    for name, value in columns.items():
-        numbers = [stated[name] for stated in map(read_reference_values, cases) if name in stated]
-        _check_column(name, value, [number for number in numbers if _is_possible(value, number)])
-    accelerator = predictor.accelerator
-    group = create_waiting_group(accelerator.num_processes)
-    with predictor.progress:
-        shard = predictor.progress.track(cases[accelerator.process_index :: accelerator.num_processes], "measuring")
-        shard_measurements = {case.case_id: _measure_video(predictor, case, windows) for case in shard}
-    measured = gather_results(shard_measurements, accelerator.num_processes, group)
-    joined = _join_studies(cases, measured, columns)
+    for name, measurement in measurement_by_column.items():
+        numbers = [references[name] for references in map(read_reference_values, cases) if name in references]
+        _check_column(name, measurement, [number for number in numbers if _is_possible(measurement, number)])
+
+    video_measurements = _measure_videos(predictor, cases, windows)
+    case_measurements, study_ids = _merge_study_measurements(cases, video_measurements, measurement_by_column)
+
     notes = [*plan.notes]
-    if unmatched_names := [name for name in names if name not in columns]:
+    if unmatched_names := [name for name in column_names if name not in measurement_by_column]:
         notes.append(
             f"no measurement has the name of these columns, so they are not compared: {join_truncated(unmatched_names)}"
         )
-    if joined:
-        notes.append(f"a study with two views enters once, with its biplane values ({len(joined)} in all)")
-    values = {
-        case_id: {name: _select_value(name, measurements.values) for name in columns}
-        for case_id, measurements in measured.items()
+    if study_ids:
+        notes.append(f"a study with two views enters once, with its biplane values ({len(study_ids)} in all)")
+    values_by_case = {
+        case_id: {name: _select_measurement(name, measurements.values) for name in measurement_by_column}
+        for case_id, measurements in case_measurements.items()
     }
-    comparison_plan = _plan_comparison(replace(plan, notes=notes), columns, values)
-    return comparison_plan, MeasuredAnswers(comparison_plan.info, values, joined)
+    comparison_plan = _plan_comparison(replace(plan, notes=notes), measurement_by_column, values_by_case)
+    return comparison_plan, MeasuredAnswers(comparison_plan.info, values_by_case, study_ids)
+
+
+def _measure_videos(predictor: Predictor, cases: Sequence[Case], windows: Windows) -> dict[str, Measurements]:
+    """Return the measurements of all videos by case id. Each process measures a shard."""
+    accelerator = predictor.accelerator
+    process_group = create_waiting_group(accelerator.num_processes)
+    with predictor.progress:
+        shard = predictor.progress.track(cases[accelerator.process_index :: accelerator.num_processes], "measuring")
+        shard_measurements = {case.case_id: _measure_video(predictor, case, windows) for case in shard}
+    return gather_results(shard_measurements, accelerator.num_processes, process_group)
 
 
 def _check_column(name: str, measured: Value, numbers: Sequence[float]) -> None:
+    """Raise a `DataError` if the numbers of a reference column seem to have another unit or sign than is measured."""
     if numbers and measured.unit == "%" and all(abs(number) <= 1 for number in numbers):
         raise DataError(f"The column {name} seems to hold fractions. State it in percent, as in 55.")
     if numbers and measured.name == "longitudinal_strain" and statistics.median(numbers) > 0:
@@ -135,71 +163,93 @@ def _check_column(name: str, measured: Value, numbers: Sequence[float]) -> None:
         raise DataError(f"The column {name} is in cm. State it in mm, and name it so.")
 
 
-def _join_studies(cases: Sequence[Case], measured: dict[str, Measurements], names: Collection[str]) -> set[str]:
-    """Merge the measurements of each study's videos in place, and return the ids of the cases that represent studies.
+def _merge_study_measurements(
+    cases: Sequence[Case], video_measurements: Mapping[str, Measurements], column_names: Collection[str]
+) -> tuple[dict[str, Measurements], set[str]]:
+    """Merge the measurements of each study's videos, under the id of its first video.
 
     Videos are merged only if they have the same reference values, and at least one of these is measured from several
     views, such as a biplane volume. Every other value is taken from the first video that provides it.
+
+    Returns:
+        The measurements by case id, and the ids that now stand for a whole study.
     """
     studies: dict[object, list[Case]] = defaultdict(list)
     for case in cases:
-        if study := case.study_id or case.study_uid:
-            studies[
-                case.group_id, study, case.metadata.get("stage"), *map(read_reference_values(case).get, names)
-            ].append(case)
-    joined = set()
-    for first, *others in studies.values():
-        videos = [measured[case.case_id] for case in (first, *others)]
-        events = [video.events for video in videos if video.events]
-        joint_values = events[0][0].join_videos(events).values if events else ()  # type: ignore[attr-defined]
-        if any(_find_value(name, joint_values) for name in names if name in read_reference_values(first)):
-            single_values = [value for video in videos for value in video.values]
-            singles = sorted(single_values, key=lambda value: bool(value.withheld))  # withheld values come last
-            measured[first.case_id] = Measurements([*joint_values, *singles])
-            joined.add(first.case_id)
-            for case in others:
-                del measured[case.case_id]
-    return joined
+        if study_id := case.study_id or case.study_uid:
+            references = map(read_reference_values(case).get, column_names)
+            studies[case.group_id, study_id, case.metadata.get("stage"), *references].append(case)
+    merged = dict(video_measurements)
+    merged_ids = set()
+    for first_case, *other_cases in studies.values():
+        views = [merged[case.case_id] for case in (first_case, *other_cases)]
+        # Events, such as heartbeats, have a method that measures across the events of several views.
+        events_by_view = [view.events for view in views if view.events]
+        if not events_by_view:
+            continue
+        joint_values = events_by_view[0][0].join_videos(events_by_view).values  # type: ignore[attr-defined]
+        if any(
+            _find_measurement(name, joint_values) for name in column_names if name in read_reference_values(first_case)
+        ):
+            single_view_values = [value for view in views for value in view.values]
+            single_view_values.sort(key=lambda value: bool(value.withheld))  # withheld values come last
+            merged[first_case.case_id] = Measurements([*joint_values, *single_view_values])
+            merged_ids.add(first_case.case_id)
+            for case in other_cases:
+                del merged[case.case_id]
+    return merged, merged_ids
+
+
+def _collect_targets(
+    cases: Sequence[Case], measurement_by_column: Mapping[str, Value], values_by_case: Mapping[str, Mapping[str, Value]]
+) -> tuple[dict[str, dict[str, float]], list[str]]:
+    """Return case id → column → reference value for all that can be compared, and notes on each column."""
+    targets: dict[str, dict[str, float]] = {}
+    notes = []
+    for name, measurement in measurement_by_column.items():
+        notes.append(f"the stated {name} is compared with the measured {measurement.column}")
+        invalid_ids = []
+        withheld_reasons = []  # one per measured case; empty if its value is not withheld
+        for case in cases:
+            reference = read_reference_values(case).get(name)
+            if reference is None:
+                if case.metadata.get(name):  # the cell holds text that is no number
+                    invalid_ids.append(case.case_id)
+            elif not _is_possible(measurement, reference):
+                invalid_ids.append(case.case_id)
+            elif case.case_id in values_by_case:
+                reason = values_by_case[case.case_id][name].withheld
+                withheld_reasons.append(reason)
+                case_targets = targets.setdefault(case.case_id, {})  # listed even if all its values are withheld
+                if not reason:
+                    case_targets[name] = reference
+        if invalid_ids:
+            notes.append(
+                f"{name} is no possible number in {counted(len(invalid_ids), 'case')}, left out: "
+                f"{join_truncated(invalid_ids)}"
+            )
+        if reason_counts := Counter(filter(None, withheld_reasons)):
+            details = "; ".join(f"{reason} ({count})" for reason, count in reason_counts.most_common())
+            notes.append(
+                f"{name} is withheld in {reason_counts.total()} of {len(withheld_reasons)} cases, "
+                f"which enter no mean: {details}"
+            )
+    return targets, notes
 
 
 def _plan_comparison(
-    plan: EvaluationPlan, columns: Mapping[str, Value], values: Mapping[str, Mapping[str, Value]]
+    plan: EvaluationPlan, measurement_by_column: Mapping[str, Value], values_by_case: Mapping[str, Mapping[str, Value]]
 ) -> EvaluationPlan:
-    """Return a regression plan with the reference values as targets. Values that cannot be compared get a note."""
-    targets: dict[str, dict[str, float]] = defaultdict(dict)
-    notes = []
-    for name, measurement in columns.items():
-        notes.append(f"the stated {name} is compared with the measured {measurement.column}")
-        unusable = []
-        reasons = []
-        for case in plan.cases:
-            number = read_reference_values(case).get(name)
-            if number is None or not _is_possible(measurement, number):
-                if number is not None or case.metadata.get(name):
-                    unusable.append(case.case_id)
-            elif case.case_id in values:
-                reason = values[case.case_id][name].withheld
-                reasons.append(reason)
-                case_targets = targets[case.case_id]  # the case is listed even if all its values are withheld
-                if not reason:
-                    case_targets[name] = number
-        if unusable:
-            notes.append(
-                f"{name} is no possible number in {counted(len(unusable), 'case')}, left out: "
-                f"{join_truncated(unusable)}"
-            )
-        if withheld := Counter(filter(None, reasons)):
-            details = "; ".join(f"{reason} ({count})" for reason, count in withheld.most_common())
-            notes.append(
-                f"{name} is withheld in {withheld.total()} of {len(reasons)} cases, which enter no mean: {details}"
-            )
+    """Return the plan of a regression with one output per reference column, and the reference values as targets."""
+    targets, notes = _collect_targets(plan.cases, measurement_by_column, values_by_case)
     if not any(targets.values()):
         raise DataError("\n".join(["No stated value can be compared.", *map(str, notes)]))
-    outputs = tuple(OutputSpec(name=name, task="regression", classes=(name,)) for name in columns)
+    outputs = tuple(OutputSpec(name=name, task="regression", classes=(name,)) for name in measurement_by_column)
     cases = [drop_unneeded_masks(case, outputs) for case in plan.cases if case.case_id in targets]
     metrics = ("mae", "bland-altman", "correlation", "rmse")
-    if len(columns) > 1:  # the first metric is the headline, and errors in different units have no mean
+    if len(outputs) > 1:  # the first metric is the headline, and errors in different units have no mean
         metrics = ("correlation", "mae", "bland-altman", "rmse")
+    # Switch off the parts of the report that run the network, which `MeasuredAnswers` does not have.
     settings = replace(plan.composed.config.evaluate, overlays=0, changed_cases=0, frames_alone=0)
     return replace(
         plan,
@@ -212,7 +262,7 @@ def _plan_comparison(
         metrics=metrics,
         cases=[replace(case, targets=targets[case.case_id]) for case in cases],
         notes=[*plan.notes, *notes],
-        stated={name: value.column for name, value in columns.items()},
+        stated={name: measurement.column for name, measurement in measurement_by_column.items()},
     )
 
 
@@ -226,7 +276,7 @@ def _is_possible(measured: Value, number: float) -> bool:
 
 
 def _measure_video(predictor: Predictor, case: Case, windows: Windows) -> Measurements:
-    """Return the values of a video with its areas, and the events that can be joined; nothing if it cannot be read."""
+    """Return a video's values, its extreme areas and its events for biplane values; nothing if it is unreadable."""
     try:
         prediction = predictor.predict(case, windows)
     except DataError:
@@ -234,7 +284,7 @@ def _measure_video(predictor: Predictor, case: Case, windows: Windows) -> Measur
     areas = [
         Value(_normalise_column(name), cell)
         for name, cell in prediction.row.items()
-        if re.match("(larg|small)est_area_", name)
+        if re.match("(largest|smallest)_area_", name)
     ]
     return Measurements(
         [*prediction.values, *areas], [event for event in prediction.events if hasattr(event, "join_videos")]
@@ -246,22 +296,21 @@ def _normalise_column(name: str) -> str:
     return "_".join(re.findall(r"[^\W_]+", name.lower().replace("%", " percent")))
 
 
-def _find_value(name: str, values: Iterable[Value]) -> Value | None:
-    """Return the value that a column names, with or without a unit."""
-    column = _normalise_column(name)
+def _find_measurement(column_name: str, measurements: Iterable[Value]) -> Value | None:
+    """Return the first measurement that a column names, with or without a unit: ``LVEF (%)`` is the EF."""
+    column = _normalise_column(column_name)
     without_unit = re.sub(f"_({'|'.join(_UNITS)})$", "", column)
-    return next(
-        (value for value in values if value.column == column or value.name == _ALIASES.get(without_unit, without_unit)),
-        None,
-    )
+    quantity = _ALIASES.get(without_unit, without_unit)
+    return next((value for value in measurements if value.column == column or value.name == quantity), None)
 
 
-def _select_value(name: str, values: Sequence[Value]) -> Value:
+def _select_measurement(name: str, values: Sequence[Value]) -> Value:
     """Return the value to compare with a column, or the reason why there is none."""
-    value = _find_value(name, values)
+    value = _find_measurement(name, values)
     if value is None:
         return Value(name, withheld="it was not measured" if values else "the video cannot be read")
     unit = _normalise_column(name).rpartition("_")[2]
+    # A column that names no unit is assumed to have a physical one.
     has_other_unit = not value.column.endswith(unit) if unit in _UNITS else value.unit == "pixels"
     if has_other_unit and not value.withheld:
         return replace(value, withheld=f"it is measured in {value.unit}")

@@ -1,13 +1,25 @@
 """Choose the cases that an evaluation scores, and prevent leakage by excluding patients that the model has seen.
 
 A patient counts as seen if the model, or the model that its initial weights came from, was trained or validated on
-any of their recordings.
+any of their recordings. A run stores a fingerprint of each recording (`CaseMemory`), so its recordings are recognised
+even if the files have been moved or renamed. That also shows whether the data are the model's training data or an
+external data set. Without options, these cases are scored:
+
+| data | scored cases |
+| --- | --- |
+| the training data | the run's test split; if none of it is present, the cases of unseen patients |
+| external, with a test split | that split, without seen patients |
+| external, without one | all cases, without seen patients |
+
+"Namesakes" are patients who have the id of a training patient, while nothing else shows that they are the same
+person: two hospitals may both have a ``patient01``. The user must then decide, with ``split.same_ids``.
 """
 
 import dataclasses
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.index import index_data, scan_contents
@@ -99,6 +111,22 @@ class _TrainingOverlap:
         return {case.case_id for case in cases if case.group_id in patients}
 
 
+class _Candidates(NamedTuple):
+    """The cases of the split to score, before the cases of seen patients are excluded.
+
+    Attributes:
+        split: ``train``, ``val``, ``test`` or ``all``.
+        cases: its cases.
+        keeps_seen: whether the cases of seen patients are to be scored too.
+        notes: notes on how the split has changed since training.
+    """
+
+    split: str
+    cases: list[Case]
+    keeps_seen: bool
+    notes: Sequence[str] = ()
+
+
 def select_cases(
     composed: ResolvedConfig, loaded: LoadedModel, index: Index, split: str | None, settings: Sequence[str]
 ) -> Selection:
@@ -119,79 +147,123 @@ def select_cases(
         DataError: no case is left to score, or the run's record is damaged.
         NamesakesError: some patient ids equal those of training, but nothing confirms that they are the same people.
     """
-    cases = index.cases
-    overlap = _recognise_cases(composed, loaded, cases, settings)
+    overlap = _find_training_overlap(composed, loaded, index.cases, settings)
     notes = list(overlap.notes)
-    if loaded.runs:
+    if loaded.runs:  # the model is the ensemble of a cross-validation
         notes.insert(0, f"the mean of {len(loaded.runs)} models: {', '.join(map(str, loaded.runs))}")
-    keeps_seen = composed.config.split.keep_shared
-    if overlap.is_training_data:
-        if any(key.startswith("split.") for key in parse_overrides(settings).keys() - {"split.keep_shared", SAME_IDS}):
-            raise ConfigError("split.* cannot be set here: the cases are divided as when the model was trained.")
-        scored_split = split or "test"
-        split_by_case = overlap.split_by_case
-        selected = [case for case in cases if scored_split in ("all", split_by_case.get(case.case_id))]
-        notes += _describe_changed_split(overlap, cases, scored_split)
-        keeps_seen = composed.config.split.allows_shared_patients or scored_split != "test"
-        if not selected and split == "test" and loaded.runs:
-            raise _create_no_cases_error(loaded, is_training_data=True)
-        if not selected and split is None:  # nothing of the run's test is there, but new patients may be
-            scored_split = "all"
-            selected = list(cases)
-            keeps_seen = False
-    else:
-        scored_split = split or ("test" if any(case.split == "test" for case in cases) else "all")
-        if scored_split == "all":
-            selected = list(cases)
-        else:
-            selected = _split_external_data(composed, index, settings)[scored_split]
 
-    ids_of_seen_patients = overlap.find_seen_cases(cases)
-    seen_ids = [case.case_id for case in selected if case.case_id in ids_of_seen_patients]
-    if seen_ids and overlap.is_training_data and scored_split == "test" and _has_unchanged_data(loaded, index):
-        keeps_seen = True  # the run keeps its test, even if its release did not notice that a patient is shared
+    # Take the cases of the split.
+    if overlap.is_training_data:
+        candidates = _select_from_training_data(composed, loaded, index.cases, split, settings, overlap)
+    else:
+        candidates = _select_from_external_data(composed, index, split, settings)
+    notes += candidates.notes
+    selected = candidates.cases
+
+    # Exclude the patients that the model has seen.
+    leaked_ids = overlap.find_seen_cases(index.cases)
+    leaked_candidate_ids = _list_ids_among(selected, leaked_ids)
+    keeps_seen = candidates.keeps_seen
+    is_run_test = overlap.is_training_data and candidates.split == "test"
+    if leaked_candidate_ids and is_run_test and _has_unchanged_data(loaded, index):
+        keeps_seen = True  # repeat the run's test exactly, even if an older medvid overlooked a shared patient in it
+    excluded_ids = []
     if not keeps_seen:
         overlap.patients.reject_namesakes(selected, f"{loaded.home} has learnt from")
-    excluded_ids = [] if keeps_seen else seen_ids
+        excluded_ids = leaked_candidate_ids
     if excluded_ids:
         if len(excluded_ids) == len(selected):
             raise _create_no_cases_error(loaded, overlap.is_training_data)
-        selected = [case for case in selected if case.case_id not in ids_of_seen_patients]
+        selected = [case for case in selected if case.case_id not in leaked_ids]
         notes.append(
             f"{len(excluded_ids)} case(s) are left out, as the model has learnt from them or from their patients: "
             f"{join_truncated(excluded_ids)}. To score them too, set split.keep_shared=true"
         )
     if not selected:
         raise DataError(
-            "\n".join([f"The data set has no {scored_split} cases. Choose another --split.", *map(str, notes)])
+            "\n".join([f"The data set has no {candidates.split} cases. Choose another --split.", *map(str, notes)])
         )
 
+    # Masks that a model has labelled (pseudo-labels) are no ground truth, unless the settings allow them.
     if find_mask_output(get_model_info(loaded.model).outputs) is not None:
-        is_manual_only = scores_manual_masks_only(cases, composed.config.evaluate.model_labelled)
-        selected = _keep_scored_masks(selected, is_manual_only, notes)
-    if seen_ids := [case.case_id for case in selected if case.case_id in ids_of_seen_patients]:
+        is_manual_only = scores_manual_masks_only(index.cases, composed.config.evaluate.model_labelled)
+        selected, mask_notes = _keep_scored_masks(selected, is_manual_only)
+        notes += mask_notes
+
+    notes += _describe_leakage(selected, leaked_ids, overlap.unlabelled)
+    return Selection(
+        split=candidates.split,
+        cases=selected,
+        split_by_case=overlap.split_by_case,
+        seen_ids=_list_ids_among(selected, leaked_ids),
+        notes=notes,
+        is_training_data=overlap.is_training_data,
+        excluded_ids=excluded_ids,
+    )
+
+
+def _select_from_training_data(
+    composed: ResolvedConfig,
+    loaded: LoadedModel,
+    cases: Sequence[Case],
+    split: str | None,
+    settings: Sequence[str],
+    overlap: _TrainingOverlap,
+) -> _Candidates:
+    """Return the cases that were in a split when the model was trained; by default, its test cases."""
+    if any(key.startswith("split.") for key in parse_overrides(settings).keys() - {"split.keep_shared", SAME_IDS}):
+        raise ConfigError("split.* cannot be set here: the cases are divided as when the model was trained.")
+    scored_split = split or "test"
+    split_by_case = overlap.split_by_case
+    selected = [case for case in cases if scored_split in ("all", split_by_case.get(case.case_id))]
+    notes = list(_describe_changed_split(overlap, cases, scored_split))
+    if not selected and split == "test" and loaded.runs:  # each case has trained some model of the ensemble
+        raise _create_no_cases_error(loaded, is_training_data=True)
+    if not selected and split is None:  # none of the run's test cases is there, but new patients may be
+        return _Candidates("all", list(cases), keeps_seen=False, notes=notes)
+    keeps_seen = composed.config.split.allows_shared_patients or scored_split != "test"
+    return _Candidates(scored_split, selected, keeps_seen, notes)
+
+
+def _select_from_external_data(
+    composed: ResolvedConfig, index: Index, split: str | None, settings: Sequence[str]
+) -> _Candidates:
+    """Return the cases of a split; by default the test split if the data define one, else all cases."""
+    has_test_split = any(case.split == "test" for case in index.cases)
+    scored_split = split or ("test" if has_test_split else "all")
+    if scored_split == "all":
+        selected = list(index.cases)
+    else:
+        selected = _split_external_data(composed, index, settings)[scored_split]
+    return _Candidates(scored_split, selected, keeps_seen=composed.config.split.keep_shared)
+
+
+def _list_ids_among(cases: Sequence[Case], case_ids: set[str]) -> list[str]:
+    """Return the ids of those cases that are in ``case_ids``, in the order of the cases."""
+    return [case.case_id for case in cases if case.case_id in case_ids]
+
+
+def _describe_leakage(cases: Sequence[Case], leaked_ids: set[str], unlabelled: Recognition) -> Iterator[Note]:
+    """Yield warnings on scored cases whose patients the model has seen: with labels, or else only without."""
+    if seen_ids := _list_ids_among(cases, leaked_ids):
         note = (
             f"the model was trained or validated on {len(seen_ids)} of these cases, on copies of them, or on patients "
             f"with their ids: {join_truncated(seen_ids)}. The result is too optimistic"
         )
-        notes.append(Flaw.LEARNT_BEFORE.make_warning(note))
-    ids_seen_unlabelled = overlap.unlabelled.suspected - ids_of_seen_patients
-    if unlabelled_ids := [case.case_id for case in selected if case.case_id in ids_seen_unlabelled]:
+        yield Flaw.LEARNT_BEFORE.make_warning(note)
+    if unlabelled_ids := _list_ids_among(cases, unlabelled.suspected - leaked_ids):
         note = (
             f"the model has seen the patients of {len(unlabelled_ids)} case(s) in training, but without labels: "
             f"{join_truncated(unlabelled_ids)}. The result holds for these videos, "
             "and may be too optimistic for new patients"
         )
-        if not overlap.unlabelled.namesakes.isdisjoint(unlabelled_ids):
+        if not unlabelled.namesakes.isdisjoint(unlabelled_ids):
             note += f". If other people merely have the same ids, set {SAME_IDS}=false"
-        notes.append(Flaw.SEEN_UNLABELLED.make_warning(note))
-    return Selection(
-        scored_split, selected, overlap.split_by_case, seen_ids, notes, overlap.is_training_data, excluded_ids
-    )
+        yield Flaw.SEEN_UNLABELLED.make_warning(note)
 
 
 def check_patient_id_collisions(training: ResolvedConfig, composed: ResolvedConfig, index: Index) -> None:
-    """Raise now the `NamesakesError` that `select_cases` may raise for these data after a training."""
+    """Raise before training the `NamesakesError` that `select_cases` would raise for these test data after it."""
     config = composed.config
     if config.split.same_ids is not None or config.split.keep_shared:
         return
@@ -219,13 +291,13 @@ def _has_unchanged_data(loaded: LoadedModel, index: Index) -> bool:
     return bool(dataset.get("fingerprint") == fingerprint(index))
 
 
-def _keep_scored_masks(cases: list[Case], is_manual_only: bool, notes: list[Note]) -> list[Case]:
-    """Return the cases with the masks to score, and append notes on model-labelled masks to ``notes``."""
-    notes += describe_model_labelled_masks(cases, is_manual_only, training_clause="")
+def _keep_scored_masks(cases: list[Case], is_manual_only: bool) -> tuple[list[Case], list[Note]]:
+    """Return the cases with only the masks to score, and notes on the model-labelled masks."""
+    notes: list[Note] = [*describe_model_labelled_masks(cases, is_manual_only, training_clause="")]
     if not is_manual_only:
         if any(case.model_labelled for case in cases):
             notes.append(MODEL_LABELLED_NOTE)
-        return cases
+        return cases, notes
     if pseudo_labelled_ids := [case.case_id for case in cases if case.only_model_labelled]:
         notes.append(
             f"{len(pseudo_labelled_ids)} case(s) without a drawn mask are left out: "
@@ -236,56 +308,77 @@ def _keep_scored_masks(cases: list[Case], is_manual_only: bool, notes: list[Note
             f"None of these {len(cases)} case(s) has a drawn mask. Choose another --split, "
             f"or {SCORE_MODEL_LABELS_ADVICE}."
         )
-    return [case.drop_model_labels() for case in cases if not case.only_model_labelled]
+    return [case.drop_model_labels() for case in cases if not case.only_model_labelled], notes
 
 
-def _recognise_cases(
+def _find_training_overlap(
     composed: ResolvedConfig, loaded: LoadedModel, cases: Sequence[Case], settings: Sequence[str]
 ) -> _TrainingOverlap:
-    """Match cases against the recordings and patients that a model's runs have recorded."""
+    """Match cases against the recordings and patients that a model's runs have recorded.
+
+    The cases count as the training data if they lie at the run's path and any of them is the run's, or if they lie
+    elsewhere and more than half of them show the run's recordings.
+    """
+    config = composed.config
     run = StoredRun.of_model(loaded.file)
-    runs = [StoredRun(folder) for folder in loaded.runs] or [run]
+    runs = [StoredRun(folder) for folder in loaded.runs] or [run]  # an ensemble has one run per fold
     memories = [CaseMemory.from_dict(identities) for identities in map(read_identities, runs) if identities]
     run_splits = merge_fold_splits(loaded) if loaded.runs else run.splits
-    ids_in_splits = {name for run_case_ids in run_splits.values() for name in run_case_ids}
-    unlabelled = {name for source_run in runs for name in read_unlabelled(source_run)}
-    if unlabelled:  # cases with other labels than masks are listed among the training cases
-        run_splits = {**run_splits, "train": [name for name in run_splits["train"] if name not in unlabelled]}
+    ids_in_splits = {run_id for run_ids in run_splits.values() for run_id in run_ids}
+    unlabelled_ids = {run_id for source_run in runs for run_id in read_unlabelled(source_run)}
+    if unlabelled_ids:  # a video that was used without masks is listed as a training case if it has other labels
+        run_splits = {**run_splits, "train": [run_id for run_id in run_splits["train"] if run_id not in unlabelled_ids]}
 
-    names: dict[str, str] = {}
-    for memory in memories:
-        names |= memory.match_recordings([case for case in cases if case.case_id not in names])
-    for name in run.training_record.get("dataset", {}).get("shared", ()):  # may be exact copies of test cases
-        if names.get(name) != name and names.get(name) in names:
-            del names[name]
-    config = composed.config
+    run_case_ids = _match_recordings(memories, cases, run)
     is_same_location = _is_same_location(composed, runs[0])
-    # A run's stored split.same_ids refers to its initial weights and unlabelled videos, so only an override counts.
-    same_ids = config.split.same_ids if SAME_IDS in parse_overrides(settings) else None
-    trained = [name for split in ("train", "val") for name in run_splits.get(split, ())]
-    patients = Recognition.join(
-        [recognise_patients(memory, cases, trained, is_same_location, same_ids) for memory in memories]
-    )
-    if patients.is_replaced and not same_ids:
-        if same_ids is None and not config.split.keep_shared and any(case.case_id in ids_in_splits for case in cases):
-            raise _create_replaced_data_error(loaded)
-        is_same_location = same_ids is None
-    if is_same_location:
-        names = {case.case_id: case.case_id for case in cases if case.case_id in ids_in_splits} | names
-    maybe_foreign = unlabelled - ids_in_splits  # unlabelled videos may be of another data set
-    num_recognised = sum(name not in maybe_foreign for name in names.values())
 
+    # Match the patients. A run's stored split.same_ids refers to its initial weights and unlabelled videos, so only
+    # an override counts. None means that the user has not stated whether equal ids are the same people.
+    same_ids = config.split.same_ids if SAME_IDS in parse_overrides(settings) else None
+    train_and_val_ids = [run_id for split in ("train", "val") for run_id in run_splits.get(split, ())]
+    patients = Recognition.join(
+        [recognise_patients(memory, cases, train_and_val_ids, is_same_location, same_ids) for memory in memories]
+    )
+    if patients.is_replaced and not same_ids:  # the run's folder now holds only other recordings
+        reuses_run_ids = any(case.case_id in ids_in_splits for case in cases)
+        if same_ids is None and not config.split.keep_shared and reuses_run_ids:
+            raise _create_replaced_data_error(loaded)
+        is_same_location = same_ids is None  # with split.same_ids=false, they are treated as external data
+
+    if is_same_location:  # here an equal id is enough, so an edited video keeps its split
+        run_case_ids = {case.case_id: case.case_id for case in cases if case.case_id in ids_in_splits} | run_case_ids
+        is_training_data = bool(run_case_ids)
+    else:
+        extra_video_ids = unlabelled_ids - ids_in_splits  # these may come from another data set, so they do not count
+        num_recognised = sum(run_id not in extra_video_ids for run_id in run_case_ids.values())
+        is_training_data = num_recognised > len(cases) / 2
+
+    # The lineage holds the patients of the earlier runs that the initial weights came from.
     lineage = Lineage.read_inherited(runs)
     unlabelled_lineages = [Lineage.from_run(source_run) for source_run in runs if read_unlabelled(source_run)]
-    with_unlabelled = Lineage.join([lineage, *unlabelled_lineages])
+    full_lineage = Lineage.join([lineage, *unlabelled_lineages])
     return _TrainingOverlap(
         run_splits=run_splits,
-        run_case_ids=names,
-        is_training_data=bool(names) if is_same_location else num_recognised > len(cases) / 2,
+        run_case_ids=run_case_ids,
+        is_training_data=is_training_data,
         notes=[*_describe_uncertain_matches(memories, cases, is_same_location), *lineage.describe_gaps(cases)],
         patients=Recognition.join([patients, lineage.recognise(cases, config)]),
-        unlabelled=with_unlabelled.unlabelled_lineage.recognise(cases, config),
+        unlabelled=full_lineage.unlabelled_lineage.recognise(cases, config),
     )
+
+
+def _match_recordings(memories: Sequence[CaseMemory], cases: Sequence[Case], run: StoredRun) -> dict[str, str]:
+    """Return case id → the id under which a run has stored the same recording, for the cases that are recognised."""
+    run_case_ids: dict[str, str] = {}
+    for memory in memories:
+        run_case_ids |= memory.match_recordings([case for case in cases if case.case_id not in run_case_ids])
+    # The run dropped its "shared" cases to keep the splits apart. One may be an exact copy of a test case, and must
+    # not be matched with that test case if the original is present too.
+    for case_id in run.training_record.get("dataset", {}).get("shared", ()):
+        matched_id = run_case_ids.get(case_id)
+        if matched_id != case_id and matched_id in run_case_ids:
+            del run_case_ids[case_id]
+    return run_case_ids
 
 
 def _create_replaced_data_error(loaded: LoadedModel) -> NamesakesError:
@@ -300,10 +393,13 @@ def _describe_uncertain_matches(
     memories: Sequence[CaseMemory], cases: Sequence[Case], is_same_location: bool
 ) -> Iterator[Note]:
     """Yield notes on why cases may be matched wrongly with those of training."""
-    if is_same_location and (
-        changed := sorted({name for memory in memories for name in memory.find_changed_ids(cases)})
-    ):
-        yield f"{len(changed)} recording(s) have changed since, and are known by name: {join_truncated(changed)}"
+    if is_same_location:
+        changed_ids = sorted({case_id for memory in memories for case_id in memory.find_changed_ids(cases)})
+        if changed_ids:
+            yield (
+                f"{len(changed_ids)} recording(s) have changed since, and are known by name: "
+                f"{join_truncated(changed_ids)}"
+            )
     if not is_same_location and not memories:
         note = "there is no record of the recordings the model was trained on: these may be among them"
         yield Flaw.UNKNOWN_PATIENTS.make_warning(note)
@@ -328,9 +424,9 @@ def _is_same_location(composed: ResolvedConfig, run: StoredRun) -> bool:
 
 def _describe_changed_split(overlap: _TrainingOverlap, cases: Sequence[Case], split: str) -> Iterator[str]:
     """Yield notes on the cases that are missing from a run's split, and on cases that are new since the run."""
-    present = set(overlap.run_case_ids.values())
-    expected = [name for key in SPLIT_NAMES if split in ("all", key) for name in overlap.run_splits[key]]
-    if missing_ids := [name for name in expected if name not in present]:
+    present_ids = set(overlap.run_case_ids.values())
+    expected_ids = [run_id for name in SPLIT_NAMES if split in ("all", name) for run_id in overlap.run_splits[name]]
+    if missing_ids := [run_id for run_id in expected_ids if run_id not in present_ids]:
         split_prefix = "" if split == "all" else f"{split} "
         yield f"{len(missing_ids)} {split_prefix}case(s) of the run are no longer there: {join_truncated(missing_ids)}"
     split_by_case = overlap.split_by_case
@@ -344,7 +440,8 @@ def _describe_changed_split(overlap: _TrainingOverlap, cases: Sequence[Case], sp
 def _split_external_data(composed: ResolvedConfig, index: Index, settings: Sequence[str]) -> Mapping[str, list[Case]]:
     """Split an external data set in the same way as a training on it would."""
     split_config = composed.config.split
-    if not parse_overrides(settings).keys() & {"split.file", "split.fold"}:  # the run's are for its own data
+    if not parse_overrides(settings).keys() & {"split.file", "split.fold"}:
+        # The split file and the fold in the run's settings refer to its training data.
         split_config = dataclasses.replace(split_config, file=None, fold=None)
     contents = {} if has_predefined_splits(index.cases) else scan_contents(index.cases, index.outputs)
     return split_cases(

@@ -1,12 +1,21 @@
-"""Check whether a stored result is still valid, for resuming, ``cv``, ``compare`` and ``--test-data``.
+"""Check whether a stored result is still valid, or has become stale because its inputs have changed.
 
-| result | depends on | after a change, it is |
+Resuming, ``cv``, ``compare`` and ``--test-data`` reuse the results that they find in their output folder. The caller
+describes the inputs as they are now (`ResultInputs`), and `check_result` compares them with the settings and hashes
+("fingerprints") that were stored with the result:
+
+| stored result | depends on | after a change |
 | --- | --- | --- |
-| a run's weights | settings of training, initial weights, data, code, the metric that chose them | refused |
-| a run's scores | its weights, the metrics, the settings of scoring, the annotations of its test cases | scored again |
-| an evaluation on other data | the model, these data, the metrics | made again in another folder |
+| a run's weights | training settings, initial weights, data, code, the metric that selected them | an error |
+| a run's scores | its weights, the metrics, the scoring settings, the test annotations | it is scored again |
+| an evaluation on other data | the model, these data, the metrics | it is repeated in another folder |
 
-Data are recognised by their content, so their folder may move. What a run has not recorded is not compared.
+For example, if ``cv`` is repeated after a test mask was corrected, the fold is only scored again. After a training
+mask was corrected, the error reads "FOLDER was trained on different data: the masks of 1 case(s) have changed (…)".
+The ``_describe_…`` functions supply the part of such a sentence that follows the folder. Only the first is shown.
+
+A "series" is a set of runs whose results are pooled, such as the folds of ``cv`` or the seeds of ``compare``. Data are
+recognised by their content, so their folder may move. What a run has not recorded is not compared.
 """
 
 import re
@@ -55,8 +64,9 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
 
 READER_CHANGED = "If the files are unchanged, medvid now reads them differently: medvid-run data check says how."
+"""Advice for the error that a data set's outputs or classes differ from those of a run."""
 
-_VIDEO_FILES = ".files.json"
+_LEGACY_HASHES_FILE = ".files.json"
 
 
 @dataclass(frozen=True)
@@ -78,7 +88,7 @@ class CurrentData:
 
     @cached_property
     def annotations(self) -> dict[str, str]:
-        """See `fingerprint_annotations`."""
+        """Case id → the hashes of its annotations; see `fingerprint_annotations`."""
         return fingerprint_annotations(self.index, self.outputs)
 
     @cached_property
@@ -98,7 +108,7 @@ class ResultInputs:
             by byte) and unlabelled videos are compared too.
         data: the cases.
         splits: the ids of the training, validation and test cases.
-        metrics: the names of an evaluation's metrics, or those of a run's metrics that the command gives again.
+        metrics: the names of an evaluation's metrics; for a run, the metrics that the current command requests.
         outputs: the outputs that an evaluation scores.
         is_resumed: whether a single run is resumed. It may then lose cases, and it scores its test cases again.
             The results of a series (folds or seeds) are pooled, so there only the test annotations may change.
@@ -129,41 +139,48 @@ def check_result(directory: Path, inputs: ResultInputs) -> bool:
     if not run.is_run:
         return _check_evaluation(run, inputs)
     advice = inputs.advice or _advise_new_series(directory)
-    if change := next(_describe_changed_arguments(run, inputs), ""):
+    if change := next(_describe_changed_training(run, inputs), ""):
         raise ConfigError(f"{directory} {change} {advice}")
     if change := next(_describe_changed_data(run, inputs), ""):
         raise DataError(f"{directory} {change} {advice}")
-    changes = find_changed_code(run, inputs.is_resumed) if inputs.composed else []
-    for edit in changes:
-        if edit.kind != "metric" or edit.name == _find_selection_metric(run, inputs):
-            if inputs.is_resumed and (edit.kind, edit.aspect) == ("network", LAYOUT):  # the weights no longer fit
-                advice = "Undo the change, or start a new run."
-            raise ConfigError(f"{directory} {_describe_edit(edit.name)} Now {edit}. {advice}")
+    code_edits = find_changed_code(run, inputs.is_resumed) if inputs.composed else []
+    for edit in code_edits:
+        # An edited metric changes only the scores, unless it has selected the checkpoint.
+        affects_weights = edit.kind != "metric" or edit.name == _find_selection_metric(run, inputs)
+        if not affects_weights:
+            continue
+        if inputs.is_resumed and (edit.kind, edit.aspect) == ("network", LAYOUT):  # the weights no longer fit
+            advice = "Undo the change, or start a new run."
+        raise ConfigError(f"{directory} {_describe_edited_code(edit.name)} Now {edit}. {advice}")
     changed_scoring = list_changed_scoring(run, inputs.composed) if inputs.composed and not inputs.is_resumed else {}
     if "metrics" in changed_scoring and (change := _describe_changed_first_metric(run, inputs)):
         raise ConfigError(f"{directory} {change} Or train again: {advice[0].lower()}{advice[1:]}")
-    is_stale = changes or changed_scoring or run.record.get(IS_SCORING)
-    return not is_stale and _has_same_test_annotations(run, inputs)
+
+    # The weights are valid, so only the scores remain to be checked.
+    was_scoring_interrupted = run.record.get(IS_SCORING)
+    if code_edits or changed_scoring or was_scoring_interrupted:
+        return False
+    return _has_same_test_annotations(run, inputs)
 
 
 def list_changed_scoring(run: StoredRun, composed: ResolvedConfig) -> dict[str, Any]:
     """Return the scoring settings that differ from the run's, with their new values."""
-    stored = read_settings(run.path)
+    run_settings = read_settings(run.path)
     settings = composed.settings
-    return {key: settings[key] for key in SCORING_KEYS if stored[key] != settings[key]}
+    return {key: settings[key] for key in SCORING_KEYS if run_settings[key] != settings[key]}
 
 
 def _find_selection_metric(run: StoredRun, inputs: ResultInputs) -> str:
     """Return the metric that selected a run's checkpoint, or "" if any metric would have selected the same one."""
-    validations = {line["step"] for line in run.log if line.get("kind") == "evaluation"}
+    validation_steps = {line["step"] for line in run.log if line.get("kind") == "evaluation"}
     if inputs.is_resumed or inputs.is_ranked:
         has_selected = True
-    elif not (run / run.LOG).is_file():
+    elif not (run / run.LOG).is_file():  # without a log, assume so of any finished run with validation cases
         has_selected = run.finished and bool(run.splits.get("val"))
-    elif run.finished:
-        has_selected = len(validations) > 1 and not run.record.get("keeps_last")
+    elif run.finished:  # there was no choice with a single validation, or if the last weights were kept anyway
+        has_selected = len(validation_steps) > 1 and not run.record.get("keeps_last")
     else:  # later values will be compared with the best so far
-        has_selected = bool(validations)
+        has_selected = bool(validation_steps)
     return read_validation_metric(run.record) if has_selected else ""
 
 
@@ -175,14 +192,12 @@ def _describe_changed_first_metric(run: StoredRun, inputs: ResultInputs) -> str:
     first_metric = list_run_metrics(inputs.composed, inputs.data.outputs, inputs.data.index.cases, run)[0]
     if not selection_metric or _strip_distribution(first_metric) == _strip_distribution(selection_metric):
         return ""
-    metrics = [
-        selection_metric,
-        *(
-            name
-            for name in inputs.composed.config.metrics
-            if _strip_distribution(name) != _strip_distribution(selection_metric)
-        ),
+    other_metrics = [
+        name
+        for name in inputs.composed.config.metrics
+        if _strip_distribution(name) != _strip_distribution(selection_metric)
     ]
+    metrics = [selection_metric, *other_metrics]
     if any(map(is_custom_name, metrics)):
         remedy = f"give the metrics {', '.join(map(shorten_name, metrics))}"
     else:
@@ -196,7 +211,8 @@ def _describe_changed_first_metric(run: StoredRun, inputs: ResultInputs) -> str:
 def _has_same_test_annotations(run: StoredRun, inputs: ResultInputs) -> bool:
     """Return whether the test annotations are unchanged since the run was scored."""
     dataset = run.training_record.get("dataset") or {}
-    if (data := inputs.data) is None or not can_score_new_annotations(run):
+    data = inputs.data
+    if data is None or not can_score_new_annotations(run):
         return True
     current = fingerprint_test_annotations(data.index, data.outputs, set(run.splits.get("test", ())))
     return bool(dataset["fingerprint"] == data.fingerprint and dataset["test_annotations"] == current)
@@ -218,12 +234,14 @@ def record_evaluation(directory: Path, inputs: ResultInputs) -> None:
     files = {case_id: case_files.describe() for case_id, case_files in inputs.data.files.items()}
     metrics = fingerprint_metrics(inputs.outputs, inputs.metrics)
     directory.parent.mkdir(parents=True, exist_ok=True)
-    write_json(_locate_record(directory), {"labels": _hash_labels(inputs.data), "files": files, "metrics": metrics})
+    write_json(
+        _locate_inputs_file(directory), {"labels": _hash_labels(inputs.data), "files": files, "metrics": metrics}
+    )
 
 
 def _check_evaluation(evaluation: StoredRun, inputs: ResultInputs) -> bool:
-    """Return whether a folder holds no scores, or those of these inputs."""
-    recorded = read_json(_locate_record(evaluation.path))
+    """Return whether a folder can be used for an evaluation: it holds none yet, or one with the same inputs."""
+    recorded = read_json(_locate_inputs_file(evaluation.path))
     if not recorded or inputs.data is None:
         return evaluation.kind != "evaluation"
     if recorded["labels"] != _hash_labels(inputs.data) or find_changed_metrics(recorded["metrics"], inputs.outputs):
@@ -231,50 +249,32 @@ def _check_evaluation(evaluation: StoredRun, inputs: ResultInputs) -> bool:
     return not _list_changed_files(recorded["files"], inputs.data.files)
 
 
-def _locate_record(evaluation: Path) -> Path:
+def _locate_inputs_file(evaluation: Path) -> Path:
     """Return the file that records an evaluation's inputs. It lies beside the folder, which must start empty."""
     return evaluation.with_name(f".{evaluation.name}.json")
 
 
 def _hash_labels(data: CurrentData) -> str:
+    """Return one hash of a data set's outputs, splits, cases and annotations."""
     splits = [case.split for case in data.index.cases]
     return hash_value([[output.to_dict() for output in data.index.outputs], splits, data.fingerprint, data.annotations])
 
 
 def _advise_new_series(directory: Path) -> str:
-    seed = next((folder for folder in (directory, directory.parent) if re.fullmatch(r"seed\d+", folder.name)), None)
-    if seed is None:
+    """Return the advice for a stale run. In ``compare``, a run lies in ``ROW/seed0`` or in a fold's folder below it."""
+    folders = (directory, directory.parent)
+    seed_folder = next((folder for folder in folders if re.fullmatch(r"seed\d+", folder.name)), None)
+    if seed_folder is None:
         return "Choose another --out, or remove this run and all others from before the change to train them again."
-    return f"Choose another --out. Or keep the other rows: give this row a new name, or remove {seed.parent}."
+    return f"Choose another --out. Or keep the other rows: give this row a new name, or remove {seed_folder.parent}."
 
 
-def _describe_changed_arguments(run: StoredRun, inputs: ResultInputs) -> Iterator[str]:
+def _describe_changed_training(run: StoredRun, inputs: ResultInputs) -> Iterator[str]:
     """Yield how the settings, the metrics, the callbacks and the initial weights differ from those of a run."""
-    stored = read_settings(run.path) if inputs.settings else {}
-    for key, value in inputs.settings.items():
-        if stored.get(key) == value or (
-            key == "loss.name" and _parse_loss_terms(stored.get(key)) == _parse_loss_terms(value)
-        ):
-            continue
-        if key == "model.name" and is_custom_name(value) and shorten_name(str(stored[key])) == shorten_name(value):
-            yield _describe_edit(value)
-        elif value == "":
-            yield f"was trained with {key}={stored.get(key)}, not without it."
-        elif stored.get(key) == "":
-            yield f"was trained without {key}, not with {value}."
-        else:
-            yield f"was trained with {key}={stored.get(key)}, not {value}."
+    if inputs.settings:
+        yield from _describe_changed_settings(read_settings(run.path), inputs.settings)
     if inputs.metrics:
-        recorded_names = list(run.record.get("metrics", ()))
-        configured_names = [_strip_distribution(name) for name in read_settings(run.path)["metrics"]]
-        requested_names = [_strip_distribution(name) for name in inputs.metrics]
-        is_reordered = (
-            requested_names[0] in configured_names[1:] and configured_names[0] in requested_names
-        )  # the first chooses the checkpoint
-        if is_reordered or not {*configured_names, *map(_strip_distribution, recorded_names)}.issuperset(
-            requested_names
-        ):
-            yield f"was trained with the metrics {', '.join(configured_names)}, not {', '.join(requested_names)}."
+        yield from _describe_changed_metrics(run, inputs.metrics)
     if inputs.composed and (change := describe_changed_callbacks(run.training_record, inputs.is_resumed)):
         yield change
     if inputs.composed and (change := describe_changed_recipe(run.training_record)):
@@ -285,8 +285,42 @@ def _describe_changed_arguments(run: StoredRun, inputs: ResultInputs) -> Iterato
         yield f"was trained from {_describe_weights(run_weights)}, not from {_describe_weights(new_weights)}."
 
 
+def _describe_changed_settings(run_settings: Mapping[str, Any], settings: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a description of each setting that differs from the run's."""
+    for key, value in settings.items():
+        run_value = run_settings.get(key)
+        if run_value == value:
+            continue
+        if key == "loss.name" and _parse_loss_terms(run_value) == _parse_loss_terms(value):  # only spelt differently
+            continue
+        # The name of a custom model ends with a checksum of its code, which `shorten_name` removes.
+        is_custom_model = key == "model.name" and is_custom_name(value)
+        if is_custom_model and shorten_name(str(run_settings[key])) == shorten_name(value):
+            yield _describe_edited_code(value)
+        elif value == "":
+            yield f"was trained with {key}={run_value}, not without it."
+        elif run_value == "":
+            yield f"was trained without {key}, not with {value}."
+        else:
+            yield f"was trained with {key}={run_value}, not {value}."
+
+
+def _describe_changed_metrics(run: StoredRun, metrics: Sequence[str]) -> Iterator[str]:
+    """Yield a description if the run lacks one of these metrics, or if they put another of its metrics first.
+
+    The order matters because the first metric selects the checkpoint.
+    """
+    scored_names = [_strip_distribution(name) for name in run.record.get("metrics", ())]
+    configured_names = [_strip_distribution(name) for name in read_settings(run.path)["metrics"]]
+    requested_names = [_strip_distribution(name) for name in metrics]
+    is_reordered = requested_names[0] in configured_names[1:] and configured_names[0] in requested_names
+    has_new_metric = not {*configured_names, *scored_names}.issuperset(requested_names)
+    if is_reordered or has_new_metric:
+        yield f"was trained with the metrics {', '.join(configured_names)}, not {', '.join(requested_names)}."
+
+
 def _strip_distribution(name: str) -> str:
-    """Return the name of a component without its distribution, as the registry spells it."""
+    """Return a component's normalised name without its package: ``dice`` for ``medvid-standard/dice``."""
     return normalise_name(name.rpartition("/")[2])
 
 
@@ -294,8 +328,8 @@ def _parse_loss_terms(loss: object) -> list[tuple[str, float]]:
     return [(_strip_distribution(name), weight) for name, weight in parse_loss(str(loss))]
 
 
-def _describe_edit(model: str) -> str:
-    return f"was trained with other code for {shorten_name(model)}, which you have edited."
+def _describe_edited_code(component: str) -> str:
+    return f"was trained with other code for {shorten_name(component)}, which you have edited."
 
 
 def identify_weights(begun_from: Mapping[str, Any] | None) -> tuple[Any, ...] | None:
@@ -312,55 +346,73 @@ def _describe_weights(weights: Mapping[str, Any] | None) -> str:
 
 def _describe_changed_data(run: StoredRun, inputs: ResultInputs) -> Iterator[str]:
     """Yield how the data differ from those of a run, beginning with the most specific differences."""
-    if (data := inputs.data) is None:
+    data = inputs.data
+    if data is None:
         return
     record = run.training_record
     dataset = record.get("dataset") or {}
-    for stored, current in zip(restore_outputs(dataset.get("outputs", ())), data.outputs, strict=False):
-        if (stored.name, stored.task, stored.classes) != (current.name, current.task, current.classes):
-            yield (
-                f"predicts {stored.name} ({', '.join(stored.classes)}), but the data now hold {current.name} "
-                f"({', '.join(current.classes)}). {READER_CHANGED}"
-            )
-    excluded_ids = {*(dataset.get("skipped") or ()), *dataset.get("shared", ())}
-    damaged = set(record.get("damaged", ()))
-    if identities := read_identities(run):
-        intact = [case for case in data.index.cases if case.case_id not in damaged]
-        yield from _describe_changed_cases(identities, intact, data, inputs)
+    yield from _describe_changed_outputs(restore_outputs(dataset.get("outputs", ())), data.outputs)
+
+    identities = read_identities(run)  # the run's hashes of each case: its recording, files and annotations
+    if identities:
+        damaged_ids = set(record.get("damaged", ()))
+        intact_cases = [case for case in data.index.cases if case.case_id not in damaged_ids]
+        yield from _describe_changed_cases(identities, intact_cases, data, inputs)
+
     if not inputs.is_resumed and not _has_same_cohort(run, data):
         yield _describe_changed_cohort(run, data.index.cases)
+
+    excluded_ids = {*(dataset.get("skipped") or ()), *dataset.get("shared", ())}  # cases that the run put in no split
     for split, case_ids in inputs.splits.items():
         if set(run.splits.get(split, ())) != case_ids - excluded_ids:
             yield f"was trained on another division of the data: its {split} part was different."
+
     if identities.get("annotations") and inputs.composed and not inputs.is_resumed:
         memory = CaseMemory.from_dict(identities)
-        if changed := _list_changed_unlabelled(run, memory, inputs.composed, data.index):
+        if changed_ids := _list_changed_unlabelled(run, memory, inputs.composed, data.index):
             yield (
-                f"was trained on other unlabelled videos: {len(changed)} are new, "
-                f"gone or changed ({join_truncated(changed)})."
+                f"was trained on other unlabelled videos: {len(changed_ids)} are new, "
+                f"gone or changed ({join_truncated(changed_ids)})."
+            )
+
+
+def _describe_changed_outputs(run_outputs: Sequence[OutputSpec], outputs: Sequence[OutputSpec]) -> Iterator[str]:
+    """Yield a description of each output whose name, task or classes differ from the run's."""
+    for old, new in zip(run_outputs, outputs, strict=False):
+        if (old.name, old.task, old.classes) != (new.name, new.task, new.classes):
+            yield (
+                f"predicts {old.name} ({', '.join(old.classes)}), but the data now hold {new.name} "
+                f"({', '.join(new.classes)}). {READER_CHANGED}"
             )
 
 
 def _describe_changed_cases(
     identities: Mapping[str, Any], cases: Sequence[Case], data: CurrentData, inputs: ResultInputs
 ) -> Iterator[str]:
-    """Yield how the recordings and annotations of some cases differ from the fingerprints that a run stored."""
+    """Yield how the recordings, files and annotations of some cases differ from the hashes that a run stored.
+
+    The run's hashes are salted, so the current ones get the same salt before they are compared.
+    """
     memory = CaseMemory.from_dict(identities)
-    if replaced := memory.find_changed_ids(cases):
-        yield f"was trained on other recordings of {join_truncated(replaced)}."
+    if replaced_ids := memory.find_changed_ids(cases):
+        yield f"was trained on other recordings of {join_truncated(replaced_ids)}."
     cases = memory.select_unchanged(cases)  # the others are damaged, and left out when they are read
-    if inputs.composed and (stored_files := identities.get("files")):
+
+    if inputs.composed and (run_file_hashes := identities.get("files")):
         config = inputs.composed.config
-        with_files = {case.case_id: case for case in cases if case.case_id in stored_files}
-        hashes = fingerprint_files(list(with_files.values()), config.clip.fan_crop, config.data_root)
-        for kind, changed in _find_changes(stored_files, salt_file_hashes(hashes, memory.salt), FILE_KINDS).items():
-            if readable := [case_id for case_id in changed if read_sample_frames(with_files[case_id]) is not None]:
-                yield f"was trained on other {kind} of {join_truncated(readable)}."
-    if stored_annotations := identities.get("annotations"):
-        annotations = salt_annotation_hashes(data.annotations, cases, memory.salt)
-        for kind, changed in _find_changes(stored_annotations, annotations, ANNOTATION_KINDS).items():
-            if kind in ("labels", "masks") or not inputs.is_resumed:
-                change = f"the {kind} of {len(changed)} case(s) have changed ({join_truncated(changed)})"
+        case_by_id = {case.case_id: case for case in cases if case.case_id in run_file_hashes}
+        unsalted_hashes = fingerprint_files(list(case_by_id.values()), config.clip.fan_crop, config.data_root)
+        file_hashes = salt_file_hashes(unsalted_hashes, memory.salt)
+        for kind, changed_ids in _find_changes(run_file_hashes, file_hashes, FILE_KINDS).items():
+            readable_ids = [case_id for case_id in changed_ids if read_sample_frames(case_by_id[case_id]) is not None]
+            if readable_ids:
+                yield f"was trained on other {kind} of {join_truncated(readable_ids)}."
+
+    if run_annotation_hashes := identities.get("annotations"):
+        annotation_hashes = salt_annotation_hashes(data.annotations, cases, memory.salt)
+        for kind, changed_ids in _find_changes(run_annotation_hashes, annotation_hashes, ANNOTATION_KINDS).items():
+            if kind in ("labels", "masks") or not inputs.is_resumed:  # a resumed run tolerates the other kinds
+                change = f"the {kind} of {len(changed_ids)} case(s) have changed ({join_truncated(changed_ids)})"
                 yield f"was trained on different data: {change}."
 
 
@@ -373,11 +425,11 @@ def _has_same_cohort(run: StoredRun, data: CurrentData) -> bool:
 
 
 def _list_changed_unlabelled(run: StoredRun, memory: CaseMemory, composed: ResolvedConfig, index: Index) -> list[str]:
-    """Return the ids of the videos without masks in which a new run on the same split would differ from this one."""
+    """Return the ids of the unlabelled training videos that were added, removed or changed since a run."""
     if not uses_unlabelled(composed):
         return []
-    trained = set(run.splits["train"])
-    splits = {"train": [case for case in index.cases if case.case_id in trained]}
+    training_ids = set(run.splits["train"])
+    splits = {"train": [case for case in index.cases if case.case_id in training_ids]}
     index = replace(index, skipped={**run.record["dataset"].get("skipped", {}), **index.skipped})
     videos = add_unlabelled(composed, SplitData(index, splits)).unlabelled
     new_or_gone = {video.case_id for video in videos}.symmetric_difference(read_unlabelled(run))
@@ -387,7 +439,8 @@ def _list_changed_unlabelled(run: StoredRun, memory: CaseMemory, composed: Resol
 def _find_changes(stored: Mapping[str, str], current: Mapping[str, str], kinds: Sequence[str]) -> dict[str, list[str]]:
     """Return kind → ids of the cases whose hash of that kind has changed. Missing or unreadable cases are ignored.
 
-    Both mappings hold, by case id, a hash of each of the ``kinds``, separated by commas.
+    Both mappings hold, by case id, a hash of each of the ``kinds``, separated by commas. With the kinds ``labels`` and
+    ``masks``, ``{"a": "1f,9c"}`` and ``{"a": "1f,07"}`` give ``{"masks": ["a"]}``.
     """
     differing = sorted(case_id for case_id, hashes in stored.items() if current.get(case_id, hashes) != hashes)
     changes: dict[str, list[str]] = {kind: [] for kind in kinds}
@@ -401,18 +454,19 @@ def _find_changes(stored: Mapping[str, str], current: Mapping[str, str], kinds: 
 def _describe_changed_cohort(run: StoredRun, cases: Sequence[Case]) -> str:
     """Return a message that explains why the fingerprint of these cases differs from the run's."""
     record = run.training_record
+    # A run of an older medvid did not mark model-labelled masks. Test whether those marks are the only difference.
     all_manual = Index(cases=tuple(replace(case, model_labelled=()) for case in cases), outputs=())
     if (record.get("dataset") or {}).get("fingerprint") == fingerprint(all_manual):
         return (
             "took masks for drawn that medvid now knows to be model-labelled, so its scores cannot be joined with new "
             "ones. New runs score all masks with evaluate.model_labelled=true."
         )
-    other_key = "" if run.synthetic else describe_other_key(record.get("key_fingerprint"), key_fingerprint())
-    return f"was trained on different data: cases, their order, patients or annotations have changed since.{other_key}"
+    key_hint = "" if run.synthetic else describe_other_key(record.get("key_fingerprint"), key_fingerprint())
+    return f"was trained on different data: cases, their order, patients or annotations have changed since.{key_hint}"
 
 
 def describe_other_key(first_key: str | None, second_key: str | None) -> str:
-    """Return a sentence for an error about different data if the fingerprints of two keys differ; else nothing."""
+    """Return a hint to append to an error if two pseudonym keys, given by their fingerprints, differ; else ""."""
     if first_key == second_key:
         return ""
     return (
@@ -427,12 +481,14 @@ def check_video_files(out: Path, cases: Sequence[Case]) -> None:
     Raises:
         DataError: the folder has runs, and a video has changed.
     """
-    if not (out / _VIDEO_FILES).is_file():
+    if not (out / _LEGACY_HASHES_FILE).is_file():
         return
     runs = StoredRun.find(out)
     damaged = {name for run in runs for name in run.record.get("damaged", ())}
     recorded_files = {
-        name: description for name, description in read_json(out / _VIDEO_FILES).items() if runs and name not in damaged
+        name: description
+        for name, description in read_json(out / _LEGACY_HASHES_FILE).items()
+        if runs and name not in damaged
     }
     files = {case.case_id: CaseFiles(drop_masks(case)) for case in cases}
     if changed := _list_changed_files(recorded_files, files):

@@ -1,11 +1,26 @@
-"""The class mapping of each task: masks, classes, grades, labels, numbers and points."""
+"""How classes are mapped between a model and a data set in each task: one subclass of `OutputMapping` per task.
+
+`pairs` explains the terms. A "group" holds the classes that are scored as one, with their indices in the model
+(``group.model``) and in the data (``group.data``); it is "common" if both have it. The tasks differ in how they merge
+predictions, and in what they do with the other groups:
+
+| task | merged prediction | class only in the model | class only in the data |
+| --- | --- | --- | --- |
+| segmentation | sum | background | background |
+| classification | sum | predicting it is an error | its cases are excluded |
+| ordinal grades | inner thresholds are dropped | predicting it is an error | needs a rule |
+| multilabel | maximum | not scored | not scored |
+| regression, keypoints | cannot be merged | not scored | not scored |
+
+The indices of mask classes skip the background, so the class with index ``i`` has the label and channel ``i + 1``.
+"""
 
 import functools
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -40,17 +55,18 @@ class MaskMapping(OutputMapping):
 
     def convert(self, predicted: Tensor) -> Tensor:
         """Sum the probabilities [T,K,H,W] of merged classes. The argmax is taken afterwards."""
-        if predicted.shape[1] == 1:
+        if predicted.shape[1] == 1:  # a binary model has nothing to merge
             return predicted
         channel_groups = [[index + 1 for index in group.model] for group in self.common]
         if len(self.output.classes) > 1:
-            channel_groups.insert(0, sorted(set(range(predicted.shape[1])).difference(*channel_groups)))
+            background_channels = sorted(set(range(predicted.shape[1])).difference(*channel_groups))
+            channel_groups.insert(0, background_channels)
         return torch.stack([predicted[:, channels].sum(1) for channels in channel_groups], 1).clamp(max=1)
 
     def map_ground_truth(self, case: Case) -> Mapping[str, Any]:
         """Return masks that are renumbered as they are read."""
-        table = {index + 1: label for label, group in enumerate(self.common, 1) for index in group.data}
-        return {"streams": renumber_masks(case, table)}
+        new_label_by_old = {index + 1: label for label, group in enumerate(self.common, 1) for index in group.data}
+        return {"streams": renumber_masks(case, new_label_by_old)}
 
     def list_extra_metrics(self) -> Sequence[str]:
         """Return the metric with the bias of the volumes, if the left ventricle is outlined differently."""
@@ -59,27 +75,30 @@ class MaskMapping(OutputMapping):
         ]
 
 
-def renumber_masks(case: Case, table: Mapping[int, int]) -> Mapping[str, Source]:
-    """Return a case's streams with mask labels mapped by ``table``. Labels not in the table become background."""
+def renumber_masks(case: Case, new_label_by_old: Mapping[int, int]) -> Mapping[str, Source]:
+    """Return a case's streams with masks that are relabelled when read. Labels that are not listed become background.
+
+    The new mask source names `read_renumbered` as its reader, and passes it the original sources in ``options``.
+    """
     if "mask" not in case.streams:
         return case.streams
     masks = Source(
         reader=f"{__name__}:read_renumbered",
         paths=case.streams["mask"].paths,
-        values=tuple(range(max(table.values()) + 1)),
+        values=tuple(range(max(new_label_by_old.values()) + 1)),
         ignore=UNLABELLED,
-        options=(case.streams["mask"], case.streams["video"], tuple(table.items())),
+        options=(case.streams["mask"], case.streams["video"], tuple(new_label_by_old.items())),
     )
     return {**case.streams, "mask": masks}
 
 
 def read_renumbered(source: Source, frames: Sequence[int]) -> Array:
     """Read the masks of `renumber_masks`, uint8 [T,H,W]; unlabelled pixels stay so. DataError: as `read_masks`."""
-    masks, video, pairs = source.options
-    table = np.zeros(UNLABELLED + 1, np.uint8)
-    for old, new in (*pairs, (UNLABELLED, UNLABELLED)):
-        table[old] = new
-    renumbered_masks: Array = table[read_masks(masks, frames, image_size(video))]
+    masks, video, label_pairs = source.options
+    lookup_table = np.zeros(UNLABELLED + 1, np.uint8)
+    for old_label, new_label in (*label_pairs, (UNLABELLED, UNLABELLED)):
+        lookup_table[old_label] = new_label
+    renumbered_masks: Array = lookup_table[read_masks(masks, frames, image_size(video))]
     return renumbered_masks
 
 
@@ -93,14 +112,15 @@ class ClassMapping(OutputMapping):
     def scored(self) -> list[ClassGroup]:
         """All of the model's classes. If they are merged into the data's two, the data's second is the positive one."""
         model_groups = [group for group in self.groups if group.model]
-        if len(self.common) == len(model_groups) == len(self.names[DATA]) == 2 < len(self.model_output.classes):
+        both_are_binary = len(self.common) == len(model_groups) == len(self.names[DATA]) == 2
+        if both_are_binary and len(self.model_output.classes) > 2:
             return sorted(model_groups, key=lambda group: group.data)
         return model_groups
 
     def prepare(self) -> None:
         """Reject rules that merge all classes into one, or that give two classes the same name."""
         names = self.output.classes
-        if len(names) == 1 < len(self.model_output.classes):
+        if len(names) == 1 and len(self.model_output.classes) > 1:
             raise ConfigError(
                 f"evaluate.map merges all classes of {self.model_output.name} into {names[0]}: no answer could "
                 "be wrong. Keep at least two."
@@ -170,7 +190,8 @@ class GradeMapping(ClassMapping):
         super().prepare()
         name = self.model_output.name
         grades = self.model_output.classes
-        if [index for group in self.scored for index in group.model] != list(range(len(grades))):
+        are_groups_contiguous = [index for group in self.scored for index in group.model] == list(range(len(grades)))
+        if not are_groups_contiguous:
             raise ConfigError(f"evaluate.map: only neighbouring grades of {name} can be merged: {' < '.join(grades)}.")
         if unknown_grades := self.list_unmatched(DATA):
             raise ConfigError(
@@ -180,7 +201,11 @@ class GradeMapping(ClassMapping):
             )
 
     def convert(self, predicted: Tensor) -> Tensor:
-        """Return the probabilities [...,K-1] of exceeding the cuts that remain."""
+        """Keep the probabilities [...,K-1] of exceeding the cuts between groups.
+
+        Column ``i`` is the probability that the grade is above ``i``. So if the grades 0 to 3 are merged into (0, 1)
+        and (2, 3), only column 1 remains.
+        """
         return predicted[..., [group.model[-1] for group in self.scored[:-1]]]
 
     def convert_weights(self, weights: Tensor) -> Tensor:
@@ -203,6 +228,13 @@ class LabelMapping(OutputMapping):
         return {} if np.isnan(labels).all() else {"targets": labels}
 
 
+class _UnitConversion(NamedTuple):
+    """The factor that converts each case's value to the model's unit, and notes on it for the user."""
+
+    factor_by_case: dict[str, float]
+    notes: list[str]
+
+
 class NumberMapping(OutputMapping):
     """Regression. Each target is looked up among all numbers of the data, and converted to the model's unit."""
 
@@ -218,24 +250,24 @@ class NumberMapping(OutputMapping):
         self._output_by_data_index = [output for output in self.data_outputs for _ in output.classes]
         self._conversions = [self._find_conversion(group.model[0], group.data[0]) for group in self.common]
 
-    def _find_conversion(self, model_index: int, data_index: int) -> tuple[dict[str, float], list[str]]:
+    def _find_conversion(self, model_index: int, data_index: int) -> _UnitConversion:
+        """Find how to convert a number of the data to the model's unit, from stated units and typical values."""
         model_name = self.names[MODEL][model_index]
+        model_unit = normalise_unit(self.rules.find_rule(MODEL, self.model_output, model_name, unit=True).unit)
+        training_mean = self.model_output.center[model_index] if self.model_output.center else math.nan
+        model_values = NumberValues(MODEL, model_name, {"": (training_mean, model_unit)})  # one value, of no case
+
         data_name = self.names[DATA][data_index]
-        mean = self.model_output.center[model_index] if self.model_output.center else math.nan
-        model = NumberValues(
-            MODEL,
-            model_name,
-            {"": (mean, normalise_unit(self.rules.find_rule(MODEL, self.model_output, model_name, unit=True).unit))},
-        )
-        unit = normalise_unit(
-            self.rules.find_rule(DATA, self._output_by_data_index[data_index], data_name, unit=True).unit
-        )
-        data_values = {
-            case.case_id: (value, unit or read_unit(case, data_name, len(self._output_by_data_index) == 1))
-            for case in self.cases
-            if not math.isnan(value := self.read_true_values(case)[data_index])
-        }
-        return find_unit_conversion(model, NumberValues(DATA, data_name, data_values), self.rules.format_with_rule)
+        data_output = self._output_by_data_index[data_index]
+        data_unit = normalise_unit(self.rules.find_rule(DATA, data_output, data_name, unit=True).unit)
+        is_only_number = len(self._output_by_data_index) == 1
+        values_by_case = {}
+        for case in self.cases:
+            value = self.read_true_values(case)[data_index]
+            if not math.isnan(value):
+                values_by_case[case.case_id] = (value, data_unit or read_unit(case, data_name, is_only_number))
+        data_values = NumberValues(DATA, data_name, values_by_case)
+        return _UnitConversion(*find_unit_conversion(model_values, data_values, self.rules.format_with_rule))
 
     @property
     def output(self) -> OutputSpec:
@@ -247,15 +279,14 @@ class NumberMapping(OutputMapping):
         return replace(super().output, center=center, scale=scale)
 
     def map_ground_truth(self, case: Case) -> Mapping[str, Any]:
-        """Return the numbers, and those of earlier visits, which a forecast reads."""
+        """Return the numbers in the model's units, and those of earlier visits, which are the input of a forecast."""
         values = self.read_true_values(case)
-        factors = [factors.get(case.case_id, 1.0) for factors, _ in self._conversions]
+        factors = [conversion.factor_by_case.get(case.case_id, 1.0) for conversion in self._conversions]
         targets = tuple(values[group.data[0]] * factor for group, factor in zip(self.common, factors, strict=True))
-        earlier = case.history.get(self._output_by_data_index[self.common[0].data[0]].name)
-        return {
-            "targets": None if np.isnan(targets).all() else targets,
-            "history": earlier and tuple((time, value * factors[0]) for time, value in earlier),
-        }
+        history = case.history.get(self._output_by_data_index[self.common[0].data[0]].name)
+        if history:  # it belongs to the first number
+            history = tuple((time, value * factors[0]) for time, value in history)
+        return {"targets": None if np.isnan(targets).all() else targets, "history": history}
 
     def list_unmatched(self, side: str, dropped: bool = False) -> list[str]:
         """Return only the model's unmatched numbers, since other outputs may predict the data's."""
@@ -264,7 +295,7 @@ class NumberMapping(OutputMapping):
     def describe_differences(self) -> Iterator[str]:
         """Yield names and units."""
         yield from self.describe_renamed()
-        yield from (line for _, lines in self._conversions for line in lines)
+        yield from (note for conversion in self._conversions for note in conversion.notes)
         if names := [*self.list_unmatched(MODEL), *self.list_unmatched(MODEL, dropped=True)]:
             yield f"{join_truncated(names, 20)}: {self.model_only_note}"
         if any(map(self.is_approximate, self.common)):
@@ -276,7 +307,7 @@ class NumberMapping(OutputMapping):
 
     def record(self) -> dict[str, Any]:
         """Return the base class's record, with the unit conversions."""
-        return {**super().record(), "units": [line for _, lines in self._conversions for line in lines]}
+        return {**super().record(), "units": [note for conversion in self._conversions for note in conversion.notes]}
 
 
 class PointMapping(OutputMapping):
@@ -347,7 +378,5 @@ def get_mapping_class(output: OutputSpec) -> type[OutputMapping]:
 
 def are_comparable(model_output: OutputSpec, data_output: OutputSpec) -> bool:
     """Return whether a data output can be a model output's ground truth: the same task, or classes and grades."""
-    return task_of(model_output) is task_of(data_output) or {model_output.task, data_output.task} == {
-        "classification",
-        "ordinal",
-    }
+    is_class_and_grade = {model_output.task, data_output.task} == {"classification", "ordinal"}
+    return task_of(model_output) is task_of(data_output) or is_class_and_grade

@@ -1,4 +1,17 @@
-"""Match a model's outputs and classes with those of a data set, and describe the mapping to the user."""
+"""Match a model's outputs and classes with those of a data set, and describe the mapping to the user.
+
+External data rarely name or divide their classes as the training data did. `match` first pairs each output of the
+model with one of the data, and then finds the classes that both have: by name, by the synonyms of medvid's
+vocabulary, and by the user's rules in ``evaluate.map`` (see `rules`). For example::
+
+    model:  mask = background, lv, myocardium
+    data:   mask = background, left_atrium, left_ventricle
+    scored: mask = lv
+
+Here ``left_ventricle`` is a synonym of ``lv``. The myocardium is not tested, and the atrium counts as background.
+The resulting `DatasetMapping` converts both the predictions and the ground truth to these common classes. A "pair" is
+the `OutputMapping` of one output; `kinds` has a subclass for each task.
+"""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -58,14 +71,15 @@ def match(outputs: Sequence[OutputSpec], index: Index, composed: ResolvedConfig)
     for pair in pairs:
         pair.prepare()
     notes = list(_describe_mapping(outputs, pairs, rules))
-    offered = {(output.name, output.task, output.classes) for output in index.outputs}
-    if not notes and not rules.all and all((output.name, output.task, output.classes) in offered for output in outputs):
+    data_signatures = {(output.name, output.task, output.classes) for output in index.outputs}
+    model_signatures = {(output.name, output.task, output.classes) for output in outputs}
+    if not notes and not rules.all and model_signatures <= data_signatures:
         return None
     return DatasetMapping(outputs, pairs, composed, notes)
 
 
-def _get_mapped_name(side: str, output: OutputSpec, rules: Rules) -> str:
-    """Return the name of an output after the rules; a rule for one of several classes is not for their output."""
+def _get_mapped_output_name(side: str, output: OutputSpec, rules: Rules) -> str:
+    """Return an output's new name, or `DROP`. If one of its several classes has its name, a rule means that class."""
     if output.name in output.classes and len(list_members(output)) > 1:
         return output.name
     return rules.find_rule(side, output, output.name).target or output.name
@@ -79,39 +93,49 @@ def _pair_outputs(
     Outputs are paired by name, or if they are the only two of their task and one has a generic name. A regression
     output is paired with all numeric outputs of the data.
     """
-    model_names = {output: name for output in outputs if (name := _get_mapped_name(MODEL, output, rules)) != DROP}
-    data_names = {output: name for output in data_outputs if (name := _get_mapped_name(DATA, output, rules)) != DROP}
+    model_names = _map_output_names(MODEL, outputs, rules)
+    data_names = _map_output_names(DATA, data_outputs, rules)
     for output, name in model_names.items():
-        same_task = [other for other in data_names if are_comparable(output, other)]
-        same_name = [other for other in same_task if data_names[other] == name]
-        same_name = same_name or [other for other in same_task if term_key(data_names[other]) == term_key(name)]
-        is_only_pair = len(same_task) == 1 and sum(are_comparable(output, other) for other in model_names) == 1
-        is_generic_pair = is_only_pair and _GENERIC_OUTPUT_NAMES & {name, data_names[same_task[0]]}
-        if (same_task and get_mapping_class(output) is NumberMapping) or is_generic_pair:
-            yield output, same_task
-        elif len(same_name) > 1:
+        candidates = [other for other in data_names if are_comparable(output, other)]
+        if not candidates:
+            continue
+        is_only_pair = len(candidates) == 1 and sum(are_comparable(output, other) for other in model_names) == 1
+        has_generic_name = bool(_GENERIC_OUTPUT_NAMES & {name, data_names[candidates[0]]})
+        if get_mapping_class(output) is NumberMapping or (is_only_pair and has_generic_name):
+            yield output, candidates
+            continue
+        exact_matches = [other for other in candidates if data_names[other] == name]
+        matches = exact_matches or [other for other in candidates if term_key(data_names[other]) == term_key(name)]
+        if len(matches) > 1:
             raise ConfigError(
-                f"The data's {' and '.join(other.name for other in same_name)} both stand for the model's "
+                f"The data's {' and '.join(other.name for other in matches)} both stand for the model's "
                 f"{output.name}. Drop all but one in evaluate.map, with rules such as data/NAME:-."
             )
-        elif same_name:
-            yield output, same_name
+        if matches:
+            yield output, matches
+
+
+def _map_output_names(side: str, outputs: Sequence[OutputSpec], rules: Rules) -> dict[OutputSpec, str]:
+    """Return output → its name after the rules, for the outputs that are not dropped."""
+    names = {output: _get_mapped_output_name(side, output, rules) for output in outputs}
+    return {output: name for output, name in names.items() if name != DROP}
 
 
 def _check_rules_are_used(rules: Rules, pairs: Sequence[OutputMapping], outputs: Sequence[OutputSpec]) -> None:
     """Reject a rule that leads to no common class, because a misspelt name would silently drop a class."""
-    used = {rule for pair in pairs for group in pair.common for rule in group.rules}
+    used_rules = {rule for pair in pairs for group in pair.common for rule in group.rules}
     for pair in pairs:
-        if not isinstance(pair, NumberMapping):
+        if not isinstance(pair, NumberMapping):  # a rule may also rename a whole output
             output_rules = (
                 rules.find_rule(MODEL, pair.model_output, pair.model_output.name),
                 rules.find_rule(DATA, pair.data_outputs[0], pair.data_outputs[0].name),
             )
-            used |= {rule for rule in output_rules if not rule.is_approximate}
+            used_rules |= {rule for rule in output_rules if not rule.is_approximate}
     for rule in rules.all:
-        if rule not in used and rule.target != DROP and not rule.unit:
+        if rule not in used_rules and rule.target != DROP and not rule.unit:
             known_names = {name for output in outputs for name in (output.name, *list_members(output))}
-            hint = did_you_mean(rule.target, sorted(known_names - {rule.target} - {name for *_, name in rule.sources}))
+            source_names = {source.name for source in rule.sources}
+            hint = did_you_mean(rule.target, sorted(known_names - {rule.target} - source_names))
             raise create_rule_error(
                 rule.text,
                 f"it leads to no class that both model and data have.{hint} To drop a class, write NAME:-. Model and "
@@ -150,10 +174,11 @@ def _create_no_match_error(
 
 
 def _describe_mapping(outputs: Sequence[OutputSpec], pairs: Sequence[OutputMapping], rules: Rules) -> Iterator[str]:
+    """Yield a line for each difference between model and data; nothing if their classes are the same."""
     pair_by_output = {pair.model_output: pair for pair in pairs}
     for output in outputs:
         if (pair := pair_by_output.get(output)) is None:
-            is_dropped = _get_mapped_name(MODEL, output, rules) == DROP
+            is_dropped = _get_mapped_output_name(MODEL, output, rules) == DROP
             reason = "it was dropped" if is_dropped else "nothing in the data matches it"
             yield f"{output.name}: not tested; {reason}"
             continue
@@ -191,14 +216,16 @@ class DatasetMapping:
         self.pairs = pairs
         self._masks = next((pair for pair in pairs if isinstance(pair, MaskMapping)), None)
         self._check_prompts(composed.config.evaluate.prompt)
-        original_and_mapped = [(case, self._map_case(case)) for case in pairs[0].cases]
         self.data_outputs = [output for pair in pairs for output in pair.data_outputs]
+        original_cases = pairs[0].cases  # all pairs have the same cases
+        mapped_cases = [self._map_case(case) for case in original_cases]
+        # Exclude the cases that were annotated, but only with classes that are not scored.
         excluded_ids = {
-            old.case_id
-            for old, new in original_and_mapped
-            if has_target(old, *self.data_outputs) and not has_target(new, *self.outputs)
+            original.case_id
+            for original, mapped in zip(original_cases, mapped_cases, strict=True)
+            if has_target(original, *self.data_outputs) and not has_target(mapped, *self.outputs)
         }
-        self.cases: Sequence[Case] = [new for _, new in original_and_mapped if new.case_id not in excluded_ids]
+        self.cases: Sequence[Case] = [case for case in mapped_cases if case.case_id not in excluded_ids]
         if not self.cases:
             raise DataError("\n".join(["No case holds what the model predicts. Try another --split or rule.", *notes]))
         self.metrics, inapplicable = self._choose_metrics(composed)
@@ -206,6 +233,7 @@ class DatasetMapping:
         self._notes = [*notes, *(f"the run's metric {name} fits nothing that is scored here" for name in inapplicable)]
 
     def _check_prompts(self, kind: str) -> None:
+        """Reject prompting if classes of the model are merged, since a prompt belongs to a single class."""
         if kind == "none" or not self._masks:
             return
         if merged := [group for group in self._masks.common if len(group.model) > 1]:
@@ -216,18 +244,28 @@ class DatasetMapping:
 
     def _map_case(self, case: Case) -> Case:
         """Return a case with the ground truth of the scored outputs, under their names."""
-        truths = {pair.model_output.name: pair.map_ground_truth(case) for pair in self.pairs}
-        fields: dict[str, Any] = {"streams": truths[self._masks.model_output.name]["streams"]} if self._masks else {}
+        truth_by_output = {pair.model_output.name: pair.map_ground_truth(case) for pair in self.pairs}
+        fields: dict[str, Any] = {}
+        if self._masks:
+            fields["streams"] = truth_by_output[self._masks.model_output.name]["streams"]
         for field in TRUTH_FIELDS:
-            values = {**getattr(case, field), **{name: truth.get(field) for name, truth in truths.items()}}
+            mapped_values = {name: truth.get(field) for name, truth in truth_by_output.items()}
+            values = {**getattr(case, field), **mapped_values}
             fields[field] = {name: value for name, value in values.items() if value is not None}
         if self._masks is None or not case.unknown_classes:
             return replace(case, **fields)
-        groups = [{index + 1 for index in group.data} for group in self._masks.common]
-        unknown = tuple(number for number, labels in enumerate(groups, 1) if labels.intersection(case.unknown_classes))
-        if len(unknown) == len(groups):
+
+        # Some classes were not annotated in this case's masks. A merged class is unknown if any of its members is.
+        # Mask labels count from 1, since 0 is the background.
+        data_labels_by_class = [{index + 1 for index in group.data} for group in self._masks.common]
+        unknown_labels = tuple(
+            label
+            for label, data_labels in enumerate(data_labels_by_class, 1)
+            if data_labels.intersection(case.unknown_classes)
+        )
+        if len(unknown_labels) == len(data_labels_by_class):
             return drop_masks(replace(case, **fields, unknown_classes=()))
-        return replace(case, **fields, unknown_classes=unknown)
+        return replace(case, **fields, unknown_classes=unknown_labels)
 
     def _choose_metrics(self, composed: ResolvedConfig) -> tuple[Sequence[str], list[str]]:
         """Return the metrics, and those of the run that no longer apply. Metrics from the command line are all kept."""
@@ -242,31 +280,39 @@ class DatasetMapping:
         inapplicable = []
         if composed.origins.get("metrics") != COMMAND_LINE:
             inapplicable = [name for name in names if not is_applicable(name)]
-        applicable = [name for name in names if name not in inapplicable] or resolve_metric_names(
-            ["auto"], self.outputs, self.cases
-        )
+        applicable = [name for name in names if name not in inapplicable]
+        if not applicable:
+            applicable = list(resolve_metric_names(["auto"], self.outputs, self.cases))
         extra_names = [name for pair in self.pairs for name in pair.list_extra_metrics() if is_applicable(name)]
         return list(dict.fromkeys([*applicable, *extra_names])), inapplicable
 
     def convert(self, predicted: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return predictions in the common classes; for a study, also the predictions and weights of its videos."""
-        pairs = {pair.model_output.name: pair for pair in self.pairs}
+        """Return predictions in the common classes. Those of outputs that are not scored are dropped.
+
+        A key is the name of an output, or ``<name>:<suffix>`` for a tensor that accompanies it, such as a prediction
+        interval, or the predictions and weights of a study's videos.
+        """
+        pair_by_name = {pair.model_output.name: pair for pair in self.pairs}
         converted = {}
-        for name, value in predicted.items():
-            pair = pairs.get(name) or pairs.get(name.rpartition(":")[0].removesuffix(WEIGHTED_SUFFIX))
-            if pair and name.endswith(INTERVAL_SUFFIX):
-                converted[name] = value
-            elif pair:
-                convert = pair.convert_weights if name.endswith(PoolingSpec.OF_WEIGHTS) else pair.convert
-                converted[name] = convert(value)
+        for key, tensor in predicted.items():
+            output_name = key.rpartition(":")[0].removesuffix(WEIGHTED_SUFFIX)
+            pair = pair_by_name.get(key) or pair_by_name.get(output_name)
+            if pair is None:
+                continue
+            if key.endswith(INTERVAL_SUFFIX):
+                converted[key] = tensor
+            elif key.endswith(PoolingSpec.OF_WEIGHTS):
+                converted[key] = pair.convert_weights(tensor)
+            else:
+                converted[key] = pair.convert(tensor)
         return converted
 
     def restore_model_classes(self, case: Case) -> Case:
         """Return a case with masks in the model's own classes."""
         if self._masks is None:
             return case
-        table = {number: group.model[0] + 1 for number, group in enumerate(self._masks.common, 1)}
-        return replace(case, streams=renumber_masks(case, table))
+        model_label_by_label = {label: group.model[0] + 1 for label, group in enumerate(self._masks.common, 1)}
+        return replace(case, streams=renumber_masks(case, model_label_by_label))
 
     def record(self, rows: Sequence[CaseRow] = ()) -> dict[str, Any]:
         """Return the classes by output, the ids of the excluded cases, and the lines to show (key ``said``)."""
@@ -278,24 +324,26 @@ class DatasetMapping:
 
     def _describe_results(self, rows: Sequence[CaseRow]) -> list[str]:
         """Return lines with the number of cases per class, and the area bias of differently defined structures."""
-        scored = [row for row in rows if row["scored_frames"]]
-        class_counts = Counter(name for row in scored for name in row.classes)
+        scored_rows = [row for row in rows if row["scored_frames"]]
+        class_counts = Counter(name for row in scored_rows for name in row.classes)  # by "output: class"
         lines = []
         for output in self.outputs:
-            if class_lines := [
-                f"{name} in {class_counts[f'{output.name}: {name}']}" for name in task_of(output).classes(output)
-            ]:
-                lines.append(
-                    f"{output.name}: of {counted(len(scored), 'scored case')}, {join_truncated(class_lines, 20)}"
-                )
+            counts = [f"{name} in {class_counts[f'{output.name}: {name}']}" for name in task_of(output).classes(output)]
+            if counts:
+                total = counted(len(scored_rows), "scored case")
+                lines.append(f"{output.name}: of {total}, {join_truncated(counts, 20)}")
         if self._masks is not None:
-            pixels = np.array([row.pixels for row in scored])
-            for number, group in enumerate(self._masks.common, 1):
-                true = pixels[:, number].sum(1)
-                predicted = pixels[:, :, number].sum(1)
-                if self._masks.is_approximate(group) and true.any():
-                    bias = 100 * np.mean(predicted[true > 0] / true[true > 0] - 1)
-                    lines.append(
-                        f"{self._masks.model_output.name}: the area of ~{group.name} has a mean bias of {bias:+.1f} %"
-                    )
+            lines += _describe_area_bias(self._masks, scored_rows)
         return lines
+
+
+def _describe_area_bias(masks: MaskMapping, rows: Sequence[CaseRow]) -> Iterator[str]:
+    """Yield the mean relative error of the area of each structure that model and data define differently."""
+    confusion = np.array([row.pixels for row in rows])  # [case, true class, predicted class]
+    for label, group in enumerate(masks.common, 1):
+        true_areas = confusion[:, label].sum(1)
+        predicted_areas = confusion[:, :, label].sum(1)
+        is_present = true_areas > 0
+        if masks.is_approximate(group) and is_present.any():
+            bias_percent = 100 * np.mean(predicted_areas[is_present] / true_areas[is_present] - 1)
+            yield f"{masks.model_output.name}: the area of ~{group.name} has a mean bias of {bias_percent:+.1f} %"

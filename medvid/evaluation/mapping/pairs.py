@@ -1,4 +1,17 @@
-"""The base class for mapping one model output to the data's: it groups matching classes and converts predictions."""
+"""The base class for mapping one model output to the data's: it groups matching classes and converts predictions.
+
+Model and data are the two "sides". The user's rules rename their classes, and all classes that then have the same
+name, or synonyms, form a `ClassGroup`. With the rule ``mild+severe:ill``, a model with the classes ``healthy, mild,
+severe`` and data with ``ill, healthy, unclear`` give:
+
+| group | indices in the model | indices in the data | common to both |
+| --- | --- | --- | --- |
+| healthy | 0 | 1 | yes |
+| ill | 1, 2 | 0 | yes |
+| unclear | | 2 | no |
+
+What happens to a group that only one side has depends on the task; see the subclasses in `kinds`.
+"""
 
 import math
 import re
@@ -79,13 +92,15 @@ class OutputMapping:
         return term_key(name)
 
     def _group_classes(self) -> list[ClassGroup]:
+        """Return the groups, in the order in which they first occur: the model's classes, then the data's."""
         key_of = build_key(self.names.values(), self.normalise_name)
         groups: dict[object, ClassGroup] = {}
         for side, outputs in ((MODEL, [self.model_output]), (DATA, self.data_outputs)):
             rules = [self.rules.find_rule(side, output, name) for output in outputs for name in list_members(output)]
             for index, (original_name, rule) in enumerate(zip(self.names[side], rules, strict=True)):
                 name = original_name if rule.target in ("", DROP) else rule.target
-                group_key = (side, index) if rule.target == DROP else key_of(name)  # a dropped class stays by itself
+                # A dropped class gets a key of its own, so that it matches nothing.
+                group_key = (side, index) if rule.target == DROP else key_of(name)
                 group = groups.setdefault(group_key, ClassGroup(name))
                 if side == MODEL:
                     group.model.append(index)
@@ -103,7 +118,7 @@ class OutputMapping:
         if self.can_merge:
             return
         for group in self.common:
-            if len(group.model) + len(group.data) > 2:
+            if len(group.model) > 1 or len(group.data) > 1:
                 raise ConfigError(
                     f"evaluate.map: {self.describe_group(group)}, but {self.model_output.task} outputs cannot be "
                     "merged. Keep one on each side, and drop the others with NAME:-."
@@ -132,7 +147,10 @@ class OutputMapping:
         return torch.stack([weights[..., group.model].mean(-1) for group in self.scored], -1)
 
     def map_ground_truth(self, case: Case) -> Mapping[str, Any]:
-        """Return the ground truth of `output` by the field of `Case` that holds it; nothing where it is unknown."""
+        """Return a case's ground truth in the classes of `output`, by field of `Case`, such as ``{"targets": 1}``.
+
+        A field whose ground truth is unknown is missing or None.
+        """
         raise NotImplementedError
 
     def read_true_values(self, case: Case) -> list[float]:
@@ -157,10 +175,11 @@ class OutputMapping:
 
     def is_approximate(self, group: ClassGroup) -> bool:
         """Whether the two sides define a class differently."""
-        model_names, data_names = (set(map(fold_name, names)) for names in self.get_original_names(group).values())
-        return any(rule.is_approximate for rule in group.rules) or bool(
-            (model_names ^ data_names) & _APPROXIMATE_ALIASES
-        )
+        original_names = self.get_original_names(group)
+        model_names = set(map(fold_name, original_names[MODEL]))
+        data_names = set(map(fold_name, original_names[DATA]))
+        one_side_uses_alias = bool((model_names ^ data_names) & _APPROXIMATE_ALIASES)
+        return any(rule.is_approximate for rule in group.rules) or one_side_uses_alias
 
     def describe_group(self, group: ClassGroup) -> str:
         """Return a sentence that names the original classes of a group."""
@@ -174,7 +193,8 @@ class OutputMapping:
             if numbered := [group.name for group in self.common if re.fullmatch(r"(class)?\d+", group.name)]:
                 yield f"{join_truncated(numbered)}: matched by number alone; check that both sides mean the same"
         yield from self.describe_renamed()
-        if (data_order := [group.data[0] for group in self.common]) != sorted(data_order):
+        data_order = [group.data[0] for group in self.common]
+        if data_order != sorted(data_order):
             yield "the data's classes are in another order; they are matched by name"
         for side, note in ((MODEL, self.model_only_note), (DATA, self.data_only_note)):
             for dropped, reason in ((False, f"only in the {side}"), (True, f"dropped from the {side}")):

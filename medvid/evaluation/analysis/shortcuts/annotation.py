@@ -1,7 +1,17 @@
 """Recognise columns that restate a label (a copy, a code for it, or a second reading), which are not shortcuts.
 
 A site that supplied all the ill patients agrees with the label as closely as a copy does. So agreement alone is never
-enough: the cells must spell out the label, or the column's name must suggest an annotation.
+enough: the cells must spell out the label, or the column's name must suggest an annotation. For example, with the
+label ``benign`` or ``malignant``:
+
+| column | cells | restates the label |
+| --- | --- | --- |
+| ``remark`` | benign, malignant | yes: the cells are the class names |
+| ``biopsy`` | B, M | yes, if they agree with the label: the name suggests an annotation |
+| ``ward`` | 3, 7 | no, however well it agrees |
+| ``biopsy_site`` | B, M | no: the name describes an origin |
+
+Numbers are "in bands" if they are divided into ranges, as an ejection fraction is into reduced and normal.
 """
 
 import math
@@ -23,6 +33,7 @@ _ANNOTATION_WORDS = {
     *("diagnosis", "diagnose", "dx", "grade", "grading", "score", "pathology", "histology", "histopathology", "biopsy"),
     *("reading", "reader", "rater", "grader", "observer", "annotator", "expert", "reviewer", "consensus", "opinion"),
 }
+"""A column with one of these words in its name may hold an annotation."""
 _ORIGIN_WORDS = {
     *("site", "centre", "center", "hospital", "institution", "clinic", "source", "dataset"),
     *("scanner", "vendor", "manufacturer", "machine", "device", "probe", "operator"),
@@ -53,12 +64,14 @@ def find_annotation_columns(
         cases: with their targets.
         outputs: what these targets mean.
     """
-    names = [name for output in outputs for name in (output.name, *output.classes)]
+    target_names = [name for output in outputs for name in (output.name, *output.classes)]
     # A forecast is meant to use the earlier values of its target.
-    names += {name.removeprefix("next_") for case in cases for name in case.history}
-    keys = set(map(number_key, names))
-    annotation = {name for name in columns if number_key(name) in keys or _is_measurement_name(name)}
-    candidates = [name for name in columns if name not in annotation and _ORIGIN_WORDS.isdisjoint(_split_words(name))]
+    target_names += {name.removeprefix("next_") for case in cases for name in case.history}
+    target_keys = set(map(number_key, target_names))
+    annotation_columns = {name for name in columns if number_key(name) in target_keys or _is_measurement_name(name)}
+    candidates = [
+        name for name in columns if name not in annotation_columns and _ORIGIN_WORDS.isdisjoint(_split_words(name))
+    ]
     for output in outputs:
         if output.task == "regression":
             restates = _restates_numbers
@@ -73,13 +86,14 @@ def find_annotation_columns(
             known_indices = [index for index, cell in enumerate(columns[name]) if cell and is_labelled[index]]
             cells = [columns[name][index] for index in known_indices]
             if known_indices and restates(cells, targets[known_indices], output, _is_annotation_name(name, output)):
-                annotation.add(name)
-    return annotation
+                annotation_columns.add(name)
+    return annotation_columns
 
 
 def _split_words(name: str) -> list[str]:
     """Return the words of ``Reader2_labels`` or ``isMalignant``, in lower case and in the singular."""
     words = re.findall(r"[^\W\d_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).casefold())
+    # Drop a plural ending: "classes" → "class" and "labels" → "label", but "diagnosis" and "status" stay.
     return [re.sub(r"(?<=ss)es$|(?<=\w[^\Wsiu])s$", "", word) for word in words]
 
 
@@ -93,7 +107,8 @@ def _is_annotation_name(name: str, output: OutputSpec) -> bool:
     words = set(map(term_key, _split_words(name)))
     for target_name in (output.name, *output.classes):
         target_words = set(map(term_key, _split_words(target_name)))
-        if number_key(target_name) in words or (target_words and target_words <= words and not _is_code(target_name)):
+        contains_all_words = bool(target_words) and target_words <= words
+        if number_key(target_name) in words or (contains_all_words and not _is_code(target_name)):
             return True
     return not _ANNOTATION_WORDS.isdisjoint(words)
 
@@ -110,25 +125,29 @@ def _normalise_class(text: str) -> str:
 
 def _restates_classes(cells: Sequence[str], targets: Floats, output: OutputSpec, has_annotation_name: bool) -> bool:
     """Whether cells [N] restate classes [N,1] or the labels [N,K] of a multilabel task."""
-    keys = list(map(_normalise_class, output.classes))
+    class_keys = list(map(_normalise_class, output.classes))
     if output.task == "multilabel":
-        true = [frozenset(keys[index] for index in np.flatnonzero(row == 1)) for row in targets]
+        true_classes = [frozenset(class_keys[index] for index in np.flatnonzero(row == 1)) for row in targets]
     else:
-        true = [frozenset([keys[int(index)]]) for index in targets[:, 0]]
-    readings = {cell: _read_classes(cell, keys) for cell in set(cells)}
-    cell_classes = [readings[cell] for cell in cells]
-    if cell_classes == true:
+        true_classes = [frozenset([class_keys[int(index)]]) for index in targets[:, 0]]
+    classes_by_cell = {cell: _read_classes(cell, class_keys) for cell in set(cells)}
+    cell_classes = [classes_by_cell[cell] for cell in cells]
+    if cell_classes == true_classes:  # an exact copy
         return True
-    valid_readings = [reading for reading in cell_classes if reading.issubset(keys)]
+
+    # A second reading: most cells name classes, though not always the true ones. Codes such as 0 and 1 prove nothing.
+    valid_readings = [reading for reading in cell_classes if reading.issubset(class_keys)]
     is_reading = len(set(valid_readings)) > 1 and len(valid_readings) >= (1 - 2 * _TYPO_FRACTION) * len(cells)
     if is_reading and (has_annotation_name or not all(map(_is_code, output.classes))):
         return True
     if not has_annotation_name:
         return False
+
+    # A score from which the label was thresholded, or a finer or coarser code for the label.
     numbers = read_numbers(cells)
-    if numbers is not None and _are_bands(true, numbers):
+    if numbers is not None and _are_bands(true_classes, numbers):
         return True
-    return _are_categories(cells, numbers) and (_determines(cells, true) or _determines(true, cells))
+    return _are_categories(cells, numbers) and (_determines(cells, true_classes) or _determines(true_classes, cells))
 
 
 def _are_categories(cells: Sequence[str], numbers: Floats | None) -> bool:
@@ -150,11 +169,8 @@ def _restates_numbers(cells: Sequence[str], targets: Floats, output: OutputSpec,
         if len(known_indices) < 2:
             continue
         true = column[known_indices]
-        if (
-            has_annotation_name
-            and _are_categories(cells, numbers)
-            and _are_bands([cells[index] for index in known_indices.tolist()], true)
-        ):
+        may_be_bands = has_annotation_name and _are_categories(cells, numbers)
+        if may_be_bands and _are_bands([cells[index] for index in known_indices.tolist()], true):
             return True
         if numbers is not None:
             error = min(
@@ -167,16 +183,25 @@ def _restates_numbers(cells: Sequence[str], targets: Floats, output: OutputSpec,
 
 
 def _determines(first: Sequence[Hashable], second: Sequence[Hashable]) -> bool:
-    """Return whether each value of the first column implies one value of the second, apart from typos."""
-    commonest: dict[Hashable, int] = {}
+    """Return whether each value of the first column implies one value of the second, apart from typos.
+
+    The second is predicted by its majority within each value of the first. That must leave at most `_TYPO_FRACTION` of
+    the errors that its overall majority makes.
+    """
+    majority_counts: dict[Hashable, int] = {}
     for (value, _), count in Counter(zip(first, second, strict=True)).items():
-        commonest[value] = max(count, commonest.get(value, 0))
-    errors_of_constant = len(second) - max(Counter(second).values())
-    return len(second) - sum(commonest.values()) <= _TYPO_FRACTION * errors_of_constant
+        majority_counts[value] = max(count, majority_counts.get(value, 0))
+    num_errors = len(second) - sum(majority_counts.values())
+    num_errors_of_constant = len(second) - max(Counter(second).values())
+    return num_errors <= _TYPO_FRACTION * num_errors_of_constant
 
 
 def _are_bands(categories: Iterable[Hashable], numbers: Floats) -> bool:
-    """Return whether categories [N] result from thresholding numbers [N], apart from typos."""
+    """Return whether categories [N] result from thresholding numbers [N], apart from typos.
+
+    If they do, sorting the cases by their number gives the same sequence of categories as sorting them by the mean
+    number of their category.
+    """
     codes: dict[Hashable, int] = {}
     bands = np.array([codes.setdefault(category, len(codes)) for category in categories])
     means = np.bincount(bands, numbers) / np.bincount(bands)

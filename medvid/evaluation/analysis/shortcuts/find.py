@@ -1,7 +1,17 @@
-"""Find the columns that predict a label in unseen patients, and predict from them as a baseline."""
+"""Find metadata columns that predict a label without the video, and use such a column as a baseline.
 
-from collections.abc import Iterator, Sequence
+If one hospital supplied most of the ill patients, the column ``site`` predicts the diagnosis. A model may then learn
+to recognise that hospital's scanner instead of the disease: a "shortcut". `find_shortcuts` takes these steps:
+
+1. Read the columns, and drop those that merely restate the label (`annotation`).
+2. Turn each column into categories; numbers are also divided into ranges, called "bands" (`columns`).
+3. Predict each patient's label from the other patients in the same category (`lookup`).
+4. Report the column if that removes enough of the error, and a permutation test is significant.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 import numpy as np
 
@@ -22,6 +32,7 @@ MIN_EXPLAINED = 0.05
 MAX_CASES = 2000
 """Larger data sets are subsampled to this size, because each case's file must be opened to read its frame size."""
 MAX_BASELINES = 3
+"""At most this many columns become baselines."""
 
 
 @dataclass(frozen=True)
@@ -56,6 +67,16 @@ class _PredictionProblem:
     targets: Targets
 
 
+class _Candidate(NamedTuple):
+    """A column to test against one target, with the category of each case in which that target is known."""
+
+    output: OutputSpec
+    problem: _PredictionProblem
+    column: str
+    in_bands: bool
+    categories: Integers
+
+
 def find_shortcuts(cases: Sequence[Case], outputs: Sequence[OutputSpec], index: Index | None = None) -> list[Shortcut]:
     """Return the columns that predict a class, grade, label or number, the strongest first.
 
@@ -69,51 +90,62 @@ def find_shortcuts(cases: Sequence[Case], outputs: Sequence[OutputSpec], index: 
             does not predict.
     """
     supported_outputs = [output for output in outputs if output.task in TASKS]
-    cases = _sample(
-        [
-            case
-            for case in cases
-            if _is_recorded(case) and any(output.name in case.targets for output in supported_outputs)
-        ]
-    )
+    labelled_cases = [case for case in cases if any(output.name in case.targets for output in supported_outputs)]
+    cases = _subsample([case for case in labelled_cases if _has_files(case)])
     if not cases:
         return []
-    cells = read_columns(cases)
-    annotation = find_annotation_columns(cells, cases, outputs)
+    cells_by_column = read_columns(cases)
+    annotation_columns = find_annotation_columns(cells_by_column, cases, outputs)
     if index is not None:
-        original_cases = _sample([case for case in index.cases if case.targets])
+        original_cases = _subsample([case for case in index.cases if case.targets])
         if original_cases:
-            annotation |= find_annotation_columns(read_columns(original_cases), original_cases, index.outputs)
-    columns = categorise(cases, {name: cells[name] for name in cells if name not in annotation})
-    tests = []
-    for output in supported_outputs:
+            annotation_columns |= find_annotation_columns(read_columns(original_cases), original_cases, index.outputs)
+    metadata = {name: cells for name, cells in cells_by_column.items() if name not in annotation_columns}
+    candidates = list(_iterate_candidates(cases, supported_outputs, categorise(cases, metadata)))
+    return sorted(_test_candidates(candidates), key=lambda shortcut: -shortcut.explained)
+
+
+def _iterate_candidates(
+    cases: Sequence[Case], outputs: Sequence[OutputSpec], categories_by_column: Mapping[tuple[str, bool], Integers]
+) -> Iterator[_Candidate]:
+    """Yield every pair of a target and a column in which both vary. A column's key is (name, whether in bands)."""
+    for output in outputs:
         for problem in _iterate_problems(cases, output):
             has_several_patients = problem.targets.patients.max() > 0
-            if not has_several_patients or not np.ptp(problem.targets.values, axis=0).any():
+            target_varies = np.ptp(problem.targets.values, axis=0).any()
+            if not (has_several_patients and target_varies):
                 continue
-            for key, categories in columns.items():
-                if np.ptp(categories[problem.case_indices]):  # a constant column predicts nothing
-                    tests.append((output, problem, key, categories[problem.case_indices]))
+            for (column, in_bands), all_categories in categories_by_column.items():
+                categories = all_categories[problem.case_indices]
+                if np.ptp(categories):  # a constant column predicts nothing
+                    yield _Candidate(output, problem, column, in_bands, categories)
+
+
+def _test_candidates(candidates: Sequence[_Candidate]) -> list[Shortcut]:
+    """Return the candidates that are shortcuts. If a column passes both with and without bands, the better counts."""
     shortcuts: dict[tuple[str, str], Shortcut] = {}
-    for output, problem, (column, in_bands), categories in tests:
-        held_out = LeaveOnePatientOut(problem.targets)
+    for output, problem, column, in_bands, categories in candidates:
+        predictor = LeaveOnePatientOut(problem.targets)
         previous = shortcuts.get((column, problem.name))
-        explained = held_out.compute_explained(categories)
+        explained = predictor.compute_explained(categories)
         if explained < (previous.explained if previous else MIN_EXPLAINED):
             continue
-        accuracy, chance = scores = _compute_balanced_accuracy(problem, held_out.predict(categories))
+        accuracy, chance = _compute_balanced_accuracy(problem, predictor.predict(categories))
         if accuracy is not None and chance is not None and not is_better(accuracy, chance, is_higher_better=True):
             continue
-        if held_out.beats_chance(categories, SIGNIFICANCE_LEVEL / len(tests)):
-            shortcuts[column, problem.name] = Shortcut(column, in_bands, output.name, problem.name, explained, *scores)
-    return sorted(shortcuts.values(), key=lambda shortcut: -shortcut.explained)
+        if predictor.beats_chance(categories, SIGNIFICANCE_LEVEL / len(candidates)):
+            shortcut = Shortcut(column, in_bands, output.name, problem.name, explained, accuracy, chance)
+            shortcuts[column, problem.name] = shortcut
+    return list(shortcuts.values())
 
 
-def _is_recorded(case: Case) -> bool:
+def _has_files(case: Case) -> bool:
+    """Return whether a case is read from files or a URL, which synthetic cases are not."""
     return any(source.paths or source.url for source in case.streams.values())
 
 
-def _sample(cases: Sequence[Case]) -> list[Case]:
+def _subsample(cases: Sequence[Case]) -> list[Case]:
+    """Return at most `MAX_CASES` cases, sorted by id. The sample is random, but the same every time."""
     ordered = sorted(cases, key=lambda case: case.case_id)
     return [ordered[index] for index in sorted(np.random.default_rng(0).permutation(len(ordered))[:MAX_CASES])]
 
@@ -130,9 +162,9 @@ def _iterate_problems(cases: Sequence[Case], output: OutputSpec) -> Iterator[_Pr
     for index, column in enumerate(true.T):
         case_indices = np.flatnonzero(~np.isnan(column))
         values = column[case_indices, None]
-        if is_categorical:
+        if is_categorical:  # one-hot; a label has the two classes absent and present
             values = values == np.arange(2 if is_per_column else num_classes)
-        elif output.task == "ordinal":
+        elif output.task == "ordinal":  # cumulative: grade 2 of 0 to 3 becomes (1, 1, 0)
             values = values > np.arange(num_classes - 1)
         name = f"{output.name}/{output.classes[index]}" if width > 1 else output.name
         if len(case_indices):
@@ -171,28 +203,28 @@ def predict_from_column(
         scored: a model's predictions, with the ground truth.
         outputs: what the model predicts; only outputs with one of `TASKS` get a prediction.
     """
-    by_id = {case.case_id: case for case in cases}
+    case_by_id = {case.case_id: case for case in cases}
     tested_ids = {case.case_id for case in scored}
-    training = _sample([case for case in cases if case.case_id not in tested_ids and case.targets])
-    if not training or not tested_ids or not tested_ids <= by_id.keys():
+    training_cases = _subsample([case for case in cases if case.case_id not in tested_ids and case.targets])
+    if not training_cases or not tested_ids or not tested_ids <= case_by_id.keys():
         return []
-    all_cases = [*training, *(by_id[case.case_id] for case in scored)]
+    all_cases = [*training_cases, *(case_by_id[case.case_id] for case in scored)]
     columns = categorise(all_cases, read_columns(all_cases, shortcut.column))
     categories = columns.get((shortcut.column, shortcut.in_bands), columns.get((shortcut.column, False)))
     if categories is None:
         return []
     predicted = {}
     for output in (output for output in outputs if output.task in TASKS):
-        blocks = [
-            predict(problem.targets, categories[problem.case_indices], categories[len(training) :])
-            for problem in _iterate_problems(training, output)
+        predictions = [
+            predict(problem.targets, categories[problem.case_indices], categories[len(training_cases) :])
+            for problem in _iterate_problems(training_cases, output)
         ]
         num_problems = len(output.classes) if output.task in ("multilabel", "regression") else 1
-        if len(blocks) < num_problems:
+        if len(predictions) < num_problems:  # some target is known in none of the training cases
             return []
-        if output.task == "multilabel":
-            blocks = [block[:, 1:] for block in blocks]  # keep the probability that the label is present
-        predicted[output.name] = np.hstack(blocks)
+        if output.task == "multilabel":  # keep the probability that the label is present
+            predictions = [probabilities[:, 1:] for probabilities in predictions]
+        predicted[output.name] = np.hstack(predictions)
     return [
         replace(case, predicted={name: values[row] for name, values in predicted.items()}, uncalibrated={})
         for row, case in enumerate(scored)
