@@ -2,6 +2,9 @@
 
 The Hungarian algorithm finds the assignment of true to predicted classes with the best F1 scores. A warning is given
 if that assignment is much better than the present one, and the gain is significant across patients.
+
+For example, if the data call the myocardium ``lv`` and the ventricle ``myocardium``, a good model gets a Dice score
+near 0 in both. The warning then suggests ``evaluate.map=[data/lv:myocardium,data/myocardium:lv]``.
 """
 
 import math
@@ -44,38 +47,44 @@ class _PatientCounts(NamedTuple):
 def warn_of_exchanged_classes(rows: Sequence[CaseRow], outputs: Sequence[OutputSpec]) -> Iterator[str]:
     """Yield a note for each output whose result would be far better, and not by chance, with some classes exchanged."""
     for output in outputs:
-        if len(output.classes) < 2 or (counts := _count_by_patient(rows, output)) is None:
+        counts = _count_by_patient(rows, output) if len(output.classes) > 1 else None
+        if counts is None:
             continue
-        confusion, true, predicted = (values.sum(0) for values in counts)
         is_mask = output is find_mask_output([output])
         first_class = 1 if is_mask else 0  # the background is never reassigned
-        scores = 2 * confusion / np.maximum(true[:, None] + predicted, 1)
-        # A tiny bonus on the diagonal breaks ties in favour of the present order.
-        _, assignment = linear_sum_assignment(
-            (scores + 1e-6 * np.eye(len(true)))[first_class:, first_class:], maximize=True
-        )
-        reassignment = {old: new for old, new in enumerate(assignment + first_class, first_class) if old != new}
+
+        # f1_scores[i, j] is the F1 score (for masks, Dice) if the true class i is taken for the predicted class j.
+        confusion, true, predicted = (values.sum(0) for values in counts)
+        f1_scores = 2 * confusion / np.maximum(true[:, None] + predicted, 1)
+        reassignment = _find_best_reassignment(f1_scores, first_class)
         present_classes = [old for old in reassignment if true[old]]
         if not present_classes:
             continue
-        score_before = scores[present_classes, present_classes].mean()
-        score_after = scores[present_classes, [reassignment[old] for old in present_classes]].mean()
+        score_before = f1_scores[present_classes, present_classes].mean()
+        score_after = f1_scores[present_classes, [reassignment[old] for old in present_classes]].mean()
         if score_after < max(_MIN_SCORE, score_before + _MIN_GAIN):
             continue
-        alpha = SIGNIFICANCE_LEVEL / math.comb(
-            len(true) - first_class, 2
-        )  # Bonferroni correction over all pairs of classes
-        is_per_frame = task_of(output).belongs_to == "frame"
-        if _passes_permutation_test(counts, reassignment, alpha) and (
-            not is_per_frame or _has_significant_kappa(counts, reassignment, alpha)
-        ):
-            rules = [f"data/{output.classes[old]}:{output.classes[new]}" for old, new in reassignment.items()]
-            yield (
-                f"{output.name}: {' and '.join(output.classes[old] for old in reassignment)} look exchanged: "
-                "in another order "
-                f"their {'Dice' if is_mask else 'F1 score'} would be {score_after:.2f}, not {score_before:.2f}. "
-                f"Look at the annotations; if they are exchanged, set {quote_setting('evaluate.map', rules)}"
-            )
+
+        num_class_pairs = math.comb(len(true) - first_class, 2)
+        alpha = SIGNIFICANCE_LEVEL / num_class_pairs  # Bonferroni correction
+        if not _passes_permutation_test(counts, reassignment, alpha):
+            continue
+        if task_of(output).belongs_to == "frame" and not _has_significant_kappa(counts, reassignment, alpha):
+            continue
+        rules = [f"data/{output.classes[old]}:{output.classes[new]}" for old, new in reassignment.items()]
+        yield (
+            f"{output.name}: {' and '.join(output.classes[old] for old in reassignment)} look exchanged: "
+            "in another order "
+            f"their {'Dice' if is_mask else 'F1 score'} would be {score_after:.2f}, not {score_before:.2f}. "
+            f"Look at the annotations; if they are exchanged, set {quote_setting('evaluate.map', rules)}"
+        )
+
+
+def _find_best_reassignment(f1_scores: Floats, first_class: int) -> dict[int, int]:
+    """Return true class → predicted class for the classes that move in the assignment with the best total score."""
+    tie_breaker = 1e-6 * np.eye(len(f1_scores))  # favours the present order
+    _, assignment = linear_sum_assignment((f1_scores + tie_breaker)[first_class:, first_class:], maximize=True)
+    return {old: new for old, new in enumerate(assignment + first_class, first_class) if old != new}
 
 
 def _normalise_counts(counts: _PatientCounts, reassignment: Mapping[int, int]) -> tuple[Floats, Floats]:
@@ -134,7 +143,8 @@ def _count_in_case(row: CaseRow, output: OutputSpec) -> tuple[Floats, Floats, Fl
         pixels = row.pixels.astype(np.float64)
         return pixels, pixels.sum(1), pixels.sum(0)
     case = row.scored
-    if case is None or task.numeric or not (task.exclusive or (task.several and task.belongs_to == "clip")):
+    is_multilabel = task.several and task.belongs_to == "clip"
+    if case is None or task.numeric or not (task.exclusive or is_multilabel):
         return None
     if (labels := case.true_frames.get(output.name, case.true.get(output.name))) is None:
         return None

@@ -16,7 +16,10 @@ from medvid_core.tasks import find_mask_output
 def compare_with_internal_test(
     plan: EvaluationPlan, loaded: LoadedModel, results: Mapping[str, float]
 ) -> dict[str, dict[str, float]]:
-    """Return, for each comparable column, the run's internal result (key ``own``) and this one (key ``here``)."""
+    """Return, for each comparable score, the run's internal result (key ``own``) and this one (key ``here``).
+
+    For example: ``{"dice": {"own": 0.92, "here": 0.85}}``. It is empty if the two tests cannot be compared.
+    """
     run = StoredRun(loaded.home)
     if plan.is_training_data or loaded.file.name != MODEL_FILE or not _is_scored_alike(plan, run):
         return {}
@@ -25,11 +28,8 @@ def compare_with_internal_test(
     for column, value in results.items():
         metric = column.split("/")[0]
         name = _find_internal_column(plan, column)
-        if (
-            internal_results.get(name) is not None
-            and math.isfinite(value)
-            and _find_units(internal_results, metric) == _find_units(results, metric)
-        ):
+        has_both_values = internal_results.get(name) is not None and math.isfinite(value)
+        if has_both_values and _find_units(internal_results, metric) == _find_units(results, metric):
             comparison[name] = {"own": internal_results[name], "here": value}
     return comparison
 
@@ -55,10 +55,11 @@ def _find_internal_column(plan: EvaluationPlan, column: str) -> str:
         return column
     if (masks := find_mask_output(plan.outputs)) is None:
         return ""
-    if len(masks.classes) == 1:
+    if len(masks.classes) == 1:  # if only lv is scored here, "dice" corresponds to the run's "dice/lv"
         return f"{column}/{masks.classes[0]}"
     return column if column.partition("/")[2] in masks.classes[1:] else ""
 
 
 def _find_units(results: Mapping[str, Any], metric: str) -> set[str]:
+    """Return the units in which a metric is given: ``hd95/mm`` among the results means ``mm``."""
     return {name.split("/")[-1] for name in results if name.startswith(f"{metric}/")} & {"mm", "pixels"}

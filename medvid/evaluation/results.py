@@ -1,7 +1,14 @@
 """Tables of results, whose rows are runs, folds or models. Every table of metrics in a report is built from these.
 
 A value is named after its metric, such as ``dice``. A sub-value adds a suffix for a class, unit or output, such as
-``dice/lv``. `medvid.reports.result_tables` renders the tables.
+``dice/lv``. The first value is the "headline", the main result. For example, this `Results` has one `Row` and one
+baseline, and each cell is a `Value`::
+
+                          dice               dice/lv            hd95
+    model                 0.91 (0.89-0.93)   0.94 (0.93-0.95)   4.1 (3.6-4.7)
+    constant prediction   0.62               0.70               15.3
+
+`medvid.reports.result_tables` renders the tables.
 """
 
 import functools
@@ -176,9 +183,9 @@ class Results[RowT_co: Row]:
         parent, _, suffix = name.rpartition("/")
         if not parent or suffix in self.classes:
             return False
-        return suffix == self.find_unit(parent) or (
-            suffix == "undefined" and not any(row[name].value for row in self.rows)
-        )
+        repeats_with_unit = suffix == self.find_unit(parent)
+        is_zero_count = suffix == "undefined" and not any(row[name].value for row in self.rows)
+        return repeats_with_unit or is_zero_count
 
     def is_higher_better(self, name: str) -> bool:
         """Return whether larger is better for a metric or one of its sub-values."""

@@ -1,4 +1,14 @@
-"""Score a model on the same predictions that ``predict`` would give."""
+"""Score a model on the same predictions that ``predict`` would give.
+
+`Scorer.score` turns one case into one row of ``cases.csv`` (a `CaseRow`). The two sorts of output take different ways:
+
+- Masks (``scorer.masks``) are too large to keep. They are predicted and scored in blocks of frames, and only the
+  scores enter the row.
+- All other outputs (``scorer.others``), such as classes and numbers, are kept with their ground truth in
+  ``row.scored``. Their metrics, such as the AUROC, are computed later over all cases together.
+
+A model of the class `Answers` is no network: it returns predictions for a whole case directly, as baselines do.
+"""
 
 import math
 import operator
@@ -84,12 +94,12 @@ class Scorer(BaseScorer):
         adaptation = None
         if self.masks is not None and not isinstance(model, Answers):
             blocks = TrackedBlocks(self.segment(model, case))
-            self._add_mask_scores(row, self._tally(case, blocks, len(self.masks.mask_classes)))
+            self._add_mask_scores(row, self._score_masks(case, blocks, len(self.masks.mask_classes)))
             adaptation = blocks.adaptation
             if blocks.quality:
                 row |= blocks.quality.columns
         elif not case.clips:
-            adaptation = choose_adaptation(self._get_abilities(model).info, case, self.windows)
+            adaptation = choose_adaptation(self._get_capabilities(model).info, case, self.windows)
         if adaptation and adaptation.steps:
             row["adapted"] = adaptation.summary
         row.classes = find_classes(case, self.outputs) | _find_mask_classes(row, self.masks)
@@ -99,20 +109,24 @@ class Scorer(BaseScorer):
 
     @contextmanager
     def schedule(self, model: nn.Module, cases: Sequence[Case]) -> Iterator[Iterator[Callable[[], CaseRow]]]:
-        """Score short cases in groups that fill a GPU. Any other case is read while the one before is scored."""
-        loads = [math.inf] * len(cases)
-        if not (isinstance(model, Answers) or self.pointing) and all(map(thread_safe, self.metrics)):
-            loads = measure_loads(self._get_abilities(model), self._predicted, cases, self.windows)
+        """Provide a function for each case, in order, that returns its row.
+
+        Short cases are scored in groups that fill a GPU. Any other case is read while the one before is scored.
+        """
+        loads = [math.inf] * len(cases)  # how much of a batch each case takes; an infinite load is scored alone
+        is_unprompted_network = not isinstance(model, Answers) and not self.pointing
+        if is_unprompted_network and all(map(thread_safe, self.metrics)):
+            loads = measure_loads(self._get_capabilities(model), self._model_outputs, cases, self.windows)
         tasks = [partial(self.score, model, case) for case in cases]
         with prefetch_in_order(cases):
             yield run_in_groups(tasks, loads)
 
     def list_problems(self, cases: Sequence[Case], rows: Sequence[CaseRow]) -> list[str]:
         """Return a line for each case, and for each video of a study, that could not be read."""
-        unread = [
+        video_problems = [
             line for case, row in zip(cases, rows, strict=True) for line in note_unreadable_clips(case, row.scored)
         ]
-        return list_unreadable_cases(rows) + unread
+        return list_unreadable_cases(rows) + video_problems
 
     def prompts(self, case: Case) -> Prompts | None:
         """Return the prompts that `EvaluateConfig.prompt` derives from the annotation, or None without prompting.
@@ -128,28 +142,29 @@ class Scorer(BaseScorer):
 
     def segment(self, model: nn.Module, case: Case) -> Iterator[FrameBlock]:
         """Yield the class probabilities of a case, block by block."""
-        mask_output = find_mask_output(self._predicted)
+        mask_output = find_mask_output(self._model_outputs)
         assert mask_output is not None
-        for block in segment_case(self._get_abilities(model), mask_output, case, self.windows, self.prompts(case)):
+        for block in segment_case(self._get_capabilities(model), mask_output, case, self.windows, self.prompts(case)):
             self.on_masks(case, block)
+            name = mask_output.name
             detections = {
-                frame: (self._convert({mask_output.name: confidence[None]})[mask_output.name][0], affine)
+                frame: (self._map_classes({name: confidence[None]})[name][0], affine)
                 for frame, (confidence, affine) in block.detections.items()
             }
-            probabilities = self._convert({mask_output.name: block.probabilities})[mask_output.name]
+            probabilities = self._map_classes({name: block.probabilities})[name]
             yield replace(block, probabilities=probabilities, detections=detections)
 
     def predict(self, model: nn.Module, case: Case, adaptation: Adaptation | None = None) -> ScoredCase:
         """Return the predictions for a case other than masks, with the ground truth."""
-        predictor = model if isinstance(model, Answers) else self._get_abilities(model)
+        predictor = model if isinstance(model, Answers) else self._get_capabilities(model)
         windows = self.windows.with_adaptation(adaptation)
-        predicted = predict_case(predictor, list_non_mask_outputs(self._predicted), case, windows)
-        return make_scored_case(case, self.others, self._convert(predicted))
+        predicted = predict_case(predictor, list_non_mask_outputs(self._model_outputs), case, windows)
+        return make_scored_case(case, self.others, self._map_classes(predicted))
 
-    def _get_abilities(self, model: nn.Module) -> Capabilities:
+    def _get_capabilities(self, model: nn.Module) -> Capabilities:
         return self.abilities if self.abilities and self.abilities.model is model else detect_capabilities(model)
 
-    def _tally(self, case: Case, blocks: Iterable[FrameBlock], classes: int) -> MaskScores:
+    def _score_masks(self, case: Case, blocks: Iterable[FrameBlock], num_classes: int) -> MaskScores:
         """Accumulate the mask metrics of all blocks. If it is thread-safe, scoring overlaps with prediction."""
         prompts = self.prompts(case)
         is_thread_safe = all(map(thread_safe, self._mask_metrics))
@@ -159,30 +174,33 @@ class Scorer(BaseScorer):
         if self.device.type == "cuda":
             scorer_class = DeviceFrameScorer
             concurrent_chunks = 4 if is_thread_safe else 1  # several threads may score at once
-            chunk_pixels = MAX_UPSAMPLED_VALUES // classes // concurrent_chunks
-        frame_scorer = scorer_class(case, self._mask_metrics, classes, self.settings.at, prompted_frames, chunk_pixels)
+            chunk_pixels = MAX_UPSAMPLED_VALUES // num_classes // concurrent_chunks
+        frame_scorer = scorer_class(
+            case, self._mask_metrics, num_classes, self.settings.at, prompted_frames, chunk_pixels
+        )
 
         def score(block: FrameBlock) -> MaskScores:
-            return MaskScores.concatenate(classes, list(iterate_until_cancelled(frame_scorer.score(block))))
+            return MaskScores.concatenate(num_classes, list(iterate_until_cancelled(frame_scorer.score(block))))
 
-        tallies = (
-            map_in_background(score, blocks) if is_thread_safe and has_safe_readers(case) else list(map(score, blocks))
-        )
-        return MaskScores.concatenate(classes, tallies)
+        if is_thread_safe and has_safe_readers(case):
+            return MaskScores.concatenate(num_classes, map_in_background(score, blocks))
+        return MaskScores.concatenate(num_classes, list(map(score, blocks)))
 
     @property
-    def _predicted(self) -> tuple[OutputSpec, ...]:
+    def _model_outputs(self) -> tuple[OutputSpec, ...]:
+        """The outputs as the model predicts them, before their classes are mapped to the scored ``outputs``."""
         return self.matching.predicted if self.matching else self.outputs
 
-    def _convert(self, predicted: dict[str, Tensor]) -> dict[str, Tensor]:
+    def _map_classes(self, predicted: dict[str, Tensor]) -> dict[str, Tensor]:
         return self.matching.convert(predicted) if self.matching else predicted
 
 
 def _find_mask_classes(row: CaseRow, masks: OutputSpec | None) -> set[str]:
     """Return the classes that occur in the masks of a case, as ``output: class``."""
-    if masks is None or row.holding is None:
+    if masks is None or row.holding is None:  # `holding` counts the annotated frames that contain each class
         return set()
-    return {f"{masks.name}: {name}" for name, frames in zip(masks.mask_classes, row.holding, strict=True) if frames}
+    frame_counts = zip(masks.mask_classes, row.holding, strict=True)
+    return {f"{masks.name}: {name}" for name, num_frames in frame_counts if num_frames}
 
 
 def list_unseen_classes(rows: Sequence[CaseRow], outputs: Sequence[OutputSpec]) -> list[str]:
@@ -192,7 +210,10 @@ def list_unseen_classes(rows: Sequence[CaseRow], outputs: Sequence[OutputSpec]) 
 
 
 def drop_extra_metrics(scorer: Scorer, names: Sequence[str]) -> Scorer:
-    """Return the scorer without the slow metrics that ``auto`` added for the data: for validation and baselines."""
+    """Return the scorer without the slow metrics that ``auto`` added for the data: for validation and baselines.
+
+    Those are the last in the list, so it is cut after the metrics that ``names`` give without looking at any data.
+    """
     default_names = resolve_metric_names(names, scorer.outputs)
     num_metrics = len(default_names)
     if scorer.metrics[0].name not in default_names:  # `choose_first_metric` has put another metric first
@@ -201,7 +222,7 @@ def drop_extra_metrics(scorer: Scorer, names: Sequence[str]) -> Scorer:
 
 
 def score_live(rows: Sequence[CaseRow], scorer: Scorer) -> dict[str, dict[str, float]]:
-    """Return the record's entry ``live``, the scores of causal predictions; empty if the model makes none."""
+    """Return the entry ``live`` of ``summary.json``: the scores of predictions that use no later frames, if any."""
     scores = _score_alternative_predictions(rows, scorer, LIVE)
     return {"live": scores} if scores else {}
 
@@ -215,13 +236,17 @@ def score_single_frames(rows: Sequence[CaseRow], scorer: Scorer) -> dict[str, di
 def _score_alternative_predictions(rows: Sequence[CaseRow], scorer: Scorer, suffix: str) -> dict[str, float]:
     """Score the predictions stored under ``<output><suffix>``, for the outputs that have them in every scored case."""
     cases = [row.scored for row in rows if row["scored_frames"] and row.scored is not None]
-    names = {output.name for output in scorer.others if all(output.name + suffix in case.predicted for case in cases)}
-    if not cases or not names:
+    output_names = {
+        output.name for output in scorer.others if all(output.name + suffix in case.predicted for case in cases)
+    }
+    if not cases or not output_names:
         return {}
-    alternative_rows = [CaseRow(scored_frames=1) for _ in cases]
-    for row, case in zip(alternative_rows, cases, strict=True):
-        predictions = {name: case.predicted[name + suffix] for name in names}
+    alternative_rows = []
+    for case in cases:
+        predictions = {name: case.predicted[name + suffix] for name in output_names}
+        row = CaseRow(scored_frames=1)  # any count above 0 marks a row as scored
         row.scored = replace(case, predicted={**case.predicted, **predictions})
+        alternative_rows.append(row)
     metrics = [metric for metric in scorer.metrics if isinstance(metric, CaseMetric)]
-    covered_metrics = [metric for metric in metrics if all(output.name in names for output in metric.outputs)]
+    covered_metrics = [metric for metric in metrics if all(output.name in output_names for output in metric.outputs)]
     return summarise(alternative_rows, covered_metrics)

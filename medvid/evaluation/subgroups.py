@@ -15,6 +15,7 @@ UNKNOWN = "(unknown)"
 """Shown for a case without a value."""
 
 _SOURCE_COLUMNS = ("part", "split", "dataset", "testset", "site", "centre", "center", "hospital", "institution")
+"""Columns that name where data come from. Each of their values may be a test set of its own."""
 
 
 def get_subgroup_values(column: str, cases: Sequence[Case], splits: Mapping[str, str]) -> list[str]:
@@ -52,21 +53,24 @@ def get_subgroup_values(column: str, cases: Sequence[Case], splits: Mapping[str,
 
 
 def find_test_sets(column: str, scored: Sequence[Case], index: Index, splits: Mapping[str, str]) -> list[str]:
-    """Return the values of a column that name a source of data, such as a hospital, which is held out as a whole."""
+    """Return the values of a column that name a source of data, such as a hospital, which is held out as a whole.
+
+    If the hospitals A and B are scored, and A also occurs among the training cases, the result is ``["B"]``.
+    """
     if keep_alphanumeric(column) not in _SOURCE_COLUMNS:
         return []
     scored_splits = {_collect_attributes(case, splits).get("split") for case in scored} - {"train"}
-    elsewhere = []  # the column's values in the other splits
+    other_values = []  # the column's values in the splits that are not scored
     for case in index.cases:
         attributes = _collect_attributes(case, splits)
         if attributes.get("split") not in scored_splits:
-            elsewhere += [
+            other_values += [
                 value for name, value in attributes.items() if keep_alphanumeric(name) == keep_alphanumeric(column)
             ]
     values = sorted(set(get_subgroup_values(column, scored, splits)) - {UNKNOWN})
-    unified = unify_cells([*values, *elsewhere])
-    shared = set(unified[len(values) :])
-    return [value for value, canonical in zip(values, unified, strict=False) if canonical not in shared]
+    spellings = unify_cells([*values, *other_values])  # one spelling for each value, across both lists
+    other_spellings = set(spellings[len(values) :])
+    return [value for value, spelling in zip(values, spellings, strict=False) if spelling not in other_spellings]
 
 
 def _bin_age(age: str) -> str:

@@ -1,4 +1,16 @@
-"""Subgroup analysis: a model's results by vendor, view, site, or any other column of the data."""
+"""Subgroup analysis: a model's results by vendor, view, site, or any other column of the data.
+
+For ``--by vendor``, the result has rows like these. The "gap" is the subgroup's score minus that of all other cases::
+
+    vendor    patients   dice   gap
+    (all)     84         0.90
+    Siemens   4                          too few patients for a number
+    GE        50         0.91   +0.03
+    Philips   30         0.87   -0.04
+
+A "finding" is a class or label seen as a yes/no question (see `medvid.evaluation.findings`). Its scores are reported
+only if enough patients have it, and enough do not.
+"""
 
 import math
 from collections.abc import Collection, Mapping, Sequence
@@ -77,11 +89,13 @@ def analyse_subgroups(
     """
     outputs = list({output.name: output for metric in metrics for output in metric.outputs}.values())
     labels = sorted(set(values), key=lambda value: (value == UNKNOWN, natural_key(value)))
-    scored = [(value, row) for value, row in zip(values, rows, strict=True) if row["scored_frames"]]
-    columns = list(dict.fromkeys(name for _, row in scored for name, cell in row.items() if isinstance(cell, float)))
+    labelled_rows = [(value, row) for value, row in zip(values, rows, strict=True) if row["scored_frames"]]
+    score_columns = list(
+        dict.fromkeys(name for _, row in labelled_rows for name, cell in row.items() if isinstance(cell, float))
+    )
 
     def list_cases(case_rows: Sequence[CaseRow]) -> list[CaseResults]:
-        scores = [{name: row.get(name, math.nan) for name in columns} for row in case_rows]
+        scores = [{name: row.get(name, math.nan) for name in score_columns} for row in case_rows]
         # Each subgroup gets its own best threshold.
         scores = at_best_thresholds(metrics, scores, [row.curves for row in case_rows])
         pairs = zip(case_rows, scores, strict=True)
@@ -90,25 +104,25 @@ def analyse_subgroups(
         ]
 
     def score_subgroup(label: str) -> Subgroup:
-        inside = [row for value, row in scored if value == label]
-        outside = [row for value, row in scored if value != label]
+        subgroup_rows = [row for value, row in labelled_rows if value == label]
+        other_rows = [row for value, row in labelled_rows if value != label]
         is_test_set = label in test_sets
-        if _count_patients(inside) < (1 if is_test_set else MIN_PATIENTS):
-            return Subgroup(label, {}, cases=inside)
-        cases = list_cases(inside)
+        if _count_patients(subgroup_rows) < (1 if is_test_set else MIN_PATIENTS):
+            return Subgroup(label, {}, cases=subgroup_rows)
+        cases = list_cases(subgroup_rows)
         scores = Scores(cases, metrics, higher_is_better, resamples).estimate_values()
-        reliable = _drop_rare_findings(scores, inside, metrics)
-        subgroup = _make_subgroup(label, inside, scores if is_test_set else reliable, outputs)
-        if subgroup.patients < MIN_PATIENTS:
+        reliable_scores = _drop_rare_findings(scores, subgroup_rows, metrics)
+        subgroup = _make_subgroup(label, subgroup_rows, scores if is_test_set else reliable_scores, outputs)
+        if subgroup.patients < MIN_PATIENTS:  # only a test set gets here
             return replace(subgroup, caution=_SMALL_TEST_SET_WARNING)
-        if not reliable or _count_patients(outside) < MIN_PATIENTS:
+        if not reliable_scores or _count_patients(other_rows) < MIN_PATIENTS:
             return subgroup
-        gaps = _drop_rare_findings(
-            estimate_subgroup_gaps(cases, list_cases(outside), metrics, resamples), outside, metrics
-        )
-        return replace(subgroup, gaps={name: gap for name, gap in gaps.items() if name in reliable})
+        # A gap is kept only if the metric is reliable both in the subgroup and in the other cases.
+        gaps = estimate_subgroup_gaps(cases, list_cases(other_rows), metrics, resamples)
+        gaps = _drop_rare_findings(gaps, other_rows, metrics)
+        return replace(subgroup, gaps={name: gap for name, gap in gaps.items() if name in reliable_scores})
 
-    all_rows = [row for _, row in scored]
+    all_rows = [row for _, row in labelled_rows]
     overall_values = Scores(list_cases(all_rows), metrics, higher_is_better, resamples).estimate_values()
     all_cases = _make_subgroup(ALL, all_rows, overall_values, outputs)
     directions = {metric.name: higher_is_better[metric.name] for metric in metrics}
@@ -121,7 +135,7 @@ def analyse_subgroups(
         patients=all_cases.patients,
     )
     subgroups = sorted(
-        map(score_subgroup, labels), key=lambda subgroup: _measure_gap(subgroup.gaps.get(overall.headline))
+        map(score_subgroup, labels), key=lambda subgroup: _get_gap_sort_key(subgroup.gaps.get(overall.headline))
     )
     return replace(overall, rows=[all_cases, *subgroups])
 
@@ -130,21 +144,21 @@ def _count_patients(rows: Sequence[CaseRow]) -> int:
     return len({row["group_id"] for row in rows})
 
 
-def _measure_gap(gap: Interval | None) -> float:
+def _get_gap_sort_key(gap: Interval | None) -> float:
     """Return the sort key of a gap: its absolute value, or -1 if it is undefined."""
     return -1 if gap is None or math.isnan(gap.value) else round(abs(gap.value), 12)
 
 
 def _make_subgroup(
-    value: str, rows: Sequence[CaseRow], values: Mapping[str, Value], outputs: Sequence[OutputSpec]
+    label: str, rows: Sequence[CaseRow], values: Mapping[str, Value], outputs: Sequence[OutputSpec]
 ) -> Subgroup:
     positive = {
-        f"{output.name}/{finding.name}": int(finding.y.sum()) if finding.has_enough_patients or value == ALL else None
+        f"{output.name}/{finding.name}": int(finding.y.sum()) if finding.has_enough_patients or label == ALL else None
         for output in filter(has_findings, outputs)
         for finding in list_findings(output, [row.scored for row in rows if row.scored])
     }
     unseen = list_unseen_classes(rows, outputs) if values else ()
-    return Subgroup(value, values, cases=rows, unseen=unseen, positive=positive)
+    return Subgroup(label, values, cases=rows, unseen=unseen, positive=positive)
 
 
 def _drop_rare_findings[T](values: Mapping[str, T], rows: Sequence[CaseRow], metrics: Metrics) -> dict[str, T]:

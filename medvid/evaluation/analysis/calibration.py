@@ -1,6 +1,14 @@
 """Calibration, operating points and decision curves of an evaluation: the entry ``probabilities`` of ``summary.json``.
 
-A measured value is ``[value, low, high]``, with its 95 % interval over patients; NaN where undefined.
+Each "finding" (a class, label or grade seen as a yes/no question) gets one entry, which answers these questions:
+
+- ``uncalibrated``, ``calibrated``: do the probabilities match the observed frequencies?
+- ``operating_points``: what are the sensitivity and specificity at the thresholds chosen on the validation cases?
+- ``prevalence``: is the finding as common here as the calibration assumes?
+- ``decision_curve``: what is the net benefit of acting on the model? Only for consecutive patients.
+
+In the code, ``p`` is the predicted probability and ``y`` the ground truth. A measured value is
+``[value, low, high]``, with its 95 % interval over patients; NaN where undefined.
 """
 
 import math
@@ -79,6 +87,7 @@ def _find_validation_fit(scored: Scored, output: OutputSpec, column: int) -> _Va
         return matching.convert({output.name: torch.tensor(values)})[output.name].numpy() if matching else values
 
     model_output = next(candidate for candidate in info.outputs if candidate.name == output.name)
+    # Mapping the identity matrix shows which of the model's probabilities make up the scored one.
     source, *merged = np.flatnonzero(map_classes(np.eye(len(fit.prior)))[:, column]).tolist()
     label = task_of(model_output).labels(model_output)[source]
     prior = None if label in fit.unfitted else map_classes(np.array(fit.prior))
@@ -93,6 +102,7 @@ def _find_validation_fit(scored: Scored, output: OutputSpec, column: int) -> _Va
 
 
 def _assess_finding(scored: Scored, output: OutputSpec, finding: Finding, cases: Sequence[ScoredCase]) -> JsonDict:
+    """Return the entry of one finding; with too few patients, it holds only the counts."""
     counts = {"cases": len(finding.y), "patients": len(set(finding.patients)), "positive": int(finding.y.sum())}
     entry: JsonDict = {
         "output": output.name,

@@ -1,8 +1,15 @@
 """Confidence intervals for a model's runs on the test cases, and paired tests against another model.
 
-A metric that is a mean over cases (Dice, accuracy, absolute error) is treated as such, with each case's mean over the
-runs; a metric that only exists for all cases together (AUROC, F1, R²) is recomputed for every resample and averaged
-over the runs.
+A model may have been trained several times, with different seeds; all its runs have the same test cases.
+`collect_case_results` gathers their results by case, and `Scores` computes the statistics. The patient is the unit of
+resampling, because the cases of one patient are not independent. There are two sorts of metric:
+
+| sort | examples | interval | paired test |
+| --- | --- | --- | --- |
+| a mean over cases | Dice, accuracy, absolute error | from each case's mean over the runs | sign-flip test |
+| pooled over all cases | AUROC, F1, R² | bootstrap, averaged over the runs | swaps the two models' predictions |
+
+A `Metric` (for masks) is summarised from rows of per-case scores, and a `CaseMetric` from the predictions themselves.
 """
 
 import math
@@ -88,11 +95,10 @@ class _MetricStatistic:
     def __init__(self, cases: Sequence[CaseResults], metrics: Metrics) -> None:
         self.metrics = metrics
         self.has_masks = any(isinstance(metric, Metric) for metric in metrics)
-        self.rows = list(zip(*(case.rows for case in cases), strict=True))
+        self.rows = list(zip(*(case.rows for case in cases), strict=True))  # by run, then by case
         cases_by_run = zip(*(case.scored for case in cases), strict=True)
-        self.predictions = [
-            ResampledCases(list(filter(None, run))) for run in cases_by_run
-        ]  # empty if only masks are predicted
+        # By run; each is empty if only masks are predicted.
+        self.predictions = [ResampledCases(list(filter(None, run))) for run in cases_by_run]
 
     def __call__(self, indices: Sequence[int]) -> dict[str, float]:
         """Return the mean over the runs."""
@@ -117,7 +123,7 @@ class Scores:
     """The metrics of one model on some cases.
 
     Attributes:
-        of_seeds: by name, the value of each run.
+        of_seeds: by the name of a metric or sub-value, its value in each run.
         case_values: for the metrics that are means over cases, the value of each case [N], averaged over the runs.
         indices_by_patient: patient → the indices of their cases.
     """
@@ -144,18 +150,18 @@ class Scores:
 
     def estimate_values(self) -> dict[str, Value]:
         """Return the result in every metric, with intervals clipped to the range of the metric."""
-        resampled = self._resample(
-            _choose_metrics(self.metrics, self.of_seeds.keys() - self.case_values), self.indices_by_patient
-        )
-        intervals = {name: values.estimate_interval() for name, values in resampled.items()}
+        pooled_metrics = _select_metrics(self.metrics, self.of_seeds.keys() - self.case_values)
+        distributions = self._resample(pooled_metrics, self.indices_by_patient)
+        intervals = {name: distribution.estimate_interval() for name, distribution in distributions.items()}
         for name, values in self.case_values.items():
             intervals[name] = _estimate_mean(self._group_by_patient(values), self._find_bounds(name))
-        for metric in _choose_metrics(self.metrics, [name for name in intervals if math.isnan(intervals[name].low)]):
-            patients = count_patients(
-                metric,
-                (_list_results(patient_cases, metric) for patient_cases in group_by_patient(self.cases).values()),
-            )
-            intervals = {name: fall_back_to_wilson(interval, patients[name]) for name, interval in intervals.items()}
+
+        # A proportion has no interval so far if all patients score alike, as at 100 %. It then gets Wilson's.
+        names_without_interval = [name for name in intervals if math.isnan(intervals[name].low)]
+        for metric in _select_metrics(self.metrics, names_without_interval):
+            inputs_by_patient = (_list_metric_inputs(cases, metric) for cases in group_by_patient(self.cases).values())
+            num_patients = count_patients(metric, inputs_by_patient)
+            intervals = {name: fall_back_to_wilson(value, num_patients[name]) for name, value in intervals.items()}
         return {name: _as_value(intervals[name], of_seeds) for name, of_seeds in self.of_seeds.items()}
 
     def estimate_differences(self, reference: Scores) -> dict[str, Difference]:
@@ -163,7 +169,7 @@ class Scores:
         names = [name for name in self.of_seeds if name in reference.of_seeds]
         mean_names = self.case_values.keys() & reference.case_values
         results = {}
-        if pooled_metrics := _choose_metrics(self.metrics, set(names) - mean_names):
+        if pooled_metrics := _select_metrics(self.metrics, set(names) - mean_names):
             results = self._resample_differences(reference, pooled_metrics)
         for name in mean_names:
             differences = self._group_by_patient(self.case_values[name] - reference.case_values[name])
@@ -188,6 +194,7 @@ class Scores:
         if our_runs != their_runs:
             warning = Remark("doubt", f"no test: {our_runs} runs cannot be swapped with {their_runs}")
             return {name: _as_difference(interval, math.nan, 0, [warning]) for name, interval in intervals.items()}
+        # The statistic sees this model's cases followed by the reference's, so a pair holds two indices of one case.
         pairs = {
             patient: [(index, len(self.cases) + index) for index in indices]
             for patient, indices in self.indices_by_patient.items()
@@ -227,13 +234,13 @@ class Scores:
         return find_value_range(values, self.higher_is_better.get(get_metric_name(name), True))
 
 
-def _choose_metrics(metrics: Metrics, names: Iterable[str]) -> Metrics:
+def _select_metrics(metrics: Metrics, names: Iterable[str]) -> Metrics:
     """Return the metrics that give the named values."""
     wanted = set(map(get_metric_name, names))
     return [metric for metric in metrics if metric.name in wanted]
 
 
-def _list_results(cases: Sequence[CaseResults], metric: Metric | CaseMetric) -> list[Any]:
+def _list_metric_inputs(cases: Sequence[CaseResults], metric: Metric | CaseMetric) -> list[Any]:
     """Return the inputs of ``metric.summarise`` for some cases, from all runs."""
     return [result for case in cases for result in (case.rows if isinstance(metric, Metric) else case.scored) if result]
 
@@ -296,11 +303,13 @@ def estimate_subgroup_gaps(
     """Return every metric of a subgroup minus that of the other cases, bootstrapped over the patients of both."""
     cases = [*subgroup, *others]
     scores = Scores(cases, metrics, {}, resamples)
-    summarise = _MetricStatistic(cases, _choose_metrics(metrics, scores.of_seeds.keys() - scores.case_values))
+    summarise = _MetricStatistic(cases, _select_metrics(metrics, scores.of_seeds.keys() - scores.case_values))
 
     def score(indices: Integers) -> dict[str, float]:
+        if not len(indices):
+            return {}
         means = {name: mean(values[indices]) for name, values in scores.case_values.items()}
-        return summarise(indices.tolist()) | means if len(indices) else {}
+        return summarise(indices.tolist()) | means
 
     def compute_gap(indices: Integers) -> dict[str, float]:
         subgroup_values = score(indices[indices < len(subgroup)])
@@ -313,9 +322,16 @@ def estimate_subgroup_gaps(
 
 
 def _as_difference(interval: Interval, p_value: float, discordant: int, test_warnings: Sequence[Remark]) -> Difference:
-    distinct = tuple(dict.fromkeys([*interval.doubts, *test_warnings]))
+    """Combine an interval and a test. ``p_holm`` is the plain p-value until all comparisons are corrected together."""
     return Difference(
-        interval.value, interval.low, interval.high, p_value, p_value, interval.groups, discordant, doubts=distinct
+        difference=interval.value,
+        low=interval.low,
+        high=interval.high,
+        p_value=p_value,
+        p_holm=p_value,
+        patients=interval.groups,
+        discordant=discordant,
+        doubts=tuple(dict.fromkeys([*interval.doubts, *test_warnings])),
     )
 
 
@@ -325,11 +341,12 @@ def build_common_metrics(runs: Sequence[FinishedRun]) -> list[Metric | CaseMetri
     Raises:
         DataError: there is none.
     """
-    configured = runs[0].settings["metrics"]
-    names = (configured,) if isinstance(configured, str) else tuple(configured)
-    recorded = list(runs[0].metrics)
-    depends_on_data = "auto" in names or any(name.endswith("-present") for name in recorded[:1])
-    candidates = build_metrics(recorded if depends_on_data else names, runs[0].info.outputs)
+    setting = runs[0].settings["metrics"]
+    configured_names = (setting,) if isinstance(setting, str) else tuple(setting)
+    scored_names = list(runs[0].metrics)
+    # The list depends on the data if "auto" was expanded, or a variant such as dice-present was put first.
+    depends_on_data = "auto" in configured_names or any(name.endswith("-present") for name in scored_names[:1])
+    candidates = build_metrics(scored_names if depends_on_data else configured_names, runs[0].info.outputs)
     metrics = [metric for metric in candidates if all(metric.name in run.metrics for run in runs)]
     if not metrics:
         details = "; ".join(f"{run.directory}: {', '.join(run.metrics)}" for run in runs)

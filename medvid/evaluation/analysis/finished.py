@@ -1,4 +1,15 @@
-"""Read a finished run with its predictions for every test case."""
+"""Read a finished run back from its folder, so that runs can be pooled and compared without predicting again.
+
+`FinishedRun` combines these files::
+
+    run.json      the "record": the data set, the metrics, the overall scores and the notes
+    config.yaml   the settings
+    cases.csv     a row per test case, with its scores, and its predictions of classes and numbers
+    frames.csv    a line per frame, if some output is predicted for each frame
+
+The folder of an evaluation has the same tables, and ``summary.json`` as its record. `read_scored` rebuilds the
+predictions from the tables, so that metrics such as the AUROC can be computed again on any subset of the cases.
+"""
 
 import dataclasses
 import functools
@@ -8,7 +19,7 @@ from collections import ChainMap
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path, PureWindowsPath
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -30,6 +41,15 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Cells, list_non_mask_outputs, parse_number, parse_numbers, parse_previous_values, task_of
 
 _LINES_PER_CHUNK = 5000
+_FRAME_TOLERANCE = 1e-3
+"""Time stamps count as evenly spaced if each is within this many frames of the time that the frame rate gives."""
+
+
+class _Chunk(NamedTuple):
+    """Some lines of one case in ``frames.csv``, parsed, with their frame indices."""
+
+    frame_indices: npt.NDArray[np.int64]
+    case: ScoredCase
 
 
 @dataclass(frozen=True)
@@ -43,7 +63,7 @@ class FinishedRun:
         splits: split → case ids.
         info: the model's metadata.
         rows: the text of ``cases.csv`` for the scored cases, by case id.
-        evaluation: the folder of its tables, if these are not its own; see `with_scores`.
+        evaluation: the folder of a later evaluation whose scores replace the run's; see `with_scores`. Usually None.
     """
 
     directory: Path
@@ -85,8 +105,9 @@ class FinishedRun:
         """The data set's name in titles: the name of its folder, or else that of the built-in data set."""
         root = str(self.data.get("root") or "")
         path = PureWindowsPath(root)  # it splits at the separators of all systems
-        is_file = path.suffix[1:].isalpha() and not Path(root).is_dir()
-        return (path.parent.name if is_file else path.name) or path.name or str(self.data.get("name"))
+        is_file = path.suffix[1:].isalpha() and not Path(root).is_dir()  # such as a manifest; it may be gone by now
+        folder_name = path.parent.name if is_file else path.name
+        return folder_name or path.name or str(self.data.get("name"))
 
     @property
     def metrics(self) -> dict[str, bool]:
@@ -101,8 +122,8 @@ class FinishedRun:
     @property
     def best_validation(self) -> float:
         """The first metric on the validation cases, with the weights that were kept; NaN if there are none."""
-        is_first = read_validation_metric(self.record) == next(iter(self.metrics), "")
-        return self._best_value if is_first else math.nan
+        was_validated_with_first_metric = read_validation_metric(self.record) == next(iter(self.metrics), "")
+        return self._best_value if was_validated_with_first_metric else math.nan
 
     @property
     def _best_value(self) -> float:
@@ -120,8 +141,8 @@ class FinishedRun:
         scores = [line.get(read_validation_metric(self.record)) for line in log if line.get("kind") == "evaluation"]
         if len(scores) > 1 and len(set(scores)) == 1:
             return None
-        epochs = {line["step"]: int(line["epoch"]) + 1 for line in log if line.get("kind") == "train"}
-        return epochs.get(self.record["best"].get("step"))
+        epoch_by_step = {line["step"]: int(line["epoch"]) + 1 for line in log if line.get("kind") == "train"}
+        return epoch_by_step.get(self.record["best"].get("step"))
 
     @functools.cached_property
     def steps(self) -> int | None:
@@ -161,16 +182,22 @@ class FinishedRun:
 
     def read_evaluation(self, folder: Path) -> FinishedRun:
         """Return this run with the record, the outputs and the cases of an evaluation in place of its own."""
-        stored = StoredRun(folder)
-        outputs = tuple(map(OutputSpec.from_dict, stored.record["dataset"]["outputs"]))
+        evaluation = StoredRun(folder)
+        outputs = tuple(map(OutputSpec.from_dict, evaluation.record["dataset"]["outputs"]))
         info = dataclasses.replace(self.info, outputs=outputs)
-        rows = _read_rows(stored)
-        return dataclasses.replace(self, directory=folder, record=stored.record, info=info, rows=rows, evaluation=None)
+        rows = _read_rows(evaluation)
+        return dataclasses.replace(
+            self, directory=folder, record=evaluation.record, info=info, rows=rows, evaluation=None
+        )
 
     def with_scores(self, folder: Path) -> FinishedRun:
-        """Return this run as if its training had ended with the evaluation of its own cases in a folder."""
+        """Return this run with the scores of a later evaluation of its test cases, which is in ``folder``.
+
+        Unlike `read_evaluation`, it keeps all that the record says about the training.
+        """
         evaluated = self.read_evaluation(folder)
         scores = evaluated.record
+        # Flaws are warnings about a result's validity. Whether model-labelled masks were scored is decided anew.
         flaws = {flaw: notes for flaw, notes in read_flaws(self.record).items() if flaw != Flaw.MODEL_LABELLED}
         record = {
             **self.record,
@@ -198,8 +225,8 @@ class FinishedRun:
 
 def read_settings(directory: Path) -> dict[str, Any]:
     """Return a run's ``config.yaml`` by dotted key. Settings that are newer than the run have their plain defaults."""
-    stored = read_config_file(directory / StoredRun.CONFIG)
-    return list_default_settings(stored) | stored
+    settings = read_config_file(directory / StoredRun.CONFIG)
+    return list_default_settings(settings) | settings
 
 
 def read_finished(directory: Path) -> FinishedRun:
@@ -244,26 +271,20 @@ def read_scored(directory: Path, outputs: Sequence[OutputSpec]) -> list[ScoredCa
         DataError: a table is missing or damaged, or lacks a column.
     """
     run = StoredRun(directory)
-    others = list_non_mask_outputs(outputs)
-    if not others:
+    non_mask_outputs = list_non_mask_outputs(outputs)
+    if not non_mask_outputs:
         return []
-    frame_outputs = [output.name for output in others if task_of(output).belongs_to == "frame"]
+    frame_outputs = [output.name for output in non_mask_outputs if task_of(output).belongs_to == "frame"]
     try:
         rows = _read_rows(run)
-        chunks: dict[str, list[tuple[npt.NDArray[np.int64], ScoredCase]]] = {}
-        frame_lines = run.table(run.FRAMES) if frame_outputs else ()
-        for case_id, lines in itertools.groupby(frame_lines, lambda line: line["case_id"]):
-            if case_id not in rows:
-                continue
-            # Long videos are parsed in chunks, so that their text is never in memory at once.
-            while chunk_lines := list(itertools.islice(lines, _LINES_PER_CHUNK)):
-                frame_indices = np.array(list(map(_get_frame_index, chunk_lines)))
-                chunk = _read_case(rows[case_id], chunk_lines, others)
-                chunks.setdefault(case_id, []).append((frame_indices, chunk))
-        return [
-            _join_chunks(chunks[case_id], frame_outputs) if case_id in chunks else _read_case(row, (), others)
-            for case_id, row in rows.items()
-        ]
+        chunks_by_case = _read_frame_chunks(run, rows, non_mask_outputs) if frame_outputs else {}
+        cases = []
+        for case_id, row in rows.items():
+            if case_id in chunks_by_case:
+                cases.append(_join_chunks(chunks_by_case[case_id], frame_outputs))
+            else:
+                cases.append(_read_case(row, (), non_mask_outputs))
+        return cases
     except KeyError as error:
         raise DataError(f"The tables in {directory} lack the column {error}. {run.how_to_rescore}") from error
     except ValueError as error:
@@ -294,23 +315,32 @@ def read_pixels(directory: Path, output: OutputSpec) -> dict[str, npt.NDArray[np
     return matrices
 
 
-def _get_frame_index(line: Cells) -> int:
-    return int(line["frame"])
+def _read_frame_chunks(
+    run: StoredRun, rows: Mapping[str, Cells], outputs: Sequence[OutputSpec]
+) -> dict[str, list[_Chunk]]:
+    """Parse ``frames.csv`` by case id, in chunks, so that the text of a long video is never in memory at once."""
+    chunks_by_case: dict[str, list[_Chunk]] = {}
+    for case_id, lines in itertools.groupby(run.table(run.FRAMES), lambda line: line["case_id"]):
+        if case_id not in rows:
+            continue
+        while chunk_lines := list(itertools.islice(lines, _LINES_PER_CHUNK)):
+            frame_indices = np.array([int(line["frame"]) for line in chunk_lines])
+            chunk = _Chunk(frame_indices, _read_case(rows[case_id], chunk_lines, outputs))
+            chunks_by_case.setdefault(case_id, []).append(chunk)
+    return chunks_by_case
 
 
-def _join_chunks(
-    chunks: Sequence[tuple[npt.NDArray[np.int64], ScoredCase]], frame_outputs: Sequence[str]
-) -> ScoredCase:
-    """Concatenate the chunks of a case in frame order. Each chunk comes with its frame indices."""
-    frames, cases = zip(*chunks, strict=True)
-    order = np.concatenate(frames).argsort(kind="stable")
-    first_chunk = chunks[0][1]
+def _join_chunks(chunks: Sequence[_Chunk], frame_outputs: Sequence[str]) -> ScoredCase:
+    """Concatenate the chunks of a case in frame order. Time stamps are kept only if they are unevenly spaced."""
+    frame_indices, cases = zip(*chunks, strict=True)
+    order = np.concatenate(frame_indices).argsort(kind="stable")
+    first_chunk = chunks[0].case
     keys = [key for key in first_chunk.predicted if key.removesuffix(WEIGHTED_SUFFIX) in frame_outputs]
     predicted = {name: np.concatenate([case.predicted[name] for case in cases])[order] for name in keys}
     true = {name: np.concatenate([case.true_frames[name] for case in cases])[order] for name in first_chunk.true_frames}
     times_s = None if first_chunk.times_s is None else np.concatenate([case.times_s for case in cases])[order]
     is_evenly_spaced = times_s is None or np.allclose(
-        times_s * first_chunk.fps, np.arange(len(order)), rtol=0, atol=1e-3
+        times_s * first_chunk.fps, np.arange(len(order)), rtol=0, atol=_FRAME_TOLERANCE
     )
     return dataclasses.replace(
         first_chunk,
@@ -328,6 +358,7 @@ def _read_case(row: Cells, frames: Sequence[Cells], outputs: Sequence[OutputSpec
     for output in outputs:
         name = output.name
         predicted[name], target, frame_targets = task_of(output).read(output, row, frames)
+        # Some tables also hold class-weighted probabilities: in the case's row, or in each frame's line.
         lines = [row] if frame_targets is None else frames
         if lines and lines[0].get(f"weighted/{name}/{output.classes[0]}"):
             weighted = [parse_numbers(line, f"weighted/{name}", output.classes) for line in lines]
@@ -336,6 +367,7 @@ def _read_case(row: Cells, frames: Sequence[Cells], outputs: Sequence[OutputSpec
             true[name] = target
         if frame_targets is not None and frame_targets.size:
             true_frames[name] = frame_targets
+    has_time_stamps = bool(frames and frames[0].get("time_s"))
     return ScoredCase(
         case_id=row["case_id"],
         group_id=row["group_id"],
@@ -343,9 +375,7 @@ def _read_case(row: Cells, frames: Sequence[Cells], outputs: Sequence[OutputSpec
         true=true,
         true_frames=true_frames,
         fps=parse_number(row.get("fps", "")),
-        times_s=np.array([parse_number(line["time_s"]) for line in frames])
-        if frames and frames[0].get("time_s")
-        else None,
+        times_s=np.array([parse_number(line["time_s"]) for line in frames]) if has_time_stamps else None,
         spacing=(parse_number(row.get("mm/row", "")), parse_number(row.get("mm/column", ""))),
         last={output.name: values for output in outputs if (values := parse_previous_values(output, row)) is not None},
     )

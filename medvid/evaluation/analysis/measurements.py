@@ -7,7 +7,7 @@ matter most.
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 from scipy import special
@@ -26,6 +26,7 @@ MIN_PATIENTS_FOR_SLOPE = 5
 FLAT_SLOPE = 0.9
 """A slope gets a warning if it is below this, and significantly below 1."""
 _ROUNDING = 1e-6
+"""A slope nearer to 0 than this counts as 0."""
 _MIN_CASES_FOR_THIRDS = 9
 _MIN_CASES_FOR_FIVE_RANGES = 50
 
@@ -78,6 +79,16 @@ class Measurement:
     ranges: tuple[Range, ...]
 
 
+class _Quantity(NamedTuple):
+    """The true and predicted values [N] of a quantity in the cases that have both, with their patient indices [N]."""
+
+    name: str
+    true: Floats
+    predicted: Floats
+    patients: Integers
+    from_masks: bool
+
+
 def is_minor(name: str, from_masks: bool) -> bool:
     """Whether a number is only for the tables: a volume behind an ejection fraction, or a value by CAMUS's formula."""
     return from_masks and (name.endswith(("/edv", "/esv")) or name.startswith(BY_CAMUS))
@@ -85,21 +96,26 @@ def is_minor(name: str, from_masks: bool) -> bool:
 
 def analyse_measurements(rows: Sequence[Mapping[str, Any]], outputs: Sequence[OutputSpec]) -> list[Measurement]:
     """Analyse every quantity in the rows of ``cases.csv`` (as text or parsed) whose true values vary."""
-    numbers = []
+    quantities = []
     patients = np.unique([str(row.get("group_id") or row.get("case_id")) for row in rows], return_inverse=True)[1]
-    for name, from_masks, *columns in _find_numeric_columns(rows, outputs):
-        true, predicted = (np.array([as_float(row.get(column)) for row in rows]) for column in columns)
+    for name, from_masks, true_column, predicted_column in _find_numeric_columns(rows, outputs):
+        true = np.array([as_float(row.get(true_column)) for row in rows])
+        predicted = np.array([as_float(row.get(predicted_column)) for row in rows])
         is_known = np.isfinite(true) & np.isfinite(predicted)
         if has_variation(true[is_known]):
-            numbers.append((name, true[is_known], predicted[is_known], patients[is_known], from_masks))
-    num_tests = max(1, sum(not is_minor(name, from_masks) for name, *_, from_masks in numbers))
-    return [analyse_measurement(*number, tests=num_tests) for number in numbers]
+            quantities.append(_Quantity(name, true[is_known], predicted[is_known], patients[is_known], from_masks))
+    num_tests = max(1, sum(not is_minor(quantity.name, quantity.from_masks) for quantity in quantities))
+    return [analyse_measurement(*quantity, tests=num_tests) for quantity in quantities]
 
 
 def _find_numeric_columns(
     rows: Sequence[Mapping[str, Any]], outputs: Sequence[OutputSpec]
 ) -> Iterator[tuple[str, bool, str, str]]:
-    """Yield the name of each number, whether it is measured in masks, and its true and predicted column."""
+    """Yield the name of each number, whether it is measured in masks, and its true and predicted column.
+
+    A regression has columns such as ``true/ef`` and ``predicted/ef``. A measurement in masks has the reverse order:
+    ``ejection-fraction/true`` and ``ejection-fraction/predicted``.
+    """
     prefixes = [f"true/{output.name}/" for output in outputs if task_of(output).numeric]
     for column in dict.fromkeys(column for row in rows for column in row):
         if f"{column}/".startswith(tuple(prefixes)):
@@ -159,6 +175,7 @@ def _divide_into_ranges(true: Floats, predicted: Floats) -> tuple[Range, ...]:
 
 
 def _find_distortion(fitted_slope: float, highest_slope: float, mean: float, ranges: Sequence[Range]) -> Distortion:
+    """Classify a slope as `Distortion` describes. ``highest_slope`` is its one-sided upper confidence bound."""
     if not (fitted_slope < FLAT_SLOPE and highest_slope < 1):
         return ""
     if highest_slope < -_ROUNDING:

@@ -63,6 +63,7 @@ def choose_cases(scored: Scored, max_cases: int) -> list[Case]:
     mean_frames = np.mean([row["scored_frames"] for row in rows])
 
     def rank(index: int) -> tuple[int, bool, bool, int]:
+        """Return the sort key of a candidate; the lowest is chosen next."""
         is_long = rows[index]["scored_frames"] > _LONG_CASE_FACTOR * mean_frames
         is_undefined = math.isnan(as_float(rows[index].get(metric)))
         rarest_class_count = min(class_counts[name] for name in candidates[index])
@@ -84,16 +85,17 @@ def _list_classes(scored: Scored, row: CaseRow) -> list[str]:
 
 
 def _compare_changes(scored: Scored) -> dict[str, Any]:
-    first, *others = scored.scorer.metrics
-    dice_metrics = [other for other in others if other.name == "dice"]  # needed to check the quality estimate
-    scorer = replace(scored.scorer, metrics=(first, *dice_metrics))
+    """Score some cases unchanged and under each perturbation, and return the entry ``changed_cases``."""
+    headline, *other_metrics = scored.scorer.metrics
+    dice_metrics = [other for other in other_metrics if other.name == "dice"]  # needed to check the quality estimate
+    scorer = replace(scored.scorer, metrics=(headline, *dice_metrics))
     scored = replace(scored, scorer=scorer)
     info = get_model_info(scored.model)
     cases = choose_cases(scored, scorer.settings.changed_cases)
     unchanged_rows = _score_by_id(scored, cases, scorer.clips.cache)
     cases = [case for case in cases if case.case_id in unchanged_rows]
     results = scorer.summarise(list(unchanged_rows.values())) if unchanged_rows else {}
-    metric = first.name if first.name in results else next(iter(results), first.name)
+    metric = headline.name if headline.name in results else next(iter(results), headline.name)
     if not math.isfinite(results.get(metric, math.nan)):
         raise DataError(f"{metric} is undefined on the chosen cases. It may need a larger evaluate.changed_cases.")
 
@@ -102,16 +104,17 @@ def _compare_changes(scored: Scored) -> dict[str, Any]:
 
     changes = {}
     all_rows = list[CaseRow]()
-    names = [name for name in PERTURBATIONS if name != "mirrored" or not get_scanner_form(info).is_sided]
-    for name in scored.progress.track(names, "changes"):
+    is_sided = get_scanner_form(info).is_sided  # if left and right matter to the model, mirroring is no fair test
+    perturbations = [name for name in PERTURBATIONS if name != "mirrored" or not is_sided]
+    for name in scored.progress.track(perturbations, "changes"):
         rows = _score_perturbed(scored, harmonise_all(info, cases), name)
         all_rows += rows.values()
         unchanged = [unchanged_rows[case_id] for case_id in rows]
-        changes[name] = _compare_rows(unchanged, list(rows.values()), summarise, scored.metrics[first.name])
+        changes[name] = _compare_rows(unchanged, list(rows.values()), summarise, scored.metrics[headline.name])
         changes[name]["unanswered"] = len(cases) - len(rows)
     return {
         "metric": metric,
-        "higher_is_better": scored.metrics[first.name],
+        "higher_is_better": scored.metrics[headline.name],
         "cases": len(cases),
         "patients": len({case.group_id for case in cases}),
         "unchanged": results[metric],

@@ -2,6 +2,9 @@
 
 A unit comes from a rule, from a column of the data, from the end of the number's name (``lvidd_mm``), or from the range
 of a well-known number, in this order. The model's range is the mean of its training cases.
+
+For example, a model with a mean ejection fraction of 55 predicts percent. If the data hold 0.35 and 0.6, they are
+plausible only as fractions, so each is multiplied by 100. If the values fit several units, the user must name one.
 """
 
 from collections import Counter
@@ -23,15 +26,14 @@ from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError
 
 _UNIT_FAMILIES = (
-    *(
-        LENGTH_UNITS,
-        VOLUME_UNITS,
-        RATIO_UNITS,
-        {"mm2": 0.01, "cm2": 1.0},
-        {"cm/s": 1.0, "m/s": 100.0},
-        {"ms": 1.0, "s": 1000.0},
-    ),
-    *({"g": 1.0, "kg": 1000.0}, {"mmhg": 1.0, "kpa": 7.50062}),
+    LENGTH_UNITS,
+    VOLUME_UNITS,
+    RATIO_UNITS,
+    {"mm2": 0.01, "cm2": 1.0},
+    {"cm/s": 1.0, "m/s": 100.0},
+    {"ms": 1.0, "s": 1000.0},
+    {"g": 1.0, "kg": 1000.0},
+    {"mmhg": 1.0, "kpa": 7.50062},
 )
 """Families of units that convert into one another, each with its relative size."""
 _OUTLIER_FRACTION = 0.05
@@ -41,9 +43,8 @@ _OUTLIER_FRACTION = 0.05
 def read_unit(case: Case, name: str, is_only_number: bool) -> str:
     """Return a number's unit from the column ``<name>_unit`` or, for the data's only number, ``unit``; or nothing."""
     general_unit = normalise_unit(case.metadata.get("unit", ""))
-    is_usable = is_only_number and any(
-        general_unit in sizes for sizes in _UNIT_FAMILIES
-    )  # "unit" may mean a hospital ward
+    is_known_unit = any(general_unit in sizes for sizes in _UNIT_FAMILIES)  # "unit" may also mean a hospital ward
+    is_usable = is_only_number and is_known_unit
     return normalise_unit(case.metadata.get(f"{name}_unit".lower(), "")) or (general_unit if is_usable else "")
 
 
@@ -54,16 +55,16 @@ class NumberValues:
     Attributes:
         side: ``model`` or ``data``.
         name: the target's name on that side.
-        known: case id → value and explicit unit ("" if none). For a model, its training mean under any key.
+        value_and_unit_by_case: the unit is "" unless it is stated. A model has one entry, its training mean.
     """
 
     side: str
     name: str
-    known: Mapping[str, tuple[float, str]]
+    value_and_unit_by_case: Mapping[str, tuple[float, str]]
 
     def infer_units(self, names: Sequence[str], advise: Callable[[str], str]) -> dict[str, str]:
         """Return the unit of each value; "" where it cannot be inferred. ``names`` are the target's on both sides."""
-        unitless_values = np.array([value for value, unit in self.known.values() if not unit])
+        unitless_values = np.array([value for value, unit in self.value_and_unit_by_case.values() if not unit])
         unit_from_name = split_unit(self.name)[1]
         candidate_units = [unit_from_name] if unit_from_name else _find_plausible_units(names, unitless_values)
         if len(candidate_units) > 1:
@@ -74,7 +75,8 @@ class NumberValues:
                 f"{' and '.join(candidate_units)}. {column} the unit: "
                 f"{advise(f'{self.side}/{self.name}@{candidate_units[0]}')}"
             )
-        return {name: unit or "".join(candidate_units) for name, (_, unit) in self.known.items()}
+        inferred_unit = candidate_units[0] if candidate_units else ""
+        return {case_id: unit or inferred_unit for case_id, (_, unit) in self.value_and_unit_by_case.items()}
 
 
 def _find_plausible_units(names: Sequence[str], values: np.ndarray) -> list[str]:
@@ -115,9 +117,9 @@ def find_unit_conversion(
     """
     names = (model.name, data.name)
     (model_unit,) = model.infer_units(names, advise).values()
-    units = data.infer_units(names, advise)
-    counts = Counter(units.values())
-    data_units = sorted(unit for unit in counts if unit)
+    unit_by_case = data.infer_units(names, advise)
+    unit_counts = Counter(unit_by_case.values())
+    data_units = sorted(unit for unit in unit_counts if unit)
     if not model_unit and len(data_units) > 1:
         raise ConfigError(
             f"The data give {data.name} in {' and '.join(data_units)}, and the model's unit is unknown. Name it: "
@@ -125,34 +127,38 @@ def find_unit_conversion(
         )
     if not model_unit or not data_units:
         return {}, _describe_unit_assumptions(model, data, model_unit or "".join(data_units))
-    foreign_units = [unit for unit in data_units if unit != model_unit]
-    if foreign_units and "" in counts:
-        unitless_id = next(name for name, unit in units.items() if not unit)
+    units_to_convert = [unit for unit in data_units if unit != model_unit]
+    if units_to_convert and "" in unit_counts:
+        unitless_id = next(case_id for case_id, unit in unit_by_case.items() if not unit)
         raise ConfigError(
-            f"Case {unitless_id!r} has no unit for {data.name}, while others have {foreign_units[0]}. Fill it in."
+            f"Case {unitless_id!r} has no unit for {data.name}, while others have {units_to_convert[0]}. Fill it in."
         )
     sizes = next((sizes for sizes in _UNIT_FAMILIES if model_unit in sizes), {})
-    if inconvertible := [unit for unit in foreign_units if unit not in sizes]:
+    if inconvertible := [unit for unit in units_to_convert if unit not in sizes]:
         raise ConfigError(
             f"The data's {data.name} cannot be converted from {inconvertible[0]} to the model's {model_unit}. "
             f"Convert it in the data or, if these are the same, say so: {advise(f'data/{data.name}@{model_unit}')}"
         )
-    factors = {name: sizes[unit] / sizes[model_unit] for name, unit in units.items() if unit in foreign_units}
+    factors = {
+        case_id: sizes[unit] / sizes[model_unit] for case_id, unit in unit_by_case.items() if unit in units_to_convert
+    }
     guess_notes = [
         f"; the {values.side}'s unit was judged by the range"
         for values in (model, data)
-        if not split_unit(values.name)[1] and not all(unit for _, unit in values.known.values())
+        if not split_unit(values.name)[1] and not all(unit for _, unit in values.value_and_unit_by_case.values())
     ]
-    return factors, [
-        f"{data.name} of {counted(counts[unit], 'case')} is converted from {unit} to {model_unit}{''.join(guess_notes)}"
-        for unit in foreign_units
+    notes = [
+        f"{data.name} of {counted(unit_counts[unit], 'case')} is converted from {unit} to {model_unit}"
+        + "".join(guess_notes)
+        for unit in units_to_convert
     ]
+    return factors, notes
 
 
 def _describe_unit_assumptions(model: NumberValues, data: NumberValues, unit: str) -> list[str]:
     """Return a note that nothing is converted, if only one side has a unit or the means differ more than fivefold."""
-    ((mean, _),) = model.known.values()
-    values = [value for value, _ in data.known.values()]
+    ((mean, _),) = model.value_and_unit_by_case.values()
+    values = [value for value, _ in data.value_and_unit_by_case.values()]
     advice = f"name the units with the rules model/{model.name}@UNIT and data/{data.name}@UNIT"
     if values and mean > 0 and min(values) > 0 and not 0.2 < np.mean(values) / mean < 5:
         return [f"{data.name} averages {np.mean(values):.3g} here, but {mean:.3g} in training; to convert it, {advice}"]
