@@ -2,6 +2,11 @@
 
 The classes of labels are taken from the index. For masks, `MaskScanner` reads the files and measures how much of each
 class they contain. The result is a `CaseContent`, which is cached for as long as the files do not change.
+
+For example, a case has ten masks of an output ``mask``, and in five of them a lesion covers 4% of the pixels. Then its
+``classes`` are ``{"mask: lesion"}``, its ``presence`` is ``(0.5,)``, and its ``shares`` are ``(0.02,)``.
+
+*Packed* masks are those inside a shard. They have a URL instead of files, and their statistics are stored with them.
 """
 
 import functools
@@ -95,7 +100,8 @@ class CaseContent:
     @staticmethod
     def compute_cache_key(case: Case, output: OutputSpec) -> str:
         """Return a hash of everything that a case's masks depend on. Files count by size and modification time."""
-        masks, video = case.streams.get("mask"), case.streams["video"]
+        masks = case.streams.get("mask")
+        video = case.streams["video"]
         if masks and masks.url:  # packed masks: there may be millions, and their options identify their content
             return hash_value(f"{output.classes} {case.labelled} {masks.options}")
         files = [*(masks.paths if masks else ()), *video.paths[:1]]  # the first frame gives the size
@@ -181,20 +187,21 @@ class MaskScanner:
         self.outputs = outputs
         self.masks = find_mask_output(outputs)
         self.unread: dict[str, Case] = {}
-        self._contents_or_keys: list[
-            CaseContent | str
-        ] = []  # for each case, its content if that is known, else its key
-        if self.masks is not None:
-            for case in cases:
-                key = _compute_key(case, self.masks)
-                content = _SCAN_CACHE.get(key)
-                if content is None or content.problem:  # retry: the file may have been unavailable only briefly
-                    key = key if isinstance(key, str) else CaseContent.compute_cache_key(case, self.masks)
-                    if key not in _SCAN_CACHE or _SCAN_CACHE[key].problem:
-                        self.unread.setdefault(key, case)
-                    self._contents_or_keys.append(key)
-                else:
-                    self._contents_or_keys.append(content)
+        # For each case: its content if that is cached, else the key under which `scan` will cache it.
+        self._contents_or_keys: list[CaseContent | str] = []
+        if self.masks is None:
+            return
+        for case in cases:
+            key = _compute_key(case, self.masks)
+            content = _SCAN_CACHE.get(key)
+            # A failed scan is repeated, as the file may have been unavailable only briefly.
+            if content is not None and not content.problem:
+                self._contents_or_keys.append(content)
+                continue
+            key = key if isinstance(key, str) else CaseContent.compute_cache_key(case, self.masks)
+            if key not in _SCAN_CACHE or _SCAN_CACHE[key].problem:
+                self.unread.setdefault(key, case)
+            self._contents_or_keys.append(key)
 
     def scan(self) -> Iterator[CaseContent]:
         """Yield the content of each case, in order."""
@@ -207,6 +214,7 @@ class MaskScanner:
         unread_keys = set(self.unread)
         map_cases = read_in_parallel if len(unread_keys) > 1 else map
         scans = map_cases(lambda case: _scan_masks(case, class_names), list(self.unread.values()))
+        # The scans arrive in the order in which their keys first occur below.
         for entry, target_classes in zip(self._contents_or_keys, classes_by_case, strict=True):
             if isinstance(entry, str) and entry in unread_keys:
                 unread_keys.remove(entry)
@@ -308,6 +316,7 @@ def warn_of_empty_masks(cases: Sequence[Case], contents: Mapping[str, CaseConten
 def _iterate_target_classes(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> Iterator[frozenset[str]]:
     """Yield the result of `find_classes` for each case. Equal sets share one object, which saves time and memory."""
     output_tasks = [(output, task_of(output)) for output in outputs]
+    # Only a task that overrides `Task.classes_in` has classes in its targets.
     class_outputs = [(output, task) for output, task in output_tasks if type(task).classes_in is not Task.classes_in]
     if not class_outputs:
         return itertools.repeat(frozenset(), len(cases))

@@ -44,9 +44,11 @@ _SCENE_SAMPLE_SIZE = 32
 _SCENE_NEIGHBOURS = 5
 """The empty scene is the median of this many most similar thumbnails, from a sample of the fixed-camera cases."""
 _SCENE_DISTANCE_RATIO = 2
+"""Two sketches show one subject if they are this many times closer to each other than to the empty scene."""
 
 _NOISE_QUANTILE = 0.95
 _NOISE_FACTOR = 5
+"""The noise level of two images is this multiple of the `_NOISE_QUANTILE` of their absolute differences."""
 _EDGE_TOLERANCE = 0.5
 """Compression and resizing change an edge that both images have by up to this fraction of its contrast."""
 _MAX_STROKE_FRACTION = 0.02
@@ -135,10 +137,8 @@ def find_copied_sketches(
     candidates = [(first, second) for first, second in find_copies(sketches) if first < len(earlier) <= second]
     common_scenes = find_common_scenes(sketches) if candidates else {}
     fixed_camera_indices = [index for index, fraction in common_scenes.items() if fraction >= _FIXED_CAMERA_FRACTION]
-    sample = {
-        index: _get_probes(sketches[index])
-        for index in sorted(fixed_camera_indices)[:: 1 + len(fixed_camera_indices) // _SCENE_SAMPLE_SIZE]
-    }
+    sampling_step = 1 + len(fixed_camera_indices) // _SCENE_SAMPLE_SIZE
+    scene_probes = {index: _get_probes(sketches[index]) for index in sorted(fixed_camera_indices)[::sampling_step]}
 
     def is_copy(first: int, second: int) -> bool:
         is_common_scene = first in common_scenes or second in common_scenes
@@ -147,7 +147,7 @@ def find_copied_sketches(
             return True
         if _sketches_show_two_subjects(sketches[first], sketches[second], may_have_marks=not is_common_scene):
             return False
-        scenes = [probes[0] for index, probes in sample.items() if index not in (first, second)]
+        scenes = [probes[0] for index, probes in scene_probes.items() if index not in (first, second)]
         if has_given_id and common_scenes.get(first, 0) >= _FIXED_CAMERA_FRACTION and scenes:
             return _share_a_subject(sketches[first], sketches[second], np.stack(scenes))
         return True
@@ -192,9 +192,9 @@ def _sketches_show_two_subjects(sketch: str, other_sketch: str, may_have_marks: 
             return differences.has_motion or bool(differences.brighter.any() and differences.darker.any())
         return differences.has_motion or bool(differences.brighter.any() or differences.darker.any())
 
-    return differ(_get_probes(sketch), decode_sketch(other_sketch)) and differ(
-        _get_probes(other_sketch), decode_sketch(sketch)
-    )
+    probes = _get_probes(sketch)
+    other_probes = _get_probes(other_sketch)
+    return differ(probes, decode_sketch(other_sketch)) and differ(other_probes, decode_sketch(sketch))
 
 
 def _files_show_two_subjects(first: Case, second: Case, is_common_scene: bool) -> bool:
@@ -256,11 +256,16 @@ def _find_differences(probes: Array, frames: Array, scale: _ComparisonScale) -> 
     """Return where probes [T,H,W] differ from the nearest frames by more than noise and compression explain."""
     from scipy import ndimage  # it loads slowly, and most data have no look-alikes
 
+    # [2,T,H,W]: the blurred probes, and the blurred frames nearest to them
     pair = ndimage.gaussian_filter(np.stack(_match_probes(probes, frames)), scale.blur, axes=(2, 3))
     difference = pair[0] - pair[1]
     noise = max(scale.min_contrast, _NOISE_FACTOR * np.quantile(np.abs(difference), _NOISE_QUANTILE))
     shared_edges = ndimage.morphological_gradient(pair, (1, 1, scale.edge_width, scale.edge_width)).min(0)
     tolerance = noise + _EDGE_TOLERANCE * shared_edges
-    moves = bool((np.abs(difference - np.median(difference, axis=0)) > tolerance).any())
-    is_still = np.ptp(pair, axis=1).min(0).max() <= 2 * noise
-    return _Differences(moves, is_still & (difference > tolerance).all(0), is_still & (difference < -tolerance).all(0))
+    static_difference = np.median(difference, axis=0)
+    has_motion = bool((np.abs(difference - static_difference) > tolerance).any())
+    shared_change = np.ptp(pair, axis=1).min(0)  # [H,W]: how much a pixel changes over time in both videos
+    is_still = shared_change.max() <= 2 * noise
+    brighter = is_still & (difference > tolerance).all(0)
+    darker = is_still & (difference < -tolerance).all(0)
+    return _Differences(has_motion, brighter, darker)

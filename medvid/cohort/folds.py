@@ -1,4 +1,14 @@
-"""Cross-validation folds, stored in a JSON file that people can read and edit."""
+"""Cross-validation folds, stored in a JSON file that people can read and edit.
+
+The file lists case ids, and no training cases::
+
+    {"held_out": ["g"],
+     "folds": [{"test": ["a", "b", "c"], "val": ["d"]},
+               {"test": ["d", "e", "f"], "val": ["a"]}]}
+
+Here, fold 0 trains on e and f, fold 1 on b and c, and neither uses g. nnU-Net's ``splits_final.json``, a list of
+``{"train": […], "val": […]}``, is read too. Its ``val`` cases are the ones that are scored, so they become test cases.
+"""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -101,50 +111,33 @@ class Folds:
         is_nnunet_format = isinstance(data, list)
         if is_nnunet_format:
             data = _convert_nnunet_folds(data, path)
-        folds = data.get("folds") if isinstance(data, dict) else None
-        if not isinstance(folds, list) or len(folds) < 2:
-            raise DataError(
-                f"{path} holds no folds: it needs two or more, as in the folds.json of medvid-run cv or the "
-                "splits_final.json of nnU-Net."
-            )
-        for fold_index, fold in enumerate(folds):
-            for split in ("test", "val"):
-                if not isinstance(fold, dict) or not _is_id_list(fold.get(split)):
-                    raise DataError(
-                        f"{path}: fold {fold_index} needs a list {split!r} of case ids (of val it may be empty)."
-                    )
-        held_out = data.get("held_out", [])
-        left_out = data.get("left_out", [])
-        made_with = data.get("made_with", {})
-        training_only = data.get("training_only", [])
-        if not _is_id_list(held_out) or not _is_id_list(left_out) or not isinstance(made_with, dict):
-            raise DataError(f"{path}: 'held_out' and 'left_out' must be lists of case ids and 'made_with' an object.")
-        if not _is_id_list(training_only):
-            raise DataError(f"{path}: 'training_only' must be a list of case ids.")
+        _check_file_structure(data, path)
+        folds = data["folds"]
         pseudonymised_ids = {case.case_id for case in cases if is_pseudonym(case.case_id)}
 
         def resolve_ids(names: Sequence[str]) -> tuple[str, ...]:
-            pseudonym_by_id = {
-                name: pseudonymise_id(name) for name in names if pseudonymised_ids and name not in pseudonymised_ids
-            }
-            return tuple(
-                pseudonym_by_id[name] if pseudonym_by_id.get(name) in pseudonymised_ids else name for name in names
-            )
+            """Replace each original id by its pseudonym, if that is how the case is called in the data."""
+            ids = []
+            for name in names:
+                may_be_original = pseudonymised_ids and name not in pseudonymised_ids
+                candidate = pseudonymise_id(name) if may_be_original else name
+                ids.append(candidate if candidate in pseudonymised_ids else name)
+            return tuple(ids)
 
         parsed = Folds(
             test=tuple(resolve_ids(fold["test"]) for fold in folds),
             val=tuple(resolve_ids(fold["val"]) for fold in folds),
-            held_out=resolve_ids(held_out),
-            left_out=resolve_ids(left_out),
-            made_with=made_with,
+            held_out=resolve_ids(data.get("held_out", [])),
+            left_out=resolve_ids(data.get("left_out", [])),
+            made_with=data.get("made_with", {}),
             imbalance=float(data.get("imbalance", "nan")),
-            training_only=resolve_ids(training_only),
+            training_only=resolve_ids(data.get("training_only", [])),
         )
         if not is_nnunet_format:
             return parsed
-        named = set(parsed.training_only).union(*parsed.test)
-        unnamed = tuple(case.case_id for case in cases if case.case_id not in named)
-        return replace(parsed, held_out=unnamed, lacks_validation=True)
+        listed_ids = set(parsed.training_only).union(*parsed.test)
+        unlisted_ids = tuple(case.case_id for case in cases if case.case_id not in listed_ids)
+        return replace(parsed, held_out=unlisted_ids, lacks_validation=True)
 
     def sample_validation(
         self,
@@ -249,6 +242,29 @@ def _convert_nnunet_folds(folds: list[Any], path: Path) -> dict[str, Any]:
     return {"folds": [{"test": fold["val"], "val": []} for fold in folds], "training_only": sorted(never_scored)}
 
 
+def _check_file_structure(data: Any, path: Path) -> None:
+    """Raise a `DataError` unless the parsed JSON has two or more folds, and each of its entries has the right type."""
+    folds = data.get("folds") if isinstance(data, dict) else None
+    if not isinstance(folds, list) or len(folds) < 2:
+        raise DataError(
+            f"{path} holds no folds: it needs two or more, as in the folds.json of medvid-run cv or the "
+            "splits_final.json of nnU-Net."
+        )
+    for fold_index, fold in enumerate(folds):
+        for split in ("test", "val"):
+            if not isinstance(fold, dict) or not _is_id_list(fold.get(split)):
+                raise DataError(
+                    f"{path}: fold {fold_index} needs a list {split!r} of case ids (of val it may be empty)."
+                )
+    held_out = data.get("held_out", [])
+    left_out = data.get("left_out", [])
+    made_with = data.get("made_with", {})
+    if not _is_id_list(held_out) or not _is_id_list(left_out) or not isinstance(made_with, dict):
+        raise DataError(f"{path}: 'held_out' and 'left_out' must be lists of case ids and 'made_with' an object.")
+    if not _is_id_list(data.get("training_only", [])):
+        raise DataError(f"{path}: 'training_only' must be a list of case ids.")
+
+
 def _is_id_list(value: object) -> bool:
     return isinstance(value, list) and all(isinstance(name, str) for name in value)
 
@@ -292,7 +308,8 @@ def split_by_file(
     if config.fold is not None and config.fold >= len(folds.test):
         raise ConfigError(f"split.fold={config.fold}: {config.file} holds the folds 0 to {len(folds.test) - 1}.")
     folds = folds.sample_validation(cases, outputs, contents, config, model_labelled)
-    return separate_patients(folds.get_splits(cases, config.fold), config, folds.get_splits(cases, None)["test"])
+    held_out_cases = folds.get_splits(cases, fold=None)["test"]
+    return separate_patients(folds.get_splits(cases, config.fold), config, held_out_cases)
 
 
 def require_groups(groups: Iterable[object], num_folds: int, config: SplitConfig, annotation_advice: str = "") -> None:

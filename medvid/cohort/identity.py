@@ -1,8 +1,17 @@
 """Patient identity: group the cases by patient, using file content and identifiers instead of file names.
 
-This prevents leakage between splits. Exact copies of a recording have the same fingerprint, whatever their names,
-titles and headers. Cases belong to one patient if they share a recording or a near copy of it, a DICOM study, or an
-identifier in a header or a column.
+This prevents leakage between splits. Cases belong to one patient if they share a recording or a near copy of it, a
+DICOM study, or an identifier in a header or a column. These links are transitive::
+
+    case    group_id before   evidence                    group_id after
+    a.dcm   p1                                            p1
+    b.dcm   p2                the same recording as a     p1
+    c.dcm   p3                the same DICOM study as b   p1
+
+- A *group* is the set of cases with one ``group_id``. A case whose patient is unknown has its own id as ``group_id``.
+- A *fingerprint* is a hash that exact copies of a recording share, whatever their names, titles and headers.
+- An *alias* is a further identifier of a patient, such as a cell of the column ``MRN``; see ``Case.aliases``.
+- A *placeholder* is a value that looks like an identifier but is shared by unrelated patients, such as ``ANONYMOUS``.
 """
 
 import dataclasses
@@ -69,52 +78,78 @@ def keep_alphanumeric(text: str) -> str:
 
 def identify_patients(index: Index) -> Index:
     """Return the index with the fingerprint of every recording, and with one ``group_id`` per patient."""
+    fingerprints = _compute_fingerprints(index.cases)
+    index, repeated_recordings = _assign_recordings(index, fingerprints)
+
+    # Remove the identifiers that would link unrelated patients, and collect those of the table's columns.
+    index = _drop_placeholder_studies(index)
+    index = _split_placeholder_patients(index)
+    index = _add_aliases(index)
+
+    repeated_cases = [case for case in index.cases if case.recording in repeated_recordings]
+    exact_copies = _pair_by_key(repeated_cases, lambda case: [case.recording])
+    index = _merge_patients(index, exact_copies, "are the same recording")
+    index = _merge_patients(index, _pair_by_key(index.cases, lambda case: [case.study_uid]), "are of the same study")
+
+    # The remaining merges are recorded in ``listed_group``, so that `restore_listed_groups` can undo them.
+    listed_cases = index.cases
+    index = _merge_patients(index, _pair_by_key(listed_cases, list_ids), "have the same patient identifier")
+    index = _merge_patients(
+        index, pair_across_issuers(index.cases), "have the same PatientID, with and without an issuer"
+    )
+    index = _merge_near_copies(index)
+    return _record_listed_groups(index, listed_cases)
+
+
+def _compute_fingerprints(cases: Sequence[Case]) -> list[str]:
+    """Return the `video_fingerprint` of each case, in order."""
     with ThreadPoolExecutor() as pool:
         # Threads help with remote files. Packed data already have their fingerprints, and may have millions of cases.
-        map_chunks = map if all(case.recording for case in index.cases) else pool.map
-        chunk_size = 1 + len(index.cases) // _NUM_CHUNKS  # one task per case would cost more than a cache lookup
-        chunks = (index.cases[start : start + chunk_size] for start in range(0, len(index.cases), chunk_size))
-        chunk_fingerprints = map_chunks(lambda cases: list(map(video_fingerprint, cases)), chunks)
-        fingerprints = [key for keys in chunk_fingerprints for key in keys]
+        map_chunks = map if all(case.recording for case in cases) else pool.map
+        chunk_size = 1 + len(cases) // _NUM_CHUNKS  # one task per case would cost more than a cache lookup
+        chunks = (cases[start : start + chunk_size] for start in range(0, len(cases), chunk_size))
+        fingerprints_by_chunk = map_chunks(lambda chunk: list(map(video_fingerprint, chunk)), chunks)
+        return [fingerprint for fingerprints in fingerprints_by_chunk for fingerprint in fingerprints]
+
+
+def _assign_recordings(index: Index, fingerprints: Sequence[str]) -> tuple[Index, set[str]]:
+    """Store each case's fingerprint as its ``recording``. Also return the fingerprints that occur more than once.
+
+    A repeated fingerprint is not stored if it says nothing about the patient: the video is blank, or nearly the whole
+    data set is that one recording.
+    """
     counts = Counter(fingerprints)
-    notes = index.notes
+    repeated_fingerprints = {fingerprint for fingerprint, count in counts.items() if count > 1}
     commonest, commonest_count = counts.most_common(1)[0] if fingerprints else ("", 0)
-    nearly_all_alike = 2 * commonest_count > len(fingerprints) > 2 and len(counts) <= 2
-    if commonest and nearly_all_alike and all(case.split is None for case in index.cases):
-        # Typical of toy data. Merging these cases would leave too few patients to split, so the fingerprint is dropped.
-        counts[commonest] = 0
+    are_nearly_all_alike = 2 * commonest_count > len(fingerprints) > 2 and len(counts) <= 2
+    ignored_fingerprint = None
+    notes = index.notes
+    if commonest and are_nearly_all_alike and all(case.split is None for case in index.cases):
+        # Typical of toy data. Merging these cases would leave too few patients to split.
+        ignored_fingerprint = commonest
         note = (
             f"{commonest_count} of {len(fingerprints)} cases hold the same recording: "
             "the result says nothing about others"
         )
         notes = (*notes, Flaw.UNKNOWN_PATIENTS.make_warning(note))
-    repeated = {key: count for key, count in counts.items() if count != 1}
     cases = []
-    for case, key in zip(index.cases, fingerprints, strict=True):
-        is_uninformative = key in repeated and (repeated[key] == 0 or is_blank(case))
-        recording = "" if is_uninformative else key
+    for case, fingerprint in zip(index.cases, fingerprints, strict=True):
+        is_repeated = fingerprint in repeated_fingerprints
+        is_uninformative = is_repeated and (fingerprint == ignored_fingerprint or is_blank(case))
+        recording = "" if is_uninformative else fingerprint
         cases.append(case if case.recording == recording else replace_fields(case, recording=recording))
-    index = dataclasses.replace(index, cases=tuple(cases), notes=notes)
-    index = _add_aliases(_split_placeholder_patients(_drop_placeholder_studies(index)))
-    exact_copies = _pair_by_key(
-        [case for case in index.cases if case.recording in repeated], lambda case: [case.recording]
-    )
-    index = _merge_patients(index, exact_copies, "are the same recording")
-    index = _merge_patients(index, _pair_by_key(index.cases, lambda case: [case.study_uid]), "are of the same study")
-    listed = index.cases
-    index = _merge_patients(index, _pair_by_key(listed, list_ids), "have the same patient identifier")
-    index = _merge_patients(
-        index, pair_across_issuers(index.cases), "have the same PatientID, with and without an issuer"
-    )
-    index = _merge_near_copies(index)
-    if index.cases is listed:
+    return dataclasses.replace(index, cases=tuple(cases), notes=notes), repeated_fingerprints
+
+
+def _record_listed_groups(index: Index, listed_cases: Sequence[Case]) -> Index:
+    """Store the former group in ``listed_group`` of each case whose group differs from that in ``listed_cases``."""
+    if index.cases is listed_cases:
         return index
-    cases = [
-        merged
-        if merged.group_id == original.group_id
-        else replace_fields(merged, listed_group=original.listed_group or original.group_id)
-        for merged, original in zip(index.cases, listed, strict=True)
-    ]
+    cases = []
+    for case, listed_case in zip(index.cases, listed_cases, strict=True):
+        if case.group_id != listed_case.group_id:
+            case = replace_fields(case, listed_group=listed_case.listed_group or listed_case.group_id)
+        cases.append(case)
     return dataclasses.replace(index, cases=tuple(cases))
 
 
@@ -124,7 +159,10 @@ def restore_listed_groups(cases: Iterable[Case]) -> tuple[Case, ...]:
 
 
 def may_depend_on_key(cases: Sequence[Case]) -> bool:
-    """Whether some ids may be pseudonyms, and so depend on the key. Without identifiers, they only look like some."""
+    """Whether some ids may be pseudonyms, which depend on the user's secret key.
+
+    In data without DICOM headers or identifying columns, an id that looks like a pseudonym is an ordinary id.
+    """
     videos = (video for case in cases for video in (case, *case.clips))
     return any(is_pseudonym(case.case_id) or is_pseudonym(case.group_id) for case in cases) and any(
         video.study_uid or has_dicom_header(video) or list_identifying_cells(video) for video in videos
@@ -213,7 +251,10 @@ def _add_aliases(index: Index) -> Index:
             if has_patient_ids or alias in case.aliases:
                 groups_by_alias.setdefault(alias, set()).add(case.group_id)
     num_patients = len({case.group_id for case in index.cases})
-    max_groups = max(1, min(num_patients - 1, max(MAX_PATIENT_IDS_PER_STUDY, num_patients // 2)))
+    # An alias is a placeholder if all groups have it, or more than half of them and more than a few.
+    max_plausible_groups = max(MAX_PATIENT_IDS_PER_STUDY, num_patients // 2)
+    max_groups = max(1, min(num_patients - 1, max_plausible_groups))
+    # For a trait (a name or birth date), more than a few are enough.
     max_groups_per_trait = min(max_groups, MAX_PATIENT_IDS_PER_STUDY)
     placeholders = {
         alias
@@ -262,7 +303,9 @@ def _merge_near_copies(index: Index) -> Index:
     joined = _merge_patients(dataclasses.replace(index, cases=cases), pairs, "are near copies")
     patients_before = len({case.group_id for case in index.cases})
     patients_after = len({case.group_id for case in joined.cases})
-    if patients_after < min(_MIN_PATIENTS, patients_before) and 2 * patients_after < patients_before:  # toy data
+    leaves_too_few = patients_after < min(_MIN_PATIENTS, patients_before)
+    loses_most = 2 * patients_after < patients_before
+    if leaves_too_few and loses_most:  # typical of toy data, whose videos all look alike
         note = "nearly all cases look the same, so copies cannot be told: the result says nothing about other videos"
         return dataclasses.replace(index, notes=(*index.notes, Flaw.UNKNOWN_PATIENTS.make_warning(note)))
     return joined

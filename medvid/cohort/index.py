@@ -1,7 +1,13 @@
 """Index a data set, and turn it into the splits of a run.
 
-- `index_data` gets the cases from the data set's plugin, checks their targets, and groups them by patient.
-- `open_data` scans the masks of these cases, splits them into training, validation and test, and checks the splits.
+An *index* lists the cases of a data set: a case is a video with its labels and its patient. Training takes two steps:
+
+1. `index_data` gets the cases from the data set's plugin, checks their targets, groups them by patient, and replaces
+   patient identifiers by pseudonyms.
+2. `open_data` scans the masks of these cases, splits them into training, validation and test, and checks the splits.
+
+The *content* of a case is the set of classes in its labels and masks (`CaseContent`), by which splits are balanced. A
+*model-labelled* mask was predicted by a model, and a *manual* one was drawn or corrected by a person.
 
 ``data check`` must work without torch, so only the functions that coordinate several processes import it.
 """
@@ -82,19 +88,22 @@ def index_data(resolved: ResolvedConfig, resumed: Path | None = None) -> Index:
     config = resolved.config
     root = parse_location(config.data_root) if config.data_root else None
     arguments = resolved.dataset, root, config.dataset.config, resolved.loss.unlabelled, config.split.keep_ids
-    read = keep_folders(config.split.keep_folders)(partial(index_dataset, *arguments, user_path=resolved.given_data))
-    key = (*arguments, config.split.keep_folders)
-    index = get_or_compute(key, read)
-    experiment = get_experiment_folder()
-    runs: Sequence[StoredRun] = []
+    build_index = partial(index_dataset, *arguments, user_path=resolved.given_data)
+    build_index_with_settings = keep_folders(config.split.keep_folders)(build_index)
+    cache_key = (*arguments, config.split.keep_folders)
+    index = get_or_compute(cache_key, build_index_with_settings)
+
+    # If earlier runs have stored some ids without pseudonyms, index again and leave those ids unchanged.
+    experiment_folder = get_experiment_folder()
+    earlier_runs: Sequence[StoredRun] = []
     if resumed:
-        runs = [StoredRun(resumed)]
-    elif experiment:
-        runs = StoredRun.find(experiment)
-    shown = find_shown_ids(index, runs)
-    if not shown:
+        earlier_runs = [StoredRun(resumed)]
+    elif experiment_folder:
+        earlier_runs = StoredRun.find(experiment_folder)
+    shown_ids = find_shown_ids(index, earlier_runs)
+    if not shown_ids:
         return index
-    return get_or_compute((key, shown), lambda: read(shown=shown))
+    return get_or_compute((cache_key, shown_ids), lambda: build_index_with_settings(shown=shown_ids))
 
 
 @pause_gc()
@@ -130,6 +139,7 @@ def index_dataset(
 
 
 def _list_cases(spec: DatasetSpec, root: Path | str | None, settings: Any, unlabelled: bool) -> Index:
+    """Call the data set's index function, validate its result, and identify the patients. Ids are still original."""
     new_data = NewData.get_current()
     needs_labels = new_data is None or bool(new_data.outputs)  # videos that are only predicted on need none
     if needs_labels and isinstance(root, Path):
@@ -163,7 +173,8 @@ def _identify_with_unlabelled(index: Index, all_videos: Index) -> Index:
     # A video that is meant for validation or test is not trained on, whether it is annotated or not.
     trainable = tuple(replace(case, split=None) for case in all_videos.cases if case.split in (None, "train"))
     combined = add_unannotated(index, replace(all_videos, cases=trainable))
-    return replace(combined, cases=combined.cases[: len(index.cases)], unlabelled=combined.cases[len(index.cases) :])
+    num_annotated = len(index.cases)
+    return replace(combined, cases=combined.cases[:num_annotated], unlabelled=combined.cases[num_annotated:])
 
 
 def add_unannotated(index: Index, all_videos: Index) -> Index:
@@ -190,13 +201,15 @@ def find_loose_videos(path: Path, settings: Sequence[str] = (), **options: Any) 
     Raises:
         DataError: there are none. ConfigError: no installed plugin looks for videos.
     """
-    loose = next((spec.loose for spec in registry().specs(DatasetSpec) if spec.loose), "")
-    if not loose:
+    find_videos = next((spec.loose for spec in registry().specs(DatasetSpec) if spec.loose), "")
+    if not find_videos:
         raise ConfigError(f"No installed data set reads {path}. Type: {install_command('medvid-standard')}")
     options |= parse_loose_settings(settings) or {}
     with open_file_cache(path):
-        result = resolve(loose)(path, **options)
-    return result if isinstance(result, Index) else Index(cases=tuple(result[0]), outputs=(), skipped=result[1])
+        result = resolve(find_videos)(path, **options)
+    if isinstance(result, Index):
+        return result
+    return Index(cases=tuple(result[0]), outputs=(), skipped=result[1])  # a plugin may return (cases, skipped)
 
 
 def check_processes_have_same_data(accelerator: Accelerator, cases: Sequence[Case]) -> None:
@@ -215,6 +228,7 @@ def check_processes_have_same_data(accelerator: Accelerator, cases: Sequence[Cas
         f"{case.case_id!a} {case.frames} {case.recording} {sorted(case.targets.items())!a}" for case in cases
     )
     variants = gather_results({data_hash + key: key}, num_processes, create_waiting_group(num_processes))
+    # Equal entries coincide, so there is one for each distinct combination of data and key.
     if len(set(variants.values())) > 1:
         raise ConfigError(f"The processes have different pseudonym keys. Set {KEY_FILE} to a file that all share.")
     if len(variants) > 1:
@@ -250,31 +264,31 @@ def open_data(
     random_split = not config.split.file and not has_predefined_splits(index.cases)
 
     # 1. Find the classes in each case, so that the split can balance them. A resumed run has its split already.
-    scanned = _choose_outputs_to_scan(index, outputs, random_split)
-    contents = {} if recorded_splits else scan_contents_cached(index.cases, scanned, config.data_root)
+    scanned_outputs = _choose_outputs_to_scan(index, outputs, random_split)
+    contents = {} if recorded_splits else scan_contents_cached(index.cases, scanned_outputs, config.data_root)
     if predicts_masks:
         index = replace(index, skipped={**index.skipped, **find_damaged_masks(contents)})
 
     # 2. Split the cases. Validation and test are scored against manual masks, if there are any.
-    splits, unusable = split_usable_cases(resolved, index, prepared, recorded_splits, outputs, contents)
-    shared: tuple[str, ...] = ()
+    splits, unusable_ids = split_usable_cases(resolved, index, prepared, recorded_splits, outputs, contents)
+    overlap_ids: tuple[str, ...] = ()
     if not recorded_splits:
         splits = drop_seen_test_patients(splits, resolved, index.cases)
-        shared = find_overlap_ids(
+        overlap_ids = find_overlap_ids(
             [case for case in index.cases if case.case_id not in index.skipped], splits, config.split
         )
-    usable = [case for cases in splits.values() for case in cases]
-    drawn_only = scores_manual_masks_only(usable, config.evaluate.model_labelled)
-    if drawn_only:
+    usable_cases = [case for cases in splits.values() for case in cases]
+    scores_manual_only = scores_manual_masks_only(usable_cases, config.evaluate.model_labelled)
+    if scores_manual_only:
         splits = _drop_held_out_model_labels(splits)
 
     # 3. Reject useless splits, and note what the others lack.
     check_splits(splits, outputs, contents, learns=config.train.max_steps != 0)
     notes = describe_missing_classes(splits, outputs, contents, random_split) if contents else []
-    notes += describe_overlap_ids(shared)
+    notes += describe_overlap_ids(overlap_ids)
     if predicts_masks:
         notes += _describe_unlabelled_frames(index.cases)
-        notes += describe_model_labelled_masks(usable, drawn_only)
+        notes += describe_model_labelled_masks(usable_cases, scores_manual_only)
         notes += warn_of_empty_masks(index.cases, contents, config.dataset.config)
         notes += warn_of_partial_classes(index.cases, contents, outputs, config.train.partial_classes)
     else:
@@ -282,7 +296,9 @@ def open_data(
 
     # 4. Add the videos without annotation, which are indexed only if the loss learns from them.
     splits["train"] += _select_unlabelled(index, splits, prepared, recorded_splits)
-    return SplitData(index, splits, unusable, tuple(notes), scores_manual_only=drawn_only, shared=shared)
+    return SplitData(
+        index, splits, unusable_ids, tuple(notes), scores_manual_only=scores_manual_only, shared=overlap_ids
+    )
 
 
 def _choose_outputs_to_scan(index: Index, predicted: Sequence[OutputSpec], random_split: bool) -> Sequence[OutputSpec]:
@@ -326,9 +342,11 @@ def check_splits(
     for split, cases in splits.items():
         if cases and not any(has_target(case, *outputs) for case in cases):
             output_names = ", ".join(output.name for output in outputs)
-            others = sorted({name for case in cases for name in (*case.targets, *case.frame_targets, *case.points)})
-            others = [name for name in others if name not in {output.name for output in outputs}]
-            hint = f" (only for {join_truncated(others)})" if others else ""
+            other_targets = sorted(
+                {name for case in cases for name in (*case.targets, *case.frame_targets, *case.points)}
+            )
+            other_targets = [name for name in other_targets if name not in {output.name for output in outputs}]
+            hint = f" (only for {join_truncated(other_targets)})" if other_targets else ""
             raise DataError(
                 f"None of the {len(cases)} {split} case(s) is annotated for {output_names}"
                 f"{hint}. Annotate some, or divide the cases differently: "
@@ -339,8 +357,12 @@ def check_splits(
     require_two_classes(splits, outputs)
     if find_mask_output(outputs) is None:
         return
-    masks = (contents[case.case_id] for case in splits["train"])
-    if not any(any(content.presence) or content.annotated > MAX_SCANNED_MASKS for content in masks):
+    training_contents = (contents[case.case_id] for case in splits["train"])
+    # Of a long video only some masks are scanned, so the others may have foreground.
+    may_have_foreground = any(
+        any(content.presence) or content.annotated > MAX_SCANNED_MASKS for content in training_contents
+    )
+    if not may_have_foreground:
         raise DataError(
             f"The masks of all {len(splits['train'])} training cases are empty: a model would learn to find nothing. "
             "Train on some that contain what it should find."
@@ -370,11 +392,13 @@ def try_splitting(
         DataError: they cannot be split, or see `check_splits`.
     """
     splits = split_cases(cases, SplitConfig(), outputs=outputs, contents=contents)
-    drawn_only = scores_manual_masks_only(cases, model_labelled=False)
-    check_splits(_drop_held_out_model_labels(splits) if drawn_only else splits, outputs, contents, learns=not sampled)
+    scores_manual_only = scores_manual_masks_only(cases, model_labelled=False)
+    check_splits(
+        _drop_held_out_model_labels(splits) if scores_manual_only else splits, outputs, contents, learns=not sampled
+    )
     notes: list[Note] = [
         *describe_overlap_ids(find_overlap_ids(cases, splits, SplitConfig())),
-        *describe_model_labelled_masks(cases, drawn_only),
+        *describe_model_labelled_masks(cases, scores_manual_only),
     ]
     if not sampled:
         notes += describe_missing_classes(splits, outputs, contents, not has_predefined_splits(cases))
@@ -388,11 +412,13 @@ def _select_unlabelled(
 ) -> list[Case]:
     """Return the videos without annotation to train on. Those of validation and test patients are left out."""
     training_ids = set(recorded_splits.get("train", ()))
-    return [
-        case if prepared is None else prepared[case.case_id]
-        for case in exclude_held_out(index.unlabelled, [*splits["val"], *splits["test"]])
-        if (prepared is None or case.case_id in prepared) and (not recorded_splits or case.case_id in training_ids)
-    ]
+    selected = []
+    for case in exclude_held_out(index.unlabelled, [*splits["val"], *splits["test"]]):
+        is_usable = prepared is None or case.case_id in prepared
+        belongs_to_run = not recorded_splits or case.case_id in training_ids  # a resumed run gets no new videos
+        if is_usable and belongs_to_run:
+            selected.append(case if prepared is None else prepared[case.case_id])
+    return selected
 
 
 @pause_gc()
@@ -450,7 +476,7 @@ def find_damaged_masks(contents: Mapping[str, CaseContent]) -> dict[str, str]:
     Raises:
         DataError: no others are left.
     """
-    problems = {name: content.problem for name, content in contents.items() if content.problem}
+    problems = {case_id: content.problem for case_id, content in contents.items() if content.problem}
     if problems and not any(content.annotated for content in contents.values()):
         raise DataError(f"The masks of all {len(problems)} cases cannot be used: {summarise_failures(problems)}.")
     return problems

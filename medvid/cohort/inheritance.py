@@ -1,4 +1,13 @@
-"""Decide which of a run's ``dataset.…`` settings apply when its model is used on some data, and report them."""
+"""Decide which of a training run's ``dataset.…`` settings apply when its model is scored or predicts on some data.
+
+| the data are | they are read | by |
+| --- | --- | --- |
+| at the path of the training data | with the run's settings | `InheritedDatasetSettings.read` |
+| a copy of those, at another path | with the run's settings | `InheritedDatasetSettings.read_copy` |
+| any other files | as `medvid.cohort.new_data` describes | `InheritedDatasetSettings.read` |
+
+In the last two cases, a note in the index lists the settings that were taken from the run.
+"""
 
 import os
 import re
@@ -38,25 +47,28 @@ class InheritedDatasetSettings:
     """
 
     def __init__(self, info: ModelInfo, data: str | None, settings: Sequence[str], config_file: Path | None) -> None:
-        stored = read_config_file(config_file) if config_file else {}
+        run_config = read_config_file(config_file) if config_file else {}
         self._info = info
         self._overrides = settings
         self._user_settings = parse_overrides(settings)
-        self._exceptions = [format_override(key, stored[key]) for key in SAFETY_OPT_OUTS if stored.get(key) is not None]
-        self.layout = str(stored.get("dataset.name", ""))
+        self._safety_overrides = [
+            format_override(key, run_config[key]) for key in SAFETY_OPT_OUTS if run_config.get(key) is not None
+        ]
+        self.layout = str(run_config.get("dataset.name", ""))
         defaults = list_default_settings({"dataset.name": self.layout})
         self._run_settings = {
             key.removeprefix("dataset."): tuple(value) if isinstance(value, list) else value
-            for key, value in stored.items()
+            for key, value in run_config.items()
             if key.startswith("dataset.")
             and key not in (*self._user_settings, *SAFETY_OPT_OUTS)
             and value != defaults.get(key, value)
         }
         self._data_path = str(data or self._user_settings.get("dataset.root") or "")
-        training_path = stored.get("dataset.root")
-        has_both_paths = bool(self._data_path and training_path)
-        self._is_training_path = has_both_paths and os.path.realpath(self._data_path) == os.path.realpath(
-            str(training_path)
+        training_path = run_config.get("dataset.root")
+        self._is_training_path = bool(
+            self._data_path
+            and training_path
+            and os.path.realpath(self._data_path) == os.path.realpath(str(training_path))
         )
         self.is_elsewhere = not self._is_training_path and (os.path.exists(self._data_path) or "://" in self._data_path)
 
@@ -67,10 +79,13 @@ class InheritedDatasetSettings:
         matching_specs = (
             find_matching_datasets(registry(), parse_location(self._data_path)) if self.is_elsewhere else []
         )
-        fits = self._is_training_path or self.layout in (registry().name_of("dataset", spec) for spec in matching_specs)
-        return (f"dataset={self.layout}", *self._overrides) if fits else self._overrides
+        matching_layouts = (registry().name_of("dataset", spec) for spec in matching_specs)
+        has_run_layout = self._is_training_path or self.layout in matching_layouts
+        return (f"dataset={self.layout}", *self._overrides) if has_run_layout else self._overrides
 
-    def read_copy(self, compose: ResolveConfig, runs: Sequence[StoredRun]) -> tuple[ResolvedConfig, Index] | None:
+    def read_copy(
+        self, resolve_config: ResolveConfig, runs: Sequence[StoredRun]
+    ) -> tuple[ResolvedConfig, Index] | None:
         """Read a copy of the training data with the training settings; return None if the data are not a copy.
 
         Data at another path count as a copy if most of their recordings are among those of the runs.
@@ -78,46 +93,72 @@ class InheritedDatasetSettings:
         memories = [
             CaseMemory.from_dict(read_identities(run)) for run in runs if self.is_elsewhere and read_identities(run)
         ]
-        overrides = [*self._exceptions, *self.list_overrides()]
+        overrides = [*self._safety_overrides, *self.list_overrides()]
         with suppress(ConfigError, DataError):  # data that cannot be read with the run's settings are not a copy
-            if memories and (resolved := compose(overrides)).config.dataset.name == self.layout:
-                index = index_data(resolved)
-                unlabelled = {name for run in runs for name in {*read_unlabelled(run)} - {*run.splits.get("train", ())}}
-                pairs = (pair for memory in memories for pair in memory.match_recordings(index.cases).items())
-                known = {case_id for case_id, name in pairs if name not in unlabelled}
-                if 2 * len(known) > len(index.cases):
-                    note = (
-                        f"these are the run's videos, so they are read with its {_format_settings(self._run_settings)}"
-                    )
-                    return resolved, replace(index, notes=(*index.notes, note)) if self._run_settings else index
+            if not memories:
+                return None
+            resolved = resolve_config(overrides)
+            if resolved.config.dataset.name != self.layout:
+                return None
+            index = index_data(resolved)
+            is_copy = 2 * _count_known_cases(index, runs, memories) > len(index.cases)
+            if not is_copy:
+                return None
+            if self._run_settings:
+                note = f"these are the run's videos, so they are read with its {_format_settings(self._run_settings)}"
+                index = replace(index, notes=(*index.notes, note))
+            return resolved, index
         return None
 
     def read(
-        self, compose: ResolveConfig, read: ReadIndex, scored: tuple[OutputSpec, ...] = ()
+        self, resolve_config: ResolveConfig, read_index: ReadIndex, scored_outputs: tuple[OutputSpec, ...] = ()
     ) -> tuple[ResolvedConfig, Index]:
         """Read the run's own data as in training, and other data with the settings that their files indicate.
+
+        Args:
+            resolve_config: builds the configuration from overrides.
+            read_index: indexes the data of a configuration.
+            scored_outputs: the model's outputs that are scored; empty for prediction.
 
         Returns:
             The configuration that was used, and the index. Its notes list the settings that were taken from the run.
         """
         if not self.is_elsewhere:
-            resolved = compose(self.list_overrides())
-            return resolved, read(resolved)
-        mapped = re.findall(r"[\w-]+", format_value(self._user_settings.get("evaluate.map", "")).lower())
-        new_data = NewData(scored, tuple(self._info.clip.streams), self.layout, self._run_settings, frozenset(mapped))
-        with NewData.read_as(new_data):
-            resolved = compose(self.list_overrides())
+            resolved = resolve_config(self.list_overrides())
+            return resolved, read_index(resolved)
+        mapped_names = re.findall(r"[\w-]+", format_value(self._user_settings.get("evaluate.map", "")).lower())
+        streams = tuple(self._info.clip.streams)
+        context = NewData(scored_outputs, streams, self.layout, self._run_settings, frozenset(mapped_names))
+        with NewData.read_as(context):
+            resolved = resolve_config(self.list_overrides())
             if resolved.config.dataset.name == self.layout:
-                config = resolved.config.dataset.config
-                dropped = self._run_settings.keys() & getattr(config, "OF_FOLDER", ())
-                new_data.inherit(*(name for name in self._run_settings if name not in dropped))
-                defaults = read_defaults(type(config))
-                resolved = _replace_settings(resolved, {name: defaults[name] for name in dropped & defaults.keys()})
-            index = read(resolved)
-        if new_data.assumed:
-            note = f"taken from the model or its run, since the files do not say: {_format_settings(new_data.assumed)}"
+                resolved = self._reset_folder_settings(resolved, context)
+            index = read_index(resolved)  # this adds to the context whatever else it takes from the run or the model
+        inherited_settings = context.assumed
+        if inherited_settings:
+            note = (
+                f"taken from the model or its run, since the files do not say: {_format_settings(inherited_settings)}"
+            )
             index = replace(index, notes=(*index.notes, note))
-        return _replace_settings(resolved, new_data.assumed), index
+        return _replace_settings(resolved, inherited_settings), index
+
+    def _reset_folder_settings(self, resolved: ResolvedConfig, context: NewData) -> ResolvedConfig:
+        """Reset the settings that describe only the training folder, and record the run's others in ``context``."""
+        config = resolved.config.dataset.config
+        folder_settings = self._run_settings.keys() & getattr(config, "OF_FOLDER", ())
+        context.inherit(*(name for name in self._run_settings if name not in folder_settings))
+        defaults = read_defaults(type(config))
+        return _replace_settings(resolved, {name: defaults[name] for name in folder_settings & defaults.keys()})
+
+
+def _count_known_cases(index: Index, runs: Sequence[StoredRun], memories: Sequence[CaseMemory]) -> int:
+    """Count the cases whose recordings some run has, except as unlabelled videos outside its training split."""
+    unlabelled_ids = {run_id for run in runs for run_id in {*read_unlabelled(run)} - {*run.splits.get("train", ())}}
+    known_ids: set[str] = set()
+    for memory in memories:
+        matches = memory.match_recordings(index.cases)
+        known_ids.update(case_id for case_id, run_id in matches.items() if run_id not in unlabelled_ids)
+    return len(known_ids)
 
 
 def _replace_settings(resolved: ResolvedConfig, values: Mapping[str, Any]) -> ResolvedConfig:

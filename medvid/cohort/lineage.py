@@ -1,7 +1,11 @@
 """The lineage of a model: all patients that it was trained on, directly or indirectly.
 
 A model inherits patients from its initial weights, and from any model that produced its training masks. None of them
-may be in its test split.
+may be in its test split. For example, if run B starts from the weights of run A, and run C trains on masks that B has
+predicted, then A and B are the *ancestors* of C, and C is not tested on their training and validation patients.
+
+A run stores the hashed cases of its ancestors (`medvid.cohort.memory`) in its own folder, so that it does not depend on
+their folders. `medvid.cohort.recognition` finds these patients in a data set.
 """
 
 import json
@@ -9,6 +13,7 @@ import os
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from medvid.cohort.memory import CaseMemory
 from medvid.cohort.recognition import Recognition, recognise_patients
@@ -31,19 +36,31 @@ _TEST_SETTINGS = ("test", "seed", "group", "stratify", "attempts", "file")
 """The settings of ``split`` that decide who is tested."""
 
 
+class Ancestor(NamedTuple):
+    """The cases that one run was trained or validated on.
+
+    Attributes:
+        memory: their hashes. The case ids are replaced by running numbers.
+        location_hash: the salted hash of the path of the run's data; empty if they had no path.
+    """
+
+    memory: CaseMemory
+    location_hash: str
+
+
 @dataclass(frozen=True)
 class Lineage:
     """The training and validation cases of some runs. A run that builds on them stores a copy in its folder.
 
     Attributes:
-        ancestors: for each run, the `CaseMemory` of these cases without their ids, and a hash of the path of its data.
+        ancestors: the labelled cases of each run.
         is_complete: False if only the model file of one of the runs was found, so that its patients are unknown.
         unlabelled: like ``ancestors``, for the videos that the runs were trained on without masks.
     """
 
-    ancestors: tuple[tuple[CaseMemory, str], ...] = ()
+    ancestors: tuple[Ancestor, ...] = ()
     is_complete: bool = True
-    unlabelled: tuple[tuple[CaseMemory, str], ...] = ()
+    unlabelled: tuple[Ancestor, ...] = ()
 
     @property
     def unlabelled_lineage(self) -> Lineage:
@@ -52,11 +69,9 @@ class Lineage:
 
     @classmethod
     def join(cls, lineages: Sequence[Lineage]) -> Lineage:
-        """Return the union of several lineages."""
-        labelled = {memory.salt: (memory, location) for lineage in lineages for memory, location in lineage.ancestors}
-        unlabelled = {
-            memory.salt: (memory, location) for lineage in lineages for memory, location in lineage.unlabelled
-        }
+        """Return the union of several lineages. Each run has a unique salt, by which it is included only once."""
+        labelled = {ancestor.memory.salt: ancestor for lineage in lineages for ancestor in lineage.ancestors}
+        unlabelled = {ancestor.memory.salt: ancestor for lineage in lineages for ancestor in lineage.unlabelled}
         is_complete = all(lineage.is_complete for lineage in lineages)
         return cls(tuple(labelled.values()), is_complete, tuple(unlabelled.values()))
 
@@ -78,25 +93,30 @@ class Lineage:
         if file is None or "model" not in header or "imported" in header:
             return cls()
         run = StoredRun.of_model(file)
-        run = run if run.is_run else StoredRun.of_model(file.resolve())
+        if not run.is_run:  # the file may be a symbolic link into a run's folder
+            run = StoredRun.of_model(file.resolve())
         return cls.join([cls.read_inherited([run]), cls.from_run(run)])
 
     @classmethod
     def from_run(cls, run: StoredRun) -> Lineage:
         """Return a run's own training and validation cases, without those that it has inherited."""
-        if not (stored := read_identities(run)):
+        identities = read_identities(run)
+        if not identities:
             return cls(is_complete=False)
-        memory = CaseMemory.from_dict(stored)
+        memory = CaseMemory.from_dict(identities)
         splits = run.splits
-        unlabelled = dict.fromkeys(read_unlabelled(run))
-        location = _hash_location(memory, run.training_record.get("dataset", {}).get("root"))
+        unlabelled_ids = dict.fromkeys(read_unlabelled(run))
+        location_hash = _hash_location(memory, run.training_record.get("dataset", {}).get("root"))
 
-        def select_ancestor(names: Iterable[str]) -> tuple[tuple[CaseMemory, str], ...]:
-            cases = {str(number): memory.cases[name] for number, name in enumerate(names) if name in memory.cases}
-            return ((replace(memory, cases=cases), location),) if cases else ()
+        def build_ancestors(case_ids: Iterable[str]) -> tuple[Ancestor, ...]:
+            """Return one ancestor with these cases, or none if the run has none of them."""
+            cases = {
+                str(index): memory.cases[case_id] for index, case_id in enumerate(case_ids) if case_id in memory.cases
+            }
+            return (Ancestor(replace(memory, cases=cases), location_hash),) if cases else ()
 
-        labelled = (name for name in (*splits["train"], *splits["val"]) if name not in unlabelled)
-        return cls(select_ancestor(labelled), unlabelled=select_ancestor(unlabelled))
+        labelled_ids = (case_id for case_id in (*splits["train"], *splits["val"]) if case_id not in unlabelled_ids)
+        return cls(build_ancestors(labelled_ids), unlabelled=build_ancestors(unlabelled_ids))
 
     @classmethod
     def read_inherited(cls, runs: Iterable[StoredRun]) -> Lineage:
@@ -105,12 +125,13 @@ class Lineage:
 
     @classmethod
     def _read(cls, run: StoredRun) -> Lineage:
-        if not (stored := read_json(run / run.INHERITED)):
+        record = read_json(run / run.INHERITED)
+        if not record:
             return cls._trace(run)
         try:
-            ancestors = tuple((CaseMemory.from_dict(entry), entry["place"]) for entry in stored["ancestors"])
-            unlabelled = tuple((CaseMemory.from_dict(entry), entry["place"]) for entry in stored.get("unlabelled", ()))
-            return cls(ancestors, stored["is_complete"], unlabelled)
+            ancestors = tuple(map(_parse_ancestor, record["ancestors"]))
+            unlabelled = tuple(map(_parse_ancestor, record.get("unlabelled", ())))
+            return cls(ancestors, record["is_complete"], unlabelled)
         except (DataError, KeyError, TypeError) as error:
             raise DataError(f"{run / run.INHERITED} is damaged. Restore it from a copy, or remove it.") from error
 
@@ -128,10 +149,10 @@ class Lineage:
             for file in filter(os.path.isfile, (path, path / initial_weights["file"], path / run.BEST)):
                 if StoredRun.of_model(file.resolve()).path != run_folder and sha256(file) == initial_weights["sha256"]:
                     return cls.from_weights(file)
-        return cls(
-            is_complete=initial_weights["file"] not in _MODEL_FILES
-            or initial_weights.get("source") not in (None, "encoder")
-        )
+        # The weights were not found. That is a gap only if they were made by a run, as opposed to published.
+        is_named_like_run_file = initial_weights["file"] in _MODEL_FILES
+        has_other_source = initial_weights.get("source") not in (None, "encoder")
+        return cls(is_complete=not is_named_like_run_file or has_other_source)
 
     def write(self, run: StoredRun, with_sketches: bool = False) -> None:
         """Store a copy in the folder of a run that starts from these weights, or beside the masks that they predict.
@@ -200,19 +221,25 @@ def find_earlier_test(resolved: ResolvedConfig, cases: Sequence[Case]) -> frozen
     earlier = StoredRun.of_model(file)
     if earlier.config_file is None:
         return frozenset()
-    stored = read_config_file(earlier.config_file)
-    is_same_location = os.path.realpath(config.data_root) == os.path.realpath(stored.get("dataset.root") or os.devnull)
-    is_same_rule = all(stored.get(f"split.{name}") == getattr(config.split, name) for name in _TEST_SETTINGS)
+    earlier_config = read_config_file(earlier.config_file)
+    earlier_root = earlier_config.get("dataset.root") or os.devnull
+    is_same_location = os.path.realpath(config.data_root) == os.path.realpath(earlier_root)
+    is_same_rule = all(earlier_config.get(f"split.{name}") == getattr(config.split, name) for name in _TEST_SETTINGS)
     test_ids = frozenset(earlier.splits.get("test", ()) if is_same_rule else ())
     if not test_ids:
         return test_ids
-    earlier_ids = (
-        CaseMemory.from_dict(read_identities(earlier)).match_recordings(cases) if read_identities(earlier) else {}
-    )
+    identities = read_identities(earlier)
+    earlier_id_by_id = CaseMemory.from_dict(identities).match_recordings(cases) if identities else {}
+    matched_ids = frozenset(case_id for case_id, earlier_id in earlier_id_by_id.items() if earlier_id in test_ids)
     if is_same_location:  # some ids may have become pseudonyms
-        return test_ids | {case_id for case_id, name in earlier_ids.items() if name in test_ids}
-    has_all = test_ids.issubset(earlier_ids.values())
-    return frozenset(case_id for case_id, name in earlier_ids.items() if has_all and name in test_ids)
+        return test_ids | matched_ids
+    has_all_test_recordings = test_ids.issubset(earlier_id_by_id.values())
+    return matched_ids if has_all_test_recordings else frozenset()
+
+
+def _parse_ancestor(entry: Any) -> Ancestor:
+    """Parse an entry that `Lineage.write` has stored."""
+    return Ancestor(CaseMemory.from_dict(entry), entry["place"])
 
 
 def _hash_location(memory: CaseMemory, root: str | None) -> str:

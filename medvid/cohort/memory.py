@@ -1,4 +1,15 @@
-"""Salted hashes of a run's cases, by which its recordings and patients are recognised later under any name."""
+"""Salted hashes of a run's cases, by which its recordings and patients are recognised later under any name.
+
+They show whether a model is about to be scored on patients that it was trained on, without storing who these are. A run
+keeps them in ``identities.json``::
+
+    {"salt": "9f3a…",
+     "cases": {"clip_01": {"recording": "5be0…", "patient": "77c1…", "study": "", "clips": 12, …}},
+     "key": "…"}
+
+To compare other cases with them, those are hashed with the same salt. Patient and study ids could be guessed, so they
+are first turned into pseudonyms with the user's secret key (`medvid.cohort.pseudonyms`).
+"""
 
 import hashlib
 import itertools
@@ -198,7 +209,9 @@ class CaseMemory:
 
     def match_recordings(self, cases: Iterable[Case]) -> dict[str, str]:
         """Map the id of each case whose recording the run has to the run's case id for that recording."""
-        id_by_recording = {stored.recording: name for name, stored in self.cases.items() if stored.recording}
+        id_by_recording = {
+            hashed_case.recording: run_id for run_id, hashed_case in self.cases.items() if hashed_case.recording
+        }
         matches = {}
         for case, recording in self._pair_with_recording_hashes(cases):
             if recording in id_by_recording:
@@ -211,9 +224,9 @@ class CaseMemory:
         """Map the id of each unknown case to that of a missing case of the run with the same recording, one to one."""
         present = {case.case_id for case in cases}
         missing: dict[str, list[str]] = {}
-        for name, stored in self.cases.items():
-            if stored.recording and name not in present:
-                missing.setdefault(stored.recording, []).append(name)
+        for run_id, hashed_case in self.cases.items():
+            if hashed_case.recording and run_id not in present:
+                missing.setdefault(hashed_case.recording, []).append(run_id)
         return {
             case.case_id: names.pop(0)
             for case, recording in self._pair_with_recording_hashes(cases)
@@ -222,15 +235,18 @@ class CaseMemory:
 
     def restore_groups(self, cases: Sequence[Case]) -> tuple[Case, ...]:
         """Return the run's own cases with the patient groups, and the group names, that they had when it began."""
-        listed = [case.listed_group or case.group_id for case in cases]
-        patients = [self.cases[case.case_id].patient if case.case_id in self.cases else None for case in cases]
-        names = dict(zip(reversed(patients), reversed(listed), strict=True))
-        names |= {hashed: group for hashed, group in zip(self.hash_ids("patient", listed), listed, strict=True)}
-        groups = [group if patient is None else names[patient] for patient, group in zip(patients, listed, strict=True)]
-        return tuple(
-            replace_fields(case, group_id=group, listed_group="" if group == original else original)
-            for case, group, original in zip(cases, groups, listed, strict=True)
-        )
+        listed_groups = [case.listed_group or case.group_id for case in cases]
+        patient_hashes = [self.cases[case.case_id].patient if case.case_id in self.cases else None for case in cases]
+        # The run has only a hash of each group's name. Take the name that has this hash, or else that of the group's
+        # first case (the order is reversed so that the first one wins).
+        group_by_hash = dict(zip(reversed(patient_hashes), reversed(listed_groups), strict=True))
+        group_by_hash.update(zip(self.hash_ids("patient", listed_groups), listed_groups, strict=True))
+        restored_cases = []
+        for case, patient_hash, listed_group in zip(cases, patient_hashes, listed_groups, strict=True):
+            group = listed_group if patient_hash is None else group_by_hash[patient_hash]
+            former_group = "" if group == listed_group else listed_group
+            restored_cases.append(replace_fields(case, group_id=group, listed_group=former_group))
+        return tuple(restored_cases)
 
 
 def _parse_hashed_case(data: Any) -> HashedCase:

@@ -40,6 +40,7 @@ _MAX_LOCAL_DIFFERENCE = 0.4
 _LOCAL_PEAK_RATIO = 5
 """A difference is local if its peak exceeds its root mean square by this factor."""
 _MOTION_NOISE = 0.2
+"""The motion of two copies may differ by this much, or by a third of the largest motion if that is more."""
 
 # Stills are often cut from a screen by hand, and annotated, so their copies differ more.
 _STILL_DETAIL_SATURATION = 0.3
@@ -252,5 +253,6 @@ def _contains_probes(clip: Array, other: Array) -> bool:
     is_alike = (_compute_descriptors(probes) * _compute_descriptors(nearest)).sum(1) >= _MIN_SIMILARITY
     motion = probes - probes.mean(0)
     other_motion = nearest - nearest.mean(0)
-    move_alike = np.abs(motion - other_motion).max() <= max(_MOTION_NOISE, np.abs(motion).max() / 3)
-    return bool(move_alike and (is_alike & _are_close(probes, nearest)).any())
+    motion_tolerance = max(_MOTION_NOISE, np.abs(motion).max() / 3)
+    has_same_motion = np.abs(motion - other_motion).max() <= motion_tolerance
+    return bool(has_same_motion and (is_alike & _are_close(probes, nearest)).any())

@@ -1,11 +1,27 @@
-"""The context in which a data set is read for a model that was trained on other data.
+"""The context that tells a data set's indexing code that it reads data for a model that is already trained.
 
-- Classes come from the new data.
-- The run's ``mask_values``, ``mask_nonzero`` and ``mask_ignore`` apply if they fit the masks.
-- Its ``label_column``, ``group_column`` and ``annotations`` apply if the data have that column or file.
-- The names of mask values and of regression targets come from the model, unless the data have another layout than the
-  run's, which defines them.
-- All other settings are the run's if the layout is the same.
+For training, the files alone define the classes, and they must be good enough to learn from. *New data* are the files
+that a trained model is scored or predicts on. They may show only one class, or have no labels, and they may leave open
+what the model's training run had settled, such as which mask value is which class.
+
+The function that indexes a data set receives only a path and settings, so the description of the model reaches it
+through a context variable::
+
+    with NewData.read_as(context):  # set by the command, see `medvid.cohort.inheritance`
+        index = index_data(config)
+
+    # in the function that indexes the data set
+    if context := NewData.get_current():  # None in training
+        settings = context.inherit("label_column")  # {"label_column": "diagnosis"}, or {} if the run did not set it
+
+A *layout* is a kind of data set, such as ``manifest`` or ``videos``. The standard layouts follow these rules:
+
+- The classes are those that occur in the new data.
+- The run's ``mask_values``, ``mask_nonzero`` and ``mask_ignore`` apply if they fit the new masks.
+- Its ``label_column``, ``group_column`` and ``annotations`` apply if the new data have that column or file.
+- Mask values and regression targets are named as in the model. The exception is a layout that has fixed names for
+  them, and that the run did not use: then the layout's names apply.
+- All other settings are the run's if the new data have the run's layout.
 """
 
 from collections.abc import Iterator, Mapping
@@ -25,20 +41,21 @@ _CURRENT: ContextVar[NewData | None] = ContextVar("new_data", default=None)
 
 @dataclass(frozen=True)
 class NewData:
-    """Describes the trained model for which new data are being read.
+    """What indexing code may know about the trained model for which it reads new data.
 
-    The requirements of training, such as at least two classes, do not apply to these data.
-
-    The configuration class of a data set lists in ``OF_FOLDER`` the settings that describe one particular folder. New
-    data do not inherit these automatically, but the data set may request one with `inherit` if the files are ambiguous.
+    Some settings describe one particular folder rather than a layout. The configuration class of a data set lists them
+    in ``OF_FOLDER``. New data do not get the run's values of these automatically, but the indexing code may take one
+    with `inherit` if the files are ambiguous.
 
     Attributes:
-        outputs: what is scored; empty if the videos are only predicted on.
-        streams: the inputs of the model.
-        layout: the name of the run's data set; empty if it is unknown.
-        of_run: the run's ``dataset.…`` settings, without the defaults and without those that the user has set now.
-        mapped: the names that ``evaluate.map`` mentions, in lower case.
-        assumed: collects the settings that were taken from the run or the model, which are reported to the user.
+        outputs: the model's outputs that are scored; empty for prediction, which needs no labels.
+        streams: the names of the model's inputs, such as ``video``.
+        layout: the name of the data set that the model was trained with; empty if it is unknown.
+        of_run: the training run's ``dataset.…`` settings, without that prefix. Those that have their default value, or
+            that the user has set in the current command, are not included.
+        mapped: the words of the setting ``evaluate.map``, in lower case. It pairs names in the data with the model's.
+        assumed: an output. The indexing code adds each setting that it takes from the run or the model, and the command
+            reports them to the user afterwards.
     """
 
     outputs: tuple[OutputSpec, ...]
@@ -50,30 +67,36 @@ class NewData:
 
     @staticmethod
     def get_current() -> NewData | None:
-        """Return the model that data are being read for; None if they are read as for training."""
+        """Return the active context; None if data are read as for training."""
         return _CURRENT.get()
 
     @staticmethod
     @contextmanager
     def read_as(new_data: NewData | None) -> Iterator[None]:
-        """Read data for this model until the block ends or, with None, as for training."""
+        """Make a context active until the block ends. With None, data are read as for training."""
         with _CURRENT.set(new_data):
             yield
 
     @staticmethod
     def list_videos(spec: DatasetSpec, root: Path | str | None, settings: object) -> Index:
-        """Return all videos of a data set as ``predict`` finds them, also those without labels."""
-        for_prediction = NewData(outputs=(), streams=("video",), layout="", of_run={}, mapped=frozenset())
-        with open_file_cache(root), NewData.read_as(None if spec.unlabelled else for_prediction):
+        """Return all videos of a data set as ``predict`` finds them, also those without labels.
+
+        A data set may have a function for this, ``spec.unlabelled``. Otherwise its usual index function is called in a
+        context without outputs, in which it requires no labels.
+        """
+        prediction_context = NewData(outputs=(), streams=("video",), layout="", of_run={}, mapped=frozenset())
+        context = None if spec.unlabelled else prediction_context
+        with open_file_cache(root), NewData.read_as(context):
             index: Index = resolve(spec.unlabelled or spec.index)(root, settings)
         return convert_fields(index)
 
     def inherit(self, *names: str) -> dict[str, Any]:
-        """Return the run's values of those named settings that it has, and record them in ``assumed``."""
+        """Return the run's values of the named settings, where it has any, and record them in `assumed`."""
         inherited = {name: self.of_run[name] for name in names if name in self.of_run}
         self.assumed.update(inherited)
         return inherited
 
     def list_classes(self, *tasks: str) -> tuple[str, ...]:
-        """Return the model's classes for some tasks, in its order."""
-        return tuple(dict.fromkeys(name for output in self.outputs if output.task in tasks for name in output.classes))
+        """Return the class names of the model's outputs with these tasks, in the model's order and each once."""
+        names = (name for output in self.outputs if output.task in tasks for name in output.classes)
+        return tuple(dict.fromkeys(names))

@@ -1,8 +1,17 @@
 """Pseudonymisation of a data set: replace patient identifiers, and the ids and paths that contain them.
 
 Identifiers are names, record numbers and birth dates. `medvid.cohort.identifiers` takes them from file headers and from
-columns such as ``patient_name``. Which cases belong to the same patient is decided earlier, on the original values, by
-`medvid.cohort.identity`.
+*identifying columns* such as ``patient_name``. A pseudonym is a keyed hash (`medvid.cohort.pseudonyms`). For example::
+
+    field                  before            after
+    case id                doe_jane_1        a pseudonym, since it repeats the name
+    column patient_name    Jane Doe          a pseudonym
+    column comment         call Mrs Doe      a pseudonym, since it repeats the name
+    column diagnosis       cyst              cyst
+    the path, in errors    doe_jane_1.mp4    <the case's pseudonym/video>
+
+It takes two steps: `_IdentifierSearch` finds what has to be replaced, and `_Pseudonymiser` replaces it. No file is
+changed. Which cases belong to one patient is decided earlier, on the original values, by `medvid.cohort.identity`.
 """
 
 import os
@@ -42,7 +51,9 @@ ID_FIELDS = ("case_id", "group_id", "listed_group", "study_id")
 """The fields of a `Case` that identify it, its patient and its study in outputs."""
 
 _FILE_NAME = re.compile(r"""(?<![^\s,:;()'"])[^\s,:;()'"<>]*\w[./\\_^]\w[^\s,:;()'"<>]*""")
+"""A token of a message that may be a file name: its words are joined by a dot, a slash, ``_`` or ``^``."""
 _SETTING_OR_COLUMN = re.compile(r"(dataset|split|train)\.\w+(=|\.?$)|[a-z]+_id\.?$")
+"""Tokens such as ``split.seed`` and ``group_id``, which match `_FILE_NAME` but are never hidden."""
 _NAMED_IMAGES = Remark(
     "note", "the names of its images identify the patient, so predicted masks are named by number", code="named_images"
 )
@@ -80,44 +91,59 @@ def pseudonymise_index(
         return index
     videos = _list_videos(index)
     search = _IdentifierSearch.run(videos, _find_data_folder(videos, root))
-    renamed = _make_pseudonyms(search.ids | _select_skipped_ids(index.skipped, search))
+    new_ids = _make_pseudonyms(search.ids | _select_skipped_ids(index.skipped, search))  # id → its pseudonym
     if always_hidden:
-        names = {*index.skipped, *(name for video in videos for name in _list_ids(video))}
-        renamed |= {name: alias for name, alias in _make_pseudonyms(names).items() if alias in always_hidden}
-    renamed = {name: alias for name, alias in renamed.items() if alias not in always_shown}
-    paths = {renamed[name]: name for name in index.skipped if name in renamed}
-    for video in videos:
-        case_id = renamed.get(video.case_id, video.case_id)
-        if video.case_id in renamed:
-            paths[case_id] = next(iter(video.streams["video"].paths), video.case_id)
-        if is_pseudonym(case_id) or video.case_id in search.cases_with_identifying_paths:
-            mark_private(_label_files(video, case_id, search))
-    for name, reason in index.skipped.items():
-        case_id = renamed.get(name, name)
-        if files := [file for file in find_paths(reason) if search.may_name_patient(file, is_pseudonym(case_id))]:
-            mark_private(dict.fromkeys(files, f"<{case_id}/file>"))
-            paths[case_id] = index.paths.get(case_id) or os.path.abspath(files[0])
-    pseudonymiser = _Pseudonymiser(search, renamed, _make_pseudonyms(search.cells), {*index.skipped, *search.case_ids})
+        all_pseudonyms = _make_pseudonyms(_collect_ids(index))
+        new_ids |= {old_id: new_id for old_id, new_id in all_pseudonyms.items() if new_id in always_hidden}
+    new_ids = {old_id: new_id for old_id, new_id in new_ids.items() if new_id not in always_shown}
+    paths = _register_private_paths(index, videos, search, new_ids)
+    pseudonymiser = _Pseudonymiser(search, new_ids, _make_pseudonyms(search.cells), {*index.skipped, *search.case_ids})
     return replace(
         index,
         cases=tuple(map(pseudonymiser.pseudonymise_case, index.cases)),
         unlabelled=tuple(map(pseudonymiser.pseudonymise_case, index.unlabelled)),
         skipped={
-            renamed.get(name, name): pseudonymiser.pseudonymise_text(reason) for name, reason in index.skipped.items()
+            new_ids.get(old_id, old_id): pseudonymiser.pseudonymise_text(reason)
+            for old_id, reason in index.skipped.items()
         },
-        unannotated=frozenset(renamed.get(name, name) for name in index.unannotated),
+        unannotated=frozenset(new_ids.get(old_id, old_id) for old_id in index.unannotated),
         notes=tuple(map(pseudonymiser.pseudonymise_note, index.notes)),
         paths={**index.paths, **paths},
     )
+
+
+def _register_private_paths(
+    index: Index, videos: Sequence[Case], search: _IdentifierSearch, new_ids: Mapping[str, str]
+) -> dict[str, str]:
+    """Hide identifying paths from all later error messages (`mark_private`).
+
+    Returns:
+        New case id → its file, or else its old id. The user looks pseudonyms up in this table (``paths.csv``).
+    """
+    paths = {new_ids[old_id]: old_id for old_id in index.skipped if old_id in new_ids}
+    for video in videos:
+        case_id = new_ids.get(video.case_id, video.case_id)
+        if video.case_id in new_ids:
+            paths[case_id] = next(iter(video.streams["video"].paths), video.case_id)
+        if is_pseudonym(case_id) or video.case_id in search.cases_with_identifying_paths:
+            mark_private(_label_files(video, case_id, search))
+    for old_id, reason in index.skipped.items():  # the files of a skipped case are known only from its error message
+        case_id = new_ids.get(old_id, old_id)
+        files = [file for file in find_paths(reason) if search.may_name_patient(file, is_pseudonym(case_id))]
+        if files:
+            mark_private(dict.fromkeys(files, f"<{case_id}/file>"))
+            paths[case_id] = index.paths.get(case_id) or os.path.abspath(files[0])
+    return paths
 
 
 def pseudonymise_consistently(listing: Index, index: Index, root: Path | str | None = None) -> Index:
     """Apply `pseudonymise_index` to another listing, so that the ids it shares with ``index`` get the same form."""
     if not has_identifiers(listing):
         return listing
-    names = {*index.skipped, *(name for video in _list_videos(index) for name in _list_ids(video))}
-    hidden = set(filter(is_pseudonym, names))
-    return pseudonymise_index(listing, root, set(pseudonyms("patient", names - hidden)), hidden)
+    ids = _collect_ids(index)
+    hidden_ids = set(filter(is_pseudonym, ids))
+    pseudonyms_of_shown_ids = set(pseudonyms("patient", ids - hidden_ids))
+    return pseudonymise_index(listing, root, always_shown=pseudonyms_of_shown_ids, always_hidden=hidden_ids)
 
 
 def pseudonymise_message(text: str, cases: Mapping[str, Case], root: Path) -> str:
@@ -207,10 +233,11 @@ class _IdentifierSearch:
     def run(cls, videos: Sequence[Case], folder: str) -> _IdentifierSearch:
         """Search each case for its own patient's identifiers, then extend the findings to the other cases."""
         search = cls(folder, {video.case_id for video in videos})
-        categories = set[tuple[str, str]]()
+        harmless_cells = set[tuple[str, str]]()
         for video in videos:
-            categories |= search._search_case(video)
-        search.repeating_cells -= categories  # a patient may be called like a hospital or a diagnosis
+            harmless_cells |= search._search_case(video)
+        # A value that is harmless in any case stays: a patient may be called like a hospital or a diagnosis.
+        search.repeating_cells -= harmless_cells
         search.cells.update(cell for _, cell in search.repeating_cells)
         search._add_related_ids(videos)
         for video in videos:
@@ -239,31 +266,40 @@ class _IdentifierSearch:
 
     def _search_case(self, case: Case) -> set[tuple[str, str]]:
         """Record where a case repeats its identifiers. Return (column, value) of its cells that are free of them."""
-        cells = list_identifying_cells(case)
+        identifying_cells = list_identifying_cells(case)
         if not case.streams["video"].paths:  # packed data, such as a shard, were pseudonymised when they were written
-            cells = [cell for cell in cells if not is_pseudonym(cell)]
-        ids = [name for name in _list_ids(case) if name in cells or not is_pseudonym(name)]
+            identifying_cells = [cell for cell in identifying_cells if not is_pseudonym(cell)]
+
+        # The texts to search.
+        all_ids = _list_ids(case)
+        ids = [name for name in all_ids if name in identifying_cells or not is_pseudonym(name)]
         files = self._list_files(case)
         other_cells = {(column, cell) for column, cell in case.metadata.items() if not is_identifying(column)}
         texts = [*ids, *files, *sorted(cell for _, cell in other_cells)]
-        spellings = set[str]().union(*map(list_spellings, cells))
+
+        # The identifiers to search for: those of the table, and those of the DICOM header that a text repeats.
+        spellings = set[str]().union(*map(list_spellings, identifying_cells))
         self.spellings.update(filter(is_distinctive, spellings))
-        if has_dicom_header(case) and (ids or any(map(str.isdigit, _list_ids(case)))):
-            spellings |= find_header_spellings(case, [*_list_ids(case), *texts])
-            ids += [name for name in _list_ids(case) if name.lstrip("0") in spellings]  # a number of 16 digits
-        distinctive = set(filter(is_distinctive, spellings))
-        self.cells.update(filter(None, cells))
+        if has_dicom_header(case) and (ids or any(map(str.isdigit, all_ids))):
+            spellings |= find_header_spellings(case, [*all_ids, *texts])
+            # A record number of 16 digits looks like a pseudonym, and so is not yet among the ids.
+            ids += [name for name in all_ids if name.lstrip("0") in spellings]
+        distinctive_spellings = set(filter(is_distinctive, spellings))
+        self.cells.update(filter(None, identifying_cells))
         if not spellings:
             return other_cells
+
         repeating_ids = {name for name in ids if select_repeated(spellings, name)}
         self.ids |= repeating_ids
         if any(select_repeated(spellings, file) for file in files):
             self.cases_with_identifying_paths.add(case.case_id)
-        repeating = {(column, cell) for column, cell in other_cells if _repeats_in_cell(distinctive, cell)}
-        self.repeating_cells |= repeating
+        repeating_cells = {
+            (column, cell) for column, cell in other_cells if _repeats_in_cell(distinctive_spellings, cell)
+        }
+        self.repeating_cells |= repeating_cells
         for text in (*repeating_ids, *files):
-            self.spellings |= select_repeated(distinctive, text)
-        return other_cells - repeating
+            self.spellings |= select_repeated(distinctive_spellings, text)
+        return other_cells - repeating_cells
 
     def _add_related_ids(self, videos: Sequence[Case]) -> None:
         """Add the ids whose own identifiers are unknown, or that spell an identifier in an unrecognised way."""
@@ -344,8 +380,11 @@ class _Pseudonymiser:
         return replacement
 
     def _hide_file_name(self, match: re.Match[str]) -> str:
-        name = self.search.make_relative(match[0]) if os.path.isabs(match[0]) else match[0]
-        return "..." if not _SETTING_OR_COLUMN.match(name) and self.search.contains_identifier(name) else match[0]
+        """Return ``...`` for a match of `_FILE_NAME` that contains an identifier, and otherwise the match."""
+        token = match[0]
+        name = self.search.make_relative(token) if os.path.isabs(token) else token
+        is_private = not _SETTING_OR_COLUMN.match(name) and self.search.contains_identifier(name)
+        return "..." if is_private else token
 
     def _pseudonymise_cell(self, case: Case, column: str, cell: str) -> str:
         if is_identifying(column):
@@ -353,9 +392,11 @@ class _Pseudonymiser:
             return "" if is_placeholder_id(cell) else self.cells.get(cell, cell)
         if (column, cell) in self.search.repeating_cells:
             return self.cells[cell]
-        return self.ids[cell] if cell in self.ids and cell in _list_ids(case) and list_naming_words(cell) else cell
+        is_replaced_id = cell in self.ids and cell in _list_ids(case)  # the column repeats one of the case's ids
+        return self.ids[cell] if is_replaced_id and list_naming_words(cell) else cell
 
     def _has_named_images(self, case: Case) -> bool:
+        """Whether the file names of a case's frames may identify its patient, and the case has no such note yet."""
         images = _list_image_names(case)
         if not images or has_code(case.notes, _NAMED_IMAGES.code):
             return False
@@ -376,7 +417,8 @@ def _repeats_in_cell(spellings: set[str], cell: str) -> bool:
 def _select_skipped_ids(skipped: Iterable[str], search: _IdentifierSearch) -> set[str]:
     """Return the ids of the unreadable cases that get pseudonyms. Their patients' identifiers could not be read."""
     names = {name for name in skipped if name not in search.case_ids and not is_pseudonym(name)}
-    return set(filter(search.has_unknown_word, names)) if search.ids.isdisjoint(search.case_ids) else names
+    has_identifying_case_ids = not search.ids.isdisjoint(search.case_ids)
+    return names if has_identifying_case_ids else set(filter(search.has_unknown_word, names))
 
 
 def _make_pseudonyms(names: set[str]) -> dict[str, str]:
@@ -415,7 +457,13 @@ def _find_common_folder(paths: Iterable[str]) -> str:
 
 
 def _list_videos(index: Index) -> list[Case]:
+    """Return all cases, labelled or not. A case that stands for a study is followed by the cases of its videos."""
     return [video for case in (*index.cases, *index.unlabelled) for video in (case, *case.clips)]
+
+
+def _collect_ids(index: Index) -> set[str]:
+    """Return all case, patient and study ids of an index, with those of the skipped cases."""
+    return {*index.skipped, *(name for video in _list_videos(index) for name in _list_ids(video))}
 
 
 def _list_ids(case: Case) -> list[str]:

@@ -23,6 +23,7 @@ from medvid_core.errors import DataError, join_truncated
 SAME_IDS = "split.same_ids"
 
 type _Link = tuple[Case, HashedCase]
+"""A case of the data, and a case of the run (a *stored* case) that is or may be of the same patient."""
 
 
 class NamesakesError(DataError):
@@ -92,21 +93,28 @@ def recognise_patients(
         is_same_location: whether the cases are at the path of the run's data. If so, case names count as ids too.
         same_ids: the setting ``split.same_ids``, which decides about namesakes.
     """
-    by_files = _group_links(_link_by_files(memory, cases))
-    by_ids = _group_links(_link_by_ids(memory, cases, uses_case_names=is_same_location or bool(same_ids)))
+    # Both map a group of the data to the hashes of the run's patients that it matches.
+    file_matches = _group_links(_link_by_files(memory, cases))
+    id_matches = _group_links(_link_by_ids(memory, cases, uses_case_names=is_same_location or bool(same_ids)))
+
+    # Decide whether an equal id means the same patient in these two data sets.
     can_find_copies = any(case.sketch for case in cases) and any(case.sketch for case in memory.cases.values())
-    is_replaced = is_same_location and can_find_copies and not by_files
-    num_confirmed = sum(not patients.isdisjoint(by_files.get(group, ())) for group, patients in by_ids.items())
-    has_same_ids = same_ids or (is_same_location and not is_replaced) or 2 * num_confirmed > len(by_ids)
+    is_replaced = is_same_location and can_find_copies and not file_matches
+    is_same_dataset = is_same_location and not is_replaced
+    num_confirmed = sum(not patients.isdisjoint(file_matches.get(group, ())) for group, patients in id_matches.items())
+    are_most_ids_confirmed = 2 * num_confirmed > len(id_matches)
+    has_same_ids = same_ids or is_same_dataset or are_most_ids_confirmed
 
     training_patients = {memory.cases[name].patient for name in training_ids if name in memory.cases}
-    known = {group for group, patients in by_files.items() if patients & training_patients}
-    namesakes = {group for group, patients in by_ids.items() if patients & training_patients}
+    known_groups = {group for group, patients in file_matches.items() if patients & training_patients}
+    groups_with_training_id = {group for group, patients in id_matches.items() if patients & training_patients}
+    namesake_groups: set[str] = set()
     if has_same_ids:
-        known |= namesakes
-    # A patient whom the files have identified, even as a test patient of the run, is not a namesake.
-    namesakes = set() if has_same_ids or same_ids is False else namesakes - by_files.keys()
-    return Recognition(_list_cases(cases, known), _list_cases(cases, namesakes), is_replaced)
+        known_groups |= groups_with_training_id
+    elif same_ids is not False:
+        # A patient whom the files have identified, even as a test patient of the run, is not a namesake.
+        namesake_groups = groups_with_training_id - file_matches.keys()
+    return Recognition(_list_cases(cases, known_groups), _list_cases(cases, namesake_groups), is_replaced)
 
 
 def _list_cases(cases: Sequence[Case], groups: Set[str]) -> set[str]:
@@ -183,12 +191,12 @@ def _link_by_ids(memory: CaseMemory, cases: Sequence[Case], uses_case_names: boo
     for case, unchanged_hash, hash_if_pseudonymised_here, hash_if_pseudonymised_in_run in zip(
         cases, *hashes, strict=True
     ):
-        is_real = case.streams["video"].paths or case.streams["video"].url  # generated patients do not
-        has_given_id = is_real and case.group_id not in case_ids and has_patient_id(case)
-        spellings = [unchanged_hash, hash_if_pseudonymised_in_run] if uses_case_names or has_given_id else []
+        has_files = case.streams["video"].paths or case.streams["video"].url  # generated cases have none
+        has_given_id = has_files and case.group_id not in case_ids and has_patient_id(case)
+        candidate_hashes = [unchanged_hash, hash_if_pseudonymised_in_run] if uses_case_names or has_given_id else []
         if is_pseudonym(case.group_id) and has_patient_id(case):
-            spellings.append(hash_if_pseudonymised_here)
-        yield from ((case, patients[hashed]) for hashed in spellings if hashed in patients)
+            candidate_hashes.append(hash_if_pseudonymised_here)
+        yield from ((case, patients[hashed]) for hashed in candidate_hashes if hashed in patients)
 
 
 def _match_aliases(memory: CaseMemory, cases: Sequence[Case]) -> Iterator[tuple[Case, HashedCase, str]]:

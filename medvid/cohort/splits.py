@@ -1,8 +1,11 @@
 """Train, validation and test splits, grouped by patient: all cases of a patient are in the same split.
 
 - `split_cases` keeps the splits that the data set or a file of folds predefines, and samples the others.
-- `split_usable_cases` does that for a run in which some cases may be unusable.
+- `split_usable_cases` does that for a run in which some cases are *unusable*: unreadable, or failed in preprocessing.
 - `describe_missing_classes` reports which classes a split lacks.
+
+A *group* is the unit that stays in one split: a patient or, with ``split.group=none``, a recording. A patient is *seen*
+if the initial weights, or the model that made the masks, were trained on them (`medvid.cohort.lineage`).
 """
 
 import itertools
@@ -22,6 +25,7 @@ from medvid.runs.flaws import Flaw
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import NO_PREPROCESSOR
 from medvid.settings.split import SplitConfig
+from medvid_core.arrays import Bools
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import DataError, join_truncated
 from medvid_core.remarks import Note
@@ -70,46 +74,39 @@ def split_cases(
         return split_by_file(cases, config, outputs, contents or {}, model_labelled)
     is_predefined = has_predefined_splits(cases)
     if is_predefined:
-        predefined = {split: [case for case in cases if case.split == split] for split in SPLIT_NAMES}
-        separated = separate_patients(predefined, config)
-        remaining_ids = {case.case_id for members in separated.values() for case in members}
-        cases = [case for case in cases if case.case_id in remaining_ids]
+        cases = _drop_overlapping_cases(cases, config)
     order = order_cases(cases)
     ordered = [cases[index] for index in order]
     case_contents = list_contents(ordered, outputs, contents or {})
 
-    # `assignment` is each case's split, as an index into `SPLIT_NAMES`. `fractions` has the splits that remain to be
-    # sampled.
+    # Each case's split, as an index into `SPLIT_NAMES`. A case without a predefined split starts in training.
     assignment = np.array([SPLIT_NAMES.index(case.split or "train") for case in ordered], np.int8)
+    # The splits that remain to be sampled, each as a fraction of the groups that are still in training at its turn.
     fractions = {"test": config.test, "val": config.val / (1 - config.test)}
     if is_predefined:
-        fractions = {} if SPLIT_NAMES.index("val") in assignment else {"val": config.val}
+        has_validation = SPLIT_NAMES.index("val") in assignment
+        fractions = {} if has_validation else {"val": config.val}
     pool = PatientPool.from_cases(ordered, outputs, case_contents, config) if any(fractions.values()) else None
+
+    # Boolean arrays over `ordered`, which restrict the sampling.
     must_train = PatientPool.find_training_only(ordered, config) & scores_manual_masks_only(cases, model_labelled)
     is_untestable = must_train
     if seen_ids:
         is_untestable = must_train | np.array([case.case_id in seen_ids for case in ordered], bool)
     stays_in_test = np.array([case.case_id in earlier_test_ids for case in ordered], bool) & ~is_untestable
-    for seed_offset, (split, fraction) in enumerate(fractions.items()):
-        if pool is not None and split == "test" and stays_in_test.any():
-            assignment[np.isin(pool.groups, pool.groups[stays_in_test])] = SPLIT_NAMES.index(split)
-        elif pool is not None:
+
+    if pool is not None:
+        for seed_offset, (split, fraction) in enumerate(fractions.items()):
             is_training = assignment == SPLIT_NAMES.index("train")
-            is_sampled = pool.sample_split(is_training, fraction, seed_offset, must_train)
-            if split == "test" and is_untestable[is_sampled].any() and not is_untestable.all():
-                # sample the same number of groups again, from the testable ones only
-                testable_fraction = len(set(pool.groups[is_sampled])) / len(set(pool.groups[~is_untestable]))
-                is_resampled = pool.sample_split(is_training, testable_fraction, seed_offset, is_untestable)
-                if is_resampled.any():
-                    is_sampled = is_resampled
-            assignment[is_sampled] = SPLIT_NAMES.index(split)
-    if (
-        training
-        and config.test
-        and not is_predefined
-        and len(cases) > 1
-        and SPLIT_NAMES.index("test") not in assignment
-    ):
+            if split != "test":
+                is_in_split = pool.sample_split(is_training, fraction, seed_offset, must_train)
+            elif stays_in_test.any():
+                is_in_split = np.isin(pool.groups, pool.groups[stays_in_test])
+            else:
+                is_in_split = _sample_test(pool, is_training, fraction, seed_offset, must_train, is_untestable)
+            assignment[is_in_split] = SPLIT_NAMES.index(split)
+    needs_sampled_test = training and config.test and not is_predefined and len(cases) > 1
+    if needs_sampled_test and SPLIT_NAMES.index("test") not in assignment:
         raise _explain_missing_test(ordered, case_contents, config)
 
     assignment[order] = assignment.copy()  # back to the order of `cases`
@@ -120,6 +117,31 @@ def split_cases(
     if training and not splits["train"]:
         raise DataError("There is no training case: every case is in val or test.")
     return splits
+
+
+def _drop_overlapping_cases(cases: Sequence[Case], config: SplitConfig) -> list[Case]:
+    """Return the cases, in order, without those that `separate_patients` removes from their predefined splits."""
+    predefined = {split: [case for case in cases if case.split == split] for split in SPLIT_NAMES}
+    separated = separate_patients(predefined, config)
+    remaining_ids = {case.case_id for members in separated.values() for case in members}
+    return [case for case in cases if case.case_id in remaining_ids]
+
+
+def _sample_test(
+    pool: PatientPool, is_training: Bools, fraction: float, seed_offset: int, must_train: Bools, is_untestable: Bools
+) -> Bools:
+    """Return which of the pool's N cases are sampled for the test, [N]; see `PatientPool.sample_split`.
+
+    If the first sample contains an untestable case, the same number of groups is sampled again, from the testable ones
+    only. The first sample is kept if that gives none.
+    """
+    is_sampled = pool.sample_split(is_training, fraction, seed_offset, must_train)
+    if is_untestable[is_sampled].any() and not is_untestable.all():
+        testable_fraction = len(set(pool.groups[is_sampled])) / len(set(pool.groups[~is_untestable]))
+        is_resampled = pool.sample_split(is_training, testable_fraction, seed_offset, is_untestable)
+        if is_resampled.any():
+            return is_resampled
+    return is_sampled
 
 
 def split_usable_cases(
@@ -145,7 +167,7 @@ def split_usable_cases(
     """
     config = resolved.config.split
     cases = index.cases
-    by_model = resolved.config.evaluate.model_labelled
+    model_labelled = resolved.config.evaluate.model_labelled
     if recorded_splits:
         remaining_cases = cases if prepared is None else [prepared[c.case_id] for c in cases if c.case_id in prepared]
         return restore_splits(remaining_cases, recorded_splits), ()
@@ -154,50 +176,68 @@ def split_usable_cases(
         lineage.reject_namesakes(cases, cases, resolved.config)
     seen_ids = lineage.find_untestable(cases, resolved.config)
     earlier_test_ids = find_earlier_test(resolved, cases)
-    if prepared is None and not config.file and not (index.skipped and any(c.case_id in index.skipped for c in cases)):
-        return split_cases(cases, config, True, index.outputs, contents, by_model, seen_ids, earlier_test_ids), ()
-    preprocessed_later = prepared is None and resolved.config.preprocess.name != NO_PREPROCESSOR
-    available = {case.case_id: case for case in cases} if prepared is None else prepared
-    usable = {name: case for name, case in available.items() if name not in index.skipped}
-    unusable_cases = [case for case in cases if case.case_id not in usable]
+
+    def split_subset(subset: Sequence[Case], training: bool = True) -> Splits:
+        return split_cases(
+            subset, config, training, index.outputs, contents, model_labelled, seen_ids, earlier_test_ids
+        )
+
+    has_skipped_cases = bool(index.skipped) and any(case.case_id in index.skipped for case in cases)
+    if prepared is None and not config.file and not has_skipped_cases:
+        return split_subset(cases), ()
+
+    available_by_id = {case.case_id: case for case in cases} if prepared is None else prepared
+    usable_by_id = {case_id: case for case_id, case in available_by_id.items() if case_id not in index.skipped}
+    unusable_cases = [case for case in cases if case.case_id not in usable_by_id]
+
+    # 1. Plan the splits with the unusable cases in them, to find out later what their loss takes away.
     ids_in_folds: set[str] = set()
     if config.file:
         folds = Folds.read(Path(config.file), cases)
-        ids_in_folds = {
-            name for names in (*folds.test, *folds.val, folds.held_out, folds.training_only) for name in names
-        }
-        # the file does not name cases that could not be used when it was made
-        known_ids = ids_in_folds if preprocessed_later else {*ids_in_folds, *usable}
+        ids_in_folds = set[str]().union(*folds.test, *folds.val, folds.held_out, folds.training_only)
+        # The file does not name cases that were unusable when it was made. Before preprocessing, they may look usable.
+        is_preprocessed_later = prepared is None and resolved.config.preprocess.name != NO_PREPROCESSOR
+        known_ids = ids_in_folds if is_preprocessed_later else {*ids_in_folds, *usable_by_id}
         known_cases = [case for case in cases if case.case_id in known_ids]
-        planned = split_cases(known_cases, config, True, index.outputs, contents, by_model)
+        planned_splits = split_cases(known_cases, config, True, index.outputs, contents, model_labelled)
     else:
-        planned = split_cases(cases, config, True, index.outputs, contents, by_model, seen_ids, earlier_test_ids)
-    chosen_splits = planned
+        planned_splits = split_subset(cases)
+
+    # 2. Remove the unusable cases. A fold is kept without them; otherwise the remaining cases are split anew.
+    chosen_splits = planned_splits
     if unusable_cases and not ids_in_folds:
-        remaining_cases = [case for case in cases if case.case_id in usable]
-        chosen_splits = split_cases(
-            remaining_cases, config, False, index.outputs, contents, by_model, seen_ids, earlier_test_ids
-        )
+        chosen_splits = split_subset([case for case in cases if case.case_id in usable_by_id], training=False)
     splits = {
-        split: [usable[c.case_id] for c in members if c.case_id in usable] for split, members in chosen_splits.items()
+        split: [usable_by_id[case.case_id] for case in members if case.case_id in usable_by_id]
+        for split, members in chosen_splits.items()
     }
+
+    # 3. Check that this has not emptied a split, or taken a class out of training.
+    _check_splits_left(planned_splits, splits, unusable_cases, index)
+    planned_training_ids = {case.case_id for case in planned_splits["train"]}
+
+    def may_have_been_trained_on(case: Case) -> bool:
+        is_unassigned_or_training = case.case_id not in ids_in_folds and case.split in (None, "train")
+        return case.case_id in planned_training_ids or is_unassigned_or_training
+
+    lost_training_cases = list(filter(may_have_been_trained_on, unusable_cases))
+    check_classes_left(lost_training_cases, splits["train"], outputs, index.skipped)
+    planned_ids = {case.case_id for members in planned_splits.values() for case in members}
+    unusable_fold_ids = ids_in_folds & (planned_ids - set(usable_by_id))
+    return splits, tuple(sorted(unusable_fold_ids))
+
+
+def _check_splits_left(planned_splits: Splits, splits: Splits, unusable_cases: Sequence[Case], index: Index) -> None:
+    """Raise a `DataError` if a split was planned, but has no case now that the unusable ones are removed."""
     for split in SPLIT_NAMES:
-        predefined_splits = {case.split for case in planned[split]}  # other cases cannot replace a predefined split
-        if planned[split] and not any(case.split in predefined_splits for case in splits[split]):
+        # Other cases cannot replace those of a predefined split.
+        predefined_splits = {case.split for case in planned_splits[split]}
+        if planned_splits[split] and not any(case.split in predefined_splits for case in splits[split]):
             raise DataError(
-                f"No {split} case is left, as {len(unusable_cases)} of {len(cases)} case(s) cannot be used: "
+                f"No {split} case is left, as {len(unusable_cases)} of {len(index.cases)} case(s) cannot be used: "
                 f"{summarise_reasons(index.skipped, [case.case_id for case in unusable_cases])} Repair or replace "
                 "some, or divide the cases differently."
             )
-    training_ids = {case.case_id for case in planned["train"]}
-    lost = [
-        case
-        for case in unusable_cases
-        if case.case_id in training_ids or (case.case_id not in ids_in_folds and case.split in (None, "train"))
-    ]
-    check_classes_left(lost, splits["train"], outputs, index.skipped)
-    unusable = ids_in_folds & {case.case_id for members in planned.values() for case in members} - set(usable)
-    return splits, tuple(sorted(unusable))
 
 
 def _explain_missing_test(cases: Sequence[Case], contents: Sequence[CaseContent], config: SplitConfig) -> DataError:
@@ -312,12 +352,13 @@ def describe_missing_classes(
     all_classes = set(list_classes(outputs))
     if all(not cases or _contains_all_classes(cases, contents, all_classes) for cases in splits.values()):
         return []
-    patients_by_split = {part: _find_patients_by_class(cases, contents) for part, cases in splits.items()}
+    patients_by_split = {split: _find_patients_by_class(cases, contents) for split, cases in splits.items()}
     is_subsampled = any(content.annotated > MAX_SCANNED_MASKS for content in contents.values())
     qualifier = f" in the {MAX_SCANNED_MASKS} masks of each video that were looked at" if is_subsampled else ""
     names = list_classes(outputs)
     exempt = CaseContent.list_optional_classes(outputs)
     notes = []
+    # A class needs one patient to be in training, two to be in the test as well, and three for validation too.
     for min_patients, (split, (title, consequence)) in enumerate(_MISSING_CLASS_CONSEQUENCES.items(), 1):
         missing = [
             name for name in names if name not in patients_by_split[split] and not (split == "train" and name in exempt)
@@ -361,12 +402,12 @@ def _find_patients_by_class(cases: Sequence[Case], contents: Mapping[str, CaseCo
 
 
 def check_classes_left(
-    lost: Sequence[Case], training: Sequence[Case], outputs: Sequence[OutputSpec], reasons: Mapping[str, str]
+    unusable_cases: Sequence[Case], training: Sequence[Case], outputs: Sequence[OutputSpec], reasons: Mapping[str, str]
 ) -> None:
     """Check that no class occurs only in unusable cases. Mask classes are not checked.
 
     Args:
-        lost: cases that cannot be used and would have been trained on.
+        unusable_cases: cases that cannot be used and would have been trained on.
         training: cases that are trained on.
         outputs: what is predicted.
         reasons: id of a case → why it cannot be used.
@@ -374,12 +415,12 @@ def check_classes_left(
     Raises:
         DataError: naming class, cases and reasons.
     """
-    if not lost:
+    if not unusable_cases:
         return
     for output in outputs:
         trained_classes = {name for case in training for name in task_of(output).classes_in(case, output)}
         for name in output.classes:
-            ids = [case.case_id for case in lost if name in task_of(output).classes_in(case, output)]
+            ids = [case.case_id for case in unusable_cases if name in task_of(output).classes_in(case, output)]
             if ids and name not in trained_classes:
                 raise DataError(
                     f"No training case is left that holds {output.name}: {name}, as {len(ids)} cannot be used: "

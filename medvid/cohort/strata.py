@@ -1,4 +1,9 @@
-"""Stratified sampling of splits, grouped by patient, with every class in every split where possible."""
+"""Stratified sampling of splits, grouped by patient, with every class in every split where possible.
+
+Each case gets a *stratum*, such as its class or the quartile of its target (`compute_strata`). `PatientPool` then
+samples whole patients several times, and keeps the sample that covers the most classes and whose strata are closest in
+proportion to those of all cases (`compute_imbalance`).
+"""
 
 import itertools
 import math
@@ -54,16 +59,16 @@ class PatientPool:
         case_strata = compute_strata(cases, outputs, contents, config.stratify)
         class_sets, class_set_indices = _encode_labels([content.classes for content in contents], key=sorted)
         class_names = sorted(frozenset[str]().union(*class_sets))
+        set_has_class = np.array([[name in classes for name in class_names] for classes in class_sets], bool)
         if config.group == "none":
             groups = [case.recording or name for case, name in zip(cases, name_cases_stably(cases), strict=True)]
         else:
             groups = name_groups_stably(cases)
+        _, group_indices = _encode_labels(groups)
         return cls(
-            groups=_encode_labels(groups)[1],
+            groups=group_indices,
             labels=list(map("_".join, case_strata)),
-            has_class=np.array([[name in classes for name in class_names] for classes in class_sets], bool)[
-                class_set_indices
-            ],
+            has_class=set_has_class[class_set_indices],
             balance_features=_build_balance_features(case_strata, contents),
             weights=np.array([content.annotated for content in contents], np.float64).clip(1),
             config=config,
@@ -119,8 +124,11 @@ class PatientPool:
             order = _order_for_class_coverage(rng.permutation(num_groups), group_has_class)
             is_sampled = np.zeros(num_groups, bool)
             is_sampled[order[:num_sampled]] = True
-            classes_missing_from_train = (~(~is_sampled @ group_has_class)).sum()
-            classes_missing_from_split = (~(is_sampled @ group_has_class)).sum()
+            # A product of booleans, [G] @ [G,K], tells for each class whether any of the selected groups has it.
+            is_class_in_train = ~is_sampled @ group_has_class
+            is_class_in_split = is_sampled @ group_has_class
+            classes_missing_from_train = (~is_class_in_train).sum()
+            classes_missing_from_split = (~is_class_in_split).sum()
             imbalance = compute_imbalance(is_sampled[group_indices].astype(np.int64), features, weights)
             # rounded, so that differences in the last bit do not change the choice on another machine
             cost = (classes_missing_from_train, classes_missing_from_split, round(imbalance, 9))
@@ -129,7 +137,9 @@ class PatientPool:
                 best_cost = cost
 
         is_class_trained = group_has_class[~best_sample].any(0) | self.has_class[must_stay].any(0)
-        best_sample &= (group_has_class & is_class_trained).any(1) | ~group_has_class.any(1)
+        has_trained_class = (group_has_class & is_class_trained).any(1)
+        has_no_class = ~group_has_class.any(1)
+        best_sample &= has_trained_class | has_no_class
         is_in_split = np.zeros(len(is_eligible), bool)
         is_in_split[is_eligible] = best_sample[group_indices]
         return is_in_split
@@ -165,14 +175,15 @@ def _order_for_class_coverage(order: Integers, group_has_class: Bools) -> Intege
         order: a permutation of the G groups, [G].
         group_has_class: which classes occur in each, [G,K].
     """
+    # Groups are sorted by priority, from 0 (sampled first) to 3 (sampled last). A later rule overrides an earlier one.
     priority = np.ones(len(order), np.int8)
-    holders = [np.flatnonzero(column) for column in group_has_class.take(order, 0).T if column.any()]
-    for positions in holders:
-        priority[positions[0]] = 0
-    for positions in holders:
-        priority[positions[1:][-2:]] = 2  # reserved for another split
-    for positions in holders:
-        priority[positions[-1]] = 3  # reserved for training
+    positions_by_class = [np.flatnonzero(column) for column in group_has_class.take(order, 0).T if column.any()]
+    for positions in positions_by_class:
+        priority[positions[0]] = 0  # the first group of a class is for this split
+    for positions in positions_by_class:
+        priority[positions[1:][-2:]] = 2  # the last two of its other groups are reserved for the other splits
+    for positions in positions_by_class:
+        priority[positions[-1]] = 3  # its very last group is reserved for training
     return order[np.argsort(priority, kind="stable")]
 
 

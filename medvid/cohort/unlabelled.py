@@ -1,6 +1,12 @@
 """Find the videos without masks for semi-supervised training (``train.unlabelled``), without leaking held-out patients.
 
-They come from the data set itself, and from an optional extra folder, ``train.unlabelled_data``.
+They come from the data set itself, and from an optional folder of *extra* videos, ``train.unlabelled_data``.
+
+1. `index_unlabelled` lists both kinds, and identifies the patients of all labelled and unlabelled videos together.
+2. `add_unlabelled` keeps those that share neither a patient nor a file with a validation or test case.
+
+An extra video whose only link to the data set is an equal patient id is a *namesake*: both folders may simply number
+their patients from 1. The user decides with ``split.same_ids``; see `medvid.cohort.recognition`.
 """
 
 from collections.abc import Sequence, Set
@@ -36,11 +42,11 @@ _EXTRA_PREFIX = "unlabelled/"
 
 
 class _Listing(NamedTuple):
-    """The result of `index_unlabelled`, with the extra videos that match the data set only by an id or a name.
+    """An index of videos, with the extra videos that match the data set only by an id or a name.
 
     Attributes:
-        videos: the index of all videos.
-        namesakes: ids of the extra videos whose patient id occurs in the data set. Empty if ``split.same_ids`` is set.
+        videos: the index.
+        namesakes: ids of the extra videos whose patient id occurs in the data set.
         same_names: ids of the extra videos that have no patient id, and the name of a patient or video of the data set.
     """
 
@@ -69,45 +75,67 @@ def _get_cached_listing(resolved: ResolvedConfig, index: Index) -> _Listing:
 
 
 def _join_listings(resolved: ResolvedConfig, index: Index) -> _Listing:
+    """List the unlabelled videos of the data set and of the extra folder, and identify patients across all videos."""
     config = resolved.config
-    known = {case.case_id for case in index.cases}
     root = parse_location(config.data_root) if config.data_root else None
-    videos: list[Case] = []
-    skipped: dict[str, str] = {}
-    notes: list[str] = []
-    if resolved.dataset.unlabelled or index.unannotated:
-        try:
-            dataset_videos = NewData.list_videos(resolved.dataset, root, config.dataset.config)
-            dataset_videos = (
-                dataset_videos if config.split.keep_ids else pseudonymise_consistently(dataset_videos, index, root)
-            )
-            videos += [case for case in dataset_videos.cases if case.case_id not in known]
-            skipped |= {name: reason for name, reason in dataset_videos.skipped.items() if name not in known}
-        except DataError as error:  # the labelled videos can still be trained on
-            notes.append(f"the videos without labels cannot be listed: {error}")
-    namesakes = set[str]()
-    same_names = set[str]()
-    if config.train.unlabelled_data:
-        extra_videos = _list_extra_videos(config.train.unlabelled_data)
-        if not config.split.keep_ids:
-            extra_videos = pseudonymise_consistently(extra_videos, index, parse_location(config.train.unlabelled_data))
-        if not config.split.same_ids:
-            with open_file_cache(config.train.unlabelled_data):
-                namesakes, same_names = _find_namesakes((*index.cases, *videos), extra_videos.cases)
-        for case in extra_videos.cases:
-            case_id = _EXTRA_PREFIX + case.case_id
-            is_stranger = config.split.same_ids is False and (case_id in namesakes or case_id in same_names)
-            videos.append(replace(_unlink_patient(case) if is_stranger else case, case_id=case_id))
-        skipped |= {_EXTRA_PREFIX + name: reason for name, reason in extra_videos.skipped.items()}
+    dataset_videos = _list_dataset_videos(resolved, index, root)
+    extra = _match_extra_videos(resolved, index, dataset_videos.cases)
+    videos = [*dataset_videos.cases, *extra.videos.cases]
     labelled = index.cases
     if videos:
         with open_file_cache(root):
             combined = identify_patients(Index(cases=(*labelled, *videos), outputs=())).cases
         labelled = combined[: len(labelled)]
-        recordings = {case.recording for case in labelled} - {""}
-        videos = [case for case in combined[len(labelled) :] if case.recording not in recordings]
-    joined = Index(cases=labelled, outputs=index.outputs, unlabelled=tuple(videos), skipped=skipped, notes=tuple(notes))
-    return _Listing(joined, namesakes, same_names) if config.split.same_ids is None else _Listing(joined)
+        labelled_recordings = {case.recording for case in labelled} - {""}
+        videos = [case for case in combined[len(labelled) :] if case.recording not in labelled_recordings]
+    joined = Index(
+        cases=labelled,
+        outputs=index.outputs,
+        unlabelled=tuple(videos),
+        skipped={**dataset_videos.skipped, **extra.videos.skipped},
+        notes=dataset_videos.notes,
+    )
+    return _Listing(joined, extra.namesakes, extra.same_names) if config.split.same_ids is None else _Listing(joined)
+
+
+def _list_dataset_videos(resolved: ResolvedConfig, index: Index, root: Path | str | None) -> Index:
+    """Return the data set's videos that are not among the cases of ``index``; only a note if they cannot be listed."""
+    if not (resolved.dataset.unlabelled or index.unannotated):
+        return Index(cases=(), outputs=())
+    config = resolved.config
+    try:
+        all_videos = NewData.list_videos(resolved.dataset, root, config.dataset.config)
+        if not config.split.keep_ids:
+            all_videos = pseudonymise_consistently(all_videos, index, root)
+    except DataError as error:  # the labelled videos can still be trained on
+        return Index(cases=(), outputs=(), notes=(f"the videos without labels cannot be listed: {error}",))
+    labelled_ids = {case.case_id for case in index.cases}
+    cases = tuple(case for case in all_videos.cases if case.case_id not in labelled_ids)
+    skipped = {case_id: reason for case_id, reason in all_videos.skipped.items() if case_id not in labelled_ids}
+    return Index(cases=cases, outputs=(), skipped=skipped)
+
+
+def _match_extra_videos(resolved: ResolvedConfig, index: Index, dataset_videos: Sequence[Case]) -> _Listing:
+    """Return the videos of ``train.unlabelled_data`` with prefixed ids, and which match the data set only by a name."""
+    config = resolved.config
+    extra_path = config.train.unlabelled_data
+    if not extra_path:
+        return _Listing(Index(cases=(), outputs=()))
+    extra_videos = _list_extra_videos(extra_path)
+    if not config.split.keep_ids:
+        extra_videos = pseudonymise_consistently(extra_videos, index, parse_location(extra_path))
+    namesakes = set[str]()
+    same_names = set[str]()
+    if not config.split.same_ids:
+        with open_file_cache(extra_path):
+            namesakes, same_names = _find_namesakes((*index.cases, *dataset_videos), extra_videos.cases)
+    cases = []
+    for case in extra_videos.cases:
+        case_id = _EXTRA_PREFIX + case.case_id
+        is_other_patient = config.split.same_ids is False and (case_id in namesakes or case_id in same_names)
+        cases.append(replace(_unlink_patient(case) if is_other_patient else case, case_id=case_id))
+    skipped = {_EXTRA_PREFIX + case_id: reason for case_id, reason in extra_videos.skipped.items()}
+    return _Listing(Index(cases=tuple(cases), outputs=(), skipped=skipped), namesakes, same_names)
 
 
 def _find_namesakes(dataset_cases: Sequence[Case], extra_cases: Sequence[Case]) -> tuple[set[str], set[str]]:
@@ -129,9 +157,12 @@ def _unlink_patient(case: Case) -> Case:
 
 def _list_extra_videos(path: str) -> Index:
     """Return the videos at a path, with their patients if a data set knows its layout."""
-    loose = [f"dataset={spec.name}" for spec in registry().specs(DatasetSpec) if spec.loose and spec.unlabelled]
+    loose_overrides = [
+        f"dataset={spec.name}" for spec in registry().specs(DatasetSpec) if spec.loose and spec.unlabelled
+    ]
     try:
-        overrides = [] if find_matching_datasets(registry(), parse_location(path)) else loose[:1]
+        has_known_layout = bool(find_matching_datasets(registry(), parse_location(path)))
+        overrides = [] if has_known_layout else loose_overrides[:1]  # a data set that takes videos in any arrangement
         return NewData.list_videos(*resolve_dataset_config(registry(), path, overrides))
     except MemoryError:
         raise
@@ -158,10 +189,13 @@ def add_unlabelled(resolved: ResolvedConfig, data: SplitData) -> SplitData:
     training_ids = {case.case_id for case in data.splits["train"]}
     all_videos = listing.videos
     held_out = _list_held_out(listing.videos, data)
+    # A training case without a label that the model predicts also serves as an unlabelled video.
     videos = [case for case in all_videos.cases if case.case_id in training_ids and not has_target(case, *outputs)]
-    videos = list(map(_drop_labels, exclude_held_out([*videos, *all_videos.unlabelled], held_out)))
+    videos = exclude_held_out([*videos, *all_videos.unlabelled], held_out)
+    videos = list(map(_drop_labels, videos))
     notes = [*data.notes, *all_videos.notes, *_warn_of_hidden_patients(videos, held_out)]
-    if dropped := sorted(listing.same_names & {case.case_id for case in _list_excluded(all_videos, held_out)}):
+    excluded_ids = {case.case_id for case in _list_excluded(all_videos, held_out)}
+    if dropped := sorted(listing.same_names & excluded_ids):
         notes.append(
             f"{counted(len(dropped), 'unlabelled video')} left out for having the name of a validation or test case: "
             f"{join_truncated(dropped)}. If these show other patients, set {SAME_IDS}=false to learn from them too"
@@ -215,15 +249,19 @@ def _drop_labels(case: Case) -> Case:
 def _warn_of_hidden_patients(videos: Sequence[Case], held_out: Sequence[Case]) -> list[str]:
     """Warn if held-out patients cannot be recognised: one side has no patient ids, or only one has DICOM headers."""
 
-    def is_nameless(case: Case) -> bool:
+    def lacks_patient_id(case: Case) -> bool:
         return case.group_id.removeprefix(_EXTRA_PREFIX) == case.case_id.removeprefix(_EXTRA_PREFIX)
 
     def may_have_other_name(case: Case) -> bool:  # the data set's own table gives both sides the same pseudonyms
         return is_pseudonym(case.group_id) and (bool(case.study_uid) or case.case_id.startswith(_EXTRA_PREFIX))
 
-    lack_names = any(map(is_nameless, held_out))
-    lack_headers = not all(case.study_uid for case in held_out)
-    count = sum(lack_names or is_nameless(case) or (lack_headers and may_have_other_name(case)) for case in videos)
+    held_out_lack_ids = any(map(lacks_patient_id, held_out))
+    held_out_lack_headers = not all(case.study_uid for case in held_out)
+
+    def is_unmatchable(case: Case) -> bool:
+        return held_out_lack_ids or lacks_patient_id(case) or (held_out_lack_headers and may_have_other_name(case))
+
+    count = sum(map(is_unmatchable, videos))
     if not count or not held_out:
         return []
     return [
