@@ -108,12 +108,10 @@ def index(root: Path | None, config: CAMUSConfig) -> Index:
         outputs.append(EJECTION_FRACTION)
         listing.notes.append(_EF_FORMULA_NOTE)
     listed_stems = {case.case_id.replace("/", "_") for case in cases}
-    unlisted_stems = {
-        f"{folder.name}_{view}" for folder in _list_patient_folders(root) for view in VIEWS
-    } - listed_stems  # skipped, or not chosen
-    listing.left_out = dict.fromkeys(
-        (*unlisted_stems, "*CH_E[DS].nii*", "*CH_E[DS]_gt.nii*"), ""
-    )  # clips hold these frames
+    all_stems = {f"{folder.name}_{view}" for folder in _list_patient_folders(root) for view in VIEWS}
+    unlisted_stems = all_stems - listed_stems  # skipped, or not chosen
+    single_frame_patterns = ("*CH_E[DS].nii*", "*CH_E[DS]_gt.nii*")  # the clips hold these frames too
+    listing.left_out = dict.fromkeys((*unlisted_stems, *single_frame_patterns), "")
     return listing.make_index(add_healthy(cases, outputs, listing), outputs)
 
 
@@ -289,9 +287,8 @@ def _find_masks(
     for path in existing:
         nifti.require_fit(str(path), str(clip), 1)
     paths = (*map(str, existing), str(clip))
-    return Source(reader=f"{__name__}:read_ends", paths=paths, values=values, options=phase_frames), tuple(
-        sorted(phase_frames)
-    )
+    source = Source(reader=f"{__name__}:read_ends", paths=paths, values=values, options=phase_frames)
+    return source, tuple(sorted(phase_frames))
 
 
 def read_ends(source: Source, frames: Sequence[int]) -> Array:

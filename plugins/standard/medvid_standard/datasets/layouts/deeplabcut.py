@@ -54,40 +54,42 @@ def index(root: Path | None, config: object) -> Index:
         DataError: if a table or an image is missing, or they do not match.
     """
     root = require_folder(root, _LAYOUT).absolute()
-    tables = _list_tables(root)
-    if missing := [table for table in tables if not table.is_file()]:
+    table_paths = _list_tables(root)
+    if missing := [table for table in table_paths if not table.is_file()]:
         raise DataError(f"{missing[0]} is missing, and .h5 files are not read. Save its labels again in DeepLabCut.")
-    column = find_points([(number, {"points": str(table)}) for number, table in enumerate(tables)], (), root)
-    if column is None or any(file.coordinates and not file.images for file in column.files.values()):
+    point_column = find_points([(number, {"points": str(table)}) for number, table in enumerate(table_paths)], (), root)
+    if point_column is None or any(file.coordinates and not file.images for file in point_column.files.values()):
         raise DataError(f"The tables of {root} give no points, or name no pictures. Expected: {_LAYOUT}.")
-    folders: dict[str, dict[Path, tuple[Point, ...]]] = {}
-    recordings = {}
+    points_by_folder: dict[str, dict[Path, tuple[Point, ...]]] = {}
+    recording_by_folder = {}
     test_folders = set()
-    for number, file in column.files.items():
+    for number, file in point_column.files.items():
         suffix = file.path.stem.removeprefix("CollectedData") if file.path.parent == root else ""
         camera = suffix.removesuffix("_new").removesuffix("_test")  # Lightning Pose only tests on such tables
-        for row, points in column.marks[number].items():
+        for row, points in point_column.marks[number].items():
             image = file.images[row]
             location = f"{file.path}, row {row}"
             if not image.is_file():
                 raise DataError(f"{location}: there is no picture {image}. Copy the project with its pictures.")
-            if folders.setdefault(image.parent.name, {}).setdefault(image, points) != points:
+            if points_by_folder.setdefault(image.parent.name, {}).setdefault(image, points) != points:
                 raise DataError(f"{location}: another row or table gives {image.name} other points. Keep only one.")
-            recordings[image.parent.name] = image.parent.name.removesuffix(camera)
+            recording_by_folder[image.parent.name] = image.parent.name.removesuffix(camera)
             if camera != suffix:
                 test_folders.add(image.parent.name)
-    is_single_recording = len(set(recordings.values())) == 1
-    splits = {folder: "test" if folder in test_folders else "train" for folder in folders}
+    is_single_recording = len(set(recording_by_folder.values())) == 1
+    splits = {folder: "test" if folder in test_folders else "train" for folder in points_by_folder}
     has_fixed_split = len(set(splits.values())) > 1 and not is_single_recording
     notes: list[Note] = [SINGLE_RECORDING_WARNING] if is_single_recording else []
-    notes += dict.fromkeys(note for file in column.files.values() for note in file.notes)
-    patients = read_cases(root, list(folders), notes)
+    notes += dict.fromkeys(note for file in point_column.files.values() for note in file.notes)
+    case_rows = read_cases(root, list(points_by_folder), notes)
     cases = []
-    for folder, labelled in folders.items():
-        patient = patients.get(folder, {}).get("group_id") or recordings[folder]
-        folder_cases = build_image_cases(folder, patient, labelled, NUM_PSEUDO_PATIENTS if is_single_recording else 1)
+    for folder, points_by_image in points_by_folder.items():
+        patient = case_rows.get(folder, {}).get("group_id") or recording_by_folder[folder]
+        folder_cases = build_image_cases(
+            folder, patient, points_by_image, NUM_PSEUDO_PATIENTS if is_single_recording else 1
+        )
         cases += [replace(case, split=splits[folder] if has_fixed_split else None) for case in folder_cases]
-    return Index(cases=tuple(cases), outputs=(column.output,), notes=tuple(notes), left_out=_UNREAD_FILES)
+    return Index(cases=tuple(cases), outputs=(point_column.output,), notes=tuple(notes), left_out=_UNREAD_FILES)
 
 
 def build_image_cases(name: str, patient: str, points: Mapping[Path, tuple[Point, ...]], num_blocks: int) -> list[Case]:

@@ -81,18 +81,18 @@ def index(root: Path | None, config: NoSettings) -> Index:
         DataError: if the folder or a table is missing or wrong, or no video is usable; the text says why.
     """
     root = require_folder(root, LAYOUT)
-    table = root / "FileList.csv"
+    table_path = root / "FileList.csv"
     if not can_read(root):
         raise DataError(f"{root} has no FileList.csv or no folder Videos. Expected: {LAYOUT}.")
     videos = {path.stem: path for path in list_files(root / "Videos", get_format_spec("video").suffixes)}
-    listing = Listing(table, LAYOUT)
+    listing = Listing(table_path, LAYOUT)
     traces = _read_traces(root / "VolumeTracings.csv", listing.notes)
-    rows = read_table(table, ("filename",), optional=("ef", "edv", "esv", "fps", "split"), notes=listing.notes)
+    rows = read_table(table_path, ("filename",), optional=("ef", "edv", "esv", "fps", "split"), notes=listing.notes)
     cases: list[Case] = []
     with collect_data_errors() as checked:
         for number, row in rows:
             name = _strip_video_suffix(row["filename"])
-            location = f"{table}, row {number}"
+            location = f"{table_path}, row {number}"
             with checked():
                 if not name:
                     raise DataError(f"{location}: the column FileName is empty.")
@@ -107,7 +107,7 @@ def index(root: Path | None, config: NoSettings) -> Index:
     if any(case.targets for case in cases):
         outputs.append(EJECTION_FRACTION)
     if cases and not outputs:
-        raise DataError(f"{table} has no EF in any row, and no video is traced: there is nothing to learn.")
+        raise DataError(f"{table_path} has no EF in any row, and no video is traced: there is nothing to learn.")
     return listing.make_index(cases, outputs)
 
 
@@ -117,17 +117,17 @@ def _strip_video_suffix(name: str) -> str:
     return path.stem if path.suffix.lower() in get_format_spec("video").suffixes else name
 
 
-def _read_traces(table: Path, notes: list[Note]) -> dict[str, Traces]:
+def _read_traces(table_path: Path, notes: list[Note]) -> dict[str, Traces]:
     """Read which frames of which video are traced, in the order of the rows; empty without the table.
 
     Raises:
         DataError: if a column is missing, or a cell is not a number.
     """
-    if not table.is_file():
+    if not table_path.is_file():
         return {}
     chords_by_video: dict[str, dict[int, list[Chord]]] = {}
-    for number, row in read_table(table, ("filename", *_ENDPOINT_COLUMNS, "frame"), notes=notes):
-        location = f"{table}, row {number}"
+    for number, row in read_table(table_path, ("filename", *_ENDPOINT_COLUMNS, "frame"), notes=notes):
+        location = f"{table_path}, row {number}"
         x1, y1, x2, y2 = (_require_number(row, column, location) for column in _ENDPOINT_COLUMNS)
         frame = int(_require_number(row, "frame", location))
         chords_by_frame = chords_by_video.setdefault(_strip_video_suffix(row["filename"]), {})

@@ -86,29 +86,31 @@ def index(root: Path | None, config: VideosConfig) -> Index:
     cases: list[Case] = []
     listing = Listing(root, LAYOUT)
     # Next to annotated video files, files in other formats are usually their originals, and are ignored.
-    pairs = list(_find_pairs(root, ("video",) if can_read(root) and not NewData.get_current() else _READERS))
-    readers = {"video", *(reader_by_name(path.name) for path, mask_path in pairs if mask_path)}
+    has_only_video_files = can_read(root) and not NewData.get_current()
+    pairs = list(_find_pairs(root, ("video",) if has_only_video_files else _READERS))
+    used_readers = {"video", *(reader_by_name(path.name) for path, mask_path in pairs if mask_path)}
     video_names = {
         path.with_name(strip_media_suffix(path)) for path, _ in pairs if reader_by_name(path.name) == "video"
     }
     for path, mask_path in pairs:
         reader = reader_by_name(path.name)
         base_path = path.with_name(strip_media_suffix(path))
-        if reader not in readers or (reader != "video" and base_path in video_names):
+        is_original_of_video = reader != "video" and base_path in video_names
+        if reader not in used_readers or is_original_of_video:
             continue
         name = base_path.relative_to(root).as_posix()
         if mask_path is None:
             listing.skip_unannotated(name, f"no mask beside {path.name}")
             continue
-        for images in group_into_clips([path]):
+        for clip in group_into_clips([path]):
             try:
                 masks = locate_masks(root, str(mask_path.relative_to(root)))
-                case = images.case(name)
+                case = clip.case(name)
                 require_readable(masks)
             except DataError as error:
-                listing.skipped[images.format_name(name)] = str(error)
+                listing.skipped[clip.format_name(name)] = str(error)
                 continue
-            cases.append(attach_masks(case, masks, mask_plan, images))
+            cases.append(attach_masks(case, masks, mask_plan, clip))
     return index_with_masks(listing, cases, mask_plan, config)
 
 
@@ -123,15 +125,15 @@ def _find_pairs(
     suffixes = tuple(suffix for reader in readers for suffix in get_format_spec(reader).suffixes)
     files = [path for path in folder.iterdir() if not path.name.startswith(".")]
     clips = [path for path in files if path.name.lower().endswith(suffixes) and path.is_file()]
-    by_name = {path.name.lower(): path for path in folders}
+    mask_candidates = {path.name.lower(): path for path in folders}
     if clips:  # of several possible masks with one name, a folder is preferred, then the earliest of these formats
         for suffix in (*get_format_spec("video").suffixes, *IMAGES, *get_format_spec("nifti").suffixes):
-            by_name = {
+            mask_candidates = {
                 strip_media_suffix(path).lower(): path for path in files if path.name.lower().endswith(suffix)
-            } | by_name
+            } | mask_candidates
     names = {path: strip_media_suffix(path).lower() for path in sorted(clips, key=lambda path: natural_key(path.name))}
     masks_by_clip = {
-        path: [by_name[name + suffix] for suffix in _ALL_MASK_SUFFIXES if name + suffix in by_name]
+        path: [mask_candidates[name + suffix] for suffix in _ALL_MASK_SUFFIXES if name + suffix in mask_candidates]
         for path, name in names.items()
     }
     masks = {path for mask_paths in masks_by_clip.values() for path in mask_paths}

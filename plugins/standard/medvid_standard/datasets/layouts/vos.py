@@ -3,6 +3,14 @@
 ``JPEGImages/<case>/*`` with ``Annotations/<case>/*.png``: palette or grey masks, where 0 is background and 255
 unlabelled. Frames without an annotation file are unlabelled. ``ImageSets/{train,val,test}.txt`` (one case per line) fix
 the split.
+
+Unless the settings list the mask values, `_infer_mask_plan` infers the classes from the values in the annotations:
+
+| values | interpretation |
+| --- | --- |
+| 0, 1, 2, with 255 in the same masks | two classes; 255 is unlabelled |
+| 0, 255 | one class |
+| 0, 255, and many greys at the edges of objects | one class; the greys are noise from smoothing or JPEG |
 """
 
 import re
@@ -145,7 +153,10 @@ def read_splits(folder: Path, cases: Sequence[str], case_folder: Path) -> dict[s
 
 
 def _infer_mask_plan(config: VOSConfig, masks: dict[str, tuple[str, ...]], listing: Listing) -> MaskPlan:
-    """Determine classes from the values in all annotations; a case with a damaged one is skipped."""
+    """Infer the classes from the values in all annotations.
+
+    A case with a damaged annotation is removed from ``masks``, and recorded as skipped in ``listing``.
+    """
     values: set[int] = set()
     values_with_ignore: set[int] = set()  # the values of those masks that also contain `mask_ignore`
     manual_cases = [name for name, paths in masks.items() if not are_predicted(paths)]  # predictions store classes
@@ -159,17 +170,28 @@ def _infer_mask_plan(config: VOSConfig, masks: dict[str, tuple[str, ...]], listi
             listing.skipped[name] = str(error)
             del masks[name]
     subject = f"The annotations in {listing.root / 'Annotations'}"
-    if max(values - {_WHITE}, default=0) > _DARK:
-        values = _drop_noise_values(
-            values, [path for name in manual_cases for path in masks.get(name, ()) if path], subject, config
-        )
-    if masks and masks.keys() <= {*manual_cases} and not values - {0}:
+    has_grey_values = max(values - {_WHITE}, default=0) > _DARK
+    if has_grey_values:
+        manual_paths = [path for name in manual_cases for path in masks.get(name, ()) if path]
+        values = _drop_noise_values(values, manual_paths, subject, config)
+    are_all_manual = masks.keys() <= {*manual_cases}
+    if masks and are_all_manual and values <= {0}:
         raise DataError(f"{subject} are all background. Check that they are the masks.")
+    return _plan_classes(config, values, values_with_ignore, subject)
+
+
+def _plan_classes(config: VOSConfig, values: set[int], values_with_ignore: set[int], subject: str) -> MaskPlan:
+    """Assign a class to each mask value, after deciding whether ``mask_ignore`` is a class or means unlabelled.
+
+    ``values_with_ignore`` occur in one mask together with ``mask_ignore``. ``subject`` begins the error messages.
+    """
     classes = tuple(config.classes)
     objects = sorted(values - {0, config.mask_ignore})
     # `mask_ignore` clearly means unlabelled only if it occurs in one mask together with class indices.
-    if config.mask_ignore in values and not (_are_class_indices(objects) and values_with_ignore & {*objects}):
-        if not objects or config.mask_nonzero or len(classes) == len(objects) + 2:
+    is_clearly_unlabelled = _are_class_indices(objects) and values_with_ignore & {*objects}
+    if config.mask_ignore in values and not is_clearly_unlabelled:
+        has_class_name = len(classes) == len(objects) + 2  # the two further names are for background and for it
+        if not objects or config.mask_nonzero or has_class_name:
             config = replace(config, mask_ignore=-1)
             objects = sorted(values - {0})
         elif len(classes) < 2:
@@ -177,8 +199,7 @@ def _infer_mask_plan(config: VOSConfig, masks: dict[str, tuple[str, ...]], listi
             raise DataError(
                 f"{subject} hold the values {value_list} and {config.mask_ignore}, which normally means unlabelled. "
                 f'Set "dataset.mask_values=[{value_list},{config.mask_ignore}]" if it is a class here, [{value_list}] '
-                "if "
-                "it is not, or dataset.mask_nonzero=true if every non-zero pixel is the one class."
+                "if it is not, or dataset.mask_nonzero=true if every non-zero pixel is the one class."
             )
     if config.mask_nonzero or not objects:
         return make_mask_plan(config)
@@ -241,9 +262,12 @@ def _drop_noise_values(values: set[int], paths: Sequence[str], subject: str, con
         square_counts += np.bincount(raw[1:, 1:][find_flat_blocks(raw)], minlength=_WHITE + 1)
     greys = np.flatnonzero(pixel_counts[1:_WHITE]) + 1
     area_values = greys[4 * square_counts[greys] >= pixel_counts[greys]]
-    are_few = len(greys) <= _MAX_GREY_CLASSES and np.diff([0, *greys, _WHITE]).min() > _MAX_NOISE_DISTANCE
-    are_sharp = max(2, len(greys) - 1) <= len(area_values) <= _DARK and not any(map(is_lossy, paths[:1]))
-    if are_sharp or (len(greys) <= 2 * len(area_values) + 1 and (are_few or _are_class_indices(greys.tolist()))):
+    are_few_and_distinct = len(greys) <= _MAX_GREY_CLASSES and np.diff([0, *greys, _WHITE]).min() > _MAX_NOISE_DISTANCE
+    do_nearly_all_fill_areas = max(2, len(greys) - 1) <= len(area_values) <= _DARK
+    if do_nearly_all_fill_areas and not any(map(is_lossy, paths[:1])):
+        return values
+    do_half_fill_areas = len(greys) <= 2 * len(area_values) + 1
+    if do_half_fill_areas and (are_few_and_distinct or _are_class_indices(greys.tolist())):
         return values
     area_values = area_values[(area_values > _DARK) & (area_values < _WHITE - _DARK)]
     if not len(area_values):
