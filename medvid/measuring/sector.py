@@ -2,7 +2,7 @@
 
 A sector's two straight sides are called its flanks.
 
-`medvid.media.fan` finds only a rectangle, and cannot change, because stored models are cropped with it.
+`medvid.media.fan_estimate` finds only a rectangle, and cannot change, because stored models are cropped with it.
 """
 
 import math

@@ -8,9 +8,11 @@ import itertools
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
-from medvid_core.specs import OutputSpec
+if TYPE_CHECKING:
+    from medvid_core.specs import OutputSpec
+
 
 LESION_METRICS = ("dice-present", "lesions-found", "empty-frames-marked", "false-alarms-a-minute")
 

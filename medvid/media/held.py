@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from medvid.media.files import FileVersion
 from medvid_core.arrays import Array
-from medvid_core.data.cases import Source
+from medvid_core.cases import Source
 from medvid_core.data.readers import iterate_images, split_into_chunks
 
 if TYPE_CHECKING:

@@ -2,12 +2,13 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
-
-import torch
+from typing import TYPE_CHECKING, Any
 
 from medvid.formatting import joined
-from medvid_core.cases import Case, Point, Sample, Source, replace_fields
+from medvid_core.cases import Case, Source, replace_fields
+
+if TYPE_CHECKING:
+    from medvid_core.cases import Point, Sample
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,6 +66,8 @@ class Adaptation:
 
     def locate(self, sample: Sample) -> Sample:
         """Return a sample of the normalised video with ``affine`` and ``source_size`` relative to the original."""
+        import torch
+
         if not self.matrix or "affine" not in sample:
             return sample
         affine = sample["affine"] @ torch.tensor([*self.matrix, (0, 0, 1)], dtype=torch.float32)

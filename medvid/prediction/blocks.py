@@ -1,4 +1,7 @@
-"""Blocks of predicted masks. The pipeline yields a few frames at a time, so that memory does not grow with a video."""
+"""Blocks of predicted masks. The pipeline yields a few frames at a time, so that memory does not grow with a video.
+
+The exported script uses this module without PyTorch, so the methods that need it import their helpers themselves.
+"""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -9,9 +12,7 @@ import numpy as np
 
 from medvid.measuring.mask_quality import Quality
 from medvid.prediction.adaptation import Adaptation
-from medvid.prediction.batching.masks import begin_reducing, upsample_masks
 from medvid.prediction.batching.summary import FrameSummary, is_on_gpu, reduce_maps, summarise_frame
-from medvid.prediction.upsampling import classes_at_source
 from medvid.system.helper_threads import map_on_cores
 from medvid_core.arrays import Array, Integers
 from medvid_core.inference.mask_block import MaskBlock
@@ -37,6 +38,9 @@ class FrameBlock(MaskBlock):
 
     def classes(self, index: int) -> Array:
         """Return the label map of the frame at an index in this block, uint8 [H,W], at the source resolution."""
+        from medvid.prediction.batching.masks import upsample_masks
+        from medvid.prediction.upsampling import classes_at_source
+
         if is_on_gpu(self.probabilities):
             ((masks, _),) = upsample_masks(replace(self, probabilities=self.probabilities[index, None]))
             return np.array(masks[0])
@@ -49,6 +53,8 @@ class FrameBlock(MaskBlock):
 
     def count_masks(self) -> Iterator[tuple[int, Array, Integers]]:
         """Yield each frame's number, label map and class pixel counts [K]. GPU masks are pinned: copy to keep them."""
+        from medvid.prediction.batching.masks import upsample_masks
+
         if is_on_gpu(self.probabilities):
             masks_with_counts = (
                 pair for masks, pixels in upsample_masks(self) for pair in zip(masks, pixels, strict=True)
@@ -68,6 +74,8 @@ class FrameBlock(MaskBlock):
 
     @cached_property
     def _read_reduced(self) -> Callable[[], Iterator[tuple[Array, Array]]]:
+        from medvid.prediction.batching.masks import begin_reducing
+
         return begin_reducing(self.probabilities)
 
     def begin_summary(self) -> FrameBlock:

@@ -10,6 +10,6 @@
 - ``levels`` and ``reading`` normalise the intensity range and the orientation of files, and ``unusable`` warns of input
   that no normalisation can repair.
 
-The script that medvid-deploy exports runs copies of most of these modules without PyTorch. So they read a block's
-probabilities with ``np.asarray``, and whatever they import from the core has a replacement in that script.
+The script that medvid-deploy exports runs unchanged copies of most of these modules without PyTorch. So they read a
+block's probabilities with ``np.asarray``, and they follow the rules for imports in ``medvid_deploy.export.shipping``.
 """

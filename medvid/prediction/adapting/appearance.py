@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 import cv2
 import numpy as np
@@ -10,9 +11,11 @@ from medvid.measuring.sector import ImagingArea, find_imaging_area
 from medvid.media.fan import find_crop
 from medvid_core.arrays import Array, Floats
 from medvid_core.box import Box
-from medvid_core.config.settings import ClipConfig
-from medvid_core.data.cases import Case
+from medvid_core.cases import Case
 from medvid_core.data.readers import iterate_images
+
+if TYPE_CHECKING:
+    from medvid_core.config.settings import ClipConfig
 
 _THUMBNAIL_SIDE = 192
 """The longer side, in pixels, to which frames are reduced."""

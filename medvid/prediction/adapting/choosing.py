@@ -7,6 +7,7 @@ other candidates are tried: no normalisation, flips and rotations, and a smaller
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.adapting.form import wrap_angle
@@ -16,10 +17,12 @@ from medvid.prediction.adapting.quality import estimate_dice, measure_symptoms
 from medvid.prediction.adapting.reading import compose_with_harmonisation, get_reading, harmonise_video
 from medvid.prediction.adapting.timeline import find_timeline, restrict_to_segment
 from medvid.prediction.blocks import FrameBlock
-from medvid.prediction.windows import Windows
-from medvid_core.data.cases import Case
-from medvid_core.models.info import ModelInfo
+from medvid_core.cases import Case
 from medvid_core.tasks import task_of
+
+if TYPE_CHECKING:
+    from medvid.prediction.windows import Windows
+    from medvid_core.models.info import ModelInfo
 
 MIN_DICE_GAIN = 0.02
 """Another candidate must raise the estimated Dice by at least this. It must also meet one of the next two limits."""

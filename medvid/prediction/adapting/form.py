@@ -5,16 +5,19 @@ normalisation.
 import math
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from medvid.measuring.vocabulary import has_laterality
 from medvid.prediction.adapting.appearance import Appearance
-from medvid_core.data.cases import Case
-from medvid_core.models.info import ModelInfo
+from medvid_core.cases import Case
 from medvid_core.models.training_videos import AppearanceStatistics, ValueRange
-from medvid_core.specs import OutputSpec
 from medvid_core.tasks import list_non_mask_outputs
+
+if TYPE_CHECKING:
+    from medvid_core.models.info import ModelInfo
+    from medvid_core.specs import OutputSpec
 
 # Keys of `AppearanceStatistics.spans`.
 EDGES = ("left", "top", "right", "bottom")

@@ -7,6 +7,7 @@ import itertools
 import math
 import statistics
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -19,10 +20,12 @@ from medvid.prediction.adapting.quality import Symptoms, apply_penalties, remove
 from medvid.prediction.adapting.timeline import FLOW_REASON, ShotTimeline, find_timeline
 from medvid.prediction.blocks import FrameBlock
 from medvid_core.arrays import Array, Bools, Floats
-from medvid_core.data.cases import Case
-from medvid_core.models.info import ModelInfo
+from medvid_core.cases import Case
 from medvid_core.models.training_videos import ValueRange
 from medvid_core.tasks import find_mask_output
+
+if TYPE_CHECKING:
+    from medvid_core.models.info import ModelInfo
 
 _UNSURE = "the model is unsure of the outlines"
 _POOR = "the model's masks are poor even in videos like those of its training"

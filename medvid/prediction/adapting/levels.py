@@ -10,9 +10,9 @@ from typing import NamedTuple
 import numpy as np
 
 from medvid.media.files import FileVersion
-from medvid.media.recorded import has_deep_values, read_values
+from medvid.media.recorded import has_deep_values
 from medvid_core.arrays import Array, Floats
-from medvid_core.data.cases import Case, Source
+from medvid_core.cases import Case, Source
 from medvid_core.data.readers import image_size, read_images
 
 _OUTLIER_FRACTION = 0.005
@@ -63,7 +63,11 @@ class Scaling:
 
     def read_values(self, frames: Sequence[int]) -> Floats:
         """Return some frames before they are scaled, [T,H,W,C]."""
-        return read_values(self.source, frames) if self.is_deep else read_images(self.source, frames).astype(float)
+        if not self.is_deep:
+            return read_images(self.source, frames).astype(float)
+        from medvid.media.recorded import read_values  # the exported script has no such reader
+
+        return read_values(self.source, frames)
 
     def choose_frames(self) -> list[int]:
         """Return the frames on which the levels are measured."""

@@ -7,6 +7,7 @@ that shows the patient, such as an ultrasound sector; *lettering* is burnt-in te
 import math
 from dataclasses import dataclass
 from functools import cached_property
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -16,11 +17,13 @@ from medvid.prediction.adapting.appearance import Appearance, choose_spread_fram
 from medvid.prediction.adapting.form import EDGES, FIELDS, TONES, assume_sectors, get_scanner_form, wrap_angle
 from medvid.prediction.adapting.warp import Warp, to_rows
 from medvid_core.arrays import Floats
-from medvid_core.data.cases import Case
-from medvid_core.models.info import ModelInfo
+from medvid_core.cases import Case
 from medvid_core.models.training_videos import AppearanceStatistics
-from medvid_core.specs import OutputSpec
 from medvid_core.tasks import list_non_mask_outputs, task_of
+
+if TYPE_CHECKING:
+    from medvid_core.models.info import ModelInfo
+    from medvid_core.specs import OutputSpec
 
 STRIDE_STEP = "read at the pace of the training videos"
 

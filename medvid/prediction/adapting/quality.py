@@ -17,12 +17,11 @@ import cv2
 import numpy as np
 
 from medvid.prediction.adapting.flicker import FlickerMeter
-from medvid.prediction.batching.masks import read_pixels, write_pixels
 from medvid.prediction.batching.summary import is_on_gpu
 from medvid.prediction.blocks import FrameBlock
 from medvid.system.helper_threads import map_on_cores
 from medvid_core.arrays import Array, Bools, Floats
-from medvid_core.metrics import argmax_classes
+from medvid_core.metrics.pixels import argmax_classes
 from medvid_core.models.training_videos import QualityFit
 
 _MAX_USUAL_FLICKER = 0.1
@@ -74,6 +73,8 @@ def remove_strays(block: FrameBlock, labels: Sequence[int]) -> FrameBlock:
         frames = np.repeat(list(strays), counts)
         rows, columns = np.divmod(np.concatenate(list(strays.values())), maps.shape[-1])
         if on_gpu:
+            from medvid.prediction.batching.masks import read_pixels, write_pixels  # it imports torch
+
             values = _erase_class(read_pixels(maps, (frames, rows, columns)), label)
             write_pixels(maps, (frames, rows, columns), values)
         else:

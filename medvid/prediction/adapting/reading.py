@@ -19,11 +19,11 @@ Fine-tuning keeps the orientation of its initial weights. A video whose sector c
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from medvid.media.recorded import Pose, find_pose, has_deep_values
+from medvid.media.recorded import find_pose, has_deep_values
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.adapting.levels import Scaling, scale_video
 from medvid.prediction.adapting.warp import Warp, to_rows
@@ -31,8 +31,11 @@ from medvid_core.arrays import Floats
 from medvid_core.cases import Case
 from medvid_core.data.readers import image_size
 from medvid_core.errors import DataError
-from medvid_core.models.info import ModelInfo
 from medvid_core.models.training_videos import StorageStatistics, TrainingStatistics
+
+if TYPE_CHECKING:
+    from medvid.media.recorded import Pose
+    from medvid_core.models.info import ModelInfo
 
 _TURNS = np.array([np.diag([x, y])[::order] for order in (1, -1) for y in (1.0, -1.0) for x in (1.0, -1.0)])
 """The eight orientations of a frame, as maps of (x, y). The first changes nothing."""

@@ -13,7 +13,7 @@ import weakref
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import cv2
 import numpy as np
@@ -25,9 +25,11 @@ from medvid.prediction.adapting.levels import scale_video
 from medvid.prediction.adapting.reading import get_reading
 from medvid.system.helper_threads import map_on_cores
 from medvid_core.arrays import Array, Bools
-from medvid_core.data.cases import Case, Source
+from medvid_core.cases import Case, Source
 from medvid_core.data.readers import read_images, read_stream
-from medvid_core.models.info import ModelInfo
+
+if TYPE_CHECKING:
+    from medvid_core.models.info import ModelInfo
 
 FLOW_REASON = "the picture shows colour, such as Doppler flow, and the model knows only grey videos"
 FLOW_WARNING = f"The answer may be wrong, because {FLOW_REASON}."

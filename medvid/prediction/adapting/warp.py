@@ -3,14 +3,18 @@
 import functools
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 import cv2
 import numpy as np
 
 from medvid.system.helper_threads import map_on_cores
 from medvid_core.arrays import Array, Floats
-from medvid_core.data.cases import UNLABELLED, Case, Point, Source
-from medvid_core.data.readers import iterate_images, read_masks, read_stream
+from medvid_core.cases import UNLABELLED, Case, Source
+from medvid_core.data.readers import iterate_images, read_stream
+
+if TYPE_CHECKING:
+    from medvid_core.cases import Point
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -102,6 +106,8 @@ def _fill_outline(outline: tuple[Point, ...], size: tuple[int, int]) -> Array:
 
 def read_moved_masks(source: Source, frames: Sequence[int]) -> Array:
     """Read the masks from `Warp.move_case`. Uncovered pixels are background, unless the whole frame is unlabelled."""
+    from medvid_core.data.readers import read_masks  # the exported script has no such reader
+
     original, warp = source.options
     moved = []
     for mask in read_masks(original, frames, warp.source_size):

@@ -9,7 +9,7 @@ import cv2
 import numpy as np
 
 from medvid_core.arrays import Array
-from medvid_core.metrics import argmax_classes
+from medvid_core.metrics.pixels import argmax_classes
 
 _FLICKER_GRID_SIDE = 24
 """To find flicker, masks are shrunk to this size and blurred, so that a thin one that moves does not jump."""

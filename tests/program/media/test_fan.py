@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from PIL import Image, ImageDraw
 
-from medvid.media import fan
-from medvid.media.fan import estimate_sector_box, fan_box, find_crop
+from medvid.media.fan import fan_box, find_crop
+from medvid.media.fan_estimate import compute_bounding_box, estimate_sector_box
 from medvid.prediction.blocks import FrameBlock
 from medvid.settings.composition import resolve_config
 from medvid_core.box import Box
@@ -61,7 +61,7 @@ def scanned(inside: np.ndarray, frames=6, letters=True, still=False, logo=True, 
 
 def close(found: Box, true: np.ndarray, within=6) -> bool:
     """Whether a rectangle holds a sector, all but a pixel or two of its tips, and little else."""
-    box = fan.compute_bounding_box(true)
+    box = compute_bounding_box(true)
     ends = [(found.top, box.top), (found.left, box.left)]
     ends += [(found.top + found.height, box.top + box.height), (found.left + found.width, box.left + box.width)]
     return all(abs(one - other) <= within for one, other in ends)

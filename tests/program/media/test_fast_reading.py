@@ -10,7 +10,7 @@ from PIL import Image
 from scipy import ndimage
 from torchvision.transforms import v2
 
-from medvid.media import containers, cursors, fan, held, video
+from medvid.media import containers, cursors, fan_estimate, held, video
 from medvid.media import frames as frame_files
 from medvid_core.box import Box
 from medvid_core.data import transforms
@@ -154,7 +154,7 @@ def test_solid_parts_are_those_of_scipy(size, share):
     small, large = (np.hypot(*np.ogrid[-r : r + 1, -r : r + 1]) <= r for r in (gap, thin))
     filled = ndimage.binary_fill_holes(ndimage.binary_closing(np.pad(found, gap), small)[gap:-gap, gap:-gap])
     expected = ndimage.binary_opening(np.pad(filled, thin, mode="edge"), large)[thin:-thin, thin:-thin]
-    assert np.array_equal(fan.keep_solid_regions(found, size), expected)
+    assert np.array_equal(fan_estimate.keep_solid_regions(found, size), expected)
 
 
 @pytest.mark.parametrize("dtype", [np.uint8, np.uint16])

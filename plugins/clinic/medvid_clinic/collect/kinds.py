@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import cv2
 import numpy as np
 
-from medvid.media.fan import segment_sector
+from medvid.media.fan_estimate import segment_sector
 from medvid_core.arrays import Array
 from medvid_standard.formats import M_MODE, RENDERING, SPECTRAL, mode, mode_bits, parse_numbers
 

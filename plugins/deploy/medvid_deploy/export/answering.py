@@ -17,6 +17,7 @@ from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.adapting.choosing import Preview, adapt_video
 from medvid.prediction.adapting.judging import MaskJudge
 from medvid.prediction.blocks import FrameBlock
+from medvid_core.arrays import Array
 from medvid_core.box import Box
 from medvid_core.models.training_videos import (
     AppearanceStatistics,
@@ -26,15 +27,7 @@ from medvid_core.models.training_videos import (
     ValueRange,
 )
 from medvid_deploy.export.predict import ASPECT, FRAME_POSITIONS, Answers, classes, sample_frames
-from medvid_deploy.export.stand_ins import (
-    Array,
-    Case,
-    Source,
-    find_crop,
-    find_mask_output,
-    list_non_mask_outputs,
-    read_images,
-)
+from medvid_deploy.export.stand_ins import Case, Source, find_crop, find_mask_output, list_non_mask_outputs, read_images
 
 
 def answer(model: Any, data: Mapping[str, Array], read: Callable[[list[int]], Array], overlap: int) -> Answers:

@@ -1,39 +1,22 @@
 """Lightweight replacements for medvid's readers and tasks, used inside an export's archive (see ``shipping.py``).
 
+There, an import from any of the `REPLACED_MODULES` of ``importer.py`` gets its names from this module.
+
 A video is a plain array here, without a header or a pixel size. Each name behaves like the same name in medvid.
 """
 
 import importlib
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 
+from medvid_core.arrays import Array
 from medvid_deploy.export.predict import resize
 
-__all__ = [
-    "Array",
-    "Case",
-    "DataError",
-    "Source",
-    "find_crop",
-    "find_mask_output",
-    "find_pose",
-    "has_deep_values",
-    "image_size",
-    "iterate_images",
-    "list_non_mask_outputs",
-    "map_on_cores",
-    "read_images",
-    "read_stream",
-    "resize_frames",
-    "split_into_chunks",
-    "task_of",
-]
-
-Array = np.ndarray[Any, Any]
-DataError = ValueError
+UNLABELLED = 255
+replace_fields = replace
 map_on_cores = map
 
 
@@ -77,9 +60,9 @@ def read_stream(source: Source, frames: Sequence[int]) -> Array:
     return values[:, None] if source.kind == "mask" else values
 
 
-def split_into_chunks(source: Source, frames: Sequence[int], most: int = 16) -> Iterator[Sequence[int]]:
+def split_into_chunks(source: Source, frames: Sequence[int], max_frames: int = 16) -> Iterator[Sequence[int]]:
     """Yield the frame indices in chunks of limited length."""
-    return (frames[first : first + most] for first in range(0, len(frames), most))
+    return (frames[first : first + max_frames] for first in range(0, len(frames), max_frames))
 
 
 def iterate_images(source: Source, frames: Sequence[int]) -> Iterator[tuple[list[int], Array]]:
@@ -98,13 +81,13 @@ def resize_frames(frames: Array, size: tuple[int, int]) -> Array:
     return resize(frames.transpose(0, 3, 1, 2), size).astype(np.uint8)
 
 
-def find_crop(video: Any, clip: Any) -> Any:
+def find_crop(case: Any, clip: Any) -> Any:
     """Return the box around the estimated sector; None if the model does not crop."""
     if clip.fan_crop == "none":
         return None
-    from medvid.media.fan import fan_box  # only these models need SciPy
+    from medvid.media.fan_estimate import estimate_fan_box  # only these models need SciPy
 
-    return fan_box(video, "estimate")
+    return estimate_fan_box(case)
 
 
 def find_pose(video: Case) -> None:

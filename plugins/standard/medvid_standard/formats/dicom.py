@@ -23,7 +23,7 @@ import numpy as np
 from medvid.audience import for_commands
 from medvid.cohort.file_cache import SerialisableCineInfo, compute_cached
 from medvid.cohort.pseudonyms import key_fingerprint
-from medvid.media.fan import choose_sample_frames
+from medvid.media.fan_estimate import choose_sample_frames
 from medvid.media.files import MAX_DEFLATE_RATIO, FileVersion, check_limits, check_range, hash_sampled_blocks
 from medvid_core.arrays import Array
 from medvid_core.data.readers.info import CineInfo, group_positions_by_frame, stack_images

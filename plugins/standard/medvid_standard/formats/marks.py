@@ -14,7 +14,7 @@ import numpy as np
 import scipy
 from PIL import Image, ImageDraw
 
-from medvid.media.fan import iterate_components, keep_solid_regions
+from medvid.media.fan_estimate import iterate_components, keep_solid_regions
 from medvid_core.arrays import Array, Bools
 from medvid_core.box import Box
 from medvid_core.errors import DataError
