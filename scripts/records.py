@@ -156,8 +156,11 @@ BLANKED = (
 )
 """The same in running text: a pattern, and what replaces it."""
 
-SALTED = re.compile(r"(?:(?<=recording: )|(?<=patient: )|(?<=study: )|(?<=aliases: ))[0-9a-f]{32}\b")
-"""Identities, which every run hashes with a new salt. They are numbered, which still shows those that are equal."""
+SALTED = (
+    re.compile(r"(?:(?<=recording: )|(?<=patient: )|(?<=study: )|(?<=aliases: ))[0-9a-f]{32}\b"),
+    re.compile(r"\b[0-9a-f]{12}(?:,[0-9a-f]{12})+\b"),  # of a case's annotations and files
+)
+"""The hashes that every run salts anew. They are numbered, which still shows those that are equal."""
 
 
 def write_video(name: str, masks: list[np.ndarray], seed: int) -> None:
@@ -325,8 +328,15 @@ def normalise(text: str, folder: Path) -> str:
     """Return a text without what differs between two runs of the same code."""
     for pattern, replacement in BLANKED:
         text = re.sub(pattern, replacement, text)
-    identities = list(dict.fromkeys(SALTED.findall(text)))
-    return SALTED.sub(lambda found: str(identities.index(found[0])), text).replace(str(folder), "FOLDER")
+    for pattern in SALTED:
+        text = number_matches(pattern, text)
+    return text.replace(str(folder), "FOLDER")
+
+
+def number_matches(pattern: re.Pattern[str], text: str) -> str:
+    """Replace each match by its index among the distinct matches."""
+    distinct_matches = list(dict.fromkeys(pattern.findall(text)))
+    return pattern.sub(lambda match: str(distinct_matches.index(match[0])), text)
 
 
 def keep(folder: Path, record: Path) -> None:
