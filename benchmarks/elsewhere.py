@@ -32,6 +32,7 @@ import medvid
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import read_case_masks, read_images
+from medvid_core.models.build import update_model_info
 from medvid_core.models.training_videos import TrainingStatistics
 
 MODELS = ("vivim", "medivista-sam")
@@ -73,7 +74,7 @@ def score_cases(predictor: medvid.Predictor, cases: Sequence[Case], change: str)
 def compare_times(predictor: medvid.Predictor, cases: Sequence[Case]) -> float:
     """Return the CPU time for familiar videos, over that of the same network in a model file without a form."""
     plain = copy.copy(predictor.model)
-    plain.medvid = replace(predictor.info, form=TrainingStatistics())
+    update_model_info(plain, form=TrainingStatistics())
     both, seconds = (predictor, replace(predictor, model=plain)), [0.0, 0.0]
     for number, case in enumerate([cases[0], *cases]):
         file, is_folder = Path(case.streams["video"].paths[0]), case.streams["video"].reader == "frames"

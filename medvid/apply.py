@@ -75,7 +75,7 @@ from medvid_core.errors import ReportError
 from medvid_core.io.files import sha256
 from medvid_core.io.json import write_json
 from medvid_core.io.tables import read_rows, write_rows
-from medvid_core.models.build import get_model_info
+from medvid_core.models.build import get_model_info, update_model_info
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import Observers, guard_report, registry
 from medvid_core.remarks import Remark, make_remarks
@@ -425,7 +425,7 @@ def _read_prompts(videos: Videos, file: Path | str) -> Mapping[str, Prompts]:
 def check_positions(predictor: Predictor, cases: Sequence[Case], windows: Windows) -> None:
     """Warn if predictions depend on a frame's position in its window, unless training has already tested that."""
     if predictor.info.depends_on_position is None and depends_on_position(predictor.abilities, cases, windows):
-        predictor.model.medvid = replace(predictor.info, depends_on_position=True)  # type: ignore[assignment]
+        update_model_info(predictor.model, depends_on_position=True)
         predictor.say("caution", [POSITION_WARNING])
 
 

@@ -35,6 +35,7 @@ from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, join_truncated
 from medvid_core.inference.running import Answers
 from medvid_core.measurements import Measurements, Value
+from medvid_core.models.build import set_model_info
 from medvid_core.models.info import ModelInfo
 from medvid_core.models.training_videos import TrainingStatistics
 from medvid_core.runtime.processes import create_waiting_group, gather_results
@@ -71,9 +72,11 @@ class MeasuredAnswers(Answers):
         joined: the ids of the cases that represent a whole study, with values from several views.
     """
 
+    medvid: ModelInfo
+
     def __init__(self, info: ModelInfo, values: Mapping[str, Mapping[str, Value]], joined: Collection[str]) -> None:
         super().__init__()
-        self.medvid = info
+        set_model_info(self, info)
         self.values = values
         self.joined = joined
 

@@ -31,7 +31,7 @@ from medvid_core.data.cases import UNLABELLED
 from medvid_core.errors import DataError
 from medvid_core.evaluation.scoring import score_cases
 from medvid_core.metrics import CaseMetric, Metric, ScoredFrames
-from medvid_core.models.build import get_model_info
+from medvid_core.models.build import update_model_info
 
 _MIN_KEPT_FRACTION = 0.95
 """At least this fraction of the validation lesions that the network detects must pass the threshold."""
@@ -111,7 +111,7 @@ def _fit_level(session: Session, threshold: float) -> dict[str, float]:
     if not (threshold and videos):
         return {}
     network = copy.copy(session.network)
-    network.medvid = replace(get_model_info(network), lesions={"threshold": threshold})  # type: ignore[assignment]
+    update_model_info(network, lesions={"threshold": threshold})
     outputs = (session.scorer.masks,) if session.scorer.masks else ()
     dice, false_components, with_lesions = _sum_curves(session, [LevelCurves(outputs)], videos, network, count=3)
     if not with_lesions[0]:  # nothing shows what a level would cost

@@ -4,7 +4,7 @@ The probe is a ridge regression, because a head that is trained by gradient desc
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import compress
 from typing import Any, cast
 
@@ -25,7 +25,7 @@ from medvid_core.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.inference.scored_cases import make_scored_case
 from medvid_core.metrics import ScoredCase
-from medvid_core.models.build import get_model_info
+from medvid_core.models.build import update_model_info
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
@@ -97,8 +97,7 @@ def fit_probe(probe: LinearProbe, session: Session) -> HeldOutPredictions:
         if not network_weight:
             constants += compress(Withheld.list_value_names(output), fit.are_constant)
         session.note(f"{output.name}: {description}; {verdict}", "detail")
-    network: Any = session.network
-    network.medvid = replace(get_model_info(network), constants=tuple(constants))
+    update_model_info(session.network, constants=tuple(constants))
     session.run.update(
         caveat="" if probe.uses_network else PROBE_ALONE, fitted_on_validation=refits, motion_shares=motion_weights
     )

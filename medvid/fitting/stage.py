@@ -36,7 +36,7 @@ from medvid_core.cases import UNLABELLED, Case, Sample
 from medvid_core.data.loader import ClipPlan, load_sample
 from medvid_core.data.sampling import list_labelled_frames
 from medvid_core.errors import DataError
-from medvid_core.models.build import get_model_info
+from medvid_core.models.build import update_model_info
 from medvid_core.runtime.transfers import send
 
 _DEFAULT_STEPS = 600
@@ -65,7 +65,7 @@ def fit_temporal_stage(stage: TemporalStage, session: Session) -> None:
     with session.stop.waiting():
         stage.load_state_dict(session.accelerator.gather_objects(fitted.cpu().state_dict())[0])
     if session.info.lesions and not before.equal(nn.utils.parameters_to_vector(stage.parameters())):
-        session.network.medvid = replace(get_model_info(session.network), lesions={})  # type: ignore[assignment]
+        update_model_info(session.network, lesions={})
         session.note(
             "the threshold of lesions in --weights was for the earlier stage: train.lesion_threshold applies, where "
             "null fits a new one, and 0 keeps every lesion"

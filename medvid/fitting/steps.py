@@ -24,7 +24,7 @@ from medvid.fitting.stage import fit_temporal_stage
 from medvid.fitting.thresholds import fit_thresholds
 from medvid.fitting.training_statistics import describe_training
 from medvid.settings.origins import COMMAND_LINE
-from medvid_core.models.build import get_model_info
+from medvid_core.models.build import get_model_info, update_model_info
 from medvid_core.specs import PoolingSpec, resolve
 
 
@@ -99,7 +99,7 @@ def run_fitting_steps(session: Session, cache: OutputCache) -> None:
         elif held_out or not _keep_inherited(
             session, step, get_model_info(network)
         ):  # held-out predictions imply a new fit
-            network.medvid = replace(get_model_info(network), **step.fit(session, held_out))
+            update_model_info(network, **step.fit(session, held_out))
 
 
 def _keep_inherited(session: Session, step: FittingStep, holder: object) -> bool:

@@ -4,12 +4,12 @@ import copy
 import itertools
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 from torch import Tensor, nn
 
-from medvid_core.models.build import get_model_info
+from medvid_core.models.build import update_model_info
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import PoolingSpec
 from medvid_core.tasks import task_of
@@ -113,5 +113,5 @@ def correct_for_class_weights(info: ModelInfo, predicted: Mapping[str, Tensor]) 
 def without_calibration(model: nn.Module) -> nn.Module:
     """Return the model without its calibration and its correction for class weights; the parameters are shared."""
     model_copy = copy.copy(model)
-    model_copy.medvid = replace(get_model_info(model), calibration=(), class_weights={})  # type: ignore[assignment]
+    update_model_info(model_copy, calibration=(), class_weights={})
     return model_copy

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from medvid_core.errors import CheckpointError
-from medvid_core.models.build import get_model_info
+from medvid_core.models.build import get_model_info, set_model_info
 from medvid_core.models.info import TRAINING_FIELDS, ModelInfo
 from medvid_core.tasks.scored_case import LOCATION_SUFFIX
 
@@ -29,10 +29,12 @@ class Ensemble(nn.ModuleList):
         CheckpointError: they differ in their outputs, clip settings or initial weights.
     """
 
+    medvid: ModelInfo
+
     def __init__(self, models: Sequence[nn.Module], names: Sequence[object] = ()) -> None:
         super().__init__(models)
         infos = [get_model_info(model) for model in models]
-        self.medvid = _merge_infos(infos)
+        set_model_info(self, _merge_infos(infos))
         expected = _list_required_matches(self.medvid, self.medvid.weights)
         for index, info in enumerate(infos):
             for key, value in _list_required_matches(info, self.medvid.weights).items():
@@ -46,7 +48,7 @@ class Ensemble(nn.ModuleList):
     def __copy__(self) -> Ensemble:
         """Return an ensemble that shares the weights, but whose `ModelInfo` can be replaced independently."""
         other = Ensemble([copy.copy(model) for model in self])
-        other.medvid = self.medvid
+        set_model_info(other, self.medvid)
         other.training = self.training
         return other
 

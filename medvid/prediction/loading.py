@@ -19,7 +19,7 @@ from medvid.runs.weights import read_initial_weights
 from medvid.system.hashes import hash_value
 from medvid_core.errors import CheckpointError
 from medvid_core.io import checkpoint
-from medvid_core.models.build import MODEL_FILE, find_model_file, get_model_info, load_model
+from medvid_core.models.build import MODEL_FILE, find_model_file, get_model_info, load_model, update_model_info
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
@@ -118,7 +118,7 @@ def _attach_agreement(loaded: LoadedModel) -> LoadedModel:
     """Add to the model's `ModelInfo` how well its measurements agreed with manual masks in earlier evaluations."""
     runs = [StoredRun.of_model(file) for file in loaded.files or [loaded.file] if file.name == MODEL_FILE]
     agreement = collect_agreement(loaded.model, runs, loaded.home)
-    loaded.model.medvid = replace(get_model_info(loaded.model), agreement=agreement)  # type: ignore[assignment]
+    update_model_info(loaded.model, agreement=agreement)
     return loaded
 
 

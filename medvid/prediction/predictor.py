@@ -79,7 +79,7 @@ from medvid_core.data.cases import Array, Batch, Case
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.inference.scored_cases import make_scored_case
 from medvid_core.metrics.base import Integers
-from medvid_core.models.build import get_model_info
+from medvid_core.models.build import get_model_info, update_model_info
 from medvid_core.models.info import ModelInfo
 from medvid_core.remarks import Note, Remark, make_remarks
 from medvid_core.runs.stored import StoredRun
@@ -321,7 +321,7 @@ class Predictor:
     def unchecked(self) -> Predictor:
         """Return a predictor with the same weights that withholds no value for its bias, so that it can be scored."""
         model = copy.copy(self.model)
-        model.medvid = replace(self.info, agreement={})  # type: ignore[assignment]
+        update_model_info(model, agreement={})
         return self._with_model(model)
 
     def _with_model(self, model: nn.Module) -> Predictor:
@@ -446,7 +446,7 @@ class Predictor:
             raise ConfigError(f"This model's preprocessor crops the videos itself. Leave {FAN_CROP_KEY} out.")
         other = self._with_model(copy.copy(self.model))
         for model in (other.model, *other.members):
-            model.medvid = replace(get_model_info(model), **changes)  # type: ignore[assignment]
+            update_model_info(model, **changes)
         return other
 
     def answers(self, case: Case, windows: Windows, outputs: Sequence[OutputSpec] = ()) -> dict[str, Tensor]:

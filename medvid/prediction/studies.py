@@ -16,7 +16,7 @@ from medvid.settings.parsing import parse_overrides
 from medvid_core.config.sections import build_section
 from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError, did_you_mean, join_truncated
-from medvid_core.models.build import get_model_info
+from medvid_core.models.build import get_model_info, update_model_info
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec, PoolingSpec
@@ -133,7 +133,7 @@ def use_pooling(model: nn.Module, cases: Sequence[Case], settings: Sequence[str]
     modules = (model, *model) if isinstance(model, Ensemble) else (model,)
     for module in modules:
         module_pooling = {**get_model_info(module).pooling, **pooling} if needs_fit else pooling  # each keeps its fit
-        module.medvid = replace(get_model_info(module), pooling=module_pooling)
+        update_model_info(module, pooling=module_pooling)
     return pooling
 
 

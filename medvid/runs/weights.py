@@ -64,12 +64,14 @@ def record_normalisation(model: nn.Module, mean: tuple[float, ...], std: tuple[f
         mean: the mean of each channel, for images scaled to [0, 1].
         std: the standard deviation of each channel, for the same images.
     """
+    from medvid_core.models.build import update_model_info  # it imports torch, which this module does not
+
     info = getattr(model, "medvid", None)
     if not isinstance(info, ModelInfo):
         return
     default_clip = info.spec.clip
     if (info.clip.mean, info.clip.std) == (default_clip.mean, default_clip.std):
-        model.medvid = replace(info, clip=replace(info.clip, mean=mean, std=std))  # type: ignore[assignment]
+        update_model_info(model, clip=replace(info.clip, mean=mean, std=std))
 
 
 def list_prefixes(keys: Iterable[str], min_keys: int) -> list[str]:

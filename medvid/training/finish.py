@@ -48,7 +48,7 @@ from medvid_core.errors import ConfigError, MedvidError, shell_quote
 from medvid_core.evaluation.scoring import CaseRow, score_cases
 from medvid_core.inference.running import Answers
 from medvid_core.io import checkpoint
-from medvid_core.models.build import build_model, get_model_info, write_model
+from medvid_core.models.build import build_model, get_model_info, update_model_info, write_model
 from medvid_core.plugins import Observers
 from medvid_core.runs.stored import StoredRun
 from medvid_core.tasks import drop_unneeded_masks
@@ -257,7 +257,7 @@ def _check_position_dependence(session: Session, cases: Sequence[Case]) -> None:
         )
         is_position_dependent = session.accelerator.gather_objects(is_position_dependent)[0]
     if is_position_dependent is not None:
-        network.medvid = replace(get_model_info(network), depends_on_position=is_position_dependent)  # type: ignore[assignment]
+        update_model_info(network, depends_on_position=is_position_dependent)
 
 
 def _build_untrained_network(session: Session) -> nn.Module:
@@ -330,10 +330,9 @@ def _write_results(fitted: FittedModel, results: FinalScores, observers: Observe
     session = fitted.session
     run = session.run
     write_tables(run.directory, results.rows, session.scorer.outputs)
-    info = replace(get_model_info(session.network), training_summary=_summarise_training(session, results).to_dict())
+    update_model_info(session.network, training_summary=_summarise_training(session, results).to_dict())
     if agreement := measure_agreement([StoredRun(run.directory)]):
-        info = replace(info, agreement=agreement)
-    session.network.medvid = info  # type: ignore[assignment]
+        update_model_info(session.network, agreement=agreement)
     _save_model(session)
     can_prepare = session.prepared and session.accelerator.num_processes == 1  # all processes would have to take part
     scored = Scored(
@@ -361,10 +360,9 @@ def _write_results(fitted: FittedModel, results: FinalScores, observers: Observe
 
 def _update_training_summary(session: Session, results: FinalScores) -> None:
     """Rewrite the model file if the report's analyses found a stronger baseline, such as the site, or a bias."""
-    info = get_model_info(session.network)
     summary = _summarise_training(session, results).to_dict()
-    if summary != info.training_summary:
-        session.network.medvid = replace(info, training_summary=summary)  # type: ignore[assignment]
+    if summary != get_model_info(session.network).training_summary:
+        update_model_info(session.network, training_summary=summary)
         _save_model(session)
 
 

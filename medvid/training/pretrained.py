@@ -42,6 +42,7 @@ from medvid_core.models.build import (
     import_weights,
     load_model,
     read_model_info,
+    set_model_info,
 )
 from medvid_core.models.info import INFERENCE_FLAG_FIELDS, ModelInfo
 from medvid_core.optional_methods import find_optional_methods
@@ -72,13 +73,11 @@ def build_initial_network(setup: RunSetup, info: ModelInfo) -> tuple[nn.Module, 
     origin = origin or (OWN_WEIGHTS if is_custom_name(info.name) else "")
     if not info.weights and origin not in ("", RANDOM):  # no model card describes them
         info = dataclasses.replace(info, weights=describe_weights_by_name(origin))
-        model.medvid = info  # type: ignore[assignment]
     will_train = config.train.max_steps != 0 or must_refit(resolved, import_report)
     if will_train and setup.weights and header.get("model"):
         stored = read_model_info(setup.weights, header)
         if config.train.lesions is None and (lesions := _map_lesion_classes(info, stored)):
             info = _add_lesions(info, lesions)
-            model.medvid = info  # type: ignore[assignment]
             if isinstance(import_report, TransferReport):
                 import_report = dataclasses.replace(import_report, lesions=stored.lesions)
     elif setup.weights and header.get("model"):
@@ -89,11 +88,11 @@ def build_initial_network(setup: RunSetup, info: ModelInfo) -> tuple[nn.Module, 
                 "stage would show it single frames. Leave out train.max_steps=0, so that it learns from these."
             )
         info = _inherit_fits(info, stored, resolved)
-        model.medvid = info  # type: ignore[assignment]
         fit_labels = {"alarms": "alarm thresholds", "calibration": "calibration", "lesions": "threshold of lesions"}
         lost = tuple(label for name, label in fit_labels.items() if getattr(stored, name) and not getattr(info, name))
         if isinstance(import_report, TransferReport):
             import_report = dataclasses.replace(import_report, lost_fits=lost)
+    set_model_info(model, info)
     return model, info, import_report
 
 

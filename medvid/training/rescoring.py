@@ -37,7 +37,7 @@ from medvid.training.setup import assemble_session, build_learner
 from medvid.training.weights import PlanAndWeights
 from medvid_core.errors import StoppedError
 from medvid_core.io.files import write_text
-from medvid_core.models.build import get_model_info, load_model
+from medvid_core.models.build import get_model_info, load_model, update_model_info
 from medvid_core.plugins import Observers
 from medvid_core.runs.record import Run
 from medvid_core.runs.stored import StoredRun
@@ -154,7 +154,7 @@ def _complete_model(session: Session) -> None:
     if describe_in_sample_thresholds(session.scorer.metrics, session.scorer.others, alarms, session.reported_split):
         new_thresholds = choose_thresholds(session, session.network, {}, "alarm thresholds")["alarms"]
         alarms = {**alarms, **{name: {**levels, **alarms.get(name, {})} for name, levels in new_thresholds.items()}}
-    session.network.medvid = replace(info, overlap=session.config.clip.overlap, alarms=alarms)  # type: ignore[assignment]
+    update_model_info(session.network, overlap=session.config.clip.overlap, alarms=alarms)
 
 
 def _replace_results(fitted: FittedModel, results: FinalScores, is_main: bool) -> None:

@@ -100,7 +100,7 @@ def derive_model(base_model: nn.Module, info: ModelInfo) -> nn.Module:
 def _attach_info_and_hooks(module: nn.Module, info: ModelInfo) -> nn.Module:
     """Attach the `ModelInfo` to a network, and the hooks that check its inputs and outputs."""
     vars(module)["medvid_layers"] = _describe_layers(module)
-    module.medvid = info  # type: ignore[assignment]  # plain data on a module
+    set_model_info(module, info)
     module.register_forward_pre_hook(InputHook(info), prepend=True)  # the network's own hooks may convert the video
     module.register_forward_hook(OutputHook(info.name, info.outputs))
     return module
@@ -187,6 +187,16 @@ def get_model_info(model: nn.Module) -> ModelInfo:
             "Train it with medvid.train(module, data), or on medvid.clips(data, module); or offer it in a plugin."
         )
     raise CheckpointError(f"A {type(model).__name__} is not a model. Give load_model(run) or predictor.model.")
+
+
+def set_model_info(model: nn.Module, info: ModelInfo) -> None:
+    """Attach a `ModelInfo` to a model, in place of any that it has."""
+    model.medvid = info  # type: ignore[assignment]  # plain data on a module
+
+
+def update_model_info(model: nn.Module, **fields: Any) -> None:
+    """Replace fields of a model's `ModelInfo`. Copies of the model keep theirs, even those that share its weights."""
+    set_model_info(model, dataclasses.replace(get_model_info(model), **fields))
 
 
 @dataclass(frozen=True)
@@ -381,7 +391,7 @@ def load_model(run_or_file: os.PathLike[str] | str) -> nn.Module:
     if base is not None and base_path is not None:
         stored_description = get_model_info(model)
         import_weights(model, base_path, base.source)
-        model.medvid = stored_description  # type: ignore[assignment]  # an importer may set another normalisation
+        set_model_info(model, stored_description)  # an importer may set another normalisation
         imported_state = model.state_dict()
         tensors |= {name: imported_state[name] for name in base.entries if name in imported_state}
     # Any submodule may have been compiled, which adds `_orig_mod.` to its keys.
@@ -456,7 +466,7 @@ def _import_before_change(model: nn.Module, path: Path | str, source: str) -> Im
     report = import_weights(base_model, path, source)
     derived_model = derive_model(base_model, info)
     model.load_state_dict(derived_model.state_dict())
-    model.medvid = derived_model.medvid
+    set_model_info(model, get_model_info(derived_model))
     return report
 
 

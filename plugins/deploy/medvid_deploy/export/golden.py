@@ -18,6 +18,7 @@ from medvid_core.data.cases import Case, Source
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.readers import read_images, read_stream
 from medvid_core.metrics import WEIGHTED_SUFFIX
+from medvid_core.models.build import update_model_info
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import find_mask_output
@@ -101,7 +102,7 @@ def compute_reference_outputs(model: nn.Module | Predictor, case: Case, overlap:
     """
     predictor = load_cpu_predictor(model)
     with_all_lesions = copy.copy(predictor.model)
-    with_all_lesions.medvid = replace(predictor.info, lesions={})  # type: ignore[assignment]
+    update_model_info(with_all_lesions, lesions={})
     predictor = replace(predictor, model=with_all_lesions)
     info = predictor.info
     clip = info.clip_config(fan_crop="none", overlap=0 if has_temporal_stage(predictor) else overlap, adapt=False)
