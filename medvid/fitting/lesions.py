@@ -47,7 +47,7 @@ def fit_lesion_threshold(session: Session, held_out: HeldOutPredictions) -> dict
     output = session.scorer.masks
     if output is None or not output.lesions:
         return {}
-    inherited = session.run.record.get("earlier_lesions", {})
+    inherited = session.fitting.earlier_lesions
     had_empty_frames = session.info.lesions.get("had_empty_frames")
     if had_empty_frames is None:
         contents = CaseContent.scan_cases(session.data.list_used("train"), [output])
@@ -95,7 +95,7 @@ def _fit_on_validation(session: Session) -> dict[str, float]:
 
 def _keep_inherited(session: Session, detected: Floats) -> dict[str, float]:
     """Return the threshold of the initial weights, if it loses none of the few validation lesions; else 0."""
-    inherited = session.run.record.get("earlier_lesions", {})
+    inherited = session.fitting.earlier_lesions
     reason = f"needs {_MIN_LESIONS} lesions found in validation patients, and there are {detected[0]:.0f}"
     remedy = "Raise split.val, or set train.lesion_threshold"
     if inherited.get("threshold") and np.interp(inherited["threshold"], THRESHOLDS, detected) == detected[0]:

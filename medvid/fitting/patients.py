@@ -56,8 +56,7 @@ def split_patients_into_folds(
 
 def predict_validation(session: Session, model: nn.Module, title: str) -> list[ScoredCase]:
     """Return a model's predictions for the readable validation cases."""
-    damaged = session.run.record.get("damaged", {})
-    cases = [case for case in session.list_cases_to_score("val") if case.case_id not in damaged]
+    cases = [case for case in session.list_cases_to_score("val") if case.case_id not in session.run.damaged]
     try:
         rows = score_and_summarise(session, model, cases, title)[0] if cases else []
     except DataError as error:

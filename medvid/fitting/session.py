@@ -35,6 +35,35 @@ from medvid_core.weights import ImportReport
 
 
 @dataclass(frozen=True, kw_only=True)
+class FittingOptions:
+    """The choices about post-training fits that a run makes when it begins, and keeps when it is resumed.
+
+    Attributes:
+        earlier_lesions: the `ModelInfo.lesions` of the model that is fine-tuned, whose threshold may be kept.
+        must_refit: whether the fits of the initial weights are repeated, even if the run takes no step.
+        keeps_last: whether the last weights are kept, because a fit needs validation cases that have selected none.
+    """
+
+    earlier_lesions: Mapping[str, float]
+    must_refit: bool
+    keeps_last: bool
+
+    @classmethod
+    def from_record(cls, record: Mapping[str, Any]) -> FittingOptions:
+        """Read them from the record of a run."""
+        return cls(
+            earlier_lesions=record.get("earlier_lesions", {}),
+            must_refit=record.get("fits_anew", False),
+            keeps_last=record.get("keeps_last", False),
+        )
+
+    def to_record(self) -> dict[str, Any]:
+        """Return the entries of a run's record, which lists only the options that are set."""
+        entries = {"earlier_lesions": self.earlier_lesions, "fits_anew": self.must_refit, "keeps_last": self.keeps_last}
+        return {key: value for key, value in entries.items() if value}
+
+
+@dataclass(frozen=True, kw_only=True)
 class Session(RunContext):
     """The settings, the data and the network of one training. Each process has a session of its own.
 
@@ -48,6 +77,7 @@ class Session(RunContext):
         items: the clips of one epoch. Each names a training case and, unless that is random, its first frame.
         batches: the batch sampler: which clips this process loads in each step, up to ``batches.last_step``.
         prepared: how whole videos were preprocessed before training, for the run's record.
+        fitting: which post-training fits are repeated or inherited, and whether the last weights are kept.
         network: the PyTorch module as the plugin built it.
         info: what the network predicts and how its clips are made, as the model file will record it.
         clips: the `ClipPlan`, which defines how the frames of a video become the network's input.
@@ -69,6 +99,7 @@ class Session(RunContext):
     items: Sequence[ClipItem]
     batches: RankBatchSampler
     prepared: Mapping[str, Any]
+    fitting: FittingOptions
     network: nn.Module
     info: ModelInfo
     clips: ClipPlan

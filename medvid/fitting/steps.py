@@ -5,6 +5,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from torch import nn
+
+from medvid.cohort.split_data import SplitData
 from medvid.evaluation.output_cache import OutputCache
 from medvid.fitting.calibration import fit_calibration
 from medvid.fitting.class_weights import find_class_weights
@@ -24,6 +27,7 @@ from medvid.fitting.stage import fit_temporal_stage
 from medvid.fitting.thresholds import fit_thresholds
 from medvid.fitting.training_statistics import describe_training
 from medvid.settings.origins import COMMAND_LINE
+from medvid.settings.training import TrainConfig
 from medvid_core.models.build import get_model_info, update_model_info
 from medvid_core.specs import PoolingSpec, resolve
 
@@ -104,7 +108,7 @@ def run_fitting_steps(session: Session, cache: OutputCache) -> None:
 
 def _keep_inherited(session: Session, step: FittingStep, holder: object) -> bool:
     """Return whether to keep an inherited component, and log it. It is refitted after training or on request."""
-    is_trained = session.state.step or session.run.record.get("fits_anew")
+    is_trained = session.state.step or session.fitting.must_refit
     is_refit_requested = step.setting and _is_set_by_user(session, step.setting)
     if is_trained or is_refit_requested or not getattr(holder, step.fitted_attribute, False):
         return False
@@ -120,14 +124,13 @@ def _is_set_by_user(session: Session, name: str) -> bool:
     return origin == COMMAND_LINE or (is_changed and not origin.is_derived)
 
 
-def uses_validation_for_blending(session: Session) -> bool:
+def uses_validation_for_blending(network: nn.Module, train: TrainConfig, data: SplitData) -> bool:
     """Return whether the validation patients will weigh the trained network against a linear probe or a baseline.
 
     If so, they must not also select the checkpoint, which would then seem better than it is. A temporal stage, or a
     decoder without a probe, is compared with that checkpoint itself, so the selection does not bias those.
     """
-    train = session.config.train
-    layers = session.network.modules()
+    layers = network.modules()
     has_probe = any(isinstance(layer, LinearProbe | Decoders) and layer.outputs and layer.width for layer in layers)
     has_rival = (has_probe and train.motion_share is None) or (train.shrink and not train.video_shares)
-    return has_rival and train.max_steps != 0 and bool(session.data.splits["val"])
+    return has_rival and train.max_steps != 0 and bool(data.splits["val"])

@@ -35,7 +35,6 @@ from medvid.runs.flaws import collect_flaws
 from medvid.runs.weights import read_initial_weights
 from medvid.settings.heads import describe_disabled_heads
 from medvid.settings.method import summarise_method
-from medvid.settings.origins import DEFAULT
 from medvid.settings.stored import format_config
 from medvid.system.environment import describe_environment, format_now, get_command_line
 from medvid.system.header import show_notes
@@ -46,7 +45,7 @@ from medvid.training.checkpoint import restore_session
 from medvid.training.followed_method import describe_followed_method
 from medvid.training.header import print_header, print_import_report
 from medvid.training.loss_module import describe_loss_parameters
-from medvid.training.pretrained import must_refit, record_initial_hashes
+from medvid.training.pretrained import record_initial_hashes
 from medvid.training.run_setup import RunSetup
 from medvid.training.trial import try_custom_code
 from medvid_core.io.files import atomic_write, write_text
@@ -278,13 +277,9 @@ def _list_identities(session: Session, file_fingerprints: Mapping[str, Sequence[
 def _record_fitting_options(session: Session, setup: RunSetup) -> list[Note]:
     """Record which post-training fits a new run repeats or inherits, and if it keeps its last weights. Return notes."""
     notes: list[Note] = []
-    is_threshold_set = setup.resolved.origins["train.lesion_threshold"] != DEFAULT
-    may_fit_threshold = session.config.train.lesion_threshold is None or not is_threshold_set
-    if may_fit_threshold and (lesions := getattr(session.import_report, "lesions", None)):
-        session.run.update(earlier_lesions=lesions)
-    if must_refit(setup.resolved, session.import_report):
-        session.run.update(fits_anew=True)
-    elif setup.weights and session.config.train.max_steps == 0:
+    train = session.config.train
+    session.run.update(**session.fitting.to_record())
+    if setup.weights and train.max_steps == 0 and not session.fitting.must_refit:
         earlier_record = StoredRun.of_model(setup.weights).training_record
         inherited_entries = {
             key: earlier_record[key] for key in ("caveat", "fitted_on_validation") if key in earlier_record
@@ -292,10 +287,9 @@ def _record_fitting_options(session: Session, setup: RunSetup) -> list[Note]:
         session.run.update(inherits=True, **inherited_entries)
         for fit in getattr(session.import_report, "lost_fits", ()):
             notes.append(f"not taken from --weights, since your classes or settings differ: the {fit}")
-    if uses_validation_for_blending(session) and session.config.train.patience:
-        notes.append("with train.patience, the patients who judge the network also choose it, and flatter it")
-    elif uses_validation_for_blending(session):
-        session.run.update(keeps_last=True)
+    if session.fitting.keeps_last:
         text = "the last weights are kept, so that the validation patients can judge the network fairly"
         notes.append(Remark("note", text))
+    elif uses_validation_for_blending(session.network, train, session.data):
+        notes.append("with train.patience, the patients who judge the network also choose it, and flatter it")
     return notes

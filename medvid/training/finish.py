@@ -130,7 +130,7 @@ def choose_scored_cases(session: Session) -> tuple[list[Case], bool]:
     is_sampled = split == "train" and session.config.preset == AUTO_PRESET
     if is_sampled:
         cases = _sample_training_cases(session, cases)
-    if num_omitted := run.record["dataset"].get("omitted", {}).get(split):
+    if num_omitted := _count_omitted(session, split):
         total = len(session.data.splits[split])
         sampling_detail = ", with some of each rare class" if session.scorer.others else ""
         command = f"medvid-run evaluate {shell_quote(run.directory)} --split {split}"
@@ -146,7 +146,7 @@ def evaluate(fitted: FittedModel, observers: Observers) -> FinalScores:
     run = session.run
     network = session.network
     split = session.reported_split
-    num_omitted = run.record["dataset"].get("omitted", {}).get(split)
+    num_omitted = _count_omitted(session, split)
     num_earlier_notes = len(run.record["notes"])
     pooling = get_model_info(network).pooling
     alarms = get_model_info(network).alarms
@@ -192,6 +192,10 @@ def write_report(fitted: FittedModel, results: FinalScores, observers: Observers
         _write_results(fitted, results, observers)
         _print_result(session, results.summary, results.baselines)
     session.accelerator.wait_for_everyone()
+
+
+def _count_omitted(session: Session, split: str) -> int:
+    return len(session.data.splits[split]) - len(session.data.list_used(split))
 
 
 def _sample_training_cases(session: Session, cases: list[Case]) -> list[Case]:
@@ -295,7 +299,7 @@ def _score_baselines(session: Session, cases: Sequence[Case], with_untrained: bo
 def _score_baseline(session: Session, network: nn.Module, cases: Sequence[Case], name: str) -> dict[str, float]:
     """Return the summary of a baseline's scores, with alarm thresholds that are chosen for this baseline."""
     if isinstance(network, Answers):  # it opens no video, so it would also predict for those that cannot be read
-        cases = [case for case in cases if case.case_id not in session.run.record.get("damaged", {})]
+        cases = [case for case in cases if case.case_id not in session.run.damaged]
     alarms = choose_thresholds(session, network, {}, f"alarm thresholds of the {name} baseline")["alarms"]
     return score_and_summarise(session, network, cases, f"{name} baseline", alarms)[1]
 

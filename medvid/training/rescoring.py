@@ -107,7 +107,7 @@ def _restore_progress(session: Session) -> None:
     state.step = max((line["step"] for line in session.run.stored.log), default=state.best_step)
     state.seconds = record.get("seconds") or 0.0
     train_ids = {case.case_id for case in session.data.splits["train"]}
-    state.damaged = {case_id: reason for case_id, reason in record.get("damaged", {}).items() if case_id in train_ids}
+    state.damaged = {case_id: reason for case_id, reason in session.run.damaged.items() if case_id in train_ids}
 
 
 def _record_scoring(session: Session) -> None:

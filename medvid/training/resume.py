@@ -8,8 +8,9 @@ can, and raises an error for changes that it cannot undo.
 import dataclasses
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.identity import restore_listed_groups
@@ -46,6 +47,7 @@ class ResumeState:
         fingerprint: a hash of all cases and their annotation; empty if it was not recorded.
         omitted: the ids of cases that the run does not use, to save time; see `SplitData`.
         has_finished: whether the run had ended, so that it is only scored again.
+        record: all of its record.
     """
 
     directory: Path
@@ -56,6 +58,7 @@ class ResumeState:
     fingerprint: str
     omitted: frozenset[str] = frozenset()
     has_finished: bool = False
+    record: dict[str, Any] = field(default_factory=dict)
 
     @classmethod
     @pause_gc()
@@ -78,6 +81,7 @@ class ResumeState:
             dataset.get("fingerprint", ""),
             read_omitted(run),
             has_finished=record.get("status") == "done",
+            record=record,
         )
 
     def check_unchanged(self, resolved: ResolvedConfig, index: Index) -> None:
@@ -91,7 +95,7 @@ class ResumeState:
 
     def restore_model_info(self, info: ModelInfo) -> ModelInfo:
         """Return the model's description as it was when the run began, with the same standardisation of targets."""
-        record = StoredRun(self.directory).training_record
+        record = self.record
         dataset_entry = record.get("dataset") or {}
         if "outputs" not in dataset_entry:
             return info

@@ -11,7 +11,8 @@ from medvid.cohort.index import open_data
 from medvid.evaluation.metric_choice import build_metrics, list_run_metrics
 from medvid.evaluation.prompting import load_prompt_module
 from medvid.evaluation.scorer import Scorer
-from medvid.fitting.session import Session
+from medvid.fitting.session import FittingOptions, Session
+from medvid.fitting.steps import uses_validation_for_blending
 from medvid.media.fan import check_fans
 from medvid.media.subsampling import subsample_videos
 from medvid.own.changes import require_modified_network
@@ -26,6 +27,7 @@ from medvid.prediction.adapting.reading import harmonise_all
 from medvid.prediction.capabilities import detect_capabilities
 from medvid.settings.compatibility import require_tasks
 from medvid.settings.loss_terms import is_sum, require_matching_outputs
+from medvid.settings.origins import DEFAULT
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import RunConfig
 from medvid.system import devices
@@ -34,7 +36,7 @@ from medvid.training.epoch import plan_batches
 from medvid.training.inputs import build_model_info, limit_windows, list_epoch_items
 from medvid.training.loss_module import prepare_loss_module
 from medvid.training.optimizer import build_optimizer, freeze
-from medvid.training.pretrained import build_initial_network, describe_frozen_base
+from medvid.training.pretrained import build_initial_network, describe_frozen_base, must_refit
 from medvid.training.run_setup import RunSetup
 from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import ConfigError, did_you_mean
@@ -200,4 +202,21 @@ def assemble_session(setup: RunSetup, cohort: Cohort, learner: Learner) -> Sessi
         items=items,
         batches=plan_batches(config, cases, items, batch_size),
         prepared=cohort.prepared,
+        fitting=_choose_fitting_options(setup, cohort, learner),
+    )
+
+
+def _choose_fitting_options(setup: RunSetup, cohort: Cohort, learner: Learner) -> FittingOptions:
+    """Return the options of the post-training fits. A resumed run keeps those with which it began."""
+    if setup.resume_state is not None:
+        return FittingOptions.from_record(setup.resume_state.record)
+    train = setup.resolved.config.train
+    is_threshold_set = (
+        train.lesion_threshold is not None and setup.resolved.origins["train.lesion_threshold"] != DEFAULT
+    )
+    earlier_lesions = getattr(learner.import_report, "lesions", None) or {}
+    return FittingOptions(
+        earlier_lesions={} if is_threshold_set else earlier_lesions,
+        must_refit=must_refit(setup.resolved, learner.import_report),
+        keeps_last=uses_validation_for_blending(learner.network, train, cohort.data) and not train.patience,
     )

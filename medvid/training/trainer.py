@@ -157,6 +157,7 @@ def build_trainer(
         validation_cases=session.list_cases_to_score("val"),
         scorer=replace(scorer, metrics=metrics, on_masks=on_masks),
         observers=Observers(session.registry, observers, enabled=session.run.main, handlers=callbacks.handlers),
+        keeps_last=session.fitting.keeps_last,
         workers=count_workers(session, base_trainer.dataset.clips),
         listeners=[find_optional_methods(listener) for listener in listeners],
         run_passes=cuda_kernels(train.tf32, train.cudnn_benchmark)(divider),

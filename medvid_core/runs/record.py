@@ -41,6 +41,12 @@ class Run:
         """Whether training has logged anything yet."""
         return (self.directory / StoredRun.LOG).exists()
 
+    @property
+    def damaged(self) -> Mapping[str, str]:
+        """The cases of any split that could not be read, as case id → reason."""
+        damaged: Mapping[str, str] = self.record.get("damaged", {})
+        return damaged
+
     def update(self, **values: Any) -> None:
         """Add to the record, and write all of it."""
         self.record.update(values)
@@ -49,10 +55,9 @@ class Run:
 
     def add_damaged(self, problems: Mapping[str, str], readable: Container[str] = ()) -> None:
         """Record cases that could not be read, by id, with the reason; forget others that are ``readable`` again."""
-        previous = self.record.get("damaged", {})
-        damaged = {case_id: reason for case_id, reason in previous.items() if case_id not in readable}
+        damaged = {case_id: reason for case_id, reason in self.damaged.items() if case_id not in readable}
         damaged.update(problems)
-        if damaged != previous:
+        if damaged != self.damaged:
             self.update(damaged=damaged)
 
     def log(self, **values: Any) -> None:

@@ -146,6 +146,7 @@ class Trainer(RunContext):
         scorer: scores these videos. Its first metric selects the best weights.
         higher_is_better: whether larger values of that metric are better.
         observers: the plugins and callbacks that are notified of each step and each validation.
+        keeps_last: whether the last weights are kept, so that validation only reports scores and selects none.
         workers: the number of processes that load clips; 0 loads them in this one.
         method: chooses clips and changes batches.
         listeners: the objects with ``before_step`` or ``after_step`` methods, such as the network and the loss.
@@ -180,6 +181,7 @@ class Trainer(RunContext):
     scorer: BaseScorer
     higher_is_better: bool
     observers: Observers
+    keeps_last: bool = False
     workers: int = 0
     method: TrainingMethod = field(default_factory=TrainingMethod)
     listeners: Sequence[OptionalMethods] = ()

@@ -48,7 +48,7 @@ def _score_validation_cases(trainer: Trainer, network: nn.Module) -> dict[str, f
         rows = score_and_record(trainer, trainer.scorer, network, cases, "validation")
         summary = trainer.scorer.summarise(rows)
     except DataError as error:  # training goes on, but no checkpoint can be selected
-        has_best_weights = not math.isnan(state.best) and not trainer.run.record.get("keeps_last")
+        has_best_weights = not math.isnan(state.best) and not trainer.keeps_last
         consequence = "those of earlier steps stay the best" if has_best_weights else "the last weights are kept"
         trainer.note(f"validation is not possible, so {consequence}: {error}")
         if not has_best_weights:
@@ -74,7 +74,7 @@ def _compare_with_best(trainer: Trainer, network: nn.Module, summary: dict[str, 
             "Choose another first metric (metrics=[…]), or more validation cases (split.val)"
         )
     has_improved = value > state.best if trainer.higher_is_better else value < state.best
-    if has_improved or math.isnan(state.best) or trainer.run.record.get("keeps_last"):
+    if has_improved or math.isnan(state.best) or trainer.keeps_last:
         state.best = value
         state.best_step = state.step
         state.without_improvement = 0
