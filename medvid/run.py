@@ -55,7 +55,14 @@ def train_resolved(
     from medvid.training.criterion import rescore_earlier_best
     from medvid.training.feeding.cuda import build_feeder, prepare_feeder
     from medvid.training.feeding.folder import open_output_cache
-    from medvid.training.finish import cache_last_validation, evaluate, fit_after_training, write_report
+    from medvid.training.finish import (
+        cache_last_validation,
+        choose_scored_cases,
+        evaluate,
+        fit_after_training,
+        load_best_weights,
+        write_report,
+    )
     from medvid.training.outcome import end_if_interrupted, reserve_run, save_if_interrupted, supervise
     from medvid.training.precision import check_precision
     from medvid.training.replay import replay_steps
@@ -86,29 +93,31 @@ def train_resolved(
         # The batches, the distributed strategy and the training method. With `batch_size=auto`, trial steps run here.
         session = assemble_session(setup, cohort, learner)
         enable_checkpointing(session)
-        batches, batch_notes = choose_batches(setup, session)
+        batches, batch_notes = choose_batches(session)
         session = replace(session, batches=batches)
         strategy = choose_strategy(session)
         method = choose_method(session)
 
-        begin_run(setup, session, [*precision_notes, *cohort.change_notes, *strategy.notes, *batch_notes])
+        begin_run(session, [*precision_notes, *cohort.change_notes, *strategy.notes, *batch_notes])
         callbacks = CallbackWatch(session)
-        trainer = build_trainer(setup, session, strategy, method, trackers, callbacks)
+        trainer = build_trainer(session, strategy, method, trackers, callbacks)
 
         with (
             callbacks,
-            supervise(setup, session, trainer),
+            supervise(session, trainer),
             open_output_cache(session.config, session.network, session.accelerator) as cache,
         ):
-            with save_if_interrupted(setup, trainer), cache_frames(session, trainer) as caching_trainer:
+            with save_if_interrupted(session, trainer), cache_frames(session, trainer) as caching_trainer:
                 rescore_earlier_best(trainer)  # only for a run that an earlier release has started
                 with replay_steps(session, caching_trainer) as replaying_trainer:
                     train_loop(cache_last_validation(replaying_trainer, cache), build_feeder)
-            with end_if_interrupted(setup, trainer):
-                fitted = fit_after_training(session, strategy, cache)
-                results = evaluate(fitted, trainer.observers)
-                write_report(fitted, results, trainer.observers)
-    return setup.directory
+            with end_if_interrupted(session, trainer):
+                best_session = load_best_weights(session, strategy, cache)
+                cases = choose_scored_cases(best_session)
+                fit_after_training(best_session, cases, cache)
+                results = evaluate(best_session, cases, trainer.observers)
+                write_report(best_session, results, cache, trainer.observers)
+    return session.run.directory
 
 
 def train_or_print(request: TrainingRequest) -> None:

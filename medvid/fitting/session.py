@@ -18,7 +18,9 @@ from medvid.prediction.capabilities import Capabilities, detect_capabilities
 from medvid.prediction.studies import merge_into_studies
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import RunConfig
+from medvid.system.clocks import Clock
 from medvid.system.progress import Progress
+from medvid.system.signals import StopRequest
 from medvid_core.cases import Case
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.sampling import ClipItem, RankBatchSampler
@@ -64,12 +66,32 @@ class FittingOptions:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Session(RunContext):
+class Learner:
+    """The network with its loss, optimiser and scorer: the fields of a `Session` that need no preprocessed videos."""
+
+    network: nn.Module
+    info: ModelInfo
+    clips: ClipPlan
+    average: nn.Module | None
+    optimizer: torch.optim.Optimizer
+    loss: Loss
+    loss_module: nn.Module | None
+    scorer: Scorer
+    backend: dict[str, Any] | None
+    base: BaseWeights | None
+    import_report: ImportReport | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Session(RunContext, Learner):
     """The settings, the data and the network of one training. Each process has a session of its own.
 
     The hook ``medvid_method`` receives it before the first step, and a layer's ``after_training`` after the last.
 
     Attributes:
+        clock: measures the time since the run's set-up began.
+        is_resumed: whether the run has begun earlier, and is now continued or scored again.
+        weights_source: the importer of the initial weights, ``composed.weights_file``; None for a model file of medvid.
         composed: the settings, the origin of each, and the plugin specs that they name. `config` is the settings alone.
         registry: the installed plugins.
         data: the cases (videos with their labels), under ``data.splits["train"]``, ``["val"]`` and ``["test"]``.
@@ -92,6 +114,10 @@ class Session(RunContext):
     """
 
     progress: Progress
+    stop: StopRequest
+    clock: Clock
+    is_resumed: bool
+    weights_source: str | None
     composed: ResolvedConfig
     registry: Registry
     data: SplitData
@@ -100,17 +126,6 @@ class Session(RunContext):
     batches: RankBatchSampler
     prepared: Mapping[str, Any]
     fitting: FittingOptions
-    network: nn.Module
-    info: ModelInfo
-    clips: ClipPlan
-    average: nn.Module | None
-    optimizer: torch.optim.Optimizer
-    loss: Loss
-    loss_module: nn.Module | None
-    scorer: Scorer
-    backend: dict[str, Any] | None
-    base: BaseWeights | None
-    import_report: ImportReport | None
 
     @property
     def config(self) -> RunConfig:

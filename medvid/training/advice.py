@@ -28,7 +28,6 @@ from medvid.settings.run import AUTO_PRESET
 from medvid.settings.split import SplitConfig
 from medvid.training.epoch import have_targets
 from medvid.training.pretrained import find_frozen_parameters
-from medvid.training.run_setup import RunSetup
 from medvid_core.config.settings import FULL_PRESET
 from medvid_core.data.sampling import RankBatchSampler, count_steps_per_epoch
 from medvid_core.errors import join_truncated
@@ -38,18 +37,18 @@ from medvid_core.remarks import Note, Remark
 from medvid_core.runs.stored import StoredRun
 
 
-def list_training_notes(session: Session, setup: RunSetup) -> list[Note]:
+def list_training_notes(session: Session) -> list[Note]:
     """Return notes on this training, whether new or resumed.
 
     Raises:
         MedvidError: the loss cannot learn from these cases.
     """
     data = session.data
-    is_from_scratch = setup.resume_state is None and setup.weights is None
+    is_from_scratch = not session.is_resumed and session.composed.weights_file is None
     notes: list[Note] = []
     if is_from_scratch and not is_custom_name(session.info.name):
         notes += [*_explain_random_start(session), *_warn_if_frozen_at_random(session.network)]
-    if data.unusable_ids and setup.resume_state is None:
+    if data.unusable_ids and not session.is_resumed:
         notes.append(
             f"{len(data.unusable_ids)} case(s) of the given parts cannot be used and are skipped; "
             f"the parts are otherwise unchanged: {join_truncated(data.unusable_ids)}"
@@ -74,7 +73,7 @@ def list_training_notes(session: Session, setup: RunSetup) -> list[Note]:
         notes += session.loss.check_training(session.network, data.list_used("train"))
     losses = {term.spec.name for term in session.composed.loss_terms}
     learns_from_labels = losses & {"by-task", "auto", "cross-entropy", "focal"}
-    if learns_from_labels and setup.resume_state is None and session.config.train.max_steps != 0:
+    if learns_from_labels and not session.is_resumed and session.config.train.max_steps != 0:
         require_abnormal_cases(data.list_used("train"), session.info.outputs)
     if is_from_scratch:
         notes += _warn_if_too_few_steps(session.batches, session.config.train.max_steps)
@@ -86,8 +85,10 @@ def list_training_notes(session: Session, setup: RunSetup) -> list[Note]:
         if converted is not original
     )
     notes += collect_format_notes(data.index.cases, session.info.black_out)
-    if setup.resume_state is None:
-        notes += _describe_test_leakage(session, Lineage.from_run_inputs(setup.weights, session.config.data_root))
+    if not session.is_resumed:
+        notes += _describe_test_leakage(
+            session, Lineage.from_run_inputs(session.composed.weights_file, session.config.data_root)
+        )
     if session.reported_split != "test":  # also where the test cases have gone since
         notes.append(f"no test cases: the result is that of the {session.reported_split} cases, and too optimistic")
     return notes

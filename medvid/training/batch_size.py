@@ -8,13 +8,11 @@ from medvid.fitting.session import Session
 from medvid.system.workers import HostResources
 from medvid.training.benchmark import TrialStep
 from medvid.training.epoch import plan_batches
-from medvid.training.run_setup import RunSetup
 from medvid.training.scaling.strategies import preserve_buffers
 from medvid_core.cases import Sample
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.sampling import ClipKey, RankBatchSampler
 from medvid_core.errors import ConfigError
-from medvid_core.runs.stored import StoredRun
 from medvid_core.training.step import freeze_batch_norms
 
 # The fraction of the memory that a step may take. The rest is for fragmentation, data loading and other programs.
@@ -25,7 +23,7 @@ MIN_STEPS_PER_EPOCH = 8
 """An epoch has at least this many steps, however much memory there is, because a few large steps learn little."""
 
 
-def choose_batches(setup: RunSetup, session: Session) -> tuple[RankBatchSampler, list[str]]:
+def choose_batches(session: Session) -> tuple[RankBatchSampler, list[str]]:
     """Return the batch sampler of this process, and notes on how it was chosen. A resumed run keeps its batch size.
 
     If sharding a batch would leave batch normalisation with a single clip, each process also computes a second one.
@@ -33,7 +31,7 @@ def choose_batches(setup: RunSetup, session: Session) -> tuple[RankBatchSampler,
     """
     accelerator = session.accelerator
     notes = []
-    size = StoredRun(setup.directory).training_record.get("batch_size") if setup.resume_state else None
+    size = session.run.record.get("batch_size")
     if not size and session.config.train.batch_size == "auto":
         size, note = find_largest_batch(session)
         notes.append(note)

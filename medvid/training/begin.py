@@ -46,7 +46,6 @@ from medvid.training.followed_method import describe_followed_method
 from medvid.training.header import print_header, print_import_report
 from medvid.training.loss_module import describe_loss_parameters
 from medvid.training.pretrained import record_initial_hashes
-from medvid.training.run_setup import RunSetup
 from medvid.training.trial import try_custom_code
 from medvid_core.io.files import atomic_write, write_text
 from medvid_core.io.json import write_json
@@ -55,30 +54,31 @@ from medvid_core.remarks import Note, Remark, make_remarks
 from medvid_core.runs.stored import FORMAT, StoredRun
 
 
-def begin_run(setup: RunSetup, session: Session, notes: Sequence[Note]) -> None:
+def begin_run(session: Session, notes: Sequence[Note]) -> None:
     """Write the first record, or load the checkpoint of a resumed run. ``notes`` come from the set-up so far.
 
     All checks run before anything is written, so that a retry with the same ``--out`` finds no run in the way.
     """
-    is_new = setup.resume_state is None
-    notes = [*notes, *list_training_notes(session, setup)]
+    is_new = not session.is_resumed
+    weights = session.composed.weights_file
+    notes = [*notes, *list_training_notes(session)]
     if is_new:
         notes += [*describe_loss_parameters(session.loss), *try_custom_code(session)]
         loaded_keys = session.import_report.loaded if session.import_report else ()
         require_trained_heads(session.composed, session.network, session.loss, loaded_keys)
         notes += describe_disabled_heads(session.composed)
         notes += _fingerprint_code(session)
-    notes += warn_if_unfinished(setup.weights and StoredRun.of_model(setup.weights).path)
+    notes += warn_if_unfinished(weights and StoredRun.of_model(weights).path)
     if not is_new:
         restore_session(session)
         accept_repaired_callback(session.run.record)
         update_metric_fingerprints(session)
     first_notes = _write_first_record(session, is_new)
     if session.import_report is not None:
-        print_import_report(session.progress, session.import_report, is_published=bool(setup.source))
+        print_import_report(session.progress, session.import_report, is_published=bool(session.weights_source))
     if is_new:
         record_initial_hashes(session)
-        notes += _record_fitting_options(session, setup)
+        notes += _record_fitting_options(session)
     if session.base is not None:
         session.run.update(base=asdict(session.base))
     recorded_notes = session.run.record["notes"]
@@ -274,13 +274,14 @@ def _list_identities(session: Session, file_fingerprints: Mapping[str, Sequence[
     yield from CaseMemory.stream_json(cases, clips_per_case, index.synthetic, describe_contents)
 
 
-def _record_fitting_options(session: Session, setup: RunSetup) -> list[Note]:
+def _record_fitting_options(session: Session) -> list[Note]:
     """Record which post-training fits a new run repeats or inherits, and if it keeps its last weights. Return notes."""
     notes: list[Note] = []
     train = session.config.train
+    weights = session.composed.weights_file
     session.run.update(**session.fitting.to_record())
-    if setup.weights and train.max_steps == 0 and not session.fitting.must_refit:
-        earlier_record = StoredRun.of_model(setup.weights).training_record
+    if weights and train.max_steps == 0 and not session.fitting.must_refit:
+        earlier_record = StoredRun.of_model(weights).training_record
         inherited_entries = {
             key: earlier_record[key] for key in ("caveat", "fitted_on_validation") if key in earlier_record
         }

@@ -35,6 +35,7 @@ from medvid.system.gpu_errors import is_out_of_memory
 from medvid.system.memory import measure_peak_bytes
 from medvid.system.private import open_private_folder
 from medvid.system.progress import Progress, announce_compiling
+from medvid.system.signals import StopRequest
 from medvid.training.cohort import Cohort
 from medvid.training.epoch import plan_batches
 from medvid.training.feeding.cuda import build_feeder, prepare_feeder, time_loading, uses_cuda_feeder
@@ -53,7 +54,6 @@ from medvid_core.evaluation.scoring import score_cases
 from medvid_core.optional_methods import find_optional_methods
 from medvid_core.runs.record import Run
 from medvid_core.runtime.processes import Accelerator
-from medvid_core.runtime.stopping import StopControl
 from medvid_core.tasks import drop_unneeded_masks
 from medvid_core.training.feeder import BatchFeeder
 from medvid_core.training.method import TrainingMethod
@@ -111,7 +111,7 @@ class TrialStep:
             run=Run(Path(), main=False),
             progress=Progress(enabled=False),
             batches=replace(batches, last_step=PLACEHOLDER_STEP_COUNT),
-            stop=StopControl(),
+            stop=StopRequest(),
             state=TrainingState(
                 step=PLACEHOLDER_STEP_COUNT // 2
             ),  # after the checks of the first step, and after a training method's warm-up
@@ -208,7 +208,9 @@ def build_trial_session(resolved: ResolvedConfig, cases: Sequence[Case]) -> Sess
     cases = [case for case in cases if _is_readable(case, clips)]
     if not cases:
         raise DataError("none of the videos that it tried can be used")
-    setup = RunSetup(resolved=resolved, directory=Path(), accelerator=accelerator, progress=Progress(enabled=False))
+    setup = RunSetup(
+        resolved=resolved, run=Run(Path(), main=False), accelerator=accelerator, progress=Progress(enabled=False)
+    )
     cohort = Cohort(SplitData(index, {"train": list(cases), "val": [], "test": []}), info, clips, prepared=prepared)
     learner = build_learner(setup, cohort, is_trial=True)
     learner.network.to(accelerator.device)

@@ -31,10 +31,9 @@ from medvid_core.training.trainer import TrainingState
 
 
 def restore_session(session: Session) -> None:
-    """Load the record, the weights, the optimiser and the progress of a stopped run, in place."""
+    """Load the weights, the optimiser and the progress of a stopped run, in place."""
     run = session.run
     path = run.directory / StoredRun.LAST
-    run.record = run.stored.training_record
     processes = session.accelerator.num_processes
     earlier_processes = run.record.get("hardware", {}).get("processes", processes)
     if earlier_processes != processes:
@@ -129,13 +128,13 @@ def shrink_checkpoints_when_done(setup: RunSetup) -> Iterator[None]:
     try:
         yield
     finally:
-        if setup.accelerator.is_main_process and StoredRun(setup.directory).training_record.get("status") == "done":
+        if setup.accelerator.is_main_process and setup.run.stored.training_record.get("status") == "done":
             _shrink_checkpoints(setup)
 
 
 def _shrink_checkpoints(setup: RunSetup) -> None:
     """Replace the checkpoints of a finished run by a stub, unless the user keeps them, or had kept them before."""
-    run = StoredRun(setup.directory)
+    run = setup.run.stored
     last_header = read_header(run / run.LAST)
     keeps_checkpoints = os.environ.get("MEDVID_KEEP_CHECKPOINTS", "").lower() not in ("", "0", "false", "no")
     were_kept = setup.resume_state is not None and setup.resume_state.has_finished and "best" not in last_header

@@ -63,32 +63,18 @@ FRAMES_PER_VIDEO = 8
 """When frames are scored without context, a video-level prediction is the mean over this many evenly spaced frames."""
 
 
-class FittedModel(NamedTuple):
-    """A finished model, and the cases on which it is to be scored.
-
-    Attributes:
-        session: its ``network`` has the best weights and all post-training fits.
-        cases: the cases of ``session.reported_split``.
-        is_sampled: whether they are only a sample of the training cases.
-        cache: the cache of the network's outputs, which the session's scorer uses.
-    """
-
-    session: Session
-    cases: list[Case]
-    is_sampled: bool
-    cache: OutputCache
-
-
 class FinalScores(NamedTuple):
     """The scores of a finished model.
 
     Attributes:
+        cases: the cases that were scored.
         rows: the scores of each case.
         summary: the scores over all cases, by column name.
         baselines: the summary of each baseline, by name.
         single_frame_rows: the scores of cases whose frames were predicted one at a time; see `score_without_context`.
     """
 
+    cases: Sequence[Case]
     rows: list[CaseRow]
     summary: dict[str, float]
     baselines: dict[str, dict[str, float]]
@@ -104,31 +90,34 @@ def cache_last_validation(trainer: Trainer, cache: OutputCache) -> Trainer:
     return replace(trainer, scorer=replace(cast(Scorer, trainer.scorer), run_network=run_network))
 
 
-def fit_after_training(training_session: Session, strategy: Strategy, cache: OutputCache) -> FittedModel:
-    """Load the best weights, run the post-training fits, and write the model file."""
-    cache.attach(_load_best(training_session, strategy))
-    if training_session.state.best_step != training_session.batches.last_step:
+def load_best_weights(session: Session, strategy: Strategy, cache: OutputCache) -> Session:
+    """Return a session whose network is unsharded, has the best weights, and is scored through the cache."""
+    session.accelerator.wait_for_everyone()
+    tensors, _ = checkpoint.read(session.run.directory / StoredRun.BEST)
+    network = strategy.gather_weights(session.network)
+    network.load_state_dict(tensors, strict=session.base is None)
+    cache.attach(network.eval())
+    if session.state.best_step != session.batches.last_step:
         cache.invalidate()
-    session = replace(
-        training_session, network=cache.network, scorer=replace(training_session.scorer, run_network=cache.run)
-    )
-    cases, is_sampled = choose_scored_cases(session)
+    return replace(session, network=cache.network, scorer=replace(session.scorer, run_network=cache.run))
+
+
+def fit_after_training(session: Session, cases: Sequence[Case], cache: OutputCache) -> None:
+    """Run the post-training fits, and write the model file. ``cases`` are those that will be scored."""
     record_epochs(session)
     run_fitting_steps(session, cache)
     _check_position_dependence(session, cases)
     _save_model(session)
     _check_model_file(session)
     _update_best_checkpoint_header(session)
-    return FittedModel(session, cases, is_sampled, cache)
 
 
-def choose_scored_cases(session: Session) -> tuple[list[Case], bool]:
-    """Return the cases on which the run's result is computed, and whether they are a sample of the training cases."""
+def choose_scored_cases(session: Session) -> list[Case]:
+    """Return the cases on which the run's result is computed."""
     run = session.run
     split = session.reported_split
     cases = session.list_cases_to_score(split)
-    is_sampled = split == "train" and session.config.preset == AUTO_PRESET
-    if is_sampled:
+    if _scores_training_sample(session):
         cases = _sample_training_cases(session, cases)
     if num_omitted := _count_omitted(session, split):
         total = len(session.data.splits[split])
@@ -137,15 +126,15 @@ def choose_scored_cases(session: Session) -> tuple[list[Case], bool]:
         session.note(
             f"only {total - num_omitted} of {total} {split} cases are scored{sampling_detail}. For all: {command}"
         )
-    return cases, is_sampled
+    return cases
 
 
-def evaluate(fitted: FittedModel, observers: Observers) -> FinalScores:
+def evaluate(session: Session, cases: Sequence[Case], observers: Observers) -> FinalScores:
     """Score the model and the baselines, and add the results to the run's record."""
-    session, cases, is_sampled, _ = fitted
     run = session.run
     network = session.network
     split = session.reported_split
+    is_sampled = _scores_training_sample(session)
     num_omitted = _count_omitted(session, split)
     num_earlier_notes = len(run.record["notes"])
     pooling = get_model_info(network).pooling
@@ -182,16 +171,20 @@ def evaluate(fitted: FittedModel, observers: Observers) -> FinalScores:
         seconds=round(session.state.seconds, 2),
     )
     run.log(kind="result", split=split, step=session.state.step, **summary)
-    return FinalScores(rows, summary, baselines, single_frame_rows)
+    return FinalScores(cases, rows, summary, baselines, single_frame_rows)
 
 
-def write_report(fitted: FittedModel, results: FinalScores, observers: Observers) -> None:
+def write_report(session: Session, results: FinalScores, cache: OutputCache, observers: Observers) -> None:
     """Write the tables and the report, and show the result. The other processes wait for the main one."""
-    session = fitted.session
     if session.run.main:
-        _write_results(fitted, results, observers)
+        _write_results(session, results, cache, observers)
         _print_result(session, results.summary, results.baselines)
     session.accelerator.wait_for_everyone()
+
+
+def _scores_training_sample(session: Session) -> bool:
+    """Return whether only a sample of the training cases is scored, as in a planned run that has no other cases."""
+    return session.reported_split == "train" and session.config.preset == AUTO_PRESET
 
 
 def _count_omitted(session: Session, split: str) -> int:
@@ -210,15 +203,6 @@ def _sample_training_cases(session: Session, cases: list[Case]) -> list[Case]:
         command = f"medvid-run evaluate {shell_quote(session.run.directory)} --split train"
         session.note(f"only {count} of {len(cases)} training cases are scored. For all, and for baselines: {command}")
     return [cases[index * len(cases) // count] for index in range(count)]
-
-
-def _load_best(session: Session, strategy: Strategy) -> nn.Module:
-    """Return the unsharded network with its best weights, in evaluation mode."""
-    session.accelerator.wait_for_everyone()
-    tensors, _ = checkpoint.read(session.run.directory / StoredRun.BEST)
-    network = strategy.gather_weights(session.network)
-    network.load_state_dict(tensors, strict=session.base is None)
-    return network.eval()
 
 
 def _save_model(session: Session) -> None:
@@ -329,9 +313,8 @@ def _summarise_training(session: Session, results: FinalScores) -> TrainingSumma
     )
 
 
-def _write_results(fitted: FittedModel, results: FinalScores, observers: Observers) -> None:
+def _write_results(session: Session, results: FinalScores, cache: OutputCache, observers: Observers) -> None:
     """Write the tables, store the scores and the measurements' agreement in the model file, and write the report."""
-    session = fitted.session
     run = session.run
     write_tables(run.directory, results.rows, session.scorer.outputs)
     update_model_info(session.network, training_summary=_summarise_training(session, results).to_dict())
@@ -344,7 +327,7 @@ def _write_results(fitted: FittedModel, results: FinalScores, observers: Observe
         trained=True,
         record=run.record,
         model=session.network.eval(),
-        cases=fitted.cases,
+        cases=results.cases,
         rows=results.rows,
         scorer=session.scorer,
         metrics=run.record["metrics"],
@@ -358,7 +341,7 @@ def _write_results(fitted: FittedModel, results: FinalScores, observers: Observe
     )
     show_scored(scored)
     _update_training_summary(session, results)
-    fitted.cache.close()  # a plugin may change the network, and score it again
+    cache.close()  # a plugin may change the network, and score it again
     observers.notify("medvid_scored", scored=scored)
 
 

@@ -1,6 +1,7 @@
 """Context managers around a run: reserve its folder, handle interruptions, and record how it ended."""
 
 import contextlib
+import copy
 import dataclasses
 import functools
 from collections.abc import Iterator
@@ -34,6 +35,7 @@ from medvid_core.errors import (
     StoppedError,
     describe_system_error,
 )
+from medvid_core.runs.record import Run
 from medvid_core.runs.stored import StoredRun
 from medvid_core.training.trainer import Trainer
 
@@ -60,20 +62,22 @@ def reserve_run(
                 raise ConfigError("evaluate.map has no effect on training. Give it to medvid-run evaluate afterwards.")
             if resume:
                 broadcast_from_main(accelerator, lambda: restore_best(StoredRun(directory)))
+            resume_state = ResumeState.read(resume) if resume is not None else None
+            record = copy.deepcopy(resume_state.record) if resume_state is not None else {}
             yield RunSetup(
                 resolved=resolved,
-                directory=directory,
+                run=Run(directory, record, main=accelerator.is_main_process),
                 accelerator=accelerator,
                 progress=Progress(enabled=accelerator.is_main_process),
                 stop=StopRequest(is_single_process=accelerator.num_processes == 1, shards=resolved.config.train.shard),
-                resume_state=ResumeState.read(resume) if resume is not None else None,
+                resume_state=resume_state,
                 weights=plan_and_weights.weights,
                 source=plan_and_weights.source,
             )
 
 
 @contextlib.contextmanager
-def supervise(setup: RunSetup, session: Session, trainer: Trainer) -> Iterator[None]:
+def supervise(session: Session, trainer: Trainer) -> Iterator[None]:
     """Write the log file, handle stop signals, and report how the block ends to the record and the observers.
 
     Raises:
@@ -85,7 +89,7 @@ def supervise(setup: RunSetup, session: Session, trainer: Trainer) -> Iterator[N
             ExitReport.advice = run.stored.how_to_resume
     log = keep_log(run.directory) if run.main else contextlib.nullcontext()
     try:
-        with log, _record_outcome(setup, session, trainer), setup.stop:
+        with log, _record_outcome(session, trainer), session.stop:
             yield
     except (CheckpointError, OSError, RuntimeError, MemoryError) as error:
         if not (explanation := _explain_system_error(error, run.directory)):
@@ -94,23 +98,23 @@ def supervise(setup: RunSetup, session: Session, trainer: Trainer) -> Iterator[N
 
 
 @contextlib.contextmanager
-def save_if_interrupted(setup: RunSetup, trainer: Trainer) -> Iterator[None]:
+def save_if_interrupted(session: Session, trainer: Trainer) -> Iterator[None]:
     """Save the last complete step if a signal, or the exit of another process, interrupts the wait for the next."""
-    setup.stop.rescue = functools.partial(_save_hanging_run, trainer)
-    with setup.progress:
+    session.stop.rescue = functools.partial(_save_hanging_run, trainer)
+    with session.progress:
         try:
             yield
         except KeyboardInterrupt, RuntimeError:
-            if setup.stop.interrupted:
+            if session.stop.interrupted:
                 trainer.save()
             raise
 
 
 @contextlib.contextmanager
-def end_if_interrupted(setup: RunSetup, trainer: Trainer) -> Iterator[None]:
+def end_if_interrupted(session: Session, trainer: Trainer) -> Iterator[None]:
     """Stop at once on a signal, and save nothing: after training, the best weights have replaced the last ones."""
-    setup.stop.rescue = lambda _: _save_hanging_run(trainer, is_between_steps=False)
-    with setup.progress, setup.stop.at_once(True):
+    session.stop.rescue = lambda _: _save_hanging_run(trainer, is_between_steps=False)
+    with session.progress, session.stop.at_once(True):
         yield
 
 
@@ -132,15 +136,16 @@ def _explain_system_error(error: Exception, directory: Path) -> str:
 
 
 @contextlib.contextmanager
-def _record_outcome(setup: RunSetup, session: Session, trainer: Trainer) -> Iterator[None]:
+def _record_outcome(session: Session, trainer: Trainer) -> Iterator[None]:
     """Notify the observers that the run has started. After the block, record its status and notify them again."""
     run = session.run
-    if run.main and setup.resume_state is None:
-        lineage = Lineage.from_run_inputs(setup.weights, session.config.data_root)
-        if setup.weights is not None or lineage.ancestors:
+    weights = session.composed.weights_file
+    if run.main and not session.is_resumed:
+        lineage = Lineage.from_run_inputs(weights, session.config.data_root)
+        if weights is not None or lineage.ancestors:
             lineage.write(run.stored, with_sketches=True)
-    if setup.weights is not None:
-        run.update(begun_from=describe_weights_file(setup.weights, setup.source))
+    if weights is not None:
+        run.update(begun_from=describe_weights_file(weights, session.weights_source))
         trainer.save()  # a run killed before its first checkpoint restarts from these
     cases = [case for split_cases in session.data.splits.values() for case in split_cases]
     show_start(run, cases, session.config.clip)

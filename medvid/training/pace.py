@@ -3,8 +3,8 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from medvid.fitting.session import Session
 from medvid.system.clocks import Clock, read_steady_clock
-from medvid.training.run_setup import RunSetup
 from medvid_core.hookspecs import hookimpl
 
 _TOLERANCE = 0.2
@@ -80,8 +80,8 @@ class PaceWatcher:
             self.note(f"the run ends before train.minutes={expected['budget_s'] / 60:g} is over, because {reason}")
 
 
-def watch_pace(setup: RunSetup, note: Callable[[str], None]) -> PaceWatcher | None:
+def watch_pace(session: Session) -> PaceWatcher | None:
     """Return a `PaceWatcher` for a new run whose plan has measured its steps; else None."""
-    plan = setup.resolved.plan
-    expected = plan.timings.get("expected") if plan and setup.resume_state is None else None
-    return PaceWatcher(expected, note, setup.clock) if expected else None
+    plan = session.composed.plan
+    expected = plan.timings.get("expected") if plan and not session.is_resumed else None
+    return PaceWatcher(expected, session.note, session.clock) if expected else None

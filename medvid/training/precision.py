@@ -4,7 +4,6 @@ from medvid.settings.origins import DEFAULT, OriginKind, read_origins
 from medvid.system.bfloat16 import has_bfloat16
 from medvid.training.run_setup import RunSetup
 from medvid_core.errors import ConfigError
-from medvid_core.runs.stored import StoredRun
 
 PRECISION_KEYS = ("train.precision", "train.feature_precision")
 """The settings that a run may change when it moves to another processor."""
@@ -20,7 +19,7 @@ def check_precision(setup: RunSetup) -> list[str]:
     keys = [key for key in PRECISION_KEYS if setup.resolved.settings[key] == "bf16"]
     if not keys or device.type != "cpu" or has_bfloat16(device):
         return []
-    record = StoredRun(setup.directory).training_record if setup.resume_state else {}
+    record = setup.run.record
     origins = read_origins(record) or setup.resolved.origins
     began_on_cpu = record.get("hardware", {}).get("device_type", "cpu") == "cpu"
     overrides = " ".join(f"{key}=no" for key in keys)

@@ -46,7 +46,6 @@ from medvid_core.models.build import (
 )
 from medvid_core.models.info import INFERENCE_FLAG_FIELDS, ModelInfo
 from medvid_core.optional_methods import find_optional_methods
-from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import RANDOM
 from medvid_core.tasks import find_mask_output
 from medvid_core.weights import MAX_EXAMPLE_KEYS, ImportReport, compare, load_strictly, read_state
@@ -270,7 +269,7 @@ def describe_frozen_base(setup: RunSetup, model: nn.Module, import_report: Impor
     if setup.resolved.config.train.save == "all":
         return None
     if setup.resume_state is not None:
-        return BaseWeights.from_dict(StoredRun(setup.directory).training_record["base"])
+        return BaseWeights.from_dict(setup.run.record["base"])
     owners = {name: model.get_submodule(name.rpartition(".")[0]) for name in find_frozen_parameters(model)}
     # A layer that a derived model has modified may have been initialised at random, so it cannot be omitted.
     frozen = {name for name, layer in owners.items() if not is_changed(layer)}

@@ -4,7 +4,6 @@ The model file is scored as it is: no checkpoint is selected, and no post-traini
 replaced only once all cases have new ones, and its status stays "done" throughout.
 """
 
-import copy
 import shutil
 from collections.abc import Mapping
 from dataclasses import replace
@@ -13,6 +12,7 @@ from typing import Any
 
 from medvid.evaluation.alarms import describe_in_sample_thresholds
 from medvid.evaluation.analysis.finished import read_settings
+from medvid.evaluation.output_cache import OutputCache
 from medvid.evaluation.staleness import list_changed_scoring
 from medvid.fitting.session import Session
 from medvid.fitting.thresholds import choose_thresholds
@@ -28,7 +28,7 @@ from medvid.training.begin import describe_dataset, describe_metrics, update_met
 from medvid.training.checkpoint import shrink_checkpoints_when_done
 from medvid.training.cohort import load_cohort, prepare_cohort
 from medvid.training.feeding.folder import open_output_cache
-from medvid.training.finish import FinalScores, FittedModel, choose_scored_cases, evaluate, write_report
+from medvid.training.finish import FinalScores, choose_scored_cases, evaluate, write_report
 from medvid.training.followed_method import record_scoring_of_method
 from medvid.training.optimizer import freeze
 from medvid.training.outcome import reserve_run
@@ -39,7 +39,6 @@ from medvid_core.errors import StoppedError
 from medvid_core.io.files import write_text
 from medvid_core.models.build import get_model_info, load_model, update_model_info
 from medvid_core.plugins import Observers
-from medvid_core.runs.record import Run
 from medvid_core.runs.stored import StoredRun
 
 _OPTIONAL_RESULTS = ("live", "frames_alone", "changed_cases")
@@ -71,25 +70,24 @@ def _score_and_write(setup: RunSetup) -> None:
     session = _open_session(setup)
     with open_output_cache(session.config, session.network, session.accelerator) as cache:
         session = replace(session, scorer=replace(session.scorer, run_network=cache.run))
-        with setup.progress, setup.stop, setup.stop.at_once(True):
+        with session.progress, session.stop, session.stop.at_once(True):
             _complete_model(session)
-            fitted = FittedModel(session, *choose_scored_cases(session), cache)
-            results = evaluate(fitted, Observers(session.registry, enabled=False))
-            _replace_results(fitted, results, is_main=setup.accelerator.is_main_process)
+            cases = choose_scored_cases(session)
+            results = evaluate(session, cases, Observers(session.registry, enabled=False))
+            _replace_results(session, results, cache)
 
 
 def _open_session(setup: RunSetup) -> Session:
     """Return the session of a finished run, whose network is that of the model file. Its record is only in memory."""
+    setup.run.main = False  # nothing is written until `_replace_results`
     unprepared_cohort = load_cohort(setup)
     cohort = prepare_cohort(setup, unprepared_cohort)
     learner = build_learner(setup, cohort)
-    stored = StoredRun(setup.directory)
     train = setup.resolved.config.train
-    network = load_model(stored.model_file).to(setup.accelerator.device)
+    network = load_model(setup.run.stored.model_file).to(setup.accelerator.device)
     freeze(network, setup.resolved.model, train.trainable)  # the untrained baseline shares the frozen parts
     choose_backends(network, setup.accelerator.device, train.precision)
     session = assemble_session(setup, cohort, replace(learner, network=network))
-    session = replace(session, run=Run(setup.directory, copy.deepcopy(stored.training_record), main=False))
     _restore_progress(session)
     _record_scoring(session)
     for change in cohort.change_notes:
@@ -157,9 +155,9 @@ def _complete_model(session: Session) -> None:
     update_model_info(session.network, overlap=session.config.clip.overlap, alarms=alarms)
 
 
-def _replace_results(fitted: FittedModel, results: FinalScores, is_main: bool) -> None:
+def _replace_results(session: Session, results: FinalScores, cache: OutputCache) -> None:
     """Write the settings, the record, the tables and the report. Meanwhile, the record is marked as being scored."""
-    session = fitted.session
+    is_main = session.accelerator.is_main_process
     run = session.run
     run.main = is_main
     stored_record = run.stored.training_record
@@ -170,7 +168,7 @@ def _replace_results(fitted: FittedModel, results: FinalScores, is_main: bool) -
     if is_main:
         write_text(run.directory / StoredRun.CONFIG, format_config(session.config))
         shutil.rmtree(run.directory / OVERLAYS, ignore_errors=True)  # fewer may be wanted, or those of other cases
-    write_report(fitted, results, Observers(session.registry, enabled=is_main))
+    write_report(session, results, cache, Observers(session.registry, enabled=is_main))
     del run.record[IS_SCORING]
     run.update()
     session.accelerator.wait_for_everyone()  # every process may go on to read the record

@@ -8,6 +8,7 @@ from medvid.system.clocks import Clock
 from medvid.system.progress import Progress
 from medvid.system.signals import StopRequest
 from medvid.training.resume import ResumeState
+from medvid_core.runs.record import Run
 from medvid_core.runtime.processes import Accelerator
 
 
@@ -17,9 +18,9 @@ class RunSetup:
 
     Attributes:
         resolved: the settings of the run.
-        directory: the folder of the run.
+        run: the folder of the run and its record, which is empty unless the run is resumed.
         accelerator: the device and the other processes.
-        progress: the console. Only the process in which it is enabled writes the run's folder.
+        progress: the console, which is enabled only in the main process.
         stop: handles Ctrl-C and SIGTERM while it is entered as a context manager.
         clock: measures the time since the set-up began.
         resume_state: what was stored by the run that is being resumed; None for a new run.
@@ -28,7 +29,7 @@ class RunSetup:
     """
 
     resolved: ResolvedConfig
-    directory: Path
+    run: Run
     accelerator: Accelerator
     progress: Progress
     stop: StopRequest = field(default_factory=StopRequest)

@@ -1,17 +1,12 @@
 """Build the network with its loss, optimiser and scorer, and combine them with the data into a `Session`."""
 
 import dataclasses
-from dataclasses import dataclass
-from typing import Any
-
-import torch
-from torch import nn
 
 from medvid.cohort.index import open_data
 from medvid.evaluation.metric_choice import build_metrics, list_run_metrics
 from medvid.evaluation.prompting import load_prompt_module
 from medvid.evaluation.scorer import Scorer
-from medvid.fitting.session import FittingOptions, Session
+from medvid.fitting.session import FittingOptions, Learner, Session
 from medvid.fitting.steps import uses_validation_for_blending
 from medvid.media.fan import check_fans
 from medvid.media.subsampling import subsample_videos
@@ -38,15 +33,11 @@ from medvid.training.loss_module import prepare_loss_module
 from medvid.training.optimizer import build_optimizer, freeze
 from medvid.training.pretrained import build_initial_network, describe_frozen_base, must_refit
 from medvid.training.run_setup import RunSetup
-from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import ConfigError, did_you_mean
-from medvid_core.losses.base import Loss, build_loss
-from medvid_core.models.build import BaseWeights, build_model
+from medvid_core.losses.base import build_loss
+from medvid_core.models.build import build_model
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import registry
-from medvid_core.runs.record import Run
-from medvid_core.runs.stored import StoredRun
-from medvid_core.weights import ImportReport
 
 
 def check_data(resolved: ResolvedConfig) -> ModelInfo:
@@ -89,23 +80,6 @@ def require_trained_heads_early(resolved: ResolvedConfig, info: ModelInfo) -> No
             require_trained_heads(resolved, network, loss, ())
 
 
-@dataclass(frozen=True)
-class Learner:
-    """The network with its loss, optimiser and scorer. `Session` has the same fields, and documents them."""
-
-    network: nn.Module
-    info: ModelInfo
-    clips: ClipPlan
-    import_report: ImportReport | None
-    base: BaseWeights | None
-    backend: dict[str, Any] | None
-    average: nn.Module | None
-    optimizer: torch.optim.Optimizer
-    loss: Loss
-    loss_module: nn.Module | None
-    scorer: Scorer
-
-
 def build_learner(setup: RunSetup, cohort: Cohort, is_trial: bool = False) -> Learner:
     """Build the network, and everything that trains and scores it.
 
@@ -142,9 +116,7 @@ def build_learner(setup: RunSetup, cohort: Cohort, is_trial: bool = False) -> Le
     # The learning rate factors of a method's short schedule may name layers that the user has removed.
     optional_prefixes = resolved.method.short.settings.get("optimizer.lr_scale", ()) if resolved.method else ()
     is_selection = config.train.trainable != "all"
-    metrics = list_run_metrics(
-        resolved, info.outputs, cases, StoredRun(setup.directory) if setup.resume_state else None
-    )
+    metrics = list_run_metrics(resolved, info.outputs, cases, setup.run.stored if setup.resume_state else None)
     return Learner(
         network=network,
         info=info,
@@ -180,21 +152,14 @@ def assemble_session(setup: RunSetup, cohort: Cohort, learner: Learner) -> Sessi
     min_batch_size = setup.accelerator.num_processes * config.train.accumulate
     batch_size = min_batch_size if config.train.batch_size == "auto" else int(config.train.batch_size)
     return Session(
-        network=learner.network,
-        info=learner.info,
-        clips=learner.clips,
-        import_report=learner.import_report,
-        base=learner.base,
-        backend=learner.backend,
-        average=learner.average,
-        optimizer=learner.optimizer,
-        loss=learner.loss,
-        loss_module=learner.loss_module,
-        scorer=learner.scorer,
+        **vars(learner),
         accelerator=setup.accelerator,
-        run=Run(setup.directory, main=setup.progress.enabled),
+        run=setup.run,
         progress=setup.progress,
         stop=setup.stop,
+        clock=setup.clock,
+        is_resumed=setup.resume_state is not None,
+        weights_source=setup.source,
         composed=setup.resolved,
         registry=registry(),
         data=cohort.data,
@@ -209,7 +174,7 @@ def assemble_session(setup: RunSetup, cohort: Cohort, learner: Learner) -> Sessi
 def _choose_fitting_options(setup: RunSetup, cohort: Cohort, learner: Learner) -> FittingOptions:
     """Return the options of the post-training fits. A resumed run keeps those with which it began."""
     if setup.resume_state is not None:
-        return FittingOptions.from_record(setup.resume_state.record)
+        return FittingOptions.from_record(setup.run.record)
     train = setup.resolved.config.train
     is_threshold_set = (
         train.lesion_threshold is not None and setup.resolved.origins["train.lesion_threshold"] != DEFAULT

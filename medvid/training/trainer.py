@@ -27,7 +27,6 @@ from medvid.training.feeding.folder import open_frame_caches
 from medvid.training.loss_module import MarginalLoss
 from medvid.training.optimizer import compute_learning_rate
 from medvid.training.pace import watch_pace
-from medvid.training.run_setup import RunSetup
 from medvid.training.scaling.strategies import DataParallel
 from medvid.training.scaling.whole_batch import WholeBatchLoss
 from medvid.training.teaching.teacher import MeanTeacher
@@ -113,7 +112,6 @@ def build_single_process_trainer(session: Session, method: TrainingMethod) -> Tr
 
 
 def build_trainer(
-    setup: RunSetup,
     session: Session,
     strategy: DataParallel,
     method: TrainingMethod,
@@ -125,7 +123,7 @@ def build_trainer(
     model, optimizer = strategy.prepare()
     base_trainer = build_single_process_trainer(session, method)
     report = LiveReport(session) if session.run.main else None
-    pace = watch_pace(setup, session.note)
+    pace = watch_pace(session)
     builtin_observers = {"medvid:pace": pace, "medvid:report": report}
     active_observers = {name: observer for name, observer in builtin_observers.items() if observer}
     observers = {**trackers, **active_observers, "medvid:callbacks": callbacks}
@@ -133,7 +131,7 @@ def build_trainer(
     first_metric, *other_metrics = scorer.metrics
     metrics = (count_failures(first_metric, base_trainer.higher_is_better), *other_metrics)
     on_masks = report.cases.keep_frame if report else scorer.on_masks
-    divider = announce_first_call(BatchDivider(session, is_new=setup.resume_state is None), session.progress)
+    divider = announce_first_call(BatchDivider(session, is_new=not session.is_resumed), session.progress)
     loss = _allow_unknown_classes(session)
     explain_divergence = base_trainer.explain_divergence
     if not session.composed.loss.capturable:  # a CUDA graph would not keep the watch's records

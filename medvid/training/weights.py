@@ -46,11 +46,12 @@ class PlanAndWeights:
         from medvid.training.cohort import load_cohort, prepare_cohort
         from medvid.training.run_setup import RunSetup
         from medvid.training.setup import assemble_session, build_learner
+        from medvid_core.runs.record import Run
 
         accelerator = create_accelerator(resolved.config.train.precision)
         setup = RunSetup(
             resolved=replace(resolved, weights_file=self.weights),
-            directory=Path(),
+            run=Run(Path(), main=accelerator.is_main_process),
             accelerator=accelerator,
             progress=Progress(enabled=accelerator.is_main_process),
             weights=self.weights,

@@ -108,6 +108,7 @@ if __name__ == "__main__":
     commands = sys.argv[1:]
     if commands[0] == "--steps-only":
         del commands[0]
+        finish.load_best_weights = finish.choose_scored_cases = lambda *_: None
         finish.fit_after_training = finish.evaluate = finish.write_report = loop.validate = lambda *_: None
     with standin.cuda():
         print(json.dumps([run(command) for command in commands]))

@@ -30,6 +30,7 @@ def diverge(loss, *arguments, compute=Dice.__call__, calls=[]):
     calls.append(1)
     return {name: value * (torch.nan if len(calls) == 2 else 1) for name, value in compute(loss, *arguments).items()}
 
+finish.load_best_weights = finish.choose_scored_cases = lambda *_: None
 finish.fit_after_training = finish.evaluate = finish.write_report = lambda *_: None
 command = (
     "--model unet preset=tiny loss=dice train.workers=0 dataset.cases=8 dataset.frames=5 dataset.size=[40,40] "

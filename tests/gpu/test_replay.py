@@ -37,7 +37,7 @@ COMMANDS = {
 def train(tmp_path, monkeypatch):
     """Return a function that takes a command's steps, and gives their log and the number of replays."""
     monkeypatch.setenv("MEDVID_EXPERIMENTAL_GPU", "1")
-    for name in ("fit_after_training", "evaluate", "write_report"):
+    for name in ("load_best_weights", "choose_scored_cases", "fit_after_training", "evaluate", "write_report"):
         monkeypatch.setattr(finish, name, lambda *_: None)
     monkeypatch.setattr(loop, "validate", lambda *_: None)
     replays, real_replay = [], Graph.replay

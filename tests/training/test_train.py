@@ -24,7 +24,7 @@ WORDS = ("preset=tiny", "dataset.cases=5", "dataset.frames=5", "dataset.size=[40
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
     """The loop is the subject here: no report, no baselines."""
-    for name in ("fit_after_training", "evaluate", "write_report"):
+    for name in ("load_best_weights", "choose_scored_cases", "fit_after_training", "evaluate", "write_report"):
         monkeypatch.setattr(f"medvid.training.finish.{name}", lambda *_: None)
 
 

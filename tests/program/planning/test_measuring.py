@@ -374,13 +374,13 @@ def test_an_early_end_has_a_reason_and_a_punctual_run_no_note(monkeypatch):
     assert watch(monkeypatch, [1.1] * 500) == []
 
 
-@pytest.mark.parametrize("past", [None, Mock()])
-def test_the_pace_of_a_resumed_fold_is_not_judged(past):
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_the_pace_of_a_resumed_fold_is_not_judged(is_resumed):
     composed = resolve_config(
         plugins.registry(), "unet", None, plan=Plan(timings={"expected": {"budget_s": 1, "run_s": 1}})
     )
-    start = Mock(resolved=composed, resume_state=past)
-    assert (pace.watch_pace(start, print) is not None) == (past is None)
+    session = Mock(composed=composed, is_resumed=is_resumed)
+    assert (pace.watch_pace(session) is None) == is_resumed
 
 
 def test_the_clips_that_a_frozen_encoder_sees_after_training_are_paid_for():

@@ -35,8 +35,8 @@ TRAINERS = {}
 def session(tmp_path_factory, monkeypatch):
     """Sets a run up, and returns its session. `TRAINERS` holds its trainer, by its folder."""
 
-    def hand_over(start, session, trainer):
-        TRAINERS[start.directory] = trainer
+    def hand_over(session, trainer):
+        TRAINERS[session.run.directory] = trainer
         raise InterruptedError(session)
 
     def opened(model, *settings):
