@@ -56,7 +56,6 @@ def train_resolved(
     from medvid.training.feeding.cuda import build_feeder, prepare_feeder
     from medvid.training.feeding.folder import open_output_cache
     from medvid.training.finish import (
-        cache_last_validation,
         choose_scored_cases,
         evaluate,
         fit_after_training,
@@ -65,11 +64,16 @@ def train_resolved(
     )
     from medvid.training.outcome import end_if_interrupted, reserve_run, save_if_interrupted, supervise
     from medvid.training.precision import check_precision
-    from medvid.training.replay import replay_steps
     from medvid.training.rescoring import score_again, was_scored_again
     from medvid.training.scaling.strategies import enable_checkpointing
     from medvid.training.setup import assemble_session, build_learner
-    from medvid.training.trainer import build_trackers, build_trainer, cache_frames, choose_method, choose_strategy
+    from medvid.training.trainer import (
+        add_caches_and_replay,
+        build_trackers,
+        build_trainer,
+        choose_method,
+        choose_strategy,
+    )
     from medvid_core.training.loop import train_loop
 
     if resume and was_scored_again(resume):  # post-training fits must not be repeated with the changed scoring settings
@@ -107,10 +111,9 @@ def train_resolved(
             supervise(session, trainer),
             open_output_cache(session.config, session.network, session.accelerator) as cache,
         ):
-            with save_if_interrupted(session, trainer), cache_frames(session, trainer) as caching_trainer:
+            with save_if_interrupted(session, trainer), add_caches_and_replay(session, trainer, cache) as loop_trainer:
                 rescore_earlier_best(trainer)  # only for a run that an earlier release has started
-                with replay_steps(session, caching_trainer) as replaying_trainer:
-                    train_loop(cache_last_validation(replaying_trainer, cache), build_feeder)
+                train_loop(loop_trainer, build_feeder)
             with end_if_interrupted(session, trainer):
                 best_session = load_best_weights(session, strategy, cache)
                 cases = choose_scored_cases(best_session)

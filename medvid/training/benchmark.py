@@ -40,7 +40,7 @@ from medvid.training.cohort import Cohort
 from medvid.training.epoch import plan_batches
 from medvid.training.feeding.cuda import build_feeder, prepare_feeder, time_loading, uses_cuda_feeder
 from medvid.training.inputs import build_model_info, plan_reading
-from medvid.training.replay import STEPS_UNTIL_REPLAY, replay_steps
+from medvid.training.replay import EAGER, STEPS_UNTIL_REPLAY, open_step_replay
 from medvid.training.run_setup import RunSetup
 from medvid.training.scaling.strategies import enable_checkpointing
 from medvid.training.setup import assemble_session, build_learner
@@ -176,9 +176,10 @@ class TrialStep:
     def replaying(self, load: Callable[[], Batch]) -> Iterator[None]:
         """Replay the block's steps as CUDA graphs, if the run will. The steps before the capture are taken first."""
         eager = self.trainer
-        with replay_steps(self.session, eager) as self.trainer:
+        with open_step_replay(self.session, eager) as runners:
+            self.trainer = replace(eager, run_micro_batch=runners.run_micro_batch, run_update=runners.run_update)
             try:
-                if self.trainer is not eager:
+                if runners is not EAGER:
                     for _ in range(STEPS_UNTIL_REPLAY):
                         self.take(load())
                 yield
@@ -333,10 +334,10 @@ def _measure(session: Session, seconds: float, lockstep: _Lockstep) -> Iterator[
     scoring_plan = frame_plan.adapt_to(session.network.eval())
     if hasattr(scoring_plan.features, "encode"):
         yield from _time_encoder(window["video"][None].to(device), (scoring_plan, dataset.clips), seconds / 2)
-    with cache_frames(step.local_session, step.trainer) as caching_trainer:
-        feeder = build_feeder(
-            replace(caching_trainer, state=TrainingState(), method=TrainingMethod())
-        )  # of labelled clips alone
+    with cache_frames(step.local_session, dataset) as (caching_dataset, _):
+        # The plain training method loads labelled clips alone.
+        trainer = replace(step.trainer, dataset=caching_dataset, state=TrainingState(), method=TrainingMethod())
+        feeder = build_feeder(trainer)
         batch, loading_s = _time_loading(feeder, seconds)
     yield "loading_s", loading_s
     if session.config.train.unlabelled:

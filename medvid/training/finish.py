@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import NamedTuple
 
 import torch
 from torch import nn
@@ -19,7 +19,7 @@ from medvid.evaluation.metric_choice import describe_absent_metrics
 from medvid.evaluation.output_cache import OutputCache
 from medvid.evaluation.results import read_results
 from medvid.evaluation.scored import Scored
-from medvid.evaluation.scorer import Scorer, drop_extra_metrics, score_live, score_single_frames
+from medvid.evaluation.scorer import drop_extra_metrics, score_live, score_single_frames
 from medvid.evaluation.tables import write_tables
 from medvid.fitting.session import Session, score_and_summarise
 from medvid.fitting.steps import run_fitting_steps
@@ -43,7 +43,7 @@ from medvid.training.epoch import have_targets
 from medvid.training.followed_method import record_epochs
 from medvid.training.pretrained import find_unchanged_modules
 from medvid.training.trial import verify_model_file
-from medvid_core.cases import Batch, Case
+from medvid_core.cases import Case
 from medvid_core.errors import ConfigError, MedvidError, shell_quote
 from medvid_core.evaluation.scoring import CaseRow, score_cases
 from medvid_core.inference.running import Answers
@@ -52,7 +52,7 @@ from medvid_core.models.build import build_model, get_model_info, update_model_i
 from medvid_core.plugins import Observers
 from medvid_core.runs.stored import StoredRun
 from medvid_core.tasks import drop_unneeded_masks
-from medvid_core.training.trainer import Strategy, Trainer
+from medvid_core.training.trainer import Strategy
 
 # Limits on the sample of training cases that a planned run scores if it has neither test nor validation cases.
 _MIN_TRAINING_CASES = 3
@@ -79,15 +79,6 @@ class FinalScores(NamedTuple):
     summary: dict[str, float]
     baselines: dict[str, dict[str, float]]
     single_frame_rows: list[CaseRow]
-
-
-def cache_last_validation(trainer: Trainer, cache: OutputCache) -> Trainer:
-    """Return a trainer whose validation after the last step fills the cache, since those weights are often the best."""
-
-    def run_network(model: nn.Module, batch: Batch) -> Any:
-        return cache.run(model, batch) if trainer.state.step == trainer.batches.last_step else model(batch)
-
-    return replace(trainer, scorer=replace(cast(Scorer, trainer.scorer), run_network=run_network))
 
 
 def load_best_weights(session: Session, strategy: Strategy, cache: OutputCache) -> Session:

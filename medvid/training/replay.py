@@ -6,10 +6,11 @@ the ordinary (eager) call, and is faster. Calls with another signature, such as 
 stay eager. So a run computes the same with graphs as without them.
 """
 
+import operator
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import torch
@@ -49,11 +50,22 @@ type _Losses = dict[str, Tensor]
 type _Backpropagate = Callable[[Trainer, Any, Mapping[str, Tensor]], _Losses]
 
 
+class StepRunners(NamedTuple):
+    """The values of `Trainer.run_micro_batch` and `Trainer.run_update`."""
+
+    run_micro_batch: Callable[..., _Losses]
+    run_update: Callable[..., Tensor]
+
+
+EAGER = StepRunners(operator.call, operator.call)
+"""The runners of steps that are not replayed."""
+
+
 @contextmanager
-def replay_steps(session: Session, trainer: Trainer) -> Iterator[Trainer]:
-    """Yield a trainer that replays its steps as CUDA graphs where it can, and free their memory afterwards."""
+def open_step_replay(session: Session, trainer: Trainer) -> Iterator[StepRunners]:
+    """Yield runners that replay a trainer's steps as CUDA graphs, or else `EAGER`. Free the graphs afterwards."""
     if not _may_capture(session, trainer):
-        yield trainer
+        yield EAGER
         return
 
     def report(message: str) -> None:
@@ -63,8 +75,8 @@ def replay_steps(session: Session, trainer: Trainer) -> Iterator[Trainer]:
     updates = UpdateReplay(micro_batches, report)
     try:
         # A graph would skip whatever a user-defined optimiser does in Python.
-        run_update = trainer.run_update if session.config.optimizer.is_custom else updates
-        yield replace(trainer, run_micro_batch=micro_batches, run_update=run_update)
+        run_update = EAGER.run_update if session.config.optimizer.is_custom else updates
+        yield StepRunners(micro_batches, run_update)
     finally:
         micro_batches.release()
         updates.release()

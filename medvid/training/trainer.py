@@ -7,9 +7,13 @@ import operator
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from typing import Any, cast
+
+from torch import nn
 
 from medvid.cohort.training_clips import choose_worker_count
-from medvid.evaluation.scorer import drop_extra_metrics
+from medvid.evaluation.output_cache import OutputCache
+from medvid.evaluation.scorer import Scorer, drop_extra_metrics
 from medvid.fitting.session import Session
 from medvid.media.subsampling import subsample_videos
 from medvid.own.divergence import LossMonitor, advise_on_divergence
@@ -23,16 +27,20 @@ from medvid.system.progress import announce_first_call
 from medvid.training.callback_watch import CallbackWatch
 from medvid.training.criterion import count_failures
 from medvid.training.dividing import BatchDivider
+from medvid.training.feeding.cache import DiskCache
 from medvid.training.feeding.folder import open_frame_caches
 from medvid.training.loss_module import MarginalLoss
 from medvid.training.optimizer import compute_learning_rate
 from medvid.training.pace import watch_pace
+from medvid.training.replay import open_step_replay
 from medvid.training.scaling.strategies import DataParallel
 from medvid.training.scaling.whole_batch import WholeBatchLoss
 from medvid.training.teaching.teacher import MeanTeacher
 from medvid.training.trial import RebuildCheck
+from medvid_core.cases import Batch
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.sampling import count_steps_per_epoch
+from medvid_core.data.training_clips import TrainingClips
 from medvid_core.losses.base import Loss, segmentation_output
 from medvid_core.optional_methods import find_optional_methods
 from medvid_core.plugins import Observers, registry
@@ -201,20 +209,45 @@ def count_workers(session: Session, clips: ClipPlan) -> int:
 
 
 @contextmanager
-def cache_frames(session: Session, trainer: Trainer) -> Iterator[Trainer]:
-    """Yield a trainer that caches decoded frames from one epoch to the next, until the block ends."""
-    batches = trainer.batches
+def add_caches_and_replay(session: Session, trainer: Trainer, output_cache: OutputCache) -> Iterator[Trainer]:
+    """Yield the trainer for the loop, which uses the frame caches, the output cache and CUDA graphs.
+
+    The frames' disk space and the graphs' memory are freed when the block ends, before the post-training fits.
+    """
+
+    def run_network(model: nn.Module, batch: Batch) -> Any:
+        is_last_validation = session.state.step == session.batches.last_step  # those weights are often the best
+        return output_cache.run(model, batch) if is_last_validation else model(batch)
+
+    with (
+        cache_frames(session, trainer.dataset) as (dataset, validation_cache),
+        open_step_replay(session, trainer) as runners,
+    ):
+        scorer = cast(Scorer, trainer.scorer)
+        validation_clips = replace(scorer.clips, frame_cache=validation_cache)
+        yield replace(
+            trainer,
+            dataset=dataset,
+            scorer=replace(scorer, clips=validation_clips, run_network=run_network),
+            run_micro_batch=runners.run_micro_batch,
+            run_update=runners.run_update,
+        )
+
+
+@contextmanager
+def cache_frames(session: Session, dataset: TrainingClips) -> Iterator[tuple[TrainingClips, DiskCache | None]]:
+    """Yield a copy of the data set that caches decoded frames between epochs, and the frame cache for validation."""
+    batches = session.batches
     validation_cases = session.data.list_used("val") if session.clips.adapt_to(session.network).pixels else ()
     with open_frame_caches(
         config=session.config,
-        training=session.data.list_used("train") if trainer.dataset.clips.pixels else (),
+        training=session.data.list_used("train") if dataset.clips.pixels else (),
         validation=subsample_videos(session.info, validation_cases),
-        epochs=(batches.last_step - trainer.state.step) / count_steps_per_epoch(batches.items, batches.batch_size),
+        epochs=(batches.last_step - session.state.step) / count_steps_per_epoch(batches.items, batches.batch_size),
         accelerator=session.accelerator,
         display=session.progress,
     ) as caches:
         training_cache, validation_cache = caches or (None, None)
-        dataset = copy.copy(trainer.dataset)
-        dataset.clips = replace(dataset.clips, frame_cache=training_cache)
-        scorer = replace(trainer.scorer, clips=replace(trainer.scorer.clips, frame_cache=validation_cache))
-        yield replace(trainer, dataset=dataset, scorer=scorer)
+        caching_dataset = copy.copy(dataset)
+        caching_dataset.clips = replace(dataset.clips, frame_cache=training_cache)
+        yield caching_dataset, validation_cache

@@ -177,7 +177,7 @@ def test_burned_in_text_is_never_read_for_the_page(eager, tmp_path, monkeypatch)
         as_recorded.append(case.streams["video"].as_recorded)
         return decode(plan, case, *arguments)
 
-    def draw_and_end(session, trainer):
+    def draw_and_end(session, dataset):
         monkeypatch.setattr(ClipPlan, "decode", record)
         live.TrainingSnapshots(session).draw()
         raise ZeroDivisionError
