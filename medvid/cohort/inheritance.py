@@ -134,7 +134,7 @@ class InheritedDatasetSettings:
             if resolved.config.dataset.name == self.layout:
                 resolved = self._reset_folder_settings(resolved, context)
             index = read_index(resolved)  # this adds to the context whatever else it takes from the run or the model
-        inherited_settings = context.assumed
+        inherited_settings = context.inherited_settings
         if inherited_settings:
             note = (
                 f"taken from the model or its run, since the files do not say: {_format_settings(inherited_settings)}"

@@ -51,19 +51,20 @@ class NewData:
         outputs: the model's outputs that are scored; empty for prediction, which needs no labels.
         streams: the names of the model's inputs, such as ``video``.
         layout: the name of the data set that the model was trained with; empty if it is unknown.
-        of_run: the training run's ``dataset.…`` settings, without that prefix. Those that have their default value, or
-            that the user has set in the current command, are not included.
-        mapped: the words of the setting ``evaluate.map``, in lower case. It pairs names in the data with the model's.
-        assumed: an output. The indexing code adds each setting that it takes from the run or the model, and the command
-            reports them to the user afterwards.
+        run_settings: the training run's ``dataset.…`` settings, without that prefix. Those that have their default
+            value, or that the user has set in the current command, are not included.
+        mapped_names: the words of the setting ``evaluate.map``, in lower case. It pairs names in the data with the
+            model's.
+        inherited_settings: an output. The indexing code adds each setting that it takes from the run or the model, and
+            the command reports them to the user afterwards.
     """
 
     outputs: tuple[OutputSpec, ...]
     streams: tuple[str, ...]
     layout: str
-    of_run: Mapping[str, Any]
-    mapped: frozenset[str]
-    assumed: dict[str, Any] = field(default_factory=dict)
+    run_settings: Mapping[str, Any]
+    mapped_names: frozenset[str]
+    inherited_settings: dict[str, Any] = field(default_factory=dict)
 
     @staticmethod
     def get_current() -> NewData | None:
@@ -84,16 +85,18 @@ class NewData:
         A data set may have a function for this, ``spec.unlabelled``. Otherwise its usual index function is called in a
         context without outputs, in which it requires no labels.
         """
-        prediction_context = NewData(outputs=(), streams=("video",), layout="", of_run={}, mapped=frozenset())
+        prediction_context = NewData(
+            outputs=(), streams=("video",), layout="", run_settings={}, mapped_names=frozenset()
+        )
         context = None if spec.unlabelled else prediction_context
         with open_file_cache(root), NewData.read_as(context):
             index: Index = resolve(spec.unlabelled or spec.index)(root, settings)
         return convert_fields(index)
 
     def inherit(self, *names: str) -> dict[str, Any]:
-        """Return the run's values of the named settings, where it has any, and record them in `assumed`."""
-        inherited = {name: self.of_run[name] for name in names if name in self.of_run}
-        self.assumed.update(inherited)
+        """Return the run's values of the named settings, where it has any, and record them in `inherited_settings`."""
+        inherited = {name: self.run_settings[name] for name in names if name in self.run_settings}
+        self.inherited_settings.update(inherited)
         return inherited
 
     def list_classes(self, *tasks: str) -> tuple[str, ...]:

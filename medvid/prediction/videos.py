@@ -107,7 +107,7 @@ def find_videos(info: ModelInfo, location: Path | str, settings: Sequence[str], 
     data = path.as_posix() if is_generated else str(parse_location(location))
     inheritance = InheritedDatasetSettings(info, data, settings, config_file)
     if not is_generated and parse_loose_settings(settings) is not None:
-        new_data = NewData(outputs=(), streams=("video",), layout="", of_run={}, mapped=frozenset())
+        new_data = NewData(outputs=(), streams=("video",), layout="", run_settings={}, mapped_names=frozenset())
         with NewData.read_as(new_data if inheritance.is_elsewhere else None):  # some layouts are only for training
             candidates = find_matching_datasets(registry(), parse_location(location))
             if not candidates:

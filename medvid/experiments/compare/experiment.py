@@ -31,7 +31,13 @@ from medvid.experiments.compare.figures import write_figures
 from medvid.experiments.compare.grouping import check_metrics_unchanged, read_groups
 from medvid.experiments.compare.page import log_comparison, write_comparison
 from medvid.experiments.compare.rescoring import Rescoring
-from medvid.experiments.compare.rows import find_table, list_contenders, parse_row, plan_contenders, tabulate_models
+from medvid.experiments.compare.rows import (
+    build_training_rows,
+    find_table,
+    parse_row,
+    plan_training_rows,
+    tabulate_models,
+)
 from medvid.experiments.compare.untrained import compare_untrained
 from medvid.experiments.cv.options import CvOptions
 from medvid.experiments.cv.tracking import track_result
@@ -151,13 +157,13 @@ class _Experiment:
 
     def measure_untrained(self, table: Table) -> None:
         """Write the time and the memory that each row's network needs, without training it."""
-        rows = list_contenders(table, self._model_names, self.request.settings)
+        rows = build_training_rows(table, self._model_names, self.request.settings)
         compare_untrained(rows, self.request.data, table.summary, self.out, self.progress)
 
     def train_and_compare_rows(self, table: Table) -> None:
         """Train the missing runs of each row, and compare the rows."""
         check_same_design(self.out, self.options.folds)
-        rows = plan_contenders(table, self._model_names, self.request, self.out, self.options.folds or 0)
+        rows = plan_training_rows(table, self._model_names, self.request, self.out, self.options.folds or 0)
         trackers = resolve_first_config(rows, self.request.data).config.train.trackers
         run_folders_by_row = self._train(rows)
         self.accelerator.wait_for_everyone()  # the main process writes the files that are read next

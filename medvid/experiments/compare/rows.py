@@ -108,7 +108,7 @@ def parse_row(text: str) -> Row:
     return Row(name.strip(), settings, model)
 
 
-def list_contenders(table: Table, models: Sequence[str], settings: Sequence[str]) -> list[TrainingRow]:
+def build_training_rows(table: Table, models: Sequence[str], settings: Sequence[str]) -> list[TrainingRow]:
     """Return the rows with all their overrides, by increasing priority: the table's, the user's, and the row's.
 
     Args:
@@ -160,7 +160,7 @@ def _drop_overrides(overrides: Sequence[str], keys: Set[str]) -> list[str]:
     return [override for override in overrides if keys.isdisjoint(parse_overrides([override]))]
 
 
-def plan_contenders(
+def plan_training_rows(
     table: Table, models: Sequence[str], request: TrainingRequest, out: Path, folds: int = 0
 ) -> list[TrainingRow]:
     """Return the rows with their weights and, if the comparison is planned, with plans for the same time budget.
@@ -175,7 +175,7 @@ def plan_contenders(
         folds: the number of cross-validation folds; 0 for a single split.
     """
     named_base_models = [_find_base_model(model) for model in models]
-    rows = list_contenders(table, models, request.settings)
+    rows = build_training_rows(table, models, request.settings)
     requests = [
         _build_row_request(request, row, table_row.settings.get(_WEIGHTS_KEY), named_base_models)
         for row, table_row in zip(rows, table.rows, strict=True)

@@ -10,7 +10,7 @@ from torch import nn
 
 import medvid
 from medvid import ConfigError, OutputSpec, Predictor
-from medvid.experiments.compare.rows import plan_contenders
+from medvid.experiments.compare.rows import plan_training_rows
 from medvid.experiments.train_many import resolve_first_config, resolve_row_config
 from medvid.own.models import register_model_temporarily
 from medvid.settings.composition import resolve_config
@@ -140,7 +140,7 @@ def test_rows_share_a_plan_whatever_their_recipes_and_new_settings(monkeypatch, 
     request = TrainingRequest(data="echo-phantom", settings=words, weights=Path("random"))
     rows = (Row("one", model="deep"), Row("four", {"model.head_layers": 4}, "deep"), Row("base", model="unet"))
     with register_model_temporarily(derive_deep(**{"optimizer.lr": 0.0321})):
-        planned = plan_contenders(Table(summary="", rows=rows), ["deep", "unet"], request, tmp_path)
+        planned = plan_training_rows(Table(summary="", rows=rows), ["deep", "unet"], request, tmp_path)
         first = resolve_first_config(planned, request.data)
         one, four, base = (resolve_row_config(row, first) for row in planned)
     assert one.settings == base.settings | {"model.name": "deep", "model.head_layers": 1, "optimizer.lr": 0.0321}

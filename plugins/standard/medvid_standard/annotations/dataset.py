@@ -281,15 +281,15 @@ def _start_listing(root: Path) -> Listing:
 
 def _inherit_settings(root: Path, config: AnnotationsConfig, new_data: NewData) -> AnnotationsConfig:
     """Inherit a trained run's settings for new data; ``annotations`` only if the new data contain such a file."""
-    file = (root / new_data.of_run.get("annotations", "")).resolve()
+    file = (root / new_data.run_settings.get("annotations", "")).resolve()
     inherited_settings = ["annotations"] if file.exists() and file.is_relative_to(root.resolve()) else []
-    if new_data.of_run.get("mask_nonzero") and len(config.classes) < 2:
+    if new_data.run_settings.get("mask_nonzero") and len(config.classes) < 2:
         inherited_settings.append("mask_nonzero")
-    if new_data.of_run.get("mask_empty") == "absent":
+    if new_data.run_settings.get("mask_empty") == "absent":
         inherited_settings.append("mask_empty")
     config = replace(config, **new_data.inherit(*inherited_settings))
     classes = new_data.list_classes("segmentation")
-    lacks_class_name = config.mask_nonzero and not config.classes and not new_data.mapped
+    lacks_class_name = config.mask_nonzero and not config.classes and not new_data.mapped_names
     return replace(config, classes=classes) if lacks_class_name and len(classes) == 1 else config
 
 

@@ -112,7 +112,7 @@ def _inherit_labels(videos: Sequence[AnnotatedVideo], config: AnnotationsConfig)
     The other tags then describe something else, such as quality.
     """
     new_data = NewData.get_current()
-    if new_data and (trained_labels := set(new_data.of_run.get("labels", ()))):
+    if new_data and (trained_labels := set(new_data.run_settings.get("labels", ()))):
         label_sets = ({tag.label for tag in video.drawing.tags} for video in videos)
         if any(labels & trained_labels and labels - trained_labels for labels in label_sets):
             return replace(config, **new_data.inherit("labels"))
@@ -169,7 +169,7 @@ def _detect_player_rate(videos: Sequence[AnnotatedVideo], notes: list[Note]) -> 
             error_by_rate[rate] = sum(map(abs, overruns))
     if error_by_rate:
         return min(error_by_rate, key=error_by_rate.__getitem__)
-    if (new_data := NewData.get_current()) and new_data.of_run.get("timeline_fps"):
+    if (new_data := NewData.get_current()) and new_data.run_settings.get("timeline_fps"):
         return float(new_data.inherit("timeline_fps")["timeline_fps"])
     would_default_move_a_label = any(timeline.end * abs(timeline.fps / _DEFAULT_FPS - 1) >= 1 for timeline in timelines)
     if would_default_move_a_label:

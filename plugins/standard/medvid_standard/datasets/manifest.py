@@ -376,7 +376,7 @@ def _choose_columns(table_path: Path, config: ManifestConfig, trained_model: New
     """
     columns = open_table(table_path, optional=dict.fromkeys(KNOWN_COLUMNS, ()) | {"file": FILE_ALIASES}).header
     header = Header(columns)
-    training_settings = trained_model.of_run
+    training_settings = trained_model.run_settings
     overrides: dict[str, Any] = {}
     column_settings = ("group_column", "label_column") if trained_model.outputs else ("group_column",)
     for setting in column_settings:
@@ -399,7 +399,7 @@ def _find_target_columns(columns: Sequence[str], trained_model: NewData) -> tupl
     for name in trained_model.list_classes("regression"):
         term = find_term(name)
         synonyms = [column for column in columns if term and find_term(split_header(column)[0]) is term]
-        mapped_columns = [column for column in columns if {name.lower(), column.lower()} <= trained_model.mapped]
+        mapped_columns = [column for column in columns if {name.lower(), column.lower()} <= trained_model.mapped_names]
         targets += [name] if header.matches([name]) else mapped_columns or synonyms
     return tuple(dict.fromkeys(targets))
 

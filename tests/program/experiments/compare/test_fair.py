@@ -10,7 +10,7 @@ from scipy import stats
 from torch import nn
 
 import medvid as api
-from medvid.experiments.compare.rows import list_contenders, plan_contenders, tabulate_models
+from medvid.experiments.compare.rows import build_training_rows, plan_training_rows, tabulate_models
 from medvid.experiments.train_many import resolve_first_config, resolve_row_config
 from medvid.own.models import register_model_temporarily
 from medvid.training import benchmark
@@ -156,7 +156,7 @@ def plan(rows, out, *further):
     """Return the settings of each row other than its model."""
     settings = [*PHANTOM, "train.minutes=2", f"cache={out / 'cache'}", *further]
     request = TrainingRequest(data="echo-phantom", settings=settings, weights=Path("random"))
-    planned = plan_contenders(Table(summary="", rows=rows), [row.model for row in rows], request, out)
+    planned = plan_training_rows(Table(summary="", rows=rows), [row.model for row in rows], request, out)
     first = resolve_first_config(planned, request.data)
     return planned, {row.name: {**resolve_row_config(row, first).settings, "model.name": ""} for row in planned}
 
@@ -213,7 +213,7 @@ def test_an_own_network_keeps_the_folder_that_0_8_0_has_given_it(tmp_path):
 def test_a_method_and_settings_reach_derived_models_but_no_baseline():
     with register_model_temporarily(api.derive("vivim", name="ours", change=leave)):
         table = Table(summary="", rows=(Row("ours"), Row("base", model="vivim"), Row("other", model="unet")))
-        rows = list_contenders(table, ["ours"], ["train.method=ovarian", "model.state_size=4"])
+        rows = build_training_rows(table, ["ours"], ["train.method=ovarian", "model.state_size=4"])
     assert [len(row.settings) for row in rows] == [2, 2, 0]
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from medvid.experiments.compare import untrained
-from medvid.experiments.compare.rows import find_table, list_contenders, parse_row, plan_contenders
+from medvid.experiments.compare.rows import build_training_rows, find_table, parse_row, plan_training_rows
 from medvid.settings.composition import accepts_settings
 from medvid.settings.parsing import parse_overrides
 from medvid.settings.plan import Plan
@@ -42,7 +42,7 @@ def offer(monkeypatch):
     ],
 )
 def test_the_rows_of_the_papers_tables_are_valid_and_differ(model, name):
-    rows = list_contenders(find_table([Row("", model=model)], name), [model], [])
+    rows = build_training_rows(find_table([Row("", model=model)], name), [model], [])
     assert len({(row.model, *row.settings) for row in rows}) == len(rows) > 2
     for row in rows:
         assert accepts_settings(plugins.registry().get(ModelSpec, row.model), parse_overrides(row.settings))
@@ -58,7 +58,7 @@ def test_settings_of_a_model_stay_with_its_rows():
     words = ["model.variant=mit_b0", "clip.numerosity=equispaced"]
     _, random, unet = (
         parse_overrides(row.settings)
-        for row in list_contenders(find_table([Row("", model="vivim")], "ovarian"), ["vivim"], words)
+        for row in build_training_rows(find_table([Row("", model="vivim")], "ovarian"), ["vivim"], words)
     )
     assert random == {"train.method": "ovarian", "model.variant": "mit_b0", "clip.numerosity": "random"}
     assert unet == {"clip.numerosity": "equispaced"}
@@ -76,7 +76,7 @@ def test_rows_of_one_model_get_the_first_plans_clips_and_the_weights(monkeypatch
     monkeypatch.setattr(Planner, "resolve", plan)
     table = Table(summary="", rows=(Row("a"), Row("b", model="unet"), Row("c", {"model.state_size": 4})))
     request = TrainingRequest(data="echo-phantom", settings=["train.minutes=2"])
-    plan_contenders(table, ["vivim"], replace(request, weights=Path("random")), tmp_path)
+    plan_training_rows(table, ["vivim"], replace(request, weights=Path("random")), tmp_path)
     assert [each.weights for each in asked] == [Path("random"), None, Path("random")]
     assert [each.fixed_settings.get("clip.size") and tuple(each.fixed_settings["clip.size"]) for each in asked] == [
         None,
@@ -84,7 +84,7 @@ def test_rows_of_one_model_get_the_first_plans_clips_and_the_weights(monkeypatch
         (32, 32),
     ]
     assert all(each.wants_plan() and each.fixed_settings["train.minutes"] == 2 for each in asked)
-    plan_contenders(table, ["vivim"], request, tmp_path)
+    plan_training_rows(table, ["vivim"], request, tmp_path)
     assert asked[-1].wants_plan(), "a row's own network has cost it the plan"
 
 

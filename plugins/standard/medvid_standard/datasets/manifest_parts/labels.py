@@ -135,7 +135,7 @@ def _find_label_column(rows: NumberedRows, config: LabelConfig, table_path: Path
         model_classes = trained_model.list_classes(task)
         if {name for _, name in labels} < {*model_classes}:  # the labels that no row has are taken to apply to none
             configured = model_classes
-            trained_model.assumed["labels"] = model_classes  # reported to the user
+            trained_model.inherited_settings["labels"] = model_classes  # reported to the user
     names = list_classes(labels, configured, "labels", table_path, min_classes=1 if config.multilabel else 2)
     return TargetColumn(OutputSpec(name="label", task=task, classes=names))
 

@@ -257,7 +257,9 @@ def assign_segment_classes(
 
     trained_model = NewData.get_current()  # None unless the data are read for a trained model
     if trained_model and not _defines_classes(config):
-        model_keys = {term_key(name) for name in (*trained_model.list_classes("segmentation"), *trained_model.mapped)}
+        model_keys = {
+            term_key(name) for name in (*trained_model.list_classes("segmentation"), *trained_model.mapped_names)
+        }
         model_keys -= {"background"}
         if model_keys.isdisjoint(label_by_key):  # labels such as Segment 1 do not identify a class
             config = replace(config, **trained_model.inherit("classes", "mask_values"))

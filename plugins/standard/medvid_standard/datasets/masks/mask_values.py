@@ -50,7 +50,7 @@ def fit_to_model(cases: Sequence[Case], config: MaskConfig, model: NewData) -> t
         case.case_id: case for case in cases if "mask" in case.streams and _has_unnamed_values(case.streams["mask"])
     }
     if not raw_cases:  # the masks name their classes
-        merges_classes = model.of_run.get("mask_nonzero") and not (config.classes or config.mask_values)
+        merges_classes = model.run_settings.get("mask_nonzero") and not (config.classes or config.mask_values)
         if merges_classes:
             config = replace(config, **model.inherit("classes", "mask_nonzero"))
         return list(cases), config
@@ -62,7 +62,7 @@ def fit_to_model(cases: Sequence[Case], config: MaskConfig, model: NewData) -> t
     overrides: dict[str, Any] = {}
     if not (config.mask_values or keeps_nonzero):
         overrides = _choose_values(_count_values(list(raw_cases.values())), max(2, len(classes)), config, model)
-    elif model.of_run.get("mask_ignore") not in config.mask_values:
+    elif model.run_settings.get("mask_ignore") not in config.mask_values:
         overrides = model.inherit("mask_ignore")
     if not keeps_class_names:
         num_values = max(2, len(overrides.get("mask_values", config.mask_values)))
@@ -72,7 +72,9 @@ def fit_to_model(cases: Sequence[Case], config: MaskConfig, model: NewData) -> t
     mask_plan = make_mask_plan(fitted_config)
     is_plain_binary = mask_plan.values in ((0, 1), (0, _WHITE)) and mask_plan.ignore < 0
     if not is_plain_binary:  # plain binary masks are unambiguous, so nothing needs reporting
-        model.assumed.update({name: value for name, value in overrides.items() if value != getattr(config, name)})
+        model.inherited_settings.update(
+            {name: value for name, value in overrides.items() if value != getattr(config, name)}
+        )
     return [_apply_plan(case, mask_plan) if case.case_id in raw_cases else case for case in cases], fitted_config
 
 
@@ -80,7 +82,7 @@ def _keeps_class_names(config: MaskConfig, defaults: MaskConfig, model: NewData)
     """Return whether the masks keep the class names in ``config``, instead of taking the model's."""
     layout_classes = set(defaults.classes) - {"background"}
     are_set_by_user = config.classes != defaults.classes
-    are_mapped = bool(model.mapped & layout_classes)
+    are_mapped = bool(model.mapped_names & layout_classes)
     are_specific = bool(layout_classes - {"foreground"})  # such as nodule
     are_from_other_layout = are_specific and not _is_layout_of_run(config, model)
     return are_set_by_user or are_mapped or are_from_other_layout
@@ -150,14 +152,14 @@ def _choose_values(counts: Array, num_classes: int, config: MaskConfig, model: N
     run_values = _get_run_values(counts, num_classes, model)
 
     # The run's value for unlabelled pixels applies too, unless it stands for a class here.
-    ignore = model.of_run.get("mask_ignore", config.mask_ignore)
+    ignore = model.run_settings.get("mask_ignore", config.mask_ignore)
     largest_unexplained = max(nonzero_values - {_WHITE, *run_values}, default=0)
     is_white_object = nonzero_values == {_WHITE} or largest_unexplained >= MIN_WHITE
     is_ignore_default = config.mask_ignore == type(config).mask_ignore
     if ignore in run_values or (ignore == _WHITE and is_white_object and is_ignore_default):
         ignore = -1
 
-    if num_classes == 2 and not run_values and model.of_run.get("mask_nonzero"):
+    if num_classes == 2 and not run_values and model.run_settings.get("mask_nonzero"):
         return {"mask_nonzero": True, "mask_ignore": ignore}
     values = _order_values(nonzero_values, ignore, run_values, num_classes, is_vos_run=model.layout == "vos")
     return {"mask_values": values, "mask_nonzero": False, "mask_ignore": -1 if ignore in values else ignore}
@@ -165,7 +167,7 @@ def _choose_values(counts: Array, num_classes: int, config: MaskConfig, model: N
 
 def _get_run_values(counts: Array, num_classes: int, model: NewData) -> tuple[int, ...]:
     """Return the ``mask_values`` of the training run; () if it has none, or they cannot fit this histogram."""
-    run_values = tuple(model.of_run.get("mask_values", ()))
+    run_values = tuple(model.run_settings.get("mask_values", ()))
     if len(run_values) != num_classes:
         return ()
     is_mostly_black = 2 * counts[0] > counts.sum()
@@ -221,7 +223,7 @@ def _name_classes(
     """
     layout_classes_fit = layout_classes and max(2, len(layout_classes)) == num_values
     default_names = layout_classes if layout_classes_fit else make_default_classes(num_values - 1, "foreground")
-    other_mapped_names = model.mapped - set(model_classes)
+    other_mapped_names = model.mapped_names - set(model_classes)
     if num_values == 2 and "class1" in other_mapped_names:  # as the layout vos calls a single class
         return ("class1",)
     has_too_few_values = num_values < len(model_classes)

@@ -178,7 +178,7 @@ def make_mask_plan(config: MaskConfig) -> MaskPlan:
         raise ConfigError(f"dataset.mask_empty={config.mask_empty} must be absent or unlabelled.")
     trained_model = NewData.get_current()  # None unless the data are read for a trained model
     if trained_model and trained_model.outputs and not config.mask_sparse:
-        was_empty_absent = trained_model.of_run.get("mask_empty") == "absent"
+        was_empty_absent = trained_model.run_settings.get("mask_empty") == "absent"
         if was_empty_absent:
             config = replace(config, **trained_model.inherit("mask_empty"))
     if not values and not config.mask_nonzero:

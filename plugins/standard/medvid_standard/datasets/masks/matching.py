@@ -348,7 +348,7 @@ def resolve_masks(
 
     manual_cases = [case for index, case in enumerate(cases) if _has_masks(case) and index not in predicted_indices]
     # Explicit mask values switch the checks off. Those of the training run count as explicit, but inferred ones do not.
-    uses_training_values = trained_model and config.mask_values == trained_model.of_run.get("mask_values")
+    uses_training_values = trained_model and config.mask_values == trained_model.run_settings.get("mask_values")
     checked_config = config if uses_training_values else user_config
     check_masks([case for case in manual_cases if case.streams["mask"].reader != SEGMENTS], checked_config)
 
@@ -411,7 +411,7 @@ def _may_be_sparse(case: Case, trained_model: NewData) -> bool:
     areas = _measure_areas(case)
     if areas is None or len(areas) == case.mask_count:
         return False
-    run_settings = trained_model.of_run
+    run_settings = trained_model.run_settings
     was_sparse = run_settings.get("mask_sparse") or run_settings.get("mask_empty", "").startswith("unlabel")
     return bool(was_sparse) or 0 < len(areas) <= case.mask_count / 2
 
@@ -456,7 +456,7 @@ def _unify_first_frame(cases: Sequence[Case]) -> list[Case]:
         return list(cases)
     first_numbers = {_infer_first_number(case) for case in cases} - {None}
     trained_model = NewData.get_current()
-    if not first_numbers and trained_model and trained_model.of_run.get("mask_first_frame") in (0, 1):
+    if not first_numbers and trained_model and trained_model.run_settings.get("mask_first_frame") in (0, 1):
         first_numbers = set(trained_model.inherit("mask_first_frame").values())
     if len(first_numbers) != 1:
         return list(cases)
