@@ -138,13 +138,16 @@ def _compute_dice(first: Bools, second: Bools) -> float:
 
 
 def measure_point_gap(cases: Sequence[Case], output: OutputSpec) -> float:
-    """Return `Survey.point_gap`. Points that coincide, as the ends of adjoining lines do, need not be told apart."""
+    """Return `DatasetStatistics.point_gap`.
+
+    Points that coincide, as the ends of adjoining lines do, need not be told apart.
+    """
     gaps = (float(np.median(abs(vectors))) for vectors in _connect_points(cases, output))
     return min((gap for gap in gaps if gap > 1), default=math.inf)
 
 
 def measure_turning(cases: Sequence[Case], output: OutputSpec) -> float:
-    """Return `Survey.turning_deg`, from the line between the two points that usually lie farthest apart."""
+    """Return `DatasetStatistics.turning_deg`, from the line between the two points that usually lie farthest apart."""
     axis = max(_connect_points(cases, output), key=lambda vectors: float(np.median(abs(vectors))), default=np.ones(1))
     angles = np.angle(axis * axis.mean().conjugate(), deg=True)
     return float(np.ptp(np.quantile(angles, (0.05, 0.95))))

@@ -251,7 +251,7 @@ def _make_index_entry(case: Case, video: Path, strip_path: Path, shown: Sequence
 def write_overlays(scored: Scored) -> list[dict[str, Any]]:
     """Write video and stills of the best and worst cases, and their index, which is returned, into ``overlays/``.
 
-    Best and worst are by the first metric, or by `ranking.merit` if that has no value for a case.
+    Best and worst are by the first metric, or by `score_for_ranking` if that has no value for a case.
     The videos show masks or, without any, ``captions`` of the predictions: see ``shows`` in the index. If an overlay
     cannot be written, only that one is skipped: this is logged, and the index lists the case with its ``problem``.
     """

@@ -17,7 +17,7 @@ class StepValues:
         trainer: the trainer after the step, but before its step counter is advanced.
         numbers: each term of the loss over all processes, followed by the gradient norm.
         terms: the names of these terms.
-        own_terms: those that this process has computed, in the loss's own order.
+        local_terms: those that this process has computed, in the loss's own order.
         case_ids: the cases of this process's clips.
     """
 

@@ -11,8 +11,8 @@ class MixerLayout(NamedTuple):
         rank: the rank R of the projection to the step size delta (dt_rank).
         states: the SSM state size N (d_state).
         width: the width W of the convolutions (d_conv).
-        reversed_bits: bit k is set if branch k has `Order.REVERSED`.
-        interleaved_bits: the same for `Order.INTERLEAVED`.
+        reversed_bits: bit k is set if branch k has `ScanOrder.REVERSED`.
+        interleaved_bits: the same for `ScanOrder.INTERLEAVED`.
         chunks: the number of chunks of an interleaved order.
         context: the number of leading tokens that are only convolved, when a stream is continued.
     """

@@ -151,7 +151,7 @@ def grouped_scan(
     dtype = u.dtype
     name = choose_backend(backend, u.device, dtype).name
     if name == "mamba_ssm" and backend == "auto" and initial_state is not None:
-        name = "torch"  # the next of `PREFERRED`: mamba-ssm's kernel cannot start from a state
+        name = "torch"  # the next of `PREFERRED_BACKENDS`: mamba-ssm's kernel cannot start from a state
     if name != "reference":
         reject_forward_mode(u, delta, A, B, C, D, z, delta_bias, initial_state)
     compute_dtype = torch.float64 if dtype == torch.float64 else torch.float32

@@ -23,7 +23,7 @@ LAYERS: Mapping[str, ScanCase] = {
 """The scans of one clip of the full Vivim, and of a batch of CNN-Mamba."""
 
 ERROR_LIMITS: Mapping[str, float] = {"float32": 2e-4, "bfloat16": 2e-2}
-"""Largest allowed relative error by type; larger than `doctor.LIMITS`, because the sums are much longer."""
+"""Largest allowed relative error by type; larger than `doctor.ERROR_LIMITS`, because the sums are much longer."""
 
 MAX_ROUNDS = 20
 """The number of timed calls, unless they exceed the time budget."""

@@ -45,7 +45,7 @@ class IntactDecoder(MaskDecoder):
 
     Args:
         predict_classes: K.
-        mlp: hidden width of the feed-forward layers.
+        mlp_dim: hidden width of the feed-forward layers.
         refine: whether features of `PixelBranch` correct both stages of the upscaling.
     """
 

@@ -96,7 +96,7 @@ class GatedAttention(nn.Module):
     attention weights S. Softmax runs over the queries, as in the published code.
 
     Args:
-        deep: channels of Y, twice those of S.
+        deep_channels: channels of Y, twice those of S.
     """
 
     def __init__(self, deep_channels: int) -> None:

@@ -90,7 +90,7 @@ class CrossAttentionFusion(nn.Module):
 
     Args:
         width: features D.
-        context: channels of the map.
+        context_channels: channels of the map.
     """
 
     def __init__(self, width: int, context_channels: int) -> None:

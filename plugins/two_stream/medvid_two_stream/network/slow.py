@@ -41,7 +41,7 @@ class Stem(nn.Module):
     Args:
         channels: of the input.
         width: of the output.
-        frames: number of frames that the convolution spans.
+        temporal_kernel: number of frames that the convolution spans.
     """
 
     def __init__(self, channels: int, width: int, temporal_kernel: int = 1) -> None:

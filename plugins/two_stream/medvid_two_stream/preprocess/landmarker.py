@@ -62,7 +62,7 @@ class Landmarker:
     key: str
     name: str
     alternative_advice: str
-    needed: ClassVar[bool] = True  # the same property as that of `Published`
+    needed: ClassVar[bool] = True  # the same property as that of `TorchvisionModel`
 
     def find(self) -> Path:
         """Return the published file.

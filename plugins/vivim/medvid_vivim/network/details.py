@@ -29,7 +29,7 @@ class DetailEncoder(nn.Module):
     Args:
         in_channels: image channels.
         width: D, channels of the features.
-        tokens: C', channels of the network's first tokens, to which the features are added.
+        token_width: C', channels of the network's first tokens, to which the features are added.
     """
 
     def __init__(self, in_channels: int, width: int, token_width: int) -> None:
@@ -50,7 +50,7 @@ class MotionUNet(nn.Module):
     In masks, a moving border leaves a band as wide as its excursion; where it stands still, the band has a gap.
 
     Args:
-        inputs: channels of the maps.
+        in_channels: channels of the maps.
         width: channels of the result; each coarser level adds as many.
     """
 
@@ -81,7 +81,7 @@ class OutlineRefiner(nn.Module):
     Args:
         fused_width: E, channels of the decoder.
         width: D, channels of the details.
-        classes: K.
+        num_classes: K.
     """
 
     def __init__(self, fused_width: int, width: int, num_classes: int) -> None:
