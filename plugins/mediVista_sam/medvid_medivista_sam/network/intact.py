@@ -44,7 +44,7 @@ class IntactDecoder(MaskDecoder):
     which a zero-initialised linear layer of that class then transforms.
 
     Args:
-        predict_classes: K.
+        num_classes: K.
         mlp_dim: hidden width of the feed-forward layers.
         refine: whether features of `PixelBranch` correct both stages of the upscaling.
     """
