@@ -11,5 +11,5 @@
   that no normalisation can repair.
 
 The script that medvid-deploy exports runs unchanged copies of most of these modules without PyTorch. So they read a
-block's probabilities with ``np.asarray``, and they follow the rules for imports in ``medvid_deploy.export.shipping``.
+block's probabilities with ``np.asarray``, and they follow the rules for imports in ``shipping.py`` of medvid-deploy.
 """
