@@ -1,7 +1,18 @@
 """Group DICOM frames into cines and sort them by time, by the same rules for multi-frame and single-frame files.
 
-Frames belong to one cine if they share series, size, image type and plane. They are sorted by trigger time, else by
-cardiac phase, else by acquisition time. InstanceNumber, which has no defined meaning, is the last resort.
+A cine is a video of one slice, such as one heart beat in cardiac MR. An export mixes the frames of many cines, in any
+order. `medvid_standard.formats.series` passes their metadata to `arrange`, which works in four steps:
+
+1. Group the frames by series (`_group_by_series`).
+2. Divide a series by image type, size and echo, so that magnitude and phase images part (`_group_by_image_type`).
+3. Divide these groups by their plane in space (`_group_by_slice`).
+4. Sort each slice by trigger time, else by cardiac phase, else by acquisition time (`_order_by_time`).
+   InstanceNumber, which has no defined meaning, is the last resort. A slice that was acquired twice gives two cines.
+
+Example: a series of 75 files, with 3 positions and 25 trigger times, gives the cines ``slice-01`` to ``slice-03``.
+
+The *trigger time* of a frame is the time since the last ECG trigger, its *phase* is its rank within the heart beat, and
+its *clock* is the time of day. Frames that form no cine raise no error: they are returned as a `Cine` with a ``fault``.
 """
 
 import itertools
@@ -77,7 +88,7 @@ def arrange(frames: Iterable[Frame], pixels: Callable[[Frame], Hashable]) -> lis
         frames: in any order.
         pixels: returns a hash of a frame's pixels; it is called only for frames that may be copies of each other.
     """
-    keyed_cines: list[tuple[tuple[int, ...], Cine]] = []
+    keyed_cines: list[tuple[tuple[int, ...], Cine]] = []  # the key numbers series, image type, slice and repeat
     all_series = sorted(_group_by_series(frames), key=lambda series: series[0].series_number or 0)
     series_numbers = [int(series[0].series_number or 0) for series in all_series]
     if not _are_distinct(series_numbers):
@@ -88,6 +99,7 @@ def arrange(frames: Iterable[Frame], pixels: Callable[[Frame], Hashable]) -> lis
             if len(slices) > 1 and all(cine.fault == SINGLE for cines in slices for cine in cines):
                 keyed_cines.append(((), Cine(tuple(same_type), fault=VOLUME)))
                 continue
+            # A cine lacks frames if it is shorter than its header says or, failing that, than most of the slices.
             common_length, slice_count = Counter(len(cines[0].frames) for cines in slices).most_common(1)[0]
             majority_length = common_length if 2 * slice_count > len(slices) else 0
             for slice_number, cines in enumerate(slices, 1):
@@ -122,6 +134,7 @@ def _group_by_series(frames: Iterable[Frame]) -> list[list[Frame]]:
             ):
                 scan.sort(key=lambda frame: frame.series_number or 0)
                 scan_by_series.update({frame.series: scan for frame in scan})
+    # All series of a merged scan now refer to the same list of frames; the dict keeps that list once.
     merged_series = (scan_by_series.get(series[0].series, series) for series in all_series)
     return list({series[0].series: series for series in merged_series}.values())
 
@@ -139,6 +152,7 @@ def _is_cardiac_cycle(frames: list[Frame]) -> bool:
     if len(frames) < _MIN_PHASES:
         return False
     if triggers := _varying_values([frame.trigger_ms for frame in frames]):
+        # A heart beat is recorded from the trigger on, so its first frame must lie in the first third.
         return _are_evenly_spaced(triggers) and min(triggers) < max(triggers) / 3
     return _are_distinct(_varying_values([frame.phase for frame in frames]))
 
@@ -149,6 +163,7 @@ def _group_by_slice(frames: list[Frame]) -> list[list[Frame]]:
     if not all(frame.position for frame in frames):
         return frame_planes
     thickness_mm = frames[0].thickness or _DRIFT_MM
+    # A run is a sequence of parallel planes, each less than half a thickness from the previous one.
     runs = [[frame_planes[0]]]
     for previous, plane in itertools.pairwise(frame_planes):
         if (
@@ -169,6 +184,7 @@ def _group_by_image_type(frames: list[Frame]) -> list[list[Frame]]:
     """Group the frames of a series by kind of image, size and echo; echo times may jitter."""
     echo_times = sorted({frame.echo_ms or 0 for frame in frames})
     is_new_echo = (step > _JITTER_MS for step in _differences(echo_times))
+    # Each echo time gets the index of its echo: a running count of the steps that are larger than the jitter.
     echoes = dict(zip(echo_times, itertools.accumulate(is_new_echo, initial=0), strict=True))
     groups = _group_by(frames, lambda frame: (frame.kind, frame.size, echoes[frame.echo_ms or 0]))
     return sorted(groups, key=lambda group: (group[0].kind, group[0].echo_ms or 0))
@@ -187,7 +203,7 @@ def _label_cines(keyed_cines: Sequence[tuple[tuple[int, ...], Cine]]) -> list[Ci
             is_first_repeat = template.startswith("repeat") and number <= 1
             if is_varying and not is_first_repeat:
                 tokens.append(template.format(number))
-        if any(varies) and key and not tokens:
+        if any(varies) and key and not tokens:  # only the repeat varies, and this is the first acquisition
             tokens = [f"slice-{key[2]:02}"]
         if cine.fault in (SINGLE, VOLUME):
             tokens = [f"other-{next(other_numbers)}"] if len(keyed_cines) > 1 else []
@@ -213,7 +229,7 @@ def in_one_plane(frames: Sequence[Frame]) -> bool:
 
 def group_by_plane(frames: Sequence[Frame]) -> list[list[Frame]]:
     """Group frames by the plane they show, allowing for rounding; parallel planes come in their order in space."""
-    if not all(frame.position for frame in frames):
+    if not all(frame.position for frame in frames):  # without positions, only `Frame.level` identifies a plane
         levels = _group_by(frames, lambda frame: None if frame.level is None else round(frame.level, 1))
         return sorted(levels, key=lambda plane: plane[0].level or 0)
     frame_planes: list[list[Frame]] = []
@@ -229,6 +245,7 @@ def group_by_plane(frames: Sequence[Frame]) -> list[list[Frame]]:
             cells.setdefault(cell, []).append(same_pose)
         else:
             plane += same_pose
+    # Collect parallel planes into stacks, in order of instance number. Only the last 8 stacks are searched for a match.
     stacks: list[list[list[Frame]]] = []
     for plane in sorted(frame_planes, key=lambda plane: min(frame.number or 0 for frame in plane)):
         if stack := next((candidate for candidate in stacks[-8:] if _are_parallel(candidate[0][0], plane[0])), None):
@@ -260,11 +277,13 @@ def _position_along_normal(frame: Frame) -> float:
 def _cines_of_slice(plane: list[Frame], pixels: Callable[[Frame], Hashable]) -> list[Cine]:
     """Return the cine of a plane; several if it was acquired more than once."""
     inversions = _varying_values([frame.inversion_ms for frame in plane])
+    # T1 mapping: most frames have an inversion time of their own, and these times span more than a factor of 2.
     if 2 * len(set(inversions)) > len(plane) > 2 and max(inversions) > 2 * min(inversions):
         return [Cine(tuple(plane), fault=_INVERSIONS)]
     is_gated = len({(frame.trigger_ms, frame.phase) for frame in plane}) > 1
     frames = []
-    # Without cardiac gating, equal images with different instance numbers are a pause, not duplicates.
+    # Frames with the same time, in different files, are duplicates if their pixels are equal too. Without cardiac
+    # gating the instance number must also match, since equal images with different numbers are a pause in the video.
     for tied in _group_by(
         plane, lambda frame: (frame.trigger_ms, frame.phase, frame.clock_s, is_gated or frame.number)
     ):
@@ -287,6 +306,8 @@ def _order_by_time(frames: list[Frame]) -> list[Cine]:
     clocks = _varying_values(acquisition_times(frames))
     instance_numbers = _varying_values([frame.number for frame in frames])
     has_position = bool(frames[0].position)  # ultrasound stills have trigger times too, but no position
+
+    # The usual cases: a single acquisition, with one time axis that orders all of its frames.
     if _are_evenly_spaced(triggers):
         return [_build_cine(frames, triggers)]
     if _are_distinct(phases):
@@ -296,6 +317,7 @@ def _order_by_time(frames: list[Frame]) -> list[Cine]:
     if _is_continuous(clocks, frames):  # real-time imaging or perfusion, in which trigger times restart with each beat
         return [Cine(_sort_frames(frames, clocks))]
 
+    # No trigger times or phases: only InstanceNumber is left.
     time_axis = triggers or phases
     if not time_axis:
         if not _are_distinct(instance_numbers):
@@ -304,6 +326,8 @@ def _order_by_time(frames: list[Frame]) -> list[Cine]:
             return [Cine(_sort_frames(frames, instance_numbers))]
         return [Cine(_sort_frames(frames, instance_numbers), timed=len(frames) > 2 and has_position, notes=(_UNTIMED,))]
 
+    # Trigger times or phases repeat or are uneven, so the slice may have been acquired several times. Accept the first
+    # division into acquisitions in which each has a valid time axis, and all cover a common part of the heart beat.
     time_by_frame = dict(zip(frames, time_axis, strict=True))
     is_one_acquisition = _are_evenly_spaced if _are_distinct(time_axis) else _are_distinct
     for acquisitions in _propose_acquisitions(frames, time_by_frame, clocks, instance_numbers):
@@ -315,6 +339,7 @@ def _order_by_time(frames: list[Frame]) -> list[Cine]:
             pairs = zip(acquisitions, acquisition_times_ms, strict=True)
             return [_add_note(_build_cine(acquisition, times), _REPEATED) for acquisition, times in pairs]
 
+    # No division fits. Frames with equal times cannot be ordered; uneven but distinct times are used as they are.
     if not _are_distinct(time_axis):
         is_timed = has_position or len(set(time_axis)) <= len(time_axis) / 2
         return [Cine(tuple(frames), timed=is_timed, fault=_TIED)]
@@ -328,7 +353,14 @@ def _order_by_time(frames: list[Frame]) -> list[Cine]:
 def _propose_acquisitions(
     frames: list[Frame], times: dict[Frame, float], clocks: list[float], numbers: list[float]
 ) -> Iterator[list[list[Frame]]]:
-    """Yield the ways in which frames of one slice might be several acquisitions, the most explicit first."""
+    """Yield the ways in which frames of one slice might be several acquisitions, the most explicit first.
+
+    Args:
+        frames: the frames of the slice.
+        times: the trigger time or phase of each frame.
+        clocks: the time of day of each frame; empty if it does not order them (see `_varying_values`).
+        numbers: the instance number of each frame; empty likewise.
+    """
     frames_in_order = _sort_frames(frames, numbers) if numbers else frames
     for values in zip(*(frame.repeats for frame in frames_in_order), strict=True):
         pairs = _group_by(zip(values, frames_in_order, strict=True), lambda pair: pair[0])
@@ -351,6 +383,7 @@ def _build_cine(frames: list[Frame], times: list[float]) -> Cine:
     steps = _differences(sorted(times))
     median_step = statistics.median_low(steps)
     num_regular_steps = sum(abs(step - median_step) <= 0.2 * median_step for step in steps)
+    # A gap is a step of nearly twice the usual length, among steps of which most are within 20% of the median.
     if max(steps) > 1.7 * median_step and 2 * num_regular_steps > len(steps):
         cine = _add_note(cine, _GAP)
     phases = _varying_values([frame.phase for frame in cine.frames])

@@ -1,5 +1,17 @@
 """Reader of single-frame and multi-frame DICOM files. pydicom is imported only when such a file is read.
 
+This module reads one file at a time; `medvid_standard.formats.series` assembles cines from several files. There are
+four ways to read frames, from the least processed to the most:
+
+| function           | result                                                                           |
+| ------------------ | -------------------------------------------------------------------------------- |
+| `read_raw`         | the stored integers, as masks need them                                          |
+| `read_values`      | grey values as floats, after rescale slope and intercept                         |
+| `read_as_recorded` | 8-bit RGB, after the grey window or palette                                      |
+| `read`             | the same, with burned-in text of ultrasound images (their "marks") blacked out   |
+
+`probe` reads only the header. Headers are cached by `FileVersion`, so a file that has changed is read again.
+
 No patient name, id or date appears in any result, error message, warning or log: in a damaged header any element may
 hold them, and pydicom quotes what it cannot parse. Errors do not name the path either, as exported files are often
 named after patients; the caller adds the case id. See also `medvid_standard.formats.dicom_header`.
@@ -82,7 +94,7 @@ def _begins_like_dicom(path: Path) -> bool:
     except OSError as error:
         raise_if_unavailable(error, "The file")
         raise
-    return start[128:] == b"DICM" or _lacks_preamble(start)
+    return start[128:] == b"DICM" or _lacks_preamble(start)  # the magic word follows a preamble of 128 bytes
 
 
 def _lacks_preamble(start: bytes) -> bool:
@@ -98,7 +110,7 @@ def probe(path: str) -> CineInfo:
     """
     file = stat_dicom(path)
     file_header = _cached_header(file, key_fingerprint())
-    if isinstance(file_header.info, str):  # the cached text may have been worded for another caller
+    if isinstance(file_header.info, str):  # an error: read again, since its wording depends on who is calling
         file_header = _read_header(file.path, file.size)
     if isinstance(file_header.info, str):
         raise DataError(file_header.info)
@@ -150,6 +162,11 @@ class _PlainHeader(NamedTuple):
 
 @functools.lru_cache(maxsize=32768)  # about two kilobytes for each frame that is laid out
 def _cached_header(file: FileVersion, key: str) -> _Header:
+    """Return a header from memory, else from the cache on disk, else from the file.
+
+    ``key`` is the fingerprint of the pseudonymisation key. A header holds pseudonyms, so it is valid only for that key.
+    """
+
     def read_plain_header() -> _PlainHeader:
         frames, info, segmentation = _read_header(file.path, file.size)
         plain_info = info if isinstance(info, str) else SerialisableCineInfo.pack(info)
@@ -162,6 +179,7 @@ def _cached_header(file: FileVersion, key: str) -> _Header:
 
 
 def _read_header(path: str, size: int) -> _Header:
+    """Read a header without any cache. If the pixels are unreadable, the reason is returned in place of the info."""
     with open_header(path) as (dataset, file):
         num_frames = _count_frames(dataset)
         num_described = len(dataset.get("PerFrameFunctionalGroupsSequence") or ())
@@ -177,9 +195,8 @@ def _read_header(path: str, size: int) -> _Header:
             info = str(error)
         holds_masks = dicom_frames.is_segmentation(dataset)
         is_single_image = num_frames == 1 and "Rows" in dataset and not holds_masks
-        is_count_verified = (
-            isinstance(info, CineInfo) or num_frames == num_described
-        )  # else the count may be any number
+        # NumberOfFrames may be any number in a damaged file. Trust it if the pixel data or the per-frame groups agree.
+        is_count_verified = isinstance(info, CineInfo) or num_frames == num_described
         has_layout = is_single_image or (is_count_verified and dicom_frames.has_frame_layout(dataset))
         return _Header(
             dicom_frames.read_frames_metadata(dataset, path, num_frames) if has_layout else (), info, holds_masks
@@ -189,7 +206,7 @@ def _read_header(path: str, size: int) -> _Header:
 def _read_cine_info(dataset: Dataset, file: BinaryIO, path: str, size: int) -> CineInfo:
     if not is_at_pixel_data(file, dataset):
         raise DataError(f"The {_describe_file(path)} holds no pixels: it is truncated, or not an image. {REMEDY}")
-    list_decoders(dataset, _describe_file(path))
+    list_decoders(dataset, _describe_file(path))  # only as a check: it raises if no decoder is installed
     frames = _count_frames(dataset)
     num_stored = count_stored_frames(file, dataset, size, frames)
     if num_stored < frames:
@@ -224,6 +241,7 @@ def find_deflated(path: str) -> int:
 
     with guard_reading(path), open(path, "rb") as file:
         read_preamble(file, force=True)  # read_file_meta_info refuses files without one
+        # Read only the file meta information (group 2), which is never deflated, and is explicit VR little endian.
         meta = read_dataset(file, False, True, stop_when=lambda tag, *_: tag >> 16 != 2)
         return file.tell() if meta.get("TransferSyntaxUID") == DEFLATED else 0
 
@@ -314,6 +332,7 @@ def find_window(paths: Sequence[str], stored: Sequence[int] = ()) -> Window | No
 
 @functools.lru_cache(maxsize=256)
 def _cached_window(first: FileVersion, paths: tuple[str, ...], stored: tuple[int, ...]) -> Window | None:
+    """Compute the result of `find_window`. ``stored`` is empty if the cine consists of all frames of one file."""
     with guard_reading(paths[0]):
         dataset, _ = _parse_header(first)
         num_described = len(dataset.get("PerFrameFunctionalGroupsSequence") or ())

@@ -1,4 +1,10 @@
-"""Per-frame DICOM metadata: position, orientation and time of each frame, for single-frame and multi-frame files."""
+"""Per-frame DICOM metadata: position, orientation and time of each frame, for single-frame and multi-frame files.
+
+DICOM stores the same fact in different places. A classic file has top-level elements, such as ImagePositionPatient. An
+enhanced multi-frame file has them in functional groups, such as PlanePositionSequence, either for each frame or shared.
+Other multi-frame files have vectors with a value for each frame, such as SliceLocationVector. `read_frames_metadata`
+reduces all three to one `Frame` for each stored frame, which `medvid_standard.formats.cines` groups and sorts.
+"""
 
 import re
 from dataclasses import dataclass
@@ -147,6 +153,7 @@ def read_frames_metadata(dataset: Dataset, path: str, count: int) -> tuple[Frame
             and fields["level"] is None
             and not (fields["position"] and len(_per_frame_groups(dataset)) == count)
         ):
+            # A volume that does not locate each frame: count every stored frame as a slice of its own.
             fields |= {"level": index, "position": ()}
         if slots:
             fields["phase"] = slots[index]
@@ -160,13 +167,18 @@ def _per_frame_groups(dataset: Dataset) -> Any:
 
 
 def _read_frame_fields(dataset: Dataset, stored: int, pointers: list[Any]) -> dict[str, Any]:
-    """Return the fields of a `Frame` that may differ within a file."""
+    """Return the fields of a `Frame` that may differ within a file.
+
+    ``stored`` is the index of the frame in the file. ``pointers`` holds, for each dimension of an enhanced file, the
+    tag of the element that the dimension indexes, which shows whether it is time or space.
+    """
     lookup = header.frame_lookup(dataset, stored)
 
     def read_vector(count: int, keyword: str, group: str) -> tuple[float, ...]:
         components = parse_numbers(lookup(keyword, group))
         return tuple(components) if len(components) == count else ()
 
+    # Pairs of a dimension's tag and this frame's index along that dimension.
     indices = list(zip(pointers, parse_numbers(lookup("DimensionIndexValues", _CONTENT)), strict=False))
     kind = (
         lookup("FrameType", "MRImageFrameTypeSequence") or dataset.get("ImageType"),
@@ -207,7 +219,9 @@ def _read_frame_fields(dataset: Dataset, stored: int, pointers: list[Any]) -> di
             lookup("ActualCardiacTriggerDelayTime", _CARDIAC),
             lookup("TriggerTime", "UnassignedPerFrameConvertedAttributesSequence"),
         ),
+        # One sort key for both: percentages stay below 1000, so they only order frames of the same temporal position.
         "phase": index if percent is None else 1000 * (index or 0) + percent,
+        # A date-time begins with the 8 digits of its date (YYYYMMDD), which are cut off.
         "clock_s": _parse_time(
             str(lookup("FrameReferenceDateTime", _CONTENT) or lookup("FrameAcquisitionDateTime", _CONTENT) or "")[8:]
             or str(dataset.get("AcquisitionTime") or "")

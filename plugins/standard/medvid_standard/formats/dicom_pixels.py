@@ -165,6 +165,8 @@ def cine_window(dataset: Dataset, frame: int, rescales: Iterable[tuple[float, fl
     distinct_rescales = set(rescales)
     if len(distinct_rescales) < 2:
         return None
+    # The frames have at most 8 bits, but are rescaled differently, so their stored values are not comparable. Unless
+    # the file names a window, use one that spans every value that any of the rescales can give.
     stored_range = (0, 2 ** bits_stored(dataset) - 1)
     ends = [slope * end + intercept for slope, intercept in distinct_rescales for end in stored_range]
     full_range = Window((min(ends) + max(ends)) / 2, max(ends) - min(ends), "LINEAR_EXACT")
@@ -215,9 +217,8 @@ def _expand_segmented_palette(dataset: Dataset, count: int) -> Array:
         {element.tag: element for element in dataset.group_dataset(0x0028) if element.keyword.startswith("Segmented")}
     )
     palette_only.file_meta = dataset.file_meta
-    is_16_bit = (
-        dataset.SegmentedRedPaletteColorLookupTableData[:2] == b"\0\0"
-    )  # the first opcode is 0, the length is not
+    # The data begins with the opcode 0 and a length that is not 0. So two zero bytes are a single 16-bit opcode.
+    is_16_bit = dataset.SegmentedRedPaletteColorLookupTableData[:2] == b"\0\0"
     palette_only.add_new("RedPaletteColorLookupTableDescriptor", "US", [count % 2**16, 0, 16 if is_16_bit else 8])
     return apply_color_lut(np.arange(count), palette_only)
 
@@ -228,6 +229,7 @@ def _read_lut_entries(data: Any, count: int, dataset: Dataset) -> Array:
     if not isinstance(data, bytes):
         return np.atleast_1d(np.asarray(data, np.int64))[:count]
     words = np.frombuffer(data, "<u2" if dataset.file_meta.TransferSyntaxUID.is_little_endian else ">u2")
+    # If there are too few 16-bit words for the entries, but enough bytes, each word packs two 8-bit entries.
     entries = words.astype("<u2").view(np.uint8) if len(words) < count <= len(data) else words
     return entries[:count].astype(np.int64)
 

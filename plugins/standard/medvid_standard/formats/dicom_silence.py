@@ -1,4 +1,9 @@
-"""Suppress pydicom's warnings and logs, which quote header values. Only the reading thread is affected; no lock."""
+"""Suppress pydicom's warnings and logs, which quote header values and may thus reveal a patient's name.
+
+Several threads read DICOM files at once, while the warnings of other threads must still be shown. Unless Python runs
+with context-aware warnings, all threads share one list of warning filters. `silence_pydicom` therefore inserts a filter
+that matches only in a thread that is inside such a block, and removes it afterwards. No lock is needed.
+"""
 
 import functools
 import importlib
@@ -12,8 +17,10 @@ from typing import Any, cast
 
 
 class _ThreadState(threading.local):
-    """For each open `silence_pydicom` block of this thread, the lists of warning filters into which it inserted
-    `_IGNORE`.
+    """The `silence_pydicom` blocks that are open in this thread, the innermost last.
+
+    Each block records the lists into which it inserted `_IGNORE`, so that it can remove it again. There may be several,
+    because `warnings.catch_warnings` in another thread replaces ``warnings.filters`` with a copy.
     """
 
     def __init__(self) -> None:
@@ -44,7 +51,11 @@ def _ignore_warnings() -> None:
 
 
 def _is_logged(record: logging.LogRecord) -> bool:
-    """Drop the records of a reading thread. pydicom logs before it warns; another thread may have set filters since."""
+    """Return whether to keep a log record of pydicom: not if this thread is inside `silence_pydicom`.
+
+    pydicom logs a problem just before it warns about it. So this is also the moment to put `_IGNORE` first again, in
+    case another thread has changed the warning filters since the block began.
+    """
     if _thread_state.blocks and _IGNORE not in cast(list[Any], warnings.filters)[:1]:
         _ignore_warnings()
     return not _thread_state.blocks

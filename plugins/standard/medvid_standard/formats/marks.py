@@ -1,7 +1,14 @@
 """Detect burned-in annotations ("marks") outside the sector of ultrasound images. No OCR is used.
 
+Scanners print the patient's name, logos and scales into the image, around the *sector* (the fan that shows tissue).
+`medvid_standard.formats.dicom` calls `Marks.find` once for a clip, and `Marks.black_out` on the frames that it reads.
+
 Letters, logos and scales are sharp and static; tissue is neither. A pixel is hidden only if it lies near such a
 mark *and* outside a generous estimate of the sector, so an error in one of the two tests hides no anatomy.
+
+1. Candidates for marks are pixels that are static, bright and of high contrast, near a vertical stroke.
+2. The sector is the convex hull of each large region that moves, or that has the texture of echoes (`_find_sector`).
+3. Candidates outside the sector are covered with blocks (`_cover_marks`).
 """
 
 import zlib
@@ -91,9 +98,8 @@ class Marks:
         static = brightest - darkest <= np.maximum(_MAX_STATIC_CHANGE, contrast // _FLICKER)
         declared = _boxes_to_mask(regions, size) if regions else np.ones(size, bool)
         marks = static & (contrast > _MIN_MARK_CONTRAST) & (darkest > _MIN_MARK_CONTRAST)
-        marks &= _dilate(
-            marks & _find_vertical_strokes(darkest), (9, 9)
-        )  # vertical strokes, with the rest of each letter
+        # Keep the candidates that are vertical strokes or lie near one, as the rest of a letter does.
+        marks &= _dilate(marks & _find_vertical_strokes(darkest), (9, 9))
         sector, has_motion = _find_sector(grey, declared)
         sector |= _boxes_to_mask(strips, size)
         lines = _find_text_lines(static & (darkest > 2 * _MIN_LETTER_BRIGHTNESS))
@@ -164,13 +170,17 @@ def _boxes_to_mask(boxes: Sequence[Box], size: tuple[int, ...]) -> Bools:
 
 
 def _find_sector(grey: Array, regions: Bools) -> tuple[Bools, bool]:
-    """Return a mask of possible tissue in frames [T,H,W], including frozen sectors, and whether any of it moves."""
-    step = -(-max(grey.shape[1:]) // _MAX_CELLS)
+    """Return a mask of possible tissue in frames [T,H,W], including frozen sectors, and whether any of it moves.
+
+    ``regions`` [H,W] is true where the header declares a sector, or everywhere if it declares none.
+    """
+    step = -(-max(grey.shape[1:]) // _MAX_CELLS)  # division that rounds up
     cells = grey[:, ::step, ::step]  # subsampled, since averaging would blur letters into tissue
     size = cells.shape[1:]
     brightest = cells.max(0)
     echoes = _find_echoes(grey.max(0), float(np.percentile(brightest, 10)))[::step, ::step]
-    declared = regions[::step, ::step]  # ignored if much tissue lies outside, as around a colour Doppler box
+    # Echoes count only within the declared regions, unless much tissue lies outside, as around a colour Doppler box.
+    declared = regions[::step, ::step]
     if not any(_is_tissue(component, brightest, _PANEL) for component in _large_components(echoes & ~declared)):
         echoes &= declared
     flicker = _local_contrast(cells.min(0), (3, 3)) // _FLICKER
@@ -204,6 +214,7 @@ def _find_echoes(image: Array, background: float) -> Bools:
     steep = _local_contrast(image, (3, 3)) > 2 * _MIN_LETTER_BRIGHTNESS
     bright = (image > background + _MAX_STATIC_CHANGE) & ~flat & ~steep
     stroke = np.ones((max(3, side // 100),) * 2, np.uint8)
+    # A morphological opening, which removes whatever is thinner than the stroke of a letter.
     return cv2.dilate(cv2.erode(bright.view(np.uint8), stroke), stroke, anchor=_mirrored_anchor(stroke)).view(bool)
 
 
@@ -229,6 +240,7 @@ def _find_text_lines(bright: Bools) -> Bools:
     labels = scipy.ndimage.label(bright, np.ones((3, 3)))[0]
     shapes = enumerate(scipy.ndimage.find_objects(labels), 1)
     boxes = [(label, y.start, y.stop, x.start, x.stop) for label, (y, x) in shapes if 6 <= y.stop - y.start <= 40]
+    # Each of these is a column [N,1], so that an expression with a transposed one compares all pairs of components.
     label, top, bottom, left, right = np.array(boxes, np.int32).reshape(-1, 5).T[..., None]
     height = bottom - top
     gap = left.T - right

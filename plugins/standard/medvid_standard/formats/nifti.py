@@ -12,6 +12,10 @@ directions, the mask is reoriented to the cine: some annotation programs write s
 A compressed file (.nii.gz) cannot be read from its middle: it is unpacked completely, and the last two files are kept
 in memory. An uncompressed file is read frame by frame, whatever its length.
 
+Terms: a *stack* has the axes (x, y, slice, t) and holds a cine for each slice. A parameter ``plane`` is the index of
+such a slice, or None for a plain cine. A parameter ``cine`` is the path of the NIfTI video that a mask belongs to.
+The *sform* and the *qform* are the two affines from voxels to positions that a NIfTI header can hold.
+
 A function that takes a path raises a `DataError` if the file is missing, damaged or no NIfTI file; for a mask, also if
 a value is no integer, or if it does not lie where its ``cine`` does.
 """
@@ -124,11 +128,13 @@ def count_cines(path: str) -> int:
 
 @functools.lru_cache(maxsize=_CACHED_FILES)
 def _probe(file: FileVersion, is_stack: bool) -> CineInfo:
+    """Return the frame count, frame rate and pixel spacing, with notes on header values that are implausible."""
     path = file.path
     with report_damage("NIfTI", path):
         header = _cached_header(file)
         axes = _volume_shape(header, path)
         shape = (axes[0], axes[1], axes[3]) if is_stack else _cine_shape(header, path)
+        # Even at the best possible compression, a file of this size could not hold the voxels that it declares.
         if file.size * (MAX_DEFLATE_RATIO if path.lower().endswith(".gz") else 1) < _data_end(header):
             raise DataError(
                 f"The {name_file('NIfTI file', path)} ends before its {shape[2]} frames do: it is truncated. {REMEDY}"
@@ -144,6 +150,7 @@ def _probe(file: FileVersion, is_stack: bool) -> CineInfo:
         spacing = (zooms_mm[1], zooms_mm[0]) if zooms_mm[0] and zooms_mm[1] else None
         notes: list[Note] = []
         give_spacing = for_commands(". For lengths and volumes, give spacing_mm in a manifest")
+        # Pixels of exactly 1 mm with the origin at 0 are what converters write if they know no geometry.
         if spacing == (1, 1) and not header.get_best_affine()[:3, 3].any():
             spacing = None
             notes.append(Remark("note", _DEFAULT_SCALE + give_spacing, code=CineInfo.UNSCALED))
@@ -164,6 +171,7 @@ def _probe(file: FileVersion, is_stack: bool) -> CineInfo:
                 f"unit is probably wrong{give_spacing}"
             )
             notes.append(Remark("doubt", text, code=CineInfo.UNSCALED))
+        # The frames lie along the third axis, which is z by the standard: warn if the header places it in space.
         if not is_stack and axes[2] > 1:
             notes += describe_volume(next(iter(_valid_affines(header)), np.diag([*zooms[:3], 1])))
         return CineInfo(shape[2], 1 / interval_s if interval_s else None, spacing, notes=tuple(notes))
@@ -173,7 +181,7 @@ def layout(path: str) -> Layout:
     """Read the header of a cine or of a volume with slices."""
     with report_damage("NIfTI", path):
         header = _load_header(path)
-        to_patient = np.diag([-1.0, -1, 1, 1])
+        to_patient = np.diag([-1.0, -1, 1, 1])  # from NIfTI's axes (RAS) to DICOM's (LPS)
         to_patient[:3] *= _MILLIMETRES[header.get_xyzt_units()[0]]
         forms = _valid_affines(header)
         return Layout(_volume_shape(header, path), tuple(to_patient @ form for form in forms), _is_default(forms))
@@ -186,7 +194,10 @@ def _data_end(header: Any) -> int:
 
 
 def _convert_zoom(zoom: float, unit: float, name: str) -> float | None:
-    """Convert a zoom (pixdim) to mm or s; None if it is invalid, or is the default of 1 without a unit."""
+    """Convert a zoom (pixdim) to mm or s; None if it is invalid, or is the default of 1 without a unit.
+
+    ``unit`` is the factor of the conversion, and ``name`` is nibabel's name of the header's unit.
+    """
     return zoom * unit if np.isfinite(zoom) and zoom > 0 and (name != "unknown" or zoom != 1) else None
 
 
@@ -252,6 +263,7 @@ def read_values(path: str, frames: Sequence[int], plane: int | None) -> Array:
 
 
 def _pick_frames(volume: _Volume, path: str, frames: Sequence[int], plane: int | None) -> Array:
+    """Return the stored values of some frames, [T,H,W]. DataError: a frame does not exist, or has no finite value."""
     check_range(path, sorted(frames), (probe if plane is None else probe_slice)(path).frames)
     grey = _copy_frames(volume.frames if plane is None else volume.stored[:, :, plane], frames)
     for frame, image in zip(frames, grey, strict=True):
@@ -329,7 +341,11 @@ def _mask_orientation(path: str, cine: str) -> tuple[Turn, bool]:
 
 @functools.lru_cache(maxsize=_CACHED_FILES)
 def _compare_orientations(mask: FileVersion, cine: FileVersion) -> tuple[Turn, bool]:
-    """Compare the headers of a mask and its cine.
+    """Return the transform that aligns a mask with its cine, and whether the mask's frames are in reverse order.
+
+    Programs differ in whether they follow the sform or the qform, so each affine of the mask is tried with each affine
+    of the cine. All pairs that fit must give the same result. If no pair fits, but the mask has only a default affine,
+    it is taken pixel for pixel.
 
     Raises:
         DataError: their affines place them in different positions, or are ambiguous.
@@ -342,18 +358,23 @@ def _compare_orientations(mask: FileVersion, cine: FileVersion) -> tuple[Turn, b
         return Turn(), False
     mask_shape = _cine_shape(mask_header, mask.path)
     cine_shape = _cine_shape(cine_header, cine.path)
-    mask_size = mask_shape[1::-1]
+    mask_size = mask_shape[1::-1]  # (height, width), from (columns, rows, frames)
     orientations = set()
     mismatch = "does not lie where"
     for mask_affine, cine_affine in itertools.product(layout(mask.path).affines, layout(cine.path).affines):
         mask_to_cine = np.linalg.solve(cine_affine, mask_affine)  # from voxel to voxel
+        # Columns 0, 1 and 3 map (x, y, 1) of the mask's first image. Rows 0 and 1 give its pixel in the cine, and row 2
+        # its index along the cine's third axis. The distances and the tolerance below are in steps of that index.
         turn = find_alignment(mask_to_cine[:2, [0, 1, 3]], mask_size, cine_shape[1::-1])
         tolerance = max(0.5, SAME_SLICE_MM / float(np.linalg.norm(cine_affine[:3, 2])))
         to_slice_index = mask_to_cine[2, [0, 1, 3]]
         distance_to_first = max_distance_from_plane(to_slice_index, mask_size)
         distance_to_last = max_distance_from_plane(to_slice_index - (0, 0, cine_shape[2] - 1), mask_size)
+        # If time is stored as the third axis, a program that reorients the mask like a volume may reverse it: the
+        # mask's first image then lies at the cine's last frame.
         is_series = len(mask_header.get_data_shape()) == 3 and mask_shape[2] > 1
         is_reversed = is_series and mask_to_cine[2, 2] < 0 and distance_to_last < min(tolerance, distance_to_first)
+        # The position along the third axis is checked only if mask and cine have the same number of frames.
         if turn and (distance_to_first <= tolerance or is_reversed or mask_shape[2] != cine_shape[2]):
             orientations.add((turn, bool(is_reversed)))
         elif turn:
@@ -471,6 +492,7 @@ def _cached_header(file: FileVersion) -> Any:
     shape = header.get_data_shape()
     if len(shape) != 4 or shape[2] == 1 or 1 not in shape[:2]:
         return header
+    # The shape is (1, a, b, t) or (a, 1, b, t). Moving an axis of length 1 leaves the order of the stored bytes valid.
     order = [1, 2, 0, 3] if shape[0] == 1 else [0, 2, 1, 3]
     moved = header.copy()
     moved.set_data_shape(np.take(shape, order).tolist())

@@ -166,6 +166,7 @@ def read_segments(source: Source, frames: Sequence[int]) -> Array:
     masks = np.zeros((len(frames), *source.options.size), np.uint8)
     for mask, frame in zip(masks, frames, strict=True):
         areas = class_areas(source, frame)
+        # Later areas overwrite earlier ones: first the unlabelled area, then the classes from largest to smallest.
         for class_index in sorted(
             areas, key=lambda class_index: (class_index != UNLABELLED, -np.count_nonzero(areas[class_index]))
         ):
@@ -184,6 +185,7 @@ def class_areas(source: Source, frame: int, only: int | None = None) -> dict[int
         classes = dict(segments.classes[file])
         segmentation = dicom_seg.read_segmentation_header(path)
         (pixels,) = dicom_seg.read_layers(path, [layer])
+        # A frame of a Segmentation either shows a single segment, or is a label map whose values are segment numbers.
         if segment := segmentation.layers[layer].segment:
             segment_masks = {segment: pixels > segmentation.threshold}
         else:

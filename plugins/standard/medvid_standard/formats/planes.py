@@ -51,6 +51,7 @@ def build_plane(position: Sequence[float], orientation: Sequence[float], spacing
         return None
     right = orientation[:3]
     down = orientation[3:]
+    # For unit vectors this is 1 - |cos(angle)|: reject directions that are too short, or far from perpendicular.
     if math.hypot(*right) * math.hypot(*down) - abs(sum(a * b for a, b in zip(right, down, strict=True))) < 0.5:
         return None
     return Plane(tuple(position), tuple(a * spacing[1] for a in right), tuple(a * spacing[0] for a in down))
@@ -136,9 +137,13 @@ def find_alignment(steps: Array, mask: tuple[int, int], frame: tuple[int, int], 
         step = steps[axis, mask_axes[axis]]
         start = steps[axis, 2]
         length = mask_lengths[mask_axes[axis]]
+        # The mask's outer edges along this axis, in pixels of the frame, whose own edges are at -0.5 and length - 0.5.
+        # ``before`` and ``after`` are the margins of the frame that the mask leaves uncovered.
         low, high = sorted(start + step * end for end in (-0.5, length - 0.5))
         before = low + 0.5
         after = frame_lengths[axis] - 0.5 - high
+        # The mask covers the frame if both margins are within half a pixel of the coarser grid. It is on the frame's
+        # grid if its pixels have the same size and position, to within a quarter of a pixel.
         covers_frame &= max(abs(before), abs(after)) <= max(1.0, abs(step)) / 2 + 0.01
         is_on_grid &= abs(abs(step) - 1) * length < 0.25 and abs(before - round(before)) < 0.25
         starts_in_corner &= round(before if step > 0 else after) == 0

@@ -59,6 +59,8 @@ def find_pose(video: Case) -> Pose | None:
     if steps is None or not np.linalg.norm(np.cross(*steps)) > 0:
         return None
     directions = steps / np.linalg.norm(steps, axis=1, keepdims=True)
+    # Programs that know no orientation write an affine whose image axes are the patient's x and y, at z = 0. Any other
+    # geometry is real. Such an affine is the untouched placeholder if it has no offset and its axes are not swapped.
     if origin is None or origin[2] or not np.allclose(np.abs(directions).sum(0), (1, 1, 0)):
         return Pose(directions, is_placeholder=False, is_made_up=False)
     return Pose(directions, is_placeholder=not (origin.any() or directions[0, 1].round()), is_made_up=True)

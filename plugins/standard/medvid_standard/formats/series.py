@@ -1,5 +1,8 @@
 """Cines assembled from DICOM frames, as in cardiac MR: one file per frame, or some frames of a multi-frame file.
 
+Data sets call `arrange` to find the cines in some files (by the rules of `medvid_standard.formats.cines`), and `probe`
+for the frame rate and spacing of one. `read_series` later reads its pixels.
+
 A source with the reader `READER` has one path for each frame, in order of time. If its files hold several frames,
 ``options`` gives the index of each in its file. A file that is one cine in stored order has the reader ``dicom``.
 For both, `list_frames_metadata` returns the metadata of each frame.
@@ -77,7 +80,8 @@ def arrange(paths: Sequence[Path], together: bool = False) -> tuple[list[Cine], 
             is arranged alone, and only files with one frame, one volume or part of a concatenation are pooled.
 
     Returns:
-        The cines, with the frames that form none; and the files that have no `dicom.layout`, or cannot be read.
+        The cines, including groups of frames that form none (see `Cine.fault`); and the files that cannot be read, or
+        for which `dicom.read_frame_layout` is empty.
     """
     file_cines: list[Cine] = []
     pooled_frames: list[Frame] = []
@@ -100,6 +104,9 @@ def arrange(paths: Sequence[Path], together: bool = False) -> tuple[list[Cine], 
 
 def arrange_across_folders(frames: Sequence[Frame]) -> list[Cine]:
     """Arrange the frames of a series that lies in several folders; nothing unless a cine clearly spans some of them.
+
+    "Clearly" means that every cine with frames from several folders is free of faults, is `Cine.timed`, and has no
+    instance number twice.
 
     Of the copies of a frame, the first is kept.
     """
@@ -132,6 +139,7 @@ def _cines_of_file(frames: tuple[Frame, ...]) -> list[Cine]:
 
 
 def _hash_pixels(frame: Frame) -> Hashable:
+    """Return a value that is equal for frames with equal pixels. An unreadable frame equals no other."""
     try:
         return hash(dicom.read_raw(frame.path, [frame.stored]).tobytes())
     except DataError:
@@ -148,12 +156,14 @@ def probe(paths: Sequence[Path], stored: Sequence[int] = ()) -> CineInfo:
     for scale in itertools.chain.from_iterable(scales_by_file):
         if not any(is_same_scale(scale, first_scale) for first_scale in scales_by_file[0]):
             return _drop_scale(add_frame_metadata(info, frames))  # the depth was changed while recording
-    if len(infos) == 1 and len(frames) < infos[0].frames and info.times_s:  # they are those of all stored frames
+    # The cine is only a part of one multi-frame file, so the file's time stamps, one per stored frame, do not fit it.
+    if len(infos) == 1 and len(frames) < infos[0].frames and info.times_s:
         info = replace(info, fps=None, times_s=())
     return add_frame_metadata(info, frames)
 
 
 def _list_scales(info: CineInfo) -> list[tuple[float, float]]:
+    """Return the pixel spacing of a file; if it has no single one, that of each calibrated ultrasound region."""
     return [info.spacing] if info.spacing else [region[4:] for region in info.regions if region[4]]
 
 
@@ -177,15 +187,18 @@ def add_frame_metadata(info: CineInfo, frames: Sequence[Frame]) -> CineInfo:
     if any(not math.isclose(a, b, rel_tol=1e-3) for frame in frames for a, b in zip(first, frame.spacing, strict=True)):
         return _drop_scale(info)
     is_default = info.modality == "US" and tuple(first) == (1, 1)
-    if (
-        info.spacing == dicom.read_frame_layout(frames[0].path)[0].spacing and not is_default
-    ):  # else regions have given it
+    # Use the cine's PixelSpacing only if the info's spacing came from that element too, not from ultrasound regions.
+    if info.spacing == dicom.read_frame_layout(frames[0].path)[0].spacing and not is_default:
         return replace(info, spacing=(first[0], first[1]), pixel_aspect=first[1] / first[0])
     return info
 
 
 def _timing_from_frames(frames: Sequence[Frame], header_fps: float | None) -> tuple[float, tuple[float, ...]] | None:
-    """Return rate and times from trigger times, else acquisition times; None if neither rises or the header's holds."""
+    """Return the frame rate and the frame times, from trigger times or else from acquisition times.
+
+    None means that the header's timing stays: neither kind of time rises from frame to frame, or a multi-frame file
+    states a frame rate that its trigger times do not contradict. Acquisition times never replace a stated rate.
+    """
     several_files = frames[0].path != frames[1].path
     intervals_ms = _positive_intervals([frame.trigger_ms for frame in frames])
     if (
@@ -194,12 +207,15 @@ def _timing_from_frames(frames: Sequence[Frame], header_fps: float | None) -> tu
         and (not intervals_ms or _rates_agree(1000 / statistics.mean(intervals_ms), header_fps))
     ):
         return None
+    # One file for each frame. These times are not returned as `TimeStamps`, which a data set's fingerprint omits,
+    # because the fingerprints in stored runs include them.
     if intervals_ms and several_files and not frames[0].stored:
-        return timing_from_intervals(intervals_ms)  # stored runs have these very times in their fingerprint
+        return timing_from_intervals(intervals_ms)
     if not intervals_ms and not header_fps:
         intervals_ms = [1000 * step for step in _positive_intervals(cines.acquisition_times(frames))]
     if not intervals_ms:
         return None
+    # Intervals that differ only by the scanner's rounding mean a constant frame rate, which needs no time stamps.
     if max(intervals_ms) - min(intervals_ms) <= min(_ROUNDING_MS + 1e-6, 0.15 * statistics.mean(intervals_ms)):
         return 1000 / statistics.mean(intervals_ms), TimeStamps((), header_fps)
     fps, times_s = timing_from_intervals(intervals_ms)

@@ -3,7 +3,12 @@
 A result is a folder, under a key that covers everything it depends on. It is written into a temporary folder and
 renamed when complete, so it is never seen incomplete. A file lock on the key, which the system releases when a process
 dies, keeps two processes from computing it twice: the second waits and reads, or does other work first. Failures are
-cached as well, with their reason.
+cached as well, with their reason. `Cache.get` is the entry point. The layout under the cache's root is::
+
+    entries/ab/abcd.../   a finished result: its files, and entry.json with its plain data and their hashes
+    unfinished/abcd.../   a result that is being written
+    locks/abcd...         the lock of a key
+    hashes/....json       the SHA-256 of a file, with the size and modification time for which it is valid
 """
 
 import errno
@@ -114,6 +119,7 @@ class Cache:
             with self._lock(key, self.wait) as is_acquired:
                 if not is_acquired:
                     raise BusyError(key)
+                # Look again: another process may have finished the result before this one got the lock.
                 entry, damage = self._load(key)
                 if entry is None:
                     return self._compute_entry(key, make, damage)
@@ -185,7 +191,15 @@ class Cache:
     def _commit(
         self, key: str, content: Mapping[str, Any], started: float, failure: str = "", damage: str = ""
     ) -> Entry:
-        """Move a finished result into place, atomically."""
+        """Move a finished result into place, atomically.
+
+        Args:
+            key: its key.
+            content: the plain data that its function returned.
+            started: the `time.perf_counter` at which the computation began.
+            failure: the text of the error that is cached in place of a result, if any.
+            damage: what was wrong with the entry that this one replaces, if any.
+        """
         final = self.folder(key)
         unfinished = self.root / "unfinished" / key
         with self._wrap_disk_errors():

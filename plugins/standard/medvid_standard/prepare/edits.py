@@ -50,11 +50,8 @@ def _hash_results(stages: Sequence[Stage]) -> dict[str, str]:
     """Return the hashes by name, up to the first stage that fails or refuses the video."""
     case = make_probe_case({stream for stage in stages for stream in stage.requires})
     hashes = {}
-    with (
-        TemporaryDirectory() as folder,
-        isolate_computation(),
-        suppress(Exception),
-    ):  # a broken stage fails later, on real data
+    # Errors are ignored here: a broken stage fails again on the real data, where it is reported.
+    with TemporaryDirectory() as folder, isolate_computation(), suppress(Exception):
         cache = Cache(Path(folder))
         for index, stage in enumerate(stages):
             seed_generators()

@@ -1,4 +1,10 @@
-"""A feature cache, so that a frozen encoder runs only once for each frame, or for each window of frames."""
+"""A feature cache, so that a frozen encoder runs only once for each frame, or for each window of frames.
+
+The data loader calls `CachedFeatures` in place of decoding a clip, so that training a head on a frozen encoder reads
+features from disk after the first epoch. Throughout, ``indices`` [T] are the frames of a clip in its video, and
+``real`` [T] is false where the clip is only padding. An encoder is *changed* (`is_changed`) if a derived model has
+added or modified layers in it; its features are then not cached.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -87,13 +93,18 @@ class CachedFeatures:
             description["precision"] = "bf16"
         if uses_bfloat16(self.encoder):  # as in `Predictor`
             description["large layers"] = "bf16"
+        # A user's function may be edited while the weights stay the same, so the key must also reflect its output.
         if _is_editable(self.encode) and not is_changed(self.encoder):
             description["code"] = self._fingerprint_encoder()
         description["normalisation"] = (self.clips.spec.mean, self.clips.spec.std)
         return description
 
     def _fingerprint_encoder(self) -> str:
-        """Return the encoder's rounded output for fixed frames. A difference in rounding only causes a cache miss."""
+        """Return a summary of the encoder's output for fixed synthetic frames, which changes if its code does.
+
+        The summary is rounded to three digits. If noise changes a digit, the only consequence is a cache miss. It is
+        kept on the encoder, so that it is computed once for the same weights and kind of clip.
+        """
         clip = replace(self.clips.spec, frames=self.window, size=self.clips.config.size)
         fingerprints = vars(self.encoder).setdefault("medvid_fingerprints", {})
         key = f"{_get_weights_hash(self.encoder)} {clip}"
@@ -121,22 +132,28 @@ class CachedFeatures:
             DataError: the video cannot be read. CacheError: the cache cannot be written to.
         """
         if self.every:
+            # The encoder sees only every n-th frame: one entry holds those of the whole clip.
             return {"features": self._read_entries(case, [(indices[:: self.every], real[:: self.every])])["features"]}
         if self.window > 1:
+            # A video encoder: the clip is cut into windows, with one entry each.
             windows = zip(indices.reshape(-1, self.window), real.reshape(-1, self.window), strict=True)
             return self._read_entries(case, list(windows))
 
+        # An image encoder. If the clip is a single frame, or one of the few windows that are spread over the video,
+        # most frames may never be needed, so only the clip is encoded. The exception is centred windows on a video with
+        # per-frame targets: there is a window for every frame, and they should share the blocks below.
         scores_each_frame = self.clips.config.blend == "centre" and bool(case.frame_targets)
         if not scores_each_frame and (
             len(indices) == 1 or indices[0] in list_spread_starts(case.frames, self.clips.config)
         ):
-            return self._read_entries(case, [(indices, real)])  # most of the video may never be read
+            return self._read_entries(case, [(indices, real)])
 
         # Read the fixed blocks of strided frames that cover the clip, then pick the clip's frames from them.
         stride = self.clips.config.stride
         first_frame = indices[real].min()  # a mirrored clip does not begin or end with its extremes
         last_frame = indices[real].max()
         frames = np.arange(first_frame % stride, case.frames, stride)
+        # The position in ``frames`` at which the block with the clip's first frame begins.
         offset = first_frame // stride // FRAMES_PER_CACHE_BLOCK * FRAMES_PER_CACHE_BLOCK
         blocks = [
             frames[start : start + FRAMES_PER_CACHE_BLOCK]
@@ -164,6 +181,7 @@ class CachedFeatures:
     def _read_entries(self, case: Case, windows: list[tuple[Array, Array]]) -> Sample:
         """Return the concatenated features of several windows, each given by its frames and which of them are real."""
         source = case.streams["video"]
+        # Test-time normalisation may have replaced the video by a normalised copy, possibly with a file for each frame.
         is_rewritten = isinstance(self.clips.adaptation, Adaptation) and bool(self.clips.adaptation.streams)
         # A folder of frames may have thousands of files, so only those of each entry are hashed.
         by_frame = source.reader == "frames" or (is_rewritten and len(source.paths) == case.frames)
@@ -185,7 +203,8 @@ class CachedFeatures:
         entry = self.cache.find(key)
         if entry is None:
             with time_cache_filling():
-                sample = replace(self.clips, frame_cache=None).read(case, indices, real, masks=False)  # needed once
+                # Bypass the cache of decoded frames: once they are encoded, they are not needed again.
+                sample = replace(self.clips, frame_cache=None).read(case, indices, real, masks=False)
                 entry = self.cache.get(key, lambda folder: self._compute(sample, folder))
         tensors: Sample = load((entry.folder / "features.safetensors").read_bytes())
         return tensors
@@ -221,7 +240,7 @@ def _is_editable(encode: Callable[[Tensor], Tensor]) -> bool:
 
 
 def _get_weights_hash(encoder: nn.Module) -> str:
-    """Return the hash of an encoder's weights, which it keeps as ``hash_weights`` until others are loaded."""
+    """Return the hash of an encoder's weights. It is kept as its attribute ``weights_hash`` until others are loaded."""
     state = vars(encoder)
     if "weights_hash" not in state:
         encoder.register_load_state_dict_post_hook(_forget_hash)  # type: ignore[no-untyped-call]

@@ -54,7 +54,8 @@ def run_helpers(cases: Sequence[Case], preparation: Staged, root: Path, count: i
     processes: list[subprocess.Popen[bytes]] = []
     folder: Path | None = None
     cleanup = ExitStack()
-    # OSError: the disk is full, or there is no memory left; the others: a stage was defined inside a function
+    # Without helpers, the caller does all the work. OSError: the disk is full, or there is no memory left. The other
+    # errors: the job cannot be pickled, as when a stage was defined inside a function.
     with suppress(OSError, pickle.PicklingError, AttributeError, TypeError):
         folder = cleanup.enter_context(open_private_folder(root))
         job_file = folder / "work"
@@ -105,7 +106,7 @@ def run_helper(cases: Sequence[Case], preparation: Staged, root: Path, number: i
     start = len(cases) * number // count
     with open(Path(work).with_name(f"log{number}"), "w", encoding="utf-8", buffering=1) as log:
         for case in (*cases[start:], *cases[:start]):
-            with suppress(Exception):  # the caller runs into it too
+            with suppress(Exception):  # the case is busy, or the main process meets the same error and reports it
                 prepared = prepare_case(
                     case, preparation.stages, non_blocking_cache, torch.device("cpu"), preparation.version
                 )

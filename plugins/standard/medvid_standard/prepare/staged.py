@@ -1,5 +1,8 @@
 """A preprocessing pipeline for whole videos, whose stage results are cached and shared by processes and runs.
 
+A preprocessor builds a `Staged` with `in_stages`; training and prediction then call `Staged.prepare` with their cases.
+The steps are defined in `medvid_standard.prepare.stages`.
+
 Every process prepares its shard of the cases, then waits for the others. A case that cannot be prepared is skipped,
 with the reason, and the rest continues. Any other error (disk, memory, a bug in a stage) aborts.
 """
@@ -88,6 +91,8 @@ class Staged:
         group = create_waiting_group(accelerator.num_processes)
         shard = cases[accelerator.process_index :: accelerator.num_processes]
         preparation = self
+        # The code of a user's plugin may have been edited without a new version, so its cache keys must also reflect
+        # what the stages compute (see `add_result_hashes`). That is skipped if the only case is the synthetic probe.
         if is_editable_preprocessor(self.name) and any(case.case_id != PROBE_CASE_ID for case in shard):
             preparation = self._with_result_hashes
         # Building a network consumes random numbers, and later results must not depend on the state of the cache.
@@ -199,6 +204,7 @@ def _try_prepare_case(case: Case, preparation: Staged, cache: Cache, device: tor
     assessment = prepared.case.assessment
     if assessment and assessment.refusal and not preparation.keeps_refused:
         return assessment.refusal
+    # A stage that makes a new video drops all streams of the old one, including the masks that training needs.
     if "mask" in case.streams and "mask" not in prepared.case.streams:
         return f"its masks do not fit the video that {preparation.name} cuts out of it; set preprocess=none"
     return prepared

@@ -3,6 +3,16 @@
 An expensive preprocessor declares ``stages``: a function ``(config) -> Sequence[Stage]``. A `Stage` receives a `Work`,
 its input and context, through which it reads the output of earlier stages and writes streams frame by frame. It returns
 a `Made`, the metadata of its result, such as the source frames that the new streams show.
+
+A *stream* is a named sequence with one item for each frame, such as ``video``, a mask or optical flow. `prepare_case`
+takes one case through the stages, and `medvid_standard.prepare.staged` does so for a data set. The cache key of a
+result is the hash of:
+
+- the preprocessor's version, and the stage's name, version and settings;
+- the keys of the earlier stages whose streams or ``details`` it reads;
+- the content of the data set's streams that it reads (`describe_content`).
+
+So a changed setting invalidates its stage and those that depend on it, and a file that is moved invalidates nothing.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -167,7 +177,10 @@ def _read_frames(case: Case, frames: Sequence[int], stream: str) -> Array:
 
 @contextmanager
 def _prevent_caching_errors() -> Iterator[None]:
-    """Chain a `DataError`, so that it is not cached: it names a file, and other files may have the same content."""
+    """Keep a `DataError` from being cached, by raising it again with a cause; see `Cache.get`.
+
+    An error of reading names a file. If it were cached, it would be shown for other files with the same content.
+    """
     try:
         yield
     except DataError as error:
@@ -278,7 +291,10 @@ def prepare_case(
 
 
 def _gather_assessment(recording: Case, entries: Sequence[Entry]) -> Assessment | None:
-    """Merge the results of all stages; None if they are empty. Entries of an earlier release have only a note."""
+    """Merge the measurements, findings and warnings of all stages; None if there are none.
+
+    Cache entries of an earlier release have a note but none of the other keys, which are therefore optional.
+    """
     results = [entry.content for entry in entries]
     measurements = {name: value for result in results for name, value in result.get("measurements", {}).items()}
     findings = [sentence for result in results for sentence in result.get("findings", ())]
@@ -332,7 +348,10 @@ def _compute_stage(
     device: torch.device,
     folder: Path,
 ) -> Mapping[str, Any]:
-    """Compute the result of a stage into a folder."""
+    """Run a stage, which writes its streams into ``folder``, and return the plain data that the cache keeps with them.
+
+    ``current_case`` is the case as earlier stages left it, and ``source`` is the data set's original.
+    """
     work = Work(case=current_case, source=source, details=dict(details), folder=folder, device=device)
     result = stage.run(work)
     if result.display:

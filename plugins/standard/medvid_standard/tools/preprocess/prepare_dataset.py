@@ -47,6 +47,8 @@ def prepare_dataset(model: str, data: str | None, settings: Sequence[str], cache
         ConfigError: the model uses unprepared videos, or a setting cannot be used. DataError: no video can be prepared.
     """
     plugins = registry()
+    # A path without a known layout is a video, or a folder of videos, without annotation. Overrides of ``dataset.``
+    # then say how to read these videos, and are kept out of the model's config.
     unlabelled_path = Path(data) if data is not None and has_no_layout(Path(data), settings) else None
     unlabelled_overrides = [override for override in settings if unlabelled_path and override.startswith("dataset.")]
     settings = [override for override in settings if override not in unlabelled_overrides]
@@ -57,6 +59,8 @@ def prepare_dataset(model: str, data: str | None, settings: Sequence[str], cache
     accelerator = create_accelerator()
     progress = Progress(accelerator.is_main_process)
     index = choice = None
+    # No preset is given, so training would plan the network from the data. Plan only what the videos alone decide:
+    # ``choice`` is then that decision, and only the measuring steps are run below.
     if resolved.config.prepares_videos and resolved.model.candidates and request.wants_plan():
         index = _list_videos(resolved, unlabelled_path, unlabelled_overrides, progress)
         candidate = resolved.model.candidates[0]
@@ -69,6 +73,8 @@ def prepare_dataset(model: str, data: str | None, settings: Sequence[str], cache
     streams = ("video",) if choice else resolved.input_spec.streams
     preparation = plan_preparation(plugins, resolved.config.preprocess, streams)
     if isinstance(preparation, Staged):
+        # The leading stages that write no stream only measure the video. If there are any, keep the videos that they
+        # refuse, so that the table can give the reason.
         measuring_steps = tuple(takewhile(lambda stage: not stage.provides, preparation.stages))
         if measuring_steps:
             preparation = replace(
@@ -86,7 +92,7 @@ def prepare_dataset(model: str, data: str | None, settings: Sequence[str], cache
     index = index or _list_videos(resolved, unlabelled_path, unlabelled_overrides, progress)
     check_processes_have_same_data(accelerator, index.cases)
     recordings = {case.case_id: video_fingerprint(case) for case in (*index.cases, *index.unlabelled)}
-    if not index.outputs:
+    if not index.outputs:  # videos without labels
         prepared = preparation.prepare(index.cases, resolved.config.cache, accelerator, progress)
         index = Index(cases=(), outputs=(), skipped={**index.skipped, **prepared.skipped}, paths=index.paths)
     else:
@@ -136,6 +142,7 @@ def _write_measurements(
         return
     table = out / "measurements.csv"
     earlier_recordings = read_json(table.with_suffix(".json")).get("recordings") if out.is_dir() else None
+    # An existing table may be overwritten only if all of its recordings are among the present ones.
     if out.is_file() or (
         table.exists() and not (earlier_recordings and set(earlier_recordings) <= set(recordings.values()))
     ):

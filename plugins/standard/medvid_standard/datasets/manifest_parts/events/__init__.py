@@ -2,7 +2,7 @@
 
 ```
 a file  →  an event table  →  tracks of spans  →  marks on frames  →  outputs and targets
-           `files`            `forms`             `marks`             `outputs`, with `unmarked`
+           `files`            `table_formats`     `marks`             `outputs`, with `unmarked`
 ```
 
 - A *span* is a labelled interval as it was written, in frames, seconds or timecodes.

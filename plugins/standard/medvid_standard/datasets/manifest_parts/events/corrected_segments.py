@@ -1,7 +1,9 @@
 """The ``segments.csv`` of a prediction as frame labels, after a user has corrected it.
 
 A row gives its borders both in frames and in seconds. Its cell ``as_predicted`` holds the original values, which shows
-which of them the user has changed.
+which of them the user has changed. A changed border counts, whether in frames or in seconds, and the user need not
+adjust the neighbouring row: if a row that was predicted as frames 0 to 49 now ends at 59, it takes ten frames from the
+next row. If changed borders contradict each other, the table is rejected.
 """
 
 import bisect
@@ -21,6 +23,7 @@ BORDERS = ("start_frame", "end_frame", "start_s", "end_s")
 _AS_PREDICTED = re.compile(r"frames (\d+) to (\d+)(?: at (\d+\.\d+) to (\d+\.\d+) s)?")
 
 Cells = Mapping[str, float]
+"""The numbers in one row, by the name of their column."""
 
 
 class _Row(NamedTuple):
@@ -65,6 +68,7 @@ def read_corrected_segments(
     for number, frames, predicted in rows:  # a row takes the frames that it has gained from its neighbours
         owners[frames.start : min(frames.stop, predicted.start)] = number
         owners[max(frames.start, predicted.stop) : frames.stop] = number
+    # A first or last frame that the user has set must have kept its class; otherwise two corrections conflict.
     for number, frames, predicted in rows:
         for frame in (frames[end] for end in (0, -1) if not predicted or frames[end] != predicted[end]):
             if labels[owners[frame]] != labels[number]:
@@ -85,7 +89,10 @@ def read_corrected_segments(
 def _read_row(
     cells: Cells, text: str, num_frames: int, get_times: Callable[[], Sequence[float]], kind: Kind
 ) -> tuple[range, range]:
-    """Return the frames that a row has now, and those that it was predicted with."""
+    """Return the frames that a row has now, and those that it was predicted with.
+
+    ``text`` is its cell ``as_predicted``, such as ``frames 0 to 49 at 0.000 to 2.000 s``; empty in an added row.
+    """
     match = _AS_PREDICTED.fullmatch(text)
     if text and not match:
         raise DataError("as_predicted was changed. Restore or empty this cell, and correct the other columns.")
@@ -109,6 +116,7 @@ def _read_row(
             "it start before it ends, and within the video."
         )
     if "duration_s" in changed and kind != "instant":
+        # A changed duration moves no border. It must agree with the row's seconds or with its frames, within 0.01 s.
         stated_duration = cells.get("end_s", np.inf) - cells.get("start_s", 0)
         if (
             min(

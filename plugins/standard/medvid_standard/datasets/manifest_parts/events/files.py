@@ -1,6 +1,12 @@
 """Open an event table, with or without a header, and map its columns to the standard names in `COLUMNS`.
 
-An event table (or time table) has one row per labelled frame, moment or interval.
+An event table (or time table) has one row per labelled frame, moment or interval. `open_time_table` accepts:
+
+- a table with a header, whose columns may have any of the names in `COLUMNS` (``onset`` for ``start``, for example);
+- exports of the annotation programs BORIS, which may have lines above the header, and ELAN, which may have no header;
+- a text file with one label on each line, that is, for each frame.
+
+This module only finds the columns. `medvid_standard.datasets.manifest_parts.events.table_formats` interprets the rows.
 """
 
 import itertools
@@ -60,7 +66,7 @@ _MAX_HEADER_SEARCH_LINES = 50  # lines among which the header is sought
 
 def is_table_path(text: str) -> bool:
     """Return whether a cell of ``frame_labels`` holds the path of a table."""
-    return is_table(Path(text)) and not re.match(r"\d[^/\\]*:", text)
+    return is_table(Path(text)) and not re.match(r"\d[^/\\]*:", text)  # ``10-20:a.csv`` is a range with a label
 
 
 def find_time_columns(columns: Collection[str]) -> tuple[str, ...]:
@@ -107,8 +113,10 @@ def _choose_columns(header: Sequence[str]) -> dict[str, Sequence[str]]:
     """Return the accepted names of each column, the best first. ELAN's tiers and BORIS's variables have any name."""
     columns: dict[str, Sequence[str]] = {key: (key, *names) for key, names in COLUMNS.items()}
     find = Header(header).matches
+    # ELAN's export with one column for each tier: a tier called "phase" must not be taken for the column of labels.
     if any(map(ELAN_TIME.match, find(columns["start"]))) and not find(["tier", "label"]):
         return {key: columns[key] for key in ("start", "end", "duration", "video")}
+    # BORIS's export: the label is the behaviour, even if a variable of the user's has one of the other names.
     if find(MEDIA_COLUMN) and find(["behavior"]):
         return columns | {"label": ("label", "behavior"), "video": MEDIA_COLUMN}
     return columns
@@ -122,6 +130,7 @@ def _open_without_header(path: Path) -> Table | None:
         for separator in "\t;":
             if "".join(lines[-1][1]).count(separator) > 1:  # decimal commas were mistaken for separators
                 lines = split_lines(path, decode(path, path.read_bytes(), []), separator)
+    # Rows of ELAN have at least three cells (begin, end and annotation), among them a time.
     wide = [(number, cells) for number, cells in lines if sum(map(bool, cells)) > 2]
     if wide and all(any(map(_TIME.fullmatch, cells)) for _, cells in wide):
         return _read_headerless_elan(path, wide, notes)
@@ -145,6 +154,8 @@ def _read_headerless_elan(path: Path, lines: Sequence[Line], notes: list[Note]) 
     All but begin, end and annotation are optional, and each time may stand in several formats.
     """
     columns = list(itertools.zip_longest(*(cells for _, cells in lines), fillvalue=""))
+    # Positions of columns: the last before the file name (.eaf), those of times, and those of times such as 00:01:30.
+    # ``borders`` are begin, end and perhaps duration, in one of the formats.
     last = max(position for position, column in enumerate(columns) if not column[0].endswith(".eaf"))
     times = [position for position, column in enumerate(columns[:last]) if all(map(_TIME.fullmatch, column))]
     clocks = [position for position in times if columns[position][0].count(":") in (1, 2)]
@@ -152,6 +163,7 @@ def _read_headerless_elan(path: Path, lines: Sequence[Line], notes: list[Note]) 
     if len(borders) not in (2, 3) or borders[0] > 2 or all(map(str.isdecimal, columns[borders[0]])):
         raise DataError(f"{path} {_NO_HEADER_ERROR}")
     positions = dict(zip(("tier", "subject"), range(borders[0]), strict=False))
+    # Each time takes as many columns as it has formats, so the label lies that far after the last of ``borders``.
     positions |= {"start": borders[0], "end": borders[1], "label": min(2 * borders[-1] - borders[-2], last)}
     if columns[-1][0].endswith(".eaf"):
         positions["video"] = len(columns) - 1

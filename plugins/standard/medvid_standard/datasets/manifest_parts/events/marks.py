@@ -1,7 +1,17 @@
 """Convert labelled intervals (spans) to ranges of frame indices (marks), and these to a label for each frame.
 
 A range of frames includes both ends. A range of times holds the frames from its start until just before its end,
-counted from the clip's first frame.
+counted from the clip's first frame. For a clip with 10 frames a second:
+
+| spans as written      | marks                | why                                                  |
+| --------------------- | -------------------- | ---------------------------------------------------- |
+| ``10-20:a``           | a 10 to 20           | both ends are included                               |
+| ``1s-2s:a``           | a 10 to 19           | frame 20 begins at 2 s                               |
+| ``0-10:a;10-20:b``    | a 0 to 9, b 10 to 20 | a frame that both name goes to the range that starts |
+
+`convert_track_to_marks` makes the marks, and `paint_frames` turns them into one value for each frame. A *slip* is an
+overlap or gap of one or two frames, which counts as imprecision. Throughout, ``location`` is the prefix of error
+messages, and ``notes`` is a list to which warnings for the user are appended.
 """
 
 import bisect
@@ -80,8 +90,9 @@ def convert_track_to_marks(track: Track, clip: CineInfo, location: str, notes: l
     frame_marks = [_convert_frame_span(span, clip, location) for span in spans if not isinstance(span.start, float)]
     marks += _fit_ranges(sorted(frame_marks), clip.frames, location, notes)
     notes += _compare_rates(spans, clip)
-    if kind == "flag":
+    if kind == "flag":  # frames that have no row in a table of binary columns are unknown
         marks += [Mark(gap[0], gap[-1], UNKNOWN) for gap in find_gaps(marks, clip.frames)]
+    # Join touching marks of one label, but not if any marks overlap: `paint_frames` must then see how they are nested.
     if kind == "flag" or all(earlier.last < later.first for earlier, later in itertools.pairwise(sorted(marks))):
         marks = join_marks(marks)
     return sorted(mark._replace(kind=mark.kind if kind == "range" else kind, tier=tier) for mark in marks if mark.name)
@@ -126,12 +137,12 @@ def paint_frames(
         DataError: if marks with different values overlap partly, by more than a slip (see `is_slip`).
     """
     painted = list(unmarked)
-    enclosing: list[Mark] = []
+    enclosing: list[Mark] = []  # earlier marks that may still be open, the innermost last
     for mark in sorted((mark for mark in marks if mark.name in values), key=lambda mark: (mark.first, -mark.last)):
         enclosing = [outer for outer in enclosing if outer.last >= mark.first]
         while enclosing:
             outer = enclosing[-1]
-            is_inside = mark.last <= outer.last and mark[:2] != outer[:2]
+            is_inside = mark.last <= outer.last and mark[:2] != outer[:2]  # [:2] is the first and last frame
             if values[mark.name] == values[outer.name]:
                 notes.append(Remark("note", "ranges or rows overlap, so some frames are given the same label twice"))
             elif is_slip(outer, mark):
@@ -153,7 +164,7 @@ def paint_frames(
             enclosing.pop()
         enclosing.append(mark)
         painted[mark.first : mark.last + 1] = [values[mark.name]] * (mark.last + 1 - mark.first)
-    notes[:] = dict.fromkeys(notes)
+    notes[:] = dict.fromkeys(notes)  # remove repeated notes from the caller's list
     return tuple(painted)
 
 
@@ -192,8 +203,10 @@ def _fit_ranges(spans: list[Mark], num_frames: int, location: str, notes: list[N
     marks = [span._replace(last=span.last - 1) if is_shared else span for span, is_shared in pairs]
     if any(is_shared and label_by_start[span.last] != span.name for span, is_shared in pairs):
         notes.append(_SLIP_WARNING)
+    # If every range ends where the next starts, and the last ends one frame past the clip, the annotator wrote
+    # half-open ranges throughout. Not so if the first starts at 1: the frames were then probably counted from 1.
     if len(spans) > 1 and all(shares_end[:-1]) and spans[0].first != 1 and spans[-1].last == num_frames:
-        marks[-1] = marks[-1]._replace(last=num_frames - 1)  # the annotator wrote half-open ranges throughout
+        marks[-1] = marks[-1]._replace(last=num_frames - 1)
     last = max((mark.last for mark in marks), default=0)
     if marks and last >= num_frames:
         cause = " Frames count from 0: if yours count from 1, subtract 1." if last == num_frames else ""
@@ -217,7 +230,8 @@ def _find_frame(time_point: float | Timecode, span: Span, clip: CineInfo, locati
     minutes = time_point.seconds // 60
     if time_point.frame >= rate or (time_point.drop and rate % 30):
         raise DataError(f"{location}: the timecode of {span.shown} does not fit {clip.fps:g} frames a second.")
-    dropped = rate // 15 * (minutes - minutes // 10) if time_point.drop else 0  # SMPTE ST 12-1
+    # Drop-frame timecodes (SMPTE ST 12-1) skip 2 frame numbers at 30 fps, or 4 at 60, in all but every tenth minute.
+    dropped = rate // 15 * (minutes - minutes // 10) if time_point.drop else 0
     return time_point.seconds * rate + time_point.frame - dropped
 
 
@@ -230,7 +244,7 @@ def _convert_time_spans(
     """
     times, duration = list_times(clip, f"{location}: {spans[0].shown}")
     marks: list[Mark] = []
-    moments: dict[int, list[tuple[float, Span]]] = {}
+    moments: dict[int, list[tuple[float, Span]]] = {}  # by nearest frame: each span, after its distance in seconds
     for span in spans:
         assert isinstance(span.start, float)
         assert isinstance(span.end, float)
@@ -252,6 +266,7 @@ def _convert_time_spans(
             moments.setdefault(frame, []).append((distance, span))
         else:
             notes.append("a labelled range of times lies between two frames, and labels neither")
+    # If several moments fall on one frame, only those at the time nearest to it label it.
     for frame, candidates in moments.items():
         nearest = min(candidates, key=lambda candidate: candidate[0])[1].start
         marks += [
@@ -286,6 +301,7 @@ def _compare_rates(spans: Sequence[Span], clip: CineInfo) -> list[Note]:
     last, end = max(pairs)
     times, duration = list_times(clip, "")
     elapsed = times[last] - times[first]
+    # Allow for the precision with which the times were written, 2% of drift, and one and a half frames.
     rounding = next((step for step in (1, 0.1) if all(round(time / step, 6).is_integer() for _, time in pairs)), 0.01)
     tolerance = 0.02 * elapsed + 1.5 * duration / clip.frames
     # The unit of the times may be unknown: try seconds, milliseconds, microseconds and nanoseconds.

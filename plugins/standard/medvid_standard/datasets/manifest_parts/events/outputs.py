@@ -1,4 +1,15 @@
-"""Turn the marks of all videos into the outputs of a model, and into the labels of frames."""
+"""Turn the marks of all videos into the outputs of a model, and into the labels of frames.
+
+A mark is a labelled range of frames. `label_frames` decides, for each tier (layer of annotation):
+
+1. whether unmarked frames are the class ``background`` or unlabelled: by the setting ``dataset.unmarked``, or else from
+   the pattern of the marks (`infer_background`);
+2. which classes are *states*, which last (task ``frame_classification``), and which are *instants* without duration;
+3. whether classes share an output. With a background, classes that happen at once each get a binary output.
+
+For example, separate bouts of walk and run give one output, ``frame_label``, with the classes background, walk and run.
+If they overlap, there are two outputs: ``walk`` (background, walk) and ``run`` (background, run).
+"""
 
 import math
 import re
@@ -54,9 +65,11 @@ def label_frames(
     for mark in (mark for video in videos for mark in video.marks if mark.name):
         tiers.setdefault(mark.tier, set()).add(mark.name)
     model_outputs = []
+    # When a trained model is applied to new data, the labels must be interpreted as they were in its training.
     if new_data := NewData.get_current():
         unmarked = new_data.inherit("unmarked").get("unmarked", unmarked)
         model_outputs = [output for output in new_data.outputs if output.task in ("frame_classification", "instants")]
+    # If no video has several tiers, the names of the tiers do not matter, and all marks are treated as one tier.
     if all(len({mark.tier for mark in video.marks if mark.name}) <= 1 for video in videos):
         return _label_tier(videos, classes, "", unmarked, model_outputs, notes)
     tier_names = join_truncated(sorted(tier or join_truncated(sorted(names)) for tier, names in tiers.items()))
@@ -82,11 +95,17 @@ def _label_tier(
     model_outputs: Sequence[OutputSpec],
     notes: list[Note],
 ) -> list[OutputSpec]:
-    """Label the frames for one tier, and return its outputs. For new data, the model's outputs decide the meaning."""
+    """Label the frames for one tier, and return its outputs.
+
+    ``model_outputs`` are those of a trained model, if the videos are new data for one; they then decide what unmarked
+    frames mean, and are reused if they have a background and all of the classes. Otherwise the list is empty.
+    """
     kinds = {mark.kind for video in videos for mark in video.marks}
     instants = {
         mark.name for video in videos for mark in video.marks if mark.kind == "instant" and unmarked != "unknown"
     }
+    # Are unmarked frames background? Binary actions always have one. Otherwise the setting decides, then the trained
+    # model, and last the pattern of the marks.
     if kinds & {"flag", "action"}:
         has_background = True
     elif unmarked != "auto":
@@ -100,6 +119,8 @@ def _label_tier(
         if has_background and all(mark.kind == "single" for mark in video.marks):
             video.marks = join_marks(video.marks)  # only joined runs distinguish lasting states from instants
     marks = [mark for video in videos for mark in video.marks]
+    # A class that is marked only on single frames is an instant. That cannot be concluded if a table of binary columns
+    # has many unknown frames, in which the action may have continued.
     num_unknown_frames = sum(mark.last + 1 - mark.first for mark in marks if mark.kind == "flag" and not mark.name)
     if has_background and num_unknown_frames <= SLACK_FRAMES * len(videos):
         events = set(classes) - {BACKGROUND}
@@ -107,6 +128,7 @@ def _label_tier(
 
     states = [name for name in classes if name not in instants]
     outputs = [output for output in model_outputs if has_background and output.classes[0] == BACKGROUND]
+    # Build outputs from the marks, unless a trained model's outputs already cover all classes.
     if not {*classes} <= {name for output in outputs for name in output.classes}:
         state_output = OutputSpec(
             name=name_output(tier) or FRAME_LABEL, task="frame_classification", classes=tuple(states)
@@ -151,6 +173,7 @@ def _paint_video(video: MarkedVideo, output: OutputSpec, has_background: bool) -
             "a video without marks is background throughout: if nobody has labelled it, leave it out or write ? as its "
             "frame_labels"
         )
+    # Class 0 is not painted if it is the background: it is the default, and must not conflict with other marks.
     values = {name: float(index) for index, name in enumerate(output.classes) if index or not has_background}
     unmarked = [0.0 if has_background else math.nan] * video.frames
     for mark in video.marks:
@@ -180,5 +203,6 @@ def _describe_gaps(
 
 
 def _ends_early(video: MarkedVideo) -> bool:
+    """Return whether a video's longest gap is at its end, and takes more than a tenth of its frames."""
     longest = max(video.list_gaps(), key=len, default=range(0))
     return longest.stop == video.frames and longest.start < NEARLY_ALL * video.frames

@@ -1,4 +1,15 @@
-"""Labelled intervals (spans) in frames, seconds or timecodes, and their syntax in the cell of a table."""
+"""Labelled intervals (spans) in frames, seconds or timecodes, and their syntax in the cell of a table.
+
+Entries are separated by ``;``. The Python type of a span's ends is their unit:
+
+| entry                          | start and end                        |
+| ------------------------------ | ------------------------------------ |
+| ``10-20:systole``              | the frames 10 and 20 (int)           |
+| ``21:diastole``                | frame 21 for both                    |
+| ``1.5s-3s:walk``               | 1.5 and 3.0 seconds (float)          |
+| ``0:04-1:30:rest``             | 4.0 and 90.0 seconds (float)         |
+| ``00:00:01:05-00:00:02:00:a``  | two SMPTE timecodes (`Timecode`)     |
+"""
 
 import re
 from dataclasses import dataclass
@@ -21,14 +32,17 @@ CLIP_COLUMN = {"video": ("clip", "video_id", "video_name", "case_id")}
 """Names of a column that says which clip a row is about."""
 
 _TIMECODE = re.compile(r"(\d\d?):([0-5]\d):([0-5]\d)([:;])(\d\d)")
+# Three alternatives: a timecode; a clock time, [h:]m:ss with optional decimals; or a number with an optional unit.
 _TIME_POINT = (
     r"\d\d?:\d\d:\d\d[:;]\d\d(?![\d.,]\d)|(?:\d{1,4}:)?\d{1,6}:\d\d(?:[.,]\d{1,9})?(?!\d)"
     r"|\d{1,9}(?:[.,]\d{1,9})?(?: ?(?:ms|sec|s|min)\b)?"
 )
-_TO = r" ?(?:--?>?|\u2014|~|\.\.|to) ?"
+_TO = r" ?(?:--?>?|\u2014|~|\.\.|to) ?"  # between the ends of a range: -, --, ->, -->, an em dash, ~, .. or "to"
+# In the next three patterns, groups 1 and 2 are the start and the end; the end is empty for a single time point.
 _RANGE = re.compile(rf"({_TIME_POINT})(?:{_TO}({_TIME_POINT}))?(?= ?(?:[;\n]|, |$))")
 _LABELLED_RANGE = re.compile(rf"({_TIME_POINT}){_TO}({_TIME_POINT}) ?: ?(?=[^;\n])")
 _LABELLED_TIME_POINT = re.compile(rf"({_TIME_POINT})() ?: ?(?=[^;\n])")
+# A label ends at ";", at the end of a line, or at a weaker separator (",", "|", a space) before another entry.
 _LABEL_END = re.compile(
     rf"[;\n]|$|[,|] ?(?=(?:{_TIME_POINT}) ?:)|[,| ] ?(?=(?:{_TIME_POINT}){_TO}(?:{_TIME_POINT}) ?:)"
 )
@@ -99,6 +113,7 @@ def parse_spans(text: str, location: str, has_labels: bool) -> list[Span]:
         shown = repr(text[position:stop].strip()[:MAX_QUOTED_CHARACTERS])
         start, end = _parse_ends(match[1], match[2] or match[1], f"{location}: {shown}")
         name = text[match.end() : stop].strip()
+        # "0:04-1:30" also matches as frame 0 with the label "04-1:30". Reject a label that is the rest of a time.
         if re.match(rf"(?:\d\d(?:[:.,]\d+)*{_TO})?\d+:\d\d(?:[-:]|$)", normalised[match.end() : stop]) and not match[2]:
             raise DataError(f"{location}: {shown} looks like times without a label. Write 0:04-1:30:rest.")
         spans.append(Span(start, end, name, shown))

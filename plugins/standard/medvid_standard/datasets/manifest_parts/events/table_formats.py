@@ -1,4 +1,22 @@
-"""Parse a manifest cell, or an event table in any of its formats, into tracks of labelled intervals (spans)."""
+"""Parse a manifest cell, or an event table in any of its formats, into tracks of labelled intervals (spans).
+
+`read_time_table` opens a file and infers its format and time unit from all rows. `read_tracks` then reads the rows of
+one video. The columns decide the format:
+
+| columns                                   | meaning                                      | read by          |
+| ----------------------------------------- | -------------------------------------------- | ---------------- |
+| label, with start and end (or duration)   | each row is a range                          | `_read_spans`    |
+| label, with frame or time                 | each row labels one frame                    | `_read_spans`    |
+| label alone                               | row n labels frame n                         | `_read_spans`    |
+| label and start                           | a label lasts until the next one starts      | `_read_starts`   |
+| label and a status such as START or STOP  | bouts and instants, as BORIS exports them    | `_read_events`   |
+| ELAN's times and a column for each tier   | each filled cell is a range of that tier     | `_read_spans`    |
+| times alone                               | each row is an occurrence of "event"         | `_read_spans`    |
+| a column of 0 and 1 for each action       | the actions of each frame or range           | `_read_flags`    |
+| as_predicted                              | medvid's ``segments.csv``, after corrections | `_read_segments` |
+
+A *tier* is an independent layer of annotation, and a *bout* is one continuous occurrence of a behaviour.
+"""
 
 import functools
 import re
@@ -64,13 +82,16 @@ def read_time_table(path: Path) -> TimeTable:
         return table
     _label_by_tier(table)
     keys = find_time_columns(table.found)
+    # Rows with an empty label are ignored, except in a table of starts, where such a row ends the previous label.
     rows = [(row, cells) for row, cells in table.rows if cells.get("label") != "" or keys == ("start",)]
     if keys:
         table = replace(table, time_points=list(_read_time_points(replace(table, rows=rows), keys)))
     if "label" not in table.found:
+        # A column is an action if all its filled cells are spellings of true or false; any other text gives None.
         cells = {column.name: set(column.texts.values()) for column in list_other_columns(table)}
         flags = {name: {_FLAGS.get(id_key(text)) for text in texts} for name, texts in cells.items()}
         return replace(table, actions={name: False in values for name, values in flags.items() if None not in values})
+    # Find the column of statuses. One with a known name needs a single status; any other, one in most of the rows.
     for name in ("status", *(column.name for column in list_other_columns(table))):
         count = sum(text.lower() in _STATUSES for text in table.column(name).texts.values())
         if count > (0 if name == "status" else len(rows) / 2):
@@ -84,11 +105,12 @@ def list_other_columns(table: Table) -> list[TableColumn]:
 
 
 def _is_predicted(table: Table) -> bool:
+    """Return whether a table is the ``segments.csv`` of a prediction, which alone has these columns."""
     return "as_predicted" in table.header or "unusual_order" in table.header
 
 
 def _label_by_tier(table: Table) -> None:
-    """Make the name of a tier the label of its rows, if none of them has a text."""
+    """Make the name of a tier the label of its rows, if none of them has a text. Changes the table in place."""
     if "tier" in table.found and all(ELAN_TIME.match(column.name) for column in list_other_columns(table)):
         table.found.setdefault("label", table.found["tier"])
     for tier, tier_rows in group_rows(table, "tier").items():
@@ -154,7 +176,8 @@ def _read_spans(table: TimeTable, labels: Mapping[int, str], are_instants: bool 
     keys = keys[:1] if are_instants else keys
     time_points = table.time_points[: len(keys)]
     times: dict[int, float] = {}
-    with suppress(DataError):  # they only confirm the frames, and may be dates or timecodes
+    # A time beside a frame number serves only to check the frame rate, so it is ignored if it is a date or a timecode.
+    with suppress(DataError):
         times = replace(table.column("time" if keys == ("frame",) else "start_time"), notes=[]).seconds()
     for key, by_row in zip(keys, time_points, strict=True):
         if missing := [row for row in labels if row not in by_row]:
@@ -197,7 +220,7 @@ def _read_events(table: TimeTable) -> list[Track]:
     open_bouts: dict[tuple[str, str], list[Span]] = {}
     for row, span in zip(states, _read_spans(table, states), strict=True):
         starts = open_bouts.setdefault((subjects.get(row, ""), name_key(span.name)), [])
-        if len(table.time_points) == 2:
+        if len(table.time_points) == 2:  # the row has both a start and an end
             bouts.append(span)
         elif statuses.get(row) in _START_STATUSES:
             starts.append(span)
@@ -226,6 +249,7 @@ def _read_flags(table: TimeTable, columns: Sequence[TableColumn], clip: CineInfo
         if column not in actions and len(set(column.texts.values())) > 1:
             column.note("it holds other values than 0 and 1, and is not taken for an action")
     rows = dict.fromkeys(dict(table.rows), BACKGROUND)
+    # Every row first gets a background span, which records that its frames were annotated even if no action is set.
     span_by_row = dict(zip(rows, _read_spans(table, rows), strict=True))
     spans = list(span_by_row.values())
     for column in actions:
@@ -239,15 +263,18 @@ def _read_flags(table: TimeTable, columns: Sequence[TableColumn], clip: CineInfo
 def _read_segments(table: Table, clip: CineInfo, notes: list[Note]) -> Iterator[Track]:
     """Yield a track for each output of a corrected ``segments.csv``."""
     outputs = {cells["label"]: cells["output"] for _, cells in table.rows if cells.get("output")}
+    # A row that the user added may lack its output. It gets that of the other rows with its label, or the only one.
     names = set(table.column("output").texts.values())
     for row, cells in table.rows:
         if cells["label"] and not cells.get("output"):
             if len(names) > 1 and cells["label"] not in outputs.keys() - {BACKGROUND}:
                 raise DataError(f"{table.path}, row {row}: the table has several outputs, so fill the column output.")
             cells["output"] = outputs.get(cells["label"], min(names, default=""))
+    # The times are computed only when needed, since corrections in frames work without a frame rate.
     get_times = functools.cache(lambda: np.append(*list_times(clip, "a corrected cell")).tolist())
     for output, rows in group_rows(table, "output").items():
         labels = rows.column("label").texts
+        # Recover the kind of annotation from the classes and from the name of the output (see `name_output`).
         kind: Kind = "bout" if BACKGROUND in labels.values() else "phase"
         if output.partition("_")[0] == INSTANT:
             kind = "instant"
@@ -265,6 +292,8 @@ def _read_time_points(table: Table, keys: Sequence[str]) -> Iterator[dict[int, T
     texts = {text for column in columns for text in column.texts.values()}
     numbers = [number for text in texts if not text.isdecimal() and (number := parse_number_cell(text))]
     names = [column_key(column.name) for column in columns]
+    # The values are times if a cell has a colon or a unit, a header has a unit in brackets, or a name suggests time
+    # ("start_time", "start_s", "start_sec"; but not "frames").
     is_timed = any(":" in text for text in texts) or any(number.unit for number in numbers)
     is_timed |= any(split_header(column.name)[1] for column in columns)
     is_timed |= "time" in keys or any(re.search("time|(?<!frame)s$|sec$", name) for name in names)
@@ -281,6 +310,7 @@ def _read_time_points(table: Table, keys: Sequence[str]) -> Iterator[dict[int, T
             raise DataError(
                 f"{column.where(unitless_rows[0])}: the table mixes frames and times. Write all in one form."
             )
+        # A name that ends in "ms" gives the unit, unless that is part of a format such as ELAN's "ss.msec".
         if re.search("(?<!ss)(ms|msec)$", name) and not split_header(column.name)[1]:
             plain_column = replace(plain_column, name=f"{column.name} (ms)")
         if split_header(plain_column.name)[1] != "ms" and all("," in text for text in plain_column.texts.values()):

@@ -1,4 +1,12 @@
-"""Infer what frames without a temporal annotation mean: background (nothing happens), or an unknown class."""
+"""Infer what frames without a temporal annotation mean: background (nothing happens), or an unknown class.
+
+If someone marks every cough in a video, the other frames show no cough, and a model should learn that. If someone
+labels the surgical phase of every 25th frame, the others are merely unlabelled. Files rarely say which is meant, so for
+``dataset.unmarked=auto``, `infer_background` decides from the marks (labelled ranges of frames) of all videos.
+
+A *run* is a maximal range of frames with one label. A *slip* is an overlap or gap of one or two frames, which counts as
+imprecision; a *gap* here is a longer range of unmarked frames.
+"""
 
 import itertools
 from collections.abc import Sequence
@@ -15,7 +23,7 @@ from medvid_standard.datasets.manifest_parts.events.marks import (
     join_marks,
 )
 
-NEARLY_ALL = 0.9
+NEARLY_ALL = 0.9  # the fraction of the frames from which labels count as complete
 _REST_LABELS = {BACKGROUND, "rest", "none", "normal"}
 
 
@@ -75,6 +83,7 @@ def infer_background(videos: Sequence[MarkedVideo]) -> bool:
     Raises:
         DataError: if the marks are inconclusive.
     """
+    # Phases, starts and lines of labels are meant to cover a video, so their gaps are no evidence of background.
     videos = [
         video
         for video in videos
@@ -83,6 +92,7 @@ def infer_background(videos: Sequence[MarkedVideo]) -> bool:
     marks = [mark for video in videos for mark in video.marks if mark.name]
     pairs = [pair for video in videos for pair in video.list_neighbours()]
     gaps = [(gap, video) for video in videos for gap in video.list_gaps()]
+    # Bouts come from a complete record of events: whatever lies between them is background.
     if any(mark.kind == "bout" for mark in marks):
         return bool(gaps) or any(video.list_overlaps() for video in videos)
     num_frames = sum(video.frames for video in videos)
@@ -90,27 +100,31 @@ def infer_background(videos: Sequence[MarkedVideo]) -> bool:
     num_leading = sum(len(gap) for gap, _ in gaps if gap.start == 0)
     num_trailing = sum(len(gap) for gap, video in gaps if gap.stop == video.frames)
     names = {mark.name for mark in marks}
+    # The rules are tried in order, and the first that applies decides.
     if num_marked >= NEARLY_ALL * num_frames or is_rest_marked(videos):
-        return False
+        return False  # there are hardly any gaps, or rest has a label of its own
     if any(later.first + SLACK_FRAMES < earlier.last < later.last for earlier, later in pairs):
         return True  # actions overlap
     if num_marked >= NEARLY_ALL * (num_frames - num_trailing):
         return False  # the annotator stopped before the end
     if len(names) == 1:
-        return True
-    num_repeats = sum(earlier.name == later.name for earlier, later in pairs)
+        return True  # a single class would be useless without a background
+    num_repeats = sum(earlier.name == later.name for earlier, later in pairs)  # successive runs of the same class
     advice = ""
     if are_single_frames(marks) or all(mark.first == mark.last for mark in marks):
         steps = [{later.first - earlier.first for earlier, later in video.list_neighbours()} for video in videos]
         if num_repeats and all(max(video_steps) - min(video_steps) <= 1 for video_steps in steps if video_steps):
             return False  # frames were sampled at even steps
+        # With three or more classes and no more marks than classes in any video, each mark may be the start of a phase.
         may_be_phases = len(names) > 2 and all(len(video.marks) <= len(names) for video in videos)
         if num_leading and not may_be_phases and num_repeats < (1 - NEARLY_ALL) * len(pairs):
             return True  # instants of different classes alternate
         advice = " If each label lasts until the next one, give a table with the columns start and label."
     elif 2 * sum(later.first - earlier.last - 1 > SLACK_FRAMES for earlier, later in pairs) >= len(pairs):
+        # At least half of the successive runs have a gap between them. They are bouts if they cover at most half of the
+        # frames, or if a class follows itself in more than a quarter of the pairs.
         if 2 * num_marked <= num_frames or 4 * num_repeats > len(pairs):
-            return True  # bouts are separated by gaps, and are rare or recur
+            return True
     elif 2 * num_marked > num_frames and num_marked >= NEARLY_ALL * (num_frames - num_leading - num_trailing):
         return False  # phases, of which the beginning and the end are missing
     if any(video.list_neighbours() and not video.list_gaps() for video in videos):
