@@ -1,4 +1,13 @@
-"""Add, rename and delete the classes of a project."""
+"""Add, rename and delete the classes of a project. The annotation page calls these functions.
+
+A class's *label* is its value in the masks: its position in the list of classes, from 1. Therefore:
+
+- Adding a class changes no label. But nobody has looked for it in the existing annotations, so it must count as
+  *unknown* there, and not as background.
+- Deleting a class lowers all higher labels, so every stored drawing and mask is rewritten.
+
+A class that the user's source files define can be neither renamed nor deleted, since they are read again at each start.
+"""
 
 import shutil
 from collections.abc import Iterator, Sequence
@@ -43,6 +52,7 @@ def add_class(project: Project, name: str) -> int:
 
 
 def _has_current_masks(project: Project, video: str) -> bool:
+    """Return whether a video has masks that are up to date. Masks that were edited by hand become drawings first."""
     project.adopt_edits(video)
     return bool(project.store(video).list_masked_frames()) and project.is_current(video)
 
@@ -110,6 +120,7 @@ def delete_class(project: Project, label: int, into: int = 0) -> Path:
     with project.lock:
         name = _require_editable_class(project, label, "delete", "delete it here too")
         label_mapping = build_label_mapping(label, into)
+        # First, prepare the renumbered drawings in a staging folder, while the project is still unchanged.
         for video in project.videos:
             project.adopt_edits(video)
         backup = next(path for n in count(1) if not (path := project.out / f"before-deleting-{n}").exists())
@@ -120,6 +131,7 @@ def delete_class(project: Project, label: int, into: int = 0) -> Path:
         records = {
             store.name: store.record() for store in map(project.store, project.videos) if store.record_file.exists()
         }
+        # Second, flag all masks as unusable in case of an interruption, and swap the drawings and the list of classes.
         for video in records:
             project.store(video).update_record(key="", unfinished=True, has_old_labels=True, proposal=None)
         drawings_folder = project.out / "drawn"
@@ -131,6 +143,7 @@ def delete_class(project: Project, label: int, into: int = 0) -> Path:
         folder.added = [added_name for added_name in folder.added if added_name != name]
         folder.save()
 
+        # Third, renumber the proposals and the masks of each video, which clears its flags.
         staged.parent.rmdir()
         project.read_source()
         for video, record in records.items():
@@ -194,6 +207,7 @@ def _stage_drawings(project: Project, staging_folder: Path, label_mapping: Array
             if drawing is None:
                 continue
             source = project.read_source_drawing(store.name, frame)
+            # The source annotation is renumbered too. Its stored hash must follow, or it would seem to have changed.
             if source is not None and hash_drawing(source) == source_digest:
                 source_digest = hash_drawing(source.renumber(label_mapping))
             target.write_drawing(frame, drawing.complete(num_classes, store.size), source_digest)

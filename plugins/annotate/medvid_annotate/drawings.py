@@ -1,7 +1,14 @@
 """Manual annotations of one frame: outlines, boxes and clicks.
 
-Coordinates are (x, y) in pixels, with 0 at the centre of the first pixel. In a drawing, a class is *absent* if the
-annotator marked it as not visible, and *unknown* if they did not annotate it at all.
+A `Drawing` annotates a frame either with a label map of all classes, or with one `Mark` for each object::
+
+    Drawing(mask=label_map)                                   # complete: all else is background
+    Drawing((Mark(1, mask=outline),))                         # class 1 is outlined, all others are unknown
+    Drawing((Mark(1, box=(10, 20, 50, 60)), Mark(2)))         # SAM 2 must outline class 1; class 2 is absent
+
+A class is *absent* if the annotator marked it as not visible, and *unknown* if they did not annotate it at all. A box
+or clicks are a *prompt*. Where outlines of several classes overlap, the hidden ones are kept too (see ``layers.py``).
+Drawings are immutable, and their coordinates are (x, y) in pixels, with 0 at the centre of the first pixel.
 """
 
 import math
@@ -92,6 +99,7 @@ class Mark:
             boxed = _crop_box(components, *self.box)
             areas = np.bincount(components.ravel(), minlength=num_components + 1)[1:]
             areas_in_box = np.bincount(boxed.ravel(), minlength=num_components + 1)[1:]
+            # The overlap is at least half of the component or half of the box, whichever is smaller.
             if (2 * areas_in_box >= np.minimum(areas, max(boxed.size, 1))).any():
                 return True
         return False
@@ -134,11 +142,13 @@ class Drawing:
             return marks
         layers = Layers.from_stack((), self.covered)
         hidden_labels = {label for layer in self.covered for label in list_labels(layer)}
+        # UNLABELLED - 1 is the highest possible label, and so stands for "all classes".
         for label in sorted(hidden_labels & self.find_outlined(UNLABELLED - 1)):
             masks = [mark.mask for mark in marks if mark.label == label and mark.mask is not None]
             covered = layers.find_full_mask(label) & ~np.any(masks, axis=0)
             if not covered.any():
                 continue
+            # The covered pixels join the class's mark without an instance id, which is created if necessary.
             index = next((index for index, mark in enumerate(marks) if mark.track == (label, 0)), None)
             if index is None:
                 marks.append(Mark(label, mask=covered))
@@ -154,9 +164,8 @@ class Drawing:
         has_class = _find_class_pixels(self.mask)  # a file may have drawn the background over an outline
         marks = [mark if mark.mask is None else replace(mark, mask=mark.mask & has_class) for mark in self.all_marks()]
         annotated_labels = {mark.label for mark in marks if mark.is_prompt or not mark.object}
-        absent = (
-            Mark(label) for label in labels if label not in annotated_labels
-        )  # beside numbered objects: there is no other
+        # An empty mark means that the class is absent. If the class has numbered objects, it means "no others".
+        absent = (Mark(label) for label in labels if label not in annotated_labels)
         return Drawing((*marks, *absent), ignored=self.find_ignored(), covered=self.covered)
 
     def find_unknown(self, labels: Iterable[int]) -> list[int]:
@@ -200,6 +209,7 @@ class Drawing:
         outlines = [Mark(label, mask=top == label if label in top else None) for label in sorted(labels)]
         covered: list[Array] = []
         if lower:
+            # Where a class outside `labels` covers an outline, it stays as a placeholder that records their order.
             covers_outline = ~np.isin(top, list(labels)) & (lower[0] > 0)
             covered = pack_stack([top * covers_outline, *lower])
         ignored = top == UNLABELLED if UNLABELLED in top else None
@@ -243,6 +253,7 @@ class Drawing:
         """
         if self.mask is not None:
             return self
+        # A lower outline is kept unless this drawing outlines the same object, or marks it absent.
         lower_marks = other.all_marks()
         final_marks = [mark for mark in self.marks if not mark.is_prompt]
         outlines = [
@@ -257,7 +268,10 @@ class Drawing:
         return Drawing((*inherited, *upper_marks), ignored=ignored, covered=tuple(covered))
 
     def merge_outlines(self, other: Drawing) -> Drawing:
-        """Return this drawing with the outlines of another for the classes that it leaves to the model."""
+        """Return this drawing with the outlines of another for the classes that have only a box or clicks here.
+
+        The outlines fill only background and unlabelled pixels. A drawing without a ``mask`` is returned unchanged.
+        """
         hinted = {mark.label for mark in self.marks if mark.is_prompt}
         outlines = [mark for mark in other.all_marks() if mark.mask is not None and mark.label in hinted]
         if self.mask is None or not outlines:
@@ -299,12 +313,13 @@ class Drawing:
 
 
 def _find_class_pixels(mask: Array) -> Array:
+    """Return the pixels of a label map that are neither background nor unlabelled, bool [H,W]."""
     has_class: Array = (mask > 0) & (mask != UNLABELLED)
     return has_class
 
 
 def _fit_placeholders(layer: Array, upper_marks: Iterable[Mark], lower_marks: Collection[Mark]) -> Array:
-    """Return a layer in which the classes of the lower marks remain only inside the outlines of those marks."""
+    """Trim the placeholders (see `Layers`) in a hidden layer to the outlines that the lower marks really have."""
     layer = layer.copy()
     for label in {mark.label for mark in lower_marks if not mark.is_prompt} - {mark.label for mark in upper_marks}:
         masks = [mark.mask for mark in lower_marks if mark.label == label and mark.mask is not None]

@@ -1,4 +1,13 @@
-"""Blend the forward and backward tracking results of a frame into masks, and estimate their uncertainty."""
+"""Blend the forward and backward tracking results of a frame into masks, and estimate their uncertainty.
+
+A frame between two keyframes is reached by SAM 2 from both. For each object (a *track*), the two foreground
+probabilities are averaged with the inverse of their distances in frames as weights::
+
+    p = (p_before / d_before + p_after / d_after) / (1 / d_before + 1 / d_after)
+
+A class has the maximum over its objects, and its mask is p > 0.5. The uncertainty of a frame is that of its worst
+object, estimated from SAM 2's own scores. ``propagation.py`` calls `Fusion.predict` for every frame of a video.
+"""
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
@@ -61,6 +70,7 @@ class Fusion:
         keyframe = self.plan.keyframes.get(frame)
         settled = keyframe.settled if keyframe else frozenset()
         marked_labels = keyframe.annotated_labels if keyframe else set()
+        # A proposed class comes from the trained model, except on a keyframe that has a box or clicks for it.
         tracked_labels = (set(known) - self.plan.proposed | marked_labels) - settled
         probabilities, track_uncertainties = self._blend_directions(frame, tracked_labels)
         layers = Layers.from_stack(tracked_labels, self._stack_classes(probabilities))
@@ -97,6 +107,7 @@ class Fusion:
             return masks or [np.zeros(self.size, np.uint8)]
         stack = np.stack(masks)
         overlaps = np.count_nonzero(stack, axis=0) > 1
+        # Ranks are integers and probabilities lie in [0, 1], so the probability decides only between equal ranks.
         scores = [probability[overlaps] + self.plan.ranks.get(label, 0) for label, probability in probabilities.items()]
         order = np.argsort(-np.stack(scores), axis=0, kind="stable")
         stack[:, overlaps] = np.take_along_axis(stack[:, overlaps], order, axis=0)
@@ -106,6 +117,7 @@ class Fusion:
         """Return a track's mask as propagated from one keyframe; None if that keyframe contributes nothing."""
         keyframe = origin.keyframe
         distance = abs(frame - keyframe.frame)
+        # On the keyframe itself, only the objects that have a box or clicks need SAM 2's mask.
         sources = origin.sources if distance else tuple(track for track in origin.sources if track in keyframe.hinted)
         if not sources:
             return None
@@ -119,6 +131,7 @@ class Fusion:
 def _estimate_dice_losses(estimates: list[_DirectionEstimate], weights: Array) -> dict[str, float]:
     """Return the uncertainty signals of one track's mask, each as the fraction of Dice that it suggests is lost.
 
+    ``unsure`` is SAM 2's predicted IoU, converted to 1 - Dice. ``lost`` is the probability that the object is absent.
     Of the signals in ``benchmarks/review.py``, only these two beat the distance from a drawn frame on every clip.
     """
     present = float(weights @ [estimate.present for estimate in estimates])

@@ -1,4 +1,13 @@
-"""Overlapping class masks of one frame, stored as a stack of label maps like the layers of an image editor."""
+"""Overlapping class masks of one frame, stored as a stack of label maps like the layers of an image editor.
+
+A single label map loses the pixels of a class that another class covers. The stack keeps them, so they reappear when
+the upper class is erased. For a row of five pixels in which class 2 is painted over class 1::
+
+    stack[0]   0 1 2 2 0    the visible label map
+    stack[1]   0 0 1 0 0    what lies below it
+
+In each pixel, the classes are packed to the top, so without overlaps the stack has one map.
+"""
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
@@ -68,6 +77,7 @@ class Layers:
     def merge_over(self, lower: Layers) -> Layers:
         """Return these layers on top of ``lower``, whose classes also fill the placeholders."""
         stack = []
+        # A placeholder is kept only in the pixels where `lower` really has that class.
         for layer in self.stack:
             is_kept = _find_labels(layer, [*self.labels, UNLABELLED])
             for lower_layer in lower.stack:

@@ -1,6 +1,11 @@
 """Merge the manual and the predicted layers of a frame into its final mask, and determine the mask's origin.
 
-The page, its timeline and the written data set all get their masks from here.
+The page, its timeline and the written data set all get their masks from here. The origin depends on the classes that
+are *known* in the video, that is, annotated or proposed on any of its frames:
+
+- ``drawn``: a person has outlined each of them on this frame, or marked it absent.
+- ``model-labelled``: at least one is predicted, and each of the others is outlined or marked absent.
+- ``unlabelled``: some known class is neither, so the data set does not use the frame.
 """
 
 from dataclasses import dataclass
@@ -67,7 +72,8 @@ class ClassCoverage:
         settled = keyframe.settled if keyframe else frozenset()
         left_to_model = self.labels - settled - (self.absent if is_drawn else frozenset())
         layers = predicted.select(left_to_model)
-        for label in layers.labels & self.absent:  # the marks that it was propagated from have been deleted
+        # An old prediction of a class that is now absent from the video stems from marks that have been deleted.
+        for label in layers.labels & self.absent:
             layers = layers.erase(label)
         if drawing is not None:
             manual_layers = drawing.to_layers(predicted.label_map.shape, settled)
@@ -91,12 +97,14 @@ class ClassCoverage:
             old_drawing: what had been drawn on the frame in this project.
         """
         visible_labels = (self.known or self.labels).union(list_labels(edited_map)) - {UNLABELLED}
+        # The hidden layers are kept in the pixels that the edit has not changed.
         old_map, *covered = old_layers.select(visible_labels).stack
         layers = Layers.from_stack(
             visible_labels, [edited_map, *(np.where(edited_map == old_map, layer, 0) for layer in covered)]
         )
         if visible_labels == self.labels:
             return Drawing(mask=edited_map, covered=layers.stack[1:])
+        # The file did not show the classes that are unknown in the video, so their outlines are taken from the layers.
         old_drawing = (old_drawing or Drawing()).limit_to(self.labels)
         hidden_labels = old_drawing.find_outlined(len(self.labels)) - visible_labels
         layers = Layers.from_masks(

@@ -37,6 +37,7 @@ def open_folder(source: Path, out: Path | None, settings: Sequence[str], prompts
 
 
 def _open_output_folder(source: Path, out: Path) -> AnnotatedFolder:
+    """Return the project in ``out``, or a new one. An existing project is pointed at ``source``."""
     if out.is_relative_to(source):
         raise ConfigError(f"Masks inside {source} would be taken for videos. Give an --out outside it.")
     folder = AnnotatedFolder.open(out)
@@ -45,6 +46,7 @@ def _open_output_folder(source: Path, out: Path) -> AnnotatedFolder:
             raise ConfigError(f"{out} exists, and annotate did not write it. Give a new or empty folder as --out.")
         return AnnotatedFolder(out, source)
     old_source = folder.source
+    # The same videos may be named by their folder, or by a file in it. If the old source is gone, they have been moved.
     is_same = source in (old_source, old_source.parent) or (
         source.is_file() and source.parent in (old_source, old_source.parent)
     )

@@ -3,6 +3,15 @@
 Each keyframe is tracked independently, forwards and backwards, until its objects are annotated again. So a frame
 between two keyframes is reached from both, whose disagreement shows errors; objects need not be matched between
 keyframes; and a correction leaves the results of all other keyframes valid.
+
+For example, with one object that is outlined on frames 2 and 6 of 9, there are four *passes*::
+
+    frame        0  1  2  3  4  5  6  7  8
+    from 2       <-----K-------->
+    from 6                <--------K----->
+
+A *track* is one object across frames, as (class label, instance id). The plan is computed from summaries of the
+drawings, without running SAM 2. ``propagation.py`` runs its passes, and ``fusion.py`` blends them.
 """
 
 from bisect import bisect_left
@@ -67,12 +76,16 @@ class Keyframe:
         return {label for label, _ in (*self.present, *self.absent)} | self.settled
 
     def sources(self, track: Track) -> tuple[Track, ...] | None:
-        """Return this frame's tracks that match a track: an empty tuple if it is absent, and None if it is unknown."""
+        """Return the tracks of this keyframe from which a given track can be propagated.
+
+        The result is an empty tuple if the object is absent here, and None if this keyframe says nothing about it.
+        """
         label, instance_id = track
         if instance_id and track in self.absent:
             return ()
         if instance_id and track in self.present:
             return (track,)
+        # Without an exact match, all objects of the class are used, provided that the keyframe annotates the class.
         if (
             self.is_complete
             or any(tracks_may_match(track, other) for other in self.present)
@@ -87,6 +100,7 @@ def _find_occlusions(drawing: Drawing, marks: Sequence[Mark]) -> frozenset[tuple
     masks = [mark.mask for mark in marks if mark.mask is not None]
     if not drawing.covered and len(masks) < 2:
         return frozenset()
+    # counts[a, b] is the number of pixels in which class a lies above class b.
     counts = np.zeros((UNLABELLED + 1, UNLABELLED + 1), int)
     for upper, lower in combinations(drawing.list_stack((*masks, *drawing.covered)[0].shape), 2):
         np.add.at(counts, (upper[lower > 0], lower[lower > 0]), 1)
@@ -145,12 +159,16 @@ class PropagationPlan:
         }
         self.tracks = sorted({track for keyframe in keyframes for track in keyframe.present})
         self.ranks = _rank_classes({pair for keyframe in keyframes for pair in keyframe.occlusions})
+        # By track: the keyframes that show it or mark it absent. Each of them ends the passes from its neighbours.
         self._anchors = {
             track: [frame for frame, keyframe in self.keyframes.items() if keyframe.sources(track) is not None]
             for track in self.tracks
         }
+        # By (keyframe, direction): how many frames to track. A box or clicks need a pass even with no frame to track,
+        # since SAM 2 must find their outline on the keyframe itself.
         steps_by_start = {(keyframe.frame, 1): 0 for keyframe in keyframes if keyframe.hinted}
         for track, anchors in self._anchors.items():
+            # Visit each gap between two anchors. The ends of the video count as anchors at -1 and at `frames`.
             for before, after in zip([-1, *anchors], [*anchors, frames], strict=True):
                 if after - before <= 1:  # no frame lies between the two
                     continue
@@ -179,7 +197,11 @@ class PropagationPlan:
         return keyframe is None or (not keyframe.hinted and keyframe.annotated_labels <= self.proposed)
 
     def origins(self, track: Track, frame: int) -> list[TrackStart]:
-        """Return the nearest keyframe on either side that annotates a track, or the frame itself if it is one."""
+        """Return the keyframes from which a track is propagated to a frame.
+
+        These are the nearest on either side that annotate the track, or only the frame itself if it does. A proposed
+        class is never propagated, and an object that was marked to stay absent is not tracked back from a later frame.
+        """
         anchors = self._anchors[track]
         position = bisect_left(anchors, frame)
         starts = [(anchors[position - 1], 1)] if position else []
@@ -201,6 +223,7 @@ def _rank_classes(occlusions: Collection[tuple[int, int]]) -> dict[int, int]:
     """Rank classes so that the upper one of each (upper, lower) pair ranks higher. Contradictory pairs are ignored."""
     pairs = sorted((upper, lower) for upper, lower in occlusions if (lower, upper) not in occlusions)
     ranks = {label: 0 for pair in pairs for label in pair}
+    # Longest paths by repeated relaxation, as in the Bellman-Ford algorithm.
     for _ in range(len(ranks)):
         for upper, lower in pairs:
             ranks[upper] = max(ranks[upper], ranks[lower] + 1)

@@ -1,4 +1,22 @@
-"""An annotation project: a folder of videos, their manual annotations, and the state of their propagated masks."""
+"""An annotation project: a folder of videos, their manual annotations, and the state of their propagated masks.
+
+The command ``annotate`` and the annotation page both work through `Project`. A frame gets its mask like this::
+
+    annotation in the user's source files --+
+                                            +--> drawing --+
+    annotation made in this project --------+              +--> final mask (a PNG file)
+    masks predicted by SAM 2 or by a trained model --------+
+
+This module merges and stores; ``propagation.py`` runs SAM 2. The terms:
+
+- A *drawing* is the manual annotation of one frame (outlines, boxes or clicks), and that frame is a *keyframe*.
+- The *plan* of a video lists its keyframes, and how far the objects of each are tracked.
+- A *proposal* is a trained model's prediction for a whole video.
+- A class is *settled* on a keyframe if it is outlined or marked absent there, so that it needs no prediction.
+- A class is *unknown* in a video if nobody has annotated it. That differs from absent: its pixels are not known.
+- A video's *record* holds, as ``key``, a hash of the inputs from which its masks were computed (`Project.hash_plan`).
+  The masks are out of date when the present inputs have another hash, or when the key has been cleared.
+"""
 
 import threading
 from collections.abc import Iterable, Iterator, Sequence
@@ -68,6 +86,7 @@ class Project:
         only: the case ids of the videos that get proposals and are shown on the page; empty for all.
 
     Attributes:
+        folder: the settings, classes and file layout of the output folder.
         out: the output folder.
         videos: by name.
         skipped: id of each video that cannot be used → the reason.
@@ -96,16 +115,22 @@ class Project:
         self.videos: dict[str, Video] = {}
         self.skipped: dict[str, str] = {}
         self.notes: list[str] = []
+        # By video: the loaders of the annotations in the user's source files.
         self._sources: dict[str, Keyframes] = {}
+        # By video: the version of its record file, and the review that was computed from that version.
         self._reviews: dict[str, tuple[tuple[int, ...], Review]] = {}
         self.read_source()
 
     def read_source(self) -> None:
-        """Index the videos, and the annotations in the user's source files."""
+        """Index the videos, and the annotations in the user's source files.
+
+        This also adds the source files' classes to the project, and creates and saves the output folder.
+        """
         index = self.folder.list_source()
         skipped: dict[str, str] = {}
         num_old_classes = len(self.classes)
         sources = read_sources(self.folder, index, skipped)
+        # Pseudonymisation may change the case ids but keeps their order, so the old and new ids are paired by position.
         original_ids = [case.case_id for case in index.cases]
         index = pseudonymise_index(replace(index, skipped={**index.skipped, **skipped}))
         sources = {
@@ -120,6 +145,7 @@ class Project:
                 skipped[case.case_id] = str(error)
         self.skipped = {**index.skipped, **skipped}
         self.out.mkdir(parents=True, exist_ok=True)
+        # If the source files have gained classes, the existing drawings and masks say nothing about those.
         if 0 < num_old_classes < len(self.classes):
             mark_new_classes_unknown(self, num_old_classes, len(self.classes))
         self.folder.save()
@@ -128,6 +154,7 @@ class Project:
     def list_chosen(self) -> list[Video]:
         """Return the videos that ``only`` names, or all."""
         by_id = {video.case.case_id: video for video in self.videos.values()}
+        # The user may give a case's original id, although the project knows the case by its pseudonym.
         pseudonyms = {name: pseudonym("patient", name) for name in self._only if name not in by_id}
         only = [pseudonyms[name] if pseudonyms.get(name) in by_id else name for name in self._only]
         if unknown := next((name for name in only if name not in by_id), ""):
@@ -183,18 +210,24 @@ class Project:
         return load() if load else None
 
     def drawing(self, video: str, frame: int) -> Drawing | None:
-        """Return a frame's manual annotation. Outlines from this project take precedence over the source files."""
+        """Return a frame's manual annotation: what was drawn in this project, merged over the user's source files.
+
+        Outlines from this project take precedence. The result is None if neither annotates the frame.
+        """
         project_drawing, source_digest = self.store(video, frame).read_drawing(frame) or (None, "")
         if project_drawing is not None and project_drawing.is_complete:
             return project_drawing
         source = self.read_source_drawing(video, frame)
         if source is None:
             return project_drawing
+        # The source annotation has changed since the frame was drawn here, so it may have new outlines.
         if project_drawing is not None and hash_drawing(source) != source_digest:
             project_drawing = project_drawing.merge_outlines(source)
+        # A source label map says nothing about classes that were added here, so it must not mark them as absent.
         unknown = set(self.folder.added) - self.folder.source_class_names
         limited = source.limit_to(label for label, name in enumerate(self.classes, 1) if name not in unknown)
         merged = limited if project_drawing is None else project_drawing.merge_over(limited)
+        # `merge_over` returns its argument itself if the project's drawing adds nothing to it.
         if merged is limited:
             return limited if unknown else source
         return merged.complete(len(self.classes), self.videos[video].size) if source.is_complete else merged
@@ -206,7 +239,9 @@ class Project:
             return None
         settled = drawing.find_outlined(len(self.classes))
         source = None if drawing.is_complete else self.read_source_drawing(video, frame)
-        if source and not source.is_complete:  # its outlines may lack an object
+        # The outlines of an incomplete source annotation may lack an object. In that case, only the classes that were
+        # outlined in this project are settled.
+        if source and not source.is_complete:
             stored = self.store(video).read_drawing(frame)
             settled &= stored[0].find_outlined(len(self.classes)) if stored else set()
         return Keyframe.from_drawing(frame, drawing, settled)
@@ -224,6 +259,7 @@ class Project:
     def find_coverage(self, video: str, plan: PropagationPlan, record: MaskRecord | None = None) -> ClassCoverage:
         """Return which classes a video's masks hold now. A class that they lack is added by the next propagation."""
         record = record or self.store(video).record()
+        # Masks that were propagated to other frames hold only the classes that were known at that time.
         if record.model_labelled.difference(plan.keyframes):
             return self._build_coverage(plan, record.unknown)
         return self.find_planned_coverage(video, plan)
@@ -233,6 +269,7 @@ class Project:
         return self._build_coverage(plan, self.find_unknown(video, plan))
 
     def _build_coverage(self, plan: PropagationPlan, unknown: Iterable[int]) -> ClassCoverage:
+        # A class is absent from the video if it is annotated, but no keyframe shows it and no model proposed it.
         absent = plan.annotated_labels - plan.proposed - {label for label, _ in plan.tracks}
         return ClassCoverage(frozenset(range(1, len(self.classes) + 1)), frozenset(unknown), frozenset(absent))
 
@@ -257,6 +294,7 @@ class Project:
             drawing.check(store.size, len(self.classes), f"{video}, frame {frame}")
         with self.lock:
             plan = self.plan(video)
+            # A mask file that was edited in an image editor would be overwritten, so its edit is merged in first.
             if (
                 drawing
                 and drawing.mask is None
@@ -266,7 +304,7 @@ class Project:
             self._draw(video, frame, drawing, plan)
 
     def _draw(self, video: str, frame: int, drawing: Drawing | None, old_plan: PropagationPlan) -> PropagationPlan:
-        """Store a drawing, derive the masks that it changes at once, and return the new plan."""
+        """Store a drawing, rewrite the masks that it changes without running SAM 2, and return the new plan."""
         store = self.store(video)
         record = store.record()
         predicted = self.read_predicted(video, frame, old_plan, record)
@@ -276,8 +314,12 @@ class Project:
         coverage = self.find_coverage(video, plan, record)
         mask = self.derive_mask(video, frame, plan, coverage, predicted)
         masks = [(frame, mask)]
+        # If the set of annotated classes has changed, so have the masks of the other keyframes.
         if coverage != self.find_coverage(video, old_plan, record) or coverage.unknown != set(record.unknown):
             masks += self._derive_keyframes(video, plan, coverage, plan.keyframes.keys() - {frame})
+        # The video's masks need no new propagation in two cases: they were up to date and the edit affects only this
+        # frame, or the edit restores the drawings that they were computed from, as an undo does. Otherwise, the key is
+        # cleared, and its last value is kept so that such an undo can be recognised later.
         key = self.hash_plan(video, plan)
         last_key = record.key or record.key_before_edits
         is_local = old_plan.is_local(frame) and plan.is_local(frame) and record.key == self.hash_plan(video, old_plan)
@@ -287,6 +329,7 @@ class Project:
         return plan
 
     def _get_recording(self, video: str, record: MaskRecord) -> str:
+        """Return the fingerprint of the video that the masks were made from; without masks, the video's present one."""
         return record.recording or self.videos[video].case.recording
 
     def _derive_keyframes(
@@ -337,6 +380,7 @@ class Project:
                 continue
             _, old_source_digest = stored
             source_digest = hash_drawing(self.read_source_drawing(video, frame))
+            # No conflict if the source has no annotation, is unchanged, or equals the drawing that is used.
             if source_digest not in ("", old_source_digest, hash_drawing(self.drawing(video, frame))):
                 frames.append(frame)
         return frames
@@ -410,6 +454,7 @@ class Project:
         """Return the uncertainty of each model-labelled frame, from 0 to 1, and its main reason."""
         record = self.store(video).record()
         texts = {frame: record.doubts.get(frame, "0") for frame in sorted(record.model_labelled)}
+        # Each text is a number, a space and a reason, such as "0.31 SAM 2 is unsure of the outline".
         return {frame: (float(text.partition(" ")[0]), text.partition(" ")[2]) for frame, text in texts.items()}
 
     def review(self, video: str | None = None) -> list[UncertainFrame]:

@@ -1,6 +1,15 @@
 """Propagate a video's drawings to all of its frames: run the missing passes of SAM 2, and write the merged masks.
 
-A *pass* tracks the objects of one keyframe in one direction. Its results are cached in a file.
+A *drawing* is the manual annotation of a frame, and a *pass* tracks the objects of one such keyframe in one direction.
+`propagate_video` takes three steps:
+
+1. It gets the video's `PropagationPlan`, which lists the passes.
+2. It runs those whose results are not cached. A cache file is named by a hash of the pass's inputs, so after a
+   correction, the passes of the other keyframes are reused.
+3. It blends the passes into a mask for each frame, and writes these.
+
+The project's lock is released while SAM 2 runs, so the user can go on drawing. The steps therefore repeat until the
+masks match the drawings.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -56,7 +65,7 @@ def propagate_video(
         DataError: another process is propagating this video. MedvidError: SAM 2 cannot be loaded.
     """
     with project.reserve(video), suppress(StoppedError):
-        while True:  # repeats if a drawing has changed in the meantime
+        while True:  # ends once the masks are up to date; a drawing may change during any round
             with project.lock:
                 project.adopt_edits(video)
                 project.forget_changed_frames(video)
@@ -110,7 +119,8 @@ def _find_pass_file(project: Project, video: str, plan: PropagationPlan, frame: 
     """Return the cache file of a pass. Its name is a hash of the pass's inputs."""
     keyframe = plan.keyframes[frame]
     work = project.store(video).work
-    by_drawing = work / f"{project.hash_inputs(video, frame, direction, keyframe.digest)}.zip"  # as up to release 0.9.0
+    # Up to release 0.9.0, the name was a hash of the whole drawing. Such a file is reused unless classes overlap.
+    by_drawing = work / f"{project.hash_inputs(video, frame, direction, keyframe.digest)}.zip"
     if not keyframe.occlusions and by_drawing.exists():
         return by_drawing
     return work / f"{project.hash_inputs(video, frame, direction, keyframe.prompt_digest)}.zip"
@@ -167,12 +177,14 @@ def _write_masks(project: Project, video: str, plan: PropagationPlan) -> None:
     uncertainties = {}
 
     def predict(frame: int) -> Layers:
+        """Return a frame's predicted layers, and record its uncertainty. Call it for each frame in ascending order."""
         predicted, uncertainty, reason = fusion.predict(frame, coverage.known, next(proposed))
         uncertainties[frame] = f"{round(uncertainty, 4)} {reason}"
         pass_reader.release(lambda start: frame + 1 in plan.passes[start])
         if frame not in plan.keyframes:
             return predicted
-        # The model's earlier masks of a drawn class come back if that drawing is undone or removed.
+        # A class that is outlined here is not predicted again. Its earlier prediction is kept in the file, so that it
+        # can be restored if the outline is undone or removed.
         old_prediction = project.read_predicted(video, frame, plan, old_record).select(plan.keyframes[frame].settled)
         return old_prediction.replace_classes(predicted)
 
@@ -203,9 +215,11 @@ def _write_masks(project: Project, video: str, plan: PropagationPlan) -> None:
             doubts=uncertainties,
         )
     except _EditedError:
+        # The record stays unfinished. The caller's next round turns the edited file into a drawing, and starts again.
         return
     finally:
         pass_reader.close()
+    # Remove the cached passes that the plan no longer uses.
     for path in set(store.work.glob("*.zip")).difference(files.values()):
         path.unlink()
     project.write_review()

@@ -1,4 +1,10 @@
-"""Pre-annotation: the masks that a trained model proposes for videos without manual annotations."""
+"""Pre-annotation: the masks that a trained model proposes for videos without manual annotations.
+
+With ``annotate --model RUN``, a `Proposer` segments each such video and stores the result as a `Proposal`, which the
+user then corrects. A proposal keeps the model's own class indices, and a table translates them to the project's labels.
+For a model with the classes (background, ventricle, atrium) and a project with only the class atrium, the table is
+``[0, 0, 1]``. ``proposing.py`` adds proposals to a project.
+"""
 
 import zipfile
 from collections.abc import Iterator, Sequence

@@ -29,7 +29,7 @@ def needs_proposal(project: Project, video: str, proposer: Proposer) -> bool:
 
 
 def propose(project: Project, video: str, proposer: Proposer) -> None:
-    """Store a trained model's masks of a video. `propagation.spread` then applies them to frames without drawings."""
+    """Store a trained model's masks of a video. `propagate_video` then applies them to the frames without drawings."""
     with project.reserve(video):
         proposer.propose(project.videos[video].case, project.store(video))
         proposal = {"model": proposer.identity, "labels": proposer.labels}

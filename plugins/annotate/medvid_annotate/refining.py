@@ -36,6 +36,7 @@ def refine(mark: Mark, segment: Callable[[Sequence[Mark]], Array]) -> Array:
         row = int(np.clip(round(y), 0, height - 1))
         column = int(np.clip(round(x), 0, width - 1))
         component = int(components[tuple(nearest[:, row, column])])
+        # A positive click that is farther from the nearest component than that is wide marks a new object.
         is_new_object = is_inside and distances[row, column] > np.sqrt(areas[component])
         clicks.append((0 if is_new_object else component, (column, row, is_inside)))
     groups: dict[int, list[Click]] = {}
@@ -46,6 +47,7 @@ def refine(mark: Mark, segment: Callable[[Sequence[Mark]], Array]) -> Array:
     ]
     predictions = dict(zip(groups, segment(prompts), strict=True))
     for component, click in clicks:
+        # click[2] is whether the click is positive: it adds pixels, and a negative one removes them.
         mask[_find_change(mask, predictions[component], click, is_new_object=not component)] = click[2]
     return mask
 
@@ -66,7 +68,8 @@ def _find_change(mask: Array, predicted: Array, click: Click, is_new_object: boo
         allowed = distance <= (1 if is_new_object else outline_distance + 1)
     change = _select_component(needs_change & allowed, column, row)
     clicked_component = _select_component(mask, column, row)
-    if not is_inside and 2 * change.sum() > clicked_component.sum():  # remove a false component without leaving a rim
+    # A negative click that would remove more than half of a component removes all of it, so that no rim is left.
+    if not is_inside and 2 * change.sum() > clicked_component.sum():
         return clicked_component
     return change
 
@@ -86,6 +89,7 @@ def _build_prompt(label: int, component: Array, clicks: Sequence[Click]) -> Mark
     rows, columns = np.meshgrid(*map(np.arange, component.shape), indexing="ij")
     depth = ndimage.distance_transform_edt(np.pad(component, 1))[1:-1, 1:-1]
     boxed = component.copy()
+    # The box grows to include the positive clicks, and the innermost point keeps away from the negative ones.
     for column, row, is_inside in clicks:
         boxed[row, column] |= is_inside
         if not is_inside:

@@ -88,7 +88,10 @@ def write_table(
 
 
 def estimate_loss(probability: Array) -> float:
-    """Return the Dice that a mask is expected to lose, if each pixel belongs to the object with this probability."""
+    """Return the Dice that a mask is expected to lose, if each pixel belongs to the object with this probability.
+
+    This is 1 minus the soft Dice between the probabilities [H,W] and their thresholded mask; 1 if that is empty.
+    """
     mask = probability > 0.5
     return float(1 - 2 * probability[mask].sum() / (probability.sum() + mask.sum())) if mask.any() else 1.0
 

@@ -1,4 +1,13 @@
-"""Read manual annotations from the user's source files: annotation files, a data set's masks, and a file of prompts."""
+"""Read manual annotations from the user's source files, and convert them to a `Drawing` for each annotated frame.
+
+`Project` calls `read_sources`, which reads three kinds of source in this order:
+
+1. Files that an annotation tool exported, with outlines, boxes and clicks.
+2. The masks of a segmentation data set. For a video that has them, they replace the first kind.
+3. A file of prompts. It adds only the objects that a frame's other annotation lacks.
+
+Only what a person annotated becomes a keyframe. Pixels are loaded on demand, so each frame gets a loader function.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -22,7 +31,7 @@ Keyframes = dict[int, Callable[[], Drawing | None]]
 
 
 def read_sources(folder: AnnotatedFolder, index: Index, skipped: dict[str, str]) -> dict[str, Keyframes]:
-    """Return the keyframes of each case, and add their classes to the folder's.
+    """Return the keyframes of each case, by its id, and add their classes to the folder's.
 
     A folder of images that were extracted from one of the videos is skipped, unless it was a video here before.
 
@@ -32,6 +41,8 @@ def read_sources(folder: AnnotatedFolder, index: Index, skipped: dict[str, str])
     keyframes: dict[str, Keyframes] = {case.case_id: {} for case in index.cases}
     videos = folder.read_annotations(skipped)
     if videos is not None:
+        # With annotation files, only these cases are kept: the project's earlier videos, the skipped ones, and (below)
+        # those that the files cover.
         keyframes = {name: {} for name in (*(entry["case_id"] for entry in folder.videos.values()), *skipped)}
     for video in videos or ():
         labels = _register_classes(folder, video.drawing.classes)
@@ -59,6 +70,7 @@ def read_sources(folder: AnnotatedFolder, index: Index, skipped: dict[str, str])
 
 def _register_classes(folder: AnnotatedFolder, names: Sequence[str]) -> dict[str, int]:
     """Add missing classes to the end of the folder's list, and return the label of each name."""
+    # A name that matches an existing class in another spelling is an alias of it, unless both spellings are in `names`.
     spellings = {name: folder.classes[label - 1] for name, label in folder.match_labels(names).items() if label}
     aliases = {
         name: spellings[name] for name in spellings if name not in folder.classes and spellings[name] not in names
@@ -98,6 +110,8 @@ def _load_prompt_drawing(
     if existing is None:
         return Drawing(marks, label_map)
     merged = existing.merge_over(Drawing(marks, label_map))
+    # The merge drops the prompts of classes that the frame already annotates. One that lies beside the existing
+    # outlines marks another object of the class, and is added back.
     merged_marks = merged.all_marks()
     prompted_labels = {mark.label for mark in merged.marks if mark.is_prompt}
     new_objects = (
@@ -113,12 +127,13 @@ def _list_annotated_keyframes(video: AnnotatedVideo, labels: Mapping[str, int]) 
     frames = video.drawing.frames
     tracks = sorted({(shape.label, shape.track) for shapes in frames.values() for shape in shapes if shape.track})
     instance_ids = {track: number for number, track in enumerate(tracks, 1)}
+    # By frame: a mark of absence for each object whose track ended on the frame before.
     ended: dict[int, list[Mark]] = {}
     for frame, shapes in frames.items():
         next_tracks = {(shape.label, shape.track) for shape in frames.get(frame + 1, ())}
         for shape in shapes:
             track = shape.label, shape.track
-            # a gap means that the object has gone only if the tool interpolates every frame
+            # A gap in a track means that the object has gone only if the tool interpolates every frame.
             if (
                 shape.origin == "interpolated"
                 and track in instance_ids
@@ -126,6 +141,7 @@ def _list_annotated_keyframes(video: AnnotatedVideo, labels: Mapping[str, int]) 
                 and shape.label in labels
             ):
                 ended.setdefault(frame + 1, []).append(Mark(labels[shape.label], instance_ids[track], stays_away=True))
+    # Drop the ends that lie beyond the video, or on frames that the tool never showed.
     shown = video.drawing.shown
     ended = {
         frame: marks
@@ -143,7 +159,8 @@ def _list_annotated_keyframes(video: AnnotatedVideo, labels: Mapping[str, int]) 
         try:
             manual_marks = _attach_clicks_to_boxes([to_mark(shape) for shape in shapes if shape.origin == "drawn"])
             marks = [mark for mark in manual_marks if not mark.is_redundant_with(manual_marks)]
-            # an outline without a track stands for its whole class, and would end the objects that pass this frame
+            # An outline without an instance id stands for its whole class, so it would end the tracking of the class's
+            # other objects. To keep them, the boxes and clicks that the tool interpolated on this frame are added.
             untracked = {mark.label for mark in marks if mark.mask is not None and not mark.object}
             interpolated_marks = _attach_clicks_to_boxes(
                 [to_mark(s) for s in shapes if s.origin == "interpolated" and not s.is_outline]
@@ -153,6 +170,8 @@ def _list_annotated_keyframes(video: AnnotatedVideo, labels: Mapping[str, int]) 
                 for mark in interpolated_marks
                 if mark.label in untracked and not mark.is_redundant_with(manual_marks)
             ]
+            # The frame is fully annotated, with all else as background, if no object is left to the model: there is
+            # no box or click, and any shape that nobody drew is only a box or clicks on an outlined object.
             is_complete = (
                 frame in frames
                 and not any(mark.is_prompt for mark in marks)
@@ -173,6 +192,7 @@ def _list_annotated_keyframes(video: AnnotatedVideo, labels: Mapping[str, int]) 
         marks += ended.get(frame, ())
         return Drawing(tuple(marks), mask) if marks or mask is not None else None
 
+    # A listed frame without shapes was annotated as empty, unless a model left it empty.
     drawn_frames = {
         frame
         for frame, shapes in frames.items()
@@ -182,7 +202,7 @@ def _list_annotated_keyframes(video: AnnotatedVideo, labels: Mapping[str, int]) 
 
 
 def _convert_shape(shape: Shape, label: int, instance_id: int, size: Size) -> Mark:
-    """Convert an annotation tool's shape, whose origin is the first pixel's corner, to a `Mark`."""
+    """Convert a tool's shape to a `Mark`. Tools put (0, 0) at the first pixel's corner, and marks at its centre."""
 
     def to_pixel_centre(x: float, y: float) -> Point:
         return min(max(x - 0.5, 0.0), size[1] - 1.0), min(max(y - 0.5, 0.0), size[0] - 1.0)

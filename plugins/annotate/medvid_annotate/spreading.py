@@ -1,5 +1,8 @@
 """Propagate the annotations of all videos of a project, and report the progress on the console.
 
+The command ``annotate`` calls `propose_all` if it is given a trained model, and `propagate_all` to run SAM 2. Messages
+call propagation "spreading". A video that fails does not stop the others, and all failures are reported at the end.
+
 The objects of each drawn frame are tracked forwards and backwards, and the nearer drawn frame counts more. Each track,
 each box and up to eight connected regions of a mask are separate objects. An object that is absent from a drawn frame
 is not tracked beyond it. If a frame has outlines but no boxes or clicks, all else on it is background.
@@ -109,7 +112,10 @@ def propagate_all(project: Project, format_name: str = "") -> None:
 
 
 def _find_pending_work(project: Project, progress: Progress, failed: dict[str, str]) -> dict[str, int]:
-    """Return the videos whose masks are out of date, each with the number of frames that SAM 2 must process."""
+    """Return the videos whose masks are out of date, each with the number of frames that SAM 2 must process.
+
+    This also turns masks that were edited by hand into drawings, prints a summary, and adds errors to ``failed``.
+    """
     for line in (*project.notes, *(f"skipped  {line}" for line in describe_failures(project.skipped))):
         progress.say(line)
     pending_frames = {}

@@ -1,4 +1,17 @@
-"""The files of one video in the output folder: masks, drawings, and a record of both. All are written atomically."""
+"""The files of one video in the output folder: masks, drawings, and a record of both. All are written atomically.
+
+::
+
+    masks/VIDEO/*.png          the final label map of each frame, which training reads
+    masks/VIDEO/record.json    which frames are manual or model-labelled, and whether they are up to date (`MaskRecord`)
+    drawn/VIDEO/000012.json    the manual annotation of frame 12, with its masks as base64 PNG
+    proposed/VIDEO.zip         the masks that a trained model has proposed
+    work/VIDEO/*.zip           the cached tracking results of SAM 2
+
+Users may edit a mask file in an image editor. To detect that, each PNG file carries a checksum of its pixels in a text
+chunk. Another chunk holds the model's prediction where the label map differs from it, so that the prediction can be
+restored when a drawing is removed.
+"""
 
 import base64
 import io
@@ -35,9 +48,16 @@ _WHITE = 0xFFFFFF
 
 
 class MaskRecord(msgspec.Struct):
-    """The stored state of a video's masks. `AnnotatedFolder.record_path` explains the first six fields.
+    """The stored state of a video's masks.
 
     Attributes:
+        key: a hash of the inputs from which the masks were computed; empty if the drawings have changed since.
+        unfinished: whether the masks are being replaced, or that was interrupted.
+        drawn: the frames whose masks are entirely manual.
+        model_labelled: the frames whose masks come partly or wholly from a model.
+        unknown: the classes that nobody had annotated when the masks were propagated.
+        unknown_on: by frame, what replaces ``unknown`` on a frame with a manual annotation.
+        recording: the fingerprint of the video from which the masks were made.
         key_before_edits: the ``key`` from before edits cleared it. It is valid again if they are all undone.
         has_old_labels: whether its masks may still have the labels from before a class was deleted.
         checksums: by frame, those of the masks as they were written here.
@@ -131,6 +151,7 @@ class VideoStore:
                     raise DataError(f"{location} has {image.width} x {image.height} pixels, not {width} x {height}.")
                 is_same_frame = image.info.get(_FRAME_KEY, str(frame)) == str(frame)
                 stored_checksum = str(image.info.get(_CHECKSUM_KEY, "")) if is_same_frame else ""
+                # If the file is as it was written, its palette indices are the labels.
                 if image.mode == "P" and compute_checksum(mask := np.asarray(image)) == stored_checksum:
                     return mask, stored_checksum
                 rgba = np.asarray(image.convert("RGBA")).astype(np.uint32)
@@ -139,7 +160,9 @@ class VideoStore:
         except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as error:
             raise_if_unavailable(error, location)
             raise DataError(f"{location} cannot be read ({error}). Save it again, or delete it.") from error
-        label_by_colour = {0x010101 * label: label for label in range(num_classes + 1)}  # grey class numbers
+        # Otherwise, three conventions are accepted: a grey value that equals the label, the colour of the class, and,
+        # if there is only one class, white. Transparent pixels are background.
+        label_by_colour = {0x010101 * label: label for label in range(num_classes + 1)}
         for label in (*range(num_classes + 1), UNLABELLED):
             label_by_colour[int(_pack_rgb(_COLOURS[label].astype(np.uint32)))] = label
         if num_classes == 1:
@@ -182,6 +205,8 @@ class VideoStore:
         except (OSError, ValueError, KeyError, TypeError, IndexError, Image.DecompressionBombError) as error:
             raise_if_unavailable(error, str(path))
             raise DataError(f"{path}, the mask of frame {frame}, is damaged. Delete it.") from error
+        # The file has no separate prediction, so its pixels are the prediction if a model made them and nobody has
+        # edited them.
         label_map, stored_checksum = stored
         if frame not in record.model_labelled:
             return empty_layers
@@ -294,6 +319,7 @@ def compute_checksum(mask: Array) -> str:
 
 
 def _pack_rgb(colours: Array) -> Array:
+    """Convert colours [...,3 or 4] to integers 0xRRGGBB."""
     packed: Array = colours[..., 0] << 16 | colours[..., 1] << 8 | colours[..., 2]
     return packed
 

@@ -1,4 +1,13 @@
-"""Track the objects of one keyframe with SAM 2, and cache the results in a file."""
+"""Track the objects of one keyframe with SAM 2, and cache the results in a file.
+
+A *pass* starts at a keyframe (a frame with a manual annotation) and runs forwards or backwards through the video:
+
+1. `track_objects` turns the keyframe's outlines, boxes and clicks into prompts, and yields SAM 2's logits per frame.
+2. `write_pass` stores them in a ZIP file, with one member per frame, named by its distance from the keyframe.
+3. `PassReader` reads them back when the passes are blended into masks.
+
+A *track* is one annotated object, as (class label, instance id). ``propagation.py`` decides which passes to run.
+"""
 
 import io
 import threading
@@ -77,7 +86,11 @@ class TrackingResult:
 
 
 class BufferedFrameReader:
-    """Reads frames in blocks, since reading backwards frame by frame would seek and decode again for each."""
+    """Reads frames in blocks, since reading backwards frame by frame would seek and decode again for each.
+
+    ``frames`` is the order in which they will be requested. Going backwards, a block is as long as `_BLOCK_BYTES`
+    allows. Going forwards, it has 8 frames.
+    """
 
     def __init__(self, case: Case, size: tuple[int, int], frames: range) -> None:
         self.source = case.streams["video"]
@@ -106,21 +119,24 @@ def track_objects(
     prompt_indices: dict[Track, list[int]] = {}
     refined: dict[Track, Array] = {}
     for mark in (mark for mark in drawing.list_whole_marks() if mark.is_present):
+        # Clicks that correct a predicted mask are applied to it first, and the result is then used as a mask prompt.
         if mark.corrects is not None:
             refined[mark.track] = refine(mark, partial(_segment, model, read_frame, frames[0], mark.corrects.shape))
         for prompt in _build_prompts(mark if mark.corrects is None else replace(mark, mask=refined[mark.track])):
             prompt_indices.setdefault(mark.track, []).append(len(prompts))
             prompts.append(prompt)
     for step, (logits, present, quality) in enumerate(_run_tracker(model, read_frame, frames, prompts)):
-        if refined and not step:  # SAM 2 returns a given mask at its own low resolution
+        # On the keyframe, SAM 2 would return a corrected mask at its own low resolution. To keep its detail, the
+        # logits are upsampled, and those of the mask are replaced by saturated values.
+        if refined and not step:
             logits = _upsample(logits, next(iter(refined.values())).shape)
             for track, mask in refined.items():
                 mask_prompts = [index for index in prompt_indices[track] if "mask" in prompts[index]]
                 logits[mask_prompts] = torch.where(torch.from_numpy(mask), 10.0, -10.0)
         track_logits = torch.stack([logits[indices].amax(0) for indices in prompt_indices.values()])
-        quantised = ((track_logits / _LOGIT_STEP).abs().ceil() * track_logits.sign()).clamp(
-            -127, 127
-        )  # rounding keeps the sign
+        # Rounding away from zero keeps the sign of small logits, so that quantisation does not remove foreground.
+        quantised = ((track_logits / _LOGIT_STEP).abs().ceil() * track_logits.sign()).clamp(-127, 127)
+        # A track is as present as its most present component, and as good as its worst visible one.
         scores = []
         for indices in prompt_indices.values():
             visible = [index for index in indices if present[index] > 0.5] or indices
@@ -144,9 +160,11 @@ def _run_tracker(
     Raises:
         VagueClickError: some clicks select most of the image.
     """
+    # Each prompt gets a class number of its own, so that SAM 2 tracks it as a separate object.
     numbered = [{"class": number, "frame": frames[0], **prompt} for number, prompt in enumerate(prompts, 1)]
     with _lock_network(model):
         steps = model.follow(read_frame, frames, numbered)
+    # Only clicks without a box can be ambiguous.
     clicked = [number for number, prompt in enumerate(prompts) if "points" in prompt and "box" not in prompt]
     for frame in frames:
         with _lock_network(model):

@@ -1,7 +1,15 @@
 """The logic behind the annotation page: applies edits with undo and redo, and describes the project as JSON data.
 
-The page refers to videos by their index. Every change increases a revision counter, by which conflicting edits from
-several browser tabs are detected.
+``routes.py`` calls one `Editor` for all browser tabs, and `Project` stores the results. A typical exchange is::
+
+    edit      the user clicks on an object, and the click is stored in the frame's drawing
+    frame     the page gets the frame's masks, in which that of the clicked class is "pending"
+    segment   SAM 2 computes a preview mask for the click, which is kept only in memory
+    follow    a background thread propagates the drawings to all frames, while the page polls `Editor.state`
+
+"Follow" is the page's word for propagation. Masks are sent as run lengths (*runs*, see ``pixels.py``), and the page
+refers to videos by their index. Every change increases a *revision* counter. An edit carries the revision that its tab
+last saw, by which conflicting edits from several tabs are detected.
 """
 
 import threading
@@ -59,6 +67,8 @@ class _Timeline:
             ``m`` model-labelled, ``?`` uncertain, ``u`` unlabelled.
         uncertainties: by frame, the uncertainty and its main reason.
         is_current: whether the masks are up to date with the drawings.
+        plan: the video's keyframes, and how far each is tracked.
+        coverage: which classes the video's masks hold.
     """
 
     origins: str
@@ -69,7 +79,14 @@ class _Timeline:
 
 
 class Editor:
-    """Serves all tabs, from several threads. Methods raise `DataError` for what does not exist or cannot be done."""
+    """The state of the annotation page, shared by all tabs. Its methods may be called from several threads.
+
+    They raise `DataError` for a video or frame that does not exist, and for an edit that cannot be made.
+
+    Attributes:
+        project: the project that is edited.
+        following: the background thread that propagates one video at a time.
+    """
 
     def __init__(self, project: Project) -> None:
         self.project = project
@@ -79,14 +96,13 @@ class Editor:
         self._lock = threading.RLock()
         self._revision = 0
         self._renumbered_at = 0  # the revision at which a class was last deleted
-        self._authors: dict[
-            FrameLocation, tuple[str, int]
-        ] = {}  # the tab that changed a frame last, and the revision then
-        # By tab: its undo stack under True, and its redo stack under False.
+        # By frame: the tab that changed it last, and the revision after that change.
+        self._authors: dict[FrameLocation, tuple[str, int]] = {}
+        # By (tab, is_undo): the tab's undo stack under True, and its redo stack under False.
         self._steps: dict[tuple[str, bool], deque[_UndoStep]] = defaultdict(lambda: deque(maxlen=MAX_UNDO_STEPS))
-        self._previews: dict[
-            FrameLocation, dict[str, list[int]]
-        ] = {}  # the runs of each box or click, by `hash_prompt`
+        # By frame, and then by `hash_prompt`: the run lengths of SAM 2's preview mask for a box or clicks.
+        self._previews: dict[FrameLocation, dict[str, list[int]]] = {}
+        # Two caches by video index, which `_invalidate` clears.
         self._list_entries: dict[int, tuple[str, list[UncertainFrame]]] = {}
         self._timelines: dict[int, _Timeline] = {}
 
@@ -96,6 +112,7 @@ class Editor:
         return self._videos[video]
 
     def _invalidate(self, video: int) -> None:
+        """Register a change of a video: increase the revision, and drop what is cached about the video."""
         with self._lock:
             self._revision += 1
             self._list_entries.pop(video, None)
@@ -119,11 +136,14 @@ class Editor:
         return self._list_entries[video]
 
     def _get_timeline(self, video: int) -> _Timeline:
+        """Return the state of a video, which is computed on first use and cached until the video changes."""
         with self._lock:
             if video not in self._timelines:
                 project = self.project
                 name = self._get_video(video).name
                 plan = project.plan(name)
+                # A frame gets the initial of its origin (d, m or u). Unless it is fully drawn, "?" replaces that if it
+                # is uncertain, and "p" replaces either if it is a keyframe.
                 letters = [origin[0] for origin in project.origins(name, plan)]
                 doubts = project.read_uncertainties(name)
                 marks = {frame: "?" for frame, (doubt, _) in doubts.items() if doubt >= MIN_UNCERTAINTY}
@@ -137,7 +157,7 @@ class Editor:
             return self._timelines[video]
 
     def state(self, tab: str, video: int) -> Json:
-        """Return the lists of the page, and the timeline of one video."""
+        """Return what the page polls: classes, videos, frames to review, progress, and the timeline of one video."""
         job = self.following.state()
         classes = self.project.classes
         frames = self._get_video(video).frames
@@ -151,6 +171,7 @@ class Editor:
                 origins = "u" * frames
                 advice = describe_error(error)
                 is_proposed = False
+            # A running propagation has written no masks yet, but the frames that it has reached show as labelled.
             reached = {frame for frame, _ in self.following.get_live_masks(self._videos[video].name)}
             origins = "".join(
                 "m" if letter == "u" and frame in reached else letter for frame, letter in enumerate(origins)
@@ -195,7 +216,11 @@ class Editor:
         return self._frame_cache.encode_png(video, hide_text(case).streams["video"], frame, case.frames)
 
     def frame(self, video: int, frame: int) -> Json:
-        """Return the masks, clicks and boxes of a frame, by class. A ``pending`` mask waits for `segment`."""
+        """Return the masks, clicks and boxes of a frame for the page.
+
+        The keys are ``layers`` (see `_describe_class`), ``drawn`` (whether the mask is entirely manual), ``open`` (the
+        labels that still depend on the model here), ``doubt`` (why the frame is uncertain, if it is) and ``revision``.
+        """
         with self._lock:
             canvas = self._load_canvas(video, frame)
             timeline = self._get_timeline(video)
@@ -219,6 +244,7 @@ class Editor:
             raise DataError(notice)
 
     def _list_unsegmented(self, location: FrameLocation, drawing: Drawing | None) -> list[Mark]:
+        """Return the boxes and clicks of a drawing that have no preview mask yet."""
         previews = self._previews.get(location, {})
         return [mark for mark in _list_prompts(drawing) if hash_prompt(mark) not in previews]
 
@@ -227,6 +253,7 @@ class Editor:
         name = self._get_video(*location).name
         frame = location[1]
         notice = ""
+        # The drawing is read again in each round, since withdrawing a click changes it.
         while marks := self._list_unsegmented(location, self.project.drawing(name, frame)):
             try:
                 runs = to_runs(propagation.preview_mask(self.project, name, frame, marks[0]))
@@ -247,11 +274,13 @@ class Editor:
             digest = hash_prompt(refused)
             mark = next((mark for mark in _list_prompts(canvas.project_drawing) if hash_prompt(mark) == digest), None)
             if canvas.project_drawing is None or mark is None:
+                # The mark was not drawn here: it is either in the source files, or has been removed in the meantime.
                 return digest not in map(hash_prompt, _list_prompts(canvas.merged_drawing))
             drawing = withdraw_click(canvas.project_drawing, mark)
             self._store(location, drawing)
 
             def forget(step: _UndoStep) -> _UndoStep:
+                """Make the step that added the click expect the drawing without it, so that it can still be undone."""
                 is_latest = step.location == location and hash_drawing(step.expected) == hash_drawing(
                     canvas.project_drawing
                 )
@@ -271,9 +300,8 @@ class Editor:
         timeline = self._get_timeline(video)
         merged_drawing = project.drawing(name, frame)
         keyframe = timeline.plan.keyframes.get(frame)
-        if hash_drawing(merged_drawing) != (
-            keyframe.digest if keyframe else ""
-        ):  # another program has changed the drawing
+        # If the cached plan has another drawing for this frame, another program has changed it.
+        if hash_drawing(merged_drawing) != (keyframe.digest if keyframe else ""):
             self._invalidate(video)
             timeline = self._get_timeline(video)
             keyframe = timeline.plan.keyframes.get(frame)
@@ -304,6 +332,7 @@ class Editor:
         return masks
 
     def _read_project_drawing(self, location: FrameLocation) -> Drawing | None:
+        """Return what was drawn on a frame in this project, without the annotation in the user's source files."""
         stored = self.project.store(self._videos[location[0]].name).read_drawing(location[1])
         return stored[0] if stored else None
 
@@ -325,6 +354,7 @@ class Editor:
             self._check_labels(edit.revision)
             canvas = self._load_canvas(video, frame)
             author, revision = self._authors.get((video, frame), (edit.tab, 0))
+            # Refuse an edit that would overwrite another tab's change, which this tab has not seen yet.
             if author != edit.tab and revision > edit.revision and not canvas.is_additive(edit):
                 raise DataError("This frame has just been changed in another tab. Look at it, and try again.")
             undo_step = self._draw(edit.tab, (video, frame), canvas.project_drawing, canvas.apply_edit(edit))
@@ -380,6 +410,7 @@ class Editor:
 
     @contextmanager
     def _removing_class(self, label: int, into: int = 0) -> Iterator[None]:
+        """Wrap the deletion of a class, or its merge ``into`` another, and renumber the undo history afterwards."""
         if self.following.is_running:
             raise DataError("A video is being followed. Wait for it, or stop it, before you delete a class.")
         yield
@@ -447,7 +478,14 @@ def _list_prompts(drawing: Drawing | None) -> list[Mark]:
 
 
 def _describe_class(canvas: Canvas, label: int, is_absent: bool, is_pending: bool) -> Json:
-    """Describe one class of a frame: ``runs`` are its visible pixels, and ``whole`` includes the covered ones."""
+    """Describe one class of a frame for the page.
+
+    Returns:
+        ``origin``: where its mask comes from. ``runs``: its visible pixels. ``whole``: also the pixels that other
+        classes cover. ``settled``: whether it needs no prediction. ``pending``: whether it waits for `Editor.segment`.
+        ``points`` and ``boxes``: its prompts, shifted by half a pixel into the page's coordinates. ``own``: whether it
+        was annotated in this project, rather than only in the user's source files.
+    """
     prompts = [mark for mark in _list_prompts(canvas.merged_drawing) if mark.label == label]
     is_shown = label in canvas.layers.labels
     if label in canvas.outlined:

@@ -1,5 +1,18 @@
 """The editing tools of the page: how a click, a box, a stroke or a button changes the drawing of a frame.
 
+`Editor` builds a `Canvas` with the present state of the frame, and `Canvas.apply_edit` returns the new `Drawing`.
+
+================  ==============================================================================
+tool              effect on the chosen class
+================  ==============================================================================
+inside, outside   adds a positive or a negative click, from which SAM 2 finds the outline
+box               adds a box around an object, or replaces its box
+brush, eraser     changes the displayed mask, which thereby becomes a manual outline
+nothing           marks the class as absent from the frame
+clear             removes what was drawn for it in this project
+accept            turns the displayed predictions, of all classes, into manual outlines
+================  ==============================================================================
+
 The page has (0, 0) at the corner of the first pixel, whereas a `Mark` has it at that pixel's centre.
 """
 
@@ -21,6 +34,7 @@ class Edit(msgspec.Struct):
     """One gesture, or the press of a button.
 
     Attributes:
+        tool: what was done; see the table at the top of this module.
         label: the chosen class, from 1.
         path: the click, two corners of the box, or the stroke.
         radius: of the brush.
@@ -159,6 +173,7 @@ class Canvas:
             (mark for mark in marks if mark.is_prompt), key=lambda mark: _measure_distance(mark, *box), default=None
         )
         if edit.tool == "box":
+            # A box that does not touch the nearest object marks a new one.
             if nearest and _measure_distance(nearest, *box):
                 nearest = None
             new_mark = replace(nearest or Mark(edit.label), box=box, corrects=None)
@@ -169,7 +184,8 @@ class Canvas:
             new_mark = replace(
                 new_mark, points=(*new_mark.points, (x, y)), positive=(*new_mark.positive, edit.tool == "inside")
             )
-        # the mark of "Nothing here" stays, or the outline that it took away would come back from the user's file
+        # The empty mark of "Nothing here" is kept. Without it, the outline that it hides would come back from the
+        # user's source files.
         other_marks = [mark for mark in marks if mark is not nearest and (mark.is_present or not mark.object)]
         drawing = self.project_drawing or Drawing()
         other_classes = (mark for mark in drawing.marks if mark.label != edit.label)

@@ -39,11 +39,12 @@ class PropagationWorker:
         self._lock = threading.Lock()
         self._stop = threading.Event()
         self._video_name = ""
-        self._problem = ""
+        self._problem = ""  # the latest job's error or notice, for the page
         self._counts = (0, 0)  # processed frames, and their total
         self._job_id = 0
         self._times: deque[float] = deque(maxlen=_NUM_TIMED_FRAMES)
-        self._live_masks: dict[tuple[int, int], tuple[int, list[int]]] = {}  # frame and label → distance and runs
+        # By (frame, label): the distance from the keyframe that the mask was tracked from, and its run lengths.
+        self._live_masks: dict[tuple[int, int], tuple[int, list[int]]] = {}
 
     @property
     def is_running(self) -> bool:
@@ -78,6 +79,7 @@ class PropagationWorker:
             self._counts = done, total
             self._times.append(time.monotonic())
 
+        # An ambiguous click is removed, and the propagation starts again. A second one on the same frame is an error.
         refused_frames = set()
         try:
             while True:
