@@ -67,6 +67,7 @@ def _scale_to_white(raw: Array) -> Array:
     """Scale a mask so that its foreground is 255, even if stored as 1 or 65535, to make the files comparable."""
     grey = (raw.max(axis=-1) if raw.ndim == 3 else raw).astype(np.int64)
     maximum = int(grey.max(initial=1))
+    # A mask that is already nearly white keeps its values.
     return grey if MIN_WHITE <= maximum <= 255 else grey * 255 // maximum
 
 

@@ -208,6 +208,8 @@ def _list_timings(dataset: Dataset, frames: int) -> dict[str, tuple[float, tuple
         constant_rate: tuple[float, tuple[float, ...]] = 1000 / interval[0], ()
         differs = any(abs(fps / constant_rate[0] - 1) > 0.1 for fps, _ in timings.values())
         points_to_frame_time = dataset.get("FrameIncrementPointer") == _FRAME_TIME
+        # The order of the dict is the priority. FrameTime goes first only if it disagrees with the vector by more than
+        # 10%, and FrameIncrementPointer names it.
         timings = (
             {"FrameTime": constant_rate, **timings}
             if differs and points_to_frame_time

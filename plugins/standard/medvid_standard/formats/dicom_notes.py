@@ -35,7 +35,7 @@ def _is_dicom(case: Case) -> bool:
 def notes(cases: Sequence[Case], black_out: bool) -> list[str]:
     """Return notes on a sample of the cases: see `medvid_core.specs.ReaderSpec`."""
     candidates = [case for case in cases if case.study_uid or case.streams["video"].reader in series.DICOM_READERS]
-    stride = max(1, -(-len(candidates) // MAX_SAMPLED_CASES))
+    stride = max(1, -(-len(candidates) // MAX_SAMPLED_CASES))  # division that rounds up
     sample = candidates[::stride]
     marks_by_case = {case.case_id: marks for case in sample if (marks := find_marks(case))}
     lines = text_notes(marks_by_case)
@@ -49,7 +49,7 @@ def notes(cases: Sequence[Case], black_out: bool) -> list[str]:
 
 def patient_id_notes(cases: Sequence[Case]) -> list[str]:
     """Warn if one PatientID has several issuers, unless the data set itself names the patients."""
-    groups: dict[str, dict[str, str]] = {}
+    groups: dict[str, dict[str, str]] = {}  # PatientID → pseudonym, which includes the issuer → the id of one case
     for case in filter(_is_dicom, cases):
         with suppress(DataError), dicom.open_elements(case.streams["video"].paths[0], ()) as dataset:
             is_issued = header.read_text(dataset, "IssuerOfPatientID") and not header.is_placeholder(dataset)

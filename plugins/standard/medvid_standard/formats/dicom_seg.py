@@ -1,5 +1,10 @@
 """Reader of DICOM Segmentations (PS3.3 A.51): the source images that each frame references, and its pixels.
 
+A Segmentation is a separate file of masks for other DICOM images. Each of its frames, here called a `Layer`, shows one
+*segment* (a structure) on one image: as bits (type BINARY) or as fractions (FRACTIONAL). In the type LABELMAP, a frame
+shows all segments, and each pixel holds a segment's number. This module reads frames as they are stored;
+`medvid_standard.formats.placed_masks` combines them into the masks of a clip.
+
 As in `medvid_standard.formats.dicom`, errors name neither the file nor a value in it. UIDs become pseudonyms.
 """
 
@@ -112,6 +117,7 @@ def read_segmentation_header(path: str) -> Segmentation:
 
 @functools.lru_cache(maxsize=1024)
 def _cached_header(file: FileVersion, key: str) -> Segmentation:
+    """Parse a header. ``key`` only separates the cache's entries: pseudonyms depend on the pseudonymisation key."""
     with dicom.open_header(file.path, _KEYWORDS) as (dataset, stream):
         size = (int(dataset.Rows), int(dataset.Columns))
         count = int(dataset.get("NumberOfFrames") or 1)
@@ -126,6 +132,7 @@ def _cached_header(file: FileVersion, key: str) -> Segmentation:
         labels = {int(segment.SegmentNumber): _segment_label(segment) for segment in segments}
         background_values: set[int] = set()
         if kind == "LABELMAP":
+            # The background is a segment of that name, and the padding value; if there is neither, it is 0.
             background_values = {number for number, label in labels.items() if label.lower() == "background"}
             background_values = {*background_values, *map(int, parse_numbers(dataset.get("PixelPaddingValue")))} or {0}
             labels = {number: label for number, label in labels.items() if number not in background_values}
@@ -153,11 +160,17 @@ def _cached_header(file: FileVersion, key: str) -> Segmentation:
 
 
 def _find_bits(stream: BinaryIO, size: int, dataset: Dataset, num_pixels: int) -> int | None:
-    """Return where the pixels begin if they are uncompressed bits; any uncompressed pixels must all be there."""
+    """Return the byte offset of the pixels if they are uncompressed and have 1 bit each; else None.
+
+    ``stream`` is positioned at the pixel data element, and ``size`` is the file's size in bytes.
+
+    Raises:
+        DataError: the file is too short for its uncompressed pixels, of whatever bit depth.
+    """
     syntax = dataset.file_meta.TransferSyntaxUID
     if syntax.is_encapsulated or syntax.is_deflated:
         return None
-    start = stream.tell() + (8 if syntax.is_implicit_VR else 12)
+    start = stream.tell() + (8 if syntax.is_implicit_VR else 12)  # after the element's tag, VR and length
     if 8 * (size - start) < num_pixels * dataset.BitsAllocated:
         raise DataError(_DAMAGED)
     return start if dataset.BitsAllocated == 1 else None
@@ -168,6 +181,7 @@ def _segment_label(segment: Dataset) -> str:
 
 
 def _read_layer(dataset: Dataset, frame: int, labels: Mapping[int, str], label_map: bool) -> Layer:
+    """Describe one frame. If it names no segment, that is accepted only if there is just one, or in a label map."""
     segment_numbers = _read_numbers(dataset, frame, "SegmentIdentificationSequence", "ReferencedSegmentNumber") or [
         *labels
     ]

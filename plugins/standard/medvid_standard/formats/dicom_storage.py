@@ -45,19 +45,25 @@ def count_stored_frames(file: BinaryIO, dataset: Dataset, size: int, declared: i
     syntax = dataset.file_meta.TransferSyntaxUID
     if syntax == DEFLATED:
         return declared if size * MAX_DEFLATE_RATIO >= get_expected_length(dataset) else 0
+    # Skip the element's tag (and VR) to read its length. A defined length means that the pixels are uncompressed.
     file.seek(4 if syntax.is_implicit_VR else 8, os.SEEK_CUR)
     (length,) = struct.unpack("<L" if syntax.is_little_endian else ">L", file.read(4))
     if length != _UNDEFINED_LENGTH:
         expected = get_expected_length(dataset)
         present = min(length, size - file.tell())
-        if present <= expected + 1 or dataset.PhotometricInterpretation == "YBR_FULL_422":  # often not subsampled
+        # One byte may be padding. Files that declare YBR_FULL_422 are often not subsampled, and thus longer than
+        # expected without holding more frames.
+        if present <= expected + 1 or dataset.PhotometricInterpretation == "YBR_FULL_422":
             return declared if present >= expected else 0
         return int(present * declared // expected)
-    count, offsets = parse_fragments(file)  # the first item is the table of offsets
+    # Compressed pixels are a sequence of items, each with a tag and a length of 4 bytes each. The first item is the
+    # table of offsets, and the others are fragments of frames.
+    count, offsets = parse_fragments(file)
     file.seek(offsets[-1] + 4)
+    # Truncated: there are fewer fragments than frames, or the last one extends beyond the file.
     if count <= declared or offsets[-1] + 8 + struct.unpack("<L", file.read(4))[0] > size:
         return 0
-    if count == declared + 1 or syntax.name == "RLE Lossless":
+    if count == declared + 1 or syntax.name == "RLE Lossless":  # one fragment for each frame
         return count - 1
     num_image_starts = 0  # a frame may be split into several fragments
     for offset in offsets[1:]:
@@ -88,7 +94,10 @@ def decode(path: str, start: int, dataset: Dataset, frames: Sequence[int], file_
 def _iter_pixels_from_file(
     path: str, start: int, dataset: Dataset, indices: Sequence[int], decoding_plugin: str
 ) -> Iterator[Array]:
-    """As pydicom's ``iter_pixels``, which would parse the header again for each clip: it grows with the frames."""
+    """Yield decoded frames like pydicom's ``iter_pixels``, but with a header that is already parsed.
+
+    pydicom's function would parse it again for each clip, which is slow in a file with many frames.
+    """
     from pydicom.pixels.decoders.base import get_decoder
     from pydicom.pixels.utils import as_pixel_options
 
@@ -102,6 +111,7 @@ def _iter_pixels_from_file(
             options["pixel_vr"] = element[4:6].decode()
         is_8_bit_colour = [options.get(name) for name in _DEPTH_OPTIONS] == [3, 8, 8, 0]
         if is_8_bit_colour:
+            # YBR is converted below by `ybr_to_rgb`, which is faster than pydicom.
             options["as_rgb"] = False
         frames = get_decoder(syntax).iter_array(file, indices=indices, decoding_plugin=decoding_plugin, **options)
         for pixels, properties in frames:  # a JPEG stream may overrule the header

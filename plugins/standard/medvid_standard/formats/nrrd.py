@@ -27,7 +27,7 @@ from medvid_standard.formats.nrrd_storage import release as release
 from medvid_standard.formats.nrrd_times import read_timing
 from medvid_standard.formats.planes import describe_volume
 
-by_frame = True
+by_frame = True  # each frame is decoded independently of the others; see `medvid.system.background.reads_by_frame`
 
 _COLOURS = ("rgb-color", "rgba-color", "3-color", "4-color", "vector", "3-vector", "4-vector")
 _NAMED_AS_MASK = re.compile(r"[-_.](?:label(?:map)?s?|masks?|gt|seg(?:mentation)?)(?:\.seq)?\.nrrd$", re.IGNORECASE)
@@ -49,6 +49,7 @@ def identify_axes(file_header: Header) -> Axes:
     first_axis = 1 if has_colour_axis else 0
     spatial_axes = file_header.spatial
     list_axes = [axis for axis in range(first_axis, len(sizes)) if axis not in spatial_axes and sizes[axis] > 1]
+    # A video has at most three axes besides colour. Drop spatial axes of length 1, such as z in a sequence of slices.
     singleton_axes = [axis for axis in spatial_axes if sizes[axis] == 1]
     while len(spatial_axes) + len(list_axes) > 3 and singleton_axes:
         spatial_axes.remove(singleton_axes.pop())
@@ -81,7 +82,8 @@ def probe(path: str) -> CineInfo:
     if affine is not None:
         steps = np.linalg.norm(affine[:3, :3], axis=0)
         row, column = (float(steps[file_header.spatial.index(axis)]) for axis in (axes.y, axes.x))
-        spacing = None if (row, column) == (1, 1) and not affine[:3, 3].any() else (row, column)  # the default
+        # Steps of exactly 1 from an origin at 0 are the default of programs that know no pixel size.
+        spacing = None if (row, column) == (1, 1) and not affine[:3, 3].any() else (row, column)
     fps, times_s, notes = read_timing(file_header, axes.time)
     frames = 1 if axes.time is None else file_header.sizes[axes.time]
     has_slices = axes.time in file_header.spatial and frames > 1 and not fps
@@ -113,6 +115,7 @@ def _iter_frames(file_header: Header, frames: Sequence[int]) -> Iterator[Array]:
     """Yield frames with their original values, [H,W,1] or [H,W,3]."""
     x, y, time = identify_axes(file_header)
     check_range(file_header.file.path, sorted(frames), 1 if time is None else file_header.sizes[time])
+    # A single image has no time axis: an axis beyond the last makes `iter_slices` yield the whole array.
     for section in iter_slices(file_header, len(file_header.sizes) if time is None else time, frames):
         yield np.moveaxis(section, (y, x), (0, 1)).reshape(file_header.sizes[y], file_header.sizes[x], -1)[..., :3]
 

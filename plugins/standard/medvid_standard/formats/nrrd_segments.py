@@ -1,4 +1,12 @@
-"""Reader of 3D Slicer's segmentations (.seg.nrrd), after its developer guide. A label map is one without names."""
+"""Reader of 3D Slicer's segmentations (.seg.nrrd), after its developer guide.
+
+Such a file is an integer volume whose header lists *segments* (structures) in fields such as ``Segment0_Name``,
+``Segment0_Layer`` and ``Segment0_LabelValue``. Segments that overlap are stored in different *layers*, along an axis of
+their own. A *sequence* has a further axis for time. A plain *label map* lists no segments: each value is one.
+
+The volume may be cropped or oriented differently from the clip that it annotates. The caller works that out, and passes
+it as a `Placement`.
+"""
 
 import itertools
 import re
@@ -58,7 +66,11 @@ def make_damage_error(header: Header, fault: str) -> DataError:
 
 
 def time_axis(header: Header) -> int | None:
-    """Return the axis of a sequence; None if there is none, or it counts layers."""
+    """Return the axis that counts the frames of a sequence; None if the file is no sequence.
+
+    An axis that is not spatial counts either time or layers. It is time if it has index values or the kind ``time``, if
+    it is the last of several such axes, or if the file lists no segments and so has no layers.
+    """
     list_axes = [axis for axis, size in enumerate(header.sizes) if axis not in header.spatial and size > 1]
     indexed_axes = [
         axis for axis in list_axes if f"axis {axis} index values" in header.fields or header.kinds[axis] == "time"
@@ -91,6 +103,7 @@ def read_segment_list(header: Header) -> list[Segment]:
     num_layers = int(np.prod(layer_axis_sizes))
     for number in itertools.takewhile(lambda number: f"Segment{number}_ID" in fields, itertools.count()):
         prefix = f"Segment{number}_"
+        # Undo the header's escapes: an escaped line break becomes a space, and a doubled backslash a single one.
         name = re.sub(r"\\([n\\])", lambda sign: " " if sign[1] == "n" else "\\", fields.get(f"{prefix}Name", ""))
         try:  # older files give each segment a layer
             layer = int(fields.get(f"{prefix}Layer", number if num_layers > 1 else 0))
@@ -109,6 +122,7 @@ def read_segment_list(header: Header) -> list[Segment]:
 
 def read_reference_geometry(header: Header) -> tuple[Array, tuple[int, ...]] | None:
     """Return the reference image geometry: its affine [4,4] from voxels to LPS, and its shape; None if unknown."""
+    # The parameters are "name|value|description&...". This value has 16 numbers of a matrix and 6 of an extent.
     match = re.search(rf"(?:^|&){REFERENCE}\|([^|&]+)", header.fields.get(PARAMETERS, ""))
     if not match:
         return None
@@ -163,6 +177,8 @@ def iter_labelled_frames(
             list(_iter_segment_masks(header, frame, next(layers), segment_list)) if frame in placement.frames else []
         )
         if segment_checksums:
+            # The file was predicted, so every frame is labelled, even an empty one. A frame is unedited if its masks
+            # still have the checksums that were stored with the prediction.
             predicted = sorted(checksums[frame] for checksums in segment_checksums if checksums[frame] != "-")
             yield frame, masks, predicted == sorted(checksum(mask) for _, mask in masks)
         elif masks:

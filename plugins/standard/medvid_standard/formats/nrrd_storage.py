@@ -1,7 +1,12 @@
 """The header and the values of NRRD files (teem.sourceforge.net/nrrd/format.html).
 
-pynrrd parses the headers, but holds all values in memory. For 8 of 200 compressed frames of 640 × 480 it takes 577 ms
-and 185 MB, and this module 40 ms and 9 MB; to write them all, 127 MB instead of 2.
+An NRRD file is a text header followed by one array, raw or as a single gzip stream. `iter_slices` reads single frames
+of it. A gzip stream cannot be entered in the middle, so the first read decompresses all of it and saves the state of
+the decompressor at intervals (the *seek points*); later reads resume from the nearest one.
+
+pynrrd parses the headers, but is not used for the values, since it holds all of them in memory. Reading 8 of 200
+compressed frames of 640 × 480 takes it 577 ms and 185 MB, and this module 40 ms and 9 MB. Writing all 200 takes it
+127 MB, and this module 2 MB.
 """
 
 import functools
@@ -121,7 +126,7 @@ def iter_slices(file_header: Header, axis: int, indices: Iterable[int]) -> Itera
         DataError: the file is truncated or damaged.
     """
     with report_damage("NRRD", file_header.file.path):
-        if math.prod(file_header.sizes[axis + 1 :]) > 1:
+        if math.prod(file_header.sizes[axis + 1 :]) > 1:  # a slower axis follows, so a slice is not contiguous
             yield from (_read_all(file_header).take([index], axis) for index in indices)
             return
         shape = [1 if other_axis == axis else size for other_axis, size in enumerate(file_header.sizes)]
@@ -179,12 +184,16 @@ class _Cursor:
 
 @functools.lru_cache(maxsize=8)
 def _seek_points(file_header: Header) -> list[_Cursor]:
-    """Verify a compressed file's checksum, and record seek points. The last entry is where the latest read ended."""
+    """Verify a compressed file's checksum, and return its seek points.
+
+    The list is cached, and `_read_bytes` overwrites its last entry with the position at which it stopped. So reading
+    consecutive frames decompresses nothing twice.
+    """
     total = math.prod(file_header.sizes) * file_header.dtype.itemsize
     limits.check_bytes(
         f"What {file_header.file.path} unpacks to", total, limits.STREAMED_BYTES, "Save it uncompressed."
     )
-    cursor = _Cursor(file_header.start, 0, zlib.decompressobj(zlib.MAX_WBITS | 16))
+    cursor = _Cursor(file_header.start, 0, zlib.decompressobj(zlib.MAX_WBITS | 16))  # 16 selects the gzip format
     marks = []
     with open(file_header.file.path, "rb") as file:
         while cursor.unpacked <= total and not cursor.state.eof:
@@ -196,6 +205,7 @@ def _seek_points(file_header: Header) -> list[_Cursor]:
 
 
 def _read_bytes(file_header: Header, offset: int, count: int) -> bytes:
+    """Return ``count`` bytes of the uncompressed values, from ``offset`` on."""
     with open(file_header.file.path, "rb") as file:
         if file_header.fields["encoding"] == "raw":
             file.seek(file_header.start + offset)

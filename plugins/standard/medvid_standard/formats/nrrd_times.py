@@ -48,7 +48,8 @@ def read_timing(header: Header, axis: int | None) -> Timing:
     units = header.fields.get("units", ())
     unit = str(units[axis]) if axis < len(units) else ""
     times_s = _read_axis(header, axis) * _SECONDS.get(unit.lower(), math.nan)
-    # The header's rate enters the fingerprint of stored runs, where it exists only for these units.
+    # The fingerprints in stored runs include the header's rate, but only for these units. Stating one for other units
+    # would change the fingerprint of such data.
     stated_fps = _find_mean_rate(header, axis, unit) if unit in _FINGERPRINTED_UNITS else None
     for key in ("Timestamp", "UnfilteredTimestamp"):
         if not _varies(times_s):

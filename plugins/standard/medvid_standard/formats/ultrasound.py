@@ -1,4 +1,10 @@
-"""Read modality, view, ultrasound mode, ultrasound regions and pixel spacing from a DICOM header."""
+"""Read modality, view, ultrasound mode, ultrasound regions and pixel spacing from a DICOM header.
+
+An ultrasound image is a picture of the scanner's screen. Its header lists *regions*: rectangles, each with a scale of
+its own. A *sector* is a region with a 2D image, and a *strip* is one with M-mode or a Doppler spectrum, in which one
+axis is time. Here a `Region` is the tuple (top, left, bottom, right, mm per row, mm per column). Its bottom and right
+are exclusive, and a strip has the scale (0, 0).
+"""
 
 import re
 from collections.abc import Iterator
@@ -42,7 +48,7 @@ _REST_NAMES = re.compile(r"rest(ing)?|base(line)?|pre.?(exercise|stress)", re.IG
 
 
 def read_calibration(dataset: Dataset) -> dict[str, Any]:
-    """Return ``spacing``, ``regions``, ``modality``, ``shows`` and ``notes`` of a `CineInfo`.
+    """Return ``spacing``, ``regions``, ``modality``, ``shows`` (mode or view) and ``notes`` of a `CineInfo`.
 
     Ultrasound regions set the scale (PS3.3 C.8.5.5); without them, `PixelSpacing` does. There is one ``spacing`` only
     if all regions that have a scale agree. A `PixelSpacing` of 1 in ultrasound is what converters write by default.
@@ -56,7 +62,7 @@ def read_calibration(dataset: Dataset) -> dict[str, Any]:
         return fields | (_unknown_spacing_fields(_DEFAULT) if is_default else {"spacing": pixel_spacing})
     if (image_regions := regions(dataset)) is None:
         return fields | _unknown_spacing_fields(_MISFIT)
-    scales = [region[4:] for region in image_regions if region[4]]
+    scales = [region[4:] for region in image_regions if region[4]]  # the spacing of each sector
     if not scales:
         return fields
     if pixel_spacing and pixel_spacing != (1, 1) and not any(is_same_scale(pixel_spacing, scale) for scale in scales):
@@ -79,7 +85,7 @@ def regions(dataset: Dataset) -> tuple[Region, ...] | None:
         scale = _region_spacing(region)
         if top < bottom and left < right and scale:
             image_regions.append((top, left, min(bottom + 1, dataset.Rows), min(right + 1, dataset.Columns), *scale))
-    return tuple(sorted(image_regions, key=lambda box: (box[0] - box[2]) * (box[3] - box[1])))
+    return tuple(sorted(image_regions, key=lambda box: (box[0] - box[2]) * (box[3] - box[1])))  # by negative area
 
 
 def region_boxes(dataset: Dataset, formats: tuple[int, ...]) -> list[Box]:
@@ -119,7 +125,8 @@ def modality(dataset: Dataset) -> str:
     code = read_text(dataset, "Modality")
     if code == "US" or code in _MODALITIES:
         return code
-    return "US" if storage_class(dataset) in _ULTRASOUND_CLASSES else ""  # converters give these to any video
+    # Converters give an ultrasound SOP class to any video, so it counts only if the modality says nothing.
+    return "US" if storage_class(dataset) in _ULTRASOUND_CLASSES else ""
 
 
 def is_ultrasound(dataset: Dataset) -> bool:
@@ -181,6 +188,7 @@ def read_stage(dataset: Dataset) -> tuple[str, bool]:
         return stage, is_rest(code)
     if _REST_NAMES.fullmatch(name):
         return stage, True
+    # Without a code or a known name, the first stage is taken for rest, and so is a file that names no stage.
     return stage, number[0] <= 1 if number else not name
 
 

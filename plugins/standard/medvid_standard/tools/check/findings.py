@@ -1,4 +1,9 @@
-"""Inspect every video and mask of a data set, and list what would stop a training or bias its result."""
+"""Inspect every video and mask of a data set, and list what would stop a training or bias its result.
+
+`check_data` does the work of ``medvid-run data check``, and `medvid_standard.tools.check.page` presents its `Findings`.
+They have three levels: *problems* stop a training or cost it cases, *warnings* name shortcuts that a model could learn,
+and *remarks* are for information. Each ``_describe_`` function returns the remarks on one topic, often none.
+"""
 
 import itertools
 import statistics
@@ -55,7 +60,8 @@ class Findings:
         synthetic: see `Index`.
         num_suspect_notes: how many of the first remarks report that something was assumed, or may be wrong.
         quick: whether only a few frames and masks of each video were read.
-        recorded_problems: what the page says in place of ``problems``, if the data cannot be opened.
+        recorded_problems: if the data cannot be opened, what the page shows in place of ``problems``, whose text may
+            name patients.
     """
 
     name: str
@@ -153,6 +159,7 @@ def _check_unlabelled(path: Path, settings: Sequence[str], reason: str, quick: b
 
 
 def _describe_empty_masks(inspections: Sequence[CaseInspection], config: object) -> list[str]:
+    """Return notes on cases whose masks show no object, unless the data set declares them healthy."""
     inspections = [inspection for inspection in inspections if not is_declared_healthy(inspection.case)]
     contents = {inspection.case.case_id: inspection.content for inspection in inspections}
     notes = warn_of_empty_masks([inspection.case for inspection in inspections], contents, config)
@@ -161,7 +168,7 @@ def _describe_empty_masks(inspections: Sequence[CaseInspection], config: object)
         for inspection in inspections
         if inspection.content.annotated
     }
-    # the outer slices of a stack show nothing, though the same files have objects on others
+    # The outer slices of a stack often show no object. They are not reported if another slice in the same files does.
     stacks = {name: source.paths for name, source in masks.items() if source.reader in (SLICES, NIFTI_FILES, SEGMENTS)}
     nonempty_stacks = {paths for name, paths in stacks.items() if any(contents[name].presence)}
     empty = [name for name in masks if not any(contents[name].presence) and stacks.get(name) not in nonempty_stacks]
@@ -211,9 +218,8 @@ def _describe_unusual_clips(inspections: Sequence[CaseInspection]) -> list[str]:
         for inspection in inspections
         if inspection.case.frames > 1 or inspection.case.streams["video"].reader != "frames"
     ]
-    clips = (
-        videos if len(inspections) - len(videos) > 1 else [inspection.case for inspection in inspections]
-    )  # a lone still may be a mistake
+    # Single images do not count as short clips, unless there is only one, which may then be a mistake.
+    clips = videos if len(inspections) - len(videos) > 1 else [inspection.case for inspection in inspections]
     black = [
         f"{inspection.case.case_id} (frame {join_truncated(list(map(str, inspection.black_frames)), 3)})"
         for inspection in inspections
@@ -235,7 +241,7 @@ def _describe_unusual_clips(inspections: Sequence[CaseInspection]) -> list[str]:
 
 def _describe_duplicate_masks(inspections: Sequence[CaseInspection]) -> list[str]:
     """Return a note if different recordings have the very same masks."""
-    recordings: dict[str, dict[str, str]] = {}
+    recordings: dict[str, dict[str, str]] = {}  # digest of the masks → fingerprint of a recording → its case id
     for inspection in inspections:
         if any(inspection.content.presence) and inspection.case.recording:
             recordings.setdefault(inspection.content.digest, {})[inspection.case.recording] = inspection.case.case_id

@@ -83,6 +83,7 @@ def tabulate_balance(findings: Findings) -> Table:
 
 
 def _tabulate_output(output: OutputSpec, inspections: Sequence[CaseInspection]) -> list[dict[str, str]]:
+    """Return the balance table's rows for one output: one for each class, or a single one with the range of values."""
     task = task_of(output)
     rows = []
     if task.numeric:
@@ -95,7 +96,7 @@ def _tabulate_output(output: OutputSpec, inspections: Sequence[CaseInspection]) 
             inspection.case for inspection in inspections if f"{output.name}: {name}" in inspection.content.classes
         ]
         coverage = {}
-        if output == find_mask_output([output]):
+        if output == find_mask_output([output]):  # a segmentation: the percentages of frames and pixels with the class
             annotated = [inspection.content for inspection in inspections if inspection.content.annotated]
             weights = [content.annotated for content in annotated]
             for key, attribute in (("frames", "presence"), ("pixels", "shares")):
@@ -147,6 +148,7 @@ def is_of_other_data(folder: Path, findings: Findings) -> bool:
     """Whether a folder holds anything but an earlier check of the same data."""
     if not (page := folder / "check.html").is_file():
         return folder.is_file() or (folder.is_dir() and not is_empty(folder))
+    # The page of an earlier check names the location of its data, followed by " · ".
     text = html.unescape(page.read_text("utf-8", "replace"))
     return findings.root is not None and f">{escape_control_characters(findings.root)} · " not in text
 
@@ -175,12 +177,13 @@ def write_findings(folder: Path, findings: Findings) -> Path:
     )
     path = folder / "check.html"
     write_text(path, page)
-    if findings.inspections:  # after the page, by which a repeated check knows its folder
+    if findings.inspections:  # written after the page, since `is_of_other_data` recognises the folder by the page
         write_rows(folder / "cases.csv", [_make_case_row(inspection) for inspection in findings.inspections])
     return path
 
 
 def _choose_shown(findings: Findings) -> list[CaseInspection]:
+    """Return the cases that get a thumbnail; see `MAX_THUMBNAILS`."""
     unusable = [inspection for inspection in findings.inspections if inspection.problem]
     usable = [inspection for inspection in findings.inspections if not inspection.problem]
     num_free = max(0, (MAX_QUICK_THUMBNAILS if findings.quick else MAX_THUMBNAILS) - len(unusable))
@@ -228,6 +231,7 @@ def _render_thumbnail(inspection: CaseInspection, outputs: Sequence[OutputSpec])
 def _render_timelines(case: Case, outputs: Sequence[OutputSpec]) -> Iterator[tuple[str, str]]:
     """Yield the title and the HTML of a timeline for each output by which the frames of a case are labelled."""
     outputs = [output for output in outputs if has_segments(output) and output.name in case.frame_targets]
+    # Timelines are made from predictions. Pass the labels with a dummy prediction, whose segments are removed below.
     labelled = ScoredCase(
         case_id=case.case_id,
         group_id=case.group_id,

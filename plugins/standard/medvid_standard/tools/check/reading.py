@@ -1,4 +1,4 @@
-"""Read the frames and masks of one case, and note what is odd about them."""
+"""Inspect one case for ``medvid-run data check``: decode its frames and masks, and record what is wrong or unusual."""
 
 import zlib
 from collections.abc import Sequence
@@ -70,7 +70,7 @@ def read_case(case: Case, outputs: Sequence[OutputSpec], quick: bool) -> CaseIns
             black_frames += [
                 frame for frame, image in zip(frames, images, strict=True) if image.max() <= _MAX_BLACK_LEVEL
             ]
-            if frames[0] == 0:
+            if frames[0] == 0:  # only the first chunk is tested, on up to three frames that are not empty
                 sampled_images = (image for image in images[:: 1 + len(images) // 3] if image.any())
                 inspection = replace(
                     inspection, has_mask_like_frames={looks_like_mask(image) for image in sampled_images} == {True}
@@ -79,6 +79,7 @@ def read_case(case: Case, outputs: Sequence[OutputSpec], quick: bool) -> CaseIns
                 inspection = replace(inspection, preview_frame=min(case.annotated or [frames[len(frames) // 2]]))
             elif "mask" in case.streams:
                 for image, mask in zip(images, read_case_masks(case, frames, inspection.size)[0], strict=True):
+                    # Look for one mask copied onto different frames. Hashing stops once two masks differ.
                     if len(mask_hashes) < 2 and (mask != UNLABELLED).any():
                         mask_hashes.add(zlib.crc32(mask.tobytes()))
                         annotated_frame_hashes.add(zlib.crc32(image.tobytes()))
@@ -103,7 +104,7 @@ def _pick_first_middle_last(frames: Sequence[int]) -> list[int]:
 
 def _sample_content(case: Case, outputs: Sequence[OutputSpec]) -> CaseContent:
     """Return what a case holds, as far as its first, middle and last mask show."""
-    if "mask" not in case.streams or case.streams["mask"].url:  # shards have stored it
+    if "mask" not in case.streams or case.streams["mask"].url:  # shards store the full content, so no mask is read
         return CaseContent.from_case(case, outputs)
     sampled = _pick_first_middle_last(range(case.frames) if case.labelled is None else case.labelled)
     content = CaseContent.from_case(replace(case, labelled=tuple(sampled), model_labelled=()), outputs)
@@ -111,7 +112,10 @@ def _sample_content(case: Case, outputs: Sequence[OutputSpec]) -> CaseContent:
 
 
 def _choose_cheap_frames(case: Case) -> list[int]:
-    """Return the first, middle and last frame; of a video file keyframes, as the others need all before them."""
+    """Return the first, middle and last frame.
+
+    In a video file they are chosen among the keyframes, since any other frame requires decoding those before it.
+    """
     source = case.streams["video"]
     if source.reader == "video" and len(source.paths) == 1:
         return _pick_first_middle_last([frame for frame in list_keyframes(source.paths[0]) if frame < case.frames])

@@ -1,7 +1,11 @@
 """Statements for a reporting checklist, derived from the stored records of a run and its evaluations.
 
-There is one function ``describe_TOPIC`` for each topic in the table of `items`, where it is looked up by name. It
-yields pairs of a sentence and the file that supports it, or nothing if the records do not cover the topic.
+Journals ask for checklists such as CLAIM and TRIPOD. `medvid_standard.tools.checklist.items` lists their items, each
+with the topics that answer it. For each topic there is one function ``describe_TOPIC`` here, which `write_checklist`
+looks up by name. It yields pairs of a sentence and the file that supports it, such as
+``("Disjoint by patient", StoredRun.IDENTITIES)``, or nothing if the records do not cover the topic.
+
+``evidence.evaluations`` begins with the run's own result. An *external* evaluation used other data than the run.
 
 Checklists get published, so no sentence may contain a path or a case id.
 """
@@ -48,6 +52,7 @@ def describe_sources(evidence: RunEvidence) -> Facts:
     """The data sets."""
     for evaluation in evidence.evaluations:
         if not evaluation.is_external and evaluation.tables is not evidence.run:
+            # A later evaluation on the run's own data has the same source as the run.
             continue
         data = evaluation.tables.data
         kind = "synthetic videos from" if data.get("synthetic") else "files in the layout"
@@ -333,6 +338,7 @@ def describe_mapping(evidence: RunEvidence) -> Facts:
 def _iterate_subgroups(evidence: RunEvidence) -> Iterator[tuple[Evaluation, str, list[dict[str, Any]], str]]:
     """Yield for each ``--by`` column: the evaluation, the column, groups large enough to name, a note on the others."""
     for evaluation in evidence.evaluations:
+        # The first row of each table is that of all cases.
         for column, (_, *rows) in evaluation.record.get("subgroups", {}).items():
             large_groups = [row for row in rows if row["patients"] >= MIN_PATIENTS]
             small_groups_note = (
@@ -404,6 +410,7 @@ def describe_thresholds(evidence: RunEvidence) -> Facts:
 
 
 def _iterate_findings(evidence: RunEvidence) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield a description and the stored statistics of each finding (a predicted class) with probabilities."""
     for evaluation in evidence.evaluations:
         for entry in evaluation.record.get("probabilities", ()):
             context = "; ".join([f"{entry['positive']} of {entry['cases']} cases", *_list_leakage_warnings(evaluation)])

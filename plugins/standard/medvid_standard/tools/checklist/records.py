@@ -1,4 +1,4 @@
-"""Read a run together with the evaluations of its model."""
+"""Read a run together with the evaluations of its model: the evidence from which a reporting checklist is filled."""
 
 import functools
 from collections.abc import Mapping, Sequence
@@ -20,7 +20,7 @@ from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import MetricSpec
 
-RESAMPLES = 1000
+RESAMPLES = 1000  # of the bootstrap over patients
 
 
 @dataclass(frozen=True)
@@ -52,6 +52,7 @@ class Evaluation:
         estimates = Scores(
             collect_case_results([self.tables], metrics), metrics, higher_is_better, RESAMPLES
         ).estimate_values()
+        # Keep the overall metrics and, with several outputs, those named ``metric/output``; drop all finer ones.
         output_names = {"", *(output.name for output in outputs if len(outputs) > 1)}
         return {name: value for name, value in estimates.items() if name.partition("/")[2] in output_names}
 

@@ -1,4 +1,8 @@
-"""Write a checklist as Markdown."""
+"""Write a reporting checklist (CLAIM or TRIPOD) for a run as Markdown, for ``medvid-run report --checklist``.
+
+Each item is answered from two sources: the authors' text in ``study.yaml``, and the statements that
+`medvid_standard.tools.checklist.facts` derives from the run's records. An item with neither is "not stated".
+"""
 
 from collections import Counter
 from collections.abc import Sequence

@@ -1,4 +1,16 @@
-"""Explain a trained model's prediction for a video with attribution maps over space and time."""
+"""Explain a trained model's prediction for a video with attribution maps over space and time.
+
+`explain` is the entry point of ``medvid-run explain``. For each video it:
+
+1. predicts as ``predict`` does, and chooses the *target*: the class that the user named, or else the predicted one;
+2. cuts the video into windows, attributes each with Grad-CAM or integrated gradients, and blends the maps of
+   overlapping windows in time (`explain_case`);
+3. writes an overlay video, a sheet of stills, the maps and a JSON record (`write_explanation`).
+
+*Completeness* is a property of integrated gradients: the maps of a window sum to its score minus that of the baseline.
+The deviation from it shows how reliable the maps are. A prediction is *withheld* if medvid knows it to be unreliable
+and does not report it.
+"""
 
 import math
 import os
@@ -133,9 +145,8 @@ def explain(
         CheckpointError: the model cannot be loaded. DataError: nothing to explain; or ``out`` holds explanations of
             some of the cases; or, raised after all others are written, some cases cannot be read.
     """
-    require_dataset_overrides(
-        [override for override in settings if not override.startswith("clip.adapt=")]
-    )  # before the model is loaded
+    # Check the settings before the model is loaded, so that a mistake is reported at once.
+    require_dataset_overrides([override for override in settings if not override.startswith("clip.adapt=")])
     predictor = _load_single_model(model_or_run)
     info = predictor.info
     progress = predictor.progress
@@ -170,6 +181,7 @@ def explain(
         explanation = explain_case(
             scorer, attributor, subsampled.video, subsampled.windows, predicted, target is None, progress
         )
+        # A regressed number may also be withheld for this video alone, which only a full prediction shows.
         withheld = (
             predictor.predict(case, videos.windows).withheld if output_spec.task == "regression" else always_withheld
         )
@@ -188,10 +200,13 @@ def explain(
 
 
 def _choose_adaptation(predictor: Predictor, case: Case, windows: Windows) -> Adaptation:
-    """Return the test-time normalisation that ``predict`` uses. A model's masks, if any, decide the orientation."""
+    """Return the test-time normalisation that ``predict`` would use for this video.
+
+    If the model also segments, its masks decide the orientation, so the normalisation is taken from its first masks.
+    """
     first = next(predictor.masks(case, windows), None) if predictor.info.form or windows.clip.adapt else None
     adaptation = first.adaptation if first else predictor.choose_adaptations(case, windows)[0]
-    return replace(adaptation, stretches=())  # an explanation covers the video as a whole
+    return replace(adaptation, stretches=())  # one normalisation for the whole video, not one for each segment
 
 
 def _withhold_prediction(explanation: Explanation, withheld: Withheld) -> Explanation:
@@ -245,7 +260,7 @@ def explain_case(
     weights = windows.weights
     size = _choose_map_size(case, windows)
     blends: dict[str, WindowBlender] = {}
-    sums: list[tuple[float, float]] = []
+    sums: list[tuple[float, float]] = []  # for each window: the sum of its maps, and what that should be
     sample: dict[str, Any] = {}
     for start in progress.track(starts, f"windows of {case.case_id}"):
         sample = windows.read(case, start)
@@ -262,6 +277,7 @@ def explain_case(
             )
         if attribution.attributed is not None and attribution.difference is not None:
             sums.append((attribution.attributed, attribution.difference))
+    # The last window's sample and attribution stand for all: sizes and affine are the same in each.
     height, width = sample["source_size"].tolist()
     return Explanation(
         target=scorer.target,
@@ -281,6 +297,7 @@ def explain_case(
 
 
 def _choose_map_size(case: Case, windows: Windows) -> tuple[int, int]:
+    """Return the height and width at which maps are kept: the clip's, or less; see `_MAX_MAP_VALUES`."""
     height, width = windows.clip.size
     scale = math.sqrt(_MAX_MAP_VALUES / (case.frames * height * width))
     if not windows.clip.rate or scale >= 1:
@@ -292,6 +309,7 @@ def _downscale_maps(maps: Tensor, size: tuple[int, int], keeps_sum: bool) -> Ten
     """Reduce maps [T,H,W]. Each new pixel holds the sum of the pixels that fall into it, or else their mean."""
     if not keeps_sum:
         return F.adaptive_avg_pool2d(maps.cpu(), size)
+    # One-hot matrices [old,new] assign each old row and column to a new one, so the products sum the pixels.
     rows, columns = (
         F.one_hot(torch.arange(old) * new // old).to(maps) for old, new in zip(maps.shape[1:], size, strict=True)
     )

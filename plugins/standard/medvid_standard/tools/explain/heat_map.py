@@ -117,6 +117,7 @@ def draw_heat(image: Bytes, heat: Floats) -> Bytes:
         uint8 [H,W,3].
     """
     strength = np.abs(heat)
+    # The exponent below 1 makes weak evidence more visible than a linear scale would.
     opacity = _MAX_OPACITY * (np.maximum(0, strength - _MIN_VISIBLE_STRENGTH) / (1 - _MIN_VISIBLE_STRENGTH)) ** 0.7
     transparency = 1 - opacity
     is_positive = heat > 0

@@ -1,4 +1,15 @@
-"""Pack a data set into tar shards. One process writes each shard, and a repeated command keeps finished shards."""
+"""Pack a data set into tar shards. One process writes each shard, and a repeated command keeps finished shards.
+
+`pack` implements ``medvid-run data pack``; `medvid_standard.shards.layout` defines the files. The steps are:
+
+1. Every process lists the cases, divides them into shards, and checks that the destination holds nothing else.
+2. Each process writes its shards. After each tar file it writes a *listing* (``rows.gz``): the shard's rows of the
+   index, and hashes of what the shard was made from. A shard whose listing still matches is not written again.
+3. The main process joins the listings into the index, and writes the header last, which marks the pack as finished.
+
+A *repair* repeats a finished pack that had skipped cases. *Format 1* is the earlier version of the files, which hashed
+cases differently; its hashes are accepted too, so that such shards are kept.
+"""
 
 import dataclasses
 import functools
@@ -72,7 +83,8 @@ class Shard:
         index: of the shard.
         first_case_index: the index of its first case in the data set, which is also that case's key in the tar file.
         cases: in order.
-        versions: by case id, a hash of the case, its recording's fingerprint and its other files.
+        versions: by case id, a hash that changes if the case does: of its metadata, its video's fingerprint, and the
+            size and modification time of its other files.
     """
 
     index: int
@@ -120,7 +132,7 @@ def pack(data: str, settings: Sequence[str], out: str, cases_per_shard: int) -> 
     shards = _plan_shards(cases, cases_per_shard)
     source_hash = _hash_source(index, shards)
     is_repair = _check_destination(root, index, shards)
-    # Gathering is also a barrier: no process writes before all have inspected the destination.
+    # Equal hashes merge into one key. Gathering is also a barrier: nobody writes before all have seen the destination.
     if len(_gather_from_processes(accelerator, {source_hash: True})) > 1:
         raise ConfigError(
             "The processes see different data. Give all the same files, with the same times of change, and the same "
@@ -136,7 +148,7 @@ def pack(data: str, settings: Sequence[str], out: str, cases_per_shard: int) -> 
         )
     if is_repair and accelerator.is_main_process:
         progress.say(f"replaces the shards at {root}, which lacked cases; all that they hold is packed again or kept")
-        _remove(f"{root}/{HEADER_FILE}")  # its index is about to be wrong
+        _remove(f"{root}/{HEADER_FILE}")  # the pack counts as unfinished until its index is written again
     process_shards = shards[accelerator.process_index :: accelerator.num_processes]
     failures = _gather_from_processes(accelerator, _write_missing_shards(root, process_shards, index, progress))
     skipped = {**index.skipped, **failures}
@@ -147,13 +159,13 @@ def pack(data: str, settings: Sequence[str], out: str, cases_per_shard: int) -> 
         raise DataError("Nothing was packed: no case can be read. Mend files or settings, and repeat the command.")
     if accelerator.is_main_process:
         for shard in shards:
-            if all(case.case_id in failures for case in shard.cases):  # the numbers of shards have no gap
+            # A shard without any readable case is stored empty, so that the numbers of the shards have no gap.
+            if all(case.case_id in failures for case in shard.cases):
                 _store_shard(root, shard, io.BytesIO(), [], "")
         size = _write_index_and_header(root, shards, _make_header(spec, replace(index, skipped=skipped), source_hash))
         progress.say(f"wrote    {counted(len(cases) - len(failures), 'case')}, {size / 1e6:.1f} MB, to {root}")
-    _gather_from_processes(
-        accelerator, {}
-    )  # wait for the main process: a process that exits with an error stops all others
+    # Wait for the main process to finish writing: a process that exits with an error stops all others.
+    _gather_from_processes(accelerator, {})
     return skipped
 
 
@@ -178,12 +190,14 @@ def _open_dataset(data: str, settings: Sequence[str]) -> tuple[DatasetSpec, Inde
         return DatasetSpec(name="videos", tasks=(), index=""), replace(videos, cases=(), unlabelled=videos.cases)
     spec, root, config = resolve_dataset_config(registry(), data, settings)
     index = index_dataset(spec, root, config, unlabelled=True, user_path=Path(data))
-    if index.unlabelled:  # the index no longer says why these have no annotation
+    # The index does not say why a video is unlabelled. List the data set again, to tell the videos whose annotation is
+    # damaged, which are skipped, from those that have none, which are packed.
+    if index.unlabelled:
         listed = pseudonymise_consistently(resolve(spec.index)(root, config), index, root)
         damaged = {name: reason for name, reason in listed.skipped.items() if name not in listed.unannotated}
         index = replace(index, skipped={**index.skipped, **damaged})
     folder = str(root.parent if isinstance(root, Path) and root.is_file() else root)
-    dataset_notes = (note for note in index.notes if not as_remark(note).cases)  # each case keeps its own
+    dataset_notes = (note for note in index.notes if not as_remark(note).cases)  # notes on cases are stored with them
     notes = tuple(reword(note, str(note).replace(folder, "DATA")) if root else note for note in dataset_notes)
     return resolve(spec.origin)(root) if spec.origin else spec, replace(index, notes=notes)
 
@@ -199,7 +213,7 @@ def _plan_shards(cases: Sequence[Case], cases_per_shard: int) -> list[Shard]:
 
 
 def _hash_cases(cases: Sequence[Case], describe: Callable[[Case], Mapping[str, Any]]) -> dict[str, str]:
-    """Return `Shard.versions`."""
+    """Return `Shard.versions`. ``describe`` serialises a case, in the present format or in format 1."""
 
     def hash_case(case: Case) -> str:
         other_paths = [path for name, source in case.streams.items() if name != "video" for path in source.paths]
@@ -271,7 +285,11 @@ def _write_missing_shards(root: str, shards: Sequence[Shard], index: Index, prog
 
 
 def _read_listing(url: str) -> dict[str, Any] | None:
-    """Return the listing that `_store_shard` wrote beside a shard; None if it is missing or truncated."""
+    """Return the listing that `_store_shard` wrote beside a shard; None if it is missing or truncated.
+
+    Its keys are ``original`` (`Shard.source_hash`), ``videos`` (`Shard.hash_video_files`), ``versions`` (those of the
+    packed cases) and ``rows``. Each row's ``shard`` is the shard's index and the size of its tar file in bytes.
+    """
     try:
         listing = parse_json(gzip.decompress(read_file(url) or b""))
         return {key: listing[key] for key in ("original", "videos", "versions", "rows")}
@@ -302,7 +320,7 @@ def _write_shard(root: str, shard: Shard, index: Index) -> dict[str, str]:
     rows = []
     failures = {}
     unlabelled_ids = {case.case_id for case in index.unlabelled}
-    videos_hash = shard.hash_video_files()  # before they are read
+    videos_hash = shard.hash_video_files()  # before reading, so that a file that changes meanwhile is packed again
     destination = Path(root).expanduser().absolute()  # patient images stay on the same disk as their shard
     folder = None if "://" in root else next(filter(Path.is_dir, (destination, *destination.parents)))
     with tempfile.TemporaryFile(dir=folder, prefix=".") as tar:  # a kill leaves nothing of it
@@ -382,7 +400,8 @@ def _write_index_and_header(root: str, shards: Sequence[Shard], header: ShardsHe
                 f"{format_shard_name(shard.index)} has not arrived at {root}. "
                 "Give all processes one folder or URL that they share, and repeat the command."
             )
-        cases = {case.case_id: case for case in shard.cases}  # a shard in format 1 knows less about them
+        # Serialise the cases again: the listing of a kept shard in format 1 lacks some of their fields.
+        cases = {case.case_id: case for case in shard.cases}
         rows = [{**row, "case": serialise_case(cases[row["case"]["case_id"]])} for row in listing["rows"]]
         chunks.append(gzip.compress("".join(f"{json.dumps(row)}\n" for row in rows).encode(), mtime=0))
         total_bytes += rows[0]["shard"][1] if rows else len(TAR_END_MARKER)
@@ -392,9 +411,8 @@ def _write_index_and_header(root: str, shards: Sequence[Shard], header: ShardsHe
         *(format_shard_name(shard.index, ending) for shard in shards for ending in ("tar", "rows.gz")),
     }
     for name in _list_file_names(root):
-        if (
-            name not in expected_names and name.removeprefix(PREFIX)[:6].isdecimal()
-        ):  # of an earlier attempt with more shards
+        # Remove the numbered files that an earlier attempt with more shards has left.
+        if name not in expected_names and name.removeprefix(PREFIX)[:6].isdecimal():
             _remove(f"{root}/{name}")
     content = b"".join(chunks)
     _write_file(f"{root}/{INDEX_FILE}", content)

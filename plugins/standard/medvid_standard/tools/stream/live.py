@@ -73,7 +73,11 @@ def iterate_live_frames(path: str, device_format: str | None = None, idle_s: flo
 
 
 def open_cine(path: Path, black_out: bool) -> Case | None:
-    """Return a file that is no video file, or a folder of DICOM frames; else None. DataError: it cannot be read."""
+    """Return a complete recording that is not a video file, such as DICOM or NIfTI, as a case.
+
+    ``path`` is a file, or a folder of DICOM frames. The result is None for a video file and for any other folder.
+    With ``black_out``, burned-in text is hidden. DataError: it cannot be read.
+    """
     is_complete = path.is_file() or (path.is_dir() and holds_dicom_cines(path))
     if not is_complete or (media := locate(path.parent, path.name)).reader == "video":
         return None
@@ -124,17 +128,19 @@ def _decode_live_source(path: str, device_format: str | None) -> Iterator[LiveFr
 
 
 def _watch_folder(folder: Path, idle_s: float) -> Iterator[LiveFrame]:
-    """Frames of a folder in `sort_frame_names`, each as soon as it is complete; names must be added in ascending order.
+    """Yield the images of a folder, each as soon as it is complete. They must be added in ascending order of name.
 
     Listing a folder takes longer the more files it contains. Therefore, while frames arrive with rising numbers, the
     next one is looked up by its name.
     """
-    num_read = num_consecutive = 0
+    num_read = num_consecutive = 0  # the latter counts the latest frames whose numbers rose by exactly 1
     last_name = ""
     last_frame_time = last_listing_time = time.monotonic()
     while True:
         next_name = _increment_name(last_name)
         now = time.monotonic()
+        # Three cases: the expected next name exists; it is not overdue yet, so wait for it; or list the folder.
+        # ``newest`` is the name of the last file in the folder, the only one that may still be being written.
         if num_consecutive >= MIN_CONSECUTIVE_FRAMES and (folder / next_name).exists():
             names = [next_name]
             newest = "" if (folder / _increment_name(next_name)).exists() else next_name
@@ -173,6 +179,7 @@ def _list_new_images(folder: Path, last_name: str, num_read: int) -> tuple[list[
     """
     with os.scandir(folder) as entries:
         images = {entry.name for entry in entries if entry.name.lower().endswith(SUFFIXES) and entry.name[0] != "."}
+    # A mask of the ultrasound sector is no frame. The test for "fan." only saves time.
     images = {name for name in images if "fan." not in name or not is_fan_mask(Path(name))}
     names = sort_frame_names(sorted(images | ({last_name} if last_name else set()), key=natural_key))
     frames = {path.name for path in drop_other_streams([folder / name for name in names])}

@@ -37,6 +37,7 @@ def record_masks(folder: Path, output: OutputSpec) -> Iterator[Callable[[LiveFra
     first: LiveFrame | None = None  # drawn only when the second frame arrives, which determines the frame rate
 
     def draw(frame: LiveFrame, first: LiveFrame) -> None:
+        """Append a frame with its mask to the overlay video, whose size follows from the first frame."""
         height, width = first.image.shape[:2]
         image = resize_image(frame.image, compute_display_size(height, width, MIN_VIDEO_SIDE, _MAX_OVERLAY_SIDE))
         overlay.append(overlay_prediction(image, frame.answers[output.name].numpy(), len(output.classes)))
@@ -67,7 +68,10 @@ def record_masks(folder: Path, output: OutputSpec) -> Iterator[Callable[[LiveFra
 
 @contextmanager
 def record_lesions(file: IO[str], output: OutputSpec) -> Iterator[Callable[[LiveFrame], None]]:
-    """Yield a function that writes the row of each lesion as soon as it has gone. The others follow at the end."""
+    """Yield a function that takes each analysed frame, and writes the row of a lesion once it is no longer tracked.
+
+    The lesions that are still tracked are written when the block ends.
+    """
     columns = Lesion.list_columns(output)
     write_lines(file, [columns])
     tracked_lesions: list[Lesion] = []

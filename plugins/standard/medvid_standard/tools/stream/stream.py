@@ -2,6 +2,14 @@
 
 One thread takes in frames, the other predicts. Between them is a queue of fixed length: if the model is slower than the
 source, either the source waits (``queue``) or the oldest waiting frame is dropped (``drop``).
+
+```
+source → Streamer.admit → queue → Streamer.analyse → a row of stream.csv, and any mask
+        (`_FrameReader`)          (the calling thread, in `stream`)
+```
+
+`predict_stream` implements ``medvid-run stream``: it loads the model, opens the source and calls `stream`. A frame is
+*skipped* on purpose, to keep the frame rate that the model was trained at; it is *dropped* if the queue is full.
 """
 
 import itertools
@@ -85,10 +93,12 @@ def predict_stream(
     predictor.say("note", list(streamer.list_notes()))
 
     is_stored = device_format is None and (Path(path).is_file() or Path(path).is_dir())  # unlike a pipe or a device
+    # A cine (DICOM, NIfTI, NRRD) is complete on disk, so it can be normalised as a whole before it is played.
     if is_stored and (video := open_cine(Path(path), streamer.info.black_out)):
         frames = play_cine(_normalise_cine(streamer, video, predictor))
     else:
         frames = iterate_live_frames(path, device_format, idle_s)
+        # The header of a video file is read only for a model that lists lesions, which needs the pixel spacing.
         video = _probe_video(Path(path)) if is_stored and mask_output and mask_output.lesions else None
     streamer.warm_up()
     streamer.begin(lambda remark: predictor.say(remark.kind, [remark.text]), video)
@@ -97,9 +107,8 @@ def predict_stream(
     console = _Console(predictor.info, predictor.progress)
     result = StreamResult()
     table = folder / TABLE_FILE
-    with (
-        _remove_outputs_on_failure(folder) if is_stored else nullcontext()
-    ):  # what a camera showed cannot be read again
+    # Partial results are removed only if the source is a file or folder: what a camera showed cannot be read again.
+    with _remove_outputs_on_failure(folder) if is_stored else nullcontext():
         try:
             with predictor.progress:
                 stream(
@@ -141,12 +150,14 @@ def _normalise_cine(streamer: Streamer, cine: Case, predictor: Predictor) -> Cas
     """Return a cine with the intensity scale and orientation of the training data; turn off the streamer's scaling."""
     info = streamer.info
     adapts = info.uses_test_time_normalisation(streamer.clip.adapt)
-    keeps_pixels = any(output.task in ("points", "segmentation") for output in info.outputs)  # those of the file
+    # Masks and points must stay in the file's pixel coordinates, so for them only the intensities are normalised.
+    keeps_pixels = any(output.task in ("points", "segmentation") for output in info.outputs)
     with suppress(DataError):  # the frames before a damaged one are still predicted
         predictor.say("caution", list(list_input_warnings(info, cine, adapts and not keeps_pixels)))
     if not adapts:
         return cine
     if info.form.reading:
+        # The cine is scaled below. Clear the streamer's statistics, so that it does not scale each frame again.
         streamer.info = replace(info, form=replace(info.form, reading=StorageStatistics()))
     return scale_video(cine, get_reading(info).stretches) if keeps_pixels else harmonise_video(info, cine)[0]
 
@@ -207,7 +218,7 @@ def stream(
     intake.start()
     started_s = time.perf_counter()
     with ExitStack() as files:
-        write = None
+        write = None  # the files are opened at the first prediction, whose row gives the columns
         try:
             for admitted in itertools.islice(intake, max_frames):
                 begun_s = time.perf_counter()
@@ -260,7 +271,7 @@ class _FrameReader(threading.Thread):
                 self.waiting.put(frame)
         except queue.ShutDown:  # nobody waits for more frames
             pass
-        except BaseException as error:  # it is raised where the frames are used
+        except BaseException as error:  # `stream` raises it in its own thread, after the waiting frames are predicted
             self.error = error
         self.waiting.shutdown()
 
@@ -271,7 +282,11 @@ class _FrameReader(threading.Thread):
 
 
 def _tabulate(streamer: Streamer, frame: LiveFrame) -> Row:
-    """Return the predictions for a frame as columns: ``<output>/<class>``, or ``<output>`` for one number."""
+    """Return the predictions for a frame as a row of ``stream.csv``.
+
+    The columns are ``<output>/<class>``, or ``<output>`` for one number; a mask gives ``area_pixels/<class>``. Alarms,
+    decisions and the reasons why a value is withheld have columns of their own.
+    """
     predictions = frame.answers
     row: Row = {"frame": frame.number, "time_s": "" if frame.time_s is None else round(frame.time_s, 6)}
     for output in streamer.info.outputs:
@@ -289,6 +304,7 @@ def _tabulate(streamer: Streamer, frame: LiveFrame) -> Row:
                 row |= zip(names, values.flatten().tolist(), strict=True)
     for decision in Decision.all_for(streamer.info, predictions):
         row |= decision.columns
+    # The first row fixes the table's columns, so every regressed value gets a column ``withheld/``, even if empty.
     measured = [
         name for output in streamer.info.outputs if output.task == "regression" for name in list_column_suffixes(output)
     ]

@@ -1,4 +1,15 @@
-"""Online inference: pass one frame at a time through the prediction pipeline."""
+"""Online inference: pass one frame at a time through the prediction pipeline.
+
+The pipeline's first step, the *pacer*, skips frames to match the frame rate and stride of the model's training. The
+later steps run the network and judge its outputs. There are two ways to drive them:
+
+- A program calls `Streamer.push` with each image, which runs all steps.
+- ``medvid-run stream`` calls `Streamer.admit` (the pacer) in the thread that reads frames, and `Streamer.analyse` (the
+  later steps) in another.
+
+With a stride of n, a video divides into n interleaved sequences of frames, the *passes*, each with a recurrent state of
+its own. `Streamer.admit` keeps only the first pass.
+"""
 
 import itertools
 from collections.abc import Iterator, Mapping
@@ -177,6 +188,7 @@ def _require_streaming(abilities: Capabilities) -> None:
         raise ConfigError(f"{model} needs {', '.join(info.clip.streams)}; only video can stream.")
     if isinstance(abilities.model, Ensemble):
         raise ConfigError("A stream is predicted by one model, not by several. Name one run.")
+    # A model that is not causal can still stream if it predicts only masks, and can segment a frame without the others.
     supports_single_frames = info.frames == 1 or abilities.temporal_stage is not None
     if not abilities.is_causal and (list_non_mask_outputs(info.outputs) or not supports_single_frames):
         if info.spec.base:
@@ -184,4 +196,5 @@ def _require_streaming(abilities: Capabilities) -> None:
                 f"{model} cannot stream: frame by frame, its changed network does not give the answers for a whole "
                 "clip. Use medvid-run predict."
             )
-        abilities.network.initial_state(1)  # its error says how to train a causal one
+        # Called for its error, in which the network itself says how to train a causal version.
+        abilities.network.initial_state(1)
