@@ -1,4 +1,21 @@
-"""The JSON metadata of an exported ONNX model: the settings that ``predict.py`` needs, and notes on its limitations."""
+"""The JSON metadata of an exported ONNX model: the settings that ``predict.py`` needs, and notes on its limitations.
+
+An export runs without medvid: a standalone script, ``predict.py``, cuts a video into clips, runs the ONNX graph, and
+post-processes its outputs. ``write.py`` stores the result of `build_metadata` in the ONNX file to tell the script how.
+The main decision is how the script goes through a video:
+
+========================================  =================================================================
+model                                     what the script does
+========================================  =================================================================
+has a temporal stage (refines over time)  windows with margins, see `_TEMPORAL_STAGE_WINDOWS`
+causal, and the graph takes any length    one pass through the whole video, since a graph keeps no state
+causal, and the graph limits the length   overlapping windows, which only approximate the one pass
+any other                                 sliding windows, as in medvid
+========================================  =================================================================
+
+*Causal* means that medvid carries the model's state from clip to clip. A *decoder* revises each frame's prediction
+from the whole recording, and so needs a graph that takes any length.
+"""
 
 import re
 from dataclasses import asdict, replace
@@ -51,11 +68,22 @@ def build_metadata(source: nn.Module | Predictor, max_frames: int | None) -> dic
     """Return the metadata of a model whose graph takes clips of up to ``max_frames`` (None: of any length).
 
     It holds only what `describe_publicly` returns, and neither the cases of a calibration nor a fitted pooling.
+
+    These keys do not explain themselves:
+
+    - ``adapting``: the settings of test-time normalisation, or None.
+    - ``preparation``: the preprocessing that the user must do, since the script cannot.
+    - ``lacks_state``: whether the script must refuse a video of several windows unless they overlap.
+    - ``split``: whether the encoder is a separate graph, see ``split.py``.
+    - ``most_frames``: ``max_frames``.
+    - ``pictures``: statistics of the training images, for out-of-distribution detection.
+    - ``clip.own_framing``: whether the model crops and resizes frames in its own way, which the user must then do.
     """
     predictor = load_cpu_predictor(source)
     model = predictor.model
     info = describe_publicly(model)
     is_causal = _is_causal(predictor)
+    # A causal model whose graph cannot take a whole video must run in windows, which overlap by at least one frame.
     is_windowed = is_causal and max_frames is not None
     clip = info.clip_settings
     clip |= {"channels": info.clip.channels, "mean": info.clip.mean, "std": info.clip.std, "fps": info.fps}
@@ -67,7 +95,9 @@ def build_metadata(source: nn.Module | Predictor, max_frames: int | None) -> dic
     outputs = [_describe_output(output, info, is_causal and not is_windowed, constants) for output in info.outputs]
     cautions = [*list_model_warnings(info, describe_prediction_unit({})), *constants.describe()]
     image_statistics = info.pictures.to_dict().get("statistics", {})
-    if clip["own_framing"]:  # the script gets cropped frames, but the training statistics are of uncropped ones
+    # The script gets frames that the user has already cropped, but the training statistics are of uncropped frames.
+    # Only the statistics of colour remain comparable.
+    if clip["own_framing"]:
         if image_statistics and any(output["numeric"] and output["of"] == "clip" for output in outputs):
             cautions.append(_NO_OOD_CHECK_WARNING)
         image_statistics = {aspect: values for aspect, values in image_statistics.items() if aspect == "colour"}
@@ -147,10 +177,16 @@ def _is_causal(predictor: Predictor) -> bool:
 
 
 def _describe_output(output: OutputSpec, info: ModelInfo, is_one_pass: bool, constants: Withheld) -> dict[str, Any]:
-    """Return the metadata of one output: its task, and the post-processing that the script applies to it."""
+    """Return the metadata of one output: its task, and the post-processing that the script applies to it.
+
+    Among the keys, ``of`` is what a value belongs to (``clip``, ``frame`` or ``pixel``), ``positions`` is whether the
+    values must be scaled to the video's pixels, and ``one_pass`` is whether they are computed without windows.
+    """
     task = task_of(output)
     fit = next((fit for fit in info.calibration if fit.output == output.name), None)
-    has_passes = (info.stride > 1 or bool(info.form)) and info.frames > 1  # normalisation may raise the stride
+    # With a stride above 1, the frames are predicted in several interleaved passes. Test-time normalisation may raise
+    # the stride, so a model with training statistics (`form`) can have such passes too.
+    has_passes = (info.stride > 1 or bool(info.form)) and info.frames > 1
     lesions = [value for value, name in enumerate(output.mask_classes) if name in output.lesions]
     rule = {key: info.lesions[key] for key in ("threshold", "level") if info.lesions.get(key)}
     alarm = AlarmRule.find(info.alarms, output.name)
@@ -193,6 +229,8 @@ def _find_possible_range(output: OutputSpec, column: int) -> tuple[float, float]
     definition = task_of(output).numeric and (find_quantity(output.classes[column]) or find_quantity(output.name))
     if not definition:
         return None
+    # There is a candidate range for each unit of the quantity. To learn which one medvid applies to this output, a
+    # value just above each is validated: the smallest range that is exceeded as "impossible" is the one.
     ranges = sorted(
         (definition.possible[0] / size, definition.possible[1] / size) for size in definition.sizes.values()
     )

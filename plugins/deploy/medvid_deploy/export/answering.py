@@ -2,6 +2,13 @@
 
 This module runs only inside an export's archive (see ``shipping.py``), where the script calls `answer`. Stored archives
 must work with later scripts, so the methods of `Model` that are called here must keep their names.
+
+It lets medvid's own normalisation code run without PyTorch, by giving it substitutes for the objects that it expects:
+`_build_model_info` for the model's description, `_OnnxWindows` for sliding-window inference, and ``stand_ins.py`` for
+the video. They match only in the attributes that are used, which is why many values are typed as ``Any``.
+
+An `Adaptation` is the normalisation that was chosen for a video. If the image changes during the video, it has one
+adaptation for each temporal segment, in ``stretches``. ``info.form`` holds the statistics of the training videos.
 """
 
 import copy
@@ -46,10 +53,13 @@ def answer(model: Any, data: Mapping[str, Array], read: Callable[[list[int]], Ar
     video: Any = Case(streams, num_frames, _measure_rate(data), float(data.get(ASPECT, 1)))
     windows: Any = _OnnxWindows(model, data, video, overlap, model.about["batch_size"])
     masks = find_mask_output(info.outputs)
+    # Choose the normalisation. With a segmentation model, candidates are tried on a few windows through the preview.
     preview = Preview(type(windows).segment, video, windows) if masks else None
     adaptation = adapt_video(info, video, preview) if info.form else Adaptation()
     answers = Answers({}, _sample_adapted(video, adaptation, info.clip_config()), adaptation.summary)
     if preview:
+        # Segment each temporal segment, reusing a run that the preview has begun. Then estimate the quality of the
+        # masks at the network's resolution, and map them back to the video's pixels.
         blocks = [
             block
             for segment in adaptation.stretches or [adaptation]
@@ -62,6 +72,7 @@ def answer(model: Any, data: Mapping[str, Array], read: Callable[[list[int]], Ar
             answers = answers._replace(doubt=judge.conclude().caution)
         answers.arrays[masks.name] = np.concatenate([_restore_masks(maps[block.frames], block) for block in blocks])
     if other_outputs := list_non_mask_outputs(info.outputs):
+        # Points are predicted per temporal segment, as masks are. Any other output needs the whole video.
         segments = adaptation.stretches if all(output.located for output in other_outputs) else ()
         per_segment = [windows.with_adaptation(segment).predict() for segment in segments or [adaptation]]
         for name in per_segment[0]:
@@ -111,7 +122,13 @@ def _measure_rate(data: Mapping[str, Array]) -> float | None:
 
 @dataclass(frozen=True)
 class _LazyFrames:
-    """An array-like view of selected frames of a stream, which are read and cropped only when they are indexed."""
+    """An array-like view of selected frames of a stream, which are read and cropped only when they are indexed.
+
+    Attributes:
+        source: the stream.
+        numbers: the indices of the selected frames in it.
+        crop: the box that is cut out of each frame; None for the whole frame.
+    """
 
     source: Any
     numbers: Array
@@ -134,6 +151,11 @@ class _OnnxWindows:
     """Sliding-window inference with the ONNX graph. It replaces medvid's `Windows` in a `Preview`.
 
     Attributes:
+        model: the script's `Model`.
+        data: the video's streams, subsampled to the frames that the model analyses.
+        video: the original video.
+        overlap: the number of frames that neighbouring windows share.
+        batch_size: the number of windows that medvid runs at once, which determines the length of its first block.
         adaptation: the test-time normalisation that is applied to the video.
         only: the first frames of the windows to run; empty for all windows.
     """
@@ -150,6 +172,7 @@ class _OnnxWindows:
         return replace(self, adaptation=adaptation)
 
     def starts(self, frames: int) -> list[int]:
+        """Return the first frame of each window in a video of this length."""
         windows = self._configure(of_masks=True, has_stage=False).windows(frames, self.overlap)
         return sorted(int(window[0]) for window in windows)
 
@@ -159,6 +182,7 @@ class _OnnxWindows:
         frame_indices = np.arange(len(self.adaptation.frames or data["video"]))
         if self.adaptation.frames and "time_s" in data:
             data["time_s"] = data["time_s"][self.adaptation.frames]
+        # If the model analyses a subsample, convert positions in it to the indices of the original frames.
         frame_indices = (
             np.searchsorted(data[FRAME_POSITIONS], frame_indices) if FRAME_POSITIONS in data else frame_indices
         )
@@ -167,6 +191,7 @@ class _OnnxWindows:
             name: _LazyFrames(source, frame_indices) for name, source in sources.items() if source.kind != "numbers"
         }
         box = Box(0, 0, *data["video"].shape[1:3])
+        # The crop to the ultrasound sector applies only if the normalisation leaves the geometry unchanged.
         if not self.adaptation.matrix:
             analysed = Case({"video": Source("image", data["video"].__getitem__)}, len(frame_indices))
             box = find_crop(analysed, SimpleNamespace(**self.model.clip)) or box
@@ -187,6 +212,7 @@ class _OnnxWindows:
             index_blocks = [np.flatnonzero(~np.isnan(maps[:, 0, 0, 0]))]
         else:
             maps = model.run_network(data, self.overlap)[output["name"]]
+            # The result is cut in two where medvid's first batch of windows would end.
             windows_per_block = 1 if output["one_pass"] and not self.overlap else self.batch_size
             later_starts = [
                 start for start in self.starts(num_frames)[windows_per_block::windows_per_block] if start > 0
@@ -201,6 +227,7 @@ class _OnnxWindows:
         data, affine = self.prepare()
         model = self._configure(of_masks=False)
         predictions: dict[str, Array] = model.run_network(data, self.overlap)
+        # The script has scaled points as if the frames were only resized. Undo that, and invert the real transform.
         to_video_pixels = np.linalg.inv(affine) @ _compute_crop_affine(
             Box(0, 0, *data["video"].shape[1:3]), model.clip["size"]
         )
@@ -216,6 +243,7 @@ class _OnnxWindows:
         model = copy.copy(self.model)
         outputs = [output for output in model.about["outputs"] if (output["of"] == "pixel") == of_masks]
         model.about = model.about | {"outputs": outputs}
+        # Only a model with temporal refinement has margins. The others take stride and size from the normalisation.
         if not model.clip.get("margin"):
             model.clip = {**model.clip, **self.adaptation.clip}
         elif not has_stage:
@@ -233,11 +261,17 @@ def _compute_crop_affine(box: Box, size: Sequence[int]) -> Array:
 
 
 def _restore_masks(maps: Array, block: Any) -> Array:
-    """Return the classes [n,H,W] of the video's pixels, as `restore_block` and `FrameBlock.classes` do with PyTorch."""
+    """Return the classes [n,H,W] of the video's pixels, as `restore_block` and `FrameBlock.classes` do with PyTorch.
+
+    ``maps`` are the probabilities [n,K,h,w] in the network's pixels, and ``block.affine`` maps the video's pixels to
+    these. Pixels that the network did not see are background.
+    """
     height, width = maps.shape[2:]
+    # Find the box in the video that the network saw.
     corners = [(x - 0.5, y - 0.5, 1) for x in (0, width) for y in (0, height)] @ np.linalg.inv(block.affine).T
     corners = np.rint(corners[:, 1::-1] + 0.5).astype(int).clip(0, block.source_size)
     box = Box(*corners.min(0), *np.ptp(corners, axis=0).clip(1))
+    # Resample the maps to an upright grid over that box, at about the network's resolution.
     size = np.rint(box[2:] * np.linalg.norm(block.affine[:2, 1::-1], axis=0)).clip(1).astype(int).tolist()
     to_upright = _compute_crop_affine(box, size)
     grid = (block.affine @ np.linalg.inv(to_upright))[:2]
@@ -253,6 +287,7 @@ def _restore_masks(maps: Array, block: Any) -> Array:
     maps *= is_visible
     if maps.shape[1] > 1:
         maps[:, 0, is_visible == 0] = 1
+    # Enlarge the maps to the box, choose each pixel's class, and paste the result into the full frames.
     masks = np.zeros((len(maps), *block.source_size), np.uint8)
     box.cut(masks)[:] = classes(maps, (box.height, box.width))
     return masks

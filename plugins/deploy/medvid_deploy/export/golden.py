@@ -1,4 +1,9 @@
-"""Golden test data: a synthetic video, and medvid's predictions for it, which an export must reproduce."""
+"""Golden test data: a synthetic video, and medvid's predictions for it, which an export must reproduce.
+
+``write.py`` stores them in the export's ``golden.npz``, against which the standalone script ``predict.py`` is checked.
+There are two references: `compute_reference_outputs` leaves out cropping and test-time normalisation, and
+`compute_reference_predictions` covers the whole pipeline. `make_graph_inputs` makes the clips for tracing the network.
+"""
 
 import copy
 from collections.abc import Sequence
@@ -57,8 +62,14 @@ def make_golden_case(info: ModelInfo, frames: int = 0, scene: int = 0) -> Case:
 
     The frames need resizing, unless the model crops and resizes them itself. By default, the video is longer than one
     window. For a model with a fixed analysis rate, the frame rate is chosen so that it analyses two in three frames.
+
+    Args:
+        info: the model.
+        frames: the length of the video; 0 for the default.
+        scene: selects the content, so that the clips of a batch differ.
     """
     height, width = info.size
+    # This size makes the script shrink one axis and enlarge the other.
     size = info.size if info.spec.framing else (height + height // 3, width - width // 8)
     dummy_output = OutputSpec(name="", task="classification", classes=("a", "b"))
     num_analysed = info.stride * info.frames + 2

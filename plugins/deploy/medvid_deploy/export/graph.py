@@ -1,4 +1,8 @@
-"""Turn a network into an ONNX graph, and compare the two.
+"""Convert a PyTorch model to an ONNX graph.
+
+``write.py`` wraps the model in a `Graph`, which adds the output activations and the mean over an ensemble, and passes
+it to `convert_to_onnx`. That traces it, and then rewrites the operators that onnxruntime would compute inexactly or
+slowly. Each output appears twice: ``NAME`` after its activation, and ``NAME/raw`` before it.
 
 If each fold of a cross-validation has its own calibration, the graph applies these before it averages the folds, so
 both ``NAME`` and ``NAME/raw`` are calibrated.
@@ -45,7 +49,9 @@ class Graph(nn.Module):
     """The module that is exported: a model with its output activations; for an ensemble, the mean over its members.
 
     Attributes:
-        names: of the outputs, each followed by its `RAW` value, whose differences no saturated activation hides.
+        names: of the outputs, each followed by its `RAW` value. A saturated activation would hide differences from
+            PyTorch, whereas the raw value shows them.
+        fits: for each member, the calibration of each output that the graph itself applies.
     """
 
     def __init__(self, model: nn.Module | Predictor) -> None:
@@ -55,7 +61,7 @@ class Graph(nn.Module):
         self.tasks = {output.name: task_of(output) for output in predictor.info.outputs}
         self.infos = [get_model_info(member) for member in self.members]
         self.names = [name + ending for name in self.tasks for ending in ("", RAW)]
-        # the script applies a calibration that all models share; the graph applies those that differ
+        # A calibration that all members share is left to the script. The graph applies those that differ by member.
         member_calibrations = [
             () if predictor.info.calibration else get_model_info(member).calibration for member in self.members
         ]
@@ -115,7 +121,11 @@ def convert_to_onnx(
 
 
 def _optimise(program: torch.onnx.ONNXProgram) -> None:
-    """Run onnxscript's optimiser, but hide the operations that it would wrongly remove as ``+ 0`` or ``* 1``."""
+    """Run onnxscript's optimiser, but hide the operations that it would wrongly remove as ``+ 0`` or ``* 1``.
+
+    These have a constant that is close to 0 or 1, such as a small epsilon. They are moved to an unknown operator domain
+    while the optimiser runs, so that its patterns do not match them.
+    """
     optimizer.inline(program.model)
     optimizer.fold_constants(program.model, onnx_shape_inference=True)
     arithmetic = (node for node in program.model.graph.all_nodes() if node.op_type in ("Add", "Sub", "Mul", "Div"))
@@ -128,6 +138,7 @@ def _optimise(program: torch.onnx.ONNXProgram) -> None:
 
 
 def _is_almost_neutral(value: ir.Value | None) -> bool:
+    """Return whether a value is a scalar constant that is close to 0 or 1, but not equal to it."""
     if value is None or value.const_value is None or value.const_value.size != 1:
         return False
     return any(0 < abs(value.const_value.numpy().item() - neutral) < 1e-4 for neutral in (0, 1))
@@ -140,6 +151,7 @@ def _decompose_softmax(model: ir.Model) -> None:
         return op.Softmax(x, axis=axis)
 
     def is_over_maps(context: object, x: ir.Value, axis: ir.Attr) -> bool:
+        # True for an axis before the last two, such as the class axis of [B,T,K,H,W].
         return x.shape is not None and axis.as_int() % len(x.shape) < len(x.shape) - 2
 
     def decomposed_softmax(op: Any, x: ir.Value, axis: ir.Attr) -> Any:

@@ -16,13 +16,18 @@ from medvid_core.arrays import Array
 from medvid_deploy.export.predict import resize
 
 UNLABELLED = 255
+# medvid's `replace_fields` and `map_on_cores`, as their plain equivalents from the standard library.
 replace_fields = replace
 map_on_cores = map
 
 
 @dataclass(frozen=True, eq=False)
 class Source:
-    """A stream. Its ``reader`` names a function as ``module:name``; by default, ``options`` is called with frames."""
+    """One stream of a video, such as its images.
+
+    Its ``reader`` names the function that reads frames, as ``module:name``. With the default reader, ``options`` is
+    itself a function, which takes a list of frame indices and returns those frames.
+    """
 
     kind: str
     options: Any
@@ -33,7 +38,7 @@ class Source:
 
 @dataclass(frozen=True, eq=False)
 class Case:
-    """A video."""
+    """A video: its streams by name, its number of frames, its frame rate, and the width over the height of a pixel."""
 
     streams: Mapping[str, Source]
     frames: int

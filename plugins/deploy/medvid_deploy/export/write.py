@@ -1,7 +1,15 @@
 """Write an export: the ONNX graph, the script and the golden test data. Nothing is kept unless it passes verification.
 
-The outputs must agree with those of ``predict`` within the tolerance, and masks in 99 % of their pixels. If they do
-not, a fixed clip length and batch size are tried, unless the model has a temporal stage or a decoder.
+The command ``export`` calls `export`, which takes these steps in a temporary folder:
+
+1. Trace the network to ``model.onnx``, with a dynamic batch size and clip length.
+2. Add the metadata (``about.py``) and the helper files that the standalone script ``predict.py`` needs.
+3. Write ``golden.npz``: a synthetic video with medvid's predictions for it.
+4. Compare the graph with PyTorch on clips of several sizes, and the script with medvid on the golden video.
+
+The outputs must agree within the tolerance, and masks in 99 % of their pixels. If a step fails, it is all repeated with
+a fixed clip length, and then also with a fixed batch size. A model with a temporal stage (temporal refinement) or with
+a decoder of whole recordings gets no such second attempt, since it needs clips of any length.
 """
 
 import json
@@ -112,7 +120,8 @@ def _require_inputs(predictor: Predictor) -> None:
             raise ExportError(
                 f"the preprocessor {spec.name} computes {', '.join(computed_streams)} for each clip, in Python"
             )
-    if info.spec.framing:  # the framing raises for a single video if the model reads whole studies
+    # A model's own cropping and resizing is tried on one video, since it raises if the model needs whole studies.
+    if info.spec.framing:
         case, clip = make_golden_case(info), info.clip_config(fan_crop="none")
         plan = plan_clips(info, clip, [case])[0]
         assert plan.framing is not None
@@ -141,6 +150,7 @@ def _write_most_flexible_graph(predictor: Predictor, folder: Path, tolerance: fl
     fixed_axis_notes = list[str]()
     if has_temporal_stage(predictor) or has_decoder(predictor):  # it needs clips of any length
         return _write_and_verify(predictor, folder, (0, 1), fixed_axis_notes, tolerance)
+    # Each attempt lists the dynamic axes (0: batch, 1: frames). The last resort, without any, follows the loop.
     attempts: list[tuple[int, ...]] = [(0,)] if info.spec.clip.fixed_frames else [(0, 1), (0,)]
     for axes in attempts:
         try:
@@ -177,6 +187,8 @@ def _write_and_verify(
     )
     shape = tuple(axis if isinstance(axis, int) else str(axis) for axis in program.model.graph.inputs[0].shape or ())
     shape = (*shape[:2], *frame_shape)
+    # The exporter silently fixes an axis if the code depends on its size. A length that is fixed at the model's own
+    # clip length is acceptable, but one that is fixed at the 2 frames used only for tracing is not.
     is_batch_frozen = any(isinstance(shape[axis], int) for axis in dynamic_axes[:1])
     is_length_frozen = 1 in dynamic_axes and shape[1] == 2 and info.frames != 2
     if is_batch_frozen or is_length_frozen:
@@ -186,12 +198,15 @@ def _write_and_verify(
     program.model.metadata_props["medvid"] = json.dumps(about)
     _save(program, folder / MODEL)
     del program
+    # The script imports medvid's lesion tracker from a copy beside it.
     if any(output["lesions"] for output in about["outputs"]):
         (folder / predict.FOLLOWING).write_bytes((files("medvid.prediction.lesions") / "following.py").read_bytes())
 
     if about["adapting"]:
         write_archive(folder / predict.ARCHIVE)
 
+    # A model with a decoder gets a golden video that spans three of the encoder's chunks; 0 is the default length.
+    # In the file, "in/" is the video, "out/" the outputs without cropping or normalisation, "answer/" those of predict.
     case = make_golden_case(info, 3 * predict.CHUNK if has_decoder(predictor) else 0)
     golden_arrays = {f"in/{name}": value for name, value in read_case_arrays(case).items()}
     golden_arrays |= {

@@ -1,4 +1,8 @@
-"""The file format of a published model: weights, model card and manifest, and their validation. Nothing is executed."""
+"""The file format of a published model: weights, model card and manifest, and their validation.
+
+``push`` writes these three `FILES`, and ``pull`` copies and verifies them. They may come from a stranger, so they are
+only parsed as data, and nothing in them is executed.
+"""
 
 import re
 import shutil
@@ -57,7 +61,8 @@ def read_manifest(folder: Path, source: object) -> Manifest:
         if type(data.get("format")) is int:
             data = upgrade_header("published", data, FORMAT, source, CheckpointError)
         manifest = restore_dataclass(Manifest, data)
-        for name, version in manifest.requires.items():  # they are shown in a command
+        # Names and versions are shown to the user in an install command, so they must hold nothing else.
+        for name, version in manifest.requires.items():
             if not re.fullmatch(r"[A-Za-z0-9][\w.-]* \d[\w.!]*", f"{name} {version}", re.ASCII):
                 raise TypeError("it names no valid package")
     except (TypeError, DataError) as error:
@@ -126,7 +131,9 @@ def create_folder_atomically(path: Path, advice: str) -> Iterator[Path]:
             return
         if any(path.glob("[!.]*")):  # another command was quicker
             raise in_use
-        with ExitStack() as undo:  # the folder itself stays: it may be the working directory, a link or a mount point
+        # An existing empty folder is filled rather than replaced: it may be the working directory, a link or a mount
+        # point. If a move fails, the files that were already moved are removed.
+        with ExitStack() as undo:
             for file in sorted(folder.iterdir(), key=lambda file: file.stem == "model"):  # the model comes last
                 undo.callback((path / file.name).unlink, missing_ok=True)
                 shutil.move(file, path / file.name)

@@ -1,6 +1,8 @@
 """The model card: Hugging Face metadata and a Markdown text.
 
 It is rendered from selected fields only, never from a run's whole record, so that no private detail can leak into it.
+``pack.py`` collects those fields in a `ModelCardContent`, and `render_model_card` turns them into ``README.md``: YAML
+metadata, and then the sections on intended use, model, results, licences and usage.
 """
 
 import math
@@ -74,7 +76,7 @@ class ModelCardContent:
 
     @property
     def restrictions(self) -> list[str]:
-        """Inherited terms that restrict use, or may."""
+        """The terms, inherited from the training data or the initial weights, that restrict use or are unknown."""
         weights = self.info.weights
         known_weights = find_listed_weights(self.info)
         restrictions = [f"the training data: {self.data_terms}"] if self.data_terms else []
@@ -119,6 +121,7 @@ def _build_hub_metadata(facts: ModelCardContent) -> ModelCardData:
     """Return the hub's searchable metadata. A licence is named only if no inherited terms may contradict it."""
     name = facts.info.name.partition("/")[2]
     tasks = sorted({output.task for output in facts.info.outputs})
+    # The hub shows a score without its caveats, so only results that have none are listed.
     scores = [
         EvalResult(
             task_type=f"video-{tasks[0]}",
@@ -129,7 +132,7 @@ def _build_hub_metadata(facts: ModelCardContent) -> ModelCardData:
             metric_value=float(f"{value:.4g}"),
         )
         for result in facts.results
-        if result.scores.patients >= MIN_PATIENTS and not result.caveats  # the hub would show the number without them
+        if result.scores.patients >= MIN_PATIENTS and not result.caveats
         for metric, value in result.scores.rows[0].numbers.items()
         if "/" not in metric and not math.isnan(value)
     ]

@@ -1,7 +1,13 @@
 """The header of a published model file: enough to use the model, and nothing about the training cases.
 
-The header is rebuilt from an allow-list of fields. A field that the core adds later makes ``push`` fail until someone
-has decided whether it may be published.
+A model file stores its description, a `ModelInfo`, in its header. Before ``push`` publishes the file, or ``export``
+writes metadata, `sanitise_model_info` rebuilds that description:
+
+- The `PUBLIC_FIELDS` are copied. Exact frame rates, local version suffixes and fingerprints of data are removed.
+- A setting that holds a path is refused unless the user gives a replacement, since paths may name patients.
+- A name of an output, class or view is refused if it looks like a date, a DICOM UID or a pseudonym.
+
+A field that the core adds later makes ``push`` fail until someone has decided whether it may be published.
 """
 
 import base64
@@ -115,7 +121,9 @@ def describe_initial_weights(info: ModelInfo, sources: Collection[str | None], t
     listed_weights = find_listed_weights(info)
     if listed_weights is None:
         origin["name"] = UNNAMED
-    elif any(source != listed_weights.source for source in sources):  # another model lies between, with data of its own
+    # If weights also arrived by another route, another model lies between the listed weights and this one. That model
+    # had training data of its own, so the terms are unknown.
+    elif any(source != listed_weights.source for source in sources):
         origin |= {"name": UNNAMED, "terms": f"unknown. They build on {listed_weights.name}: {origin['terms']}"}
     all_terms = [origin["terms"], terms and f"according to the publisher: {terms}"]
     return origin | {"terms": "; ".join(filter(None, all_terms))}
@@ -143,6 +151,7 @@ def _replace_paths(section: str, values: Mapping[str, Any], config: str, path_ov
     public_values = dict(values)
     for key, value in values.items():
         name = f"{section}.{key}"
+        # A default value is the plugin's, and so reveals nothing about the user's machine.
         is_path = value != defaults.get(key) and any(
             _PATH.search(t) or os.path.exists(t) for t in _iterate_strings(value)
         )

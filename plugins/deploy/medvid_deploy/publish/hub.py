@@ -54,6 +54,7 @@ def upload(folder: Path, target: Repository, public: bool) -> None:
         api.create_repo(target.name, private=not public, exist_ok=True)
         private = api.model_info(target.name).private
         if bool(private) == public:
+            # The existing repository's visibility is the opposite of what was requested.
             state, advice = ("private", "Leave out --public") if private else ("public", "Add --public")
             raise ConfigError(f"{target} exists and is {state}; nothing was sent. {advice}, or choose another name.")
         files = [CommitOperationAdd(name, folder / name) for name in FILES]
@@ -117,6 +118,7 @@ def _translate_hub_errors(repository: Repository, api: HfApi) -> Iterator[None]:
         raise ConfigError(f"{api.endpoint} does not take {repository}: {error}") from error
     except Exception as error:  # the library's HTTP client differs between its versions, and so do its errors
         if isinstance(error, MedvidError) or (
+            # medvid's own errors, and local ones such as a full disk, are not failures of the transfer.
             isinstance(error, OSError) and error.errno and describe_system_error(error)
         ):
             raise

@@ -1,4 +1,11 @@
-"""Package a run or a model file for publication: weights, model card and manifest."""
+"""Package a run or a model file for publication: weights, model card and manifest.
+
+``push`` calls `pack`, which writes three files::
+
+    the model file   the weights, with a header from which private details are removed (``header.py``)
+    README.md        the model card, with the results that were recorded for exactly these weights (``card.py``)
+    medvid.json      the manifest: the checksum of the model file, and the plugins that it needs (``bundle.py``)
+"""
 
 import dataclasses
 import json
@@ -37,7 +44,7 @@ def pack(
         folder: the existing output folder.
         statement: the intended use and the licences, as given by the publisher.
         evaluations: folders written by ``evaluate``, whose results the card shows too.
-        path_overrides: settings to publish in place of paths, see `header.public`.
+        path_overrides: settings to publish in place of paths, see `header.sanitise_model_info`.
 
     Returns:
         Notes on calibrations that are not published.
@@ -56,6 +63,7 @@ def pack(
     private_info = predictor.info
     tensors, file_header = checkpoint.read(loaded.file)
     record = _find_training_record(StoredRun(loaded.home), tensors, loaded.model)
+    # Collect every route by which the model got its initial weights, since their licence is inherited.
     initial_weights = (record.get("begun_from"), file_header.get("imported"), file_header.get("base"))
     sources = [start.get("source") for start in initial_weights if start]
     sources += [None for key in path_overrides if key.startswith("model.")]  # such a path leads to weights
@@ -65,6 +73,8 @@ def pack(
         header.describe_initial_weights(private_info, sources, statement.pretrained_license),
     )
     needs = [f"It needs your own copy of {value} (setting {key})." for key, value in path_overrides.items() if value]
+    # A file with a "base" holds only the trained tensors, and refers to a file of pretrained weights for the rest. If
+    # those are published, the reference is kept. Otherwise, nobody else could obtain them, so all tensors are included.
     base: dict[str, Any] = {}
     if "base" in file_header and (listed_weights := header.find_listed_weights(info)):
         base["base"] = {"file": listed_weights.file} | {
@@ -72,7 +82,7 @@ def pack(
         }
         address = listed_weights.address or listed_weights.page
         needs.append(f"It holds only what was trained. Put {listed_weights.file} from {address} beside it.")
-    elif "base" in file_header:  # nobody else could obtain the file
+    elif "base" in file_header:
         tensors = loaded.model.state_dict()
     fingerprints = drop_machine_details(fingerprint_trained_model(loaded.model))
     checkpoint.write(folder / StoredRun.MODEL, tensors, {"kind": "model", **info.to_header(), **base, **fingerprints})
@@ -117,7 +127,9 @@ def _write_card_and_manifest(folder: Path, facts: ModelCardContent) -> None:
 def _find_training_record(run: StoredRun, tensors: Mapping[str, Tensor], model: nn.Module) -> dict[str, Any]:
     """Return the training record of a model file's run if that run ended with these weights; otherwise an empty dict.
 
-    A hash in its last checkpoint, or else its best checkpoint, ties the run's results to weights.
+    This prevents a card from showing the results of other weights. The last checkpoint normally holds a hash of the
+    weights that were scored. Without one, the tensors are compared with the best checkpoint. If that is missing too,
+    they are compared with the run's model file, and the record is returned without its results.
     """
     if scored_hash := checkpoint.read_header(run / run.LAST).get("model_hash"):
         return run.training_record if scored_hash == hash_tensors(sorted(tensors.items())) else {}
@@ -125,7 +137,8 @@ def _find_training_record(run: StoredRun, tensors: Mapping[str, Tensor], model: 
     file = best if best.is_file() else run.model_file
     final = checkpoint.read(file)[0] if checkpoint.read_header(file) else {}
     late_prefixes = tuple(name and f"{name}." for name in detect_capabilities(model).post_training_layers)
-    if any(name.startswith(late_prefixes) for name in final):  # these layers are trained after that checkpoint
+    # Some layers are trained only after the best checkpoint is saved, so their tensors come from the run's model file.
+    if any(name.startswith(late_prefixes) for name in final):
         finished = checkpoint.read(run.model_file)[0] if checkpoint.read_header(run.model_file) else {}
         final |= {name: tensor for name, tensor in finished.items() if name.startswith(late_prefixes)}
     if final.keys() != tensors.keys() or not all(torch.equal(final[name], tensors[name]) for name in final):

@@ -69,7 +69,8 @@ def fetch_model(address: str) -> Path:
                 hub.download(replace(source, revision=commit), folder)
                 bundle.verify_files(folder, address)
         except ConfigError, OSError:
-            if not out.is_dir():  # or else another process of the job was quicker
+            # If the folder exists now, another process of the same job has fetched the model in the meantime.
+            if not out.is_dir():
                 raise
     try:
         manifest = bundle.verify_files(out, address)

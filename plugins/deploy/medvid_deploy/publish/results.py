@@ -1,4 +1,9 @@
-"""The results on a model card: the metrics that ``train`` and ``evaluate`` recorded for the published weights."""
+"""The results on a model card: the metrics that ``train`` and ``evaluate`` recorded for the published weights.
+
+``pack.py`` reads the result of the training run, and those of the evaluations that the publisher names. Each gets
+*caveats*: sentences that the card prints above its numbers, for every way in which the measurement was optimistic or
+differed from how the published model predicts. They are built as a dict from each sentence to whether it applies.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -104,6 +109,7 @@ def read_evaluation_result(folder: Path, file: Path, info: ModelInfo, weights_ha
 
 
 def _has_other_threshold(record: Mapping[str, Any], info: ModelInfo) -> bool:
+    """Return whether a result was measured with other alarm thresholds or lesion settings than the model has."""
     alarms = record.get("alarm_thresholds", {})
     return (
         any(alarms.get(name) != threshold for name, threshold in info.alarms.items())
@@ -151,9 +157,8 @@ def _build_result(
         f"{num_unscored} more could not be scored.": num_unscored > 0,
         **caveats,
     }
-    metrics = dict.fromkeys(
-        map(get_metric_name, record["results"]), True
-    )  # a card does not show whether higher is better
+    # Each metric maps to whether higher is better. A card does not show that, so the value is arbitrary.
+    metrics = dict.fromkeys(map(get_metric_name, record["results"]), True)
     return PublishedResult(
         dataset=record["dataset"]["name"],
         split=_SPLIT_LABELS[split],

@@ -1,4 +1,9 @@
-"""Request handling that the page and the API share: concurrency limit, cancellation and error responses."""
+"""Request handling that the page and the API share: concurrency limit, cancellation and error responses.
+
+A route takes a slot with `RequestPool.admit` before it receives the upload, and then runs its prediction with
+`RequestPool.run_cancellable`. The slots limit how many requests are uploading or waiting, whereas the queue of
+`InferenceService` lets only one of them use the model.
+"""
 
 import asyncio
 import logging
@@ -23,6 +28,7 @@ ERROR_HEADERS = {
     503: {"retry-after": "10"},
 }
 _DRAIN_TIMEOUT_S = 10
+"""How long the unread body of a refused request is received, before the error is sent anyway."""
 _STATUS_BY_ERROR = {TooLargeError: 413, BusyError: 503, StoppedError: 503, DataError: 422, ConfigError: 422}
 """The HTTP status of an error is that of the first matching type; any other error gives 500."""
 
@@ -49,7 +55,8 @@ class RequestPool:
         """Run a prediction in a thread, and cancel it if the client disconnects. A failure raises an HTTPException."""
         cancelled = threading.Event()
         job = asyncio.wrap_future(self._threads.submit(work, cancelled))
-        disconnect = asyncio.ensure_future(request.receive())  # after the body, nothing else can arrive
+        # The body has been read, so the only message that can still arrive is the client's disconnection.
+        disconnect = asyncio.ensure_future(request.receive())
         with suppress(asyncio.CancelledError):  # the server is stopping; the client gets an error below
             await asyncio.wait([job, disconnect], return_when=asyncio.FIRST_COMPLETED)
         disconnect.cancel()
@@ -78,6 +85,7 @@ async def handle_disk_error(request: Request, error: OSError) -> JSONResponse:
 
 async def make_error_response(request: Request, status: int, message: str) -> JSONResponse:
     """Return a JSON error. The request's body is drained first, since many clients read nothing until it is sent."""
+    # A stalled upload (408) would never finish, and a client that sent "Expect: 100-continue" has sent no body yet.
     if status != 408 and "expect" not in request.headers:
         with suppress(TimeoutError, ClientDisconnect, RuntimeError):  # RuntimeError: it has been read already
             async with asyncio.timeout(_DRAIN_TIMEOUT_S):

@@ -1,4 +1,8 @@
-"""Validation of uploaded clips: format and size limits are checked before any frame is decoded."""
+"""Validation of uploaded clips: format and size limits are checked before any frame is decoded.
+
+A small compressed file can expand to more memory than the server has. So `validate_clip` first checks what can be
+learnt cheaply, from the packets of a video or the header of a medical image, and only then lets medvid open the file.
+"""
 
 import gzip
 import itertools
@@ -98,7 +102,8 @@ def _check_video(file: Path, limits: Limits) -> None:
             packets = itertools.islice(
                 (packet for packet in container.demux(stream) if packet.size), 2 * limits.frames + 2
             )
-            frames = sum(1 for _ in packets) // 2  # a frame may have two fields
+            # An interlaced frame may be stored as two packets, so half their number is a lower bound on the frames.
+            frames = sum(1 for _ in packets) // 2
             limits.check(frames, stream.codec_context.height, stream.codec_context.width)
     except av.error.FFmpegError as error:
         raise DataError("The file is damaged, or is no video. Export it again from its source.") from error

@@ -1,4 +1,10 @@
-"""Start the server for a model, and clean up its temporary files when it stops."""
+"""Start the server for a model, and clean up its temporary files when it stops.
+
+The command ``serve`` calls `serve`, which puts these parts together::
+
+    Guard (token, password) --+--> the demo page (page_routes.py) --+--> InferenceService (one clip at a time)
+                              +--> the HTTP API (api/routes.py) ----+
+"""
 
 import ipaddress
 import os
@@ -44,8 +50,8 @@ def serve(
         password: what visitors must enter; empty for none.
         announcement: printed once the page is built.
         token: what the path of every request must begin with; empty for none.
-        adapt: ``clip.adapt``, for all clips.
-        frames_at_rate: replaces the limit of frames if the model has a rate.
+        adapt: the setting ``clip.adapt`` (test-time normalisation) for all clips; None leaves it unset.
+        frames_at_rate: replaces the limit of frames if the model subsamples videos to a fixed rate (``clip.rate``).
         precision: see `Predictor.load`.
 
     Raises:

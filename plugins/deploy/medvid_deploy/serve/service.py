@@ -1,4 +1,14 @@
-"""The server's inference queue: runs a model on one clip at a time, as ``predict`` does, in a temporary folder."""
+"""The server's inference queue: runs a model on one clip at a time, as ``predict`` does, in a temporary folder.
+
+The demo page and the HTTP API share one `InferenceService`. Each request runs in its own thread::
+
+    with service.acquire_model(cancelled) as folder:   # waits for its turn
+        ...                                            # puts the clip into the folder, and validates it
+        predicted = service.predict(file, prompts)
+
+A thread cannot be interrupted from outside. To cancel a request, its event ``cancelled`` is set, and a global forward
+pre-hook is installed, which raises `StoppedError` when the network enters its next layer.
+"""
 
 import os
 import tempfile
@@ -46,7 +56,7 @@ class InferenceService:
         model: made by medvid.
         folder: for its temporary files.
         limits: the largest clip.
-        adapt: ``clip.adapt``, for all clips.
+        adapt: the setting ``clip.adapt`` (test-time normalisation) for all clips; None leaves it unset.
 
     Attributes:
         prompted: the segmentation output that visitors can prompt; None if the model takes no prompts.
@@ -84,7 +94,8 @@ class InferenceService:
             except MedvidError as error:
                 if self.prompted is None:
                     raise
-                # some models find nothing until they are prompted; a damaged clip fails again here
+                # A model that takes prompts may fail until it gets one. So the clip is shown without a result, and the
+                # visitor can click on it. If the clip is damaged, rendering it raises the error again.
                 remark = Remark("finding", f"No result yet: {_remove_folder_path(folder, str(error))}")
                 predicted = Predicted(folder=folder, prediction=Prediction(case=case, outputs=(), remarks=(remark,)))
             return view.render_result(predicted, clip.prompts, self.prompted)
@@ -142,8 +153,9 @@ class InferenceService:
     @contextmanager
     def _open_scratch_folder(self) -> Iterator[Path]:
         """Yield a temporary folder, and remove its path from the messages of medvid's errors."""
-        holding = cache_frames() if find_mask_output(self.info.outputs) else nullcontext()
-        with tempfile.TemporaryDirectory(dir=self.folder) as folder, holding:
+        # With a segmentation model, the decoded frames and the written masks are cached during the request.
+        frame_cache = cache_frames() if find_mask_output(self.info.outputs) else nullcontext()
+        with tempfile.TemporaryDirectory(dir=self.folder) as folder, frame_cache:
             try:
                 yield Path(folder)
             except Exception as error:
@@ -155,8 +167,9 @@ class InferenceService:
                 release_files()
 
     def predict(self, file: Path, prompts: Sequence[Mapping[str, Any]]) -> Predicted:
-        """Return the prediction for a file in the folder of a `acquire_model`, with the notes that the command would
-        print.
+        """Return the prediction for a file, with the notes that ``medvid-run predict`` would print.
+
+        The file must lie in the folder that `acquire_model` has yielded, where the results are written too.
         """
         folder = file.parent
         videos = self.predictor.open(file, settings=self._settings, cache=folder / "cache").by_study()

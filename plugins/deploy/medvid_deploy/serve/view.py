@@ -1,4 +1,9 @@
-"""Render a prediction as HTML: the card of ``predictions.html``, beside a video that ``viewer.js`` plays."""
+"""Render a prediction as the HTML that the demo page shows after an upload.
+
+`render_result` fills the template ``result.html`` with the summary card that ``predictions.html`` also uses, the
+timelines and charts, and a video with the predictions drawn on it, which ``viewer.js`` plays. Video and images are
+embedded as data URIs, because the request's files are deleted as soon as it is answered.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

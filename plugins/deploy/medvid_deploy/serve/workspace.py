@@ -19,7 +19,8 @@ ABANDONED_S = 60.0
 def open_workspace() -> Iterator[Path]:
     """Yield a private temporary folder. Its subfolder `UPLOADS` is created only once the folder is locked.
 
-    If this process is killed, a second one removes the folder. Folders that outlived both are removed first.
+    The folder holds patients' clips, so it must not outlive the server. If this process is killed, a helper process
+    removes it. If both were killed, the next server removes it: a folder with `UPLOADS` whose lock is free is unused.
     """
     for old_uploads in Path(tempfile.gettempdir()).glob(f"{PREFIX}*/{UPLOADS}"):
         with suppress(OSError):  # another user's

@@ -1,4 +1,8 @@
-"""JSON responses of the API: the description of a model, and its predictions for a clip."""
+"""JSON responses of the API: the description of a model, and its predictions for a clip.
+
+This module copies medvid's results into the pydantic models of ``schema.py``, which document each field. The routes
+call `describe_model` and `write_response`. Masks can be large, so a response is written to a file, one mask at a time.
+"""
 
 import math
 import zipfile
@@ -80,7 +84,8 @@ def write_response(file: Path, info: ModelInfo, predicted: Predicted, mask_forma
                 archive.writestr(f"masks/{frame:05d}.png", path.read_bytes())
     elif mask_format == "rle" and output:
         with file.open("wb") as out:
-            out.write(text.removesuffix(b"null}") + b"[")  # masks are the last field
+            # The masks are the last field, so the text ends with `"masks":null}`. The list is spliced in there.
+            out.write(text.removesuffix(b"null}") + b"[")
             for index, mask in enumerate(encode_masks(predicted.masks, output.mask_classes)):
                 if index > 0:
                     out.write(b",")

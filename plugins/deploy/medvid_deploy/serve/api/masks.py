@@ -75,4 +75,5 @@ def decode_rle(rle: schema.Rle) -> Array:
     runs = unpack_runs(rle.counts) if isinstance(rle.counts, str) else rle.counts
     if min(height, width) < 1 or min(runs, default=0) < 0 or sum(runs) != height * width:
         raise ValueError("its runs do not add up to its height times its width")
+    # COCO's runs alternate between 0 and 1, beginning with 0, and go down the columns.
     return np.repeat((np.arange(len(runs)) % 2).astype(np.uint8), runs).reshape(width, height).T

@@ -1,4 +1,8 @@
-"""Read the clip and the prompts of a request.
+"""Read the clip and the prompts of a request to the HTTP API.
+
+The body is either the clip's file itself, or a multipart form with the parts ``clip`` and, optionally, ``prompts``::
+
+    [{"frame": 0, "points": [[120, 80]]}]
 
 File names may identify patients, so only the file's extension is kept, and no error message repeats a name.
 """
@@ -91,7 +95,8 @@ async def _receive_form(request: Request, upload: Path) -> tuple[str, bytes]:
 
     Starlette spools a large part to a temporary file, which is removed when the request or the process ends.
     """
-    body = _stream_body(request, terminator=b"--")  # Starlette would silently drop an unfinished part
+    # Starlette would silently drop an unfinished part. A complete form ends with "--", so that is checked.
+    body = _stream_body(request, terminator=b"--")
     try:
         form = await _FormParser(
             request.headers, body, max_files=2, max_fields=2, max_part_size=_MAX_PROMPT_BYTES
@@ -124,6 +129,7 @@ def parse_prompts(text: bytes) -> list[dict[str, Any]]:
     entries = content["prompts"] if isinstance(content, dict) and content.keys() == {"prompts"} else content
     if not isinstance(entries, list) or not all(isinstance(entry, dict) for entry in entries):
         raise HTTPException(400, 'The prompts must be a list such as [{"frame": 0, "points": [[x, y]]}].')
+    # A file of prompts may name its case. A request has only one clip, so that key is removed from each entry.
     if len({str(entry.pop("case")) for entry in entries if "case" in entry}) > 1:
         raise HTTPException(400, "The prompts name several cases. Send only those of this clip.")
     for number, entry in enumerate(entries):
