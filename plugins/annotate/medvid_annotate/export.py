@@ -1,4 +1,9 @@
-"""Export the masks in the format of an annotation tool, through the writers of ``predict --format``."""
+"""Export the masks in the format of an annotation tool, for ``annotate --format``.
+
+The writers of ``predict --format`` are reused. They expect the predictions of a model, so `export` presents the
+project's masks as such, with a minimal model description. Users may correct exported files in place, so the hash of
+each file is recorded, and an export that has changed is renamed rather than overwritten.
+"""
 
 from dataclasses import replace
 from itertools import count

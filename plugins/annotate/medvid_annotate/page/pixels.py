@@ -12,7 +12,10 @@ Pixels = NDArray[np.bool_]
 
 
 def to_runs(mask: Pixels) -> list[int]:
-    """Return the lengths of the runs of a mask [H,W] along its rows. The first is background, and may be empty."""
+    """Return the lengths of the runs of a mask [H,W] along its rows, alternating between background and foreground.
+
+    The first run is background, and may be empty: 0 0 1 1 1 0 gives [2, 3, 1], and 1 1 0 gives [0, 2, 1].
+    """
     changes = np.flatnonzero(np.diff(mask.ravel(), prepend=False))
     return [int(length) for length in np.diff([0, *changes, mask.size])]
 

@@ -26,11 +26,15 @@ _MEDIA_TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript"}
 
 
 class _View(msgspec.Struct):
+    """Which browser tab sends a request, and the index of the video that it shows."""
+
     tab: str = ""
     video: int = 0
 
 
 class _ClassChange(msgspec.Struct):
+    """A request about a class: its new name, and the revision of the project that the tab last saw."""
+
     name: str = ""
     revision: int | None = None
 

@@ -111,6 +111,7 @@ def _build_rows(predictions: Predictions, table_format: TableFormat, results: Re
     for (key, view), names in sorted(cases.items()):
         cells = predictions[names[0]]
         if len(names) > 1:
+            # Several videos have this key. Only a single number per patient can be averaged, not a decision or a view.
             if not table_format.is_per_study or len(cells) > 1:
                 advice = (
                     "Give them one study_id, and set study.pool=mean"
@@ -156,7 +157,11 @@ def _describe_coverage(rows: Rows, table_format: TableFormat, truth: Path | None
 
 
 def _build_file_list(results: ResultTable, truth: Path | None, copy_path: Path) -> Mapping[Path, Rows]:
-    """Return EchoNet-Dynamic's table with ``test`` for ``TEST``, unless it is there already or cannot be found."""
+    """Return a copy of EchoNet-Dynamic's ``FileList.csv``, by its path, with the splits in lower case.
+
+    CardioBench finds no test rows in the original, which says ``TEST``. The result is empty if the copy exists already,
+    or if the original cannot be found.
+    """
     root = results.record.get("dataset", {}).get("root")
     table = truth or (Path(root) / copy_path.name if root else None)
     reason = "CardioBench finds no test rows unless the Split of FileList.csv is in lower case"

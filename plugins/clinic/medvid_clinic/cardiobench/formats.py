@@ -1,5 +1,9 @@
 """CardioBench's data sets and tasks, and how it names their rows.
 
+CardioBench is a benchmark for echocardiography. It matches a table of predictions to its ground truth by a key column,
+whose name and spelling differ between data sets. A `TableFormat` derives that key from medvid's case id. For example,
+``A4C/x-y-z`` of EchoNet-Pediatric becomes the key ``x-y-z.avi`` and the view ``A4C``.
+
 In a manifest, keep the published names as ``case_id``, and add the view where rows have one, as in ``ES00015_A4C``.
 CardioBench's confidence intervals differ from medvid's, because it resamples rows and not patients.
 """

@@ -1,4 +1,17 @@
-"""Extract the predictions for a CardioBench task from the tables that training, evaluation or prediction wrote."""
+"""Extract the predictions for a CardioBench task from the tables that training, evaluation or prediction wrote.
+
+CardioBench is a benchmark for echocardiography that scores CSV files with fixed columns. The command reads a folder
+with `read_results`, and converts medvid's columns (``predicted/…`` for numbers, ``p/OUTPUT/CLASS`` for probabilities)
+with one of three functions:
+
+===========================  ==========================================================
+function                     CardioBench's columns
+===========================  ==========================================================
+`get_numeric_predictions`    ``TASK_pred``, in % or cm
+`get_binary_predictions`     ``task_pred`` (0 or 1) and ``prob_task``
+`get_view_predictions`       ``view_pred``, and ``prob_VIEW`` for each of five views
+===========================  ==========================================================
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -86,6 +99,7 @@ def _find_task_column(results: ResultTable, task: str) -> str:
     candidates = results.list_columns("p" if task in FINDINGS else "predicted")
     matches = []
     for column in candidates:
+        # In "p/asd/yes", the output is named after the finding. In "p/label/asd", the class is.
         *_, parent, last = column.split("/")
         name = parent if last.lower() in _POSITIVE_CLASS_NAMES else split_unit(last)[0]
         if find_term(name) == find_term(task):
@@ -166,6 +180,7 @@ def _find_calibrated_threshold(results: ResultTable, columns: Sequence[str]) -> 
     calibrations = () if results.unpooled else model.get("calibration", ())
     for fit in calibrations:
         for label, threshold in _get_thresholds(results.record, fit).items():
+            # A threshold applies only to its own column, and only if the videos are pooled as they were for the fit.
             if [f"p/{fit['output']}/{label}"] == list(columns) and fit["answers"] == describe_prediction_unit(
                 model["pooling"]
             ):
@@ -187,6 +202,7 @@ def _get_thresholds(record: Mapping[str, Any], fit: Mapping[str, Any]) -> dict[s
     output_mapping = record.get("mapping", {}).get("outputs", {}).get(fit["output"])
     if output_mapping is None:
         return thresholds
+    # A mapped class keeps a threshold only if it corresponds to exactly one class of the model.
     return {
         name: thresholds[label]
         for name, sides in output_mapping["classes"].items()

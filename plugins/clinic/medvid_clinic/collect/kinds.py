@@ -1,4 +1,8 @@
-"""Classify a DICOM file by its header. Colour Doppler is also detected in the pixels, since headers may omit it."""
+"""Classify a DICOM file, so that ``data collect`` keeps only B-mode (greyscale) ultrasound videos by default.
+
+`classify_dicom` reads the header, and returns a kind such as ``cine``, ``colour``, ``still`` or ``report``. Headers may
+omit colour Doppler, so `measure_flow_fraction` also looks for it in the pixels.
+"""
 
 import itertools
 import math
@@ -18,6 +22,7 @@ if TYPE_CHECKING:
 _STORAGE_UID_PREFIX = "1.2.840.10008.5.1.4.1.1."
 _ULTRASOUND_UID_SUFFIXES = ("3.1", "6.1", "3", "6")  # the last two are retired
 _KINDS_BY_UID_SUFFIX = {
+    # The end of a SOP class UID → the kind of file, and the reason to exclude it.
     "6.2": ("3d", "a volume"),
     "7": ("capture", "a secondary capture, which may show names"),
     "88": ("report", "a structured report"),
@@ -60,8 +65,10 @@ def _classify_ultrasound(dataset: Dataset, frames: int) -> tuple[str, str]:
         return _KINDS_BY_MODE[imaging_mode], imaging_mode
     regions = list(dataset.get("SequenceOfUltrasoundRegions") or ())
     image_type = dataset.get("ImageType") or ""
+    # The values of ImageType, padded so that the third one always exists.
     values = [*([image_type] if isinstance(image_type, str) else image_type), "", "", ""]
     has_flow_region = any(region.get("RegionDataType") == _FLOW for region in regions)
+    # Each rule is (whether it applies, kind, reason). The first one that applies decides.
     rules = (
         (frames < 2, "still", "one frame"),
         (values[2] == "INVALID", "invalid", "the machine marked it as invalid"),
@@ -72,7 +79,7 @@ def _classify_ultrasound(dataset: Dataset, frames: int) -> tuple[str, str]:
 
 
 def _has_side_by_side_regions(regions: list[Dataset]) -> bool:
-    """Whether one region of tissue ends before another begins."""
+    """Return whether one region of tissue ends horizontally before another begins, as in a split screen."""
     spans = [
         parse_numbers([region.get("RegionLocationMinX0"), region.get("RegionLocationMaxX1")])
         for region in regions
@@ -98,9 +105,11 @@ def measure_flow_fraction(images: Array) -> float:
     if sector is None:
         sector = np.ones(grey.shape[1:], bool)
     chroma = rgb - grey
+    # Machines may show B-mode in a tinted palette, such as sepia. Its tint is the median chroma per unit of brightness.
     lit = sector & (brightness > _CHROMA_THRESHOLD)
     tint = np.median(chroma[:, lit] / brightness[lit], axis=1) if lit.any() else np.zeros(3)
-    # a palette keeps its hue, but its saturation varies with brightness: allow up to twice the usual one
+    # Project each pixel's chroma onto the tint. A palette keeps its hue, but its saturation varies with brightness, so
+    # up to twice the usual amount is removed. What remains is real colour.
     amount = np.clip(np.tensordot(tint, chroma, 1) / max(float(tint @ tint), 1e-9), 0, 2 * brightness)
     coloured = np.ptp(chroma - np.multiply.outer(tint, amount), axis=0) > _CHROMA_THRESHOLD
     coloured &= sector & (np.ptp(rgb, axis=1).max(0) > _MOTION_THRESHOLD)

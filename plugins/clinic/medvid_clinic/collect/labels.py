@@ -1,7 +1,20 @@
 """Read the user's table of labels, and join it to the files of an export. Errors name rows and columns, never an id.
 
-Spreadsheets strip leading zeros. An id without them still matches, provided that it fits only one patient and no
-other id has kept its zeros. If the table has the column ``split``, cines without a value in it are excluded.
+An *export* is a folder of DICOM files from a hospital's archive. For ``data collect --labels``, `read_labels` reads the
+table, and `join_labels` finds the row or rows of each file. They are matched by a *join key*: the values of one or more
+columns, such as the accession number, or the patient and the date. Ids and dates are compared as keyed hashes.
+
+Spreadsheets strip leading zeros, so every key also has a *loose* form, which ignores case and leading zeros:
+
+=========  ===============  ========================================================================
+table      export           result
+=========  ===============  ========================================================================
+0123       0123             joined
+123        0123             joined with a note, unless other rows show that the table keeps zeros
+123        0123 and 00123   an error, since the row fits two patients (with the same exception)
+=========  ===============  ========================================================================
+
+If the table has the column ``split``, cines without a value in it are excluded.
 """
 
 import contextlib
@@ -59,7 +72,9 @@ _DEFAULT_LABEL_COLUMNS = ("label", "anomaly", "split", "view", "stratum")
 _RESERVED_COLUMNS = ("file", "cine", "case_id", "group_id", "study_id", "visit_time")
 
 Key = tuple[str, ...]
+"""A join key: one value for each kind in `LabelTable.on`, in that order."""
 Cells = dict[str, str]
+"""The cells of one row, by the name of their column in the manifest."""
 
 
 @dataclass(frozen=True)
@@ -101,6 +116,7 @@ def read_labels(table: Path, on: Sequence[str] = (), columns: Sequence[str] = ()
         ConfigError: an argument is invalid.
     """
     explicit_columns = [argument.partition("=")[2] for argument in on if "=" in argument]
+    # The table is opened twice: first for its header, from which the columns are chosen, and then for their cells.
     header = open_table(
         table,
         (),
@@ -158,6 +174,7 @@ def _find_column(header: Sequence[str], names: Sequence[str]) -> str:
 def _find_join_columns(header: Sequence[str], on: Sequence[str]) -> dict[str, str]:
     """Return the columns to join on, by kind of key; empty if the header lacks one of them."""
     if not on:
+        # By default, use the most specific kind. A date identifies no study by itself, but narrows down a patient.
         available = [kind for kind, names in _JOIN_COLUMN_NAMES.items() if _find_column(header, names)]
         on = [kind for kind in available if kind != "date"][:1]
         if on == ["patient"] and "date" in available:
@@ -250,6 +267,7 @@ def join_labels(labels: LabelTable, files: Sequence[ExportFile]) -> tuple[dict[s
     def get_unit(file: ExportFile) -> str:
         return (file.copy_of or file.name) if "file" in labels.on else file.study
 
+    # First match the keys of the files with those of the rows, then collect and merge the rows of each unit.
     file_keys = [(file, *_build_file_keys(file, labels)) for file in files]
     row_keys, notes = _match_keys(labels, {key: (loose, file.group) for file, key, loose in file_keys if all(key)})
     for file, key, _ in file_keys:
@@ -300,6 +318,7 @@ def _match_keys(labels: LabelTable, export: Mapping[Key, tuple[Key, str]]) -> tu
     keys_by_loose_key: dict[Key, list[Key]] = defaultdict(list)
     for key, (loose, _) in export.items():
         keys_by_loose_key[loose].append(key)
+    # If the table has kept leading zeros and some of its keys match exactly, a near match is probably another patient.
     has_exact_ids = labels.has_leading_zeros and any(key in export for key in labels.rows)
     row_keys: dict[Key, list[Key]] = defaultdict(list)
     joined_rows = []
@@ -307,6 +326,7 @@ def _match_keys(labels: LabelTable, export: Mapping[Key, tuple[Key, str]]) -> tu
     for key, rows in labels.rows.items():
         candidates = keys_by_loose_key.get(labels.loose_keys.get(key, key), [])
         patients = {export[candidate][1] for candidate in candidates}
+        # Ids that differ only in their zeros are no problem if each of them has a row of its own.
         if len(patients) > 1 and not has_exact_ids and not all(candidate in labels.rows for candidate in candidates):
             raise DataError(
                 f"{labels.table}, row {rows[0][0]} fits {len(patients)} patients whose ids differ only in case or "

@@ -1,4 +1,13 @@
-"""Summarise one file of an export as a `Record`, which holds no name, id, path or date and can therefore be cached."""
+"""Summarise one file of an export as a `Record`, which holds no name, id, path or date and can therefore be cached.
+
+An *export* is a folder of DICOM files from a hospital's archive, in which ``data collect`` looks for usable *cines*
+(videos). ``scan.py`` calls `read_record` for each file. It classifies the file by its header, and checks a few frames
+of a cine for a frozen image or colour Doppler. The reasons to exclude the file are stored in ``against``::
+
+    {}                                              a usable cine
+    {"colour": "colour Doppler, by its pixels"}     used only with --include colour
+    {"": "not a DICOM file"}                        never used
+"""
 
 import datetime
 import hashlib
@@ -129,9 +138,11 @@ def mark_damaged(record: Record, error: DataError) -> Record:
 
 
 def _read_header_record(dataset: Dataset, path: Path) -> Record:
+    # A single image has rows but no NumberOfFrames, and counts as one frame. A file without an image has none.
     frames = int(dataset.get("NumberOfFrames") or "Rows" in dataset)
     kind, reason = kinds.classify_dicom(dataset, frames)
     has_positions = kind in ("other modality", "still", "cine") and _has_frame_positions(dataset, path, frames)
+    # The value of --include that can admit the file; empty if none can, as for a single frame.
     option = {"colour": "colour", "other modality": "other"}.get(kind, "") if frames > 1 else ""
     exclusions = {option: reason} if reason else {}
     stage, is_rest = read_stage(dataset)
@@ -153,6 +164,7 @@ def _read_header_record(dataset: Dataset, path: Path) -> Record:
         instance=pseudonym("file", header.read_text(dataset, "SOPInstanceUID")),
         stage=pseudonym("stage", stage),
         ids={name: hash_join_key(text) for name, text in ids.items() if text},
+        # The secret offset hides the date, but keeps the intervals between studies.
         day=date.toordinal() + int(pseudonym("date", "origin")[:6], 16) if date else None,
         series=max(parse_numbers(dataset.get("SeriesNumber")), default=0),
         frames=frames,
@@ -165,6 +177,7 @@ def _read_header_record(dataset: Dataset, path: Path) -> Record:
 
 
 def _has_frame_positions(dataset: Dataset, path: Path, frames: int) -> bool:
+    """Return whether the header gives the position or the cardiac phase of the file's frames."""
     if frames != 1:
         return frames > 1 and dicom_frames.has_frame_layout(dataset)
     (frame,) = dicom_frames.read_frames_metadata(dataset, str(path), 1)
@@ -172,6 +185,7 @@ def _has_frame_positions(dataset: Dataset, path: Path, frames: int) -> bool:
 
 
 def _hash_pixels(path: Path, dataset: Dataset) -> str:
+    """Return a hash of the image size and the stored pixel data, which are not decoded. It reveals duplicates."""
     from pydicom import dcmread
 
     digest = hashlib.sha256(f"{dataset.Rows} {dataset.Columns} ".encode())

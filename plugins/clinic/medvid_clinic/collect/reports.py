@@ -1,5 +1,9 @@
 """Measurements in the structured reports of ultrasound machines and workstations (PS3.16, TID 5200 and 5300).
 
+A DICOM structured report is a tree of *content items*. A numeric item is a measurement, such as an ejection fraction,
+and coded items beside or above it (*modifiers*) give its method, view or stress stage. ``data collect`` reads them with
+`extract_measurements`, and `build_measurement_columns` chooses one value per study and quantity as a training label.
+
 Biplane values are preferred, then those from 3D. Values that were measured under stress or by an algorithm are
 excluded, and estimates from a single diameter get separate columns.
 """
@@ -69,7 +73,8 @@ def extract_measurements(item: Dataset, inherited: Mapping[str, Dataset]) -> Ite
         quantity, method = quantity_and_method
         for measured in item.get("MeasuredValueSequence") or ():
             factor = _UNIT_FACTORS[quantity.unit].get(read_code(measured, "MeasurementUnitsCodeSequence").lower(), 0.0)
-            # machines also name a formula for the diameters that go into it
+            # Machines also attach the name of a volume formula to the diameters that go into it. That is not how the
+            # diameter was measured, so the method modifier of a length is ignored.
             method = method or ("" if quantity.unit == "cm" else _find_method(context))
             for value in parse_numbers(measured.get("NumericValue")):
                 unusable = (
@@ -80,6 +85,7 @@ def extract_measurements(item: Dataset, inherited: Mapping[str, Dataset]) -> Ite
 
 def _find_method(context: Mapping[str, Dataset]) -> str:
     code = read_code(context[_METHOD], _VALUE) if _METHOD in context else ""
+    # This code means the method of discs in a single plane. Only the view tells which plane it was.
     if code == METHOD_CODES["a4c"]:
         view = read_view(context[_VIEW], _VALUE) if _VIEW in context else ""
         return view if view in ("a4c", "a2c") else "single_plane"

@@ -1,4 +1,9 @@
-"""Walk a folder and read its files once: records are cached by path, size and modification time."""
+"""Walk a folder of DICOM files, and summarise each file as a `Record`, with a cache for later runs.
+
+A hospital's export may take long to read. So `scan` appends each record to a JSON Lines file in the user's cache
+folder, under a pseudonym of the file's path, size and modification time. A later or interrupted run reads only the
+files that are new or have changed. ``data collect`` and the reader of MIMIC-IV-ECHO use it.
+"""
 
 import dataclasses
 import itertools
@@ -74,7 +79,8 @@ def scan(root: Path, names: Sequence[str], progress: Progress, workers: int = 1)
             records = pool.map(read_record, paths, chunksize=16)
         for name, record in zip(progress.track(list(uncached_keys), "reading"), records, strict=True):
             records_by_name[name] = record
-            if cache and record.kind != "damaged":  # a new decoder or permission may make it readable
+            # A damaged file is not cached, since a new decoder or permission may make it readable.
+            if cache and record.kind != "damaged":
                 # The line break comes first, to terminate any partial line that a killed process left.
                 cache.write("\n" + json.dumps([uncached_keys[name], dataclasses.asdict(record)]))
     return {name: records_by_name[name] for name in names}

@@ -1,4 +1,10 @@
-"""Assemble cines that do not correspond to one file, such as the slices of cardiac MR, as other commands do."""
+"""Assemble cines (videos) that do not correspond to one DICOM file, such as the slices of cardiac MR.
+
+An ultrasound cine is one file. Cardiac MR is usually stored as one file per frame, or as one file with the frames of
+several slices. ``data collect`` calls `find_slices` to regroup such frames by their position in the patient, with the
+same functions that other commands use. Each `Slice` then replaces the entries of its files, and is one row of the
+manifest. Files that belong to no cine also become a `Slice`, whose record gives the reason to exclude them.
+"""
 
 import hashlib
 from collections.abc import Mapping
@@ -72,6 +78,7 @@ def _group_folders(study_by_path: Mapping[Path, str]) -> list[list[Path]]:
 def _find_slices_in_folders(
     folders: list[Path], names: Mapping[Path, str], records: Mapping[str, Record]
 ) -> list[Slice]:
+    """Return the slices in a batch of folders. ``names`` maps each candidate file to its path relative to the root."""
     files: list[Path] = []
     clips: list[Media] = []
     for folder in folders:
@@ -81,6 +88,7 @@ def _find_slices_in_folders(
     clips = join_folders(clips)
     candidates = [_make_slice(media, names, records) for media in clips]
     slices = [candidate for candidate in candidates if candidate]
+    # A candidate file that ended up in no clip repeats a frame of another file.
     used = {path for media in clips for path in media.paths}
     copies = (names[path] for path in files if path in names and path not in used)
     exclusions = {"": "a copy of another frame"}
@@ -97,6 +105,8 @@ def _make_slice(media: Media, names: Mapping[Path, str], records: Mapping[str, R
     if media.fault:
         return Slice(files, "", replace(record, kind="no cine", against={"": media.fault}, pixels=""))
     if media.reader == series.READER:
+        # "frame-3" is the slice that begins with the third frame of the first file. "-up-1" is added if its files are
+        # spread over the folders below the parent of that file's folder.
         first_frame = media.stored[0] if media.stored else 0
         cine = f"frame-{first_frame + 1}"
         levels_up = len(first_path.parent.parts) - len(media.origin.parts)
@@ -111,6 +121,7 @@ def _make_slice(media: Media, names: Mapping[Path, str], records: Mapping[str, R
 @dicom.omit_sizes_from_errors()
 def _build_slice_record(media: Media, first_record: Record) -> Record:
     """Return the record of a cine, given that of the file of its first frame."""
+    # The reasons that the single file could not be used or was too short do not apply to the whole slice.
     exclusions = {option: reason for option, reason in first_record.against.items() if option not in ("", "short")}
     if first_record.kind == "other modality":
         exclusions = {"other": NOT_ULTRASOUND, **exclusions}

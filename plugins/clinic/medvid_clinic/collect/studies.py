@@ -1,9 +1,17 @@
 """Decisions that need all files of an export: detect duplicates, and group files into studies and patients.
 
-Two ids count as one patient if they share a study or a recording, or the PatientID and the birth date. If a
-StudyInstanceUID is missing, or more than three patients share it, the cines of one patient on one day form a study.
-Each step of a stress protocol is a study, with the labels of the original one. Its measurements come only from a table
-that names its files.
+An *export* is a folder of DICOM files from a hospital's archive, and a *cine* is a DICOM video. ``data collect`` first
+summarises each file by itself as a `Record`. `select_files` then takes four steps:
+
+1. Exclude the files whose record has a reason against them that ``--include`` does not override.
+2. Assign studies. If a StudyInstanceUID is missing, or more than three patients share it, the cines of one patient on
+   one day form a study.
+3. Exclude duplicates, which have the same SOPInstanceUID or the same pixels as another file.
+4. Assign patients. Two ids count as one patient if they share a study or a recording, or the PatientID and the birth
+   date.
+
+In the manifest (``tables.py``), each stage of a stress protocol then becomes a study of its own, with the labels of the
+original one. Its measurements come only from a table that names its files.
 """
 
 from collections import Counter, defaultdict
@@ -69,6 +77,7 @@ def select_files(
     for file in files:
         exclusions = ((option, reason) for option, reason in file.record.against.items() if option not in include)
         file.option, file.reason = next(exclusions, ("", ""))
+        # A single frame of another modality is no cine, but --include other may join it with others into a slice.
         if file.record.placed and file.record.kind == "other modality" and "other" not in include:
             file.option = "other"
     _assign_studies(files)
@@ -106,6 +115,7 @@ def _mark_copies(files: Sequence[ExportFile], dicomdir_paths: Collection[str]) -
             file.name,
         )
 
+    # The files are visited from the best-ranked down, so the first one with a UID or with some pixels is the one kept.
     first_by_instance: dict[tuple[str, str], ExportFile] = {}
     first_by_pixels: dict[str, ExportFile] = {}
     for file in sorted((file for file in files if file.record.pixels or file.record.measured), key=rank):
@@ -135,6 +145,7 @@ def _join_patients(files: Sequence[ExportFile]) -> None:
             name = parent
         return name
 
+    # Link each study to its patient ids and to the hashes of its pixels. Studies that share any of these are merged.
     for file in files:
         for shared in filter(None, (file.record.patient, file.record.person, file.record.pixels)):
             parents[find_root(file.study)] = find_root(shared)
@@ -157,6 +168,7 @@ def list_identity_warnings(files: Sequence[ExportFile]) -> list[str]:
     """Return one-line warnings about uncertain patients and studies."""
     used = [file for file in files if not file.reason]
     study_of = {file.name: file.study for file in files}
+    # Each check is (the affected items, the noun by which they are counted, the rest of the warning).
     checks = (
         (
             [file for file in files if file.record.is_mr and file.option == "other"],

@@ -1,4 +1,8 @@
-"""The summary that ``data collect`` prints: counts, label coverage, and suggested next commands."""
+"""The summary that ``data collect`` prints: counts, label coverage, and suggested next commands.
+
+The functions yield console lines, each beginning with a keyword such as ``used``, ``labels`` or ``next``. In them,
+``rows`` are those of the manifest, one per cine (video), and ``columns`` are the labels from the user's table.
+"""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -49,6 +53,7 @@ def describe_label_coverage(rows: Sequence[Cells], columns: Sequence[str]) -> It
     total = len({row["study_id"] for row in rows})
     quantities = {quantity.name: quantity for quantity in QUANTITIES}
     names = dict.fromkeys([*columns, *(name for row in rows for name in row)])
+    # Visit the user's labels, and the columns from structured reports: measurements, and their "..._method".
     for name in (name for name in names if name in columns or name.startswith(tuple(quantities))):
         values = list({row["study_id"]: row[name] for row in rows if row.get(name)}.values())
         if name in columns or not name.endswith("_method"):
@@ -56,7 +61,8 @@ def describe_label_coverage(rows: Sequence[Cells], columns: Sequence[str]) -> It
             yield f"labels   {name}: {len(values)} of {total} studies, from {source}"
         elif len(methods := Counter(values)) > 1:
             yield f"note     {name} varies: {', '.join(f'{count} {method}' for method, count in methods.most_common())}"
-        if name == "label":  # the rarest first: misspellings are rare
+        # Classes are listed with the rarest first, so that a misspelt one is seen even if the list is cut off.
+        if name == "label":
             classes = Counter(row[name] for row in rows if row.get(name)).most_common()[::-1]
             yield "classes  " + join_truncated([f"{label} ({counted(count, 'cine')})" for label, count in classes], 12)
         if values and (quantity := quantities.get(name)):
@@ -93,6 +99,7 @@ def suggest_next_steps(root: Path, out: Path, rows: Sequence[Cells], columns: Se
 
 
 def _is_target(name: str, rows: Sequence[Cells]) -> bool:
+    """Return whether a model could be trained on a column: it holds classes or numbers."""
     values = [row[name] for row in rows if row.get(name)]
     if name in _CLASS_COLUMNS:
         return bool(values)

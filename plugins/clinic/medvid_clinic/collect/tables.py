@@ -1,4 +1,9 @@
-"""The two tables that ``data collect`` writes: the manifest and ``files.csv``. No other output contains paths."""
+"""The two tables that ``data collect`` writes for a folder of DICOM files. No other output contains paths.
+
+- The manifest has a row for each usable cine (video), with pseudonyms of its patient and study, its labels from the
+  user's table, and the measurements from the study's structured reports. Training reads it as a data set.
+- ``files.csv`` has a row for every file, and says whether it is used, and why.
+"""
 
 import os
 import re
@@ -23,6 +28,7 @@ def exclude_unusable_names(root: Path, records: Mapping[str, Record]) -> None:
     for name, record in records.items():
         if not record.pixels and not record.placed:
             continue
+        # Surrogate code points (D800 to DFFF) are how Python represents the bytes of a name that is not valid UTF-8.
         has_misleading_suffix = Path(name).suffix[1:2].isalpha() and clip_reader(root / name) != "dicom"
         if has_misleading_suffix or re.search(r"[\ud800-\udfff]|\s$", name):
             reason = "rename it: its path is not UTF-8, or ends in a space or like another format"
@@ -89,7 +95,8 @@ def build_manifest_rows(
         row |= {"study_id": make_study_id(file), "visit_time": days.get(file.study, ""), "view": file.record.view}
         row |= {"kind": file.record.kind, "stage": "rest", **file.record.metadata}
         cells = label_cells.get(file.name, {})
-        if "stress" in file.record.against:  # a study's measurements are those at rest
+        # A study's measurements were taken at rest, so a stress cine gets them only from a row that names its file.
+        if "stress" in file.record.against:
             is_joined_on_file = labels is not None and "file" in labels.on
             row["stage"] = "stress"
             cells = {name: cell for name, cell in cells.items() if is_joined_on_file or not find_quantity(name)}

@@ -67,6 +67,7 @@ def index(root: Path | None, config: PediatricConfig) -> Index:
         raise DataError(f"{root / missing[0] / 'FileList.csv'} does not exist. {advice}.")
     listing = Listing(root, LAYOUT, left_out={f"{view}/*": "" for view in available_views if view not in config.views})
     listed_cases = [case for view in available_views for case in _read_file_list(root / view, config, listing.notes)]
+    # SPLITS is ordered train, val, test, so a child in several splits ends up with the last of them.
     split_by_patient = {case.group_id: split for split in SPLITS for case in listed_cases if case.split == split}
     selected_cases = {case.case_id: case for case in listed_cases if case.view in config.views}
     listing.unwanted = {

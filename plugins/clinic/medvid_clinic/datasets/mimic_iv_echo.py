@@ -1,5 +1,11 @@
 """MIMIC-IV-ECHO 1.0: the B-mode cines of each study, labelled by its report.
 
+`index` joins three tables of the data set, and then checks the DICOM files as ``data collect`` does::
+
+    RECORDS        subject_id, study_id, dicom_filepath               a row per file
+    STUDIES        study_id, measurement_id                           links a study to its report
+    MEASUREMENTS   measurement_id, test_type, measurement, result     a row per field of a report
+
 Reports are joined by ``measurement_id`` alone: the report nearest in date may be of another examination. Cases keep the
 data set's own ids, so that results can be joined with the rest of MIMIC-IV.
 
@@ -148,6 +154,7 @@ def _read_reports(root: Path, config: MimicConfig, required_fields: Collection[s
         report_id: {} for report_id in report_id_by_study.values() if report_id not in UNKNOWN
     }
     test_type_by_report = {}
+    # The fields that may be requested. The empty name is included since `dataset.label` is empty when it is not used.
     fields = {"", *FIELDS}
     columns = ("measurement_id", "test_type", "measurement", "result")
     for report_id, test_type, field, result in iterate_rows(root, MEASUREMENTS, *columns):
@@ -268,8 +275,7 @@ def _index_cines(root: Path, config: MimicConfig, studies: Collection[str] | Non
     note = f"files left out: {_format_counts(exclusion_counts)}"
     if not cases and not skipped:
         raise DataError(f"No usable cine in {root}; {note}. Download more of files/.")
-    excluded = dict.fromkeys(all_files, "their studies have no label") | dict.fromkeys(
-        selected_files, ""
-    )  # see the note
+    # Why each file is not used. The selected files get no reason here, since the note above counts theirs.
+    excluded = dict.fromkeys(all_files, "their studies have no label") | dict.fromkeys(selected_files, "")
     cine_index = make_index(cases, (), skipped, root, LAYOUT, left_out=excluded)
     return replace(cine_index, notes=(*notes, Remark("note", note)) if exclusion_counts else tuple(notes))

@@ -1,4 +1,9 @@
-"""Shared code of the surgical data sets: videos are subsampled to one frame a second, and split by video number."""
+"""Shared code of the surgical data sets: videos are subsampled to one frame a second, and split by video number.
+
+A recording of an operation is long, so these data sets are used at one frame a second: frame k of a case is the video's
+frame nearest to second k. The reader of a data set opens each video with `open_video`, adds its per-frame labels with
+`attach_labels`, and builds its index with `index_operations`.
+"""
 
 import math
 import re
@@ -78,7 +83,8 @@ def subsample_to_one_fps(path: Path) -> Case:
         raise DataError(f"{path} states no frame rate of at least 1 a second. Use the published video.")
     nearest = (round(second * info.fps) for second in range(math.ceil(info.frames / info.fps)))
     frames = tuple(frame for frame in nearest if frame < info.frames)
-    if info.times_s:  # variable frame rate
+    # With a variable frame rate, the nearest frame is found among the midpoints between consecutive frame times.
+    if info.times_s:
         times = np.asarray(info.times_s) - info.times_s[0]
         frames = tuple(np.searchsorted((times[1:] + times[:-1]) / 2, np.arange(int(times[-1]) + 1)).tolist())
     source = Source(reader=f"{__name__}:read_seconds", paths=(str(path),), options=frames if info.times_s else info.fps)

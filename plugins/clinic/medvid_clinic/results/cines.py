@@ -1,4 +1,9 @@
-"""The original DICOM headers of a cine. They identify the patient, and must never reach a message or a file name."""
+"""The original DICOM headers of a cine (a video), from which its DICOM results take their patient and study.
+
+`read_cine` reads the headers of a predicted video again, and `Cine` answers what the writers need to know: its source
+files and frames, view, stress stage and pixel size. The headers identify the patient, and must never reach a message or
+a file name.
+"""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -132,7 +137,9 @@ def read_cine(video: Case) -> Cine:
     files = {}
     for path in dict.fromkeys(source.paths):
         with dicom.open_elements(path, _ELEMENTS_TO_READ) as header:
-            list(header.iterall())  # parsed here, where pydicom's errors and warnings cannot quote a name
+            # pydicom parses lazily. Parsing everything inside this context keeps its errors and warnings, which may
+            # quote a patient's name, from reaching the user.
+            list(header.iterall())
             _repair_header(header)
         if missing := [keyword for keyword in _UIDS if not header.get(keyword)]:
             raise DataError(

@@ -1,4 +1,7 @@
-"""The findings of one case for the structured report.
+"""The findings of one case: the part of its prediction that goes into the study's DICOM structured report.
+
+``writer.py`` calls `extract_findings` after each prediction, and ``report.py`` builds the report from the results.
+Numbers and classes of the whole video become structured values. Any other output becomes a comment in words.
 
 They identify nobody, and are stored in the case's folder until all cases of the study have been predicted.
 """
@@ -123,6 +126,7 @@ def _decide_classes(output: OutputSpec, values: Floats, decisions: Sequence[Deci
     task = task_of(output)
     labels = task.labels(output)
     default_decision = np.atleast_1d(task.decide(values)).tolist()
+    # By label: whether it passes its threshold. The list is reversed so that a label's first threshold wins.
     positive = {decision.label: decision.positive for decision in reversed(decisions)}
     if not positive:
         return [int(value) for value in default_decision]
@@ -131,6 +135,7 @@ def _decide_classes(output: OutputSpec, values: Floats, decisions: Sequence[Deci
     if labels != output.classes:  # an ordinal output: each label means "above this grade"
         above = [n for n, label in enumerate(labels, 1) if positive.get(label, n <= default_decision[0])]
         return [max(above, default=0)]
+    # With two classes, a threshold for one of them also decides the other.
     if len(labels) == 2:
         chosen = [n for n, label in enumerate(labels) if positive.get(label, not positive.get(labels[1 - n]))]
         if len(chosen) == 1:
@@ -142,10 +147,11 @@ def _list_used_cines(predicted: Predicted, cines: Sequence[Cine]) -> list[int]:
     """Return the indices of the cines that could be prepared and read."""
     if not predicted.scored or not predicted.scored.clips:
         return list(range(len(cines)))
-    clip_outputs = next(iter(predicted.scored.weights.values()))
+    # In a pooled study, the pooling weights of a cine that could not be read are NaN. The first output's are checked.
+    pooling_weights = next(iter(predicted.scored.weights.values()))
     readable_ids = {
         clip.case_id
-        for clip, clip_output in zip(predicted.case.clips, clip_outputs, strict=True)
-        if not np.isnan(clip_output).all()
+        for clip, clip_weights in zip(predicted.case.clips, pooling_weights, strict=True)
+        if not np.isnan(clip_weights).all()
     }
     return [index for index, cine in enumerate(cines) if not readable_ids or cine.case.case_id in readable_ids]

@@ -25,6 +25,7 @@ PRIVATE_SCHEME = "99MEDVID"
 """The private coding scheme of names that have no standard code."""
 
 _SERIES = {"segmentation": ("SEG", 901), "report": ("SR", 902), "overlay": ("OT", 903)}
+"""Kind of result → its Modality and its SeriesNumber."""
 
 
 @dataclass(frozen=True)
@@ -142,7 +143,8 @@ def save_dicom(dataset: Dataset, path: Path) -> None:
         )
         dataset.CodingSchemeIdentificationSequence = [scheme]
     path.parent.mkdir(parents=True, exist_ok=True)
-    content = io.BytesIO()  # pydicom would turn an error of the disk into one without a code
+    # The file is encoded in memory first. If pydicom wrote it, a disk error would lose its error code.
+    content = io.BytesIO()
     dataset.save_as(content, enforce_file_format=True)
     with atomic_write(path, private=True) as temporary:
         temporary.write_bytes(content.getbuffer())

@@ -1,4 +1,8 @@
-"""The cine with the prediction overlaid: a multi-frame true colour secondary capture (PS3.3 A.8.5) of JPEG frames."""
+"""Write a cine (video) with its prediction drawn on it, for viewers that cannot show a DICOM Segmentation or report.
+
+``writer.py`` calls `build_overlay`. Each frame has the captions at the top, then a legend of the classes, and then the
+image with its masks and points. The object is a multi-frame true colour secondary capture (PS3.3 A.8.5) of JPEG frames.
+"""
 
 import io
 from collections.abc import Iterator
@@ -95,6 +99,7 @@ def _render_frames(cine: Cine, video: Case, predicted: Predicted) -> Iterator[Im
     masks = find_mask_output(predicted.outputs)
     other_outputs = list_non_mask_outputs(predicted.outputs)
     pixel_size = cine.pixel_size if is_dicom(video) else (1, video.shown_aspect)
+    # Points are drawn at `size`. The image is then stretched along one axis to `display_size`, for square pixels.
     size = compute_display_size(*image_size(video.streams["video"]), _MIN_SIDE)
     display_size = round(size[0] * pixel_size[0] / min(pixel_size)), round(size[1] * pixel_size[1] / min(pixel_size))
     caption_lines = [

@@ -1,4 +1,10 @@
-"""The findings of a study as an Enhanced SR (PS3.16, TID 1500), with a measurement group (TID 1501) per prediction.
+"""Write the predictions for a study as a DICOM structured report (Enhanced SR; PS3.16, TID 1500).
+
+``writer.py`` calls `build_report` with the findings of each case. The report has these measurement groups (TID 1501)::
+
+    Prediction          one per case: predicted numbers, classes and probabilities
+    Measured in masks   one per measured cine (video): ejection fraction and volumes of the left ventricle
+    Measured in masks   one per pair of apical views: the same by the biplane method
 
 A standard code is used only if everything that it implies is known. Anything else gets a private code for its name.
 
@@ -43,7 +49,17 @@ _NO_UNIT = Code("1", "UCUM", "no units")
 
 @dataclass
 class _MeasurementGroup:
-    """The contents of a measurement group, collected before it is converted to SR content items."""
+    """The contents of a measurement group, collected before it is converted to SR content items.
+
+    Attributes:
+        title: its name in the report.
+        cines: the videos that its results come from.
+        algorithm: the model, which each measurement names.
+        comments: warnings and other text.
+        numbers: the numeric results.
+        classes: the categorical results.
+        sites: the anatomical structures that its standard measurements belong to.
+    """
 
     title: str
     cines: Sequence[Cine]
@@ -54,10 +70,12 @@ class _MeasurementGroup:
     sites: set[str] = field(default_factory=set)
 
     def add(self, name: Code, value: float, unit: Code, method: Code | None = None) -> None:
+        """Add a number, rounded to four significant digits."""
         rounded = float(f"{value:.4g}")
         self.numbers.append(sr.Measurement(name, rounded, unit, method=method, algorithm_id=self.algorithm))
 
     def add_coded(self, quantity: Quantity, value: float, method: str = "") -> None:
+        """Add a known quantity with its standard LOINC code, which depends on the method of measurement."""
         method_code = _load_coding_scheme("DCM")[METHOD_CODES[method]] if method else None
         self.add(
             _load_coding_scheme("LN")[quantity.codes[method]],
@@ -92,6 +110,7 @@ def build_report(
         procedure_reported=codes.SCT.Echocardiography if is_echocardiography else codes.SCT.ImagingProcedure,
         imaging_measurements=[_build_group_content(group, number, model) for number, group in enumerate(groups, 1)],
     )
+    # The cines of one study may have several patient ids. Patient and study are copied from one with the commonest.
     ids = Counter(str(cine.header.get("PatientID")) for cine in cines)
     patient_source = max(cines, key=lambda cine: ids[str(cine.header.get("PatientID"))])
     dataset = create_result_object("report", uid.EnhancedSRStorage, patient_source.header, model)
@@ -219,6 +238,7 @@ def _iterate_view_sets(entries: Sequence[CaseFindings]) -> Iterator[list[CaseFin
             stages.setdefault(cines[0].stage, []).append((findings, cines))
     for stage_entries in stages.values():
         views = [cines[0].view for _, cines in stage_entries]
+        # discs[0] is the ventricle at end diastole, and its last entry, after the discs, is its length.
         ventricle_lengths = [findings.discs[0][NUM_DISCS] for findings, _ in stage_entries]
         if pair := pair_views(views, ventricle_lengths):
             yield [stage_entries[index] for index in reversed(pair)]
@@ -253,6 +273,7 @@ def _build_volume_group(
     elif esv.withheld:
         group.comments.append(f"No end-systolic volume: {esv.withheld}.")
     for findings, (cine,) in views:
+        # DICOM counts frames from 1.
         largest, smallest = (frame + 1 for frame in _find_value(findings.values, "ejection_fraction").frames)
         group.comments.append(f"{cine.view.upper()}: largest in frame {largest}, smallest in frame {smallest}.")
     return group

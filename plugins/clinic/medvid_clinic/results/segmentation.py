@@ -1,5 +1,11 @@
 """Masks as a DICOM Segmentation (PS3.3 A.51) in which every frame references its source frame.
 
+``writer.py`` calls `build_segmentation` for each cine (DICOM video). A *segment* is one class. With two classes and
+three frames, the two kinds of Segmentation hold these frames, as (segment, frame)::
+
+    binary      (1,0) (1,1) (1,2) (2,0) (2,1) (2,2)    one bit per pixel
+    label map   (0,0) (0,1) (0,2)                      a class index per pixel; segment 0 stands for all classes
+
 highdicom is used only to describe the segments. It cannot lay out the frames, because it requires a distinct position
 in the patient for each, and the frames of a cine have none, or all the same.
 """

@@ -1,4 +1,13 @@
-"""Write predictions for the PACS: ``_dicom/STUDY/`` holds the objects of each cine, and the report of the study.
+"""Write predictions as DICOM objects for a hospital's image archive (PACS), for ``predict --format dicom``.
+
+``predict`` creates a `DicomWriter`, which checks all headers first. It then calls `DicomWriter.write` for each case,
+and `DicomWriter.finish` at the end. A *cine* is a DICOM video, and the names in capitals stand for pseudonyms::
+
+    _dicom/STUDY/CINE-seg.dcm       the masks, as a Segmentation
+    _dicom/STUDY/CINE-overlay.dcm   the video with the predictions drawn on it
+    _dicom/STUDY/report.dcm         the structured report of the whole study
+
+Until the report is built, the findings of each case wait in ``findings.json`` in the case's own folder.
 
 A cine's objects are written before its case's folder is marked complete, and reports are built from the complete
 folders. An interrupted command can therefore resume, and different processes may predict the cines of one study.
@@ -41,7 +50,14 @@ _REPORT_ELEMENTS = ("SOPClassUID", "SOPInstanceUID", "SeriesInstanceUID", "Insta
 
 @dataclass
 class _Study:
-    """The cases of a study with their folders; and the patient ids, persons and file UIDs in their headers."""
+    """The cases of one study, and what their DICOM headers say about the patient.
+
+    Attributes:
+        cases: each with its output folder.
+        ids: the values of PatientID.
+        persons: the pairs of name and birth date.
+        files: the values of SOPInstanceUID.
+    """
 
     cases: list[tuple[Case, Path]] = field(default_factory=list)
     ids: set[str] = field(default_factory=set, repr=False)
@@ -64,6 +80,7 @@ class DicomWriter:
         _check_request(request)
         self.request = request
         model = request.model
+        # `request.made` describes the model and the settings. Its hashes tell apart the results of different weights.
         version = f"{model.version} {request.made['model']['weights'][:8]}"
         if model.calibration:
             version += f" calibration {request.made['model']['calibration'][:8]}"
@@ -71,8 +88,10 @@ class DicomWriter:
         self.model_identity = ModelIdentity(
             to_long_string(model.name), to_long_string(version), hash_value(request.made)
         )
+        # `predict` may hand back prepared copies of the videos, but the headers must be read from the originals.
         self.original_cases = {self._get_video_key(video): case for case, _ in request.cases for video in case.videos}
         self.studies: dict[str, _Study] = {}
+        # The number of cases that get no DICOM results, by the unexpected mode that they show, such as M-mode.
         self.skipped_modes = Counter[str]()
         with request.progress:
             for case, folder in request.progress.track(request.cases, "headers"):
@@ -162,6 +181,7 @@ class DicomWriter:
                 f"The answer for {case.case_id} would mix cines with {max(modes)}. Predict on a manifest from data "
                 "collect, or set study.pool=none."
             )
+        # When a run is resumed, the stored findings of a finished case must still belong to the same cines.
         table = folder / "prediction.csv"
         rows = read_rows(table) if table.is_file() else ()
         has_prediction = folder.exists() and not any(row.get("refused") for row in rows)
@@ -183,6 +203,7 @@ class DicomWriter:
         """Reject a study with several patients, or one whose report would replace a report on other cines."""
         study = self.studies[name]
         if len(study.ids) > 1:
+            # Several ids are accepted only if all files have the same name and birth date, and not both are empty.
             if len(study.persons) > 1 or not any(*study.persons):
                 raise DataError(
                     f"The videos {join_truncated([case.case_id for case, _ in study.cases])} name one study but "
@@ -207,7 +228,7 @@ class DicomWriter:
         if not path.exists():
             return None
         with dicom.open_elements(str(path), _REPORT_ELEMENTS) as header:
-            list(header.iterall())
+            list(header.iterall())  # pydicom parses lazily, so this makes it parse everything inside the context
             return header
 
     def _load_findings(self, study: str) -> list[CaseFindings]:
@@ -221,6 +242,7 @@ class DicomWriter:
         return list(entries.values())
 
     def _write_report(self, study: str, entries: Sequence[CaseFindings]) -> None:
+        # The UID is derived from the findings, so an earlier report with the same UID is already up to date.
         instance = self.model_identity.make_uid([asdict(findings) for findings, _ in entries])
         earlier = self._read_earlier_report(study)
         if earlier and earlier.SOPInstanceUID == instance:
