@@ -1,7 +1,16 @@
 """Container-level access to video files through PyAV (FFmpeg): open the video stream, and index its frames.
 
-MP4 and MOV, Matroska and WebM, and AVI files have an index, so their frames are listed without decoding, unless some
-packets may decode to no frame. The same holds for GIF. All other formats are decoded once to list their frames.
+Annotations refer to frames by index, but FFmpeg knows only packets (the encoded data) and timestamps. `list_frames`
+therefore builds a `FrameIndex` for each file. `medvid.media.video` takes the frame count and times from it, and
+`medvid.media.cursors` uses it to seek. It is built in the cheapest way that is reliable for the file:
+
+1. From the container's own index, for complete MP4, MOV and some AVI files. Only the first packets are read.
+2. By reading all packets without decoding them, as for Matroska, WebM and GIF. Each packet counts as one frame.
+3. By decoding the whole file once (`list_frames_by_decoding`). This is for all other formats, and for files in which
+   packets and frames may not correspond one to one: VP8, MPEG-4 with placeholders for dropped frames, trimmed videos
+   whose first frames have lost their references, and H.264 with one interlaced field per packet.
+
+A "stamp" is a presentation timestamp, in ticks of the stream's time base. A "hole" is missing or overwritten data.
 """
 
 import errno
@@ -42,17 +51,14 @@ _INDEXED_FORMATS = ("mov,mp4", "matroska", "avi", "gif")
 _LAYERED_FORMATS = ("gif", "apng")  # each frame is composited over the previous ones, so seeking is impossible
 _PIPED_AVI_FRAME_COUNT = 2**30  # the frame count that FFmpeg writes if it cannot seek back to the header, as in a pipe
 _HIDDEN_FRAME_CODECS = ("vp8",)  # some packets are never displayed, so there are more packets than frames
-_GUESSED_TIMESTAMP_CODECS = (
-    "h264",
-    "hevc",
-)  # AVI files store no time stamps, and FFmpeg guesses wrong ones for these codecs
-_DISC_CODECS = ("mpeg1video", "mpeg2video")
+# AVI files store no timestamps, and FFmpeg guesses wrong ones for these codecs.
+_GUESSED_TIMESTAMP_CODECS = ("h264", "hevc")
+_DISC_CODECS = ("mpeg1video", "mpeg2video")  # the codecs of Video CDs and DVDs
 _STILL_IMAGE_CODECS = ("mjpeg", "png", "bmp")
 _ZERO_RUN_LIMITS = {"h264": 2048, "hevc": 2048, "vp8": 2048, "vp9": 2048}
 """Codec → length of a run of zero bytes that, unless it is padding, indicates overwritten data."""
-_ZERO_RUN_LIMITS_IN_STREAMS = dict.fromkeys(
-    ("h264", "hevc", "mpeg4", *_DISC_CODECS), 128
-)  # they would look like a start code
+# In MPEG streams, a much shorter run is an error already: followed by other data, it would look like a start code.
+_ZERO_RUN_LIMITS_IN_STREAMS = dict.fromkeys(("h264", "hevc", "mpeg4", *_DISC_CODECS), 128)
 _LARGE_FRAME_PIXELS = 2**24  # pixels: decoding several such frames at once takes gigabytes
 _PROGRESSIVE = 1  # AV_FIELD_PROGRESSIVE
 _MIN_FIELD_RATE = 45  # cameras record 50 or 60 fields a second
@@ -187,6 +193,7 @@ def translate_ffmpeg_errors(path: str) -> Iterator[None]:
         # FFmpeg also reports damaged data with these codes; ENOMEM if a header states an absurd size.
         ambiguous_errnos = (errno.EPERM, errno.EIO, errno.ENOMEM)
         is_ambiguous = isinstance(error, av.error.FFmpegError) and error.errno in ambiguous_errnos
+        # The empty DataError has no errno, so an ambiguous code is not reported as a fault of the system.
         raise_if_unavailable(DataError() if is_ambiguous else error, f"The {name_file('video', path)}")
         cause = getattr(error, "strerror", "") or str(error)
         problem = f"The {name_file('video', path)} cannot be decoded ({cause})."
@@ -212,7 +219,7 @@ def decode(
         DataError: at the first damaged frame. FFmpeg would conceal the damage in it and the following frames.
     """
     zero_run_limits = _ZERO_RUN_LIMITS_IN_STREAMS if container.format.name in MPEG_STREAM_FORMATS else _ZERO_RUN_LIMITS
-    zeros = bytes(zero_run_limits.get(stream.codec_context.name, 0))
+    zeros = bytes(zero_run_limits.get(stream.codec_context.name, 0))  # empty for codecs that are not checked
     for packet_index, packet in enumerate(
         container.demux(stream) if packets is None else packets, first_packet_index or 0
     ):
@@ -226,8 +233,8 @@ def decode(
 
 def _has_hole(packet: Packet[VideoStream], zeros: bytes) -> bool:
     """Whether a long run of zeros interrupts the data of a frame. Padding comes last, or before a start code."""
-    rest = bytes(packet).partition(zeros)[2].lstrip(b"\0") if packet.size > len(zeros) else b""
-    return len(rest) > 4 and rest[0] != 1
+    rest = bytes(packet).partition(zeros)[2].lstrip(b"\0") if packet.size > len(zeros) else b""  # what follows the run
+    return len(rest) > 4 and rest[0] != 1  # a start code is 00 00 01, whose zeros were stripped with the run
 
 
 def check_container_intact(container: InputContainer, path: str) -> None:
@@ -236,7 +243,7 @@ def check_container_intact(container: InputContainer, path: str) -> None:
     AVI and unfragmented MP4 files declare their frame count, which `list_frames` checks instead.
 
     Raises:
-        DataError: naming it.
+        DataError: the file is damaged or truncated.
     """
     if container.format.name != "avi":
         _raise_if_damaged(inspect_container(container, path), path)
@@ -271,9 +278,11 @@ class FrameIndex:
         clock: the timestamps as they are stored, even if some are `NO_TIMESTAMP` or do not increase.
         size: height and width as stored, according to the header or the first frame.
         packets: the index of each frame's packet; empty unless the video was decoded.
-        entries: with ``packets``, three numbers for each keyframe: the byte offset of the block in which its packet
-            begins, and the packet's checksum and timestamp.
-        reordered: the decoder's reorder depth, for H.264 in MP4 and MOV. It saves the trial decoding on opening.
+        entries: what is needed to seek in a video that has ``packets``. It is a flat sequence of three numbers for each
+            keyframe: the byte offset of the container block in which its packet begins, the packet's CRC-32, and its
+            decoding timestamp. A block may hold several packets, which the checksum tells apart.
+        reordered: for H.264 in MP4 and MOV, the number of frames that the decoder holds back to reorder B-frames; else
+            None. Knowing it, a cursor can reopen the file without trial decoding (see `open_file`).
     """
 
     frames: int
@@ -287,7 +296,10 @@ class FrameIndex:
 
 
 class _PacketInfo(NamedTuple):
-    """A packet's timestamp, flags and size in bytes. A timestamp of `NO_TIMESTAMP` sorts before all others."""
+    """A packet's timestamp, flags and size in bytes. A timestamp of `NO_TIMESTAMP` sorts before all others.
+
+    ``is_hidden`` is FFmpeg's discard flag: the packet is decoded but never displayed, as when an edit list cuts it off.
+    """
 
     stamp: int
     is_keyframe: bool
@@ -391,13 +403,15 @@ def list_frames(file: FileVersion) -> FrameIndex:
         declared = count_declared_frames(container, stream)
         frame_size = _frame_size(stream)
         if container.format.name == "avi" and _is_riff_complete(file.path):
-            declared = min(declared, len(stream.index_entries))  # without frames that were dropped in recording
+            # The header also counts frames that were dropped in recording. As the file is complete, they are no loss.
+            declared = min(declared, len(stream.index_entries))
         is_order_unknown = has_guessed_timestamps(container, stream) and stream.codec_context.has_b_frames
         packets = _list_packets(container, stream, file.path)
-        frames = sorted(packet for packet in packets if not packet.is_hidden)
+        frames = sorted(packet for packet in packets if not packet.is_hidden)  # by timestamp: presentation order
         if len(frames) < declared and container.format.name.startswith(_INDEXED_FORMATS):
             raise make_truncation_error(file.path, declared, len(frames))
         if container.format.name == "avi" and len(frames) < stream.frames:
+            # Frames are missing. Only the block structure shows whether the recorder dropped them, or damage did.
             _raise_if_damaged(inspect_container(container, file.path), file.path)
         needs_decoding = (
             not _is_indexed(container, stream)
@@ -426,6 +440,7 @@ def _list_packets(container: InputContainer, stream: VideoStream, path: str) -> 
     """Describe the packets of a file just opened. If its index agrees with the first packets, no others are read."""
     entries = list(stream.index_entries)
     file_size = os.path.getsize(path)
+    # The index is complete if it lists every declared frame, each at an offset of its own that lies within the file.
     offsets_in_file = {entry.pos for entry in entries if entry.pos + entry.size <= file_size}
     is_index_complete = 0 < stream.frames == len(offsets_in_file) == len(entries)
     delays = None  # from decoding time to presentation time, for each frame
@@ -443,6 +458,7 @@ def _list_packets(container: InputContainer, stream: VideoStream, path: str) -> 
     )
     first_demuxed = list(itertools.islice(demuxed, _NUM_VERIFIED_PACKETS))
     if first_demuxed and from_index:
+        # The index may count time from another origin than the demuxer, so align the two at the first packet.
         shift = first_demuxed[0].stamp - from_index[0].stamp
         from_index = [_PacketInfo(packet.stamp + shift, *packet[1:]) for packet in from_index if packet.size]
     return from_index if from_index[:_NUM_VERIFIED_PACKETS] == first_demuxed else [*first_demuxed, *demuxed]
@@ -459,9 +475,11 @@ def list_frames_by_decoding(file: FileVersion) -> FrameIndex:
     frame_packets = array("q")  # the packet index of each frame
     keyframes = array("q")
     entries = array("q")
-    seek_entries: dict[int, tuple[int, int, int]] = {}  # a keyframe's packet index → offset, checksum, timestamp
+    # The packet index of a keyframe → its three numbers for `FrameIndex.entries`.
+    seek_entries: dict[int, tuple[int, int, int]] = {}
 
     def record_packets(packets: Iterator[Packet[VideoStream]]) -> Iterator[Packet[VideoStream]]:
+        """Pass the packets on, and fill ``stamps`` and ``seek_entries`` meanwhile."""
         position = -1
         checksums_in_block = set[int]()
         for packet in packets:
@@ -469,6 +487,7 @@ def list_frames_by_decoding(file: FileVersion) -> FrameIndex:
             if packet.pos is not None and packet.pos > position:
                 position = packet.pos
                 checksums_in_block = set()
+            # A seek stops at the first packet of the block with this checksum, so a later duplicate cannot be reached.
             if packet.is_keyframe and (checksum := zlib.crc32(bytes(packet))) not in checksums_in_block:
                 checksums_in_block.add(checksum)
                 seek_entries[len(stamps)] = position, checksum, stamp if packet.dts is None else packet.dts
@@ -482,6 +501,7 @@ def list_frames_by_decoding(file: FileVersion) -> FrameIndex:
         for frame in decode(container, stream, file.path, packets, first_packet_index=0):
             if not frame_packets:
                 frame_size = (frame.height, frame.width)
+            # `decode` has replaced each timestamp by the index of the packet. -1 stands for an unknown packet.
             packet_index = -1 if frame.pts is None else frame.pts
             if frame.key_frame and packet_index in seek_entries and is_seekable:
                 keyframes.append(len(frame_packets))
@@ -512,6 +532,7 @@ def _holds_fields(stream: VideoStream, file: FileVersion) -> bool:
     is_mp4 = stream.container.format.name.startswith("mov,mp4")
     is_below_field_rate = is_mp4 and 0 < (stream.average_rate or 0) < _MIN_FIELD_RATE
     is_progressive = is_below_field_rate and context.field_order == _PROGRESSIVE  # the flag alone may be wrong
+    # Ruling out progressive video by the header saves the decoding in `_starts_with_field_pair`.
     return context.name == "h264" and not is_progressive and _starts_with_field_pair(file)
 
 
@@ -536,7 +557,7 @@ def _is_riff_complete(path: str) -> bool:
             if not length:  # the recorder never finished the file
                 return False
             file.seek(length + length % 2, os.SEEK_CUR)
-        return file.tell() <= os.path.getsize(path) + 1
+        return file.tell() <= os.path.getsize(path) + 1  # the last chunk's padding byte may be missing
 
 
 def make_truncation_error(path: str, declared: int, actual: int) -> DataError:

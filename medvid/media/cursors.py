@@ -3,6 +3,15 @@
 A `Cursor` is an open decoder that only moves forward. Each thread caches a few, so that a read continues where the last
 one ended, even if a video and its mask video are read alternately. Otherwise every window would be decoded again from a
 keyframe, which may be the file's first frame. No two threads use the same cursor, so any number of them may read.
+
+`medvid.media.video.read_each` takes a cursor from `borrow_cursor`, and calls `Cursor.frame` with increasing indices.
+
+A decoder does not number its frames, so each decoded frame is identified by comparison with the file's `FrameIndex`:
+
+- by its timestamp, if the index was built without decoding (``listing.packets`` is empty);
+- by the index of its packet otherwise. `decode` then writes that index into the frame's ``pts``.
+
+If a frame is not the expected one, the cursor starts again with a slower method; see `Cursor._restart_with_fallback`.
 """
 
 import bisect
@@ -63,7 +72,12 @@ class Cursor:
         file: the path and version of the file.
         listing: the index of its frames.
         next_index: the index of the frame that the decoder outputs next.
-        recent: the frames just before that one: one, or twice the ``overlap`` between consecutive reads.
+        recent: the decoded frames just before that one, oldest first. Normally only the last frame is kept.
+
+    Args:
+        file: the video.
+        overlap: how many frames this read goes back behind the end of an earlier one, as sliding windows do. Up to
+            twice as many recent frames are kept, so that the next overlapping read need not decode them again.
     """
 
     def __init__(self, file: FileVersion, overlap: int = 0) -> None:
@@ -77,9 +91,9 @@ class Cursor:
         self._may_seek = True
         self._has_seeked = False
         self._uses_fast_path = True  # open without trial decoding, skip unneeded frames, and decode with threads
-        self._first_needed_stamp = NO_TIMESTAMP
-        self._skippable_stamps = set[int]()
-        if not self.listing.stamps and not self.listing.packets:
+        self._first_needed_stamp = NO_TIMESTAMP  # the decoder may skip only frames that are earlier than this
+        self._skippable_stamps = set[int]()  # the frames that it was allowed to skip, so that their absence is no error
+        if not self.listing.stamps and not self.listing.packets:  # the timestamps cannot identify the frames
             self._reindex_by_decoding()
 
     @property
@@ -100,7 +114,7 @@ class Cursor:
                 self._restart_with_fallback(error)
         if self.next_index == self.listing.frames:
             self.close()
-        return self.recent[index - self.next_index]
+        return self.recent[index - self.next_index]  # a negative position: -1 is the frame that was decoded last
 
     def close(self) -> None:
         """Close the file."""
@@ -155,12 +169,13 @@ class Cursor:
         )
         self._skippable_stamps.clear()
         for frame in self._decoder:
-            # Step over the frames that the decoder was allowed to skip.
+            # Step over the frames that the decoder was allowed to skip, and has skipped: this frame is later than them.
             while frame_ids[self.next_index] in self._skippable_stamps and frame_ids[self.next_index] < (
                 frame.pts or 0
             ):
                 self.next_index += 1
                 self.recent.clear()
+            # In ``listing.packets``, -1 marks a frame whose packet is unknown.
             frame_id = -1 if frame.pts is None and listing.packets else frame.pts
             expected_id = frame_ids[self.next_index]
             if frame_id == expected_id:
@@ -172,9 +187,10 @@ class Cursor:
                 # Right after a seek, the decoder may first output a few frames that precede the keyframe.
                 if not is_after_seek or frame_id not in frame_ids[max(0, self.next_index - 32) : self.next_index]:
                     break
-            elif frame_id is None or frame_id > expected_id:  # an earlier frame precedes the keyframe, and is ignored
+            # Located by timestamps: an earlier frame precedes the keyframe and is ignored, but a later one shows a gap.
+            elif frame_id is None or frame_id > expected_id:
                 break
-        raise _FrameMismatchError
+        raise _FrameMismatchError  # an unexpected frame came, or the file ended before the requested one
 
     def _open(self) -> InputContainer:
         """Open the file, to decode from its start."""
@@ -209,6 +225,7 @@ class Cursor:
             container.seek(listing.stamps[self.next_index], stream=self._stream)
             self._decode(container, container.demux(self._stream), 0)
             return
+        # Timestamps are unreliable here. Seek to the keyframe's block, and recognise its packet by offset and checksum.
         position, checksum, stamp = listing.entries[3 * keyframe_position : 3 * keyframe_position + 3]
         if container.format.name in MPEG_STREAM_FORMATS:
             container.seek(position, unsupported_byte_offset=True)
@@ -242,6 +259,7 @@ class Cursor:
         max_stamp = NO_TIMESTAMP
         for packet in packets:
             stamp = max_stamp if packet.pts is None else packet.pts
+            # A packet whose timestamp is below that of an earlier packet is a B-frame.
             if skippable := stamp < min(max_stamp, self._first_needed_stamp):
                 self._skippable_stamps.add(stamp)
             context.skip_frame = "NONREF" if skippable else "DEFAULT"
@@ -278,6 +296,7 @@ def borrow_cursor(file: FileVersion, first_frame: int) -> Iterator[Cursor]:
         if cursor is not None:
             idle.cursors.remove(cursor)
     if cursor is None:
+        # Any idle cursor of this file has passed the frame. The nearest one shows by how much the reads overlap.
         overlap = min((other.next_index - first_frame for other in same_file), default=0)
         cursor = Cursor(file, overlap)
     with _lock:

@@ -133,7 +133,8 @@ def _list_mask_stems(video: Source) -> list[Path]:
     first_path = Path(next((path for path in video.paths if path), ""))
     if not first_path.name:
         return []
-    if getattr(video.options, "original", video).reader != "frames":  # see `medvid.media.text.hide_text`
+    # After `medvid.media.text.hide_text`, the source wraps the original one, whose reader shows how it is stored.
+    if getattr(video.options, "original", video).reader != "frames":
         return [first_path.with_name(f"{strip_media_suffix(first_path)}_fan")]
     folder = first_path.parent
     return [folder / "fan", folder.with_name(f"{folder.name}_fan")] if folder.name else [folder / "fan"]

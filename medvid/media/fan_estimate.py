@@ -53,7 +53,8 @@ def estimate_fan_box(case: Case) -> Box:
 @functools.lru_cache(maxsize=4096)
 def _estimate_video_box(video: Source, num_frames: int, files: tuple[FileVersion, ...]) -> Box:
     """Return the bounding box of a clip's estimated sector. ``files`` only invalidates the cache when they change."""
-    video = replace(video, as_recorded=True)  # the same for every model
+    # Keep any text that the format would black out, so that the box does not depend on a model's ``clip.black_out``.
+    video = replace(video, as_recorded=True)
     return estimate_sector_box(
         read_images(video, chunk) for chunk in split_into_chunks(video, choose_sample_frames(num_frames))
     )
@@ -162,6 +163,7 @@ def keep_solid_regions(mask: Bools, size: tuple[int, ...]) -> Bools:
     gap = max(1, round(0.01 * max(size)))
     opening_kernel = _draw_disc(max(1, round(0.02 * max(size))))
     closed = cv2.morphologyEx(np.pad(mask, gap).view(np.uint8), cv2.MORPH_CLOSE, _draw_disc(gap))[gap:-gap, gap:-gap]
+    # Fill the holes: everything counts as foreground except the background component that touches the border.
     background = scipy.ndimage.label(np.pad(closed == 0, 1, constant_values=True))[0]
     filled = (background[1:-1, 1:-1] != background[0, 0]).view(np.uint8)
     return cv2.morphologyEx(filled, cv2.MORPH_OPEN, opening_kernel).view(bool)

@@ -117,6 +117,7 @@ def read_image(path: str) -> Array:
         DataError: if the file is missing, damaged, or has more than 8 bits per channel.
     """
     with _open_image(path) as image:
+        # Pillow opens 16-bit colour images in an 8-bit mode. Only the raw mode in ``tile`` shows their true depth.
         sixteen_bit_match = _SIXTEEN_BIT_RAW_MODE.search(str(getattr(image, "tile", "")))
         if sixteen_bit_match or image.mode not in _EIGHT_BIT_MODES:
             mode = sixteen_bit_match[0][1:] if sixteen_bit_match else image.mode
@@ -187,6 +188,7 @@ def is_lossy(path: str) -> bool:
     """Whether an image file is lossy, as JPEG and most WebP files are, whatever its name."""
     with contextlib.suppress(OSError), open(path, "rb") as file:
         head = file.read(4096)
+        # JPEG begins with FF D8. Lossless WebP has a chunk named VP8L.
         return head.startswith(b"\xff\xd8") or (head[8:12] == b"WEBP" and b"VP8L" not in head)
     return False
 
@@ -222,11 +224,11 @@ def _has_class_indices(image: Image.Image, colours: Array) -> bool:
 
     Programs that merely compress an image with few colours into a palette use any order, and mostly greys.
     """
-    if (colours == colours[:, :1]).all():
+    if (colours == colours[:, :1]).all():  # a grey palette
         return False
     used = np.array(image.histogram())[: len(colours)] > 0
-    used[255:] = False  # unlabelled, in whatever colour
-    for background in (0, 255):
+    used[255:] = False  # the index 255 means unlabelled, whatever its colour
+    for background in (0, 255):  # black, then white
         is_background = (colours == background).all(axis=1)
         if is_background[0] or (is_background & used).any():
             return bool(is_background[0])

@@ -3,6 +3,9 @@
 To predict masks, a video is split into segments, compared with the training videos, segmented, measured and rendered.
 Each step reads frames, often a few that lie far from a keyframe. Frames are cached in the decoder's pixel format, which
 usually takes half the memory of RGB. Once the cache is full, further frames are decoded whenever they are read.
+
+`cache_frames` opens the cache for a block of code. The readers `medvid.media.video` and `medvid.media.frames` look it
+up with `get_frame_cache`, so it need not be passed down to them.
 """
 
 import threading
@@ -96,6 +99,7 @@ def get_frame_cache() -> FrameCache:
 def read_in_order(source: Source, frames: Sequence[int]) -> Iterator[Array]:
     """Yield the frames one by one, in the given order. This avoids allocating one large array for all of them."""
     for chunk in split_into_chunks(source, frames, FRAMES_PER_READ):
+        # A reader yields each image once, in file order, with its positions in the chunk. Restore the requested order.
         pending: dict[int, Array] = {}
         next_position = 0
         for positions, image in iterate_images(source, chunk):

@@ -1,6 +1,11 @@
 """Read the composition offsets (box ``ctts``) of an MP4 or MOV file: each frame's presentation minus decoding time.
 
 FFmpeg's index lacks them. PyAV gives them only for packets that it has read, which would mean reading the whole file.
+
+Such a file is a tree of boxes, each a 4-byte length, a 4-byte name and its content. These boxes are read::
+
+    moov / trak / tkhd                        the id of the track
+    moov / trak / mdia / minf / stbl / ctts   pairs of (number of frames, their offset)
 """
 
 import os

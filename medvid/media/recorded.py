@@ -1,6 +1,8 @@
 """Access to what a medical file records beyond 8-bit frames: raw intensities, orientation and the stress stage.
 
-Each function dispatches to the module that the video's format names in `ReaderSpec.recorded`.
+Each function dispatches to the module that the video's format names in `ReaderSpec.recorded`, so that medvid itself
+need not import the readers of medical formats. For other formats, such as MP4, there is no such module, and the
+functions return False, None or an empty string. "Deep values" are raw intensities that are not stored as 8 bits.
 
 The functions raise a `DataError` if the file cannot be read.
 """

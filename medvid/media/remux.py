@@ -31,17 +31,17 @@ def _copy_packets(path: str, copy: Path) -> bool:
         codec = stream.codec_context
         has_timestamps = container.format.name.startswith(("mov,mp4", "matroska"))
         is_playable = codec.name in _BITSTREAM_FILTERS and codec.pix_fmt in ("yuv420p", "yuvj420p")
-        if (
-            not has_timestamps or not is_playable or "4:" in (codec.profile or "")
-        ):  # lossless H.264 has the profile 4:4:4
+        # Browsers do not play H.264's profiles 4:2:2 and 4:4:4. Lossless H.264 has the latter, whatever its pixels.
+        if not has_timestamps or not is_playable or "4:" in (codec.profile or ""):
             return False
         with av.open(f"file:{copy}", "w", format="mp4") as target:
             target_stream = target.add_stream_from_template(stream, opaque=True)
             cleaner = BitStreamFilterContext(_BITSTREAM_FILTERS[codec.name], stream)
             start = stream.start_time or 0
             for packet in container.demux(stream):
-                if packet.is_discard:
+                if packet.is_discard:  # a frame that an edit list hides
                     return False
+                # The demuxer's last packet is empty. None in its place flushes the filter.
                 for cleaned in cleaner.filter(packet if packet.size else None):
                     cleaned.pts = None if cleaned.pts is None else cleaned.pts - start
                     cleaned.dts = None if cleaned.dts is None else cleaned.dts - start

@@ -2,6 +2,16 @@
 
 Time is divided into ticks of 1 / rate seconds, and the first frame of each tick is analysed. This rule is causal, so
 streaming selects the same frames. A video that is slower than the rate keeps all its frames.
+
+For example, a video of 25 frames a second and a rate of 10::
+
+    frame      0   1   2   3   4   5   6   7   8
+    time, ms   0  40  80 120 160 200 240 280 320
+    tick       0   0   0   1   1   2   2   2   3
+    analysed   x           x       x           x
+
+`FrameSubsampling.apply` makes the shorter video for the model, and `FrameSubsampling.restore` interpolates the model's
+outputs back to all frames.
 """
 
 from collections.abc import Mapping, Sequence
@@ -88,7 +98,11 @@ class FrameSubsampling:
         )
 
     def subsample_streams(self, streams: Mapping[str, Source]) -> dict[str, Source]:
-        """Return sources that hold only the analysed frames. Masks are dropped."""
+        """Return sources that hold only the analysed frames. Masks are dropped.
+
+        A folder of images only needs a shorter list of paths. Any other source is wrapped in a reader that translates
+        the new frame indices to the original ones.
+        """
         subsampled = {name: source for name, source in streams.items() if name != "mask"}
         kept = tuple(self.kept.tolist())
         for name, source in subsampled.items():

@@ -3,6 +3,17 @@
 A word is detected as a low, wide group of thin and sharp strokes, some of them vertical, with little else above and
 below it. Ultrasound echoes are blurred and wider than deep, and reflections on mucosa do not form lines, so neither
 matches. Network inputs are not read through this module, so it changes no prediction.
+
+The steps for one video:
+
+1. Sample a few frames, and take each pixel's minimum and maximum over them. Static bright text survives in the minimum
+   and static dark text in the maximum, while the moving image fades (`BurnedInText.find`).
+2. Extract thin strokes with a top-hat filter, join them into words, and test each word (`_find_bright_lines`). This is
+   repeated on an image pyramid, for larger letters.
+3. Search single frames in the same way for transient text, which only some frames show.
+4. Black out each line's box: static text in all frames, and transient text in the frames that match its template.
+
+Callers use `iterate_redacted_frames`, `read_redacted_frame` or `hide_text`.
 """
 
 import functools
@@ -48,6 +59,7 @@ _PLAIN_CLUTTER = 0.03
 """Clutter below which a background is plain. Clutter is the contrast above and below a word, relative to its own."""
 
 _MAX_CLUTTER = 0.2
+"""Clutter from which strokes are not taken for a word."""
 
 _MIN_TEMPLATE_MATCH = 0.4
 """Normalised correlation with its template from which a frame shows a transient text. It lets clock digits change."""
@@ -86,6 +98,7 @@ class BurnedInText:
         darkest = functools.reduce(np.minimum, same_size)
         brightest = functools.reduce(np.maximum, same_size)
         static_lines = _find_lines(darkest, brightest, _MAX_CLUTTER)
+        # A line that all samples show loses its template, so that it is blacked out in every frame.
         lines = [_TextLine(line.box) if all(map(line.is_visible_in, same_size)) else line for line in static_lines]
         if len(images) > 1:
             for image in images[::2]:
@@ -104,6 +117,8 @@ class BurnedInText:
 
 
 class _RedactionOptions(NamedTuple):
+    """The `Source.options` that `hide_text` passes to `read_hidden`: the unredacted video, and its text."""
+
     original: Source
     text: BurnedInText
 
@@ -145,6 +160,7 @@ def _find_text(case: Case) -> BurnedInText:
 
 @functools.lru_cache(maxsize=256)
 def _find_in_video(source: Source, frames: tuple[int, ...], files: tuple[FileVersion, ...]) -> BurnedInText:
+    """Find the text in the sampled frames of a video. ``files`` only invalidates the cache when they change."""
     samples = []
     for frame in frames:
         with suppress(DataError):  # a damaged frame need not be among those that are shown
@@ -171,6 +187,7 @@ def _find_lines(darkest: Array, brightest: Array, max_clutter: float) -> Iterato
 
 def _find_bright_lines(image: Array, max_clutter: float) -> Iterator[Box]:
     """Yield a box around each bright word of a grey image, extended over nearby strokes in its row, like initials."""
+    # ``ink`` is each pixel's contrast with its surroundings. A stroke has over half of the highest contrast nearby.
     ink = cv2.morphologyEx(image, cv2.MORPH_TOPHAT, np.ones((_MAX_STROKE_WIDTH, _MAX_STROKE_WIDTH), np.uint8))
     peak = cv2.dilate(ink, np.ones((2 * _MAX_STROKE_WIDTH + 1, 2 * _MAX_STROKE_WIDTH + 1), np.uint8))
     strokes = (ink > peak // 2) & (peak > _MIN_CONTRAST)
@@ -180,6 +197,8 @@ def _find_bright_lines(image: Array, max_clutter: float) -> Iterator[Box]:
         rows = slice(first_row, first_row + height)
         columns = slice(start, start + width)
         if _is_word(image, ink, strokes, rows, columns, max_clutter):
+            # Extend the word to a line: mark the columns with ink in a third of its rows, bridge gaps of up to twice
+            # its height, and take the run of columns that contains the word.
             contrast = np.median(ink[rows, columns][strokes[rows, columns]])
             is_inked = (ink[rows] > contrast / 2).sum(0, keepdims=True) >= height / 3
             is_inked[:, columns] = True
@@ -209,6 +228,7 @@ def _is_word(image: Array, ink: Array, strokes: Bools, rows: slice, columns: sli
     vertical_fraction = np.count_nonzero(2 * word_strokes.sum(0) >= len(word_strokes)) / word_strokes.shape[1]
     if vertical_fraction < 0.05:  # as in an ECG trace
         return False
+    # A row through a word crosses several strokes, and the more the wider the word is.
     strokes_per_row = (word_strokes[:, 1:] > word_strokes[:, :-1]).sum(1) + word_strokes[:, 0]
     crossings = statistics.median(strokes_per_row.tolist())
     if crossings < max(3, 0.7 * word_strokes.shape[1] / word_strokes.shape[0]):

@@ -1,4 +1,16 @@
-"""Infer a video's frame rate from its timestamps and, if the rate is variable, the time of each frame."""
+"""Infer a video's frame rate from its timestamps and, if the rate is variable, the time of each frame.
+
+Timestamps are whole numbers of ticks, so a constant rate rarely gives equal intervals. With ticks of 1 ms:
+
+    timestamps            header   result
+    0, 33, 67, 100, 133   30 fps   30 fps and no times: the differences are only rounding
+    0, 40, 80, 120, 160   30 fps   25 fps and no times: the header is overruled
+    0, 40, 80, 200, 240   25 fps   the mean rate, 16.7 fps, and the time of each frame
+    all missing           30 fps   30 fps and no times
+
+`medvid.media.video.probe` calls `infer_timing` with all timestamps of a file. `attach_times` is for a stream that is
+read frame by frame, whose later timestamps are not known yet.
+"""
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -15,7 +27,8 @@ NO_TIMESTAMP = -(1 << 63)
 
 _COARSEST_TICK_S = 0.01  # GIF counts in hundredths of a second
 _MAX_JITTER = 0.05  # as a fraction of the frame interval
-_MAX_MISPLACEMENT = 2.5  # intervals: a program stream stamps its packets, and FFmpeg may take the wrong frame for one
+# In frame intervals. An MPEG program stream stamps its packets, and FFmpeg may give a stamp to a neighbouring frame.
+_MAX_MISPLACEMENT = 2.5
 _MIN_JUMP_S = 10.0  # FFmpeg's threshold for a new start of the clock in MPEG streams
 _MAX_FPS = 50_000  # frames per second, above those of high-speed laryngoscopy
 _REORDER_DEPTH = 4  # a cut leaves gaps among this many last frames, which are stored in another order
@@ -62,15 +75,18 @@ def infer_timing(stamps: Sequence[int], tick_s: float, rates: Sequence[float], c
     intervals = np.diff(ticks)
     indices = np.arange(len(times))
     mean_interval_s = float(times[-1]) / len(intervals)
-    # A frame may deviate from a constant rate by the rounding of the timestamps, or by their usual jitter.
+    # A frame may deviate from a constant rate by the rounding of the timestamps, or by their usual jitter. The true
+    # resolution may be coarser than a tick, so it is measured as the greatest common divisor of the intervals.
     resolution_s = max(0.001, int(np.gcd.reduce(intervals.round().astype(np.int64))) * tick_s)
     rounding_s = resolution_s if resolution_s <= min(1.001 * _COARSEST_TICK_S, mean_interval_s / 2) else 0.0
     jitter_s = (_MAX_MISPLACEMENT if container == "mpeg" else _MAX_JITTER) * mean_interval_s
-    tolerance_s = 0.999 * max(rounding_s, jitter_s)
+    tolerance_s = 0.999 * max(rounding_s, jitter_s)  # a deviation of a whole step of the resolution is not rounding
 
     def fits(rate: float, max_error_s: float) -> bool:
+        """Whether every frame lies within this error of where a constant rate would put it."""
         return bool(np.abs(times - indices / rate).max() < max_error_s)
 
+    # Prefer a header's rate that explains every timestamp, then one within 0.2 % of the mean, then the mean itself.
     exact_rates = [rate for rate in rates if fits(rate, max(tolerance_s, 0.999 * min(tick_s, 0.001)))]
     close_rates = [rate for rate in rates if math.isclose(rate * mean_interval_s, 1, rel_tol=2e-3)]
     measured_rate = float(f"{1 / mean_interval_s:.12g}")
@@ -83,7 +99,8 @@ def infer_timing(stamps: Sequence[int], tick_s: float, rates: Sequence[float], c
         if is_one_frame_per_tick and is_clock_rate:
             notes.append(_CLOCK_RATE_NOTE)
         return Timing(rate, (), tuple(notes))
-    # Dropped frames show as intervals that are whole multiples of the median one.
+    # Dropped frames show as intervals that are whole multiples of the median one (within 10 %), while at least three
+    # quarters of all intervals are single ones.
     multiples = intervals[:-_REORDER_DEPTH] / np.median(intervals)
     rounded = multiples.round()
     if (rounded > 1).any() and np.mean(rounded == 1) >= 0.75 and (abs(multiples - rounded) < 0.1 * rounded).all():
@@ -92,10 +109,13 @@ def infer_timing(stamps: Sequence[int], tick_s: float, rates: Sequence[float], c
 
 
 def attach_times(frames: Iterable[VideoFrame], tick_s: float, rate: float) -> Iterator[tuple[VideoFrame, float]]:
-    """Yield the frames of an MPEG stream with their times in seconds, causally. A clock jump counts as one interval."""
+    """Yield the frames of an MPEG stream with their times in seconds since the first, without looking ahead.
+
+    A frame whose timestamp is missing, does not increase or jumps ahead is placed one frame interval after the last.
+    """
     interval_ticks = 1 / (rate * tick_s)
-    ticks = -interval_ticks
-    start = None
+    ticks = -interval_ticks  # the time of the previous frame, chosen so that the first frame is at 0
+    start = None  # the timestamp that corresponds to time 0; it is moved after every jump
     for frame in frames:
         if frame.pts is not None and start is not None and 0 < frame.pts - start - ticks <= _MIN_JUMP_S / tick_s:
             ticks = frame.pts - start

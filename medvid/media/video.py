@@ -4,6 +4,9 @@ Frame ``t`` is the t-th frame in presentation order. The frames of a file are in
 `medvid.media.containers`; a requested frame is then decoded from the nearest keyframe before it, or from where the last
 read ended. A frame with damaged data raises an error, whereas FFmpeg by itself would conceal the damage.
 
+`medvid_core.data.readers` calls this module's functions by name, as those of any format: `probe`, `read`, `read_raw`
+and optional ones such as `read_each` and `frame_pixels`.
+
 A function that takes a path raises a `DataError` if the file is missing, damaged, no video, or without a frame.
 """
 
@@ -78,8 +81,9 @@ class VideoInfo(CineInfo):
     """The metadata of a video file, from its container. If that has no frame count, the frames are decoded once.
 
     Attributes:
-        lossy: whether the codec changes what it stores.
-        exact: whether every 8-bit grey value is kept: a lossless codec merges some if it stores YUV.
+        lossy: whether the codec is lossy.
+        exact: whether all 256 grey values survive, as class indices in a mask need. That takes a lossless codec with
+            8-bit RGB or grey pixels: the conversion to YUV merges some values.
         slowing: the factor by which the file plays slower than it was recorded. ``fps`` and times are corrected for it.
     """
 
@@ -131,6 +135,7 @@ def _probe(file: FileVersion) -> VideoInfo:
         notes.append(_BAD_ASPECT_NOTE)
         aspect = 1.0
     if aspect != 1:
+        # The aspect ratio refers to the stored frame. Frames are returned upright, so a quarter turn inverts it.
         _, is_transposed = _inspect_first_frame(file)
         if is_transposed:
             aspect = 1 / aspect
@@ -210,6 +215,7 @@ def read_each(path: str, frames: Sequence[int]) -> Iterator[tuple[list[int], Arr
     reformatter = VideoReformatter()
     shape: tuple[int, ...] | None = None
     frame_cache = get_frame_cache()
+    # Choose the cursor for the first frame that is not cached. If all are, only its listing is used, so any will do.
     first_decoded = next((index for index in indices if frame_cache.get(file, index) is None), sys.maxsize)
     with translate_ffmpeg_errors(path), borrow_cursor(file, max(0, first_decoded)) as cursor:
         if not cursor.listing.frames:
@@ -281,7 +287,7 @@ def iterate(path: str) -> Iterator[tuple[Array, float | None]]:
         rate = stream.average_rate or stream.guessed_rate
         if container.format.name == "mpegts" and rate and stream.time_base:  # `probe` would first decode all of it
             check_container_intact(container, path)
-            expected_frames = 0
+            expected_frames = 0  # unknown, which turns off the check after the loop
             timed_frames = attach_times(frames, float(stream.time_base), float(rate))
         else:
             info = probe(path)
@@ -313,11 +319,13 @@ def convert_to_upright_rgb(frame: VideoFrame, reformatter: VideoReformatter, sub
         DataError: its colours cannot be converted.
     """
     image = _convert_to_rgb(frame, reformatter, subject)
-    swapped, down, right = _read_orientation(frame)
-    if not swapped and right == 1:
-        return image[::down]
-    pixels = image.view("V3")  # moved whole, rather than channel by channel
-    return np.ascontiguousarray((pixels.swapaxes(0, 1) if swapped else pixels)[::down, ::right]).view(np.uint8)
+    is_transposed, row_step, column_step = _read_orientation(frame)
+    if not is_transposed and column_step == 1:
+        return image[::row_step]
+    pixels = image.view("V3")  # one 3-byte item per pixel, so that pixels are copied whole, not channel by channel
+    return np.ascontiguousarray((pixels.swapaxes(0, 1) if is_transposed else pixels)[::row_step, ::column_step]).view(
+        np.uint8
+    )
 
 
 def _convert_to_rgb(frame: VideoFrame, reformatter: VideoReformatter, subject: str) -> Array:

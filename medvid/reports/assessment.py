@@ -1,7 +1,17 @@
 """Visualise the measurements of a preprocessor, such as a gait analysis: lines drawn on frames, timelines and curves.
 
-The input is the JSON file that `Made.display` names. It has the indices of the analysed ``frames``, the ``lines``
-(named polylines) and ``activities`` of each, the ``events`` as (label, frame, seconds), and ``curves`` over time.
+The input is the JSON file that `Assessment.display` names. Its entries are:
+
+    frames       the indices of the analysed frames
+    lines        for each of these frames, the polylines to draw, as (name, points (x, y) in source pixels)
+    activities   for each of these frames, a label such as "walking"
+    classes      all possible activities
+    events       single moments, as (label, frame, seconds)
+    curves       by chart title and curve name, one value for each analysed frame
+    numbers      (title, text) pairs for the result card
+    colours      optional: names in the order in which they get their colours
+
+`write_assessment` turns it into files in the case's folder, and `render_assessment` turns those into HTML.
 """
 
 import itertools
@@ -60,6 +70,7 @@ def write_assessment(assessment: Assessment, folder: Path, video: bool = True) -
     display = read_json(Path(assessment.display))
     case = assessment.recording
     clock = FrameClock.from_case(case)
+    # The order of the names decides their colours. Take that of the lines from the frames that have the most.
     frames_by_line_count = sorted(display["lines"], key=len, reverse=True)
     line_names = dict.fromkeys(name for lines in frames_by_line_count for name, _ in lines)
     events = sorted({label for label, *_ in display["events"]})
@@ -103,6 +114,7 @@ def _make_timelines(
     display: Mapping[str, Any], clock: FrameClock, num_frames: int, colour_indices: Mapping[str, int]
 ) -> list[Timeline]:
     """Return a timeline of the activities, merged into segments, and one of the events. An empty one is omitted."""
+    # An analysed frame stands for all frames up to the next analysed one, or up to the end of the video.
     borders = [*display["frames"], num_frames]
     activities = []
     start = 0
@@ -163,9 +175,9 @@ def _write_video(
     frames = display["frames"]
     lines_by_frame = display["lines"]
     size = compute_display_size(*image_size(source), _MIN_VIDEO_SIDE, _MAX_VIDEO_SIDE, case.shown_aspect)
-    scale = np.divide(size, image_size(source))[::-1]
+    scale = np.divide(size, image_size(source))[::-1]  # reversed from (height, width) to (x, y)
     fps = (len(frames) - 1) / (times_s[-1] - times_s[0]) if len(frames) > 1 else None
-    # The poster is the middle one of the frames that begin with the first line of the legend.
+    # The poster is the middle one among the frames whose first polyline is the first entry of the legend.
     candidates = [index for index, lines in enumerate(lines_by_frame) if lines and lines[0][0] == next(iter(colours))]
     poster_index = candidates[len(candidates) // 2] if candidates else 0
     with VideoWriter(folder / _VIDEO, fps, times_s=times_s) as writer:

@@ -1,7 +1,10 @@
 """Biplane volumes and ejection fraction (Simpson's method of discs) for ``predict``: ``biplane.csv``.
 
-Each apical two-chamber (A2C) and four-chamber (A4C) video leaves its discs in its folder. The videos of one study are
-paired afterwards.
+The biplane method needs two videos of the heart: an apical two-chamber (A2C) and a four-chamber (A4C) view. It models
+the left ventricle as a stack of discs, and takes one diameter of each disc from each view.
+
+The two videos may be predicted at different times, so there are two steps. `write_view_measurements` stores the discs
+of one video in its folder. When the page is written, `write_biplane` reads them all and pairs the views of each study.
 """
 
 from collections import defaultdict
@@ -60,7 +63,10 @@ class _View(msgspec.Struct):
 
 
 def list_discs(prediction: Prediction) -> list[list[float]]:
-    """Return the ventricle's discs [2,DISCS+1] in mm, averaged over the beats; empty if none was measured in mm."""
+    """Return the ventricle's discs in mm, averaged over the beats; empty if no beat was measured in mm.
+
+    The shape is [2, NUM_DISCS + 1]: for end diastole and end systole, the diameters and then the ventricle's length.
+    """
     is_measured = any(isinstance(event, Heartbeat) and event.in_mm for event in prediction.events)
     return summarise_beats(prediction.events).tolist() if is_measured else []
 
@@ -107,7 +113,7 @@ def write_biplane(folder: Path, rows: Sequence[Mapping[str, str]]) -> Biplane:
 
 def _combine_views(videos: Sequence[tuple[str, _View]]) -> dict[str, Any]:
     """Return the CSV row of a study, given the id and the view of each of its videos; empty if it lacks a view."""
-    lengths = [view.discs[0][NUM_DISCS] if view.discs else 0 for _, view in videos]
+    lengths = [view.discs[0][NUM_DISCS] if view.discs else 0 for _, view in videos]  # of the ventricle at end diastole
     pair_indices = pair_views([view.view for _, view in videos], lengths)
     if not pair_indices:
         return {}

@@ -38,7 +38,10 @@ def format_breakdown(breakdown: Breakdown, max_metrics: int = MAX_TEXT_COLUMNS) 
 
 
 def _list_counted_findings(breakdown: Breakdown) -> list[str]:
-    """Return the findings whose positive cases are counted in the table; the CSV counts those of all findings."""
+    """Return the findings whose positive cases are counted in the table; the CSV counts those of all findings.
+
+    A finding is one class of an output, named ``output/class``.
+    """
     return list(breakdown.rows[0].positive)[:MAX_TEXT_COLUMNS]
 
 
@@ -53,6 +56,7 @@ def _make_rows(breakdown: Breakdown, names: Sequence[str]) -> list[list[str]]:
     for subgroup in breakdown.rows:
         metric_cells = [format_value(subgroup[name]) if name in subgroup.values else "too few" for name in names]
         gap = subgroup.gaps.get(names[0]) if names else None
+        # The column of the gap follows that of the first metric.
         metric_cells.insert(1, format_with_interval(gap.value, gap.low, gap.high) if gap else UNDEFINED)
         counts = [
             len(subgroup.cases),
@@ -134,6 +138,7 @@ def _list_warnings(breakdown: Breakdown, names: Sequence[str]) -> list[str]:
             )
         for name in names:
             if name in subgroup.values:
+                # The warning about few patients is skipped, since the one above stands for it.
                 warnings += [warning.text for warning in subgroup[name].doubts if warning.code != FEW_PATIENTS]
         if subgroup.caution:
             warnings.append(subgroup.caution)

@@ -1,4 +1,10 @@
-"""The report on probability calibration: reliability diagrams, operating points and decision curves."""
+"""The report on probability calibration: reliability diagrams, operating points and decision curves.
+
+This module only formats the entries that `medvid.evaluation.analysis.calibration` computes. There is one entry for each
+"finding", which is one class of an output. It holds the measures for up to two "states", ``uncalibrated`` and
+``calibrated``, and each measure is a triple (value, lower bound, upper bound). An operating point is a threshold on the
+probability, with the rule that chose it and the results that it gives.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -60,6 +66,7 @@ def _name_finding(entry: JsonDict) -> str:
 def _build_finding(entry: JsonDict) -> _Finding:
     states = [state for state in _STATES if state in entry]
     prevalence = entry["positive"] / entry["cases"]
+    # The reference values in `_MEASURES`: the Brier score of always predicting the prevalence, and the ECE by chance.
     references = {"guess": prevalence * (1 - prevalence), "chance": entry[states[-1]]["ece_by_chance"]}
     measures = [
         [title, *(format_with_interval(*entry[state][name]) for state in states), ideal.format(**references)]
@@ -85,6 +92,7 @@ def _build_finding(entry: JsonDict) -> _Finding:
 
 
 def _format_measure_title(name: str) -> str:
+    """Return the row title for a value of an operating point: ``ppv@0.05`` gives "PPV at 5 % prevalence"."""
     value, _, prevalence = name.partition("@")
     if value not in ("ppv", "npv"):
         return value

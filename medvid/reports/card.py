@@ -1,5 +1,8 @@
 """The result card of one prediction, which ``templates/card.html`` renders in ``predictions.html`` and in ``serve``.
 
+`make_card` turns a `Prediction` into a `Card`, which holds only what is displayed, mostly as titles and text. It is
+stored in the case's folder, so that the page can be written again without predicting again.
+
 A value is "withheld" if medvid does not report it, because it would be unreliable. The kinds of `Remark` are
 ``caution`` (a warning about the result), ``caveat`` (a limitation), ``finding`` and ``note``.
 """
@@ -57,7 +60,7 @@ class Card:
         classes: the class names of the masks.
         has_annotation: whether the overlay also shows masks that came with the video.
         remarks: the warnings, findings and notes.
-        doubt: the reason for withholding all numbers, which a warning states; empty if there is none.
+        doubt: the reason, if any, for which all numbers of this video are withheld. One of the remarks states it too.
     """
 
     answers: Mapping[str, str] = field(default_factory=dict)
@@ -180,6 +183,7 @@ def _read_displayed_numbers(assessment: Assessment | None) -> dict[str, str]:
 def make_table(header: Iterable[str], rows: Iterable[Iterable[Any]]) -> list[Sequence[Any]]:
     """Return the header and the rows without the columns that hold nothing, and with a dash in each empty cell."""
     dashed = ([UNDEFINED if _is_empty(cell) else cell for cell in row] for row in rows)
+    # Transpose to columns, each beginning with its title, drop those with only dashes, and transpose back.
     columns = [column for column in zip(header, *dashed, strict=True) if set(column[1:]) - {UNDEFINED}]
     return list(zip(*columns, strict=True))
 
@@ -284,9 +288,15 @@ def _list_areas(prediction: Prediction) -> Iterator[tuple[str, str]]:
 
 
 def _deduplicate_remarks(remarks: Sequence[Remark], values: Sequence[Value], common_reason: str = "") -> list[Remark]:
-    """Return each remark once, without those that repeat the values or the ``common_reason`` for withholding them.
+    """Return the remarks for a card, so that each message appears once.
 
-    The findings also contain the warnings and the reasons of single values. These get their proper kinds here.
+    The remarks of a prediction partly repeat what its values carry, so they are filtered:
+
+    - A remark that quotes ``common_reason``, the reason for withholding all values, is dropped, unless it is the
+      warning that withholds them.
+    - The summary of the heart's measurements is dropped.
+    - A finding that quotes why a single value is withheld becomes a caveat.
+    - A remark with the text of a value's own warning or caveat is replaced by that one, which has the proper kind.
     """
     value_remarks = make_remarks("caution", (value.caution for value in values))
     value_remarks += make_remarks("caveat", (caveat for value in values for caveat in value.caveats))

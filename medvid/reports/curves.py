@@ -14,10 +14,10 @@ from medvid.reports.render.plots import ACCENT, FAINT, INK, Axes, draw_points, e
 from medvid.reports.rundata import RunData
 from medvid_core.arrays import Floats
 
-_MAX_POINTS = 300
-_MAX_CURVES = 7
-_MAX_BOXES = 12
-_MARKERS = ("x", "D", "^", "s")
+_MAX_POINTS = 300  # of one curve
+_MAX_CURVES = 7  # with more classes, the validation plot shows only their mean
+_MAX_BOXES = 12  # with more classes, the distribution is shown only for their mean
+_MARKERS = ("x", "D", "^", "s")  # Matplotlib's markers for the baselines
 
 
 @dataclass(frozen=True)
@@ -79,6 +79,7 @@ def _draw_loss(axes: Axes, lines: Mapping[str, tuple[Floats, Floats]]) -> None:
     if _needs_log_scale(total_loss):
         axes.set_yscale("log")
         axes.yaxis.set_major_formatter(lambda value, _: f"{value:g}")  # the default formatter writes powers in TeX
+        # Label only the minor ticks at 2 and 5 times a power of ten.
         axes.yaxis.set_minor_formatter(lambda value, _: f"{value:g}" if f"{value:.0e}"[0] in "25" else "")
     if len(lines) > 1:
         axes.legend(loc="best")
@@ -88,6 +89,7 @@ def _draw_loss(axes: Axes, lines: Mapping[str, tuple[Floats, Floats]]) -> None:
 def plot_loss(run: RunData) -> str:
     """Return the training loss over steps, with its terms if there are several; empty if none was logged."""
     log = [line for line in run.log if line.get("kind") == "train"]
+    # Every logged number other than these is a loss term.
     skipped = {"kind", "step", "epoch", "lr", "seconds", "loss", "grad_norm"}
     names = ["loss", *sorted({name for line in log for name in line} - skipped)]
     lines = {("total" if name == "loss" else name): _downsample(*_read_series(log, name)) for name in names}
@@ -147,6 +149,7 @@ def plot_validation(run: RunData) -> str:
 
 def _choose_per_case_metric(run: RunData) -> str:
     """Return the first metric with per-case values other than 0 and 1, preferably the headline; else ""."""
+    # The candidates are the headline, and then the columns that do not belong to a single class.
     columns = [run.headline, *(name for name in run.columns if not run.split_off_class(name)[1])]
     return next((name for name in columns if len(set(run.values(name)) - {0.0, 1.0}) > 0), "")
 
@@ -169,7 +172,7 @@ def plot_distribution(run: RunData) -> str:
             draw_points(axes, row, run.values(column), colour, jitter)
         _draw_baselines(axes, run, list(columns))
         axes.set_yticks(range(len(columns)), [truncate_text(label, 32) for label in columns.values()])
-        axes.set_ylim(len(columns) - 0.4, -0.6)
+        axes.set_ylim(len(columns) - 0.4, -0.6)  # inverted, so that the first row is on top
         axes.grid(axis="y", visible=False)
         axes.set_xlabel(f"{metric_name(name)} per case")
 

@@ -1,4 +1,8 @@
-"""The overlay videos and stills of a run, as ``data:`` URLs for its page."""
+"""The overlay videos and stills of a run, as ``data:`` URLs for its page.
+
+A run's report is a single HTML file, so it embeds the files that `medvid.reports.overlay.write_overlays` has written.
+They share a budget of `MAX_EMBEDDED_BYTES`: a file that no longer fits is omitted, so the order of embedding matters.
+"""
 
 import math
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,9 @@
-"""The HTML page of ``predict``: every video with its overlay, numbers and remarks. Cases with warnings come first."""
+"""The HTML page of ``predict``: every video with its overlay, numbers and remarks. Cases with warnings come first.
+
+It is assembled only from the files that ``predict`` has written: the rows of ``predictions.csv``, and one folder per
+case. A `Card` holds the numbers and text of a case. A `Remark` is a message about a case or the model, and the
+``cautions`` of a card are its warnings. Remarks that several cases share are merged, see `_find_shared_remarks`.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -183,7 +188,7 @@ def _gather_case(
 ) -> _GalleryCase:
     """Collect the media and links of one case from its folder."""
     folder = out / row["folder"]
-    locate = cache(partial(media.locate, folder))
+    locate = cache(partial(media.locate, folder))  # cached, so that a video is charged to the budget only once
     is_still = row.get("frames") == "1"
     timelines = render_playback(folder / TIMELINE, locate, POSTER, is_loaded, card.doubt)
     timelines += render_assessment(folder, locate, is_loaded)

@@ -2,6 +2,10 @@
 
 The slope of predicted on true values, and the error in each range of true values, reveal regression to the mean, which
 the overall bias hides.
+
+This module formats the results of `medvid.evaluation.analysis.measurements`. A `Measurement` is one quantity: a numeric
+output, or one that is measured in the masks, such as the ejection fraction. A `Range` holds the cases whose true values
+lie in one interval.
 """
 
 import dataclasses

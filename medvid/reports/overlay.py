@@ -1,4 +1,17 @@
-"""Predictions overlaid on their videos: the best and worst cases for the report of a run, every case for `predict`."""
+"""Videos with the predictions drawn on them ("overlays"). There are two entry points:
+
+- `write_overlays` writes the best and the worst scored cases into ``overlays/``, for the report of a run.
+- `write_predicted` writes one case of ``predict`` into that case's folder, for the page `medvid.reports.gallery`.
+
+Masks are drawn onto the frames. Other predictions, such as classes and numbers, are shown as captions. Burned-in text
+is blacked out in both. The terms for the files are:
+
+    still strip   a few frames side by side, in one image
+    poster        the frame that a page shows until the video plays
+    timeline      the predicted segments over time, as JSON; see `medvid.reports.playback`
+    time-lapse    a short video of frames selected from a long one
+    plain         without masks, for the switch on the page that hides them
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -67,7 +80,7 @@ _LONG_VIDEO_FRAMES = 1000
 _TIME_LAPSE_FRAMES = 500
 _REPORT_TIME_LAPSE_FRAMES = 90
 _TIMELINE_VIDEO_SIDE = 256  # pixels: four such videos fit into a report
-_JPEG_QUALITY = 85  # of JPEG
+_JPEG_QUALITY = 85
 _PNG_LEVEL = 3  # over twice as fast as the default, for files that are a tenth larger
 
 
@@ -91,6 +104,7 @@ class ShownFrame:
 def choose_report_frames(case: Case) -> range:
     """Return the frames of a case that the report shows: the first ones, or those around the first annotated one."""
     first = min(case.annotated) if case.annotated else 0
+    # Centre the window on the first annotated frame only if a window at the start would miss it.
     start = (
         0 if first < MAX_REPORT_FRAMES else min(first - MAX_REPORT_FRAMES // 2, max(0, case.frames - MAX_REPORT_FRAMES))
     )
@@ -100,7 +114,7 @@ def choose_report_frames(case: Case) -> range:
 def choose_still_frames(case: Case, shown: range) -> list[int]:
     """Return the frames of the still strip: evenly spaced, with the nearest ones moved onto annotated frames."""
     picks = [round(frame) for frame in np.linspace(shown.start, shown.stop - 1, min(NUM_STILLS, len(shown)))]
-    # ``free`` holds the positions of the picks that are not yet on an annotated frame.
+    # In the loop, ``free`` holds the positions of the picks that are not yet on an annotated frame.
     for annotated_frame in [frame for frame in shown if case.is_labelled(frame)][:NUM_STILLS]:
         free = [i for i, frame in enumerate(picks) if not case.is_labelled(frame)]
         if annotated_frame not in picks and free:
@@ -155,10 +169,11 @@ def name_phases(case: Case, classes: Sequence[str]) -> dict[int, str]:
         value for value, label in name_foreground_classes(classes).items() if find_term(label) == find_term("lv")
     ]
     annotated = [frame for frame in phase_frames or range(case.frames) if case.is_labelled(frame)]
+    # Use the areas if there is one ventricle class, and either two annotated frames or a short, fully annotated clip.
     if len(cavities) == 1 and (len(annotated) == 2 or len(annotated) == case.frames <= MAX_REPORT_FRAMES):
         size = image_size(case.streams["video"])
         areas = np.array([(read_case_masks(case, [frame], size)[0] == cavities[0]).sum() for frame in annotated])
-        # The area to the power 1.5 approximates the volume.
+        # A whole clip must also look like a heartbeat. For that check, area to the power 1.5 approximates the volume.
         if 0 < areas.min() < areas.max() and (
             len(annotated) == 2 or not beat_obstacle(areas**1.5, get_duration_s(case))
         ):
@@ -181,6 +196,7 @@ def _write_overlay(blocks: Iterable[FrameBlock], case: Case, stem: Path, names: 
     """Write video and still strip of one case; return their entry for the index."""
     shown = choose_report_frames(case)
     phases = {frame: phase for frame, phase in name_phases(case, names).items() if frame in shown}
+    # If the cardiac phases are known, pass them off as the only annotated frames, so that the strip includes them.
     still_indices = choose_still_frames(replace(case, labelled=tuple(sorted(phases))) if phases else case, shown)
     stills = []
     annotated_areas = {}
@@ -261,7 +277,8 @@ def write_overlays(scored: Scored) -> list[dict[str, Any]]:
     best, worst = select_best_and_worst(rows, metric, scored.metrics[metric], scorer.settings.overlays, scorer.others)
     cases_by_id = {case.case_id: case for case in scored.cases}
     values = {row["case_id"]: row.get(metric) for row in rows}
-    predictions = {row["case_id"]: row.scored for row in rows if row.scored is not None}  # other than masks
+    # Masks are not kept after scoring, so they are predicted again below. ``row.scored`` has all other predictions.
+    predictions = {row["case_id"]: row.scored for row in rows if row.scored is not None}
     directory = scored.folder / FOLDER
     directory.mkdir(parents=True, exist_ok=True)
     index: list[dict[str, Any]] = []
@@ -274,6 +291,7 @@ def write_overlays(scored: Scored) -> list[dict[str, Any]]:
         entry = {"case_id": case_id, "kind": kind, "metric": metric, "value": values[case_id], "words": caption}
         has_alarms = prediction is not None and any("threshold" in alarm for alarm in prediction.alarms.values())
         try:
+            # A model with both segments and masks gets two videos: one for the timeline, and one with the masks.
             if prediction is not None and (has_alarms or any(map(has_segments, scorer.others))):
                 orders = read_orders(scored.model)
                 timelines = make_timelines(prediction, scorer.others, orders, case.source_frames)
@@ -285,7 +303,7 @@ def write_overlays(scored: Scored) -> list[dict[str, Any]]:
             elif "timeline" not in entry:
                 entry |= _write_captions(case, predictions[case_id], directory / name, scorer.others)
         except (MedvidError, OSError, FFmpegError) as error:
-            if describe_system_error(error):
+            if describe_system_error(error):  # a fault of the system, such as a full disk, is not this case's problem
                 raise
             scored.progress.say(f"overlay of {case_id} left out: {error}")
             entry["problem"] = str(error)
@@ -307,11 +325,13 @@ def write_predicted(predicted: Predicted) -> None:
     case = predicted.case
     scored = predicted.scored
     timelines = predicted.prediction.shown_timelines
+    # Whether no output has to be drawn frame by frame: each is shown by a timeline, or has one value for the clip.
     needs_no_drawing = all(has_segments(output) or task_of(output).belongs_to == "clip" for output in predicted.outputs)
     if scored is not None and not find_mask_output(predicted.outputs):
         case = choose_leading_video(case, scored)
     is_long = needs_no_drawing and case.frames > _LONG_VIDEO_FRAMES
     if is_long and scored and timelines:
+        # Prefer a copy of the recording, which needs no re-encoding. If none can be made, a time-lapse follows below.
         video = copy_recording(folder / RECORDING, case)
         if video:
             (image,) = iterate_redacted_frames(case, [case.frames // 2])
@@ -353,14 +373,16 @@ def _write_predicted_masks(predicted: Predicted, masks: OutputSpec) -> None:
     source_size = image_size(case.streams["video"])
     size = compute_display_size(*source_size, MIN_VIDEO_SIDE, MAX_VIDEO_SIDE, case.shown_aspect)
     plain_size = compute_display_size(*source_size, 1, MAX_REPORT_SIDE, case.shown_aspect)
-    counts = predicted.prediction.pixels
+    counts = predicted.prediction.pixels  # pixels per frame and class, [T,K]; column 0 is the background
     poster = 0 if counts is None else int(counts[:, 1:].sum(1).argmax())
 
     def read(frame: int) -> Bytes:
+        """Return a frame's predicted mask. The file is not read if the counts show that it is empty."""
         is_empty = counts is not None and not counts[frame, 1:].any()
         return np.zeros(source_size, np.uint8) if is_empty else read_mask(predicted.masks[frame])
 
     def draw(frame: ShownFrame) -> Bytes:
+        """Return the overlay of a frame, and write its plain version meanwhile, so that it is decoded only once."""
         plain = resize_image(frame.image, plain_size)
         if case.frames > 1:
             plain_writer.append(plain)

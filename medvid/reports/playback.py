@@ -1,4 +1,13 @@
-"""The video player of a case, with its timelines and segment thumbnails: written as files, and rendered from them."""
+"""The video player of a case, with its timelines and segment thumbnails: written as files, and rendered from them.
+
+`write_playback` runs when a case is predicted or scored. `render_playback` turns its JSON file into HTML later, when
+the page is assembled, and needs neither the model nor the source video. The file looks like this::
+
+    {"video": {"file": "overlay.webm", "times": …, "is_time_lapse": false},
+     "timelines": [{"timeline": {…}, "sheet": "timeline.0.jpg", "shape": 1.33}]}
+
+A ``sheet`` is one image with the thumbnails of all segment cards, and ``shape`` is a thumbnail's width over its height.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
@@ -50,7 +59,7 @@ def make_player(locate: Locate, video: str, poster: str) -> Player:
     page's switch always works.
     """
     video_url = locate(video) if video else ""
-    if poster != POSTER or not locate(PLAIN_POSTER):
+    if poster != POSTER or not locate(PLAIN_POSTER):  # there is no version without outlines
         return Player(video_url, locate(poster) if poster else "")
     plain_video_url = locate(PLAIN_VIDEO) if video_url else ""
     return Player(video_url if plain_video_url else "", locate(POSTER), plain_video_url, locate(PLAIN_POSTER))
@@ -68,10 +77,12 @@ def copy_recording(path: Path, case: Case) -> dict[str, Any]:
     Returns an empty dict if the case is no plain video file, has burned-in text to hide, or cannot be copied.
     """
     source = hide_text(case).streams["video"]
+    # If there is text to hide, `hide_text` has replaced the reader "video", so that no copy is made.
     times = frame_times(source.paths[0]) if source.reader == "video" else ()
     if len(times) != case.frames or not copy_for_browser(source.paths[0], path):
         return {}
-    return describe_video(path, case, range(case.frames), times)  # a manifest may set another rate
+    # Pass the file's own times, which the browser plays: a manifest may have given the case another frame rate.
+    return describe_video(path, case, range(case.frames), times)
 
 
 def write_playback(path: Path, case: Case, timelines: Sequence[Timeline], video: dict[str, Any]) -> None:

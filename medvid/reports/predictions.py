@@ -133,6 +133,7 @@ def _tabulate_heart(run: RunData) -> list[Table]:
         "end diastole; end systole",
         *(f"{name}, {unit}" if name != "Dice" else name for name in _OUTLINE_METRICS.values()),
     ]
+    # Row title → (column, reference), see `_format_agreement`. The volumes are biplane if both views were measured.
     planes = "/biplane" if run.values("ejection-fraction/biplane") else ""
     pairs = {
         "End-diastolic volume, ml": (f"ejection-fraction{planes}/edv", ""),
@@ -186,7 +187,10 @@ def _show_lesion_curves(run: RunData) -> list[Markup]:
     curves = {(line["case_id"], line["curve"]): line for line in run.stored.table(StoredRun.CURVES)}
 
     def compute_rates(rows: list[Row], name: str, total: float | None = None) -> Floats:
-        """Return a metric of these cases at each of the `THRESHOLDS`, followed by its value at the model's one."""
+        """Return a rate over these cases at each of the `THRESHOLDS`, and as the last item at the model's threshold.
+
+        The cases' counts are summed, and divided by ``total`` or else by the sum of their totals; NaN if that is 0.
+        """
         lines = [curves[row["case_id"], name + Metric.CURVE] for row in rows]
         counts = [sum(float(line[str(index)]) for line in lines) for index in range(len(THRESHOLDS))]
         counts.append(sum(row[f"{name}/count"] for row in rows))
@@ -199,7 +203,7 @@ def _show_lesion_curves(run: RunData) -> list[Markup]:
         sensitivity = compute_rates(rows, _LESIONS_FOUND)
         marked_fraction = compute_rates(rows, _EMPTY_FRAMES_MARKED)
         false_alarms = compute_rates(rows, _FALSE_ALARMS, None if divisor == "minute" else len(rows))
-        if sensitivity[0] > 0:
+        if sensitivity[0] > 0:  # false if there are no such cases, or if even the lowest threshold finds no lesion
             operating_point = (false_alarms[-1], sensitivity[-1])
             title = counted(len(rows), "still" if divisor == "still" else "video")
             # The curve runs from the highest threshold to the lowest, without the operating point.

@@ -1,4 +1,8 @@
-"""The input of a report: the contents of a run's files, any of which may be missing or incomplete."""
+"""The input of a report: the contents of a run's files, any of which may be missing or incomplete.
+
+The sections of a report take a `RunData`. It comes from `read_run` for a stored run, or from `collect_run_data` for a
+model that has just been scored. Both give the same form, so a report can be written again later from the files alone.
+"""
 
 import csv
 import dataclasses
@@ -40,7 +44,7 @@ if TYPE_CHECKING:
 Row = dict[str, Any]
 TEXT_COLUMNS = ("case_id", "group_id", "problem", "doubtful", "adapted")
 COUNT_COLUMNS = ("frames", "scored_frames")
-_KINDS = ("true", "predicted")
+_KINDS = ("true", "predicted")  # prefixes of the columns that hold a class name, as in ``true/view``
 _MIN_PATIENTS_FOR_INTERVAL = 3
 
 
@@ -97,7 +101,7 @@ class RunData:
     def stored(self) -> StoredRun:
         """The `StoredRun` of the folder, with this record, which is newer than the file while a run is in progress."""
         run = StoredRun(self.directory)
-        run.record = run.training_record = dict(self.record)
+        run.record = run.training_record = dict(self.record)  # assigning them keeps the file from being read
         return run
 
     @functools.cached_property
@@ -105,7 +109,7 @@ class RunData:
         """The results of the model and of its baselines. A mean over cases has their deviation, and an interval."""
         patients = [_name_patient(row) for row in self.scored]
         stored = read_results(self.record, self.metrics, self.outputs, patients)
-        model, *live = stored.rows
+        model, *live = stored.rows  # the model's results, then those of its causal (online) mode, if it has one
         values = {name: self._add_case_statistics(name, model[name]) for name in self.columns}
         baselines = dict(stored.baselines)
         if "constant" in baselines and task_of(self.outputs[0]).belongs_to == "pixel":
@@ -120,10 +124,12 @@ class RunData:
         mean = sum(case_values) / len(case_values)  # NaN for infinities of both signs, where fmean would raise
         value = stored if stored.is_defined else dataclasses.replace(stored, value=mean)
         is_binary = set(case_values) <= {0.0, 1.0}
+        # The spread of the cases says nothing useful about a single case, about values of only 0 and 1, or about a
+        # result that is not their mean, such as a metric that is pooled over all frames.
         if len(case_values) < 2 or is_binary or not math.isclose(mean, value.value, rel_tol=1e-6, abs_tol=1e-9):
             return value
         value = dataclasses.replace(value, deviation=sample_std(case_values))
-        if has_width(value.low, value.high):
+        if has_width(value.low, value.high):  # keep an interval that was stored with the result
             return value
         values_by_patient: dict[str, list[float]] = {}
         for row in self.scored:
@@ -160,7 +166,7 @@ class RunData:
 
     @functools.cached_property
     def scored(self) -> list[Row]:
-        """The rows of cases with an annotated frame."""
+        """The rows of cases with an annotated frame. In a table without ``scored_frames``, all rows count."""
         return [row for row in self.rows if row.get("scored_frames", 1)]
 
     @functools.cached_property
@@ -226,13 +232,15 @@ class RunData:
         """
         metric, *components = column.split("/")
         outputs = [output.name for output in self.outputs] if len(self.outputs) > 1 else []
-        line_components = [components.pop(0)] if components and components[0] in outputs else []
+        # With several outputs, the first component may name one. It is set aside, so that it is not taken for a class.
+        kept_components = [components.pop(0)] if components and components[0] in outputs else []
         rest = "/".join(components)
+        # A class name may itself contain a slash, so search the text for it, and try longer names first.
         for label in sorted(self.results.classes, key=len, reverse=True):
             before, separator, after = f"/{rest}/".partition(f"/{label}/")
             if separator:
-                line_components += [text for text in (before.strip("/"), after.strip("/")) if text]
-                return "/".join([metric, *line_components]), label
+                kept_components += [text for text in (before.strip("/"), after.strip("/")) if text]
+                return "/".join([metric, *kept_components]), label
         return column, ""
 
     @property
@@ -333,6 +341,7 @@ def collect_run_data(scored: Scored, overlays: Sequence[Mapping[str, Any]] = ())
     record = scored.record
     if not scored.trained:
         data = record["dataset"]
+        # The record of an evaluation: add the entries that the report expects from the record of a training run.
         record = {**record, "metrics": dict(scored.metrics), "split": data["split"] if data.get("of_the_run") else ""}
     columns = dict.fromkeys(name for row in scored.rows for name in row)
     run = dataclasses.replace(_read_files(StoredRun(scored.folder), record), overlays=overlays)
@@ -346,10 +355,10 @@ def _read_text(path: Path) -> str:
 
 
 def _parse_row(row: Mapping[str | None, Any], text_columns: Collection[str]) -> Row:
-    """Return a row with ``text_columns`` columns unchanged, counts as integers and all others as numbers."""
+    """Return a row with its ``text_columns`` as text, counts as integers, and all other values as floats."""
     typed: Row = {}
     for name, value in row.items():
-        if name is None:
+        if name is None:  # the key under which `csv.DictReader` collects cells beyond the header
             continue
         if name in text_columns:
             typed[name] = value or ""

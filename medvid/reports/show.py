@@ -1,4 +1,12 @@
-"""The entry points that write reports: when a run starts, when a model is scored, and when a case is predicted."""
+"""The entry points that write reports: when a run starts, when a model is scored, and when a case is predicted.
+
+    show_start       a preview of how the first cases are cropped
+    show_scored      after training or ``evaluate``: runs the analyses of the results, adds them to the record, writes
+                     the overlays and the HTML page, and prints the summary
+    show_predicted   the files in the folder of one predicted case
+
+The second argument of ``progress.say`` is the kind of the line, which decides whether it is shown; see `Progress.say`.
+"""
 
 import warnings
 from collections.abc import Sequence
@@ -53,7 +61,7 @@ _NUM_WORST_CASES = 5
 
 
 def show_start(run: Run, cases: Sequence[Case], clip: ClipConfig) -> None:
-    """Write the crops of only the first few cases, since the other processes wait for this one."""
+    """Write a preview of the crops, for only the first few cases, since the other processes wait for this one."""
     if run.main and not (run.has_begun and (run.directory / CROPS_TABLE).is_file()):
         try:
             write_crops(run.directory, cases[:MAX_SHOWN_CROPS], clip.fan_crop, Progress())
@@ -68,7 +76,7 @@ def show_scored(scored: Scored) -> None:
     overlays = write_overlays(scored)
     record_entries = _analyse_results(scored) | _assess_robustness(scored) | describe_next_round(scored)
     scored = replace(scored, record={**scored.record, **record_entries})
-    if scored.trained:
+    if scored.trained:  # the end of a training run; the rest of this function is for an evaluation
         if scored.run:
             scored.run.update(**record_entries)
         log_final_summary(scored, write_report(collect_run_data(scored, overlays)))
@@ -112,6 +120,7 @@ def _analyse_results(scored: Scored) -> dict[str, Any]:
     rows = [row for row in scored.rows if row["scored_frames"]]
     measurements = analyse_measurements(rows, outputs)
     write_measurements(scored.folder, measurements)
+    # After training, ``among`` holds the cases of all splits. An evaluation has only the scored cases.
     shortcuts = find_shortcuts(scored.among or scored.cases, outputs, scored.index)
     baselines = score_column_baselines(shortcuts, scored)
     warnings = [*list_shortcut_warnings(shortcuts), *list_withheld_warnings(rows), *measurement_warnings(measurements)]
@@ -145,6 +154,7 @@ def _analyse_results(scored: Scored) -> dict[str, Any]:
 def _depends_on_position(scored: Scored) -> bool | None:
     """Return the result of training's check for a dependence on position. If it made none, an evaluation runs it."""
     stored_result = get_model_info(scored.model).depends_on_position
+    # The check is not run here at the end of training, nor for a model that takes prompts (``pointing``).
     if stored_result is not None or scored.trained or scored.scorer.pointing:
         return stored_result
     return depends_on_position(scored.model, scored.cases, scored.scorer.windows)

@@ -1,6 +1,9 @@
 """Reports of study-level predictions, which pool the predictions for the videos (clips) of one examination.
 
 They hold the tables of studies and videos, the scores of simpler pooling methods, and the weight of each video.
+
+A study is a `Case` whose ``clips`` are its N videos. Its `ScoredCase` has, for each output, the pooled prediction in
+``predicted``, and one row per video in both ``clips`` (that video's prediction) and ``weights`` (its pooling weights).
 """
 
 import math
@@ -51,7 +54,7 @@ def _list_readable_videos(prediction: ScoredCase) -> list[int]:
 
 
 def _average_videos(prediction: ScoredCase, video_indices: Sequence[int]) -> ScoredCase:
-    """Return the prediction that results from mean pooling over some of a study's videos."""
+    """Return the prediction that results from mean pooling over some of a study's videos; one index gives its own."""
     means = {name: values[list(video_indices)].mean(0) for name, values in prediction.clips.items()}
     return replace(prediction, predicted=means)
 
@@ -80,7 +83,10 @@ def write_study_tables(
     outputs: Sequence[OutputSpec],
     withheld: Mapping[str, str] | None = None,
 ) -> None:
-    """Write ``studies.csv``, with the standard deviation over videos as ``spread``, and ``clips.csv`` with weights."""
+    """Write ``studies.csv``, with the standard deviation over videos as ``spread``, and ``clips.csv`` with weights.
+
+    ``withheld`` maps the name of each withheld prediction to the reason, which is added to every row of both tables.
+    """
     study_rows = []
     video_rows = []
     for study, prediction in studies:

@@ -1,4 +1,8 @@
-"""The summary at the top of a report: the headline metric, the baselines, and how far the result can be trusted."""
+"""The summary at the top of a report: the headline metric, the baselines, and how far the result can be trusted.
+
+The "headline" is the run's first metric. A "trivial baseline" is a simple predictor that is scored on the same cases,
+such as a constant. The "verdict" is the sentence that compares the model with these baselines.
+"""
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -42,6 +46,7 @@ def list_notices(run: RunData) -> list[str]:
     lines = [spell_out(str(line)) for line in record.get("warnings") or ()]
     if record.get("status") in ("failed", "stopped"):
         lines.insert(0, f"The run {record['status']} before its end: what follows is incomplete.")
+    # The result warnings are shown beside the headline number, if there is one. They are then not repeated here.
     beside_result = [] if math.isnan(run.result(run.headline)) else list_result_warnings(run)
     notes = [str(note) for note in dict.fromkeys(record.get("notes") or ()) if note not in beside_result]
     lines += [note[:1].upper() + note[1:] for note in notes[:_MAX_NOTES]]
@@ -102,6 +107,7 @@ def _list_bars(run: RunData) -> list[Bar]:
     values = {"this model": run.result(name)}
     if name in run.live:
         values["this model, live"] = run.live[name]
+    # An evaluation on other data also shows what the model scored on the test split of its own run.
     if (pair := (run.record.get("own_test") or {}).get(name)) and not run.absent:
         values["on the run's own test cases"] = pair["own"]
     values |= {row.label: row[name].value for row in run.results.baselines.values()}
@@ -118,6 +124,8 @@ def _compare_with_baselines(run: RunData) -> _Verdict:
     model = results.rows[0]
     baselines = {key: row for key, row in results.baselines.items() if row[run.headline].is_defined}
     descriptions = {key: f"the {row.label} ({number(row[run.headline].value)})" for key, row in baselines.items()}
+    # Each baseline is unbeaten, beaten clearly, or beaten by a margin that may be chance. ``unbeaten`` holds the keys
+    # of the baselines, and the other two lists hold their descriptions.
     unbeaten = [key for key, row in baselines.items() if not results.beats(model, row)]
     beaten = [descriptions[key] for key, row in baselines.items() if results.beats_clearly(model, row)]
     narrowly_beaten = [name for key, name in descriptions.items() if key not in unbeaten and name not in beaten]
@@ -126,7 +134,7 @@ def _compare_with_baselines(run: RunData) -> _Verdict:
             len(beaten), "all trivial baselines"
         )
         return _Verdict(f"The model beats {all_baselines}", "good", f": {joined(beaten)}.")
-    if not unbeaten and not narrowly_beaten:
+    if not unbeaten and not narrowly_beaten:  # some baselines have no value, so "all" cannot be claimed
         return _Verdict(f"The model beats {joined(beaten)}." if beaten else "", "good")
 
     addition = f" It does beat {joined(beaten)}." if beaten else ""
@@ -137,7 +145,9 @@ def _compare_with_baselines(run: RunData) -> _Verdict:
         addition += f" It {by_chance}"
     verb = "does not beat" if len(unbeaten) == 1 else "beats neither"
     claim = f"The model {verb} {' nor '.join(descriptions[key] for key in unbeaten)}."
-    if "baselines_fitted_to" in run.record:  # on a few cases, or on one class, nothing can beat them
+    # These baselines were fitted to the scored cases themselves. On a few cases, or on one class, nothing can beat
+    # them, so the claim is not highlighted as a failure.
+    if "baselines_fitted_to" in run.record:
         return _Verdict(rest=claim + addition)
     if unbeaten == ["single-frames"]:
         return _Verdict(claim, "bad", f"{addition} Following the video through time has not helped on these cases.")
@@ -176,6 +186,7 @@ def describe_frames_alone(ablation: Mapping[str, Any]) -> str:
     # Bounds of NaN make all comparisons below false, so that no effect is claimed.
     if not has_width(low, high):
         interval = "too few patients for an interval" if ablation["patients"] < 2 else "the same in all patients"
+        # With enough patients, the same difference in all of them is significant by a sign test.
         low = high = difference if ablation["patients"] >= MIN_SIGN_TEST_GROUPS else math.nan
     if ablation.get("p_value", 0) >= SIGNIFICANCE_LEVEL:
         interval += f"; p = {format_p_value(ablation['p_value'])}"

@@ -6,6 +6,11 @@ raised when its result is requested.
 
 Only code that is marked with ``thread_safe = True``, or whose package has ``THREAD_SAFE = True``, runs there. All else
 stays in the caller's thread, to which it may be bound by a database connection, a signal or a GPU.
+
+    Worker, Job         one thread with a queue, and one call in that queue
+    read_ahead          reads the next chunk of frames while the caller runs the network on the current one
+    prefetch_in_order   lets `read_ahead` go on to the first chunk of the next video
+    map_in_background   processes the caller's results, such as writing them, while it computes the next ones
 """
 
 import contextvars
@@ -38,6 +43,7 @@ _SHUTDOWN_TIMEOUT_S = 8.0  # for a job that still computes after Ctrl-C
 _MIN_BUSY_CPU_FRACTION = 0.05  # fraction of one core above which the process counts as computing
 
 _thread_state = threading.local()
+# Inside a job: the event that is set when its worker shuts down. See `iterate_until_cancelled`.
 _WORKER_CLOSED: contextvars.ContextVar[threading.Event] = contextvars.ContextVar("dropped")
 
 
@@ -63,7 +69,8 @@ class Job[T]:
         self._context = contextvars.copy_context()
         self._worker_closed = worker_closed
         self._gpu = find_current_gpu()
-        self._context.run(_PREFETCHER.set, None)  # a call that itself predicts must not wait for its own thread
+        # If the call itself uses `read_ahead`, it needs a new prefetcher: the submitter's may run on this very thread.
+        self._context.run(_PREFETCHER.set, None)
         self._context.run(_WORKER_CLOSED.set, worker_closed)
 
     def run(self) -> None:
@@ -82,6 +89,7 @@ class Job[T]:
             if self._worker_closed.is_set() and self.future.cancel():
                 return self.call()
             wait([self.future], POLL_INTERVAL_S)
+        # A CancelledError comes from `iterate_until_cancelled`: the job gave up halfway, so it is repeated here.
         return self.call() if isinstance(self.future.exception(), CancelledError) else self.future.result()
 
 
@@ -123,14 +131,15 @@ class Worker:
     def _work(self) -> None:
         while (job := self._jobs.get()) is not None and not self._closed.is_set():
             job.run()
-            del job  # it holds its result
+            del job  # free its result now, rather than when the next job arrives
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        """Wait for the running job. After Ctrl-C, give up once the process is idle (a read hangs), or on a timeout."""
         self._closed.set()
         self._jobs.put(None)
         is_interrupted = not isinstance(error, Exception | None)  # such as KeyboardInterrupt
         deadline = time.monotonic() + _SHUTDOWN_TIMEOUT_S
-        # the garbage collector may end an abandoned generator in any thread
+        # A thread cannot join itself, as it would if the garbage collector closed this worker's generator there.
         while self._thread.is_alive() and self._thread is not threading.current_thread():
             cpu_time_before = time.process_time()
             self._thread.join(POLL_INTERVAL_S)
@@ -154,6 +163,7 @@ def map_in_background[T, R](function: Callable[[T], R], items: Iterable[T]) -> l
             except StopIteration:
                 return results + [job.result() for job in pending]
             except Exception:
+                # Producing the next item has failed. An error of an earlier item's job takes precedence.
                 for job in pending:
                     job.result()
                 raise
@@ -168,7 +178,10 @@ type ChunkReads[T] = Callable[[Case], Iterator[Callable[[], T]]]
 
 @dataclass(eq=False)
 class _VideoRead[T]:
-    """A read of one video in progress: the running job, and the calls for the remaining chunks."""
+    """A read of one video in progress: the running job, and the calls for the remaining chunks.
+
+    ``read_key`` is that of `read_ahead`. ``job`` is None once all chunks have been read.
+    """
 
     video: Case
     read_key: object
@@ -240,9 +253,8 @@ def read_ahead[T](video: Case, read_key: object, reads: ChunkReads[T]) -> Iterat
         reads: yields the calls that read the chunks of this video, and later of the next one.
     """
     with ExitStack() as stack:
-        if (
-            prefetcher := _PREFETCHER.get()
-        ) is None or prefetcher.pid != os.getpid():  # a forked process lacks the thread
+        # Use a temporary thread outside `prefetch_in_order`, and in a forked process, which inherits no threads.
+        if (prefetcher := _PREFETCHER.get()) is None or prefetcher.pid != os.getpid():
             prefetcher = _Prefetcher(stack.enter_context(Worker("medvid-ahead")), ())
         yield from prefetcher.read(video, read_key, reads)
 
@@ -256,10 +268,12 @@ def thread_safe(code: object) -> bool:
 
 def has_safe_readers(case: Case) -> bool:
     """Whether any thread may read a video, or all videos of a study."""
+    # Two readers need no check: the empty name of a source without files, and the built-in reader of image files.
     readers = {name for video in case.videos for name in _list_readers(tuple(video.streams.values()))} - {"", "frames"}
     try:
+        # A reader is either ``package:function`` or the name of a file format.
         return all(thread_safe(resolve(name) if ":" in name else load_format(name)) for name in readers)
-    except PluginError:  # it is raised when this case is read
+    except PluginError:  # the same error is raised, and reported, when this case is read
         return False
 
 
@@ -279,12 +293,15 @@ def has_frame_readers(video: Case) -> bool:
     """Return whether all image readers of a video satisfy `reads_by_frame`."""
     try:
         return all(map(reads_by_frame, set(_list_readers(video.streams.get("video"))) - {""}))
-    except PluginError:  # it is raised when this video is read
+    except PluginError:  # the same error is raised, and reported, when this video is read
         return False
 
 
 def _list_readers(value: object) -> Iterator[str]:
-    """Yield the readers of sources, and of the sources in their options."""
+    """Yield the reader names of all sources in a value, searching tuples and dataclasses recursively.
+
+    A source may wrap another one in its ``options``, as a subsampled video does. Both readers then run.
+    """
     if isinstance(reader := getattr(value, "reader", None), str):
         yield reader
         yield from _list_readers(getattr(value, "options", None))

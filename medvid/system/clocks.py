@@ -1,4 +1,9 @@
-"""Timers, and the estimate of the remaining training time, which does not extrapolate one-off cache filling."""
+"""Timers, and the estimate of the remaining training time.
+
+The first epoch is often much slower than later ones, because it fills caches. Extrapolating its speed would
+overestimate the time left. So code that fills a cache runs inside `time_cache_filling`, and `TimeLeft` estimates that
+time separately from the time of the steps themselves.
+"""
 
 import threading
 import time
@@ -66,6 +71,7 @@ class TimeLeft:
         self._validate_every = validate_every
         self._recent_validation_s: list[float] = []
         self._total_validation_s = self._cache_s_in_validation = 0.0
+        # One result of `_read_clocks` per step: (seconds of training, seconds of cache filling), both cumulative.
         self._clock_readings = deque([self._read_clocks()], maxlen=2000)
         self._cache_s_at_epoch_ends = deque([self._clock_readings[0][1]], maxlen=3)
 
@@ -97,6 +103,7 @@ class TimeLeft:
         """Return ``about 3 min left``; empty while it is too early to tell."""
         if self._step - self._first_step < MIN_STEPS_FOR_ESTIMATE or self._step >= self._total_steps:
             return ""
+        # Average both clocks over the later half of the recorded steps.
         recent = len(self._clock_readings) // 2
         step_s, filling_s = (
             (now - then) / recent
@@ -130,6 +137,7 @@ class TimeLeft:
         decay = min(rates[-1] / rates[-2], 1.0)
         rate = rates[-1] if has_current_rate else rates[-1] * decay
         if decay < 1:
+            # The geometric series: this epoch and all later ones add up to 1 / (1 - decay) epochs at this rate.
             return rate * min(steps_left, self._steps_per_epoch / (1 - decay) - steps_into_epoch)
         return rate * steps_left
 

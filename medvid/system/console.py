@@ -74,6 +74,8 @@ class Printer:
         self.record(text)
 
     def _should_show(self, text: str, kind: LineKind) -> bool:
+        """Return whether a line is shown without ``--verbose``. `Progress.say` explains the kinds."""
+        # A command such as ``cv`` prints its own summary at the end, in place of one for each run that it makes.
         has_own_summary = self.log is not None and self.command not in ("train", "evaluate")
         if kind == "closing":
             return not has_own_summary
@@ -138,7 +140,7 @@ def keep_log(folder: Path) -> Iterator[None]:
     with open_console("train") as printer:
         printer.log = folder / LOG_FILE
         warnings.showwarning = log_warning
-        printer.record("")
+        printer.record("")  # adds no line, but writes the buffered ones
         try:
             yield
         except Exception as error:

@@ -46,8 +46,10 @@ def create_accelerator(precision: str = "no") -> Accelerator:
         torch.cuda.set_device(int(device_name.removeprefix("cuda:")))
     if precision == "fp16" and not uses_gpu:
         raise ConfigError("train.precision=fp16 needs a GPU. On a CPU use bf16, or no for float32.")
+    # Accelerate keeps its settings in process-wide singletons, and rejects or ignores different ones later. So reset
+    # them if an earlier run in this process used another precision, or the CPU instead of a GPU or the reverse.
     state = AcceleratorState._shared_state
-    if state and state.get("_mixed_precision") != precision:  # left by an earlier run in this process
+    if state and state.get("_mixed_precision") != precision:
         AcceleratorState._reset_state()
     previous_device = PartialState._shared_state.get("device")
     if is_single_process and previous_device is not None and (previous_device.type != "cpu") != uses_gpu:
@@ -62,7 +64,7 @@ def create_accelerator(precision: str = "no") -> Accelerator:
     if is_single_process and uses_gpu and accelerator.device.type == "cuda":
         # Without an index, other threads would resolve the device to GPU 0.
         PartialState().device = accelerator.state.device = torch.device("cuda", torch.cuda.current_device())
-    atexit.unregister(destroy_process_groups)
+    atexit.unregister(destroy_process_groups)  # so that it is registered only once, however often this is called
     atexit.register(destroy_process_groups)
     return accelerator
 

@@ -70,9 +70,10 @@ def _reserve_locally(requested: Path, new: bool, check: Callable[[Path], None] |
     if check is not None and not os.path.lexists(folder / LOCK):  # leave no lock file in a folder that is rejected
         check(folder)
     with ExitStack() as after_release, hold_write_lock(folder / LOCK):
+        # ``after_release`` is entered first, so its callback runs once the lock is released.
         if new:
             after_release.callback(_remove_if_empty, folder)
-        if check is not None:
+        if check is not None:  # under the lock, since another command may have written there meanwhile
             check(folder)
         remove_partial_writes(folder)
         yield folder

@@ -3,6 +3,9 @@
 A small network's step consists of thousands of kernels that each take less time than Python needs to launch them. A
 replay runs no Python. It therefore computes the same only if the function launches the same kernels every time, on
 tensors at the same addresses, and exchanges nothing with the host.
+
+To use it, run the function once inside `warm_up`, which lists the operators that break these rules. If there are none,
+create a `Graph` from the function, and call `Graph.replay` in its place from then on.
 """
 
 import functools
@@ -42,7 +45,8 @@ class Graph[T]:
         stream = _get_capture_stream(torch.cuda.current_device())
         try:
             self._graph = torch.cuda.CUDAGraph()
-            # The outer block restores the current stream even if the capture fails. Loaders go on in their threads.
+            # The outer block restores the current stream even if the capture fails. The mode "thread_local" lets other
+            # threads, such as those that load data, go on calling CUDA during the capture.
             with (
                 torch.cuda.stream(torch.cuda.current_stream()),
                 torch.cuda.graph(self._graph, stream=stream, capture_error_mode="thread_local"),
@@ -117,6 +121,7 @@ def _find_obstacle(operator: Any, arguments: Sequence[Any], tensors: Sequence[Te
     if host_tensors or name == "lift_fresh":  # the latter is how torch.tensor(values, device="cuda") shows
         return "copies between the host and the GPU"
     if name.startswith(("index", "_index")) and isinstance(arguments[1], list | tuple):
+        # A boolean mask makes the host wait for the number of selected elements. Integer indices can be captured.
         has_mask = any(index is not None and index.dtype == torch.bool for index in arguments[1])
         return "selects with a mask" if has_mask else ""
     if {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape} & set(operator.tags):

@@ -4,6 +4,10 @@ Data fingerprints and cache keys are computed here. They contain no module path,
 default, so that neither moving a file nor adding an option invalidates a run or a prepared video. But if you change a
 default, or its meaning, the hash stays the same: change the version, too. That is ``version`` of the pipeline step or
 `PreprocessorSpec` for prepared videos, and ``FORMAT`` in `medvid_core.runs.stored` for what runs store.
+
+A value is converted to JSON types (`to_plain_data`), encoded as JSON with sorted keys, and hashed with SHA-256.
+`hash_value` does all of that. The other functions are a faster route for long lists, such as the sources of a million
+cases. They assemble the same text piece by piece, so they must give exactly the JSON that `hash_value` would hash.
 """
 
 import dataclasses
@@ -44,16 +48,12 @@ class Prehashed:
 
 
 def hash_value(value: Any) -> str:
-    """Return a hash of plain data (see `to_plain_data`): equal data have equal hashes, whatever the order of
-    mappings.
-    """
+    """Return the hash of plain data (see `to_plain_data`). The order of the keys in a mapping does not affect it."""
     return hashlib.sha256(_encode_json(to_plain_data(value)).encode()).hexdigest()
 
 
 def hash_json_items(texts: Iterable[str]) -> str:
-    """Return the `hash_value` a list from the JSON of its items (`to_canonical_json`), without holding all of it in
-    memory.
-    """
+    """Return the `hash_value` of a list, given the `to_canonical_json` of each item. Few are in memory at a time."""
     digest = hashlib.sha256(b"[")
     separator = b""
     for chunk in itertools.batched(texts, 100, strict=False):
@@ -64,7 +64,7 @@ def hash_json_items(texts: Iterable[str]) -> str:
 
 
 def to_canonical_json(value: Any) -> str:
-    """Return the JSON of `to_plain_data` data, with sorted keys."""
+    """Return the JSON text that `hash_value` hashes: that of the plain data, with sorted keys."""
     return (
         _SCALAR_ENCODERS[type(value)](value) if type(value) in _SCALAR_ENCODERS else _encode_json(to_plain_data(value))
     )
@@ -76,11 +76,12 @@ def to_canonical_json_items(values: Sequence[Any]) -> Iterable[str]:
     Sources and short tuples are encoded column by column, which is faster.
     """
     kinds = set(map(type, values))
-    kind = kinds.pop() if len(kinds) == 1 else object
+    kind = kinds.pop() if len(kinds) == 1 else object  # the type of all values, if they have the same
     if kind in _SCALAR_ENCODERS:
         return map(_SCALAR_ENCODERS[kind], values)
     if kind is Source:
         return _encode_sources(values)
+    # Tuples of one length, with more rows than columns: encode each column, then join the rows.
     if issubclass(kind, tuple) and 0 < len(values[0]) < len(values) and len(set(map(len, values))) == 1:
         columns = map(to_canonical_json_items, zip(*values, strict=True))
         return [f"[{', '.join(row)}]" for row in zip(*columns, strict=True)]
@@ -88,12 +89,10 @@ def to_canonical_json_items(values: Sequence[Any]) -> Iterable[str]:
 
 
 def _encode_sources(sources: Sequence[Source]) -> list[str]:
-    """Apply `to_canonical_json` to sources. Most differ only in their options, so the JSON of the other fields is
-    reused.
-    """
+    """Apply `to_canonical_json` to sources. Most differ only in their options, so the rest of the text is reused."""
     texts = []
     before = after = ""
-    previous_fields: tuple[object, ...] = (object(),)
+    previous_fields: tuple[object, ...] = (object(),)  # differs from the fields of any source
     for source, options in zip(sources, to_canonical_json_items([source.options for source in sources]), strict=True):
         fields = source.as_recorded, source.ignore, source.kind, source.nonzero, source.reader, source.values
         # Compare by identity: 1 and 1.0 are equal, but their JSON is not.
@@ -107,7 +106,10 @@ def _encode_sources(sources: Sequence[Source]) -> list[str]:
 def _encode_around_options(
     as_recorded: bool, ignore: int, kind: str, nonzero: bool, reader: str, values: Sequence[int]
 ) -> tuple[str, str]:
-    """Return the text of a source before and after its options: the fields that differ from their default."""
+    """Return the JSON text of a source before and after its options: the fields that differ from their default.
+
+    This repeats the defaults of `Source` and the alphabetical order of its fields, and must be kept in step with it.
+    """
     before = f'"as_recorded": {to_canonical_json(as_recorded)}, ' if as_recorded else ""
     if ignore != -1:
         before += f'"ignore": {to_canonical_json(ignore)}, '
@@ -164,7 +166,7 @@ def to_plain_data(value: Any) -> Any:
 
 
 def _get_non_default_fields(value: Any) -> dict[str, Any]:
-    """Return the fields of a dataclass that differ from their default; a field ``reader`` is one of a `Source`."""
+    """Return the fields of a dataclass that differ from their default. A field ``reader`` gets its stable name."""
     fields = {}
     for field in dataclasses.fields(value):
         raw_value = getattr(value, field.name)
@@ -181,7 +183,7 @@ def _get_non_default_fields(value: Any) -> dict[str, Any]:
 def get_stable_reader_name(reader: str) -> str:
     """Return a reader's name, which does not depend on its module: ``"package:function"``.
 
-    Core's own readers are named by the function alone.
+    The readers of `OUR_PACKAGES` are named by the function alone, and the name of a file format stays as it is.
     """
     module, separator, function = reader.rpartition(":")
     package = module.partition(".")[0]

@@ -18,7 +18,11 @@ from huggingface_hub.utils.tqdm import are_progress_bars_disabled, disable_progr
 
 
 class _LoggingStream(io.TextIOBase):
-    """Replaces a stream and logs its lines. Libraries keep references to it, so once unmuted it writes through."""
+    """A replacement for stdout or stderr that logs each line, and appends it to ``lines``, instead of showing it.
+
+    Libraries may keep a reference to it after the original stream is restored. So once ``is_muted`` is False, it passes
+    all text on to the original.
+    """
 
     encoding = "utf-8"
 
@@ -82,8 +86,8 @@ def isolate_global_state() -> Iterator[None]:
         for state_class in state_classes:
             stack.callback(_restore_state, state_class._shared_state, dict(state_class._shared_state))
             state_class._shared_state.clear()
-        # A loading process would run the caller's script again, and with it this call, unless the script has a
-        # `__main__` guard. multiprocessing leaves alone a main module with this name.
+        # A spawned DataLoader worker imports the caller's script again, which would repeat this call unless the script
+        # has a `__main__` guard. multiprocessing skips that import if the main module's spec is named "__main__".
         main_module = sys.modules["__main__"]
         stack.callback(setattr, main_module, "__spec__", getattr(main_module, "__spec__", None))
         main_module.__spec__ = ModuleSpec("__main__", None)

@@ -4,6 +4,13 @@ Otherwise the surviving processes would wait for days. Each process keeps an idl
 which broadcasts the first failure that it receives. The operating system probes these connections (TCP keepalive), so a
 process that is merely busy is never mistaken for dead.
 
+Each process sends one final message on its connection, and the receiver concludes:
+
+    a newline                       the peer has finished
+    other text                      the peer has failed, and this is its error
+    closed without a message        the peer was killed, unless a stop signal is ending all processes
+    no answer to keepalive probes   the peer's host is down or cut off
+
 Other timeouts: 30 minutes for a process to start, a week for a slow one, and NCCL's ten minutes within a step.
 """
 
@@ -80,6 +87,7 @@ class PeerMonitor:
         self.thread.start()
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        """Send the final message. After an error, find out whether it was the job's first: only that one is printed."""
         if error is None:
             self._leave(_DONE)
             return
@@ -87,19 +95,19 @@ class PeerMonitor:
         message = f"{self._describe_rank(self.accelerator.process_index)} has failed: {reason}".encode(
             errors="backslashreplace"
         )
-        may_be_collective = isinstance(error, RuntimeError)  # a collective may fail before its cause is announced
+        # If a peer dies, PyTorch's collectives raise RuntimeError here, perhaps before the cause is announced.
+        may_be_collective = isinstance(error, RuntimeError)
         if may_be_collective:
             self.failure_announced.wait(_WAIT_FOR_CAUSE_S)
         if not self.accelerator.is_main_process:
-            self.failure_announced.wait(
-                _WAIT_FOR_CAUSE_S
-            )  # the main process may meet the same error, and it keeps the log
+            # Let the main process go first: it may meet the same error, and it writes the log.
+            self.failure_announced.wait(_WAIT_FOR_CAUSE_S)
             self._send_final_message(message)
             self.failure_announced.wait(GRACE_S)  # for the main process's reply, which names the first failure
         self._leave(message)
         ExitReport.is_reported_elsewhere = self.failure not in ("", message.decode())
         if ExitReport.is_reported_elsewhere and may_be_collective and not self.failure.endswith(reason):
-            raise SystemExit(2)  # the group is broken, so not even a script can go on
+            raise SystemExit(2)  # the process group is broken, so a user's script must not catch the error and go on
 
     def _leave(self, message: bytes) -> None:
         self.exited.set()
@@ -130,6 +138,7 @@ class PeerMonitor:
                 peer.close()
 
     def _connect(self) -> None:
+        """Connect to the main process, which broadcasts its port and token. The lambda is never called here."""
         port, token = broadcast_from_main(self.accelerator, lambda: (0, b""))
         host = "127.0.0.1" if self.is_local else os.environ.get("MASTER_ADDR", self.hosts[0])
         peer = socket.create_connection((host, port), JOIN_TIMEOUT_S)
@@ -148,7 +157,8 @@ class PeerMonitor:
         if not self.failure:
             return
         ExitReport.is_reported_elsewhere = True  # unless it turns out to be this process's own failure
-        is_stopping = Watchdog.has_signal()  # then it may be saving, and its watchdog ends it
+        # After a stop signal, this process may be saving a checkpoint. Ending it is then left to its watchdog.
+        is_stopping = Watchdog.has_signal()
         self.printer.record(self.failure)
         self._send_final_message(self.failure.encode())
         self.failure_announced.set()

@@ -36,7 +36,7 @@ class Progress(Display):
     """Bars and lines on standard error; silent on all but the main process."""
 
     printer: ClassVar[Callable[..., None]] = lambda console, line, *_: console.print(line, soft_wrap=True)
-    """Called with the console and the arguments of `say`. During a command, `console.Printer` replaces it."""
+    """Prints a line, given the console and the arguments of `say`. A command replaces it with a `console.Printer`."""
 
     def __init__(self, enabled: bool = True) -> None:
         self.enabled = enabled
@@ -57,7 +57,7 @@ class Progress(Display):
         self._score = ""
         self.time_left = TimeLeft(0, 0, 1)
         self._stream_task: Any = None
-        self._tracked: tuple[Any, str] | None = None
+        self._tracked: tuple[Any, str] | None = None  # the bar of `track`, and its label for the current item
         self._start_time = self._last_line_time = time.monotonic()
 
     def __reduce__(self) -> tuple[type[Progress], tuple[bool]]:
@@ -88,6 +88,7 @@ class Progress(Display):
     def _print_periodically(self, line: str) -> None:
         """Print a line if no bar shows the progress and nothing was printed for a while."""
         now = time.monotonic()
+        # The interval is a twentieth of the elapsed time, within the limits.
         interval_s = min(max(MIN_LINE_INTERVAL_S, (now - self._start_time) / 20), MAX_LINE_INTERVAL_S)
         if self._bars.disable and now - self._last_line_time > interval_s:
             self.say(line)

@@ -39,6 +39,8 @@ class SharedList[T](list[T]):
     def __init__(self, items: Iterable[T] = ()) -> None:
         super().__init__(items)
         self._owner_pid = os.getpid()
+        # Both are copies in shared memory. Workers read ``_packed`` (a long list) item by item. ``_copied`` (a short
+        # list) only carries the items to a spawned worker, which unpacks all of them into a list of its own.
         self._packed: _PackedList[T] | None = None
         self._copied: _PackedList[T] | None = None
 
@@ -56,7 +58,7 @@ class SharedList[T](list[T]):
     def __getitem__(self, index: Any) -> Any:
         if self._packed is None or os.getpid() == self._owner_pid:
             return super().__getitem__(index)
-        return self._packed[index]
+        return self._packed[index]  # in a forked worker, which must not touch the inherited objects
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
         if context.get_spawning_popen() is not None:  # shared memory can be passed on only while a process is spawned
@@ -79,7 +81,7 @@ class _PackedList[T](Sequence[T]):
         self._bytes = np.frombuffer(memory.buffer, np.uint8)
         num_offsets = math.ceil(length / _ITEMS_PER_BLOCK) + 1
         self._offsets = self._bytes[-8 * num_offsets :].view(np.int64)
-        self._cached_block: tuple[int, list[T]] = -1, []
+        self._cached_block: tuple[int, list[T]] = -1, []  # the index and the items of the block that was read last
 
     def __len__(self) -> int:
         return self.length
@@ -91,6 +93,7 @@ class _PackedList[T](Sequence[T]):
     def __getitem__(self, index: int | slice) -> T | list[T]:
         if isinstance(index, slice):
             return [self[item_index] for item_index in range(self.length)[index]]
+        # Indexing a range resolves a negative index, and raises IndexError as a list would.
         block_index, index_in_block = divmod(range(self.length)[index], _ITEMS_PER_BLOCK)
         cached_index, items = self._cached_block
         if cached_index != block_index:
@@ -187,7 +190,7 @@ def pause_gc() -> Iterator[None]:
     try:
         yield
     finally:
-        if gc.get_count()[0] > _FREEZE_THRESHOLD:
+        if gc.get_count()[0] > _FREEZE_THRESHOLD:  # the net number of objects created since the last collection
             _GcState.is_frozen = True
             gc.freeze()
         gc.enable()

@@ -3,6 +3,22 @@
 Python runs a signal's handler in the main thread, and only between its own instructions: not while a decoder or a
 collective operation blocks. A `Watchdog` thread therefore receives the signal through ``signal.set_wakeup_fd``, and
 ends the process if it does not react.
+
+There are two levels:
+
+- `Watchdog` only ends a process that hangs after a signal.
+- `StopRequest` is for training. It also records the signal, so that the loop can finish its step and save a checkpoint.
+
+The training loop tells a `StopRequest` what it is doing. That decides how long it may go on after a signal, before
+``rescue`` is called and the process is ended:
+
+    inside         a single process is interrupted   ended after
+    `waiting`      at once                           `GRACE_S`
+    `writing`      no                                `MAX_STOP_DELAY_S`
+    anything else  no                                `STALLED_S` without CPU use, or `MAX_STOP_DELAY_S` in all
+
+A repeated signal shortens the first and last of these. A run is "hurried" if its launcher will kill it within seconds
+(`is_killed_soon`). It cannot finish its step, so `computing` is then treated like `waiting`, and the step is undone.
 """
 
 import multiprocessing
@@ -31,11 +47,10 @@ MAX_STOP_DELAY_S = 300.0
 """Seconds that a step which still computes, or the writing of a checkpoint, may take after a signal."""
 
 _DUPLICATE_SIGNAL_S = 2.0  # SIGTERM often comes twice at once: from a scheduler and from torchrun
-_HURRIED_GRACE_S = 0.5
+_HURRIED_GRACE_S = 0.5  # replaces GRACE_S if the launcher is about to kill the process
 _POLL_INTERVAL_S = 0.2
-_MIN_BUSY_CPU_FRACTION = (
-    0.05  # fraction of one core above which the process counts as computing; a progress bar uses less
-)
+# Fraction of one core above which the process counts as computing. A progress bar uses less.
+_MIN_BUSY_CPU_FRACTION = 0.05
 _SIGNALS = tuple(getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGBREAK") if hasattr(signal, name))
 _STOPPING_MESSAGE = "Stopping after this step; the run can be resumed from there. Ctrl-C again stops at once."
 
@@ -53,9 +68,10 @@ class Watchdog:
 
     Attributes:
         signals: the signal number and arrival time of every signal received.
+        patience_s: the seconds without CPU use, after a signal, until the process is ended.
     """
 
-    _active: ClassVar[list[Watchdog]] = []
+    _active: ClassVar[list[Watchdog]] = []  # the watchdogs that have been entered, outermost first
 
     def __init__(self) -> None:
         self.signals: list[tuple[int, float]] = []
@@ -124,6 +140,7 @@ class Watchdog:
                 self._last_busy_time = now
                 sample_time = now
                 sample_cpu_time = time.process_time()
+            # Python writes each signal's number to the socket as one byte. A 0 comes from `__exit__`.
             self.signals += [(number, now) for number in received if number in _SIGNALS]
             if 0 in received:
                 return
@@ -139,7 +156,7 @@ class Watchdog:
         """End the process if its time is up."""
         is_idle = now - self._last_busy_time > self.patience_s
         if self._is_second_ctrl_c_ignored(now) or is_idle or now - self.signals[0][1] > MAX_STOP_DELAY_S:
-            _force_exit(130, sys.stdout.flush, _DUPLICATE_SIGNAL_S)
+            _force_exit(130, sys.stdout.flush, _DUPLICATE_SIGNAL_S)  # 130 is the shell's exit code for Ctrl-C
 
     def _is_second_ctrl_c_ignored(self, now: float) -> bool:
         """Whether Ctrl-C was pressed a second time, and the process has had a moment to react."""
@@ -162,7 +179,8 @@ class StopRequest(Watchdog, StopControl):
         sharded: whether writing a checkpoint needs all processes, so that a hung one cannot write one by itself.
         rescue: saves what it can. Called in another thread before a hung process is ended; its argument is whether
             the process hangs inside `waiting`.
-        interrupted: whether `waiting` has ended with an exception other than a `DataError`.
+        interrupted: whether `waiting` has ended with an exception other than a `DataError`. It is set on entry, and
+            cleared on a normal exit. With sharded state it is never set.
     """
 
     def __init__(self, is_single_process: bool = True, shards: bool = False) -> None:
@@ -173,7 +191,7 @@ class StopRequest(Watchdog, StopControl):
         self.interrupted = False
         self._is_interruptible = self._is_writing = False
         self._waiting_since: float | None = None
-        self._rescue_lock = threading.Lock()
+        self._rescue_lock = threading.Lock()  # keeps the main thread from leaving `waiting` while `rescue` saves
         self._undo = ExitStack()
         self._is_hurried = is_killed_soon()
 
@@ -207,7 +225,7 @@ class StopRequest(Watchdog, StopControl):
     @contextmanager
     def waiting(self) -> Iterator[None]:
         """Enclose code that may hang but changes no training state, so that a checkpoint can be written meanwhile."""
-        if self._waiting_since is not None:  # within `computing`
+        if self._waiting_since is not None:  # nested in the `waiting` that `computing` opens in a hurried run
             yield
             return
         if not self.sharded:
@@ -222,9 +240,8 @@ class StopRequest(Watchdog, StopControl):
         finally:
             with self._rescue_lock:  # never released once a rescue has begun
                 self._waiting_since = None
-        if (
-            self.is_single_process and self.is_requested
-        ):  # a library has swallowed the interruption: what it returned may be incomplete
+        # A library has swallowed the KeyboardInterrupt, so what it returned may be incomplete.
+        if self.is_single_process and self.is_requested:
             raise KeyboardInterrupt
         self.interrupted = False
 
@@ -235,7 +252,7 @@ class StopRequest(Watchdog, StopControl):
             self._undo.callback(undo)
             with self.waiting() if self._is_hurried else nullcontext():
                 yield
-            self._undo.pop_all()
+            self._undo.pop_all()  # the passes have finished, so discard the callback without calling it
 
     @contextmanager
     def writing(self) -> Iterator[None]:
@@ -248,27 +265,29 @@ class StopRequest(Watchdog, StopControl):
             self._is_writing = False
 
     def _handle_signal(self, signal_number: int, frame: FrameType | None) -> None:
+        """Record the first signal, and raise KeyboardInterrupt if the code is interruptible or Ctrl-C is repeated."""
         if self.is_requested:
-            # Accelerate's SIGTERM may arrive before the first Ctrl-C.
+            # A second Ctrl-C stops at once. Not in a hurried run: there, Accelerate's SIGTERM may have come first.
             if signal_number == signal.SIGINT and not self._is_hurried:
                 raise KeyboardInterrupt
             return
         self.is_requested = True
         should_print = is_first_on_host() and not ExitReport.is_reported_elsewhere
         if should_print and (self._is_hurried or not self._is_interruptible):
-            advice = (
-                f" {ExitReport.advice}" if self._is_hurried or not self.is_single_process else ""
-            )  # a launcher may not wait
+            # A launcher may kill the process before it can print its advice at the end, so print that now.
+            advice = f" {ExitReport.advice}" if self._is_hurried or not self.is_single_process else ""
             with suppress(OSError):
                 os.write(2, os.fsencode(f"{_STOPPING_MESSAGE}{advice}\n"))  # print is not safe here
         if self._is_interruptible:
             raise KeyboardInterrupt
 
     def _exit_if_overdue(self, now: float) -> None:
+        """Call ``rescue`` and end the process if its time is up; see the table at the top of this module."""
         first_signal_time = self.signals[0][1]
         is_repeated = self.signals[-1][1] - first_signal_time > _DUPLICATE_SIGNAL_S
         if self._active[0] is self and all(number == signal.SIGINT for number, _ in self.signals):
-            return  # not a command: Ctrl-C must not end somebody's program or notebook
+            # Without an outer watchdog, this is a call of the Python API. Ctrl-C must not end the user's program.
+            return
         with self._rescue_lock:
             if self._waiting_since is not None:
                 if self._is_hurried:
@@ -296,7 +315,10 @@ class StopRequest(Watchdog, StopControl):
 def _force_exit(
     code: int, cleanup: Callable[[], object], patience_s: float, should_abort: Callable[[], bool] = bool
 ) -> None:
-    """Run ``cleanup`` for at most ``patience_s`` seconds, then kill the workers and exit without joining threads."""
+    """Run ``cleanup`` for at most ``patience_s`` seconds, then kill the workers and exit without joining threads.
+
+    ``should_abort`` is polled to end the wait early. The default, ``bool``, always returns False.
+    """
     try:
         thread = threading.Thread(target=cleanup, daemon=True)
         deadline = time.monotonic() + patience_s

@@ -53,6 +53,7 @@ def _monitor_load(openmp: ctypes.CDLL, cores: int, is_crowded: Callable[[], bool
 
 def _hold_sleeping_team(openmp: ctypes.CDLL, cores: int, is_crowded: Callable[[], bool]) -> None:
     """Keep an idle OpenMP team, larger than the core count, while the load lasts. It ends with the calling thread."""
+    # Run a trivial function in a parallel region of ``cores + 1`` threads. OpenMP keeps them afterwards, asleep.
     openmp.GOMP_parallel(openmp.omp_get_thread_num, None, cores + 1, 0)
-    while is_crowded():
+    while is_crowded():  # each call sleeps for `_INTERVAL_S`, so this loop uses no CPU
         pass

@@ -68,13 +68,16 @@ class HostResources:
     def choose_num_workers(self, batch_bytes: int = 0, batches: float = math.inf) -> int:
         """Return the number of DataLoader workers for loading ``batches`` batches of ``batch_bytes`` each.
 
-        One core is left to the training, and half of the free memory to it and to the system's cache of files.
+        The lowest of these limits applies: the cores, of which one is left to the training process; the free memory,
+        of which half is left to that process and to the page cache; shared memory; the number of batches; and
+        `MAX_WORKERS`. The result is 0 (load in the training process) only if memory is too short for a worker.
         """
         prefetched_bytes = (PREFETCH + 1) * batch_bytes
         memory_limit = self.memory / 2 / (WORKER_BYTES + 2 * prefetched_bytes)  # one shared and one pinned copy
         if memory_limit < 0.5:
             return 0
-        # what shared memory cannot hold goes through pipes, which the training process reads at a fixed pace
+        # Batches that do not fit into shared memory go through pipes. The training process reads those at a fixed
+        # pace, so more than two such workers would not help.
         shared_memory_limit = max(2, self.shared_memory / prefetched_bytes) if prefetched_bytes else math.inf
         workload_limit = min(batches, max(4, batches / _MIN_BATCHES_PER_WORKER))
         return max(1, int(min(self.cores - 1, memory_limit, shared_memory_limit, workload_limit, MAX_WORKERS)))
@@ -131,7 +134,8 @@ def limit_threads(from_python: bool = True) -> None:
     opencv_threads = min(granted_cores, max(1, int(user_threads))) if user_threads.isdecimal() else granted_cores
     if not (user_threads or os.environ.get("MKL_NUM_THREADS")):
         if (torch := sys.modules.get("torch")) and torch.get_num_threads() > granted_cores:
-            # PyTorch does not record whether the user has set its count, but its default lies in this range
+            # PyTorch does not record whether the user has set its thread count. A count in the range of its default is
+            # taken to be that default, and is lowered. Any other count is kept, if a user's program may have set it.
             may_be_default = physical_cores <= torch.get_num_threads() <= logical_cores
             if may_be_default or not from_python:
                 torch.set_num_threads(granted_cores)

@@ -1,6 +1,14 @@
 """Anatomical augmentations that imitate other operators and diseases: deformations, probe movements and effusions.
 
 Each class holds the parameters of one augmentation, and follows the protocol `changes.Change`.
+
+A "structure" is one class of the masks, such as the left ventricle. It is located in the union of its masks over the
+clip, so all frames get the same deformation, and the motion between them is kept.
+
+    Deformation, Contraction   shrink or enlarge a structure, in the frames and the masks
+    FindSector, RefillSector   run before and after a movement, so that the anatomy moves within a fixed sector
+    MarkRegion                 prepares the search for that sector on a GPU
+    Effusion                   darkens a band around the structures
 """
 
 from collections.abc import Sequence
@@ -45,6 +53,7 @@ class Deformation(NamedTuple):
     def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
         """Return the changed clips."""
         rows, columns = _locate_structure(pixels, self.label, ops)
+        # A Gaussian window around the centroid, a little wider than the structure, confines the change to it.
         row_weights, column_weights = (
             ops.xp.exp(-0.5 * (axis.offsets / (1 + 1.6 * axis.deviation)) ** 2) for axis in (rows, columns)
         )
@@ -54,7 +63,14 @@ class Deformation(NamedTuple):
 
 
 class Contraction(NamedTuple):
-    """A `Deformation` that imitates a heartbeat: the structure keeps the fraction ``width`` of its width."""
+    """A deformation that imitates a heartbeat: a cavity shrinks or grows, and the tissue around it follows.
+
+    Attributes:
+        grids: see `Deformation`.
+        label: the class of the structure.
+        width: the fraction of its width that the structure keeps. Above 1, it grows.
+        strengths: the fraction of that change that is applied in height and in width, [2,1,1].
+    """
 
     grids: Values
     label: Values
@@ -63,7 +79,7 @@ class Contraction(NamedTuple):
 
     @staticmethod
     def sample(labels: Sequence[int], largest_loss: float, random: Random) -> Contraction:
-        """Sample the parameters for a structure chosen at random from ``labels``."""
+        """Sample the parameters for a random one of ``labels``. It loses up to ``largest_loss`` of its width."""
         grids = sample_grid(4, random, 2)
         label = _sample_label(labels, random)
         if label == _NO_LABEL:
@@ -73,6 +89,9 @@ class Contraction(NamedTuple):
     def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
         """Return the changed clips. The tissue next to the cavity keeps its area, as muscle does."""
         rows, columns = _locate_structure(pixels, self.label, ops)
+        # Model the structure as an ellipse of radius 1, whose semi-axes are about two standard deviations. The ring at
+        # radius r is fetched from radius sqrt(r² + lost area), which keeps the area between rings. Inside the new
+        # cavity, r is clamped to ``width``, so that the cavity is scaled uniformly.
         row_radii, column_radii = (axis.offsets / (0.5 + 2 * axis.deviation) for axis in (rows, columns))
         radii = ops.xp.maximum(ops.xp.sqrt(row_radii**2 + column_radii**2), self.width)
         lost_area = (1 - self.width**2) * ops.xp.exp(-0.5 * (radii - self.width) ** 2)  # further out, it fades
@@ -135,6 +154,7 @@ def _apply_deformation(
     source_coordinates = []
     for axis_index, (axis, side) in enumerate(zip(axes, pixels.size, strict=True)):
         channel = slice(axis_index, axis_index + 1)
+        # The elastic field moves pixels by about 2 % of the side. A clip without the structure gets only that.
         shifts = 0.02 * side * fields[:, :, channel] + axis.offsets * axis.is_present * pulls[:, :, channel]
         # Limit the shift smoothly, so that nothing is sampled from outside the frame.
         max_shift = 0.7 * (ops.xp.minimum(axis.indices, side - 1 - axis.indices) + 0.1)
@@ -143,7 +163,9 @@ def _apply_deformation(
 
 
 class MarkRegion(NamedTuple):
-    """Passes the largest non-black component of the frames, found on the CPU, to the GPU, where labelling is slow.
+    """Carries the imaged area of a clip, its largest non-black connected component, from the CPU to the GPU.
+
+    It changes no pixel. Connected components are slow to find on a GPU, so this is done beforehand.
 
     The region is transformed with the frames, and `Operations.find_lit_pixels` looks only inside it.
     """
@@ -202,14 +224,18 @@ class RefillSector(NamedTuple):
         sigma = 0.04 * max(pixels.size)
         kernel = ops.make_gaussian(sigma, round(8 * sigma + 1) // 2, frames)
         mean = ops.to_float(frames).mean(axis=CLIP_AXES, keepdims=True)
+        # Fill empty areas with the brightness of nearby content (a normalised convolution, which falls back to the
+        # clip's mean far from any content), times log-normal speckle.
         local_mean = (ops.blur(frames[:, :1, :1] * weights, kernel) + 0.01 * mean) / (ops.blur(weights, kernel) + 0.01)
         texture = ops.enlarge(0.35 * self.coarse_grid, pixels.size) + ops.enlarge(0.15 * self.fine_grid, pixels.size)
         filled = xp.where(has_content, frames, ops.to_bytes(local_mean * xp.exp(texture))) * pixels.sector
 
+        # In annotated frames, the empty areas that the movement has marked as unlabelled become background.
         is_unlabelled = masks == UNLABELLED
         has_labels = ~is_unlabelled.all(axis=(3, 4), keepdims=True)
         masks = xp.where(has_labels & is_unlabelled & ~has_content, 0, masks)
-        is_hidden = (pixels.sector == 0) & (masks > 0)  # some data sets outline what the sector hides
+        # Some data sets outline structures beyond the sector. What the sector now hides becomes unlabelled.
+        is_hidden = (pixels.sector == 0) & (masks > 0)
         return pixels._replace(frames=filled, masks=xp.where(is_hidden, UNLABELLED, masks))
 
 
@@ -236,5 +262,6 @@ class Effusion(NamedTuple):
         is_outside = ((pixels.masks == 0) | (pixels.masks == UNLABELLED)).all(axis=1, keepdims=True)
         distance = ops.measure_distance(is_outside) / max(pixels.size) - self.gap
         width = 0.06 * (1 + ops.enlarge(self.width_grid, pixels.size))
+        # 1 where 0 < distance < width, with soft edges that are 1/60 of the longer side wide.
         band = (60 * ops.xp.minimum(distance, width - distance)).clip(0, 1)
         return pixels._replace(frames=ops.to_bytes(pixels.frames * (1 - self.darkness * band)))

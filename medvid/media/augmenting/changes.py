@@ -1,6 +1,12 @@
 """The interfaces shared by all augmentations: `Change`, the `Pixels` that it transforms, and its `Operations`.
 
 Each augmentation is written once against `Operations`, and so runs both on NumPy arrays and on PyTorch tensors.
+
+An augmentation has two steps. Its random parameters are sampled on the CPU, as a named tuple. Its ``apply`` method, the
+"formula", then transforms the pixels: one clip at a time with ``on_host.py``, or many at once with ``on_device.py``.
+
+The axes are N clips, T frames, C channels, height H and width W. A "plane" is one image [H,W] of such an array, and a
+pixel is "lit" if it is brighter than `MAX_BLACK_LEVEL`.
 """
 
 from collections.abc import Iterator
@@ -89,7 +95,10 @@ def choose_dtype(parameter: Array | float) -> type[np.uint8 | np.float32]:
 
 
 def sample_grid(cells: int, random: Random, count: int = 1) -> Array:
-    """Return ``count`` square grids of standard normal values, which `Operations.enlarge` turns into smooth fields."""
+    """Return ``count`` square grids of standard normal values, which `Operations.enlarge` turns into smooth fields.
+
+    Each has ``cells`` values per side. The fewer they are, the smoother the field is.
+    """
     return random.standard_normal((count, max(1, cells), max(1, cells)), np.float32)
 
 

@@ -63,7 +63,11 @@ class RandomChanges:
 
     @property
     def suits_batches(self) -> bool:
-        """Whether a GPU can apply all the changes to whole batches: they are medvid's, and keep the size and uint8."""
+        """Whether a GPU can augment whole batches instead.
+
+        It cannot run a user's transform, and it neither cuts patches, shifts by ``pad``, nor adds noise, whose result
+        is no longer uint8.
+        """
         return not (self.transform or self.patch or self.config.pad or self.config.noise)
 
     def change(self, clip: Clip, seed: int) -> None:
@@ -75,6 +79,7 @@ class RandomChanges:
             _augment(clip, self.config, random)
             return
         top, left, height, width = _sample_patch(clip.mask, self.patch, random)
+        # Cut out the patch with a margin, augment only that, and then cut the margin off.
         margin_y, margin_x = (round(_PATCH_MARGIN * side) if self.config.changes_clips else 0 for side in self.patch)
         movements.cut(clip, Box(top - margin_y, left - margin_x, height + 2 * margin_y, width + 2 * margin_x))
         _augment(clip, self.config, random)
@@ -96,7 +101,7 @@ def _augment(clip: Clip, config: AugmentConfig, random: Random) -> None:
         return
     clip.video = sampling.drop_equal_channels(clip.video)
     image_names = [name for name, kind in clip.kinds.items() if kind == "image"]
-    sector = None
+    sector = None  # passed on from `anatomy.FindSector` to `anatomy.RefillSector`
 
     def list_labels() -> list[int]:
         return anatomy.list_labels(clip.mask.numpy())
@@ -105,6 +110,7 @@ def _augment(clip: Clip, config: AugmentConfig, random: Random) -> None:
         if isinstance(change, anatomy.Deformation | anatomy.Contraction) and (clip.streams or clip.points):
             raise ConfigError("augment.deform cannot move points or other streams with the video. Set it to 0.")
         if isinstance(change, movements.Mirroring | movements.Enlargement | movements.Warp):
+            # Geometric changes act on the whole clip, since its points and other streams must move too.
             change.move(clip)
             continue
         pixels = apply_change(change, Pixels(clip.video.numpy()[None], clip.mask.numpy()[None, :, None], sector))
@@ -127,12 +133,12 @@ def _augment(clip: Clip, config: AugmentConfig, random: Random) -> None:
 
 
 def _sample_patch(mask: Tensor, size: tuple[int, ...], random: Random) -> Box:
-    """Return a rectangle inside the frames. Small and large classes are equally likely to be at its centre."""
+    """Return a random patch inside the frames. Some are centred on a class; small and large ones are equally likely."""
     max_corner = np.subtract(mask.shape[-2:], size)
     corner = random.integers(max_corner + 1)
     if random.random() < _FOREGROUND_PATCH_PROBABILITY:
         classes = 1 + np.flatnonzero(mask.flatten().bincount()[1:UNLABELLED].numpy())
         if len(classes):
             pixels = (mask == int(random.choice(classes))).nonzero().numpy()
-            corner = random.choice(pixels)[1:] - np.floor_divide(size, 2)
+            corner = random.choice(pixels)[1:] - np.floor_divide(size, 2)  # a pixel is (frame, row, column)
     return Box(*corner.clip(0, max_corner).tolist(), *size)

@@ -1,6 +1,11 @@
 """Geometric augmentations: flips, crops and affine warps. A clip's mask, other streams and points move with it.
 
-A change that is a movement has two methods: ``move`` for a clip on the CPU, and ``apply`` for clips on a device.
+Each augmentation here has two implementations. ``move`` changes one `Clip` on the CPU, with its points and other
+streams. ``apply`` changes a batch of tensors on a device, which has only frames and masks.
+
+A stream's "kind" decides how it is moved. ``classes``, such as the annotated mask, are resampled by nearest neighbour.
+``points`` are mapped as coordinates. A ``vector`` field, such as optical flow, is resampled and its vectors are turned
+too. All other kinds are interpolated linearly.
 """
 
 from collections.abc import Callable, Collection
@@ -115,13 +120,14 @@ def warp(clip: Clip, movement: Movement, repeated: Collection[str] = ()) -> None
     Streams of the kinds ``repeated`` repeat their border instead. The video is of the kind ``image``.
     """
     centre = (np.array(clip.size[::-1]) - 1) / 2
+    # OpenCV counts from the top left pixel, and a `Movement` from the centre.
     affine = np.column_stack([movement.matrix, movement.shift + centre - movement.matrix @ centre])
 
     def resample(images: Tensor, kind: str) -> Tensor:
         if kind != "classes":
             border = cv2.BORDER_REPLICATE if kind in repeated else cv2.BORDER_CONSTANT
             return _warp_planes(images, affine, cv2.INTER_LINEAR, border, 0)
-        if (images.numpy() == UNLABELLED).all():
+        if (images.numpy() == UNLABELLED).all():  # warping would not change it
             return images
         return _warp_planes(images, affine, cv2.INTER_NEAREST, cv2.BORDER_CONSTANT, UNLABELLED)
 
@@ -151,7 +157,8 @@ def _warp_planes(images: Tensor, affine: Floats, interpolation: int, border: int
     height, width = images.shape[-2:]
     planes = images.reshape(-1, height, width).numpy()
     warped = np.empty(planes.shape, planes.dtype)
-    last = max(0, len(planes) - _PLANES_PER_WARP)  # the last group overlaps: a smaller one would be rounded differently
+    # OpenCV would round a smaller group differently. So the last group is a full one, which overlaps the one before.
+    last = max(0, len(planes) - _PLANES_PER_WARP)
     for first in (*range(0, last, _PLANES_PER_WARP), last):
         merged = cv2.merge(list(planes[first : first + _PLANES_PER_WARP]))
         merged = cv2.warpAffine(

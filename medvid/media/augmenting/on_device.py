@@ -1,6 +1,8 @@
 """The image operations of ``on_host.py`` for many clips at once, in PyTorch.
 
-None waits for the GPU or copies anything from the host, so they can be replayed as a CUDA graph.
+No operation waits for the GPU or copies anything from the host, so they can be replayed as a CUDA graph. That rules out
+branches on tensor values and results of variable size. So convex hulls and distance transforms, which OpenCV provides
+on the CPU, are computed here with fixed-size tensor operations. Tensors have the axes [N,T,C,H,W].
 """
 
 import torch
@@ -85,7 +87,7 @@ def measure_distance(is_outside: Tensor) -> Tensor:
     distance = _spread_down_columns(_FAR * is_outside, _STRAIGHT_STEP)
     distance = _spread_down_columns(distance.mT, _STRAIGHT_STEP).mT
     height, width = distance.shape[-2:]
-    for _ in range(2):
+    for _ in range(2):  # one pass for each diagonal direction: each pass mirrors the image, so two restore it
         # Read with rows that are one shorter, each row begins one pixel later: diagonals become columns.
         padded = F.pad(distance.flip(-1), (0, height), value=_FAR).flatten(-2)
         sheared = torch.unflatten(padded[..., :-height], -1, (height, -1))
@@ -115,6 +117,7 @@ def squeeze_columns(planes: Tensor, factors: Tensor) -> Tensor:
 def remap(pixels: Pixels, rows: Tensor, columns: Tensor) -> Pixels:
     """Resample frames and masks at the source coordinates ``rows`` and ``columns``."""
     height, width = pixels.size
+    # ``grid_sample`` takes (x, y) coordinates in which the frame spans -1 to 1.
     grid = torch.stack([(2 * columns + 1) / width - 1, (2 * rows + 1) / height - 1], -1)[:, 0, 0]
     return _sample(pixels, grid, grid, padding="border")
 
@@ -125,12 +128,15 @@ def warp(pixels: Pixels, matrices: Tensor, shifts: Tensor, repeats_border: Tenso
     From outside the frames, masks get `UNLABELLED`. Frames get 0, or their border where ``repeats_border`` is 1.
     """
     height, width = pixels.size
-    half_sides = (width + (height - width) * count_to(2, shifts)) / 2
-    a, b, c, d = matrices.flatten(-2).unbind(-1)
+    half_sides = (
+        width + (height - width) * count_to(2, shifts)
+    ) / 2  # [width, height] / 2, without a copy from the host
+    a, b, c, d = matrices.flatten(-2).unbind(-1)  # the inverse of [[a, b], [c, d]] is [[d, -b], [-c, a]] / (ad - bc)
     scale = half_sides * (a * d - b * c)[..., None]  # inverts the matrix, and maps the frame to -1 … 1
     columns = count_to(width, shifts)[:, None] - (width - 1) / 2 - shifts[..., 0]
     rows = count_to(height, shifts)[:, None, None] - (height - 1) / 2 - shifts[..., 1]
     grid = torch.stack([d, -c], -1) / scale * columns + torch.stack([-b, a], -1) / scale * rows
+    # Clamping the coordinates to the centres of the outermost pixels repeats the border.
     limit = torch.where(repeats_border[..., 0] > 0, 1 - 0.5 / half_sides, _FAR)
     return _sample(pixels, grid.clamp(-limit, limit), grid)
 
@@ -138,6 +144,8 @@ def warp(pixels: Pixels, matrices: Tensor, shifts: Tensor, repeats_border: Tenso
 def _sample(pixels: Pixels, frame_grid: Tensor, mask_grid: Tensor, padding: str = "zeros") -> Pixels:
     """Sample the frames bilinearly, and the masks and the region at the nearest pixel. Grids are [N,H,W,2]."""
     frames = F.grid_sample(pixels.frames.flatten(1, 2).float(), frame_grid, "bilinear", padding, align_corners=False)
+    # The masks are inverted for sampling, so that the zeros from outside the frame become UNLABELLED afterwards. The
+    # region is sampled with them, as one more plane.
     planes = torch.cat([UNLABELLED - pixels.masks, pixels.region], 1).flatten(1, 2).float()
     planes = F.grid_sample(planes, mask_grid, "nearest", align_corners=False).byte()[:, :, None]
     return pixels._replace(
@@ -179,14 +187,18 @@ def _find_left_edge(first_lit: Tensor) -> Tensor:
     includes the pixels through which that line is drawn.
     """
     rows = count_to(first_lit.shape[-1], first_lit)
+    # The tensors [...,H,H] below have an entry for each pair of rows: [i, j] looks from row i to row j.
     gaps = rows - rows[:, None]
     has_pixels = first_lit < _FAR
     others = first_lit[..., None, :]
     is_other_lit = has_pixels[..., None, :]
+    # From each row, take the least slope to a later one. Rows without pixels, and the last one with any, get 0.
     slopes = torch.where((gaps > 0) & is_other_lit, (others - first_lit[..., None]) / gaps, _FAR).amin(-1, True)
     slopes = torch.where((slopes < _FAR) & has_pixels[..., None], slopes, 0)
     rises = slopes * gaps
+    # Move each line left until no pixel lies left of it, plus half a pixel. The hull's edge is the rightmost of them.
     intercepts = torch.where(is_other_lit, others - rises, _FAR).amin(-1, True) - 0.5 * slopes.abs().clamp(min=1)
     edge = torch.maximum((intercepts + rises).amax(-2), first_lit.amin(-1, True))
+    # Rows above the first and below the last non-black one are outside the hull.
     top, negated_bottom = (torch.where(has_pixels, signed, _FAR).amin(-1, True) for signed in (rows, -rows))
     return torch.where((rows >= top) & (-rows >= negated_bottom), edge, _FAR)

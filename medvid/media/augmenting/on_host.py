@@ -70,7 +70,7 @@ def convolve(frames: Array, kernels: Array) -> Array:
 
 def blur(planes: Array, kernels: Array) -> Array:
     """Filter rows and columns with the kernel of their clip, [N or 1,1,1,1,K]. The border is mirrored."""
-    kernel = kernels[kernels > 0]
+    kernel = kernels[kernels > 0]  # without the zeros that pad all kernels to one length, see `make_blur_kernel`
     return map_planes(lambda plane: cv2.sepFilter2D(plane, -1, kernel, kernel), planes)
 
 

@@ -1,6 +1,12 @@
 """Pack a batch's pixels and sampled augmentation parameters into one buffer, for a single transfer to the GPU.
 
 The clips that get the same class of augmentation form a `Group`, whose parameters are stacked along the clip axis.
+The buffer holds::
+
+    frames | masks | group 1: clip indices, parameter 1, parameter 2, … | group 2: … | …
+
+Groups follow `sampling.ORDER`, so applying them in turn gives each clip its augmentations in the right order. A
+`Layout` records where each array lies. `medvid.training.feeding.augmenter` uses it to read the buffer on the GPU.
 """
 
 import math
@@ -21,7 +27,7 @@ MAX_GROUP_PIXELS = 2**21
 _NUM_GROUP_SIZES = 8
 """Groups are padded to one of about this many sizes, so that a few CUDA graphs serve all batches."""
 
-_ALIGNMENT = 64
+_ALIGNMENT = 64  # bytes: every array begins at a multiple of this
 
 
 class Field(NamedTuple):
@@ -87,6 +93,7 @@ def pack_clips(
     channels = max(video.shape[1] for video in videos)
     shapes = [(num_clips, num_frames, planes, height, width) for planes in (channels, 1)]
     frame_field, mask_field = _arrange_fields([(shape, "uint8") for shape in shapes])
+    # First lay out the groups, since the size of the buffer depends on them. ``members`` has the rows of each group.
     groups = []
     members = []
     end = mask_field.end
@@ -98,11 +105,13 @@ def pack_clips(
         members.append(rows)
         end = group.start + group.fields[-1].end
 
+    # Then fill the buffer. A grey video in a colour batch is broadcast to three channels.
     buffer = allocate(end)
     np.stack([mask.numpy()[:, None] for mask in masks], out=mask_field.view_array(buffer))
     for packed_video, video in zip(frame_field.view_array(buffer), videos, strict=True):
         packed_video[:] = video.numpy()
     for group, rows in zip(groups, members, strict=True):
+        # Transpose the rows (clip index, parameter 1, …) into one column per field.
         columns = zip(*((index, *change) for index, change in rows), strict=True)
         for field, values in zip(group.fields, columns, strict=True):
             packed_values = field.view_array(buffer[group.start :])

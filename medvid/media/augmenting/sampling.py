@@ -86,11 +86,12 @@ def _sample_crop(size: tuple[int, int], sides: tuple[float, float], random: Rand
 def _sample_movement(
     size: tuple[int, int], list_labels: Callable[[], Sequence[int]], config: AugmentConfig, random: Random
 ) -> Iterator[Change]:
-    """Rotate, zoom and shift the clip. Some wide movements leave the ultrasound sector in its place."""
+    """Yield a rotation, zoom and shift. A "wide" one has larger ranges, and may move the anatomy in a fixed sector."""
     is_wide = random.random() < config.wide
     movement = _sample_affine(config, size, is_wide, random)
     if not (is_wide and random.random() < config.sector):
-        # Unless the border is black anyway, a black one would be the strongest edge.
+        # ``augment.sector`` implies ultrasound, whose frames are black at the edge. In other videos a black border
+        # would be the strongest edge in the image, so their border pixels are repeated instead.
         yield movements.Warp(*movement, repeats_border=not config.sector)
         return
     yield anatomy.FindSector.sample(random)

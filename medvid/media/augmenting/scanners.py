@@ -78,7 +78,7 @@ class Smoothing(NamedTuple):
         """Sample the parameters."""
         side = max(shape[-2:])
         kernel = make_blur_kernel(random.uniform(*_SIGMA_RANGE) * side, _SIGMA_RANGE[1] * side)
-        return Smoothing(kernel, amount=(1.0, 1.0, -1.0)[random.integers(3)])
+        return Smoothing(kernel, amount=(1.0, 1.0, -1.0)[random.integers(3)])  # a third of the clips are sharpened
 
     def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
         """Return the changed clips."""
@@ -109,7 +109,7 @@ class Gain(NamedTuple):
         """Return the changed clips."""
         frames = pixels.frames
         gain = ops.xp.exp(self.log_gain + 0.25 * ops.enlarge(self.grid, pixels.size))
-        floor = self.floor * _estimate_mean(frames, ops)
+        floor = self.floor * _estimate_mean(frames, ops)  # ``self.floor`` is a fraction of the clip's mean intensity
         levels = ((ops.count_to(256, frames) - floor) / (255 - floor)).clip(0, 1)
         return pixels._replace(frames=ops.to_bytes(ops.look_up(frames, 255 * levels**self.gamma) * gain))
 

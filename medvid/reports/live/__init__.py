@@ -1,4 +1,9 @@
-"""The report of a run that is still training. The finished report replaces it."""
+"""The report of a run that is still training. The finished report replaces it.
+
+`LiveReport` implements the run's hooks, and rewrites ``report.html`` between two steps. That pauses the training, so
+both its tasks have a budget, as a fraction of the elapsed time: drawing the images and curves (`DrawingQueue`), and
+writing the page (`LiveReport.write_at`).
+"""
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -37,6 +42,7 @@ class DrawingQueue:
     """
 
     def __init__(self, *drawings: Callable[[], None]) -> None:
+        # Each function with the seconds that its last call took. The next one to run comes first.
         self.turns = deque((draw, _INITIAL_ESTIMATE_S) for draw in drawings)
         self.started = perf_counter()
         self.spent_s = 0.0
@@ -46,7 +52,7 @@ class DrawingQueue:
         for draw, expected_s in list(self.turns):
             start_time = perf_counter()
             elapsed_s = start_time - self.started
-            weighted_s = elapsed_s + 4 * min(elapsed_s, _EARLY_S)
+            weighted_s = elapsed_s + 4 * min(elapsed_s, _EARLY_S)  # the early seconds count five times
             if self.spent_s + expected_s > _DRAWING_TIME_FRACTION * weighted_s:
                 return
             with suppress(OSError):  # a transient disk error must not end the updates
@@ -67,7 +73,7 @@ class LiveReport:
         self.cases = ValidationSnapshots(session)
         self.notebook = NotebookOutput()
         self.curves: list[str] = []
-        self.write_at = 0.0
+        self.write_at = 0.0  # the `perf_counter` time from which the page may be written again
 
     @hookimpl
     def medvid_run_started(self) -> None:
@@ -104,6 +110,7 @@ class LiveReport:
     def _draw_curves(self) -> None:
         log = self.stored.log
         latest: Mapping[str, object] = next((line for line in reversed(log) if line.get("kind") == "evaluation"), {})
+        # The plots expect the record of a finished run, so fill in the latest results and the best step so far.
         progress_entries = {"results": latest, "best": {"step": self.session.state.best_step}}
         run = RunData(self.stored.path, {**self.session.run.record, **progress_entries}, log)
         self.curves = [curves.plot_loss(run), curves.plot_validation(run)]

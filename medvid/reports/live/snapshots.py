@@ -40,14 +40,15 @@ class TrainingSnapshots:
 
     def __init__(self, session: Session) -> None:
         self.session = session
-        self.clips: dict[str, list[CaptionedImage]] = {}
-        self.is_due = session.config.evaluate.overlays > 0
+        self.clips: dict[str, list[CaptionedImage]] = {}  # the frames of each clip, by its title
+        self.is_due = session.config.evaluate.overlays > 0  # whether the clips are still to be drawn
 
     def draw(self) -> None:
         """Draw the clips, once. No cache is touched, and burned-in text is blacked out even if the network sees it."""
         if not self.is_due:
             return
         self.is_due = False
+        # Build a separate data set, and make it return pixels: no cached features or frames, and no further steps.
         dataset = self.session.build_dataset()
         plan = replace(dataset.clips, pixels=True, features=None, augmented_features=None, frame_cache=None, steps=())
         dataset.clips = replace(plan, config=replace(plan.config, black_out=True))
@@ -57,13 +58,16 @@ class TrainingSnapshots:
         for item in subsample_indices(len(dataset.items), _NUM_CLIPS).tolist():
             with suppress(DataError):  # training reports a clip that cannot be read
                 case_index = dataset.items[item].case
+                # A model with its own ``framing`` may split up a video that a custom reader (``package:function``) has
+                # composed. That reader must stay in place, so `_draw_frame` hides the text in the finished clip.
                 is_composed = plan.framing is not None and ":" in cases[case_index].streams["video"].reader
-                if not is_composed:  # otherwise the model's framing splits the video, and `_draw_frame` hides the text
+                if not is_composed:
                     cases[case_index] = hide_text(cases[case_index])
-                sample = dataset.load(ClipKey(0, item, item))
+                sample = dataset.load(ClipKey(0, item, item))  # epoch 0, position and item
                 title = " · ".join([sample["case_id"], *self._name_labels(sample["targets"])])
                 case = cases[dataset.items[item].case]
                 masks = self.session.scorer.masks
+                # With ``source_frames``, the case has other frame indices than the recording, so no phase is named.
                 phases = name_phases(case, masks.classes) if masks and not case.source_frames else {}
                 self.clips[title] = [self._draw_frame(sample, frame, phases) for frame in _choose_frames(sample)]
 
@@ -87,7 +91,7 @@ class TrainingSnapshots:
             present = sample["frame_targets_present"].get(output.name)
             if present is not None and present[frame].any():
                 values = sample["frame_targets"][output.name][frame].masked_fill(~present[frame], np.nan)
-                if task_of(output).located:
+                if task_of(output).located:  # the labels are points in the image
                     image = _draw_points(image, values.tolist())
                 else:
                     caption += self._name_labels({output.name: values})
@@ -110,9 +114,9 @@ class ValidationSnapshots:
         shard = session.list_cases_to_score("val")[:: session.accelerator.num_processes]  # what this process scores
         count = _NUM_CASES if session.config.evaluate.overlays else 0
         self.cases = {shard[index].case_id: shard[index] for index in subsample_indices(len(shard), count)}
-        self.blocks: dict[str, FrameBlock] = {}
-        self.waiting: list[tuple[int, CaseRow]] = []
-        self.history: dict[str, dict[str, CaptionedImage]] = {}
+        self.blocks: dict[str, FrameBlock] = {}  # by case id, the predicted mask of the displayed frame
+        self.waiting: list[tuple[int, CaseRow]] = []  # the step and the rows of a validation that is not yet drawn
+        self.history: dict[str, dict[str, CaptionedImage]] = {}  # the images by case id, and then by step
 
     def load_history(self) -> None:
         """Read the images that a resumed run had drawn before its checkpoint."""
@@ -141,6 +145,7 @@ class ValidationSnapshots:
         for step, row in waiting:
             with suppress(DataError):
                 snapshot = self._draw_case(step, row)
+                # Add the new image, and keep the first one and the latest ones.
                 first, *later = {**self.history.get(row["case_id"], {}), str(step): snapshot}.items()
                 self.history[row["case_id"]] = dict([first, *later[1 - _NUM_VALIDATIONS :]])
         if waiting:

@@ -1,4 +1,13 @@
-"""The caption panel of an overlay video: lines of text, and curves or class bands over time, drawn with Pillow."""
+"""The caption panel of an overlay video: lines of text, and curves or class bands over time, drawn with Pillow.
+
+A `Track` holds one output's value for every frame. It is drawn in one of three ways:
+
+    measured, with a curve   a quantity: the predicted and the true curve
+    only a curve             an anomaly score: its curve, above a band of the truly abnormal frames
+    bands                    classes: a band in the colours of the predicted ones, above a band of the true ones
+
+The ground truth appears only where it is known.
+"""
 
 import itertools
 import math
@@ -73,8 +82,7 @@ def truncate_text(text: str, width: int, size: int = _TEXT_SIZE) -> str:
 
 
 class Captions:
-    """The text and the tracks (per-frame predictions) of a case, drawn once. `render_at` adds the cursor for each
-    frame.
+    """The text and the tracks of a case, drawn once. `render_at` adds the cursor for each frame.
 
     Args:
         text_lines: lines of text; long ones are wrapped.
@@ -133,16 +141,16 @@ class Captions:
         size = self._scale(_TEXT_SIZE)
         left = margin
         for colour, text in legend:
-            chip = 0 if colour is None else self._scale(_SWATCH_WIDTH)
-            label = truncate_text(text, self.width - 2 * margin - chip, size)
-            entry_width = chip + math.ceil(font(size).getlength(label))
+            swatch_width = 0 if colour is None else self._scale(_SWATCH_WIDTH)
+            label = truncate_text(text, self.width - 2 * margin - swatch_width, size)
+            entry_width = swatch_width + math.ceil(font(size).getlength(label))
             if left > margin and left + entry_width > self.width - margin:
                 left = margin
                 top += self._scale(_LINE_HEIGHT)
             if colour is not None:
                 edge = self._scale(_SWATCH_WIDTH - 5)
                 self.pen.rectangle((left, top + self._scale(3), left + edge, top + self._scale(3) + edge), fill=colour)
-            self.pen.text((left + chip, top), label, fill=_TEXT_COLOUR, font=font(size))
+            self.pen.text((left + swatch_width, top), label, fill=_TEXT_COLOUR, font=font(size))
             left += entry_width + self._scale(10)
         return top + self._scale(_LINE_HEIGHT)
 
@@ -150,6 +158,7 @@ class Captions:
         """Draw the prediction and, below it, the ground truth; return where that ends."""
         colours = choose_track_colours(track)
         if track.measured and track.curve is not None:
+            # The true curve is drawn first, so that the predicted one lies on top. The colours are swapped to match.
             return self._draw_curves((track.truth, track.curve), colours[1::-1], top)
         if track.curve is not None:
             bottom = self._draw_curves((track.curve,), colours, top)

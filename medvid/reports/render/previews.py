@@ -76,6 +76,7 @@ def draw_segment_thumbnails(case: Case, timeline: Timeline) -> tuple[bytes, floa
         keyframe = keyframes[bisect.bisect_right(keyframes, middle) - 1]
         frame = keyframe if keyframe in frames[len(frames) // 4 :] else middle
         if segment.peak:  # the frame, x and y of the highest anomaly score
+            # That frame is counted in the recording. Find it among the case's frames, which may be a subset.
             frame = bisect.bisect_left(case.source_frames or range(case.frames), segment.peak[0])
         if lesion := timeline.lesions.get(segment.label):
             frame = bisect.bisect_left(case.source_frames or range(case.frames), lesion.best_frame)
@@ -85,6 +86,7 @@ def draw_segment_thumbnails(case: Case, timeline: Timeline) -> tuple[bytes, floa
             radius = min(size) / 6
             ImageDraw.Draw(image).ellipse([*(centre - radius), *(centre + radius)], outline="orange", width=2)
         if lesion:
+            # Scale the end points from source pixels to the thumbnail. The halves refer them to pixel centres.
             _draw_calipers(image, np.add(lesion.calipers, 0.5) * image.size / image_size(source)[::-1] - 0.5)
         thumbnails.append(np.asarray(image))
     buffer = io.BytesIO()

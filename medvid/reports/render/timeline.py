@@ -1,4 +1,15 @@
-"""A timeline as HTML: a ribbon of segments, a lane for each class, a clock, and a card for each segment.
+"""Render the segments of a video over time (a `Timeline`) as HTML.
+
+::
+
+    labelled    AAAAAABBBBBBBBCCCC     ribbons: all classes in one row, for the ground truth and for the prediction
+    predicted   AAAAABBBBBBBBBBCCC
+    doubtful        ###                warnings: where the prediction is unreliable
+                0    10 s   20 s       the clock
+    A           #####                  lanes: one row for each class
+    B                ##########
+
+A card is a button with the thumbnail and the times of one segment. An "event" is a segment that is not background.
 
 ``timeline.css`` lays it out, and ``timeline.js`` connects it with the video in the ``data-playback`` around it.
 """
@@ -82,7 +93,7 @@ def render_legend(timeline: Timeline) -> Markup:
 
 def render_cards(timeline: Timeline, sheet: str = "", shape: float = 1.0, page_warning: str = "") -> Markup:
     """Return a button for each segment of `choose_cards`; nothing if there is none.
-
+    Args:
     Args:
         timeline: the segments.
         sheet: the URL of a sprite sheet with their thumbnails, one below the other; empty if there is none.
@@ -137,7 +148,7 @@ def _describe_segment(timeline: Timeline, segment: Segment) -> list[str]:
 def _list_warnings(timeline: Timeline, segment: Segment, page_warning: str) -> list[str]:
     warnings = {"doubtful": segment.doubtful, "unusual order": segment.unusual_order}
     if lesion := timeline.lesions.get(segment.label):
-        reason = "doubtful" if lesion.doubt == page_warning else lesion.doubt
+        reason = "doubtful" if lesion.doubt == page_warning else lesion.doubt  # the page states that reason in full
         warnings = {"cut off by the edge": lesion.cut_off, reason: bool(lesion.doubt)}
     return [warning for warning, applies in warnings.items() if applies]
 
@@ -153,6 +164,7 @@ def _format_position(timeline: Timeline, position: float) -> str:
 
 
 def _get_background(timeline: Timeline) -> str:
+    """Return the label that means that nothing happens; empty if there is none."""
     if timeline.alarm_rule:
         return "normal"
     if timeline.lesions:
@@ -175,7 +187,7 @@ def _choose_event_noun(timeline: Timeline, segments: Sequence[Segment]) -> str:
     if timeline.lesions:
         return "lesion"
     if timeline.alarm_rule:
-        if segments is timeline.truth:
+        if segments is timeline.truth:  # annotated events, as opposed to the model's alarms
             return "event"
         return "moment" if timeline.lists_moments else "alarm"
     if timeline.is_instant:
@@ -199,6 +211,7 @@ def _make_ribbons(timeline: Timeline) -> Iterator[_Lane]:
     if timeline.doubts:
         bars = _Bars(_draw_spans(timeline, timeline.doubts))
         yield _Lane("warning", "doubtful", [bars], _format_total(timeline, timeline.doubts))
+    # A change of class in an unusual order is marked at the start of its segment, as a span of length 0.
     if unusual := [(segment.span[0],) * 2 for segment in timeline.segments if segment.unusual_order]:
         bars = _Bars(_draw_spans(timeline, unusual, min_width=5))
         yield _Lane("warning", "unusual order", [bars], counted(len(unusual), "change"))
@@ -256,7 +269,10 @@ def _draw_ribbon(timeline: Timeline, segments: Sequence[Segment]) -> list[_Bars]
 def _draw_spans(
     timeline: Timeline, spans: Iterable[Sequence[float]], *, top: int = 0, bottom: int = 10, min_width: int = 2
 ) -> str:
-    """Return one SVG path with a bar for each span; bars that touch are merged."""
+    """Return one SVG path with a bar for each span; bars that touch are merged.
+
+    A lane is `_LANE_RESOLUTION` units wide and 10 high. ``top``, ``bottom`` and ``min_width`` are in these units.
+    """
     is_covered = np.zeros(_LANE_RESOLUTION, np.int64)
     step_spans = np.interp(np.reshape(list(spans), (-1, 2)), timeline.span, (0, _LANE_RESOLUTION)).round().astype(int)
     for start_step, end_step in step_spans:
@@ -272,4 +288,5 @@ def _list_spans(segments: Sequence[Segment], label: str) -> list[tuple[float, fl
 def _get_colour(timeline: Timeline, label: str) -> str:
     if label == _get_background(timeline):
         return _BACKGROUND_COLOUR
+    # ``classes`` maps a label to its index. Class i takes entry i + 1 of the palette, whose entry 0 is black.
     return to_hex(palette(timeline.classes[label] + 2)[-1])
