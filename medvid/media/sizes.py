@@ -12,7 +12,8 @@ def frame_size(case: Case) -> tuple[int, int]:
     """
     video = case.streams["video"]
     masks = case.streams.get("mask")
+    # The shortcut needs a video without files, masks from a function (``package:function``), and an annotated frame.
     if video.paths or masks is None or ":" not in masks.reader or case.labelled == ():
         return image_size(video)
-    shape = read_generated(masks, [min(case.labelled or (0,))]).shape  # without a list, all are annotated
+    shape = read_generated(masks, [min(case.labelled or (0,))]).shape  # ``labelled`` is None if all frames are
     return shape[1], shape[2]

@@ -154,6 +154,7 @@ def format_calibration(entries: Sequence[JsonDict]) -> list[str]:
             for name in ("ece", "brier", "slope")
         ]
         lines.append(f"{_name_finding(entry)}, {entry['method']}: {', '.join(changes)}")
+        # The last operating point is omitted: it was chosen on the scored cases themselves, not in validation.
         for point in entry["operating_points"][:-1]:
             values = ", ".join(
                 f"{name} {number(value[0])}" for name, value in point["values"].items() if "npv" not in name

@@ -42,7 +42,7 @@ def tabulate_cases(run: RunData) -> Table:
 
 
 def _sort_worst_first(run: RunData) -> list[Row]:
-    """Return the rows by their `score_for_ranking`; those without one come last."""
+    """Return the rows by their `score_for_ranking`, the worst first; those without a score come last."""
     predictions = {} if run.has_masks else {prediction.case_id: prediction for prediction in run.answers}
 
     def rank(row: Row) -> float:
@@ -89,6 +89,7 @@ def _list_metrics(run: RunData) -> list[str]:
     if run.has_masks and not run.others:  # their many further metrics would make the table unreadable
         other_columns = [column for column in other_columns if column.partition("/")[2] in ("true", "predicted")]
     class_columns = [column for column in run.results.list_class_values(name).values() if run.values(column)]
+    # The values of a single class would only repeat the headline's.
     if len(class_columns) == 1 and run.values(class_columns[0]) == run.values(name):
         class_columns = []
     columns = [name, *class_columns, *other_columns]

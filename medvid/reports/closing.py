@@ -20,7 +20,7 @@ from medvid.runs.model_warnings import POSITION_WARNING
 from medvid.system.progress import Progress
 from medvid_core.errors import shell_quote
 
-_VOLUMES = ("ejection-fraction/edv", "ejection-fraction/esv")
+_VOLUMES = ("ejection-fraction/edv", "ejection-fraction/esv")  # shown in the report, but not on the console
 
 
 def log_final_summary(scored: Scored, page: Path, breakdowns: Sequence[Breakdown] = ()) -> None:
@@ -39,6 +39,7 @@ def log_final_summary(scored: Scored, page: Path, breakdowns: Sequence[Breakdown
     progress.say(f"report   {page}", "closing")
     if scored.trained:
         progress.say(f"predict  medvid-run predict {shell_quote(scored.folder)} VIDEO", "closing")
+    # The commands for annotating further videos; see `medvid.reports.next_round`.
     for command in scored.record.get("to_outline", {}).get("commands", ()):
         progress.say(f"outline  {command}", "closing")
 

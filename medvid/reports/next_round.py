@@ -17,11 +17,15 @@ from medvid_core.specs import Settings
 _VIDEO_COUNT = 5
 
 _REPEATED_SETTINGS = ("split.", "train.partial_classes", "train.unlabelled")
-"""The next run needs these too, and does not inherit them if its data are in another folder."""
+"""Prefixes of the settings that the next run needs too. It does not inherit them if its data are in another folder."""
 
 
 def describe_next_round(scored: Scored) -> dict[str, Any]:
-    """Return the entry ``to_outline`` for the record of a run, or nothing if it has no unlabelled videos."""
+    """Return the entry ``to_outline`` for the record of a run, or nothing if it has no unlabelled videos.
+
+    The entry has the chosen ``videos`` with their patients, the ``commands`` that annotate them, and the command that
+    ``then`` trains again. Only models that predict masks without prompts get one.
+    """
     unreadable = scored.record.get("damaged", {})
     unlabelled = [video for video in scored.unlabelled if video.case_id not in unreadable]
     if not unlabelled or scored.scorer.masks is None or scored.scorer.pointing:
@@ -58,6 +62,7 @@ def _list_annotate_commands(
         if key.startswith("dataset.") and key != "dataset.root"
     ]
     extra_folder = settings.get("train.unlabelled_data")
+    # The key holds the arguments that tell ``annotate`` where the videos are: a folder, and any data set options.
     names_by_source = defaultdict[tuple[str, ...], list[str]](list)
     for video in videos:
         if extra_folder and video.case_id.startswith("unlabelled/"):

@@ -15,7 +15,9 @@ from medvid_core.tasks import task_of
 
 MAX_CLASS_ROWS = 12
 
+# If the headline has no per-class values, the first of these metrics that has some gives the rows of the classes.
 _PER_CLASS_METRICS = ("recall", "frame-f1", "auroc")
+# Each of these gets a row if the run has a value for it.
 _SECONDARY_METRICS = ("segmental-f1-foreground/25", "instant-f1/one-frame", "count-error", "median-point-error", "pck")
 _ANOMALY_METRICS = ("frame-auroc/per-video", "events-found", "false-alarms", "false-alarm-time", "alarm-delay")
 _MEASUREMENT_COLUMNS = (
@@ -47,6 +49,7 @@ def exclude_classes(run: RunData, absent: Sequence[str]) -> RunData:
         return {**values, name: sum(defined) / len(defined) if defined else math.nan}
 
     baselines = {kind: average(values) for kind, values in (run.record.get("baselines") or {}).items() if values}
+    # The stored interval of the headline is that of the mean over all classes, so it no longer applies.
     intervals = {key: bounds for key, bounds in (run.record.get("intervals") or {}).items() if key != name}
     record = {**run.record, "results": average(run.record["results"]), "baselines": baselines, "intervals": intervals}
     if run.live:
@@ -55,7 +58,10 @@ def exclude_classes(run: RunData, absent: Sequence[str]) -> RunData:
 
 
 def list_titles(run: RunData) -> dict[str, str]:
-    """Return the columns of the headline, of its classes and of the measurements, each with its title."""
+    """Return the rows of the overview table, in order: for each, its result column and its title.
+
+    They are the headline, its classes, the first metric of other outputs, secondary metrics, and the measurements.
+    """
     class_prefix = f"{name_class(run, run.mask_classes[0])}: " if len(run.mask_classes) == 1 and not run.others else ""
     titles = {run.headline: class_prefix + name_number(run, run.headline)}
     metric = next(filter(run.results.list_class_values, (run.headline, *_PER_CLASS_METRICS)), "")

@@ -1,7 +1,13 @@
 """Report a model's robustness: to perturbed videos, to other data, and how well it estimates its own Dice.
 
-A "change" is a perturbation of the test videos, such as a rotation. The record's ``changed_cases`` has the headline
-metric with and without each change.
+This module only words what the analyses have put into the record. A "change" is a perturbation of the test videos, such
+as a rotation. The record's ``changed_cases``, here called ``robustness``, has these entries among others:
+
+    metric, unchanged   the name of the headline metric, and its value without any change
+    changes             for each change: the score without it (``unchanged``) and with it (``changed``), the number of
+                        cases that got no prediction (``unanswered``), and a ``p_value``
+    quality_estimate    how many changed videos had a ``bad`` Dice, and how many of those got a warning of low quality
+                        (``bad_cautioned``)
 """
 
 import math
@@ -112,9 +118,14 @@ def show_changes(run: RunData) -> RobustnessSummary | None:
 
 
 def describe_findings(record: Mapping[str, Any]) -> dict[str, str]:
-    """Return sentences on the original test result, the worst cases and the Dice estimate, by console label."""
+    """Return sentences on the original test result, the worst cases and the Dice estimate, by console label.
+
+    For each column, the record's ``own_test`` has the value on these data (``here``) and on the test split of the
+    model's training run (``own``).
+    """
     sentences = {}
     if pairs := record.get("own_test"):
+        # Report only the first metric: its overall value if it has one, and otherwise all its columns.
         metric = next(iter(pairs)).split("/")[0]
         columns = [metric] if metric in pairs else [name for name in pairs if name.split("/")[0] == metric]
         sentences["own test"] = " ".join(

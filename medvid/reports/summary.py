@@ -116,6 +116,7 @@ def _list_bars(run: RunData) -> list[Bar]:
 
 def _compare_with_baselines(run: RunData) -> _Verdict:
     """Return whether the model beats the trivial baselines that have a value: clearly, perhaps by chance, or not."""
+    # With ``train.shrink``, ``video_shares`` holds the weight of the network in each predicted number.
     if len(run.outputs) == 1 and set(run.record.get("video_shares", ())) == {0}:
         return _Verdict("The answers do not use the videos, so this is the result of a baseline.", "bad")
     results = run.results

@@ -1,4 +1,8 @@
-"""The table of metrics: over all cases, by class, and next to the trivial baselines."""
+"""The table of metrics: over all cases, by class, and next to the trivial baselines.
+
+A "column" here is the name of one result value, such as ``dice/lv``, as in `RunData`. A "line" is a row of the table,
+and is named by a column without its class, such as ``dice``.
+"""
 
 import math
 
@@ -18,6 +22,7 @@ def tabulate_by_class(run: RunData) -> Table:
     """Return a line for each metric: the model overall and by class, then the live score and the baselines."""
     lines = group_metric_columns(run)
     labels = [label for label in run.results.classes if any(label in columns for columns in lines.values())]
+    # A single class needs no column of its own if that would only repeat the overall values.
     if len(labels) == 1 and all(_equals_overall_value(run, columns, labels[0]) for columns in lines.values()):
         labels = []
     shown_labels = labels[:MAX_CLASS_COLUMNS]

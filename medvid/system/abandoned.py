@@ -37,9 +37,10 @@ def remove_abandoned(parent: Path, is_reserved: bool = False) -> None:
         is_reserved: whether the caller has reserved it, so that no other host writes there.
     """
     matches = (SCRATCH_NAME.fullmatch(path.name) for path in parent.glob(".medvid-*"))
+    # A scratch folder's name includes a hash of the host that made it. Its lock file matches too, hence the set.
     for name, host in {match.group(1, 2) for match in matches if match}:
         folder = parent / name
-        with suppress(OSError), ExitStack() as stack:  # another user's, or just removed
+        with suppress(OSError), ExitStack() as stack:  # skip a folder of another user, or one that was just removed
             is_lock_unreliable = (host == UNLOCKED_HOST or host != hash_host()) and not is_reserved
             # The folder may not exist yet, since its lock is created first.
             if (is_lock_unreliable or not folder.exists()) and _was_modified_recently(folder):
@@ -50,7 +51,7 @@ def remove_abandoned(parent: Path, is_reserved: bool = False) -> None:
                 is_free = is_reserved or not _was_modified_recently(folder)
             if is_free:
                 shutil.rmtree(folder, ignore_errors=True)
-                stack.close()
+                stack.close()  # release the lock before its file is removed
                 remove_scratch_lock(folder)
 
 

@@ -30,7 +30,8 @@ def has_bfloat16(device: torch.device) -> bool:
 def enable_bfloat16(network: nn.Module, device: torch.device) -> None:
     """Patch the large layers of a network to compute in bfloat16. Their stored weights and outputs stay float32.
 
-    All else keeps float32: the state of a scan or a stream, the small last layers, and what was fitted after training.
+    All else keeps float32: the state of a scan or a stream, the small last layers, and any module with an
+    ``after_training`` method, whose parameters were fitted after training. The network is changed in place.
     """
     if find_optional_methods(network).after_training is not None:
         return
@@ -40,13 +41,16 @@ def enable_bfloat16(network: nn.Module, device: torch.device) -> None:
         if "forward" in vars(layer):  # keep a forward method that is already patched
             enable_bfloat16(layer, device)
             continue
-        if isinstance(layer, nn.Linear | nn.Conv2d | nn.Conv3d):  # a copy saves converting its weights in every call
-            has_hooks = bool(layer._forward_pre_hooks)  # they may set the weights, as pruning does
+        if isinstance(layer, nn.Linear | nn.Conv2d | nn.Conv3d):
+            # Use a bfloat16 copy of the layer, which saves converting its weights in every call. A layer with pre-hooks
+            # is not copied, because they may set its weights, as pruning does.
+            has_hooks = bool(layer._forward_pre_hooks)
             converted = layer if has_hooks else copy.deepcopy(layer).to(device, torch.bfloat16)
             layer.forward = partial(_forward_in_bfloat16, converted, device.type)  # type: ignore[method-assign]
         elif type(layer).__module__.startswith(_BACKBONE_PACKAGES):
             layer.forward = partial(_forward_in_bfloat16, layer, device.type)
-        enable_bfloat16(layer, device)  # a network may call the blocks of a library without its `forward`
+        # Patch the inner layers too: a network may call a backbone's blocks directly, and not through its `forward`.
+        enable_bfloat16(layer, device)
 
 
 def uses_bfloat16(network: nn.Module) -> bool:
@@ -55,6 +59,7 @@ def uses_bfloat16(network: nn.Module) -> bool:
 
 
 def _forward_in_bfloat16(layer: nn.Module, device_type: str, /, *args: Any, **kwargs: Any) -> Any:
+    """Run a layer's original ``forward``, that of its class, under autocast, and return float32."""
     if torch.is_autocast_enabled(device_type):  # an enclosing block converts the result
         return type(layer).forward(layer, *args, **kwargs)
     with torch.autocast(device_type, torch.bfloat16):

@@ -21,9 +21,8 @@ def is_experimental_enabled() -> bool:
 def find_current_gpu() -> torch.device | None:
     """Return the CUDA GPU of this thread; None if the process uses none."""
     torch_module = sys.modules.get("torch")
-    if (
-        torch_module is None or not hasattr(torch_module, "cuda") or not torch_module.cuda.is_initialized()
-    ):  # it may be half imported
+    # Another thread may be importing torch just now, so that it has no ``cuda`` yet.
+    if torch_module is None or not hasattr(torch_module, "cuda") or not torch_module.cuda.is_initialized():
         return None
     gpu: torch.device = torch_module.device("cuda", torch_module.cuda.current_device())
     return gpu

@@ -21,7 +21,7 @@ def on_device(name: str | None) -> Iterator[None]:
         if get_requested_device() not in ("auto", "cpu"):
             from medvid.system.devices import require_device
 
-            require_device(get_requested_device())  # now, not after a download
+            require_device(get_requested_device())  # fail now, rather than after a model has been downloaded
         yield
     finally:
         if previous_name is None:

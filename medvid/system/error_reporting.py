@@ -1,4 +1,9 @@
-"""Error reporting in distributed runs: only one process prints why the job has ended. Imports no torch."""
+"""Error reporting in distributed runs: only one process prints why the job has ended. Imports no torch.
+
+When a job fails, each of its processes usually raises an error, and printing them all would bury the cause.
+`report_error_once` encloses a command, and silences the processes that are not the one to report. Once the processes
+are connected, `medvid.system.peers` decides which one that is. Before that, it is the first process of each host.
+"""
 
 import os
 import subprocess
@@ -11,7 +16,7 @@ from typing import ClassVar
 from medvid_core.errors import MedvidError, StoppedError
 
 HEAD_START_S = 3.0
-"""Seconds that a silent process delays its exit, because the launcher then kills the process that is reporting."""
+"""Seconds that a silent process delays its exit. Once it exits, the launcher kills the process that is reporting."""
 
 _PRINT_AFTER_EXIT_SCRIPT = """import contextlib, psutil, sys, time
 deadline = time.monotonic() + 45
@@ -46,7 +51,11 @@ def is_first_on_host() -> bool:
 
 @contextmanager
 def report_error_once(is_command: bool) -> Iterator[None]:
-    """Suppress the printing of an error that another process reports. A caller in Python can still catch it."""
+    """Suppress the printing of an error that another process reports.
+
+    A command (``is_command``) then exits silently with status 2. A caller in Python still gets the exception, and can
+    catch it.
+    """
     try:
         yield
     except BaseException as error:
@@ -56,6 +65,7 @@ def report_error_once(is_command: bool) -> Iterator[None]:
                 sys.exit(2)
             _hide_if_uncaught(error)
         elif is_command and isinstance(error, Exception):
+            # The advice to resume is omitted after an error in the data or settings, which resuming would not mend.
             needs_new_run = isinstance(error, MedvidError) and not isinstance(error, StoppedError | ResumableError)
             print_after_torchrun("" if needs_new_run else ExitReport.advice)
         raise
@@ -68,11 +78,16 @@ def _is_reported_elsewhere(error: BaseException) -> bool:
     if ExitReport.is_reported_elsewhere is not None:
         return ExitReport.is_reported_elsewhere
     is_user_error = isinstance(error, MedvidError) or (isinstance(error, SystemExit) and error.code == 2)
-    return is_user_error and not is_first_on_host()  # before they connect, all processes of a host fail the same way
+    # Before they connect, all processes of a host fail in the same way, so the first one reports for the others.
+    return is_user_error and not is_first_on_host()
 
 
 def _hide_if_uncaught(error: BaseException) -> None:
-    """Keep ``sys.excepthook`` from printing an error. It is flagged, as a reference would keep its tensors alive."""
+    """Keep ``sys.excepthook`` from printing an error.
+
+    The hook recognises the error by a flag on it. Holding a reference instead would keep its traceback alive, and with
+    that the tensors of the failed call.
+    """
     vars(error)["is_explained"] = True
     previous_hook = sys.excepthook
     sys.excepthook = lambda kind, raised, trace: (

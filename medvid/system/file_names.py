@@ -26,6 +26,7 @@ def make_safe_names(texts: Sequence[str]) -> list[str]:
         name if name_counts[name.casefold()] == 1 else f"{name}-{hash_text(text)}"
         for name, text in zip(sanitised, texts, strict=True)
     ]
+    # Identical texts have identical hashes, so names may still collide. Number those.
     taken = set[str]()
     for index, name in enumerate(names):
         candidates = (name if number == 1 else f"{name}-{number}" for number in itertools.count(1))
@@ -36,7 +37,8 @@ def make_safe_names(texts: Sequence[str]) -> list[str]:
 
 def _sanitise(text: str) -> str:
     name = re.sub(r"[^\w.=+-]+", "_", unicodedata.normalize("NFC", text)).strip("._-")
-    if len(name.encode()) > _MAX_NAME_BYTES:  # file systems count bytes; beginnings may be the same, as in long paths
+    # File systems limit a name's bytes. Long texts, such as paths, may begin alike, so a hash keeps them apart.
+    if len(name.encode()) > _MAX_NAME_BYTES:
         name = f"{name.encode()[:_MAX_NAME_BYTES].decode(errors='ignore')}-{hash_text(text)}"
     return f"case-{name}" if not name or ntpath.isreserved(name) else name
 
@@ -46,6 +48,8 @@ def natural_key(text: str) -> tuple[tuple[int, int, str], ...]:
 
     Texts that differ only in case or leading zeros are sorted as plain text.
     """
+    # Each token's key begins with 0 for digits and 1 for text. The final key, with -1, sorts a name before its
+    # continuations, and breaks ties by the plain text.
     tokens = DIGITS.split(text)  # text, digits, text, digits, …, text
     keys = [_number_key(token) if index % 2 else (1, 0, token.lower()) for index, token in enumerate(tokens) if token]
     return (*keys, (-1, 0, text))

@@ -18,6 +18,7 @@ _FULL_COLLECTION_INTERVAL = 100
 
 def is_cli_process() -> bool:
     """Whether Python was started as ``medvid-run`` or with ``-m medvid``, and not for a program that calls them."""
+    # ``sys.orig_argv`` is the interpreter's full command line. The script or module precedes the program's arguments.
     arguments = sys.argv[1:]
     start = len(sys.orig_argv) - len(arguments)
     if start < 1 or sys.orig_argv[start:] != arguments:

@@ -89,6 +89,7 @@ def _diagnose(gpu: GpuInfo) -> str:
     if gpu.capability is None:
         return f"its driver, {gpu.driver}, is too old. Install driver {MIN_DRIVER_BY_CUDA[13]} or later."
     capability = f"compute capability {gpu.capability / 10}"
+    # The builds of PyTorch that support this GPU, each with the oldest driver that it needs.
     builds = {
         name: MIN_DRIVER_BY_CUDA[cuda]
         for name, (cuda, capabilities) in TORCH_BUILDS.items()

@@ -23,7 +23,8 @@ class Package:
 
     Attributes:
         folder: its folder under ``plugins``.
-        offers: kind → the names it offers, separated by commas. Of medvid-standard, only models and commands.
+        offers: kind of component → the names it offers, separated by commas. For medvid-standard, only the models and
+            commands are listed, so any other missing component may be in that package.
         needs: the other plugins that it depends on.
     """
 
@@ -126,6 +127,7 @@ def install_command(*requirements: str) -> str:
 
 def _build_install_arguments(name: str, extras: str = "") -> list[str]:
     """Return pip's arguments for a missing package: from the core's git repository or checkout, or from wheels."""
+    # Installers record a package's origin in ``direct_url.json`` (PEP 610), unless they found it by its name.
     origin = parse_json(read_core_metadata("direct_url.json") or "{}")
     folder = f"plugins/{PACKAGES[name].folder}"
     if "vcs_info" in origin:

@@ -14,7 +14,7 @@ def cache_indexing() -> Iterator[None]:
 
     The cached values are a data set's index, root folder, detected layout, and listing including unannotated videos.
     """
-    with _CACHE.set(_CACHE.get([])):
+    with _CACHE.set(_CACHE.get([])):  # a nested block shares the outer block's cache
         yield
 
 

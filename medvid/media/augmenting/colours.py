@@ -20,6 +20,7 @@ _IDENTITY = np.pad([[1.0]], 1)
 def sample_colour_changes(config: AugmentConfig, num_frames: int, random: Random) -> Iterator[Change]:
     """Sample the photometric augmentations of a clip. A factor of 1 changes nothing."""
     ranges = np.array([config.brightness, config.contrast, config.saturation, config.sharpness])
+    # Each factor is uniform from 1 - range (but at least 0) to 1 + range.
     lowest = np.maximum(0, 1 - ranges)
     factors = lowest + (1 + ranges - lowest) * random.random((num_frames if config.colour_per_frame else 1, 4))
     brightness, contrast, saturation, sharpness = factors.T.reshape(4, -1, 1, 1, 1)
@@ -44,6 +45,7 @@ class Tone(NamedTuple):
     def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
         """Return the changed clips. The contrast changes around the mean of the frames that share a factor."""
         frames = pixels.frames
+        # All three changes are combined into one lookup table of the 256 levels. The mean is taken from a subsample.
         scale = self.brightness / 255
         axes = CLIP_AXES if self.brightness.shape[1] == 1 else CLIP_AXES[1:]
         mean = (scale * frames[..., ::8, ::8]).clip(0, 1).mean(axis=axes, keepdims=True)

@@ -48,7 +48,9 @@ def draw_marks(
 ) -> Image.Image:
     """Return a frame [H,W,3] at another size (height, width), with its class and its points drawn on it."""
     scale = size[0] / image.shape[0]
-    width = round(scale * image.shape[1])  # marks have one scale, so oblong pixels are stretched after them
+    # Marks are drawn with one scale for both axes. So if the pixels are not square, the frame is first resized in its
+    # stored proportions, and stretched to ``size`` together with the marks.
+    width = round(scale * image.shape[1])
     canvas = Image.fromarray(resize_image(image, size if abs(width - size[1]) <= 2 else (size[0], max(1, width))))
     for output in outputs:
         task_of(output).mark(output, case, frame, canvas, scale)

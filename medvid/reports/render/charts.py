@@ -30,6 +30,7 @@ class _Axis(NamedTuple):
     def place(self, values: ArrayLike) -> Floats:
         """Convert data values to pixel coordinates."""
         fraction = (np.asarray(values, float) - self.low) / (self.high - self.low)
+        # The pixels cover the range of the values plus a margin at each end.
         pixels: Floats = np.round(self.start + (self.end - self.start) * (fraction + _MARGIN) / (1 + 2 * _MARGIN), 1)
         return pixels
 

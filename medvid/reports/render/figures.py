@@ -1,4 +1,8 @@
-"""SVG plots of predictions: confusion matrices, ROC and FROC curves, agreement plots, and score distributions."""
+"""SVG plots of predictions: confusion matrices, ROC and FROC curves, agreement plots, and score distributions.
+
+In all of them, ``title`` is the heading of the plot, and ``alt`` its alternative text for screen readers. Widths and
+heights are in inches; see `medvid.reports.render.plots.plot`.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -21,7 +25,7 @@ from medvid_core.arrays import Bools, Floats, Integers
 MAX_POINTS = 2000
 """Maximum number of points in a scatter plot and of corners in a curve: keeps the page small."""
 MAX_CURVES = 10
-_MAX_ANNOTATED_CLASSES = 12
+_MAX_ANNOTATED_CLASSES = 12  # with more classes, the cells of a confusion matrix have no numbers
 _MAX_NAME_LENGTH = 48
 _LINE_STYLES = ("-", "--", "-.", ":")
 _MAX_CELL_OPACITY = 0.5  # opacity of a full cell: dark and light text both stay readable on it
@@ -179,6 +183,7 @@ def confusion_plot(counts: Integers, classes: Sequence[str], title: str, alt: st
         axes.grid(visible=True, which="minor")
         axes.tick_params(which="both", length=0)
 
+    # The plot grows with the number of classes, and with names of more than 16 characters.
     side = min(9.2, 1.9 + (0.72 if has_cell_text else 0.28) * size) + 0.06 * max(0, max(map(len, names)) - 16)
     return plot(draw, alt, width=max(4.6, side + 0.6), height=max(3.0, side))
 

@@ -1,4 +1,8 @@
-"""Tables as LaTeX that pdflatex compiles, and that fit a page however many rows and columns they have."""
+"""Tables as LaTeX that pdflatex compiles, and that fit a page however many rows and columns they have.
+
+A large table is cut into blocks, each a ``tabular`` of some columns and some rows. As many blocks as fit a page form
+one float (``table*``), and further floats are captioned as its continuation.
+"""
 
 import itertools
 import math
@@ -57,6 +61,7 @@ def _group_columns(table: Table) -> list[list[int]]:
     num_blocks = math.ceil(total_width / available_width)
     blocks: dict[int, list[int]] = {}
     for index, right_edge in enumerate(right_edges, num_labels):
+        # Divide the total width into equal parts. A column goes to the part in which its right edge lies.
         block = math.ceil(num_blocks * right_edge / total_width)
         blocks.setdefault(block, list(range(num_labels))).append(index)
     return list(blocks.values())
@@ -85,7 +90,7 @@ def _wrap_header(table: Table) -> list[list[str]]:
 
 
 def _wrap_cell(text: str) -> list[str]:
-    """Return the lines of a cell. An interval stands below its number."""
+    """Return the lines of a cell. An interval goes below its number: ``0.9 (0.8 to 1.0)`` gives two lines."""
     if match := re.fullmatch(r"(-?\d\S*) (\(\S+ to \S+\))(.*)", text):
         return [match[1] + match[3], match[2]]
     return _wrap(text, _CELL_CHARACTERS)
@@ -132,7 +137,8 @@ def escape_tex(text: str) -> str:
     text = re.sub(
         r"(?<![^\s(])-(?=\d)", "\N{MINUS SIGN}", unicodedata.normalize("NFC", escape_control_characters(text))
     )
-    escaped = re.sub("-(?=-)", "-\0", text)  # two hyphens would become a dash
+    # Two hyphens would become a dash. Separate them with a NUL, which becomes "{}" once the braces have been escaped.
+    escaped = re.sub("-(?=-)", "-\0", text)
     escaped = "".join(map(_escape_character, escaped)).replace("\0", "{}").replace(r"95 \%", r"95~\%")
     # After the line break of the previous row, LaTeX would read a leading "[" or "*" as its argument.
     return f"{{}}{escaped}" if escaped.lstrip().startswith(("[", "*")) else escaped
@@ -144,6 +150,6 @@ def _escape_character(character: str) -> str:
     if "À" <= character <= "ÿ" and character not in "ÐÞðþ":  # LaTeX's default fonts have these
         return character
     if "Α" <= character <= "ω" and (greek := _GREEK.fullmatch(unicodedata.name(character, ""))):
-        name = greek[2].replace("LAMDA", "LAMBDA")
+        name = greek[2].replace("LAMDA", "LAMBDA")  # Unicode's spelling differs from LaTeX's
         return f"$\\{name.lower() if greek[1] == 'SMALL' else name.title()}$"
     return rf"\medvidletter{{{character}}}{{{ord(character):04X}}}"

@@ -1,4 +1,9 @@
-"""Plots as inline SVG that takes its colours and fonts from the page, and figures as files for a paper."""
+"""Plots as inline SVG that takes its colours and fonts from the page, and figures as files for a paper.
+
+A plot is a function that draws on Matplotlib axes, in the colours `INK`, `FAINT` and `ACCENT`. Pass it to `plot` to get
+SVG for a page. Inside `collect_plots`, `plot` collects the functions instead, so that the same plots can be drawn into
+one figure of `open_paper_figure`.
+"""
 
 import hashlib
 import io
@@ -35,7 +40,7 @@ _STYLE = {
     "axes.titlesize": 12,
     "axes.titleweight": "bold",
     "axes.titlelocation": "left",
-    "axes.titley": 1.0,  # the search for a free place is slow, and nothing stands above the axes
+    "axes.titley": 1.0,  # a fixed title position: Matplotlib's automatic one is slow, and nothing is above the axes
     "axes.spines.top": False,
     "axes.spines.right": False,
     "axes.grid": True,
@@ -134,7 +139,7 @@ def open_paper_figure(pdf: Path, title: str, note: str, width: float, height: fl
         yield figure
         with atomic_write(pdf) as file:
             figure.savefig(file, format="pdf", dpi=300, bbox_inches="tight", metadata={"CreationDate": None})
-        figure.set_layout_engine("none")  # the layout is slow, and is done
+        figure.set_layout_engine("none")  # keep the layout that was computed for the PDF, since computing it is slow
         with atomic_write(pdf.with_suffix(".png")) as file:
             figure.savefig(file, format="png", dpi=200, bbox_inches="tight")
 
@@ -155,6 +160,7 @@ def inline_svg(text: str, alt: str) -> Markup:
     text = text[text.index("<svg") :]
     opening, rest = text.split(">", 1)
     opening = re.sub(r'\s(xmlns(:\w+)?|width|height|version)="[^"]*"', "", opening)
+    # All plots of a page share one namespace of ids, so each gets a prefix that is derived from its alternative text.
     prefix = re.sub(r"[^A-Za-z0-9]", "", alt)[:24] + hashlib.sha256(alt.encode("utf-8", "replace")).hexdigest()[:6]
     rest = re.sub(r"<style.*?</style>", "", rest, flags=re.DOTALL)  # it would apply to the whole page
     rest = _ELEMENT.sub(lambda match: _adapt_tag_to_page(match[0], prefix), rest)

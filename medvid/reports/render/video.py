@@ -1,7 +1,7 @@
 """Writing overlay videos that a browser plays, one frame at a time.
 
-VP8 in WebM: every current browser plays it. In our tests it is written nearly twice as fast as VP9, and files
-of the same quality are about half as large again.
+The format is VP8 in WebM, which every current browser plays. VP8 is encoded nearly twice as fast as VP9, at the price
+of files that are about 1.5 times as large for the same quality.
 """
 
 import math
@@ -38,7 +38,7 @@ _ENCODER_OPTIONS = {
     "b": "50M",  # so high that the quality alone counts
 }
 _TO_CHROMA = np.array([[-0.148, -0.291, 0.439, 128], [0.439, -0.368, -0.071, 128], [0, 0, 0, 0]], np.float32)
-"""From RGB to U and V, by BT.601. OpenCV is fastest with a third row."""
+"""From RGB to U and V, by BT.601; the last column is the offset. The unused third row makes OpenCV faster."""
 
 
 def choose_display_fps(fps: float | None) -> float:
@@ -49,8 +49,9 @@ def choose_display_fps(fps: float | None) -> float:
 
 
 def compute_timestamps_ms(times_s: Sequence[float], fps: float | None) -> list[int]:
-    """Return strictly increasing timestamps in milliseconds for unevenly spaced frames, played at
-    `choose_display_fps`.
+    """Return strictly increasing timestamps in milliseconds for unevenly spaced frames; empty without ``times_s``.
+
+    The intervals are scaled so that the video plays at `choose_display_fps` on average, and long pauses are skipped.
     """
     steps = np.diff(times_s)
     display_fps = choose_display_fps(fps)
@@ -74,6 +75,7 @@ def _to_yuv(image: Bytes) -> av.VideoFrame:
         image = np.asarray(cv2.copyMakeBorder(image, 0, height % 2, 0, width % 2, cv2.BORDER_REPLICATE))
     planes = np.asarray(cv2.cvtColor(image, cv2.COLOR_RGB2YUV_I420), np.uint8)
     # OpenCV takes the chroma of one pixel in four, which would break thin outlines. Replace it with their mean.
+    # In the I420 layout, the U and V planes follow the rows of Y.
     halved = cv2.resize(image, None, fx=0.5, fy=0.5, interpolation=cv2.INTER_AREA)
     planes[len(image) :].reshape(2, *halved.shape[:2])[:] = cv2.split(cv2.transform(halved, _TO_CHROMA))[:2]
     return av.VideoFrame.from_numpy_buffer(planes, format="yuv420p")
@@ -125,10 +127,10 @@ class VideoWriter(ExitStack):
             codec.height = height
             codec.width = width
             codec.pix_fmt = "yuv420p"
-            codec.thread_count = 1  # further ones spin while they wait for each other
+            codec.thread_count = 1  # further encoder threads would busy-wait for each other
             if self._stamps:
                 codec.time_base = _TIME_BASE
-            encoding = thread.submit(lambda: None)
+            encoding = thread.submit(lambda: None)  # a placeholder, so that the first frame has a job to wait for
 
             def encode(frame: av.VideoFrame | None) -> None:
                 nonlocal encoding
