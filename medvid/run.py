@@ -1,6 +1,15 @@
 """A training run, from the user's request to its report. Start reading here.
 
-torch is imported only once the settings are final, so that a wrong setting is reported without that delay.
+`train` settles the settings, and `train_resolved` then takes these steps with the modules of `medvid.training`:
+
+1. Reserve the run's folder and choose the device (``setup``).
+2. Load and split the cases (``cohort``), and build the network with its loss and optimiser (``learner``).
+3. Combine these with the batches into the ``session``, and write the run's first files or load its checkpoint.
+4. Run the training loop on the ``trainer``.
+5. Load the best weights, run the post-training fits (such as calibration), score the model, and write the report.
+
+torch is imported only once the settings are final, so that a wrong setting is reported without that delay. That is why
+`train_resolved` has its imports inside.
 """
 
 import os
@@ -76,7 +85,9 @@ def train_resolved(
     )
     from medvid_core.training.loop import train_loop
 
-    if resume and was_scored_again(resume):  # post-training fits must not be repeated with the changed scoring settings
+    # Resuming a finished run normally repeats its post-training fits. If the run has since been scored again with other
+    # scoring settings, the fits must not be repeated with those, so it is only scored.
+    if resume and was_scored_again(resume):
         score_again(resume, resolved, expect_processes)
         return resume
     with (
@@ -91,7 +102,8 @@ def train_resolved(
         unprepared_cohort = load_cohort(setup)
         learner = build_learner(setup, unprepared_cohort)
         cohort = prepare_cohort(setup, unprepared_cohort)
-        if cohort.info.outputs != unprepared_cohort.info.outputs:  # target statistics change if cases were skipped
+        # Preprocessing may have dropped cases, which changes the mean and deviation of regression targets.
+        if cohort.info.outputs != unprepared_cohort.info.outputs:
             learner = build_learner(setup, cohort)
 
         # The batches, the distributed strategy and the training method. With `batch_size=auto`, trial steps run here.

@@ -22,6 +22,7 @@ from medvid_core.specs import Weights
 from medvid_core.weights import read_state
 
 _HUB_URL = re.compile(r"https://huggingface\.co/([^/]+/[^/]+)/resolve/([^/]+)/([^?]+)(?<!\.zip)")
+"""The address of a file on the Hub: repository, revision and file name. Zip archives are downloaded as plain URLs."""
 
 
 class _HubFile(NamedTuple):
@@ -94,7 +95,8 @@ def _download_from_hub(weights: Weights, hub_file: _HubFile) -> Path:
     cached = find_in_hub_cache(weights)
     if cached and not has_wrong_checksum(cached, weights):
         return cached
-    # Where a firewall drops packets, hf_hub_download alone would try for over six minutes.
+    # Probe the connection first, with a short timeout: where a firewall drops packets, hf_hub_download alone would try
+    # for over six minutes. An HTTP error proves that the Hub answers, and is left for the download to report.
     with suppress(HfHubHTTPError):
         get_hf_file_metadata(hf_hub_url(**hub_file._asdict()), timeout=constants.HF_HUB_ETAG_TIMEOUT)
     if cached:

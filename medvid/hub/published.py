@@ -1,4 +1,13 @@
-"""Resolve ``--weights``: published weights by name, downloaded on request, or a file, identified by its keys."""
+"""Resolve ``--weights`` to a file and a description of it, and download published weights on request.
+
+Each model has a *model card*, which lists published weights (`Weights`): their name, address, checksum, licence terms,
+the settings that they need, and their *source*, the name of the importer that converts them for the model.
+`find_weights` accepts:
+
+- a run's folder, or a file that medvid wrote: its header describes it;
+- a name from a card, or one that the model recognises, such as ``timm/NAME``: `WeightsFile.fetch` downloads it;
+- any other checkpoint file: it is identified by comparing its keys and its checksum with the card's entries.
+"""
 
 import os
 import re
@@ -154,14 +163,14 @@ def _identify_checkpoint(
 ) -> WeightsFile:
     """Match a third-party checkpoint to published weights, by its keys, then its checksum, then its file name."""
     state = read_state(file)
-    state |= unwrap_state(state)
+    state |= unwrap_state(state)  # match the keys both as they are stored and without their wrappers
     key_matches = [
         weights for weights in listed_weights.values() if source in (None, weights.source) and _has_keys(state, weights)
     ]
     key_matches = list(_index_by_attribute(key_matches, "file").values())  # several models may list one file
     digest = sha256(file) if any(weights.sha256 for weights in key_matches) else ""
     checksum_matches = [weights for weights in key_matches if weights.sha256 and digest.startswith(weights.sha256)]
-    if not checksum_matches:
+    if not checksum_matches:  # no certain match, so the models' own `recognises` functions are asked first
         recognised = _recognise_weights(models, file)
         if recognised and source in (None, recognised.source):
             return WeightsFile(file, recognised.source, recognised)
@@ -174,22 +183,26 @@ def _identify_checkpoint(
             f"{file} may hold {' or '.join(weights.name for weights in candidates)}: their files have the same keys, "
             f"but their settings or training data differ. Say which, for example: --source {candidates[0].name}"
         )
-    if not candidates:
+    if not candidates:  # an unknown file: its description holds only its name
         return WeightsFile(file, source, Weights(name=file.name, source=source or "", file=""))
     match = candidates[0]
+    # Only a single match with the right checksum, or the right file name if no checksum is known, is the published
+    # file. Another file with the same keys may have been fine-tuned, so it does not get the published terms.
     is_verified = bool(checksum_matches) if match.sha256 else match.file == name
     is_published = len(candidates) == 1 and is_verified
     return WeightsFile(file, match.source, match if is_published else _describe_key_match(file, candidates))
 
 
 def find_backbone(model: ModelSpec, weights_file: WeightsFile, user_settings: Settings) -> WeightsFile:
-    """Complete the description of a checkpoint that `find_weights` has not recognised, for a model that takes any
-    backbone.
+    """For a model that takes any backbone, find out which one an unrecognised checkpoint holds.
+
+    ``weights_file`` comes from `find_weights`, and is returned unchanged if this does not apply or nothing is found.
 
     The backbone is the one that the user's settings name, or else a listed one whose keys lie anywhere in the file.
     """
     importer = find_backbone_importer(model)
     source_name, _, submodule = (weights_file.source or importer).partition(":")
+    # Unknown: neither named weights, nor matched to published settings, nor a file that medvid wrote.
     is_unknown = weights_file.description and not (
         weights_file.is_named or weights_file.description.settings or checkpoint.read_header(weights_file.path)
     )
@@ -203,6 +216,7 @@ def find_backbone(model: ModelSpec, weights_file: WeightsFile, user_settings: Se
             replace(weights_file.description, source=importer, settings=settings),
         )
     state = read_state(weights_file.path, submodule)
+    # The backbone may be nested in a larger network, so try each submodule that is large enough, without its prefix.
     modules = [
         {key.removeprefix(prefix): tensor for key, tensor in state.items() if key.startswith(prefix)}
         for prefix in list_prefixes(state, MIN_BACKBONE_KEYS)
@@ -277,6 +291,7 @@ def _require_named_weights(models: Sequence[ModelSpec], listed_weights: Mapping[
         )
     _reject_weights_of_other_models(models, name.as_posix())
     name_hint = ", or see the names in: medvid-run plugins weights" if listed_weights else ""
+    # "a/b" with no folder "a" looks like a repository id of the Hugging Face Hub.
     if any(map(find_backbone_importer, models)) and len(name.parts) == 2 and not name.parent.exists():
         name_hint += ". Of the Hugging Face Hub, medvid takes the ids listed there, and any timm/NAME"
     remedy = advise_on_path(name, did_you_mean(str(name), listed_weights).strip() or f"Check the path{name_hint}.")
@@ -318,9 +333,10 @@ def _describe_medvid_file(
     # A derived model loads the weights as its base model, and applies its change afterwards.
     target_spec = file_spec if file_spec in models or models[0].base == info.name else models[0]
     is_same_model = target_spec is file_spec
+    # Models with an importer "encoder" can exchange their encoders. Only a file of the same model is loaded whole.
     if "encoder" in target_spec.importers and "encoder" in file_spec.importers:
         source = source or (None if is_same_model and header.get("kind") == "model" else "encoder")
-    elif not is_same_model:
+    elif not is_same_model:  # the file's settings are those of another model, and do not apply
         return WeightsFile(file, source, replace(weights, settings={}))
     config_fields = fields(resolve(target_spec.config))
     model_keys = {f"model.{field.name}" for field in config_fields}
@@ -341,7 +357,11 @@ def _describe_medvid_file(
 
 
 def _has_keys(state: Mapping[str, Tensor], weights: Weights) -> bool:
-    """Return whether a state dict has the keys and shapes that distinguish these weights; a shape of None: absent."""
+    """Return whether a state dict has the keys and shapes that distinguish these weights.
+
+    ``weights.keys`` maps regular expressions to shapes. For each, some key must match and have a shape that begins with
+    the given one. If the shape is None, no key may match.
+    """
 
     def has_matching_key(pattern: str, leading_shape: tuple[int, ...] | None) -> bool:
         shapes = [tensor.shape for key, tensor in state.items() if re.fullmatch(pattern, key)]
@@ -368,6 +388,7 @@ def _confirm_download(weights: Weights, path: Path, agreed: bool) -> None:
     print(terms, file=sys.stderr)
     if agreed or (0 < weights.megabytes <= MAX_SILENT_DOWNLOAD_MB and not weights.restricted):
         return
+    # Ask only at a terminal, and not in a distributed job, whose launcher sets RANK.
     if sys.stdin and sys.stdin.isatty() and "RANK" not in os.environ:
         print("Accept the terms and download? [y/N] ", end="", file=sys.stderr, flush=True)
         if sys.stdin.readline().strip().lower() in ("y", "yes"):

@@ -1,4 +1,9 @@
-"""Warnings and notes before a run starts. They are printed below its header, and stored in its record."""
+"""Warnings and notes before a run starts. They are printed below its header, and stored in its record.
+
+`medvid.training.begin` calls two functions: `list_data_notes`, only when the run's record is first written, and
+`list_training_notes`, also when a run is resumed. A note is a plain string, or a `Remark` that also has a kind, which
+decides how prominently it is shown. A `Flaw` marks a note on a methodological problem of the evaluation.
+"""
 
 import itertools
 import math
@@ -77,7 +82,8 @@ def list_training_notes(session: Session) -> list[Note]:
         require_abnormal_cases(data.list_used("train"), session.info.outputs)
     if is_from_scratch:
         notes += _warn_if_too_few_steps(session.batches, session.config.train.max_steps)
-    # Harmonising and subsampling append notes to the cases that they change. Only those notes are new.
+    # `training_cases` are the training split after it was rescaled, rotated or subsampled for the model. These steps
+    # append notes to the cases that they change, and only those notes have not been reported yet.
     pairs = zip(session.training_cases, data.splits["train"], strict=True)
     notes += collect_case_notes(
         replace(converted, notes=converted.notes[len(original.notes) :])
@@ -89,14 +95,17 @@ def list_training_notes(session: Session) -> list[Note]:
         notes += _describe_test_leakage(
             session, Lineage.from_run_inputs(session.composed.weights_file, session.config.data_root)
         )
-    if session.reported_split != "test":  # also where the test cases have gone since
+    if session.reported_split != "test":  # this includes a resumed run whose test cases have gone missing
         notes.append(f"no test cases: the result is that of the {session.reported_split} cases, and too optimistic")
     return notes
 
 
 def _describe_test_leakage(session: Session, lineage: Lineage) -> list[Note]:
-    """Return notes on test patients that the initial weights, or a model that made the masks, were trained on."""
-    if lineage == Lineage():
+    """Return notes on test patients that the initial weights, or a model that made the masks, were trained on.
+
+    ``lineage`` describes the earlier runs from which those weights and masks descend, and the patients they have seen.
+    """
+    if lineage == Lineage():  # there is no earlier run
         return []
     cases = session.data.index.cases
     test_cases = session.data.splits["test"]
@@ -115,6 +124,8 @@ def _describe_test_leakage(session: Session, lineage: Lineage) -> list[Note]:
         notes.append(Flaw.SEEN_UNLABELLED.make_warning(note))
     num_tested = len({case.group_id for case in test_cases})
     num_patients = len({case.group_id for case in cases})
+    # Three cases: test patients were trained on before; the earlier run's test split is reused; or a new random split
+    # has kept the earlier training patients out of the test. The last two may leave few test patients.
     if leaked := [case.case_id for case in test_cases if case.case_id in trained_case_ids]:
         notes.append(LEARNT_BEFORE_NOTE)
         notes.append(f"{source} has learnt from {len(leaked)} test case(s): {join_truncated(leaked)}")
@@ -142,6 +153,7 @@ def _explain_random_start(session: Session) -> list[str]:
         return []
     model_settings = {f"model.{name}": value for name, value in asdict(resolved.config.model.config).items()}
     published = resolved.model.card.weights
+    # Published weights fit a network only with certain `model.…` settings, such as its size.
     required_keys = {weights.name: model_settings.keys() & weights.settings.keys() for weights in published}
     all_required_keys = sorted(set().union(*required_keys.values()))
     command_line_keys = [key for key in all_required_keys if resolved.origins.get(key) == COMMAND_LINE]
@@ -253,14 +265,12 @@ def list_data_notes(session: Session) -> list[Note]:
         notes.append("train.minutes has no effect without preset=auto. Set train.epochs or train.max_steps instead")
     will_train = resolved.config.train.max_steps != 0
     is_large = will_train and sum(parameter.numel() for parameter in session.network.parameters()) > MAX_CPU_PARAMETERS
-    if features := session.clips.adapt_to(session.network).features:
-        caches_training_features = (
-            session.training_clip_plan is not session.clips
-        )  # else the encoder runs in every step
+    if features := session.clips.adapt_to(session.network).features:  # a frozen encoder's features are cached
+        # If training uses the plain clip plan, it reads no cached features, and the encoder runs in every step.
+        caches_training_features = session.training_clip_plan is not session.clips
         exception = "" if caches_training_features else "; not those of training clips, unless augment.preset=none"
-        session.progress.say(
-            f"{features}{exception}", "detail"
-        )  # not recorded: in the report, it would look like a warning
+        # `features` prints as where they are cached. This is not recorded: the report would show it like a warning.
+        session.progress.say(f"{features}{exception}", "detail")
         if is_large and caches_training_features and not resolved.plan and session.accelerator.device.type == "cpu":
             notes.append("on a CPU, the first epoch takes seconds per clip: days for thousands of videos")
         is_large = is_large and not caches_training_features
@@ -298,9 +308,8 @@ def list_data_notes(session: Session) -> list[Note]:
             f"{len(excluded)} case(s) could not be used when the folds were made, are in none, and are left out: "
             f"{join_truncated(excluded)}"
         )
-    if (
-        resolved.origins["train.unlabelled"].kind is OriginKind.PLAN
-    ):  # the plan already explains why it skips these videos
+    # If a plan has decided on the unannotated videos, it explains that itself, so do not list them as skipped.
+    if resolved.origins["train.unlabelled"].kind is OriginKind.PLAN:
         skipped = {case: reason for case, reason in skipped.items() if case not in session.data.index.unannotated}
     failures = describe_failures(skipped, max_cases=_MAX_LISTED_FAILURES)
     notes += [Flaw.SKIPPED_CASES.make_warning(f"left out {line}") for line in failures[:_MAX_LISTED_FAILURES]]

@@ -26,7 +26,8 @@ MIN_STEPS_PER_EPOCH = 8
 def choose_batches(session: Session) -> tuple[RankBatchSampler, list[str]]:
     """Return the batch sampler of this process, and notes on how it was chosen. A resumed run keeps its batch size.
 
-    If sharding a batch would leave batch normalisation with a single clip, each process also computes a second one.
+    Dividing the batch among several processes may leave a single clip in each micro-batch, from which batch
+    normalisation cannot learn. Each micro-batch then also holds the next clip of the batch (``overlap=1``).
     `torch.nn.SyncBatchNorm` is no remedy: it cannot replace subclasses, and it hangs if one process skips a layer.
     """
     accelerator = session.accelerator
@@ -41,7 +42,8 @@ def choose_batches(session: Session) -> tuple[RankBatchSampler, list[str]]:
     batches = plan_batches(session.config, cases, session.items, size, rank, accelerator.num_processes)
     if batches.processes == 1 or batches.micro_batch_size > 1:
         return batches, notes
-    with freeze_batch_norms(session.network.train()) as active_batch_norms:  # only to list them
+    # The context manager is entered only for what it yields: the batch norms that are in training mode.
+    with freeze_batch_norms(session.network.train()) as active_batch_norms:
         if active_batch_norms:
             batches = replace(batches, overlap=1)
             notes.append(
@@ -64,7 +66,7 @@ def find_largest_batch(session: Session) -> tuple[int, str]:
     micro_batches_per_step = accelerator.num_processes * config.train.accumulate
     max_size = session.batches.items // (MIN_STEPS_PER_EPOCH * micro_batches_per_step)
     session.progress.say("trying batch sizes", "once")
-    sample = session.build_dataset()[ClipKey(0, 0, 0)]
+    sample = session.build_dataset()[ClipKey(0, 0, 0)]  # the first clip; trial batches consist of copies of it
     session.network.to(accelerator.device).train()
     step = TrialStep(session).copy()
     step.enter_last_phase()
@@ -79,8 +81,10 @@ def find_largest_batch(session: Session) -> tuple[int, str]:
             break
     modules = session.network.modules()
     has_batch_norm = any(isinstance(module, torch.nn.modules.batchnorm._BatchNorm) for module in modules)
+    # Batch normalisation needs two clips. Take two unless they have failed to fit on a CPU. If a GPU cannot hold them,
+    # the run recovers: it divides the batch, and freezes the statistics.
     if has_batch_norm and (max_size < 2 or accelerator.device.type != "cpu"):
-        size = max(size, 2)  # if a GPU cannot hold two clips, the run divides them and freezes the statistics
+        size = max(size, 2)
     batch_size: int = micro_batches_per_step * size
     reason = (
         "not fit into memory" if 2 * size <= max_size else f"leave fewer than {MIN_STEPS_PER_EPOCH} steps in an epoch"

@@ -1,6 +1,14 @@
 """Begin or resume a run: write its first files or load its checkpoint, and print its header and its notes.
 
-The *record* is the JSON file in the run's folder that describes the run: model, data, status, notes and results.
+`medvid.run` calls `begin_run` once the session is complete, just before training. It writes into the run's folder:
+
+- the *record*: a JSON file that describes the run's model, data, status and notes, and later its results;
+- the settings;
+- the splits: the case ids of training, validation and test;
+- the *identities*: salted hashes by which later commands recognise the run's cases and detect changes to them.
+
+A *note* is a message to the user that is also kept in the record. A *flaw* is a note that makes the results less
+trustworthy, stored under a code. A *fingerprint* is a hash of data or of code.
 """
 
 from collections import Counter
@@ -55,7 +63,7 @@ from medvid_core.runs.stored import FORMAT, StoredRun
 
 
 def begin_run(session: Session, notes: Sequence[Note]) -> None:
-    """Write the first record, or load the checkpoint of a resumed run. ``notes`` come from the set-up so far.
+    """Write the first record, or load the checkpoint of a resumed run. ``notes`` are those of the earlier set-up steps.
 
     All checks run before anything is written, so that a retry with the same ``--out`` finds no run in the way.
     """
@@ -81,6 +89,7 @@ def begin_run(session: Session, notes: Sequence[Note]) -> None:
         notes += _record_fitting_options(session)
     if session.base is not None:
         session.run.update(base=asdict(session.base))
+    # Show and record each note only once, even if a resumed run produces it again.
     recorded_notes = session.run.record["notes"]
     new_notes = {str(note): note for note in notes if str(note) not in recorded_notes}
     session.run.update(notes=[*recorded_notes, *new_notes], flaws=collect_flaws(notes, session.run.record))
@@ -125,7 +134,8 @@ def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
     parameters = list(session.network.parameters())
     method = describe_followed_method(session)
     variant = summarise_method(method) if method else session.info.variant
-    # A resumed run has shown its notes before, so only its log repeats them.
+    # A resumed run takes its notes from the record, as remarks of the level "note". It has shown them before, so they
+    # now go only to its log. `run.record.get` below likewise keeps the values with which it began.
     notes = make_remarks("note", run.record["notes"]) if "notes" in run.record else list_data_notes(session)
     experiment = describe_experiment(run.directory)
     run.update(
@@ -133,6 +143,7 @@ def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
         status="running",
         directory=str(run.directory),
         preset=config.preset,
+        # "form" holds the appearance statistics of the training videos, for test-time normalisation.
         **({"form": session.info.form.to_dict()} if session.info.form else {}),
         **{name: True for name in INFERENCE_FLAG_FIELDS if getattr(session.info, name)},
         seed=config.seed,
@@ -184,6 +195,7 @@ def describe_dataset(session: Session) -> dict[str, object]:
     split_ids = _list_case_ids(session)
     omitted = {split: len(data.omitted.intersection(ids)) for split, ids in split_ids.items()} if data.omitted else {}
     num_model_labelled, num_masks = count_masks(data.splits["train"])
+    # The cases that are in no split, because their patients would be in two. A resumed run keeps its first list.
     shared = record.get("dataset", {}).get("shared", list(data.shared))
     return {
         "name": config.dataset.name,
@@ -193,7 +205,7 @@ def describe_dataset(session: Session) -> dict[str, object]:
         **({"omitted": omitted} if omitted else {}),
         "classes": list(session.info.outputs[0].classes),
         "outputs": [output.to_dict() for output in session.info.outputs],
-        # a resumed run does not look at masks again
+        # A resumed run does not check the masks again, so it keeps the cases that were skipped when it began.
         "skipped": {**(record.get("dataset") or {}).get("skipped", {}), **data.index.skipped},
         **({"shared": shared} if shared else {}),
         "fingerprint": data.fingerprint or fingerprint(data.index),
@@ -211,7 +223,10 @@ def _list_case_ids(session: Session) -> dict[str, list[str]]:
 
 
 def _fingerprint_splits(session: Session, split_ids: Mapping[str, Sequence[str]]) -> dict[str, str]:
-    """Return separate hashes of the training data and the test labels. If only the latter change, a run is rescored."""
+    """Return one hash of the training and validation data, and another of the test labels.
+
+    They are separate, so that a run of which only the test labels have changed is scored again, not trained again.
+    """
     index = session.data.index
     outputs = session.composed.outputs(index.outputs)
     return {
@@ -280,6 +295,8 @@ def _record_fitting_options(session: Session) -> list[Note]:
     train = session.config.train
     weights = session.composed.weights_file
     session.run.update(**session.fitting.to_record())
+    # A run that takes no step and repeats no fit is the model of `--weights` again, so it takes over that model's
+    # warning ("caveat") and the record of what was fitted on validation cases.
     if weights and train.max_steps == 0 and not session.fitting.must_refit:
         earlier_record = StoredRun.of_model(weights).training_record
         inherited_entries = {

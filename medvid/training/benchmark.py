@@ -1,7 +1,14 @@
-"""Benchmark a run on a few real videos before it exists, to plan its size; see `medvid.planning.benchmarking.Timer`.
+"""Measure how much time and memory a run would need, so that its size can be planned before it starts.
 
-The network has random weights, all caches are temporary, and every random generator is restored afterwards. Each
-process takes real training steps without exchanging gradients. All take equally many, since a network may communicate.
+With ``preset=auto``, `medvid.planning` chooses the network, the batch size and the number of steps to fit a time
+budget. It gets its measurements from `benchmark_run`, which builds a throwaway session on a few real videos, and times
+in turn: preprocessing, reading, a frozen encoder, loading a batch, training steps, the forward pass and scoring. The
+result maps names to costs, such as ``training_s`` (seconds per clip) and ``clip_gb`` (memory per clip);
+`medvid.planning.benchmarking.Timer` lists them all. `TrialStep` is also used to choose ``train.batch_size=auto``.
+
+A benchmark leaves no trace: the network has random weights, all caches are temporary, and every random generator is
+restored afterwards. With several processes, each takes real training steps without exchanging gradients. `_Lockstep`
+still makes all take equally many, since a network may communicate in its forward pass.
 """
 
 import gc
@@ -112,9 +119,8 @@ class TrialStep:
             progress=Progress(enabled=False),
             batches=replace(batches, last_step=PLACEHOLDER_STEP_COUNT),
             stop=StopRequest(),
-            state=TrainingState(
-                step=PLACEHOLDER_STEP_COUNT // 2
-            ),  # after the checks of the first step, and after a training method's warm-up
+            # Pretend to be halfway through a run: past the checks of the first step, and a training method's warm-up.
+            state=TrainingState(step=PLACEHOLDER_STEP_COUNT // 2),
         )
         self.local_session.accelerator.scaler = None  # the optimiser is not prepared for scaled gradients
         method = choose_method(self.local_session) if with_method else TrainingMethod()
@@ -159,7 +165,10 @@ class TrialStep:
         self.trainer.run_passes(partial(compute_gradients, self.trainer), [batch])
 
     def take(self, batch: Batch) -> None:
-        """Take a whole step, with the same clips in each of its micro-batches. A GPU's loss is read a step late.
+        """Take a whole step, with the same clips in each of its micro-batches.
+
+        On a GPU, the loss of a step is read only during the next call, because reading it at once would make the CPU
+        wait for the GPU.
 
         Raises:
             MedvidError: the loss is not finite.
@@ -188,7 +197,8 @@ class TrialStep:
 
     def take_in_bfloat16(self, batch: Batch) -> None:
         """Take a step as ``train.precision=bf16`` does on a CPU."""
-        self.trainer.accelerator.autocast = partial(_BFLOAT16, "cpu")  # Accelerate has one precision for the process
+        # Accelerate allows only one precision per process, so its method is shadowed for the duration of this step.
+        self.trainer.accelerator.autocast = partial(_BFLOAT16, "cpu")
         try:
             self.take(batch)
         finally:
@@ -230,7 +240,10 @@ class _SingleProcessAccelerator(Accelerator):
 def _prepare_for_trial(
     preparation: Preparation, cases: Sequence[Case], config: RunConfig, device: torch.device
 ) -> tuple[list[Case], dict[str, float]]:
-    """Preprocess some cases; return those that succeed, and the speed without the first, which includes loading."""
+    """Preprocess some cases; return those that succeed, and ``{"seconds_per_frame": …}`` if that could be measured.
+
+    The first case is not timed, because its time includes loading the preprocessor.
+    """
     local_accelerator = devices.create_local_accelerator(device)
     prepared_cases = list[Case]()
     seconds = 0.0
@@ -257,7 +270,11 @@ def _is_readable(case: Case, clips: ClipPlan) -> bool:
 
 
 class _Lockstep:
-    """Keeps the processes of a benchmark in step. Once one has left, all others stop at their next synchronisation."""
+    """Keeps the processes of a benchmark in step. Once one has left, all others stop at their next synchronisation.
+
+    Every method is the same collective call, a maximum over the two flags ``[is done, has left]``. So a process that
+    fails and calls `leave` answers whichever call the others are waiting in, and none of them hangs.
+    """
 
     def __init__(self, accelerator: Accelerator) -> None:
         self._accelerator = accelerator
@@ -292,13 +309,16 @@ def benchmark_run(resolved: ResolvedConfig, cases: Sequence[Case], seconds: floa
     costs: dict[str, float] = {}
     try:
         with preserve_random_state(), open_private_folder(resolved.config.cache) as folder, suppress(InterruptedError):
+            # `train.save=trained` needs published weights, but a benchmark has random ones.
             train = replace(resolved.config.train, save="all")
             resolved = replace(resolved, config=replace(resolved.config, cache=str(folder), train=train))
             costs.update(_measure(build_trial_session(resolved, cases), seconds, lockstep))
     except RuntimeError as error:
         if not is_out_of_memory(error):
             raise
-        if "training_s" not in costs:  # if only scoring has failed, the run will divide its batches
+        # Out of memory in training: report that no clip fits. If only scoring has failed, the costs so far stand,
+        # because the run will divide its scoring batches.
+        if "training_s" not in costs:
             costs["clip_gb"] = math.inf
     finally:
         lockstep.leave()
@@ -312,7 +332,10 @@ def benchmark_run(resolved: ResolvedConfig, cases: Sequence[Case], seconds: floa
 
 
 def _measure(session: Session, seconds: float, lockstep: _Lockstep) -> Iterator[tuple[str, float]]:
-    """Yield each cost by name as soon as it is measured, so that the earlier ones survive an out-of-memory error."""
+    """Yield each cost by name as soon as it is measured, so that the earlier ones survive an out-of-memory error.
+
+    The training steps are timed for about ``seconds``, and the other costs for a fraction of that each.
+    """
     if session.prepared:
         yield "preparing_s", session.prepared["seconds_per_frame"]
     cases = session.training_cases
@@ -332,10 +355,12 @@ def _measure(session: Session, seconds: float, lockstep: _Lockstep) -> Iterator[
     step = TrialStep(session, with_method=True)
     dataset = step.trainer.dataset
     scoring_plan = frame_plan.adapt_to(session.network.eval())
+    # A frozen encoder whose features are cached. It is timed here, and a stub replaces it in all later timings.
     if hasattr(scoring_plan.features, "encode"):
         yield from _time_encoder(window["video"][None].to(device), (scoring_plan, dataset.clips), seconds / 2)
     with cache_frames(step.local_session, dataset) as (caching_dataset, _):
-        # The plain training method loads labelled clips alone.
+        # Time the loading with the plain training method, which loads only labelled clips: the unlabelled case above
+        # is a placeholder. Every other clip of the loaded batch is marked as unlabelled afterwards.
         trainer = replace(step.trainer, dataset=caching_dataset, state=TrainingState(), method=TrainingMethod())
         feeder = build_feeder(trainer)
         batch, loading_s = _time_loading(feeder, seconds)
@@ -347,6 +372,7 @@ def _measure(session: Session, seconds: float, lockstep: _Lockstep) -> Iterator[
 
     def load() -> Batch:
         moved = feeder.send(batch)  # a GPU may augment it
+        # A compact batch holds uint8 frames, which are normalised on the device.
         return expand_batch(moved, dataset.clips.spec, frame_plan.config.padding) if dataset.compact else moved
 
     yield from _time_steps(step, load, seconds, lockstep)
@@ -358,6 +384,7 @@ def _measure(session: Session, seconds: float, lockstep: _Lockstep) -> Iterator[
 def _time_scoring(session: Session, clips: ClipPlan) -> Iterator[tuple[str, float]]:
     """Yield the seconds per frame of validation and of testing, unless the cases' first frames have no masks."""
     short_cases = [_truncate_case(case) for case in session.training_cases]
+    # An empty tuple means that no frame is annotated; None means that all are.
     short_cases = [case for case in short_cases if case.annotated != ()]
     if not short_cases:
         return
@@ -407,6 +434,7 @@ def _time_steps(
         clock = Clock()
         peak = step.measure_bytes(load)
         yield "weights_gb", (step.held_bytes + gradient_bytes) / 1e9
+        # The memory that grows with the batch: the peak without the gradients, but at least half of the peak.
         yield "clip_gb", max(peak - gradient_bytes, peak / 2) / num_clips / 1e9
         lockstep.synchronise()
         step.take(load())  # the optimiser makes its state, and cuDNN chooses its kernels
@@ -419,6 +447,7 @@ def _time_steps(
     for name, step_s in times.items():
         divisor = 1 if name == "overhead_s" else num_clips  # the overhead is per micro-batch, the rest per clip
         yield name, step_s / (session.config.train.accumulate * divisor)
+    # The first two passes above took this much longer than two ordinary steps.
     yield "compiling_s", max(0.0, first_steps_s - 2 * times["training_s"])
 
 
@@ -437,7 +466,10 @@ def _time_cpu_steps(
 def _time_gpu_steps(
     step: TrialStep, load: Callable[[], Batch], seconds: float, lockstep: _Lockstep
 ) -> dict[str, float]:
-    """Return the seconds of a step, and its fixed overhead, extrapolated from a step with fewer clips."""
+    """Return the seconds of a step, and its fixed overhead.
+
+    The model is ``step time = overhead + clips × time per clip``, solved from the times of two batch sizes.
+    """
     device = step.session.accelerator.device
     train = step.session.config.train
 
@@ -471,7 +503,12 @@ def _succeeds(workload: Callable[[], object]) -> bool:
 
 @torch.no_grad()
 def _time_encoder(video: Tensor, plans: Sequence[ClipPlan], seconds: float) -> Iterator[tuple[str, float]]:
-    """Yield a frozen encoder's seconds per frame. Then replace it in ``plans`` by a stub that repeats its output."""
+    """Yield a frozen encoder's seconds per frame. Then replace it in ``plans`` by a stub that repeats its output.
+
+    A real run encodes a frame once and then reads its features from a cache. The stub keeps the encoder's time out of
+    the later timings in the same way. ``video`` is one clip, [1,T,C,H,W].
+    """
+    # The attributes of the plan's feature cache: `encode` is the encoder, and `window` the frames it takes together.
     features = vars(plans[0].features)
     frames = math.ceil(_TIMED_PIXELS["cpu" if video.is_cpu else "gpu"] / math.prod(video.shape[-2:]))
     encode = features["encode"]
@@ -538,6 +575,7 @@ def _time_interleaved(
             workload()
             total_seconds[name] += read_clock(waits=len(workloads) > 1) - started_at
         repeats += 1
+    # Work that is still queued on the GPU belongs to the repeats above, so wait for it and add its time.
     started_at = read_clock(waits=False)
     pending_s = read_clock(waits=True) - started_at
     return {name: (total + pending_s) / repeats for name, total in total_seconds.items()}

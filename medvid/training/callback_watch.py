@@ -1,7 +1,8 @@
 """Handle exceptions from user-defined callbacks: `StopTraining` ends the training early, and any other stops the run.
 
 Callbacks run only in the main process, in the middle of the loop's work, so their exceptions are first only stored.
-Between two steps, all processes exchange them and act together.
+Between two steps, all processes exchange them and act together: ``reduce_max`` of a flag tells every process whether
+it is set in any of them.
 """
 
 import pickle
@@ -76,7 +77,7 @@ class CallbackWatch:
             )
         (is_validated,) = trainer.accelerator.reduce_max([self._validated_step == state.step])
         if not is_validated:
-            state.validation_due = True  # in case that it is interrupted
+            state.validation_due = True  # so that a resumed run repeats this validation if it is interrupted
             validate(trainer)
 
     def _raise_if_failed(self) -> None:

@@ -4,6 +4,9 @@
 step is left that would need the last weights or the optimiser's state. A small *stub checkpoint* then replaces the best
 and the last one. It holds the training state, the parameters of the loss, and those tensors of the best checkpoint that
 post-training fits have changed in the model file, so that ``--resume`` can still fit and score the run again.
+
+A stub is stored in the file of the last checkpoint, and is recognised by the key ``best`` in its header. The tensors of
+a checkpoint are named by prefix: ``model/``, ``average/``, ``loss/`` and ``optimizer/``, and in a stub ``best/``.
 """
 
 import os
@@ -41,6 +44,8 @@ def restore_session(session: Session) -> None:
             f"The run had {earlier_processes} process(es) and continues with {processes}: equal, but not bit for bit."
         )
     if not path.exists():
+        # Restarting is safe only if building the network gives the same initial weights again: random ones, those of
+        # the user's code, or those that the model's own settings name. The file of `--weights` is not loaded again.
         if session.info.weights.get("name", OWN_WEIGHTS) != OWN_WEIGHTS and not session.info.config.get("weights"):
             raise CheckpointError(
                 f"{run.directory} holds no checkpoint, so it would restart from random weights instead of "
@@ -55,6 +60,7 @@ def restore_session(session: Session) -> None:
         raise CheckpointError(f"{path} is damaged or of another version: {error}.") from error
     is_out_of_patience = 0 < session.config.train.patience <= session.state.without_improvement
     stopped_early = is_out_of_patience or session.state.is_ended_early
+    # A stub, although the settings leave steps to take: it lacks the state from which they could continue.
     if "best" in read_header(path) and session.state.step < session.batches.last_step and not stopped_early:
         raise CheckpointError(
             f"{run.directory} has finished after {session.state.step} steps, and has kept neither its last weights nor "
@@ -118,13 +124,16 @@ def _load_optimizer(optimizer: torch.optim.Optimizer, tensors: Mapping[str, Tens
                 continue
             if value.shape == parameter.shape:  # fused optimisers need the memory layout of the parameter
                 state[slot] = torch.empty_like(parameter, dtype=value.dtype).copy_(value)
-            elif not is_custom_optimizer:  # PyTorch accepts any state for a parameter number
+            elif not is_custom_optimizer:  # PyTorch matches states to parameters by position, and checks no shapes
                 raise ValueError(f"{slot} of shape {tuple(value.shape)} for weights {tuple(parameter.shape)}")
 
 
 @contextmanager
 def shrink_checkpoints_when_done(setup: RunSetup) -> Iterator[None]:
-    """After the block, shrink the checkpoints if the run is done. It may be so despite an error, as in a bad resume."""
+    """After the block, shrink the checkpoints if the run's record says that it is done.
+
+    This also happens if the block raises an error, as a failed attempt to resume a finished run does.
+    """
     try:
         yield
     finally:
@@ -152,6 +161,7 @@ def _shrink_checkpoints(setup: RunSetup) -> None:
     header = {
         "kind": "training",
         "state": last_header.get("state", vars(TrainingState())),
+        # "lacks": the tensors that post-training fits have added, which `restore_best` must leave out.
         "best": {"header": best_header, "lacks": sorted(final_weights.keys() - best.keys())},
         "model_hash": hash_tensors(sorted(final_weights.items())),
     }

@@ -1,4 +1,12 @@
-"""``medvid.clips``: the training clips as a PyTorch data set, for a custom training loop."""
+"""``medvid.clips``: the training clips as a PyTorch data set, for a custom training loop.
+
+`open_clips` takes the same steps as a training run, so that it yields the same samples:
+
+1. Resolve the settings and index the data. A trained model or a run brings its own clip settings and outputs.
+2. Split the cases. A run's recorded splits are reused if the data are the same.
+3. Preprocess the videos, if the settings name a preprocessor.
+4. List the clips of the requested split, and wrap them in `Clips`.
+"""
 
 import functools
 import math
@@ -72,6 +80,7 @@ class Clips(Dataset[Sample]):
         cases: the videos that they are cut from.
     """
 
+    # Set by `open_clips` after construction: the user's network, if one was given, and notes on how the data were read.
     _network: Network | None = None
     _notes: Sequence[str] = ()
 
@@ -85,10 +94,13 @@ class Clips(Dataset[Sample]):
             PatientClipLimiter(samples.items, self.cases, clip) if clip.max_numerosity and split == "train" else None
         )
         self._target_placeholders = _build_target_placeholders(self.cases, clip.frames)
+        # The epoch is a tensor in shared memory, so that `set_epoch` also reaches workers that are already running.
         self._epoch: Tensor = torch.zeros((), dtype=torch.long).share_memory_()  # type: ignore[no-untyped-call]
-        self._order: tuple[int, Integers] | None = None
-        with suppress(pickle.PicklingError, AttributeError, TypeError):  # only spawned workers need cases that pickle
-            cast(SharedList[Case], samples.cases).pack()  # the user's loader may fork
+        self._order: tuple[int, Integers] | None = None  # the last epoch that was shuffled, and its item indices
+        # Pack the lists now, before the user's loader starts its workers, so that these share one copy. Cases that
+        # cannot be pickled stay unpacked: only spawned workers would need to pickle them, and forked ones do not.
+        with suppress(pickle.PicklingError, AttributeError, TypeError):
+            cast(SharedList[Case], samples.cases).pack()
         cast(SharedList[ClipItem], samples.items).pack()
 
     @property
@@ -102,7 +114,8 @@ class Clips(Dataset[Sample]):
             return build_model(self.info)
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "_network": None}  # a loader's worker could not import what a notebook defines
+        # Do not pickle the network: a loader's worker could not import a class that is defined in a notebook.
+        return {**vars(self), "_network": None}
 
     def set_epoch(self, epoch: int) -> None:
         """Sample the clips, their order and their augmentation for an epoch. This also affects persistent workers."""
@@ -165,11 +178,14 @@ def _build_target_placeholders(cases: Sequence[Case], frames: int) -> dict[str, 
 
 def open_clips(data: str | None, model: _Model | Network, split: str, overrides: list[str], augment: bool) -> Clips:
     """Index, split and preprocess the data as training does; see `medvid.clips`."""
+    # A name, a path, or a module that medvid has built, which has its description in the attribute `medvid`.
     if isinstance(model, str | PathLike) or (isinstance(model, nn.Module) and hasattr(model, "medvid")):
         return _open_clips(data, model, split, overrides, augment)
+    # Otherwise it is the user's own network, which needs a registered name while the settings are resolved.
     with register_model_temporarily(model) as name:
         clips = _open_clips(data, str(name), split, overrides, augment)
     clips._network = model
+    # Store on the user's module how its clips are made. The training split's description takes precedence.
     if isinstance(model, nn.Module) and (split == "train" or CLIPS_INFO not in vars(model)):
         vars(model)[CLIPS_INFO] = clips.info
     return clips
@@ -182,7 +198,7 @@ def _open_clips(data: str | None, model: _Model, split: str, overrides: list[str
     split_data = open_data(resolved, index, recorded_splits=recorded_splits)
     info = _merge_with_model(plan_model(resolved, split_data), model_info)
     plan, preparation = plan_reading(resolved, info, split_data)
-    if preparation is not None:
+    if preparation is not None:  # preprocessing may drop cases, so the splits and the description are made again
         index, prepared = prepare_index(
             split_data.index, resolved, preparation, devices.create_accelerator(), Progress()
         )
@@ -226,7 +242,7 @@ def _cache_frames(samples: TrainingClips, config: RunConfig) -> None:
     owner_pid = os.getpid()
     caches = exit_stack.enter_context(context)
     if caches is not None:
-        samples.clips = replace(samples.clips, frame_cache=caches[0])
+        samples.clips = replace(samples.clips, frame_cache=caches[0])  # the second cache is for a run's validation
 
     def close_in_owner() -> None:
         if os.getpid() == owner_pid:  # a forked worker must not delete the cache
@@ -243,6 +259,7 @@ def _resolve_settings_and_index(
     ``model`` is a name, a module, a model file or a run. The last two results are None where they do not apply.
     """
     registry = plugins.registry()
+    # A model's name. A string that is no existing path counts as one too, so that the error is about the name.
     if isinstance(model, str) and (
         plugins.normalise_name(model) in registry.names("model") or not Path(model).exists()
     ):
@@ -256,9 +273,10 @@ def _resolve_settings_and_index(
             raise CheckpointError(f"{file} is not a model file.")
         info = ModelInfo.from_header(header)
         run = StoredRun.of_model(file)
-        if run.config_file is not None:
+        if run.config_file is not None:  # the file belongs to a run, whose stored settings apply
             resolved, index = _read_for_run(data, info, run, overrides, notes)
             return replace(resolved, weights_file=file), index, info, run
+    # A module, or a model file without its run: rebuild the settings from the model's own description.
     model_settings: dict[str, Any] = {"outputs": [output.name for output in info.outputs]}
     if not any(override.startswith(("preprocess=", "preprocess.name=")) for override in overrides):
         model_settings |= {
@@ -272,7 +290,11 @@ def _resolve_settings_and_index(
 def _read_for_run(
     data: str | None, info: ModelInfo, run: StoredRun, overrides: list[str], notes: list[str]
 ) -> tuple[ResolvedConfig, Index]:
-    """Read data as ``evaluate`` does. Data other than the run's are mapped to its class indices, and add ``notes``."""
+    """Return a run's settings and the index of ``data``, which is read as ``medvid-run evaluate`` would read it.
+
+    If the data are neither the run's training data nor a copy of them, their classes are mapped to the model's class
+    indices, and messages about that are appended to ``notes``.
+    """
     registry = plugins.registry()
     inheritance = InheritedDatasetSettings(info, data, overrides, run.config_file)
     compose_overrides = functools.partial(resolve_config, registry, None, data, config_file=run.config_file)

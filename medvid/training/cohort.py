@@ -1,4 +1,8 @@
-"""Load the cases of a run: index, check and split them, and preprocess their videos. A resumed run keeps its splits."""
+"""Load the cases of a run: index, check and split them, and preprocess their videos. A resumed run keeps its splits.
+
+This takes two calls: the quick `load_cohort`, and `prepare_cohort`, which may take hours. `medvid.run` builds the
+network between them, so that a mistake in the model's settings is reported before the preprocessing.
+"""
 
 import dataclasses
 from collections.abc import Mapping, Sequence
@@ -54,11 +58,13 @@ def load_cohort(setup: RunSetup) -> Cohort:
     elif uses_unlabelled(resolved):
         reject_unlabelled_namesakes(resolved, data)
     info = _describe_model(setup, data)
+    # `omitted`: the cases that stay in their split but are not used, to save time; see `train.max_train_cases`.
     if setup.resume_state and recorded_splits:
         omitted = setup.resume_state.omitted
     else:
         omitted = choose_omitted(data.splits, resolved.config, info.outputs)
-    omitted -= {case.case_id for case in data.splits["test"]}  # a run of 0.8.0 may have omitted some
+    # All test cases are scored, even in a resumed run of release 0.8.0, which could omit some.
+    omitted -= {case.case_id for case in data.splits["test"]}
     clips, preparation = plan_reading(resolved, info, data)
     return Cohort(dataclasses.replace(data, omitted=omitted), info, clips, preparation)
 
@@ -101,6 +107,8 @@ def _prepare_videos(setup: RunSetup, cohort: Cohort, preparation: Preparation) -
 def _describe_model(setup: RunSetup, data: SplitData) -> ModelInfo:
     """Return the model's description. A resumed run keeps the outputs and the input format that it began with."""
     info = plan_model(setup.resolved, data)
+    # Unless `clip.adapt` is off, `form` records how the training videos are stored: whether their contrast needs
+    # stretching, and their orientation. That of a fine-tuned medvid model is loaded first, to keep its orientation.
     if setup.resolved.config.clip.adapt is not False:
         if setup.weights and setup.source is None and (header := checkpoint.read_header(setup.weights)).get("model"):
             info = dataclasses.replace(info, form=ModelInfo.from_header(header).form)

@@ -1,7 +1,14 @@
 """The model selection criterion: the first validation metric, with a penalty for failures that it would ignore.
 
 Means skip undefined (NaN) values. A distance such as HD95 is undefined if a structure is missed altogether, so without
-a penalty, a checkpoint that misses the hard lesions would get the better mean. Reported scores are never penalised.
+a penalty, a checkpoint that misses the hard lesions would get the better mean. For example, with two lesions::
+
+    checkpoint   HD95 of the lesions   reported mean   criterion
+    A            2 mm, 8 mm            5 mm            5 mm
+    B            2 mm, missed (NaN)    2 mm            mean of 2 mm and the distance to the farthest pixel
+
+`count_failures` wraps the metric for the validations of a run. The wrapper reports the same scores as the metric, and
+only its ``criterion``, the number that selects the best checkpoint, is penalised.
 """
 
 import math
@@ -57,7 +64,12 @@ def count_failures(metric: Metric | CaseMetric, higher_is_better: bool) -> Metri
 
 
 class _MaskCriterion(Metric):
-    """Wraps a mask metric with a second, penalised set of values, in which a miss counts as a distant prediction."""
+    """Wraps a mask metric with a second, penalised set of values, in which a miss counts as a distant prediction.
+
+    The scorer calls `per_frame`, `per_case`, `across`, `summarise` and `criterion`, in this order. The first two carry
+    the penalised values along with the plain ones, under a prefix. `across` removes them from the rows, and keeps their
+    summary in this object, where `criterion` reads it.
+    """
 
     def __init__(self, metric: Metric, penalty: float) -> None:
         super().__init__(metric.outputs)
@@ -73,6 +85,7 @@ class _MaskCriterion(Metric):
         values = compute_frame_values(self._metric, frames)
         penalised = {name: column.double().clone() for name, column in values.items() if column.ndim == 1}
         true_positives, false_positives, false_negatives, _ = frames.confusion.unbind(-1)
+        # For each frame: whether some class is in the true mask, but predicted nowhere.
         has_miss = ((true_positives + false_positives == 0) & (false_negatives > 0)).any(1).tolist()
         for position in frames.labelled.nonzero()[:, 0].tolist():
             undefined = {name for name, column in penalised.items() if self._is_undefined(float(column[position]))}
@@ -81,7 +94,8 @@ class _MaskCriterion(Metric):
                 and has_miss[position]
                 and self._ignores_misses(frames, position, frames.mask_array[position])
             ):
-                undefined = {self.name} & penalised.keys()  # its mean over the classes hides the gap
+                # The frame's value is defined only because it is a mean over the classes that skips the missed one.
+                undefined = {self.name} & penalised.keys()
             if undefined:
                 for name, value in self._score_failure(frames, position, undefined).items():
                     if name in penalised:
@@ -97,7 +111,11 @@ class _MaskCriterion(Metric):
         return self.name not in self._score(frames, position, np.zeros_like(true_mask), true_mask)
 
     def _score_failure(self, frames: ScoredFrames, position: int, undefined: set[str]) -> dict[str, float]:
-        """Return penalised values for a frame if its prediction causes the ``undefined`` ones; else an empty dict."""
+        """Return penalised values for a frame if its prediction causes the ``undefined`` ones; else an empty dict.
+
+        First, a class that only one of the two masks has gets one distant pixel in the other, so that the metric can
+        measure the error in its own unit. If the values are still undefined, they get the fixed `PENALTY`.
+        """
         true_mask = frames.mask_array[position]
         valid = true_mask != UNLABELLED
         predicted = frames.predicted_array[position] * valid
@@ -106,7 +124,9 @@ class _MaskCriterion(Metric):
             return {}
         padded_prediction = _add_distant_pixels(predicted, perfect, valid)
         padded_truth = _add_distant_pixels(true_mask, predicted, valid)
-        # A distance is undefined for misses and false positives alike. Recall ignores false positives on purpose.
+        # `_add_distant_pixels` returns its argument itself if it adds nothing, hence the tests with `is`.
+        # Penalise a false positive only if the metric is also undefined for a miss, as a distance is. A metric such as
+        # recall is defined for a miss, and ignores false positives on purpose.
         if padded_truth is not true_mask and not self._ignores_misses(frames, position, predicted):
             padded_truth = true_mask
         if padded_prediction is not predicted or padded_truth is not true_mask:
@@ -135,12 +155,14 @@ class _MaskCriterion(Metric):
         penalised = {name: values.get(self._prefix + name, column) for name, column in plain.items()}
         if all(np.array_equal(plain[name], penalised[name], equal_nan=True) for name in plain):
             return self._metric.per_case(plain)
-        # Wrapped in an array, the penalised row reaches `across` from every process, and appears in no table.
+        # The penalised row is wrapped in a 0-d object array. Arrays in a row are gathered from all processes for
+        # `across`, but unlike numbers, they appear in no table.
         return {**self._metric.per_case(plain), self._prefix: np.array(dict(self._metric.per_case(penalised)))}
 
     def across(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:
         penalties: list[dict[str, Any]] = [row.pop(self._prefix).item() if self._prefix in row else {} for row in rows]
         for row, penalty in zip(rows, penalties, strict=True):
+            # A case whose value is still undefined, although a class was missed altogether, gets the fixed penalty.
             if math.isnan((row | penalty).get(self.name, 0.0)) and _misses_a_class(cast(CaseRow, row)):
                 penalty[self.name] = self._penalty
         self._penalised_summary = {}
@@ -184,7 +206,11 @@ def _misses_a_class(row: CaseRow) -> bool:
 
 
 class _CaseCriterion(CaseMetric):
-    """Wraps a case metric. It penalises NaN predictions, and undefined values that perfect predictions would define."""
+    """Wraps a case metric. It penalises NaN predictions, and undefined values that perfect predictions would define.
+
+    `summarise` keeps the scored cases in this object, and `criterion`, which is called after it, reads them. A *column*
+    is the name under which the metric reports its value for one output or class.
+    """
 
     def __init__(self, metric: CaseMetric, penalty: float) -> None:
         super().__init__(metric.outputs)

@@ -48,8 +48,11 @@ class BatchDivider:
 
     Attributes:
         limits: step → the most clips that pass through the network at once from that step on, or None for whole
-            micro-batches. A retry of whole micro-batches has an entry even if it has changed nothing.
-        has_returned: whether several processes have gone back to whole micro-batches.
+            micro-batches. For example, ``{5: 4, 6: 4, 8: None}`` means that memory ran out at step 5, that the retry at
+            step 6 failed too, and that the one at step 8 succeeded. Steps count from 1.
+        has_returned: whether several processes have gone back to whole micro-batches, which they do only once.
+        can_repeat: whether a failed step can be repeated, which only a single process can do.
+        backup: the buffers before the step, such as batch-norm statistics, which are restored if the step is aborted.
     """
 
     def __init__(self, session: Session, is_new: bool) -> None:
@@ -148,6 +151,7 @@ class BatchDivider:
             [int(needed > _USABLE_MEMORY_FRACTION * measure_free_gpu_bytes(accelerator.device))]
         )
         self.has_returned = not is_any_short
+        # The current step is `state.step + 1`, so the decision applies from the next one.
         self._set_limit(self.session.state.step + 2, limit if is_any_short else None)
         if self.session.run.main:
             self._write()
@@ -181,7 +185,11 @@ class BatchDivider:
         return ResumableError(f"{explanation} To resume: {self.session.run.stored.resume_command}")
 
     def _set_limit(self, step: int, limit: int | None) -> None:
-        """Set the limit from a step on. Later entries are of an earlier attempt, which this one no longer repeats."""
+        """Set the limit from a step on, and drop the entries of later steps.
+
+        Those were stored before the run was resumed from an earlier checkpoint. They no longer apply, because the run
+        now takes a different course.
+        """
         earlier = {first_step: earlier_limit for first_step, earlier_limit in self.limits.items() if first_step < step}
         self.limits = earlier | {step: limit}
 
@@ -209,9 +217,9 @@ def _halve_limit(micro_batches: list[Batch], limit: int | None) -> int:
     failed_size = min(num_clips, limit or num_clips)
     if failed_size == 1:
         return 0
-    return (
-        3 if failed_size == 4 and num_clips % 2 else math.ceil(failed_size / 2)
-    )  # pairs would leave a single clip over
+    # Dividing an odd number of clips into pairs would leave a single clip, which batch normalisation cannot learn from.
+    # So chunks of 3 are tried first.
+    return 3 if failed_size == 4 and num_clips % 2 else math.ceil(failed_size / 2)
 
 
 def _divide(batch: Batch, limit: int) -> list[Batch]:

@@ -1,4 +1,15 @@
-"""List the training clips of an epoch, and build the batch sampler over them."""
+"""List the training clips of an epoch, and build the batch sampler over them.
+
+An epoch is a list of `ClipItem`: the index of a case and the first frame of a clip, which is None if it is sampled
+at random when the clip is loaded. No frame is read here. ``clip.sampling`` decides which clips a video gives:
+
+- ``random``: ``clip.per_case`` clips at random positions;
+- ``equispaced``: ``clip.per_case`` evenly spaced clips;
+- ``dense``: one clip centred on each annotated frame;
+- ``all``: consecutive clips that cover the video, or ``clip.windows`` spread over it if all labels are per clip.
+
+Fixed clips without an annotated frame are dropped, unless the loss also learns from unlabelled clips.
+"""
 
 import functools
 import itertools
@@ -51,6 +62,8 @@ def list_training_items(
     """
     items: list[ClipItem] = []
     is_clip_level = all(task_of(output).belongs_to == "clip" for output in outputs)
+    # With one label per clip, a few windows can represent a video. With labels per frame or pixel, it matters instead
+    # at which position in a clip the labelled frames lie; see `_list_balanced_items`.
     spreads_windows = clip.windows > 0 and is_clip_level
     balances_positions = clip.balance_positions and clip.frames > 1 and clip.blend == "mean" and not is_clip_level
     have_labels = list(have_targets(cases, outputs))
@@ -111,8 +124,12 @@ def _list_balanced_items(case_index: int, case: Case, clip: ClipConfig, rank: in
     """Return clips that put a sparsely annotated case's labelled frames at all positions within a clip.
 
     Otherwise, the network could learn that labels occur only at certain positions. The result is empty if the usual
-    clips already cover all positions. With fixed clips, the cases cover them together: the ``num_labelled`` cases take
-    the positions in turns, by their ``rank`` from 1.
+    clips already cover all positions.
+
+    Random clips are only flagged, and placed when they are loaded. Fixed clips (``clip.sampling=all``) would be too
+    many if every case covered every position, so the ``num_labelled`` cases take the positions in turns, by their
+    ``rank`` from 1. For example, with clips of 8 frames and 3 cases, the first shifts its labelled frames by 0, 3 and 6
+    positions, the second by 1, 4 and 7, and the third by 2 and 5.
     """
     frames_by_label_kind = list_labelled_frames(case)
     is_sparse = any(len(frames) < case.frames for frames in frames_by_label_kind)
@@ -121,10 +138,10 @@ def _list_balanced_items(case_index: int, case: Case, clip: ClipConfig, rank: in
         return [ClipItem(case_index, None, is_balanced=True)] * clip.per_case
     if clip.sampling != "all" or not is_sparse:
         return []
-    labelled = np.concatenate(frames_by_label_kind)[:, None]
-    shifts = np.arange((rank - 1) % clip.frames, clip.frames, num_labelled)
-    positions = (labelled // clip.stride + shifts) % clip.frames
-    starts = np.unique(labelled - clip.stride * positions)
+    labelled = np.concatenate(frames_by_label_kind)[:, None]  # frame indices, [L,1]
+    shifts = np.arange((rank - 1) % clip.frames, clip.frames, num_labelled)  # [S]
+    positions = (labelled // clip.stride + shifts) % clip.frames  # of each labelled frame within its clips, [L,S]
+    starts = np.unique(labelled - clip.stride * positions)  # a start may be negative: before the video's first frame
     return [ClipItem(case_index, int(start), is_balanced=True) for start in starts]
 
 

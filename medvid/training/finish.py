@@ -1,6 +1,15 @@
 """After the last training step: run the post-training fits, score the model and the baselines, and write the results.
 
-Post-training fits, such as calibration and thresholds, need no gradients; see `medvid.fitting`.
+`medvid.run` calls these in order, in every process:
+
+1. `load_best_weights` loads the best checkpoint into the network.
+2. `choose_scored_cases` selects the cases of the reported split: test, or else validation, or else training.
+3. `fit_after_training` runs the post-training fits, such as calibration and thresholds (see `medvid.fitting`), and
+   writes the model file.
+4. `evaluate` scores the model and its baselines: the untrained network, and trivial predictors.
+5. `write_report` writes the tables and the report, and prints the result.
+
+A *planned* run is one whose settings were chosen automatically (``preset=auto``) to fit a time budget.
 """
 
 import math
@@ -88,7 +97,7 @@ def load_best_weights(session: Session, strategy: Strategy, cache: OutputCache) 
     network = strategy.gather_weights(session.network)
     network.load_state_dict(tensors, strict=session.base is None)
     cache.attach(network.eval())
-    if session.state.best_step != session.batches.last_step:
+    if session.state.best_step != session.batches.last_step:  # the cache holds the outputs of the last weights
         cache.invalidate()
     return replace(session, network=cache.network, scorer=replace(session.scorer, run_network=cache.run))
 
@@ -137,15 +146,19 @@ def evaluate(session: Session, cases: Sequence[Case], observers: Observers) -> F
         session.note(remark)
     for note in describe_absent_metrics(session.config.metrics, summary):
         session.note(note)
-    single_frames = score_single_frames(rows, session.scorer)  # with these, no video needs to be encoded again
+    # Some networks also output their predictions before temporal refinement. Those give the baseline "single-frames"
+    # without a second pass over the videos, so it replaces both the untrained baseline and `score_without_context`.
+    single_frames = score_single_frames(rows, session.scorer)
     with_untrained = not (single_frames or session.abilities.revises_predictions)
     baselines = {} if is_sampled else (_score_baselines(session, cases, with_untrained) | single_frames)
     single_frame_rows = [] if single_frames else score_without_context(session, cases, rows)
-    if with_untrained and not (session.state.step or session.info.weights):  # the untrained network has been scored
+    # Without any step or pretrained weights, the model that was just scored is itself the untrained network.
+    if with_untrained and not (session.state.step or session.info.weights):
         baselines = {"untrained": summary, **baselines}
     observers.notify("medvid_evaluated", run=run, step=session.state.step, final=True, rows=rows, summary=summary)
     calibration = {fit.output: [list(fit.slope), list(fit.intercept)] for fit in get_model_info(network).calibration}
-    if scoring_notes := run.record["notes"][num_earlier_notes:]:  # they are dropped if the run is scored again
+    # The notes that scoring has added are listed separately, so that they can be dropped if the run is scored again.
+    if scoring_notes := run.record["notes"][num_earlier_notes:]:
         run.record["scoring_notes"] = scoring_notes
     run.update(  # the status is not yet "done", because the tables that comparisons need are still missing
         split=split,
@@ -206,7 +219,7 @@ def _check_model_file(session: Session) -> None:
     """Check that the model file reproduces the trained network. If not, delete it and raise a ConfigError."""
     with session.stop.waiting():
         problem = verify_model_file(session) if session.run.main else ""
-        problem = session.accelerator.gather_objects(problem)[0]
+        problem = session.accelerator.gather_objects(problem)[0]  # all processes take the main one's result
     if problem:
         if session.run.main:
             session.run.stored.model_file.unlink()
@@ -218,6 +231,7 @@ def _update_best_checkpoint_header(session: Session) -> None:
     """Copy the training videos' appearance statistics into the best checkpoint, since users may predict with it."""
     info = get_model_info(session.network)
     best = session.run.directory / StoredRun.BEST
+    # `pictures` are the statistics for out-of-distribution detection, and `form` those for test-time normalisation.
     if session.run.main and (info.pictures or info.form):
         tensors, header = checkpoint.read(best)
         training = replace(session.info, pictures=info.pictures, form=info.form).to_header()["training"]
@@ -228,7 +242,7 @@ def _check_position_dependence(session: Session, cases: Sequence[Case]) -> None:
     """Record in the model whether shifting the windows changes its predictions. If so, every use of it warns."""
     network = session.network
     scorer = session.scorer
-    if scorer.pointing:
+    if scorer.pointing:  # a prompted model, which gets its prompts from the annotations, is not tested
         return
     with session.stop.waiting():
         is_position_dependent = (
@@ -245,7 +259,8 @@ def _build_untrained_network(session: Session) -> nn.Module:
     untrained = build_model(session.info).to(device).eval()
     for name, module in find_unchanged_modules(session).items():  # a frozen encoder has not been trained either
         untrained.add_module(name, module)
-    for name, module in session.network.named_modules():  # likewise a nested one whose features are cached
+    # Also share any nested frozen encoder whose features are cached. Such a module has a `weights_hash`.
+    for name, module in session.network.named_modules():
         if getattr(module, "weights_hash", ""):
             untrained.set_submodule(name, module)
     choose_backends(untrained, device)
@@ -273,7 +288,9 @@ def _score_baselines(session: Session, cases: Sequence[Case], with_untrained: bo
 
 def _score_baseline(session: Session, network: nn.Module, cases: Sequence[Case], name: str) -> dict[str, float]:
     """Return the summary of a baseline's scores, with alarm thresholds that are chosen for this baseline."""
-    if isinstance(network, Answers):  # it opens no video, so it would also predict for those that cannot be read
+    # A baseline of this class predicts from metadata and opens no video. Exclude the unreadable videos by hand, so that
+    # it is scored on the same cases as the model.
+    if isinstance(network, Answers):
         cases = [case for case in cases if case.case_id not in session.run.damaged]
     alarms = choose_thresholds(session, network, {}, f"alarm thresholds of the {name} baseline")["alarms"]
     return score_and_summarise(session, network, cases, f"{name} baseline", alarms)[1]
@@ -312,7 +329,9 @@ def _write_results(session: Session, results: FinalScores, cache: OutputCache, o
     if agreement := measure_agreement([StoredRun(run.directory)]):
         update_model_info(session.network, agreement=agreement)
     _save_model(session)
-    can_prepare = session.prepared and session.accelerator.num_processes == 1  # all processes would have to take part
+    # The report may alter videos and preprocess them again. All processes would have to take part in that, but only the
+    # main one is here.
+    can_prepare = session.prepared and session.accelerator.num_processes == 1
     scored = Scored(
         folder=run.directory,
         trained=True,
@@ -349,6 +368,7 @@ def _list_unlabelled(session: Session) -> Sequence[Case]:
     is_planned = read_origins(session.run.record).get("train.unlabelled", DEFAULT).kind is OriginKind.PLAN
     if session.data.unlabelled or session.prepared or not is_planned:
         return session.data.unlabelled
+    # The plan has turned `train.unlabelled` off, so the session lacks these videos. Look them up for the report.
     return add_unlabelled(session.composed, session.data).unlabelled
 
 
@@ -400,8 +420,11 @@ def score_without_context(session: Session, cases: Sequence[Case], rows_with_con
     max_cases = session.config.evaluate.frames_alone
     clip = scorer.clips.config
     sees_other_frames = clip.frames > 1 or session.abilities.uses_temporal_stage(scorer.windows)
+    # Skip the comparison if it is turned off, the model has no temporal context anyway, the model is prompted
+    # (`pointing`), or only training cases are scored.
     if not max_cases or not sees_other_frames or scorer.pointing or session.reported_split == "train":
         return []
+    # The existing rows can be reused if no frame saw another, all cases are wanted, and masks are the only outputs.
     if (
         clip.frames == 1
         and session.abilities.has_inactive_temporal_stage

@@ -1,5 +1,7 @@
 """Maintain the entry ``method`` of a run's record: which published method the run follows, and how it deviates.
 
+A *method* is the training recipe of a paper, chosen with ``train.method``. The entry lists the run's deviations from it
+as text, under ``differences``, and again under ``without_origins`` without saying where each setting came from.
 The entry is updated when training begins, when it is resumed, when it has ended, and when the run is scored again.
 """
 
@@ -23,6 +25,7 @@ def describe_followed_method(session: Session) -> dict[str, Any] | None:
     method: dict[str, Any] | None = record.get("method")
     if method is None:
         return describe_method(session.composed, _measure_length(session))
+    # A resumed run keeps its entry. It may have changed its precision, which is a deviation if any steps remain.
     precision = session.config.train.precision
     if precision == record["precision"] or session.state.step == session.batches.last_step:
         return method

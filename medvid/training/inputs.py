@@ -1,4 +1,11 @@
-"""Derive the model's description, the way clips are read and the clips of an epoch from the settings and the data."""
+"""Derive from the settings and the data what a network is trained on, and reject settings that do not fit the data.
+
+Training and ``medvid.clips`` call these three functions in order. None of them builds a network.
+
+1. `plan_model` returns the `ModelInfo`: the model's name, settings and outputs, and the format of its clips.
+2. `plan_reading` returns the `ClipPlan`: how the frames of a video become a clip.
+3. `list_epoch_items` returns the clips of one epoch, each as a case and a first frame.
+"""
 
 import dataclasses
 from collections.abc import Mapping, Sequence
@@ -35,11 +42,13 @@ def plan_model(resolved: ResolvedConfig, data: SplitData) -> ModelInfo:
     _check_rate(info)
     if resolved.config.augment.variants and resolved.config.clip.sampling == "random":
         raise ConfigError("augment.variants needs the same clips in every epoch. Set it to 0, or clip.sampling=all.")
+    # Pooling combines the predictions for the videos of a study into one prediction for the study.
     pooling = choose_pooling(resolved.config.study, data.index.cases, info.outputs)
     for split, cases in data.splits.items():
         if cases and not merge_into_studies(cases, pooling):
             raise ConfigError(f"No {split} video has one of study.views={list(pooling['views'])}. Name more views.")
     train = resolved.config.train
+    # Some kinds of pooling have parameters, which are fitted on the validation cases after training.
     fits_pooling = pooling and get_pooling_spec(pooling["pool"]).fit
     if train.refit_probe and data.splits["val"] and (train.calibrate or fits_pooling or not data.splits["test"]):
         raise ConfigError(
@@ -50,7 +59,8 @@ def plan_model(resolved: ResolvedConfig, data: SplitData) -> ModelInfo:
         if not data.splits["val"]:
             raise ConfigError(f"study.pool={pooling['pool']} is fitted on validation studies. Set split.val=0.2.")
         pooling["pool"] = DEFAULT_POOLING  # until it is fitted
-    # Decided on all cases, so that the folds of a cross-validation agree.
+    # The lesion classes are detected from all cases, not only the training split, so that the folds of a
+    # cross-validation agree on them.
     outputs = _mark_lesions(info.outputs, data.index.cases, train)
     return dataclasses.replace(info, outputs=outputs, pooling=pooling, synthetic=data.index.synthetic)
 
@@ -91,7 +101,8 @@ def build_model_info(
         **{name: getattr(config.clip, name) for name in CLIP_FIELDS},
         overlap=config.clip.overlap,
         blends_passes=any(map(has_segments, outputs)),
-        # With another loss, the network may have learnt to use its whole heatmap, and not only the peak.
+        # A point is located around the peak of its heatmap only if the task's own loss trains it. With another loss,
+        # the network may have learnt to use its whole heatmap.
         locates_peaks=any(task.located and losses & {task.loss, "auto"} for task in map(task_of, outputs)),
         preprocess={**preprocessor, **dataclasses.asdict(preprocess.config)},
         fps=(min(rates), max(rates)) if rates else (),
@@ -204,7 +215,13 @@ def list_epoch_items(
 ) -> list[ClipItem]:
     """Return the clips of an epoch, from the views in ``study.views``.
 
-    For ``absent`` and ``omitted``, see `SplitData`.
+    Args:
+        resolved: the settings.
+        cases: the cases to cut the clips from. Each item refers to its case by the index in this list.
+        info: the model's description.
+        absent: case id → number of clips, for the cases that have gone missing since a resumed run began. They keep
+            their items, so that the order of all other clips stays the same.
+        omitted: the ids of the cases that are not trained on, to save time; see ``train.max_train_cases``.
     """
     config = resolved.config
     clip = limit_windows(config.clip, config.train)

@@ -1,4 +1,9 @@
-"""Losses with parameters or buffers, which are trained and stored with the network; and the marginal loss."""
+"""Losses with parameters or buffers, which are trained and stored with the network; and the marginal loss.
+
+A user's loss may be an ``nn.Module`` with state, such as learnable term weights or a memory bank. `prepare_loss_module`
+returns that module, for the optimiser and the checkpoints. `MarginalLoss` is unrelated to this: it wraps any loss for
+masks in which only some classes are annotated.
+"""
 
 import functools
 import inspect
@@ -43,8 +48,10 @@ def prepare_loss_module(loss: Loss, accelerator: Accelerator, config: RunConfig,
         for weight in module.parameters():
             if config.train.shard and weight.requires_grad:
                 raise ConfigError("train.shard cannot train the parameters of your loss. Leave it out, or freeze them.")
-            accelerator.wait_for_everyone()  # NCCL's timeout is short
+            # Wait here first, because NCCL's broadcast would soon time out if a process is late.
+            accelerator.wait_for_everyone()
             torch.distributed.broadcast(weight.detach(), src=0)
+    # `_buffers` also has those that are still None, and so are not in the state dict yet.
     has_state = module.state_dict() or any(submodule._buffers for submodule in module.modules())
     return module if has_state else None
 
@@ -76,6 +83,7 @@ def describe_loss_parameters(loss: Loss) -> Iterator[str]:
             yield f"your loss is neither trained nor stored, because its {reason}"
         elif trained_names := [name for name, weight in unwrapped.named_parameters() if weight.requires_grad]:
             yield f"the parameters of your loss are trained with the network: {join_truncated(trained_names)}"
+    # Warn about parameters in a loss that is a plain object and no module, since the optimiser does not get these.
     plain_terms = [term for term in map(inspect.unwrap, split_loss(loss)) if not isinstance(term, nn.Module)]
     for attribute in (value for term in plain_terms for value in getattr(term, "__dict__", {}).values()):
         weights = attribute.parameters() if isinstance(attribute, nn.Module) else [attribute]

@@ -1,4 +1,10 @@
-"""Select the trainable parameters, build their optimiser, and compute the learning rate of each step."""
+"""Select the trainable parameters, build their optimiser, and compute the learning rate of each step.
+
+Parameters are selected by *patterns*: the name of a module (``encoder.layer1``) or a glob (``*.bias``). A *derived
+model* is an installed one, its *base*, that the user has modified. Its `ParameterChanges` list the base's parameters
+(``original``), the added ones (``new``) and the earlier names of moved ones (``former_names``), so that patterns which
+were written for the base still apply.
+"""
 
 import fnmatch
 import math
@@ -100,7 +106,8 @@ def _group_parameters(
         former_name = changes.former_names.get(name, name)
         matching = [pattern for pattern in patterns if _matches(name, pattern) or _matches(former_name, pattern)]
         factor = config.lr_scale.get(max(matching, key=len, default=""), 1.0)
-        # mamba-ssm's attribute marks parameters that must not decay, whatever their shape
+        # Unless all parameters decay, only matrices and kernels do, not biases or normalisation weights. The attribute
+        # `_no_weight_decay` is how mamba-ssm exempts further ones.
         decays = config.decay == "all" or (parameter.ndim > 1 and not getattr(parameter, "_no_weight_decay", False))
         groups.setdefault((factor, config.weight_decay if decays else 0.0), []).append(parameter)
     return [{"params": group, "lr_scale": factor, "weight_decay": decay} for (factor, decay), group in groups.items()]

@@ -1,4 +1,18 @@
-"""Context managers around a run: reserve its folder, handle interruptions, and record how it ended."""
+"""Context managers around a run: reserve its folder, handle interruptions, and record how it ended.
+
+`medvid.run` nests them like this::
+
+    with reserve_run(...):              # locks the folder
+        ...                             # load the data, and build the network
+        with supervise(...):            # records the status: "done", "stopped" or "failed"
+            with save_if_interrupted(...):
+                ...                     # the training loop
+            with end_if_interrupted(...):
+                ...                     # post-training fits, scoring and the report
+
+``session.stop`` handles Ctrl-C and SIGTERM. If the run does not react to one in time, it calls its ``rescue`` function
+before the process exits. The two inner context managers each set that function.
+"""
 
 import contextlib
 import copy
@@ -60,7 +74,7 @@ def reserve_run(
             devices.check_processes(accelerator.num_processes, expect_processes)
             if resolved.config.evaluate.map:
                 raise ConfigError("evaluate.map has no effect on training. Give it to medvid-run evaluate afterwards.")
-            if resume:
+            if resume:  # a finished run has deleted its best checkpoint, which is rebuilt from the model file
                 broadcast_from_main(accelerator, lambda: restore_best(StoredRun(directory)))
             resume_state = ResumeState.read(resume) if resume is not None else None
             record = copy.deepcopy(resume_state.record) if resume_state is not None else {}
@@ -140,13 +154,14 @@ def _record_outcome(session: Session, trainer: Trainer) -> Iterator[None]:
     """Notify the observers that the run has started. After the block, record its status and notify them again."""
     run = session.run
     weights = session.composed.weights_file
-    if run.main and not session.is_resumed:
+    if run.main and not session.is_resumed:  # record from which earlier runs the weights or the labels descend
         lineage = Lineage.from_run_inputs(weights, session.config.data_root)
         if weights is not None or lineage.ancestors:
             lineage.write(run.stored, with_sketches=True)
     if weights is not None:
         run.update(begun_from=describe_weights_file(weights, session.weights_source))
-        trainer.save()  # a run killed before its first checkpoint restarts from these
+        # Save step 0, so that a run which is killed before its first checkpoint resumes from the initial weights.
+        trainer.save()
     cases = [case for split_cases in session.data.splits.values() for case in split_cases]
     show_start(run, cases, session.config.clip)
     trainer.observers.notify("medvid_run_started", run=run, cases=cases, clip=session.config.clip)
@@ -154,10 +169,10 @@ def _record_outcome(session: Session, trainer: Trainer) -> Iterator[None]:
     try:
         yield
         status = "done"
-    except ReportError:
+    except ReportError:  # only the report has failed: the model and its scores are complete
         status = "done"
         raise
-    except CallbackError:
+    except CallbackError:  # the run can be resumed once the user has repaired the callback
         status = "stopped"
         raise
     except KeyboardInterrupt as error:

@@ -1,4 +1,8 @@
-"""Warn if a planned run will take clearly more or less time than its budget, ``train.minutes``."""
+"""Warn if a planned run will take clearly more or less time than its budget, ``train.minutes``.
+
+A plan (``preset=auto``) times a few steps, and chooses the number of steps that fits the budget. If the machine is
+slower or faster during the run, that number stays the same, so `PaceWatcher` tells the user why the duration differs.
+"""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -22,7 +26,10 @@ class PaceWatcher:
     """An observer that compares the duration of a run's steps with what was measured for its plan.
 
     Args:
-        expected: the entry ``expected`` of `Plan.timings`.
+        expected: the plan's estimates, the entry ``expected`` of `Plan.timings`. Besides the number of ``steps``, it
+            holds these seconds: ``budget_s``, the user's budget; ``run_s``, the whole run; ``step_s``, one step;
+            ``ending_s``, the work after the last step; ``around_s``, the work before the set-up and after the test,
+            which ``clock`` misses; ``warm_up_s``, the start, whose steps are slow while the frame cache is filled.
         note: shows a message and records it.
         clock: measures the time since the run's set-up began.
     """
@@ -57,6 +64,7 @@ class PaceWatcher:
         step_s = sum(self.durations) / len(self.durations)
         self.delay_s += (step_s - planned_s) * len(self.durations)
         remaining_s = steps_left * planned_s + self.expected["ending_s"]
+        # The planned duration, plus the delay so far, plus the delay to come if all remaining work is equally slow.
         run_s = self.expected["run_s"] + self.delay_s + (step_s / planned_s - 1) * remaining_s
         if run_s > (1 + _TOLERANCE) * self.announced_s:
             self.announced_s = run_s
@@ -72,7 +80,9 @@ class PaceWatcher:
         expected = self.expected
         run_s = self.clock.seconds() + expected["around_s"]
         min_run_s = (1 - _TOLERANCE) * expected["budget_s"]
+        # The plan meant to use the budget, and nearly all its steps were taken, yet the run ends clearly earlier.
         if final and run_s < min_run_s <= expected["run_s"] and step >= _MIN_COMPLETED_FRACTION * expected["steps"]:
+            # The steps are the reason if they account for more than half of the time saved.
             is_quicker = -self.delay_s > (expected["run_s"] - run_s) / 2
             reason = "its steps were quicker than was measured for the plan"
             if not is_quicker:

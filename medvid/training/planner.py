@@ -1,7 +1,15 @@
 """Resolve the settings and the initial weights of a run: check the data, plan, and download. Imports no torch.
 
 A *plan* is the settings that `medvid.planning` chooses automatically for ``preset=auto``, to suit the data, the machine
-and the time budget. The *draft* is the settings without a plan, from which planning starts.
+and the time budget. The *draft* is the settings without a plan, from which planning starts. A model's *candidates* are
+the networks, with their pretrained weights, among which a plan chooses.
+
+`resolve_run` is the entry point for a single run. For a new plan, `Planner.resolve` takes these steps:
+
+1. Compose the draft, and check that a run could start on the data.
+2. Download the weights that the user has named.
+3. Benchmark real training steps, and make the plan.
+4. Download the weights that the plan has chosen. If that fails, plan again without them.
 """
 
 import functools
@@ -69,7 +77,10 @@ class Planner:
 
     @cache_indexing()
     def resolve(self, searches: bool = False) -> PlanAndWeights:
-        """Return the initial weights with a new plan, an earlier run's, or none. ``searches``: see `PlanRequest`."""
+        """Return the initial weights with a new plan, an earlier run's, or none.
+
+        ``searches`` is true if the plan is for a search over settings; see ``is_search`` in `PlanRequest`.
+        """
         if not self._needs_new_plan():
             return self.resolve_without_planning()
         draft = replace(self._compose_draft(), weights_file=self.user_weights.weights)
@@ -102,11 +113,11 @@ class Planner:
         index = index_data(resolved)
         check_processes_have_same_data(accelerator, index.cases)
         test_cases: Sequence[Case] = ()
+        # `--print-config` shows the settings even for data on which a run could not start.
         with suppress(DataError) if self.options.print_config else nullcontext():
             splits = open_data(self._drop_undecided_splits(resolved), index).splits
-            test_cases = (
-                () if self.folds > 1 else splits["test"]
-            )  # in a cross-validation, each case is tested in one fold
+            # A cross-validation has no fixed test split: each case is tested in one fold.
+            test_cases = () if self.folds > 1 else splits["test"]
             require_readable(splits["train"])
             if self._must_create_folds(resolved):
                 require_groups(list_group_ids(index.cases, resolved.config.split), self.folds, resolved.config.split)
@@ -171,11 +182,14 @@ class Planner:
         return self.options.try_fetching(list_downloads(draft.model.candidates, settings))
 
     def _needs_new_plan(self) -> bool:
+        """Return whether to plan, as opposed to reusing the settings of a stored config file or of `earlier`."""
         if self.options.user_layers.repeats_run or not self._wants_plan():
             return False
+        # An earlier run's plan is reused. If it had none, none is made now, unless the user has asked for one by name.
         return not (self.earlier and (read_plan(self.earlier) or "preset" not in self.options.fixed_settings))
 
     def _wants_plan(self) -> bool:
+        # A config file or pretrained weights turn the default planning off. A medvid model that is fine-tuned does not.
         is_chosen = bool(self.user_weights.weights or self.options.config) and not self.user_weights.continues_training
         return self.options.wants_plan(is_chosen)
 
@@ -183,6 +197,7 @@ class Planner:
         """Return the plan of a run that is repeated from its config file, or of `earlier`; else None."""
         options = self.options
         if options.config is not None and options.user_layers.repeats_run:
+            # A model may define a fixed preset with the name "auto", which involves no plan.
             was_planned = (
                 options.fixed_settings.get("preset") == AUTO_PRESET and AUTO_PRESET not in options.model_spec.presets
             )

@@ -1,4 +1,14 @@
-"""Initialise a run's network from pretrained weights: a model file of medvid, or weights published elsewhere."""
+"""Initialise a run's network from pretrained weights: a model file of medvid, or weights published elsewhere.
+
+`build_initial_network` is the entry point. How it loads the file of ``--weights`` depends on what that is:
+
+- with a ``source``, the name of one of the model's *importers*: that function converts the foreign file;
+- a model file of medvid: it is loaded as it is or, for other classes, through `medvid.training.transfer`;
+- any other file: only a user-defined network takes it, as a plain state dict.
+
+A model file also holds *post-training fits*, such as calibration and thresholds. A run that trains makes them anew. A
+run without steps (``train.max_steps=0``) inherits those that still apply.
+"""
 
 import dataclasses
 import os
@@ -55,7 +65,10 @@ OWN_WEIGHTS = "those of your code"
 
 
 def build_initial_network(setup: RunSetup, info: ModelInfo) -> tuple[nn.Module, ModelInfo, ImportReport | None]:
-    """Return the network at step 0, its description as updated from the initial weights, and the import report."""
+    """Return the network at step 0, its description as updated from the initial weights, and the import report.
+
+    If the weights prescribe a normalisation, ``clip.mean`` and ``clip.std`` of the run's settings are changed in place.
+    """
     resolved = setup.resolved
     config = resolved.config
     torch.manual_seed(config.seed)
@@ -68,12 +81,13 @@ def build_initial_network(setup: RunSetup, info: ModelInfo) -> tuple[nn.Module, 
         resolved.origins.update(
             dict.fromkeys(("clip.mean", "clip.std"), Origin(OriginKind.WEIGHTS, (str(setup.weights),)))
         )
+    # Name the origin of the weights for the record: the file of `--weights`, the setting `model.weights`, or user code.
     origin = Path(setup.weights or str(info.config.get("weights") or "")).name
     origin = origin or (OWN_WEIGHTS if is_custom_name(info.name) else "")
     if not info.weights and origin not in ("", RANDOM):  # no model card describes them
         info = dataclasses.replace(info, weights=describe_weights_by_name(origin))
     will_train = config.train.max_steps != 0 or must_refit(resolved, import_report)
-    if will_train and setup.weights and header.get("model"):
+    if will_train and setup.weights and header.get("model"):  # a medvid model is fine-tuned: keep its lesion classes
         stored = read_model_info(setup.weights, header)
         if config.train.lesions is None and (lesions := _map_lesion_classes(info, stored)):
             info = _add_lesions(info, lesions)
@@ -129,14 +143,21 @@ def _add_lesions(info: ModelInfo, lesions: tuple[str, ...]) -> ModelInfo:
 
 
 def _inherit_fits(info: ModelInfo, stored: ModelInfo, resolved: ResolvedConfig) -> ModelInfo:
-    """Return the description of a network that is not trained further, with the stored fits that still apply."""
+    """Return the description of a network that is not trained further, with the stored fits that still apply.
+
+    ``info`` describes the model as the present settings and data would make it, and ``stored`` the one in the weights'
+    file. The names in ``inherited_fields`` are fields of `ModelInfo`, and are copied from ``stored``.
+    """
     config = resolved.config
+    # These do not depend on the classes. `pictures` and `form` are appearance statistics of the training videos.
     inherited_fields = {"pictures", "form", "alarms", "alarm_curves", *INFERENCE_FLAG_FIELDS}
     outputs = info.outputs
     stored_classes = [(output.name, output.classes) for output in stored.outputs]
     if stored_classes == [(output.name, output.classes) for output in info.outputs]:
         inherited_fields |= {"shrinkage", "class_weights", "constants"}
         outputs = stored.outputs  # regression outputs keep their centre, their scale and their baseline
+        # A calibration holds only for the unit that it was fitted on: single videos, or studies pooled in one way. With
+        # default `study` settings, the stored pooling is kept, and so is its calibration.
         if info.pooling and stored.pooling and config.study == StudyConfig():
             inherited_fields |= {"pooling", "calibration"}
         elif describe_prediction_unit(info.pooling) == describe_prediction_unit(stored.pooling):
@@ -150,10 +171,11 @@ def _inherit_fits(info: ModelInfo, stored: ModelInfo, resolved: ResolvedConfig) 
         outputs = tuple(
             dataclasses.replace(output, lesions=lesions) if output.name == masks.name else output for output in outputs
         )
-        if set(lesions) == set(stored_lesions):
+        if set(lesions) == set(stored_lesions):  # the stored lesion threshold holds only for the same lesion classes
             inherited_fields.add("lesions")
     if any(getattr(info, name) != getattr(stored, name) for name in ("size", "stride", "rate", "fan_crop")):
         inherited_fields -= {"alarms", "alarm_curves", "calibration", "lesions"}  # other clips give other scores
+    # Drop a fit that the user has explicitly turned off on the command line.
     for name, setting in (("shrinkage", "shrink"), ("calibration", "calibrate")):
         if not getattr(config.train, setting) and resolved.origins[f"train.{setting}"] == COMMAND_LINE:
             inherited_fields.discard(name)
@@ -162,7 +184,10 @@ def _inherit_fits(info: ModelInfo, stored: ModelInfo, resolved: ResolvedConfig) 
 
 
 def must_refit(resolved: ResolvedConfig, import_report: ImportReport | None) -> bool:
-    """Return whether a trained model must repeat its post-training fits, even if the run takes no step."""
+    """Return whether a trained model must repeat its post-training fits, even if the run takes no step.
+
+    It must if its outputs have changed, or if the number of steps was derived, as by a plan, and not set by the user.
+    """
     are_steps_planned = resolved.origins.get("train.max_steps", DEFAULT).is_derived
     return isinstance(import_report, TransferReport) and (are_steps_planned or not import_report.is_complete)
 
@@ -171,7 +196,7 @@ def load_initial_weights(model: nn.Module, weights: Path, source: str | None) ->
     """Load initial weights into a network, adapting them to other classes if necessary. Return the import report."""
     if source is not None:
         return import_weights(model, weights, source)
-    if not (header := checkpoint.read_header(weights)):
+    if not (header := checkpoint.read_header(weights)):  # only files that medvid wrote have a header
         if is_custom_name(get_model_info(model).name):
             return _load_plain_state(model, weights)
         keys = join_truncated(list(read_state(weights)))
@@ -234,7 +259,10 @@ def _load_plain_state(model: nn.Module, weights: Path) -> ImportReport:
 
 
 def _strip_wrappers(keys: Iterable[str]) -> dict[str, str]:
-    """Map each key to its name without PyTorch's wrappers, and without the modules that enclose all keys."""
+    """Map each key to its name without PyTorch's wrappers, and without the modules that enclose all keys.
+
+    For example, ``module.net.conv.weight`` and ``module.net.head.weight`` become ``conv.weight`` and ``head.weight``.
+    """
     paths = {
         key: [component for component in key.split(".") if component not in ("module", "_orig_mod")] for key in keys
     }

@@ -1,5 +1,10 @@
 """Replay the training step on one GPU as two CUDA graphs: one for a micro-batch, and one for the update.
 
+A CUDA graph records the kernels of a call once (*capture*), and then launches them all at once (*replay*), which saves
+the Python and launch overhead that dominates the steps of small networks. A replay runs no Python code, and uses the
+same memory addresses each time. `open_step_replay` yields two callables that the `Trainer` uses in place of direct
+calls. Each receives the ordinary function, and either calls it or replays its graph.
+
 A call is captured once it has come several times in a row with the same *signature*: the shapes of the batch, and the
 addresses and modes of the weights. The graph of a micro-batch is kept only if it gives the loss and the gradients of
 the ordinary (eager) call, and is faster. Calls with another signature, such as a batch that has lost a damaged clip,
@@ -85,6 +90,8 @@ def open_step_replay(session: Session, trainer: Trainer) -> Iterator[StepRunners
 def _may_capture(session: Session, trainer: Trainer) -> bool:
     """Return whether one process trains on a GPU, with a network and a loss that are capturable and unmodified."""
     model = session.composed.model
+    # The specs of the model and the loss must both declare that they can be captured. A derived model's change is
+    # arbitrary user code, and wrappers around the network or the loss are not covered by these declarations either.
     is_declared = model.capturable and model.change is None and session.composed.loss.capturable
     is_wrapped = trainer.model is not session.network or trainer.loss is not session.loss
     is_single_process = session.accelerator.num_processes == 1
@@ -135,7 +142,7 @@ class _Replay[T]:
             self._report(f"{self._subject} is not replayed as a CUDA graph: {error}")
         else:
             self._report(f"{self._subject} is replayed as a CUDA graph")
-        self._captured_signature = self._last_signature
+        self._captured_signature = self._last_signature  # also after a failure, so that it is not tried again at once
 
 
 class _PassResult(NamedTuple):
@@ -194,7 +201,9 @@ def _replay_and_accumulate(
 ) -> _Losses:
     """Replay a micro-batch, and give each weight the sum of its new gradient and of any that it had before."""
     accumulated = {index: weight.grad for index, weight in enumerate(weights) if weight.grad is not None}
-    if accumulated:  # copy them: they may be the graph's own tensors, which the replay overwrites
+    # Copy the earlier gradients, since they may be the graph's own output tensors, which the replay overwrites.
+    # `_foreach_mul(…, 1)` copies them all in one call.
+    if accumulated:
         accumulated = dict(zip(accumulated, torch._foreach_mul([*accumulated.values()], 1), strict=True))
     losses, gradients = graph.replay(inputs)
     new_gradients = {index: gradient for index, gradient in enumerate(gradients) if gradient is not None}
@@ -222,7 +231,13 @@ def _set_gradients_aside(weights: Sequence[nn.Parameter]) -> Iterator[None]:
 
 @dataclass(frozen=True)
 class _CaptureTrial:
-    """Captures a micro-batch, and verifies the graph against the eager call. Buffers and generators are restored."""
+    """Captures a micro-batch, and verifies the graph against the eager call. Buffers and generators are restored.
+
+    Attributes:
+        compute: the eager forward and backward pass, as a function of ``inputs``.
+        inputs: the tensors of the micro-batch, flattened into a list.
+        buffers: the buffers that a pass may change, such as batch-norm statistics.
+    """
 
     compute: Callable[..., _PassResult]
     inputs: Sequence[Tensor]
@@ -243,6 +258,8 @@ class _CaptureTrial:
         expected, eager_s = self._run(lambda: self.compute(*self.inputs))
         torch.cuda.empty_cache()
         held_bytes = torch.cuda.memory_reserved()
+        # A second eager call gives the noise between two calls, the memory that a graph will need, and any operations
+        # that cannot be captured (`obstacles`).
         with self._preserve_state(), warm_up() as obstacles:
             repeated = _flatten(self.compute(*self.inputs))
         if obstacles:
@@ -313,15 +330,17 @@ class UpdateReplay(_Replay[Tensor]):
             return graph.replay([rate])
         if not self._is_capture_due:
             return eager(trainer, lr)
+        # Capturing only records kernels and does not run them. So this step's update is done eagerly first, which also
+        # reveals any operations that cannot be captured.
         gradients = [weight.grad for weight in weights]
         with warm_up() as obstacles:
-            norm = eager(trainer, rate)  # this step's update
+            norm = eager(trainer, rate)
 
         def capture() -> Graph[Tensor]:
             if obstacles:
                 raise CaptureError(obstacles[0])
             for weight, gradient in zip(weights, gradients, strict=True):
-                weight.grad = gradient  # Muon has consumed some
+                weight.grad = gradient  # put them back: the update above has cleared some, as the optimiser Muon does
             with allow_capture(groups):
                 return Graph(lambda rate: eager(trainer, rate), [rate])
 

@@ -1,4 +1,15 @@
-"""`TrainingRequest`: the options of ``medvid-run train``, and the settings and weights they imply. Imports no torch."""
+"""`TrainingRequest`: the options of ``medvid-run train``, and the settings and weights they imply. Imports no torch.
+
+`medvid.training.planner` uses its methods in this order:
+
+1. `complete_from_weights` takes the model and the data settings from the run that ``--weights`` names.
+2. `find_weights` locates the initial weights, and `fetch_located_weights` downloads them.
+3. `wants_plan` decides whether to make a *plan*: settings chosen automatically for the data and the machine.
+4. `compose` merges the defaults, the plan and the user's input into the final settings.
+
+A resumed run needs only `compose_resumed`. A model's *recipe* is its default training settings. A *derived model* is an
+installed model, its *base*, that the user has modified with ``medvid.derive``.
+"""
 
 import copy
 import os
@@ -92,10 +103,12 @@ class TrainingRequest:
         user_settings = self.user_layers.to_dict()
         trained_model_name = read_model_name(self.weights) or None
         model = self.model or user_settings.get("model.name") or trained_model_name
+        # The weights count as this model's if they are of its base, or have its name apart from the "package/" prefix.
         base = plugins.registry().get(ModelSpec, model).base if model and trained_model_name else ""
         is_other_model = (
             trained_model_name != base and str(model).rpartition("/")[2] != str(trained_model_name).rpartition("/")[2]
         )
+        # What a derived model sets itself is not inherited, just as what the user sets is not.
         recipe = plugins.registry().get(ModelSpec, model).overrides if model and base else {}
         inherited_overrides = (
             [] if is_other_model else list_data_settings(self.weights, self.data, {**recipe, **user_settings})
@@ -118,6 +131,7 @@ class TrainingRequest:
         if located is None:
             return PlanAndWeights()
         fixed_settings = self.fixed_settings
+        # Fine-tuning a complete medvid model keeps its clip settings, unless a config file or a preset gives others.
         if located.trained_model and located.description and self.config is None and not fixed_settings.get("preset"):
             settings = add_clip_settings(located.description.settings, located.trained_model, fixed_settings)
             return PlanAndWeights(
@@ -170,19 +184,23 @@ class TrainingRequest:
         fixed_settings = self.fixed_settings
         if not can_be_planned(model):
             return False
+        # An explicit preset decides. A published method (`train.method`) without a preset is planned.
         if fixed_settings.get("preset") or fixed_settings.get("train.method"):
             return bool(fixed_settings.get("preset", AUTO_PRESET) == AUTO_PRESET)
+        # The candidates are the networks among which a plan chooses. Some `model.…` keys only narrow that choice.
         selector_keys = {
             key
             for candidate in model.candidates
             if isinstance(candidate, SpecialCandidate)
             for key in candidate.selected_by
         }
-        user_keys = fixed_settings.keys() & self.user_layers.values.keys()  # a derived model is planned like its base
+        # Only what the user has written counts, not a derived model's recipe, so such a model is planned like its base.
+        user_keys = fixed_settings.keys() & self.user_layers.values.keys()
         sets_architecture = any(
             key.startswith("model.") for key in user_keys - {*_NON_ARCHITECTURE_KEYS, *selector_keys}
         )
-        # A user who configures the recipe's loss means the recipe, if a plan could choose another loss.
+        # Options of a loss without its name refer to the loss of the recipe. A plan might choose another loss, to which
+        # they do not apply, so in that case the recipe is used instead of a plan.
         losses = [candidate.settings.get("loss") for candidate in model.candidates]
         has_other_loss = any(loss not in (None, model.recipe.get("loss")) for loss in losses)
         configures_loss = "loss.name" not in fixed_settings and any(key.startswith("loss.") for key in fixed_settings)
@@ -210,11 +228,11 @@ class TrainingRequest:
         if not (config_file := run / StoredRun.CONFIG).is_file():
             raise ConfigError(f"There is no {config_file}. {advise_on_run_path(run)}")
         name = StoredRun(run).training_record.get("model", {}).get("name", "")
+        # A model that a user's program has defined must have been registered again. This call raises an error if not.
         if name.startswith(DISTRIBUTION) and not find_plugin_successor(name):
-            get_registered_object(
-                "model", name
-            )  # raises unless the program that defines this model has registered it again
-        # data that have moved are the same data set, whatever else might read the folder
+            get_registered_object("model", name)
+        # `--data` only says where the run's data have moved. It is passed as `dataset.root`, so that the stored kind of
+        # data set is kept, and not detected again from the folder.
         root_override = [format_override("dataset.root", self.data)] if self.data else []
         overrides = [*self.settings, *root_override]
         return resolve_config(plugins.registry(), overrides=overrides, config_file=config_file, is_resumed=True)
@@ -245,12 +263,14 @@ def list_data_settings(run: Path, data: str | None, user_settings: Settings) -> 
         inherited_keys.append("train.method")
     origins = read_origins(earlier_run.record)
     overridden_sections = {key.partition(".")[0] for key in user_settings}
+    # A setting that turns off a safety check is inherited only if the user gave it on the earlier command line.
     inherited_keys = [key for key in inherited_keys if key not in SAFETY_OPT_OUTS or origins.get(key) == COMMAND_LINE]
     explicit_keys = {
         key for key, origin in origins.items() if origin.kind in (OriginKind.COMMAND_LINE, OriginKind.DERIVED_MODEL)
     }
     if "train.lesions" in explicit_keys and "train.lesions" not in user_settings:
         inherited_keys.append("train.lesions")
+    # Of these sections, only explicit settings are inherited, and only if the user now sets nothing in the section.
     for section in {"loss", "metrics", "augment"} - overridden_sections:
         inherited_keys += [key for key in stored_settings if key.partition(".")[0] == section and key in explicit_keys]
     # A transform is a Python object, which the caller passes again.

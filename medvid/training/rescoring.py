@@ -2,6 +2,9 @@
 
 The model file is scored as it is: no checkpoint is selected, and no post-training fit is repeated. The run's scores are
 replaced only once all cases have new ones, and its status stays "done" throughout.
+
+`score_again` opens the run as if to resume it, scores it with the record held only in memory, and then writes all
+files. The record keeps, under `VALIDATED_WITH`, the settings with which the original validation chose the weights.
 """
 
 import shutil
@@ -116,6 +119,7 @@ def _record_scoring(session: Session) -> None:
     validated_with = {key: earlier_settings[key] for key in VALIDATION_KEYS} | {
         "metric": read_validation_metric(record)
     }
+    # If the run was scored again before, its settings file no longer has the original values, but the record does.
     validated_with |= record.get(VALIDATED_WITH, {})
     outdated_notes = {_describe_other_validation(validated_with, earlier_settings), *record.pop("scoring_notes", ())}
     origins = {key: str(session.composed.origins[key]) for key in list_changed_scoring(run.stored, session.composed)}
@@ -151,6 +155,7 @@ def _complete_model(session: Session) -> None:
     alarms = info.alarms or session.run.record.get("alarm_thresholds") or {}
     if describe_in_sample_thresholds(session.scorer.metrics, session.scorer.others, alarms, session.reported_split):
         new_thresholds = choose_thresholds(session, session.network, {}, "alarm thresholds")["alarms"]
+        # Add only what is missing: thresholds that the model already has take precedence.
         alarms = {**alarms, **{name: {**levels, **alarms.get(name, {})} for name, levels in new_thresholds.items()}}
     update_model_info(session.network, overlap=session.config.clip.overlap, alarms=alarms)
 
@@ -159,16 +164,18 @@ def _replace_results(session: Session, results: FinalScores, cache: OutputCache)
     """Write the settings, the record, the tables and the report. Meanwhile, the record is marked as being scored."""
     is_main = session.accelerator.is_main_process
     run = session.run
-    run.main = is_main
+    run.main = is_main  # `_open_session` had turned writing off
     stored_record = run.stored.training_record
+    # `evaluate` has replaced the peak memory by that of this scoring. Restore that of the training.
     training_entries = {key: stored_record[key] for key in ("peak_memory_mib",) if key in stored_record}
     run.update(**training_entries, **{IS_SCORING: True})
     truncate_log(run, session.state.step)
     run.log(kind="result", split=session.reported_split, step=session.state.step, **results.summary)
     if is_main:
         write_text(run.directory / StoredRun.CONFIG, format_config(session.config))
-        shutil.rmtree(run.directory / OVERLAYS, ignore_errors=True)  # fewer may be wanted, or those of other cases
+        # Remove the old overlays: the new report may want fewer, or those of other cases.
+        shutil.rmtree(run.directory / OVERLAYS, ignore_errors=True)
     write_report(session, results, cache, Observers(session.registry, enabled=is_main))
     del run.record[IS_SCORING]
-    run.update()
+    run.update()  # writes the record, now without the mark
     session.accelerator.wait_for_everyone()  # every process may go on to read the record

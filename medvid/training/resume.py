@@ -42,12 +42,12 @@ class ResumeState:
         directory: the folder of the run.
         split_ids: the case ids of the training, validation and test splits.
         excluded_ids: the ids of cases that were unusable when it began, or whose patients were in another split.
-        damaged: the ids of cases that could not be read since.
+        damaged: the ids of cases that have turned out to be unreadable during the run.
         memory: the salted hashes and clip counts by which it recognises its cases; None for runs of early releases.
         fingerprint: a hash of all cases and their annotation; empty if it was not recorded.
         omitted: the ids of cases that the run does not use, to save time; see `SplitData`.
         has_finished: whether the run had ended, so that it is only scored again.
-        record: all of its record.
+        record: the whole record, the JSON file that describes the run.
     """
 
     directory: Path
@@ -97,7 +97,7 @@ class ResumeState:
         """Return the model's description as it was when the run began, with the same standardisation of targets."""
         record = self.record
         dataset_entry = record.get("dataset") or {}
-        if "outputs" not in dataset_entry:
+        if "outputs" not in dataset_entry:  # the record has no description to restore
             return info
         outputs = restore_outputs(dataset_entry["outputs"])
         if record.get("inherits") and (header := checkpoint.read_header(self.directory / StoredRun.BEST)):
@@ -127,7 +127,11 @@ class ResumeState:
         return dataclasses.replace(index, cases=rename(index.cases), unlabelled=rename(index.unlabelled))
 
     def _restore_groups(self, index: Index) -> Index:
-        """Group the cases into patients as the run did when it began, since the order of its clips may depend on it."""
+        """Group the cases into patients as the run did when it began, since the order of its clips may depend on it.
+
+        A *join* puts two cases under one patient, for example because their videos are near copies. Another release of
+        medvid may find other joins in the same data.
+        """
         stored_cases = self.memory.cases if self.memory else {}
         pairs = {
             (case.group_id, stored_cases[case.case_id].patient) for case in index.cases if case.case_id in stored_cases
@@ -135,10 +139,12 @@ class ResumeState:
         # Each pair is (the patient now, the patient then). The groupings agree if the pairs are one to one.
         has_new_joins = len(dict(pairs)) < len(pairs)
         has_lost_joins = len({patient for _, patient in pairs}) < len(pairs)
+        # The data are unchanged, but grouped differently: take the stored grouping.
         if self.memory and (has_new_joins or has_lost_joins) and fingerprint(index) == self.fingerprint:
             return dataclasses.replace(index, cases=self.memory.restore_groups(index.cases))
         if stored_cases and not has_new_joins:
             return index
+        # No grouping is stored, or changed data have new joins: use the patients as the data set lists them.
         return dataclasses.replace(index, cases=restore_listed_groups(index.cases))
 
     def restore_index(self, index: Index) -> Index:
@@ -146,6 +152,8 @@ class ResumeState:
         index = self._restore_groups(self.restore_ids(index))
         if not any(case.model_labelled for case in index.cases):
             return index
+        # Some masks are now known to be model-labelled. If the fingerprint matches without these marks, the run began
+        # by treating them as manual, and continues to do so.
         cases = tuple(dataclasses.replace(case, model_labelled=()) for case in index.cases)
         manual_index = dataclasses.replace(index, cases=cases)
         return manual_index if fingerprint(manual_index) == self.fingerprint else index
@@ -159,14 +167,14 @@ class ResumeState:
         Raises:
             DataError: all cases are missing; or one is, and its number of clips is unknown.
         """
-        if not self.split_ids:
+        if not self.split_ids:  # the run was killed before it recorded its splits
             return data, []
         available = {case.case_id: case for cases in data.splits.values() for case in cases}
         missing_ids = [name for names in self.split_ids.values() for name in names if name not in available]
         known_ids = self.excluded_ids.union(*self.split_ids.values())
         present_ids = [case.case_id for case in data.index.cases]
         new_ids = [name for name in present_ids if name not in known_ids]
-        if self.memory is None:
+        if self.memory is None:  # a run of an early release stored no clip counts, which placeholders need
             if missing_ids:
                 raise DataError(
                     f"{len(missing_ids)} case(s) of {self.directory} are gone: {join_truncated(missing_ids)}. "
@@ -204,6 +212,7 @@ class ResumeState:
         absent_clip_counts = {
             name: self.memory.cases[name].clips for name in self.split_ids["train"] if name not in available
         }
+        # The stored patient id → the current one, so that a placeholder stays with its patient's other cases.
         groups = {self.memory.cases[name].patient: case.group_id for name, case in available.items()}
         training = []
         for name in self.split_ids["train"]:

@@ -1,4 +1,14 @@
-"""Build the network with its loss, optimiser and scorer, and combine them with the data into a `Session`."""
+"""Build the network with its loss, optimiser and scorer, and combine them with the data into a `Session`.
+
+`medvid.run` calls `build_learner` and then `assemble_session`. Their arguments and results are:
+
+- `RunSetup`: the settings, the folder and the device;
+- `Cohort`: the cases of each split, and the model's description (`ModelInfo`) that follows from them;
+- `Learner`: the network, its moving average, the loss, the optimiser and the scorer;
+- `Session`: all of these and the batches, which is what the later steps of a run receive.
+
+`check_data` and `require_trained_heads_early` make some of the same checks in advance, without starting a run.
+"""
 
 import dataclasses
 
@@ -71,7 +81,10 @@ def _require_compatible_loss(resolved: ResolvedConfig, info: ModelInfo) -> None:
 
 
 def require_trained_heads_early(resolved: ResolvedConfig, info: ModelInfo) -> None:
-    """Call `require_trained_heads` before a run begins. The run's initial weights must cover at most an encoder."""
+    """Check, before a run begins, that no output layer would stay untrained; see `require_trained_heads`.
+
+    No weights are loaded for this, so call it only if the run's initial weights cover at most an encoder.
+    """
     if needs_head_check(resolved, info.outputs):
         with isolate_computation():
             network = build_model(info)
@@ -83,7 +96,8 @@ def require_trained_heads_early(resolved: ResolvedConfig, info: ModelInfo) -> No
 def build_learner(setup: RunSetup, cohort: Cohort, is_trial: bool = False) -> Learner:
     """Build the network, and everything that trains and scores it.
 
-    With ``is_trial``, the network is only benchmarked for a plan, so user-defined code is not checked.
+    ``is_trial`` is true if the network is only timed, to plan a run. User-defined code is then not checked, and a loss
+    that wraps a user's function is copied, so that the timed steps leave the original unchanged.
     """
     resolved = setup.resolved
     config = resolved.config
@@ -99,10 +113,13 @@ def build_learner(setup: RunSetup, cohort: Cohort, is_trial: bool = False) -> Le
         raise ConfigError(
             f"study.features={feature_layer}: the model has no such layer.{did_you_mean(feature_layer, layers)}"
         )
+    # A network that revises its earlier predictions reads a video from start to end, not in independent windows.
     if detect_capabilities(network).revises_predictions and config.clip.blend != "mean":
         raise ConfigError("This network follows whole recordings, and has no windows to centre. Set clip.blend=mean.")
     freeze(network, resolved.model, config.train.trainable)
     _require_compatible_loss(resolved, info)
+    # The initial weights may have changed the normalisation in `info.clip`. Training takes that, but keeps the streams
+    # of the cohort's plan, which include those that only the loss reads.
     training_clips = dataclasses.replace(
         clips,
         spec=dataclasses.replace(info.clip, streams=clips.spec.streams),
@@ -113,7 +130,8 @@ def build_learner(setup: RunSetup, cohort: Cohort, is_trial: bool = False) -> Le
     if is_trial and list_function_losses(loss):
         loss = copy_loss(loss)
     loss_module = prepare_loss_module(loss, accelerator, config, is_shared=not is_trial)
-    # The learning rate factors of a method's short schedule may name layers that the user has removed.
+    # A published method's short schedule may give learning rate factors (`optimizer.lr_scale`) for layers that the user
+    # has removed. The user did not write these patterns, so it is no error if they match nothing.
     optional_prefixes = resolved.method.short.settings.get("optimizer.lr_scale", ()) if resolved.method else ()
     is_selection = config.train.trainable != "all"
     metrics = list_run_metrics(resolved, info.outputs, cases, setup.run.stored if setup.resume_state else None)
@@ -143,7 +161,11 @@ def build_learner(setup: RunSetup, cohort: Cohort, is_trial: bool = False) -> Le
 
 
 def assemble_session(setup: RunSetup, cohort: Cohort, learner: Learner) -> Session:
-    """Return a session with preliminary batches: not yet sharded among processes, and of minimal size for ``auto``."""
+    """Return the session, with preliminary batches that `medvid.training.batch_size.choose_batches` replaces later.
+
+    These batches are not yet sharded among the processes. With ``train.batch_size=auto``, they have the smallest
+    possible size: one clip per micro-batch.
+    """
     config = setup.resolved.config
     cases = cohort.data.splits["train"]
     items = list_epoch_items(setup.resolved, cases, learner.info, cohort.data.missing_clip_counts, cohort.data.omitted)
@@ -179,6 +201,8 @@ def _choose_fitting_options(setup: RunSetup, cohort: Cohort, learner: Learner) -
     is_threshold_set = (
         train.lesion_threshold is not None and setup.resolved.origins["train.lesion_threshold"] != DEFAULT
     )
+    # A fine-tuned model may keep the lesion threshold of its initial weights, unless the user has set one. Only the
+    # report on a model file of medvid has the attribute `lesions`.
     earlier_lesions = getattr(learner.import_report, "lesions", None) or {}
     return FittingOptions(
         earlier_lesions={} if is_threshold_set else earlier_lesions,

@@ -1,4 +1,13 @@
-"""Build the `Trainer` for the core's training loop: distributed strategy, training method, observers and caches."""
+"""Build the `Trainer`: the object that holds everything the training loop in `medvid_core.training` needs.
+
+`medvid.run` builds it in three layers, each of which replaces some fields of the one before:
+
+1. `build_single_process_trainer`: the network, loss, optimiser and data. That suffices for a step, and benchmarks use
+   it as it is.
+2. `build_trainer` adds what a real run needs: several processes, validation, observers (trackers, the live report and
+   the user's callbacks), and recovery from out-of-memory errors.
+3. `add_caches_and_replay` adds the speed-ups that hold disk space or GPU memory, only for the duration of the loop.
+"""
 
 import copy
 import inspect
@@ -114,6 +123,7 @@ def build_single_process_trainer(session: Session, method: TrainingMethod) -> Tr
         average=session.average,
         loss_module=session.loss_module,
         base=session.base,
+        # `run_passes(function, micro_batches)` computes a step's gradients. Here it only applies the CUDA settings.
         run_passes=cuda_kernels(config.train.tf32, config.train.cudnn_benchmark)(operator.call),
         explain_divergence=lambda _: advise_on_divergence(config, session.run.directory),
     )
@@ -136,16 +146,20 @@ def build_trainer(
     active_observers = {name: observer for name, observer in builtin_observers.items() if observer}
     observers = {**trackers, **active_observers, "medvid:callbacks": callbacks}
     scorer = drop_extra_metrics(session.scorer, session.config.metrics)
+    # The first metric selects the best checkpoint, so it is wrapped to penalise predictions that it cannot score.
     first_metric, *other_metrics = scorer.metrics
     metrics = (count_failures(first_metric, base_trainer.higher_is_better), *other_metrics)
     on_masks = report.cases.keep_frame if report else scorer.on_masks
     divider = announce_first_call(BatchDivider(session, is_new=not session.is_resumed), session.progress)
     loss = _allow_unknown_classes(session)
     explain_divergence = base_trainer.explain_divergence
-    if not session.composed.loss.capturable:  # a CUDA graph would not keep the watch's records
+    # The monitor records what it needs to explain a divergence. It does so in Python, which a replayed CUDA graph would
+    # skip, so a loss that may be captured in a graph gets none.
+    if not session.composed.loss.capturable:
         loss_watch = LossMonitor(loss, base_trainer)
         loss = loss_watch
         explain_divergence = loss_watch.explain_divergence
+    # The loop calls `before_step` and `after_step` on those of these objects that define them.
     listeners = (session.network, inspect.unwrap(session.loss), strategy, _AverageAttributeSync(session))
     check_reloading = RebuildCheck(session)
 
@@ -167,6 +181,7 @@ def build_trainer(
         workers=count_workers(session, base_trainer.dataset.clips),
         listeners=[find_optional_methods(listener) for listener in listeners],
         run_passes=cuda_kernels(train.tf32, train.cudnn_benchmark)(divider),
+        # A loss that wraps a user's function may need the whole batch at once, not micro-batch by micro-batch.
         run_accumulation=WholeBatchLoss(session)
         if list_function_losses(session.loss)
         else base_trainer.run_accumulation,
@@ -178,7 +193,10 @@ def build_trainer(
 
 
 class _AverageAttributeSync:
-    """After each step, copies attributes that the network schedules itself to its moving average, like the buffers."""
+    """Keeps the moving average of the network in step with attributes that the network changes on its own schedule.
+
+    Such attributes are not parameters, so they are not averaged. They are copied after each step, as buffers are.
+    """
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -216,7 +234,9 @@ def add_caches_and_replay(session: Session, trainer: Trainer, output_cache: Outp
     """
 
     def run_network(model: nn.Module, batch: Batch) -> Any:
-        is_last_validation = session.state.step == session.batches.last_step  # those weights are often the best
+        # Only the last validation stores its outputs. The last weights are often the best, and then the post-training
+        # fits reuse these outputs. Those of earlier validations would be stale after the next step.
+        is_last_validation = session.state.step == session.batches.last_step
         return output_cache.run(model, batch) if is_last_validation else model(batch)
 
     with (
@@ -238,6 +258,7 @@ def add_caches_and_replay(session: Session, trainer: Trainer, output_cache: Outp
 def cache_frames(session: Session, dataset: TrainingClips) -> Iterator[tuple[TrainingClips, DiskCache | None]]:
     """Yield a copy of the data set that caches decoded frames between epochs, and the frame cache for validation."""
     batches = session.batches
+    # A plan with `pixels=False` reads only the cached features of a frozen encoder, and so needs no frame cache.
     validation_cases = session.data.list_used("val") if session.clips.adapt_to(session.network).pixels else ()
     with open_frame_caches(
         config=session.config,

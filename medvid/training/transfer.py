@@ -2,6 +2,9 @@
 
 No architecture has to declare its output layers. They are found by building the network again with one more class:
 whatever has grown belongs to the classes, either an axis of a tensor, or a list with one module for each class.
+
+For example, going from the classes ``[background, ventricle]`` to ``[background, atrium, ventricle]`` copies all shared
+layers, and rows 0 and 1 of the last layer into rows 0 and 2. Row 1, for the new class, keeps its initial values.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -115,9 +118,9 @@ def _transfer_by_class(trained: nn.Module, model: nn.Module) -> TransferReport:
         for old_output in _find_counterparts(output, get_model_info(model).outputs, get_model_info(trained).outputs):
             old_slots = _find_class_slots(trained, old_output)
             candidates |= _move_head(old_state, old_slots.keys, slots.keys)
-            by_label = match_names(
-                list(slots.entries_by_class), list(old_slots.entries_by_class)
-            )  # thresholds between ordinal grades
+            # Match by the labels of the slots too. These need not be class names: an ordinal output has one slot for
+            # each threshold between two grades.
+            by_label = match_names(list(slots.entries_by_class), list(old_slots.entries_by_class))
             for name, old_name in (by_label | match_classes(output, old_output)).items():
                 targets = list(slots.select(class_tensors, name))
                 sources = list(old_slots.select(old_state, old_name))
@@ -152,7 +155,11 @@ def _find_counterparts(
 
 
 def _move_head(state: StateDict, old_keys: set[str], new_keys: set[str]) -> StateDict:
-    """Return the weights of an output's head under its new keys, which contain the output's name or index."""
+    """Return the weights of an output's head under its new keys, which contain the output's name or index.
+
+    The head is taken to be the outermost module at which the old and the new keys differ. For example, the keys
+    ``heads.0.out.weight`` and ``heads.2.out.weight`` move everything under ``heads.0.`` to ``heads.2.``.
+    """
     old_path = min(old_keys, default="").split(".")
     new_path = min(new_keys, default="").split(".")
     for depth in range(1, len(new_path)):
@@ -203,6 +210,7 @@ def _find_class_slots(model: nn.Module, output: OutputSpec) -> _ClassSlots:
                     slots.entries_by_class[name].append((sibling, None))
         elif axes := [axis for axis, length in enumerate(state[key].shape) if length != tensor.shape[axis]]:
             slots.keys.add(key)
+            # It can be copied class by class only if exactly one axis has grown, and that has one entry per class.
             if [state[key].shape[axis] for axis in axes] == [len(names)]:
                 for name in names:
                     slots.entries_by_class[name].append((key, axes[0]))

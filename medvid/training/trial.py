@@ -1,6 +1,11 @@
-"""Smoke tests of user-defined code: the network, loss and metrics before a run, and its model file afterwards.
+"""Smoke tests of user-defined code, so that a mistake in it is reported at once, not after hours of training.
 
-They run on one real batch, and only on copies, so that they do not affect the training.
+- Before a run, `try_custom_code` passes one real batch through the user's network, loss and metrics.
+- At its checkpoints, `RebuildCheck` tests that the network can be rebuilt from its state dict.
+- After training, `verify_model_file` tests that the model file gives the same outputs as the trained network.
+
+User-defined code includes a *derived model*: an installed model that a function of the user, its *change*, modifies.
+Steps are tried on copies, and the random state is restored, so the tests do not affect the training.
 """
 
 import copy
@@ -57,6 +62,7 @@ def try_custom_code(session: Session) -> list[str]:
     with preserve_random_state():
         notes = _try_metrics(session)
         _try_temporal_stage(session)
+        # A step runs user-defined code if the network is the user's, is derived, or has a user's function as a loss.
         has_custom_step = (
             is_custom_name(session.info.name) or session.info.spec.base or list_function_losses(session.loss)
         )
@@ -101,8 +107,10 @@ def _try_step(session: Session, max_clips: int) -> list[str]:
     network = copy_module(session.network.to(session.accelerator.device))
     batch = _load_labelled_batch(session, max_clips)
     problem = ""
-    if is_custom_name(session.info.name):  # some networks add their sigmoid only in evaluation
-        with suppress(Exception), session.accelerator.autocast():  # that mode may not allow for gradients
+    # A network must return logits, not probabilities. Some add their sigmoid only in evaluation mode, so test that mode
+    # too. Errors are ignored here, because a network need not support gradients in it.
+    if is_custom_name(session.info.name):
+        with suppress(Exception), session.accelerator.autocast():
             problem = describe_probabilities(session.info.outputs, network.eval()(batch))
     qualifier = f", as the change of {session.info.spec.name} has left it," if session.info.spec.base else ""
     failure = f"The network{qualifier} fails on a training batch {list(batch['video'].shape)}"
@@ -114,7 +122,7 @@ def _try_step(session: Session, max_clips: int) -> list[str]:
         raise ConfigError(problem)
     if problem := describe_foreign_parameters(network, outputs) or describe_unclear_heads(network, outputs):
         raise ConfigError(problem)
-    if not session.batches.last_step or not _has_labels(session, batch):
+    if not session.batches.last_step or not _has_labels(session, batch):  # no step will be taken, or no loss computed
         return []
     with _explain_failure("The loss fails on a training batch"):
         notes = _try_loss(session, network, outputs, batch)
@@ -123,6 +131,8 @@ def _try_step(session: Session, max_clips: int) -> list[str]:
     names_without_gradient = [
         name for name, weight in network.named_parameters() if weight.requires_grad and weight.grad is None
     ]
+    # Warn about parameters that a derived model has added but the loss does not reach. Layers that are fitted only
+    # after training get no gradient by design.
     late_prefixes = tuple(f"{name}." for name in detect_capabilities(network).post_training_layers)
     new_names = get_changes(network).new
     unreached = [name for name in names_without_gradient if name in new_names and not name.startswith(late_prefixes)]
@@ -144,7 +154,7 @@ def _try_rebuilding(session: Session, network: nn.Module, batch: Batch) -> None:
     choose_backends(rebuilt, session.accelerator.device, session.config.train.precision)
     with _explain_failure("The network fails in evaluation mode"):
         is_same = compare_networks(network, rebuilt, batch)
-    if is_same is False:
+    if is_same is False:  # None means that the network is not deterministic, so that nothing can be concluded
         raise ConfigError(
             "Your network could not be saved: built again and given the same weights, it computes something else. "
             + describe_unsaved_state(network, rebuilt)
@@ -160,6 +170,7 @@ class RebuildCheck:
 
     def __init__(self, session: Session) -> None:
         self._session = session
+        # medvid's own networks are covered by their tests, and a sharded network may not fit on one device.
         self._is_needed = not (session.info.name.partition("/")[0] in PACKAGES or session.config.train.shard)
         self._checked_state = summarise_unsaved_state(session.network) if self._is_needed else None
         self._checked_step = 0
@@ -168,6 +179,7 @@ class RebuildCheck:
         """Call this after a checkpoint is written. Raises a ConfigError if the network cannot be rebuilt from it."""
         session = self._session
         step = self._session.state.step
+        # Check only if the steps have doubled since the last check. After the last step, the model file is checked.
         if (
             not self._is_needed
             or session.stop.is_requested
@@ -190,10 +202,8 @@ class RebuildCheck:
     def _find_problem(self) -> str:
         session = self._session
         device = self._session.accelerator.device
-        with (
-            preserve_random_state(),
-            suppress(Exception),
-        ):  # such as a lack of memory; the model file is checked in any case
+        # An error here, such as a lack of memory, must not stop the run: the model file is checked in any case.
+        with preserve_random_state(), suppress(Exception):
             network = copy_module(session.network)
             rebuilt = build_model(session.info).to(device)
             rebuilt.load_state_dict(network.state_dict())
@@ -240,6 +250,7 @@ def _load_labelled_batch(session: Session, max_clips: int) -> Batch:
     is_cut_to_one_clip = session.batches.micro_batch_size == 1 < batch_size
     if is_cut_to_one_clip and not is_divisible(session.loss, batch, batch_size):
         # Such a loss gets the whole batch in training, and may be undefined for a single clip, as a correlation is.
+        # `overlap=1` adds the next clip to each micro-batch, so the trial gets a pair.
         return _load_labelled_batch(replace(session, batches=replace(session.batches, overlap=1)), max_clips)
     return batch
 
@@ -275,7 +286,8 @@ def _try_loss(session: Session, network: nn.Module, outputs: Mapping[str, Tensor
         total.backward()  # type: ignore[no-untyped-call]
     gradients = [weight.grad for weight in network.parameters() if weight.grad is not None]
     if not any(gradient.any() for gradient in gradients):
-        # a loss may skip batches without a structure
+        # All gradients are zero or missing. That is an error only if the loss is detached from the network, since a
+        # loss may legitimately be constant on a batch without any foreground.
         can_learn = loss.has_gradient(outputs, batch) if isinstance(loss, FunctionLoss) else None
         has_gradient = bool(gradients) if can_learn is None else can_learn
         if not has_gradient:
@@ -283,6 +295,7 @@ def _try_loss(session: Session, network: nn.Module, outputs: Mapping[str, Tensor
         notes.append("the gradient of the loss is 0 on a trial batch. If that is so on all, the network learns nothing")
     modules = [network, *(term for term in map(inspect.unwrap, split_loss(loss)) if isinstance(term, nn.Module))]
     trained_weights = {weight for module in modules for weight in module.parameters()}
+    # The loss depends on a parameter that belongs neither to the network nor to a loss module, so nothing updates it.
     if functions and any(isinstance(leaf, nn.Parameter) for leaf in leaves - trained_weights):
         notes.append(UNTRAINED_PARAMETERS)
     return notes
@@ -333,7 +346,7 @@ def _try_metrics(session: Session) -> list[str]:
                 metric_scorer.summarise(score_cases(network, trial_cases, metric_scorer))
             except Exception as error:
                 raise failure from error
-    first = scorer.metrics[0]
+    first = scorer.metrics[0]  # the first metric selects the best checkpoint
     if not isinstance(first, FunctionMetric):
         return []
     if any(call.rewards_misses for call in first.calls.values()):

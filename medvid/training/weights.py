@@ -35,7 +35,7 @@ class PlanAndWeights:
     continues_training: bool = False
 
     def describe_initial_weights(self) -> dict[str, str | None] | None:
-        """Return the entry ``describe_initial_weights`` of the run's record; None for random initialisation."""
+        """Return the entry ``begun_from`` of the run's record; None for random initialisation."""
         from medvid.training.pretrained import describe_weights_file
 
         return describe_weights_file(self.weights, self.source)

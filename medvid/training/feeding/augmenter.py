@@ -53,6 +53,7 @@ class BatchAugmenter:
             else:
                 replay.parameters.copy_(buffer[group.start : group.start + len(replay.parameters)], non_blocking=True)
                 replay.run()
+        # Return copies, because the next batch overwrites these tensors.
         return pixels.frames.clone(), pixels.masks[:, :, 0].clone()
 
     def _allocate_pixels(self, shape: tuple[int, ...]) -> Pixels:
@@ -67,6 +68,7 @@ class BatchAugmenter:
         """Apply a group that has no replay yet, which also loads its kernels, and return the replay."""
         host_parameters = buffer[group.start : group.start + group.fields[-1].end]
         parameters = host_parameters.to(self.device, non_blocking=True, copy=True)
+        # A group's first field holds the indices of its clips in the batch, and the others their parameters.
         indices, *values = (field.view_tensor(parameters) for field in group.fields)
         change = group.kind(*values)
 
@@ -81,7 +83,9 @@ class BatchAugmenter:
         if self._pool is not None:
             try:
                 return _GroupReplay(parameters, self._capture(run).replay)
-            except RuntimeError:  # such as a lack of memory: unlike the call above, a capture cannot free cached blocks
+            except RuntimeError:
+                # A capture may run out of memory where the call above did not, since it cannot free PyTorch's cached
+                # blocks. Capture no further graphs, and run the kernels directly.
                 self._pool = None
         return _GroupReplay(parameters, run)
 

@@ -3,6 +3,9 @@
 The space is divided into equal quotas. A process claims one by creating a file with its number, which only one process
 can do, even on a network file system. Nothing is ever evicted: an epoch visits every clip, so evicting the oldest
 frames would evict those that are needed next.
+
+When a cache stops growing, that usually happens in a loader's worker, which cannot show a message. So `Budget.close`
+writes the warning into the file ``remark``, and `Budget.remark` later returns it to the process that shows it.
 """
 
 import functools
@@ -63,9 +66,8 @@ class Budget:
             OSError: the folder cannot be written to.
         """
         account = _get_account(self.folder, os.getpid())
-        size = (
-            size // _DISK_BLOCK_BYTES + 2
-        ) * _DISK_BLOCK_BYTES  # rounded up to whole blocks, plus one in case a new folder is needed
+        # Round up to whole disk blocks, and add one in case a new folder is needed.
+        size = (size // _DISK_BLOCK_BYTES + 2) * _DISK_BLOCK_BYTES
         with account.lock:
             if not account.is_closed and shutil.disk_usage(self.folder).free - size < RESERVED_BYTES:
                 self.close(
@@ -96,6 +98,7 @@ class Budget:
         with suppress(OSError):
             text = (self.folder.parent / "remark").read_text("utf-8", "replace").strip()
             if text:
+                # Renaming marks the warning as shown. Only one caller can succeed; the others get an OSError.
                 os.rename(self.folder.parent / "remark", self.folder.parent / "said")
                 return text
         return ""

@@ -1,8 +1,14 @@
 """A disk cache of decoded frames: read a clip's frames from it where possible, and decode and store the others.
 
-Most readers decode each frame independently of the others (``by_frame``), so that clips can share cached frames. With
-the other readers, a clip is cached as a whole. Each cached frame has a *stamp*, a hash of the versions of its source
-files, by which stale frames are detected.
+Training reads the same videos in every epoch, and decoding them often takes longer than the step. A `ClipPlan` with a
+`DiskCache` calls `DiskCache.decode` in place of its own ``decode``, and gets the same frames, cropped and resized but
+not yet augmented. A video is cached in one of two ways:
+
+- *by frame*, if its readers return the same frame whichever other frames are requested with it, as most do. Clips that
+  overlap then share their cached frames.
+- *by clip* otherwise. A cached clip then serves only a request for exactly the same frames.
+
+Each cached frame has a *stamp*, a hash of the versions of its source files, by which stale frames are detected.
 """
 
 import hashlib
@@ -58,13 +64,17 @@ class DiskCache:
         return self.budget.remark()
 
     def decode(self, plan: ClipPlan, case: Case, indices: Integers, real: Bools) -> DecodedClip:
-        """Return the same as `ClipPlan.decode`, from the cache where possible."""
+        """Return the same as `ClipPlan.decode`, from the cache where possible.
+
+        ``indices`` are the clip's frames in the video, and ``real`` is false for those that are only padding.
+        """
         if not is_stored(case):
             return plan.decode(case, indices, real)
         is_framed_by_frame = plan.framing is None or getattr(plan.framing, "by_frame", False)
         by_frame = is_framed_by_frame and all(map(reads_by_frame, _list_readers(case)))
         if not self._is_worth_caching(plan, case, by_frame):
             return plan.decode(case, indices, real)
+        # A clip that is cached as a whole has its own cache key, under which its frames are numbered from 0.
         frame_indices: list[int] = indices.tolist() if by_frame else list(range(len(indices)))
         try:
             video_path = self.budget.folder / _compute_cache_key(plan, case, () if by_frame else (indices, real))
@@ -96,9 +106,12 @@ class DiskCache:
 
     def _is_worth_caching(self, plan: ClipPlan, case: Case, by_frame: bool) -> bool:
         """Return whether a video's files can be checked quickly, and its cached frames are likely to be read again."""
+        # The reader "frames" has one image file per frame. By frame, only a clip's own files are checked, not all.
         checked = (source for source in _list_sources(case, by_frame) if not by_frame or source.reader != "frames")
         if sum(len(source.paths) for source in checked) > _MAX_SOURCE_FILES:
             return False
+        # A whole clip is reused only if it is sampled again: if the clips are fixed, or if the run samples at least as
+        # many as the video has start positions.
         span = plan.config.frames * plan.config.stride
         return (
             by_frame
@@ -123,12 +136,11 @@ class DiskCache:
 
         Decoding them in one pass is cheaper than seeking in every epoch. A video that is too long for that is skipped.
         """
-        if (
-            not self.clips_per_video or not self.budget.has_room or case.labelled == ()
-        ):  # few clips of unlabelled videos are seen
+        # Skip fixed clips, which cache exactly the frames they need, and unlabelled videos, which are rarely sampled.
+        if not self.clips_per_video or not self.budget.has_room or case.labelled == ():
             return False
         reachable = _list_reachable_frames(plan, case)
-        if self.clips_per_video * plan.config.frames < len(reachable):
+        if self.clips_per_video * plan.config.frames < len(reachable):  # the run will not sample all of these frames
             return False
         frames_per_call = max(plan.config.frames, _MIN_DECODE_AHEAD_FRAMES)
         has_cached = False
@@ -136,7 +148,8 @@ class DiskCache:
             folder = chunks.get_segment_folder(video_path, segment * chunks.SEGMENT_FRAMES)
             segment_indices = reachable[reachable // chunks.SEGMENT_FRAMES == segment]
             with suppress(OSError, IndexError, DataError):  # damage is an error only in the frames of a sampled clip
-                if not create_exclusively(folder.with_name(f"{folder.name}-ahead")):  # another process does it
+                # A marker file claims the segment. If it exists, another process decodes it, or has done so.
+                if not create_exclusively(folder.with_name(f"{folder.name}-ahead")):
                     continue
                 for first in range(0, len(segment_indices), frames_per_call):
                     if self.budget.has_room:

@@ -2,6 +2,12 @@
 
 A video is divided into blocks of 64 frames, and a *chunk* is a file with some frames of one block. Each frame is a
 header, followed by the uint8 planes of its image and its mask. Grey images have one plane, and unlabelled masks none.
+The chunks of 8 blocks, a *segment*, share a folder. A chunk's name says what it holds, so no index is needed::
+
+    VIDEO-0/1-5-3-1     segment 0, block 1 (frames 64 to 127); 5 = 0b101, so it holds the frames 64 and 66;
+                        3 colour planes and 1 mask plane each
+
+A frame's *stamp* is a hash of the versions of its source files. A frame with another stamp is stale, and is not used.
 """
 
 import os
@@ -57,7 +63,7 @@ def write(video_path: Path, stamps: Mapping[int, int], decoded: DecodedClip, bud
     images = decoded.video.numpy()
     masks = decoded.mask.numpy()[:, None]
     colour_planes = 1 if all((frame[1:] == frame[0]).all() for frame in images) else 3
-    mask_planes = int(masks.min() < UNLABELLED)
+    mask_planes = int(masks.min() < UNLABELLED)  # 0 if no pixel is labelled
     frame_bytes = _HEADER.size + (colour_planes + mask_planes) * masks[0].size
     for block in {index // BLOCK_FRAMES for index in stamps}:
         positions = {index: position for position, index in enumerate(stamps) if index // BLOCK_FRAMES == block}
@@ -134,7 +140,7 @@ class ClipAssembler:
         image = self.video[position]
         mask = self.mask[position]
         bytes_read = file.readinto(image[:colour_planes].data)
-        image[colour_planes:] = image[0]
+        image[colour_planes:] = image[0]  # a grey image: repeat its one plane
         if mask_planes:
             bytes_read += file.readinto(mask.data)
         else:

@@ -1,8 +1,9 @@
 """Feed a CUDA GPU so that it does not wait for a batch.
 
 Batches are copied from pinned memory on a side stream, while the GPU still works on the last step. If a clip is only
-a video with its masks, the workers merely load its frames and sample the parameters of its augmentation, which the GPU
-applies on that stream too. Which of the two augments depends on the settings and the data, never on the worker count.
+a video with its masks, the data loader's workers merely load its frames and sample the parameters of its augmentation,
+and the GPU applies the augmentation on that stream too. Otherwise the workers augment it. This choice depends only on
+the settings and the data (see `can_defer`), never on the number of workers.
 """
 
 import math
@@ -83,6 +84,8 @@ class CudaFeeder(HostFeeder):
     def send(self, batch: Batch) -> Batch:
         """Return a batch on the GPU, ready for whatever the current stream does next."""
         current = torch.cuda.current_stream(self.device)
+        # If the GPU augments, the batch holds no video and mask, but a *parcel*: one buffer with their pixels and the
+        # parameters of their augmentations.
         entries: dict[str, Any] = dict(batch)
         parcel: PackedBatch | None = entries.pop(PARCEL, None)
         with torch.cuda.stream(self.stream):
@@ -90,13 +93,14 @@ class CudaFeeder(HostFeeder):
             if parcel is not None and self.augmenter is not None:
                 moved["video"], moved["mask"] = self.augmenter.augment(parcel.open(), parcel.layout)
         current.wait_stream(self.stream)
+        # The tensors were allocated on the side stream. Keep their memory from being reused while the step reads them.
         for value in tree_leaves(moved):
             if isinstance(value, Tensor):
                 value.record_stream(current)
         if parcel is not None:
-            moved["video"] = moved["video"].expand(-1, -1, 3, -1, -1)
+            moved["video"] = moved["video"].expand(-1, -1, 3, -1, -1)  # a grey video has travelled as one channel
             moved["mask"] = moved["mask"].long()
-            if not parcel.layout.groups:
+            if not parcel.layout.groups:  # nothing was augmented, so the masks on the host equal those on the GPU
                 attach_host_copy(moved["mask"], parcel.layout.masks.view_tensor(parcel.open())[:, :, 0])
         return moved
 

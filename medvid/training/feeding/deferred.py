@@ -1,4 +1,9 @@
-"""Training clips whose augmentation is sampled by the data loader, but applied later by the GPU."""
+"""Training clips whose augmentation is sampled by the data loader, but applied later by the GPU.
+
+A sample of `DeferredClips` holds the unaugmented frames, and a list of the augmentations to apply, each with its random
+parameters. `medvid.training.feeding.cuda` uses this data set if `can_defer` allows it. As the frames of a clip are then
+the same each time, every loader process also keeps some in memory.
+"""
 
 import functools
 import math
@@ -36,12 +41,15 @@ def can_defer(dataset: TrainingClips) -> bool:
     """Return whether the clips are only videos with their masks, and a GPU can apply all their augmentations."""
     plan = dataset.clips
     augmentation = dataset.augmentation
+    # The GPU augments uint8 frames (`compact`) of a three-channel model. That excludes a plan which reads no frames
+    # (`pixels` is false), and one which computes a frozen encoder's features while it loads the clip.
     if not (dataset.compact and plan.pixels and plan.spec.channels == 3) or plan.features or plan.augmented_features:
         return False
     if plan.config.frames * math.prod(plan.config.size) > _MAX_CLIP_PIXELS:
         return False
     if augmentation is not None and not (isinstance(augmentation, RandomChanges) and augmentation.suits_batches):
         return False
+    # Points, and any further streams except plain numbers, would have to be transformed along with the frames.
     other_streams = set(plan.spec.streams) - {"video", "mask"}
     return not any(
         case.points or any(case.streams[name].kind != "numbers" for name in other_streams & case.streams.keys())
@@ -81,7 +89,9 @@ class DeferredClips(TrainingClips):
         self._clear_cache()
 
     def _clear_cache(self) -> None:
+        # The key is the case id, the frame indices, and the flags that say which frames are not padding.
         self._plain_clips: dict[tuple[str, bytes, bytes], _UnaugmentedClip] = {}
+        # A run that caches no frames on disk caches none in memory either.
         self._free_bytes = 0 if self.clips.frame_cache is None else MEMORY_CACHE_BYTES
         self._expires_at = time.monotonic() + LIFETIME_S
 

@@ -1,4 +1,11 @@
-"""The folders of a run's caches: one on each host, for this user only, and removed when they are no longer needed."""
+"""The folders of a run's caches: one on each host, for this user only, and removed when they are no longer needed.
+
+- `open_frame_caches` caches decoded frames during the training loop, so that later epochs need not decode them again.
+- `open_output_cache` caches the network's outputs, so that the fits and scores after training can share them.
+
+The folders are made in the one that the setting ``cache`` names, or else in a temporary folder on a disk. The first
+process of each host creates them, and the other processes of that host use them too.
+"""
 
 import itertools
 import math
@@ -29,6 +36,7 @@ _MAX_INSPECTED_CASES = 1000
 _WINDOWS_DRIVE = Path("/mnt/c")
 
 Caches = tuple[DiskCache, DiskCache]
+"""The frame cache of training, and that of validation."""
 
 
 @contextmanager
@@ -67,14 +75,16 @@ def open_frame_caches(
 def open_output_cache(config: RunConfig, network: nn.Module, accelerator: Accelerator) -> Iterator[OutputCache]:
     """Yield the cache of a network's outputs. All processes enter the context together.
 
-    On a GPU it caches nothing: recomputing is fast there, and the GPU would idle while batches are compared.
+    On a GPU it caches nothing: recomputing is fast there, and the GPU would idle while the cache compares a batch with
+    those that it has stored.
     """
 
     def open_budget(exit_stack: ExitStack) -> Budget | None:
         if accelerator.device.type == "cpu" and config.train.cache_gb != 0:
             with suppress(OSError):  # without a disk, the network computes again
                 folder, size = _make_folder(config, exit_stack)
-                budget = Budget(folder / "outputs", size // 2)  # at first, the frame cache uses the same disk
+                # Take only half of the space, since the frame cache uses the same disk until the training loop ends.
+                budget = Budget(folder / "outputs", size // 2)
                 budget.create()
                 return budget
         return None
@@ -103,6 +113,7 @@ def _make_folder(config: RunConfig, exit_stack: ExitStack) -> tuple[Path, int]:
         OSError: there is no writable disk with enough space.
     """
     parent = Path(config.cache).expanduser().absolute() if config.cache else _find_temporary_disk()
+    # An exit stack unwinds in reverse, so whatever is added to this inner one is closed after the folder's removal.
     closed_last = exit_stack.enter_context(ExitStack())
     # Open it before measuring the free space, because this removes the caches that killed runs have left.
     outer = exit_stack.enter_context(open_private_folder(parent))

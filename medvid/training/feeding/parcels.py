@@ -1,6 +1,11 @@
 """Transfer the pixels of a batch from a loader's worker to the training process, through reusable shared memory.
 
 PyTorch would create and map new shared memory for each batch, whose page faults cost more than making the batch.
+Instead, `BatchPacker` allocates one block of shared memory, divided into *slots* that each hold a batch:
+
+1. A worker writes the pixels into its next slot, and sends a `PackedBatch` that only names the slot.
+2. In the training process, the loader calls `PackedBatch.pin_memory`, which copies the bytes out of the slot.
+3. The worker reuses the slot once it has gone through all its others.
 """
 
 import secrets

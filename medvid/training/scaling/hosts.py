@@ -1,4 +1,8 @@
-"""Distributed runs, perhaps on several hosts: report the processes, and check early what would fail hours later."""
+"""Distributed runs, perhaps on several hosts: report the processes, and check early what would fail hours later.
+
+A launcher such as ``torchrun`` starts the same command in every process, and each calls `join_processes` first. With
+several hosts, that checks that they have the same versions and arguments, and see the same output folder.
+"""
 
 import ipaddress
 import os
@@ -70,6 +74,7 @@ def _choose_network_interface() -> str:
 
     By itself gloo takes the address of the host's name, which on Debian and Ubuntu is a loopback address.
     """
+    # The port, 1, is arbitrary: only the route to the host matters.
     family, kind, _, _, main_address = socket.getaddrinfo(os.environ["MASTER_ADDR"], 1, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, kind) as probe:
         probe.connect(main_address)  # looks up the route, and sends nothing
@@ -80,7 +85,7 @@ def _choose_network_interface() -> str:
         for entry in entries
         if entry.family == family and not ipaddress.ip_address(entry.address).is_loopback
     }
-    # On the main host, the route to its own name may be the loopback interface.
+    # On the main host, the route to its own name may be the loopback interface. Take its only other one, if it has one.
     if len(interface_by_address) == 1 and address not in interface_by_address:
         (address,) = interface_by_address
     if address in interface_by_address:
@@ -131,7 +136,7 @@ def require_shared(accelerator: Accelerator, folder: Path, option: str) -> None:
     if not is_multi_host() or accelerator.num_processes == 1:
         return
     marker = broadcast_from_main(accelerator, lambda: _create_marker(folder))
-    if marker is None:
+    if marker is None:  # the folder is read-only, so the test cannot be made
         return
     deadline = time.monotonic() + MAX_VISIBILITY_DELAY_S
     while not marker.exists() and time.monotonic() < deadline:

@@ -1,4 +1,8 @@
-"""The context of every command: thread limits, the launcher's processes, and GPU errors. Imports no torch."""
+"""The context in which every command runs: thread limits, several processes, and GPU errors. Imports no torch.
+
+A *launcher* is a program that starts a command in several processes, such as ``torchrun`` or ``accelerate launch``. It
+tells each of them its ``RANK`` and their number, ``WORLD_SIZE``, through environment variables.
+"""
 
 import ctypes
 import os
@@ -39,7 +43,8 @@ def command_context(arguments: Namespace, printer: Printer) -> Iterator[None]:
     """
     from_python = getattr(arguments, "from_python", False)
     with ExitStack() as stack:
-        if "WORLD_SIZE" in os.environ and "RANK" not in os.environ:  # a job script has set it, but no launcher
+        # A job script has set WORLD_SIZE, but no launcher has started this process. Hide it until the command ends.
+        if "WORLD_SIZE" in os.environ and "RANK" not in os.environ:
             stack.callback(os.environ.update, WORLD_SIZE=os.environ.pop("WORLD_SIZE"))
         limit_threads(from_python)
         if not from_python:
@@ -71,8 +76,9 @@ def _check_launcher(command: str) -> None:
     is_half_precision = os.environ.get("ACCELERATE_MIXED_PRECISION", "").lower() in ("bf16", "fp16")
     if is_half_precision and command in _INFERENCE_COMMANDS and os.environ.get("RANK", "0") == "0":
         print(f"note     {command} computes in float32: the launcher's precision is for training", file=sys.stderr)
-    if {"WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE"} & os.environ.keys():
+    if {"WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE"} & os.environ.keys():  # a launcher or MPI has formed a group
         return
+    # This process works alone. Tell the user if the environment shows that they tried to start several.
     if {"ACCELERATE_DYNAMO_BACKEND", "MASTER_PORT"} <= os.environ.keys():
         reason = "accelerate launch started only one; give it --multi_gpu instead of --cpu, also without a GPU"
     elif int(os.environ.get("SLURM_STEP_NUM_TASKS", "1")) > 1:

@@ -25,6 +25,12 @@ from medvid_core.training.trainer import Trainer
 class Sharded(DataParallel):
     """Fully sharded data parallelism (Zhao et al., PyTorch FSDP, VLDB 2023).
 
+    Attributes:
+        block_class_names: the classes of the modules that are each sharded, and gathered, as one unit.
+        hooked_names: those of the `unused` parameters that have a hook, which reports when they get a gradient.
+        used_names: those of them that have got a gradient in this process during the current step.
+        meta_network: the network's structure without data, which `distribute` sets.
+
     Raises:
         ConfigError: the network cannot be sharded, or not in this precision.
     """
@@ -103,6 +109,7 @@ class Sharded(DataParallel):
     def backward(self, loss: Tensor) -> None:
         """Add the gradients. As with DDP, a weight that no process has used in this step gets none, and stays as is."""
         network = self.session.network
+        # A parameter without a gradient has not been used in this step yet, so forget its use in the last one.
         self.used_names -= {name for name in self.unused if network.get_parameter(name).grad is None}
         super().backward(loss)
         if self.unused:

@@ -1,4 +1,9 @@
-"""Data-parallel training, and the options that save time or memory: ``train.compile`` and ``train.checkpointing``."""
+"""Data-parallel training, and the options that save time or memory: ``train.compile`` and ``train.checkpointing``.
+
+A *strategy* is the object through which the training loop does whatever depends on how the network is distributed over
+processes: the backward pass, the exchange of gradients, and collecting the weights to score or save them.
+`DataParallel` is the default, also for a single process. `medvid.training.scaling.sharding` has the other one.
+"""
 
 import fnmatch
 import functools
@@ -47,7 +52,10 @@ class DataParallel(Strategy):
         patterns = session.composed.model.unused_parameters
         self.unused = [name for pattern in patterns for name in fnmatch.filter(parameters, pattern)]
         self.always_trained = [
-            name for name, is_trainable in get_changes(session.network).learning.items() if is_trainable
+            # `learning` maps the names of a derived model's parameters to whether they are trained.
+            name
+            for name, is_trainable in get_changes(session.network).learning.items()
+            if is_trainable
         ]
         self.first_phase = self._get_trainable_flags()
         self.late_parameters: list[nn.Parameter] = []
@@ -90,6 +98,8 @@ class DataParallel(Strategy):
 
     def distribute(self) -> tuple[nn.Module, torch.optim.Optimizer]:
         """Return the network and the optimiser, wrapped for the processes."""
+        # DDP must be told if some parameters may get no gradient: the model declares some, a user has modified it, or
+        # it trains in phases.
         may_have_unused = (
             bool(self.unused or self.session.composed.model.change)
             or find_optional_methods(self.session.network).has_step_hooks
@@ -126,11 +136,14 @@ class DataParallel(Strategy):
         loss_parameters = () if loss is None else loss.parameters()
         weights = [weight for weight in (*self.late_parameters, *loss_parameters) if weight.requires_grad]
         if weights:
+            # Average only the gradients that some process has. A process that lacks one contributes zeros.
             usage_flags = accelerator.reduce_max([int(weight.grad is not None) for weight in weights])
             for weight in itertools.compress(weights, usage_flags):
                 local_gradient = torch.zeros_like(weight) if weight.grad is None else weight.grad
                 weight.grad = accelerator.reduce(local_gradient, "mean")
-        if self.session.data.unlabelled:  # each process's teacher then has the statistics that a checkpoint would store
+        # With a mean teacher, all processes take the main one's batch-norm statistics after each step. A checkpoint
+        # stores only those, so the teachers then predict the same whether or not the run was resumed.
+        if self.session.data.unlabelled:
             broadcast_buffers(accelerator, self.session.network)
         if loss is not None:
             shapes_by_process = accelerator.gather_objects(tuple(buffer.shape for buffer in loss.buffers()))

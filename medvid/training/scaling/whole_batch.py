@@ -11,6 +11,10 @@ gradient of the outputs (Gao et al., "Scaling Deep Contrastive Learning Batch Si
 
 So the activations of only one micro-batch are held at a time. A sum that has such a function among its terms is
 computed in this way as a whole.
+
+A micro-batch is *unusable* if nothing may be learnt from it. It still passes forward and backward, with a gradient of
+zero, because the other processes wait for that. A loss returns a sum for each of its terms, and ``counts`` holds the
+numbers by which the step divides these sums to get means.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -66,11 +70,15 @@ class WholeBatchLoss:
     def __call__(
         self, accumulate: Callable[..., _Terms], trainer: Trainer, micro_batches: Sequence[MicroBatch], counts: _Terms
     ) -> _Terms:
-        """Accumulate the gradients of a step, and return this process's contribution to the loss."""
+        """Accumulate the gradients of a step, and return this process's contribution to the loss.
+
+        ``accumulate`` is the ordinary loop over the micro-batches. It is used as it is if the batch is in one piece, or
+        the loss is a plain mean. Otherwise it runs with a `_CachingLoss` in place of the trainer's loss.
+        """
         is_undivided = len(micro_batches) == trainer.accelerator.num_processes == 1
         if is_undivided or self._check_divisible(micro_batches[0].batch):
             return accumulate(trainer, micro_batches, counts)
-        micro_batches = sorted(micro_batches, key=lambda micro_batch: not micro_batch.is_usable)
+        micro_batches = sorted(micro_batches, key=lambda micro_batch: not micro_batch.is_usable)  # usable ones first
         loss = _CachingLoss(
             trainer, self._loss, micro_batches, self._predict_later_micro_batches(trainer, micro_batches), counts
         )
@@ -145,12 +153,14 @@ class _CachingLoss:
             for output, gradient in zip(leaves, gradients, strict=True)
             if gradient is not None and output.requires_grad
         ]
+        # The value is zero, so it does not matter which of the loss's terms reports it.
         return {next(iter(self._counts)): torch.stack(zeros).sum()}
 
     def _compute_whole_batch(self, first_outputs: _Outputs) -> _Terms | None:
         """Return this process's contribution to the whole batch's loss; None if it has no usable clip."""
         trainer = self._trainer
         local_predictions = []
+        # A function of `(logits, target)` needs only the labels, so the frames need not be sent to the other processes.
         reads_whole_batch = not isinstance(self._loss, FunctionLoss) or self._loss.takes_batch
         for outputs, batch in zip([first_outputs, *self._later_outputs], self._usable, strict=False):
             labels = {key: value for key, value in batch.items() if reads_whole_batch or key in _LABEL_KEYS}
@@ -170,6 +180,7 @@ class _CachingLoss:
         counts = trainer.loss.counts(batch)
         sums = check_loss_terms(trainer.loss_name, trainer.loss(outputs, batch), counts)
         means = {term: value / torch.as_tensor(counts[term]).clamp(min=1).reshape(()) for term, value in sums.items()}
+        # The caller expects sums, which it divides by the step's counts. So turn the means back into such sums.
         return {term: mean * self._counts[term] / num_contributors for term, mean in means.items()}
 
 
@@ -200,11 +211,15 @@ def _inject_gradient(output: Tensor, gradient: Tensor) -> Tensor:
     """Return a zero whose backward pass gives an output this gradient, which already has all factors of the step."""
     alias = output.view_as(output)
     alias.register_hook(lambda _: gradient)  # type: ignore[no-untyped-call]
-    return alias.flatten()[:0].sum()
+    return alias.flatten()[:0].sum()  # the sum of no elements: exactly zero, yet connected to the output
 
 
 def _all_gather(accelerator: Accelerator, local_predictions: list[_Prediction]) -> list[list[_Prediction]]:
-    """Return the predictions of each process, without gradients. Only shapes and text travel through the host."""
+    """Return the predictions of each process, without gradients.
+
+    The processes first exchange the structure, with tensors on the "meta" device, which have a shape but no data. Each
+    then allocates tensors of these shapes, and the data are broadcast from device to device.
+    """
     if accelerator.num_processes == 1:
         return [local_predictions]
     layouts = accelerator.gather_objects(
@@ -241,7 +256,7 @@ def _concatenate(predictions: Sequence[_Prediction], copies: int) -> tuple[_Outp
         if values[0].ndim == 0:  # a mean over the clips, such as a regulariser
             return sum(value * size for value, size in zip(values, sizes, strict=True)) / sum(sizes)
         frames = predictions[0].batch["frame_real"].shape[1]
-        for rows in (1, frames):
+        for rows in (1, frames):  # the first axis has one row per clip, or one per frame of each clip
             if [len(value) for value in values] == [rows * size for size in sizes]:
                 return torch.unflatten(torch.cat(values), 0, (-1, rows))[::copies].flatten(0, 1)
         raise ConfigError(

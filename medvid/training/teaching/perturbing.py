@@ -36,7 +36,7 @@ def augment_geometry(video: Tensor, masks: Tensor, config: AugmentConfig) -> tup
     grid = F.affine_grid(affine_maps, [*masks.shape], align_corners=False)
     deformation = _sample_smooth_fields(video, 2, _DEFORMATION_STD * _sample_flags(count, config.deform))
     grid = grid + deformation.permute(0, 2, 3, 1)
-    border = 1 - 1 / max(height, width)
+    border = 1 - 1 / max(height, width)  # clamping to this repeats the edge pixels of the image, instead of zeros
     moved = F.grid_sample(video.flatten(1, 2), grid.clamp(-border, border), align_corners=False)
     # The offset makes the zero padding of `grid_sample` come out as UNLABELLED.
     moved_masks = F.grid_sample(masks.float() - UNLABELLED, grid, "nearest", align_corners=False)
@@ -45,12 +45,13 @@ def augment_geometry(video: Tensor, masks: Tensor, config: AugmentConfig) -> tup
 
 def _sample_affine_maps(count: int, aspect: float, config: AugmentConfig) -> Tensor:
     """Return affine maps [N,2,3] from coordinates in the augmented frame to those in the original, both in [-1, 1]."""
+    # For each clip: 0 for no affine change, 1 for the usual range, or `WIDE_RANGE_FACTOR` for the wide one.
     strength = _sample_flags(count, config.affine) * (1 + (WIDE_RANGE_FACTOR - 1) * _sample_flags(count, config.wide))
     rotation_factor, zoom, *shifts = strength * torch.empty(4, count).uniform_(-1, 1)
     angle = math.radians(config.rotation_deg) * rotation_factor
     rotation = torch.stack([angle.cos(), -angle.sin() / aspect, angle.sin() * aspect, angle.cos()], 1).view(-1, 2, 2)
     flips = torch.stack([_sample_flags(count, config.horizontal_flip), _sample_flags(count, config.vertical_flip)], 1)
-    factors = (1 + config.scale) ** zoom[:, None] * (1 - 2 * flips)
+    factors = (1 + config.scale) ** zoom[:, None] * (1 - 2 * flips)  # the zoom along x and y; negative for a flip
     return torch.cat([rotation * factors[:, None], 2 * config.translate * torch.stack(shifts, 1)[..., None]], 2)
 
 
@@ -59,7 +60,7 @@ def augment_intensity(pixels: Tensor, config: AugmentConfig) -> Tensor:
     count = len(pixels)
     brightness, contrast = torch.empty(2, count).uniform_(-1, 1)
     has_curve = torch.maximum(_sample_flags(count, config.gamma), _sample_flags(count, config.scanner))
-    gamma = torch.empty(count).uniform_(*config.gamma_range) ** has_curve
+    gamma = torch.empty(count).uniform_(*config.gamma_range) ** has_curve  # 1 for the clips that get no gamma curve
     parameters = [1 + config.brightness * brightness, 1 + config.contrast * contrast, gamma]
     parameters.append(_sample_flags(count, config.scanner))
     brightness, contrast, gamma, blur = send(torch.stack(parameters), pixels.device).view(4, count, 1, 1, 1, 1)

@@ -38,6 +38,15 @@ _CLIP_KEY = 4
 class MeanTeacher(TrainingMethod):
     """After a warm-up, fills every other position of a batch with an unlabelled clip, and pseudo-labels these clips.
 
+    Attributes:
+        output: the name of the segmentation output.
+        first_step: the first step after the warm-up.
+        clip_count: the number of distinct unlabelled clips. Each is used about `UNLABELLED_CLIP_REPEATS` times.
+        order: a random order of the unlabelled videos, as their indices.
+        unlabelled: the case ids of the unlabelled videos.
+        fully_labelled: the ids of the training cases that are annotated for all classes. Boxes are cut only from these.
+        harmonised: the unlabelled videos that have been rescaled and rotated for the model so far, by index.
+
     Raises:
         ConfigError: the network has inputs that cannot be augmented along with the frames.
     """
@@ -55,10 +64,9 @@ class MeanTeacher(TrainingMethod):
         self.session = session
         self.output = output.name
         self.first_step = round(TEACHER_WARM_UP_FRACTION * session.batches.last_step)
+        # Half of the clips after the warm-up are unlabelled.
         num_samples = (session.batches.last_step - self.first_step) * session.batches.batch_size // 2
-        self.clip_count = max(
-            1, num_samples // UNLABELLED_CLIP_REPEATS
-        )  # distinct unlabelled clips; each is used about REPEATS times
+        self.clip_count = max(1, num_samples // UNLABELLED_CLIP_REPEATS)
         self.order = self._create_generator(_ORDER_KEY, 0).permutation(len(session.data.unlabelled))
         self.unlabelled = {case.case_id for case in session.data.unlabelled}
         self.fully_labelled = {case.case_id for case in session.data.splits["train"] if not case.unknown_classes}
@@ -68,7 +76,11 @@ class MeanTeacher(TrainingMethod):
         return np.random.default_rng(np.random.SeedSequence([self.session.config.seed, index], spawn_key=(spawn_key,)))
 
     def choose_clips(self, step: int) -> Mapping[int, ChosenClip]:
-        """Return unlabelled clips for every other position. If a batch has an odd size, the steps take turns."""
+        """Return, by position in the step's batch, the unlabelled clips that replace labelled ones.
+
+        They take every other position, counted across steps. So with a batch size of 3, the steps have one and two
+        unlabelled clips in turn.
+        """
         if step < self.first_step:
             return {}
         size = self.session.batches.batch_size
@@ -118,7 +130,8 @@ class MeanTeacher(TrainingMethod):
         teacher = self.session.scored_network
         with set_to_evaluation(teacher), self.session.accelerator.autocast():
             logits: Tensor = teacher(batch)[self.output].float()
-        if self.session.config.train.shard and hasattr(teacher, "reshard"):  # FSDP expects a backward pass to do it
+        # FSDP releases the gathered weights in the backward pass, which the teacher never has. So do it here.
+        if self.session.config.train.shard and hasattr(teacher, "reshard"):
             cast(Any, teacher).reshard()
         return logits
 
