@@ -2,6 +2,12 @@
 
 A callback returns nothing and may write files, so it cannot be run on test inputs like a loss. It can still affect the
 training, for example by changing a weight that the loss reads. Its name, bytecode and options are compared instead.
+
+The *options* are the plain values that a callback holds or reads: attributes, default arguments, and global and closure
+variables. Paths, timestamps, and variables that were seen to change during a call are not options.
+
+`track_callbacks` takes the fingerprints when a call such as ``medvid.train`` begins. The run stores them in its record,
+and `describe_changed_callbacks` compares them when the run is resumed or its results are to be reused.
 """
 
 import dis
@@ -107,9 +113,12 @@ def describe_changed_callbacks(record: Mapping[str, Any], is_resumed: bool) -> s
     current = list(_active_fingerprints)
     failed_index: int | None = record.get(FAILED_CALLBACK)
     if failed_index is not None and failed_index in range(len(stored)) and not stored[failed_index].is_method:
+        # Leave the failed callback out of the comparison. If the number of callbacks is unchanged, it was repaired,
+        # so its successor is left out too. Otherwise it was removed.
         if len(current) == len(stored) and not current[failed_index].is_method:
             del current[failed_index]
         del stored[failed_index]
+    # A record has "fingerprints" only if the run used custom code or a third-party plugin.
     may_affect_custom_code = current and record.get("fingerprints")
     if is_resumed and not may_affect_custom_code:
         stored = [callback for callback in stored if callback.is_method]
@@ -120,6 +129,7 @@ def describe_changed_callbacks(record: Mapping[str, Any], is_resumed: bool) -> s
         if stored_callback.python == current_callback.python and stored_callback.code != current_callback.code:
             return f"was trained with other code for the callback {current_callback.name}, which you have edited."
         for option, value in current_callback.options.items():
+            # An option that the stored fingerprint lacks is not compared.
             if stored_callback.options.get(option, value) != value:
                 return f"was trained with another value of {option} in the callback {current_callback.name}."
     return ""
@@ -220,7 +230,8 @@ def _is_clock_reading(value: object) -> bool:
     if not isinstance(value, float):
         return False
     process_age_s = time.time() - psutil.Process().create_time() + 1
-    # Soon after a boot, the monotonic clocks pass through the round numbers that users type as options.
+    # Soon after a boot, the monotonic clocks are small, so an option such as 30.0 could pass for one of their readings.
+    # A round number is therefore compared with the wall clock only.
     is_round = value == round(value, 5)
     clocks = (time.time,) if is_round else (time.time, time.monotonic, time.perf_counter)
     return any(0 <= clock() - value <= process_age_s for clock in clocks)

@@ -1,4 +1,12 @@
-"""Apply a derived model's ``change`` function to a network, and record which layers it added or modified."""
+"""Apply a derived model's ``change`` function to a network, and record which layers it added or modified.
+
+A *derived model* is an installed model (its *base*) with a user's modification: ``medvid.derive("unet", name=...,
+change=f)``. The function ``f`` gets the base network, and edits it in place or returns another.
+
+`apply_change` takes a snapshot of every layer before the change, and compares it afterwards. It stores the result on
+the network: a flag on each layer (read by `is_changed`), and the `ParameterChanges` (read by `get_changes`). Training
+uses the latter, for example, to keep new layers trainable among frozen ones.
+"""
 
 import dataclasses
 import traceback
@@ -75,13 +83,13 @@ def apply_change(network: nn.Module, change: Callable[[nn.Module], object], mode
             for weight in layer.parameters(recurse=False):
                 weight.requires_grad_(weight.requires_grad or weight not in original_names)
         setattr(layer, _CHANGED_ATTRIBUTE, snapshots.get(layer) != _take_snapshot(layer))
+    # Prediction looks for `temporal_stage` on the outermost module. If the change wrapped the network, expose the stage
+    # on the wrapper. Writing to `vars` avoids registering it as a submodule a second time.
     temporal_stage = getattr(network, "temporal_stage", None)
     if any(layer is temporal_stage for layer in changed_network.modules()) and not hasattr(
         changed_network, "temporal_stage"
     ):
-        vars(changed_network)["temporal_stage"] = (
-            temporal_stage  # prediction looks for it here, and not inside a wrapper
-        )
+        vars(changed_network)["temporal_stage"] = temporal_stage
     weights = dict(changed_network.named_parameters())
     changed_network.medvid_changes = ParameterChanges(  # type: ignore[assignment]  # plain data on a module
         new=frozenset(name for name, weight in weights.items() if weight not in original_names),
@@ -109,8 +117,10 @@ def _reject_misspelt_layer(snapshots: Mapping[nn.Module, Snapshot], error_subjec
     """Raise a `ConfigError` if a change only added layers under new attribute names, which no ``forward`` calls."""
     unused_layers = []
     for layer, snapshot in snapshots.items():
+        # A new `temporal_stage` is not reported as unused, since prediction looks it up by this name.
         known_names = {key for key, *_ in snapshot} | {"temporal_stage"}
         added_names = []
+        # Layers that are added to a container are not reported either: the container or its owner iterates over them.
         if not isinstance(layer, _CONTAINERS):
             added_names = [name for name in layer._modules if name not in known_names]
         if [entry for entry in _take_snapshot(layer) if entry[0] not in added_names] != snapshot:
@@ -145,6 +155,7 @@ def _take_snapshot(layer: nn.Module) -> Snapshot:
     """Record the class, attributes, hooks, children and weights of a layer, so that any modification is detected."""
     snapshot: Snapshot = [("__class__", type(layer))]
     for name, attribute in vars(layer).items():
+        # PyTorch keeps parameters, buffers, children and hooks in dicts, which are recorded entry by entry.
         entries = attribute if isinstance(attribute, dict) else {name: attribute}
         for key, value in entries.items():
             if isinstance(value, Tensor):

@@ -38,6 +38,8 @@ def register_components(
     with ExitStack() as stack, register_callbacks(callbacks):
         for metric in metrics:
             _require_function("metric", metric)
+        # The metrics are registered under their plain names first, which the next message shows. They are then
+        # registered again under unique names, since different functions may have the same name.
         names = _register_metrics(stack, metrics, [_choose_metric_name(metric) for metric in metrics])
         distinct_metrics = {metric if isinstance(metric, str) else id(metric) for metric in metrics}
         if len(distinct_metrics) < len(metrics):

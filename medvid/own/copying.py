@@ -1,8 +1,16 @@
 """Deep copy of an `nn.Module` whose closures and hooks refer to the copy's layers and weights.
 
-`copy.deepcopy` does not copy functions. A lambda, a hook or a patched method that refers to a layer would keep using
-the original layer, so such functions are rebuilt around the copied layers. `copy.deepcopy` also drops the attributes
-and hooks of parameters, which are restored here.
+medvid trains and tests copies of a user's network, so that the original stays unchanged and each fold starts from the
+same weights. `copy.deepcopy` is not enough for that, because it does not copy functions:
+
+    net.activation = lambda x: net.norm(x).relu()
+    duplicate = copy.deepcopy(net)  # duplicate.activation still calls net.norm, not duplicate.norm
+
+`copy_module` therefore works in three steps:
+
+1. It calls `copy.deepcopy`, and restores what that drops, such as the attributes of parameters.
+2. It follows references to find each lambda, hook or patched method that leads back to the original module.
+3. It rebuilds these functions with closures, globals and defaults that refer to the copy (it *rebinds* them).
 """
 
 import copy
@@ -40,10 +48,12 @@ def copy_module[T](module: T, replacements: Mapping[int, Tensor] | None = None) 
     """
     if not isinstance(module, nn.Module):
         return module
+    # `deepcopy` uses whatever the memo already holds for an object, instead of copying that object.
     memo: Memo = {**_copy_unusual_tensors(module), **(replacements or {})}
     try:
         module_copy = copy.deepcopy(module, memo)
         for weight in filter(_has_attributes, module.parameters()):
+            # With the same memo, `deepcopy` only looks up the weight's existing copy.
             vars(copy.deepcopy(weight, memo)).update(copy.deepcopy(vars(weight), memo))
         for layer in module.modules():
             if isinstance(layer, fx.GraphModule):
@@ -105,6 +115,7 @@ class _Rebinder:
     """Replaces, in all objects that `copy.deepcopy` made, the functions that still refer to the original module.
 
     Attributes:
+        memo: the copy of each object, by the ``id`` of its original. Rebinding adds to it.
         originals: the objects that were copied.
         values: all objects that are reachable from them, by ``id``. Holding them keeps their ids valid.
         dependent_ids: the ids of the module's objects, and of everything that refers to them, even indirectly.
@@ -112,10 +123,12 @@ class _Rebinder:
 
     def __init__(self, module: nn.Module, memo: Memo) -> None:
         self.memo = memo
-        self.originals: list[Any] = memo[id(memo)]  # `deepcopy` appends whatever it copies
+        # `deepcopy` keeps every object that it copies alive in a list under this key. Later copies extend that list.
+        self.originals: list[Any] = memo[id(memo)]
         module_objects = [*self.originals, *module.parameters(), *module.buffers()]
         self.values, referrers = _trace_references(module_objects, memo)
         self.dependent_ids = {id(value) for value in module_objects}
+        # Walk the references backwards: whatever refers to a dependent object is dependent too.
         pending_ids = list(self.dependent_ids)
         while pending_ids:
             new_ids = set(referrers[pending_ids.pop()]) - self.dependent_ids
@@ -154,7 +167,11 @@ class _Rebinder:
                 setattr(duplicate, name, OrderedDict((key, self._copy(hook)) for key, hook in hooks.items()))
 
     def _rebind(self, value: Any) -> Any:
-        """Return the replacement for a value inside a copy. Only immutable values need one."""
+        """Return the replacement for a value inside a copy, or the value itself if it needs none.
+
+        Only tuples, functions, methods and weak references are replaced. Mutable containers were copied by
+        `copy.deepcopy`, and `rebind_copies` updates those in place.
+        """
         if type(value) is tuple:
             items = tuple(map(self._rebind, value))
             return value if all(new is old for new, old in zip(items, value, strict=True)) else items
@@ -175,6 +192,8 @@ class _Rebinder:
     def _copy_function(self, function: FunctionType) -> FunctionType:
         """Rebuild a function with a closure, globals and defaults that refer to the copied objects."""
         cells = function.__closure__ or ()
+        # A cell holds one closure variable. New cells enter the memo, so that functions that shared a variable in the
+        # original also share it in the copy. They are filled below.
         new_cells = [cell for cell in cells if id(cell) in self.dependent_ids and id(cell) not in self.memo]
         self.memo |= {id(cell): CellType() for cell in new_cells}
         used_globals = {

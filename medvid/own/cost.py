@@ -1,7 +1,14 @@
 """Estimate the time and memory of a network whose author declared none.
 
-The planner starts from these estimates and corrects them with measured timings. A `Candidate` is one model
-configuration that the planner may choose.
+The planner (``preset=auto``) chooses a clip size and a training length that fit the time and memory available. It works
+with `Candidate` objects: model configurations with their cost per megapixel. It starts from the estimates made here,
+and corrects them with measured timings. It calls one of two functions, through `Candidate.refine`:
+
+- `measure_candidate`, for a network that the user passed as a Python object;
+- `derive_candidate`, for a model that declares no candidates.
+
+Both build the network, and count its operations and its memory on a blank clip. Their argument ``draft`` holds the
+run's settings before the plan is applied.
 """
 
 import math
@@ -43,6 +50,7 @@ def measure_candidate(candidate: Candidate, draft: ResolvedConfig, outputs: tupl
     clip = replace(draft.input_spec, frames=draft.config.clip.frames, size=draft.config.clip.size)
     network = build_network(draft.model.name, None, outputs, clip)
     if isinstance(network.network, FrameByFrame) and all(task_of(output).belongs_to == "pixel" for output in outputs):
+        # A 2D segmentation network treats each frame separately, so longer clips would give it no further context.
         candidate = replace(candidate, frames=1)
     with suppress(KeyError):  # a blank batch may lack an entry that the network reads
         return count_cost(candidate, network, clip)
@@ -86,6 +94,7 @@ def derive_candidate(candidate: Candidate, draft: ResolvedConfig, outputs: tuple
     clip = replace(draft.input_spec, frames=clip_config.frames, size=clip_config.size)
 
     def try_measuring(clip: ClipSpec) -> Candidate | None:
+        """Build and measure the network for this clip shape. Return None if it fails."""
         with suppress(Exception), torch.random.fork_rng(devices=()):  # libraries reject a shape with any kind of error
             network = build.build_network(draft.model, config.model.config, outputs, clip)
             network = _apply_change(draft.model, network, config.model.config)
@@ -96,12 +105,14 @@ def derive_candidate(candidate: Candidate, draft: ResolvedConfig, outputs: tuple
 
     size_step = math.lcm(16, clip.multiple)
     side = math.isqrt(math.prod(clip.size))
+    # `keeps_size` and `keeps_length` forbid the planner to change the frame size and the number of frames. The size is
+    # kept if it is already the smallest on offer, or if the model, its patches or its preprocessor determine it.
     keeps_size = (
         side <= 64 or clip.fixed_size or bool(draft.model.framing or clip_config.patch) or config.prepares_videos
     )
     keeps_length = clip.fixed_frames or clip_config.overlap > 0
-    # A network may need a certain size or length without declaring it. Odd multiples of the step, a frame that is not
-    # square, and odd lengths reveal that.
+    # A network may need a certain size or length without declaring it. To find out, try a frame that is not square and
+    # whose sides are odd multiples of the step, and then clips of 1 and 3 frames. What fails there is kept fixed.
     height = size_step * (1 + 2 * (min(side, _TRIAL_SIDE) // (2 * size_step)))
     odd_clip = replace(clip, size=(height, height + 2 * size_step))
     resized_candidate = None if keeps_size else try_measuring(odd_clip)

@@ -67,6 +67,7 @@ def derive(
         added_settings=added_settings,
     )
     if plugins.is_loading.get():
+        # A plugin is calling this while the plugins load, so the base model cannot be looked up yet.
         return draft
     derived_spec = plugins.inherit_from_base(plugins.registry(), draft)
     resolve(derived_spec.config)  # raises if the base model already has one of the added settings

@@ -1,11 +1,21 @@
 """Behavioural fingerprints, which detect edits to a user's or a plugin's code by what it computes.
 
-A component is run on fixed synthetic inputs (a *probe*), and a short numeric summary of each result (a *sketch*) is
-stored. An edit is thus detected wherever it was made, and reformatting is not mistaken for one.
+medvid's files hold no code. If a user edits a network or a loss, and then resumes a run or loads its weights, the
+results would silently belong to other code. So each such component is run on fixed synthetic inputs (a *probe*), and a
+short numeric summary of each result (a *sketch*) is stored. A *fingerprint* is all sketches of one component. An edit
+is thus detected wherever it was made, and reformatting is not mistaken for one.
 
-A run's record stores fingerprints of its network, loss, metrics, preprocessors, optimiser and transform. They do not
-depend on the trained weights, so they are valid from the first step. A model file stores those of its preprocessors,
-and one of its network with the trained weights. Built-in components have none, because tests keep their results fixed.
+    stored in           covers                                      taken by             checked by
+    a run's record      network, loss, metrics, preprocessors,      `fingerprint_code`   `find_changed_code`
+                        optimiser and transform
+    a model file        network with its trained weights,           `fingerprint_model`  `require_same_network`
+                        and preprocessors
+
+A run's fingerprints do not depend on the trained weights, so they are valid from the first step. Built-in components
+have none, because tests keep their results fixed.
+
+The probes are in ``probes.py``; ``sketches.py`` reduces their results, and ``stored_fingerprints.py`` compares them.
+A probe's ``perturbation`` is 0, except in a second pass that measures how much rounding errors can change its results.
 """
 
 import dataclasses
@@ -80,6 +90,8 @@ def keep_initial_loss(name: str, function: Any) -> Iterator[None]:
         _initial_losses.pop(name, None)
         for (layer, key, buffer), value in zip(buffers, values, strict=True):
             if value is not None:
+                # Training may have replaced the buffer or moved the loss to a GPU. Put the original tensor back, with
+                # its initial values, on the device that the loss is on now.
                 buffer.data = value
                 current_device = getattr(getattr(layer, key), "device", None)
                 setattr(layer, key, buffer.to(current_device))
@@ -104,6 +116,7 @@ def fingerprint_code(
         if is_editable("loss", term.name)
     }
     metric_fingerprints = fingerprint_metrics(info.outputs, metrics)
+    # A loss may need inputs that the network does not read. Their preprocessors are fingerprinted too.
     streams = dict.fromkeys(stream for term in loss_terms for stream in term.spec.streams)
     preprocessor_fingerprints = _fingerprint_preprocessors(info, tuple(streams))
     training_fingerprints = {
@@ -167,8 +180,8 @@ def describe_unchecked_code(fingerprints: Mapping[str, Any]) -> Iterator[str]:
 def find_changed_code(run: StoredRun, is_resumed: bool = False) -> list[CodeChange]:
     """Compare a run's stored fingerprints with the current components of the same names. Missing ones are skipped.
 
-    If the run ``is_resumed``, initial weights are not compared, because its checkpoint replaces them. Nor is a plugin
-    whose version has changed.
+    If the run ``is_resumed``, initial weights are not compared, because its checkpoint replaces them. A plugin whose
+    version has changed is then not compared either, so that a run can be resumed after an upgrade.
 
     Raises:
         DataError: the record is damaged.
@@ -180,11 +193,13 @@ def find_changed_code(run: StoredRun, is_resumed: bool = False) -> list[CodeChan
     info = ModelInfo.from_dict(stored.model)
     changes = _compare_preprocessors(stored.preprocessors, info, is_resumed, must_run=True)
     if stored.network and is_present("model", info.name) and _is_comparable("model", stored.network, is_resumed):
+        # If the run began from a weights file, the weights that the user's module came with are not compared.
         has_given_weights = is_custom_name(info.name) and bool(record.get("begun_from"))
         probe = partial(_probe_network, info, with_initial=not (is_resumed or has_given_weights))
         changes += _compare("network", stored.network, probe, must_run=True)
         if not changes and run.model_file.is_file():
             changes += _compare_model_file(run.model_file)
+    # A single loss is stored in `loss`, and a sum in `loss_terms`, so only one of the two is present.
     terms = [(fingerprint, stored.loss_config.get(label, {})) for label, fingerprint in stored.loss_terms.items()]
     for loss, config in [(stored.loss, stored.loss_config), *terms]:
         if loss and is_present("loss", loss.name) and _is_comparable("loss", loss, is_resumed):
@@ -255,6 +270,7 @@ def require_same_network(network: nn.Module, file: Path) -> None:
 
 
 def _read_preprocessor_fingerprints(file: Path) -> tuple[Fingerprint, ...]:
+    """Return the preprocessors' fingerprints from a model file's header or, for a run's best weights, its record."""
     run = StoredRun.of_model(file)
     if file == run / StoredRun.BEST:
         return parse_fingerprints(run.training_record.get("fingerprints", {}), RunFingerprints).preprocessors
@@ -272,12 +288,15 @@ def _compare_preprocessors(
 
 
 def _compare_loaded_network(network: nn.Module, file: Path) -> list[CodeChange]:
+    """Compare a loaded network with the fingerprint of its file. A file without any fingerprint passes."""
     header = checkpoint.read_header(file)
     run = StoredRun.of_model(file)
     if NETWORK_ENTRY in header:
         stored: Fingerprint | None = parse_fingerprints(header[NETWORK_ENTRY], Fingerprint)
         probe: Probe = partial(probes.probe_trained_network, network)
-    elif file == run / StoredRun.BEST:  # this file is written too often to get its own fingerprint
+    elif file == run / StoredRun.BEST:
+        # The best weights so far are written too often to get their own fingerprint. The run's fingerprint of the
+        # architecture is compared instead.
         fingerprints = parse_fingerprints(run.training_record.get("fingerprints", {}), RunFingerprints)
         stored = fingerprints.network
         probe = partial(_probe_stored_architecture, fingerprints.model)
@@ -298,6 +317,7 @@ def _compare_model_file(file: Path) -> list[CodeChange]:
 
 
 def _probe_network(info: ModelInfo, perturbation: float, with_initial: bool = True) -> Results:
+    """Probe a newly built network: its initial weights, if ``with_initial``, and what its architecture computes."""
     network = build_model(info)
     if with_initial and not perturbation and not _differs_among_processes("model", info.name):
         yield from probes.probe_initial_weights(network)
@@ -305,6 +325,7 @@ def _probe_network(info: ModelInfo, perturbation: float, with_initial: bool = Tr
 
 
 def _probe_stored_architecture(model: Mapping[str, Any], perturbation: float) -> Results:
+    """Probe, in evaluation mode only, the network that a stored `ModelInfo` describes."""
     network = build_model(ModelInfo.from_dict(model))
     yield from probes.probe_architecture(network, perturbation, with_training=False)
 
@@ -315,6 +336,7 @@ def _probe_loss(
     """Probe a loss on the model's declared outputs, and also on any extra outputs that the network has in training."""
     spec = registry().get(LossSpec, name)
     outputs = tuple(output for output in info.outputs if output.task in spec.tasks)
+    # Build the loss from the copy that `keep_initial_loss` made, since training may have changed the user's object.
     initial_state = (
         register_temporarily("loss", name, _initial_losses[name]) if name in _initial_losses else nullcontext()
     )
@@ -330,6 +352,8 @@ def _probe_loss(
         yield from probes.probe_loss(loss, info.outputs, spec.streams, None, perturbation)
         ran_on_declared_outputs = True
     if not ran_on_declared_outputs or is_editable("model", info.name):
+        # Probe again with everything that the network returns in training, such as auxiliary heads, if the loss needs
+        # more than the declared outputs or the network returns more. The pair holds the clip and those outputs.
         training_outputs = probes.find_training_outputs(build_model(info))
         if not ran_on_declared_outputs or training_outputs[1].keys() > {output.name for output in info.outputs}:
             yield from probes.probe_loss(loss, info.outputs, spec.streams, training_outputs, perturbation)
@@ -361,6 +385,7 @@ def _take_fingerprint(kind: str, name: str, probe: Probe) -> Fingerprint:
 
 
 def _list_versions(kind: str, name: str) -> tuple[str, ...]:
+    """Return the version of a component's plugin and, for a derived model, that of its base model's plugin."""
     registration = registry().find(kind, name)
     if isinstance(registration.spec, ModelSpec) and registration.spec.base:
         return registration.version, registry().find(kind, registration.spec.base).version
@@ -373,7 +398,8 @@ def _is_comparable(kind: str, stored: Fingerprint, allows_upgrade: bool) -> bool
         versions = _list_versions(kind, stored.name)
     except MedvidError:  # the component is neither registered nor installed
         return False
-    is_same_version = stored.versions in (versions, drop_local_versions(versions))  # the latter in a published file
+    # A published file stores versions without their local suffix; see `drop_machine_details`.
+    is_same_version = stored.versions in (versions, drop_local_versions(versions))
     return stored.probes == PROBE_VERSION and (is_same_version or not allows_upgrade)
 
 

@@ -1,6 +1,16 @@
-"""Adapters that turn plain Python functions into losses and metrics.
+"""Adapters that turn a user's plain Python functions into medvid's losses and metrics.
 
-The functions receive only labelled samples, in the shapes that are usual in PyTorch.
+medvid's own losses and metrics work on whole batches of clips, in which only some frames may have labels. A user's
+function is written as usual in PyTorch, so the adapters select the labelled clips or frames, and pass only these:
+
+    function                    adapter                 called with
+    loss(logits, target)        `FunctionLoss`          the N labelled samples of a batch, [N,K] or [N,K,H,W]
+    loss(outputs, batch)        `FunctionLoss`          all outputs and the whole batch, unfiltered
+    metric(predicted, true)     `_MaskMetric`           the masks of one labelled frame
+    metric(predicted, true)     `_PredictionMetric`     the predictions of all labelled videos or frames at once
+
+``loss_forms.py`` and ``metric_forms.py`` find the exact argument format that a function expects. The adapters get the
+function's name and not the function itself, which they fetch from ``specs.py``.
 """
 
 import copy
@@ -33,6 +43,7 @@ _SATURATED_LOGIT = 20.0
 """A logit whose probability is 1 in float32."""
 
 _PLAIN_TASKS = ("segmentation", "classification", "multilabel", "regression", "frame_classification", "instants")
+"""The tasks for which a loss may have the arguments ``(logits, target)``."""
 
 NO_GRADIENT = (
     "The loss gives the network no gradient, so it would learn nothing. Write `logits.sigmoid()` or "
@@ -45,6 +56,13 @@ class FunctionLoss:
     """A `Loss` that wraps a function ``(logits, target) -> mean``, or ``(outputs, batch) -> mean``.
 
     The second form is recognised by the argument name ``batch``.
+
+    Attributes:
+        function: the user's function or module; a copy if it has trainable parameters.
+        output: the output that a function of ``(logits, target)`` is computed on.
+        takes_batch: whether the function has the second form.
+        form: the format of the target that the function expects. It is found on the first call with labels.
+        __wrapped__: the same as ``function``. Through it, `inspect.unwrap` finds the user's object and its hooks.
     """
 
     def __init__(self, name: str, config: object, outputs: tuple[OutputSpec, ...]) -> None:
@@ -85,6 +103,7 @@ class FunctionLoss:
         logits = outputs[self.output.name].float()
         labelled = self._find_labelled(batch)
         if not labelled.any():
+            # A zero that still belongs to the autograd graph, so that the backward pass can run.
             return {self.name: 0 * logits.sum()}
         if self.form is None:
             self.form = LossForm() if self.takes_batch else self._make_probe(logits.shape).choose_form()
@@ -105,6 +124,7 @@ class FunctionLoss:
         logits = outputs[self.output.name]
         if task_of(self.output).belongs_to != "clip":
             logits = logits[batch["frame_real"]]
+        # If the network ends in log_softmax, a loss for log-probabilities such as nn.NLLLoss is right: skip the check.
         is_log_softmax = logits.shape[1] > 1 and logits.logsumexp(1).abs().max() < 0.05
         probe = self._make_probe(outputs[self.output.name].shape)
         return [] if is_log_softmax else probe.check(probe.choose_form(), is_alone)
@@ -123,9 +143,8 @@ class FunctionLoss:
             batch: a micro-batch, for its shapes.
             batch_size: the number of clips in a whole step.
         """
-        if (
-            self.takes_batch or find_optional_methods(self.function).has_step_hooks
-        ):  # it may change between training phases
+        # A function of the whole batch cannot be tested, and one with step hooks may change between training phases.
+        if self.takes_batch or find_optional_methods(self.function).has_step_hooks:
             return False
         probe = self._make_probe(task_of(self.output).shape(self.output, tuple(batch["video"].shape)))
         samples_per_clip = 1 if task_of(self.output).belongs_to == "clip" else batch["video"].shape[1]
@@ -138,6 +157,7 @@ class FunctionLoss:
         return LossProbe(self.function, sample_shape, has_classes=has_classes, is_numeric=task.numeric)
 
     def _call_plain(self, outputs: Mapping[str, Tensor], batch: Batch, labelled: Tensor) -> Any:
+        """Call a function of ``(logits, target)`` on the labelled samples, with auxiliary heads if it takes a list."""
         assert self.form is not None
         heads = [outputs[self.output.name]]
         if takes_all_heads(self.function):
@@ -176,6 +196,7 @@ class FunctionLoss:
         # Few losses can ignore pixels. So unlabelled pixels become correctly predicted background, which costs nothing.
         mask = batch["mask"][labelled]
         is_binary = logits.shape[1] == 1
+        # The logits [1,K,1,1] of a certain background: class 0 is high and the others are low, or the only one is low.
         background = torch.full_like(logits[:1, :, :1, :1], -_SATURATED_LOGIT)
         background[:, 0] = -_SATURATED_LOGIT if is_binary else _SATURATED_LOGIT
         is_unlabelled = mask == UNLABELLED
@@ -191,6 +212,7 @@ def build_metric(name: str, outputs: tuple[OutputSpec, ...]) -> Metric | CaseMet
     metric = _MaskMetric((masks,)) if masks else _PredictionMetric(outputs)
     metric.name = name
     with suppress(PluginError):  # the tables of a stored run can be read without the function
+        # A metric whose direction is unknown counts as one for which higher is better.
         set_direction(name, metric.find_direction() is not False)
     return metric
 
@@ -231,6 +253,7 @@ class _MaskMetric(FunctionMetric, Metric):
         call = self.calls[self.outputs[0].name]
         values = []
         for probabilities, mask, valid in zip(frames.probabilities, frames.mask.cpu(), frames.valid.cpu(), strict=True):
+            # Unlabelled pixels get probability 0 for every structure, and 1 for the background if it has a channel.
             valid_probabilities = probabilities.cpu() * valid
             if len(valid_probabilities) > 1:
                 valid_probabilities[0] += ~valid

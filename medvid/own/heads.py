@@ -61,12 +61,18 @@ def require_trained_heads(
 
 
 def needs_head_check(resolved: ResolvedConfig, outputs: tuple[OutputSpec, ...]) -> bool:
-    """Return whether a head may go untrained. Built-in models declare their heads; built-in losses read all outputs."""
+    """Return whether a test run is needed to see that the loss trains every head.
+
+    It is not needed for a built-in model whose declared heads are all trained by the loss's terms, unless it has
+    several outputs and a term is third-party code, which may skip one. Nor is it needed if nothing is trained, or if
+    the run must be trained like earlier runs of its cross-validation or comparison.
+    """
     if resolved.config.train.max_steps == 0 or resolved.joins_earlier_runs:
         return False
     if is_editable("model", resolved.config.model.name):
         return True
     settings = resolved.settings.items()
+    # `head.without` holds the settings that remove a head. If the run has all of them, the network lacks that head.
     heads = [head for head in resolved.model.heads if not (head.without and head.without.items() <= settings)]
     terms = select_active_terms(resolved.loss_terms)
     if not all(is_trained_as_declared(registry(), head, terms) for head in heads):
@@ -80,10 +86,11 @@ def find_untrained_heads(network: nn.Module, loss: Loss, streams: tuple[str, ...
     Copies of the network and the loss are run on synthetic clips in which every output has labels. If that fails, the
     result is empty.
     """
-    # Test runs never call after_step, in which a loss may start reading any head, or a network using its extra heads.
+    # The test never calls `after_step`, in which a loss may start to read any head, so such a loss cannot be judged.
     if any(find_optional_methods(inspect.unwrap(term)).after_step for term in split_loss(loss)):
         return {}
     user_network = network.network if isinstance(network, CustomNetwork) else network
+    # Likewise, a network may start to use its extra heads in `after_step`. Only its predicted outputs are then checked.
     may_rewire = find_optional_methods(user_network).after_step is not None
     predicted_names = [output.name for output in get_model_info(network).outputs]
     with isolate_computation(), torch.enable_grad(), suppress(Exception):  # a real fault shows in the first step

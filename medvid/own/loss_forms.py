@@ -1,6 +1,15 @@
-"""Infer the target format that a loss ``(logits, target)`` expects, and detect common mistakes in it.
+"""Find out which target format a user's loss ``(logits, target)`` expects, and detect common mistakes in it.
 
-The loss is called on synthetic perfect and wrong predictions, in each format that libraries use.
+Libraries disagree on the target. For logits [N,K,H,W], PyTorch's cross-entropy takes class indices [N,H,W], while
+MONAI's Dice loss takes a one-hot mask [N,K,H,W] or, with ``to_onehot_y``, indices [N,1,H,W]. A `LossForm` is one such
+format. `FunctionLoss` uses a `LossProbe`, which calls the loss on synthetic perfect and wrong predictions, to
+
+- choose the form (``choose_form``),
+- reject a loss that expects probabilities, or that is really a score (``check``),
+- find out whether it has a gradient, and whether a batch may be split into micro-batches.
+
+The *gain* of a form is the loss of the wrong prediction minus that of the perfect one. It is positive for a sound loss,
+0 if the loss cannot distinguish them, and NaN if the call fails.
 """
 
 import math
@@ -75,6 +84,12 @@ class LossProbe:
         sample_shape: the shape of the logits of one *sample*, which is a clip or a frame: [K] or [K,H,W].
         has_classes: whether a target holds class indices, instead of floats in the shape of the logits.
         is_numeric: whether the task is a regression.
+
+    Attributes:
+        target: a synthetic target of a few samples, in which the labels form stripes.
+        perfect_prediction: the target as values 0 and 1 in the shape of the logits. The tests scale it to get logits:
+            ``5 * prediction - 2``, for example, gives 3 for the true class and -2 for the others.
+        wrong_prediction: the same for labels that are wrong everywhere.
     """
 
     def __init__(
@@ -89,7 +104,8 @@ class LossProbe:
         self.num_channels = sample_shape[0]
         self.is_mask = len(sample_shape) > 1
         self.num_label_values = self.num_channels if has_classes else 2
-        num_samples = 3 if self.num_channels == 2 else 2  # a wrong form must not fit by broadcasting
+        # The number of samples differs from that of channels, so that a wrong form cannot fit by broadcasting.
+        num_samples = 3 if self.num_channels == 2 else 2
         shape = (num_samples, *(sample_shape[1:] if has_classes else sample_shape))
         positions = torch.arange(math.prod(shape)).reshape(shape)
         labels = positions // max(1, shape[-1] // 4) % self.num_label_values
@@ -117,6 +133,7 @@ class LossProbe:
                 "broadcast, such as [N] and [N,1], so that each prediction is compared with all targets. It gets "
                 f"logits [{logits_axes}] and a target [{target_axes}]: give both the same axes before you combine them."
             )
+        # No form works on synthetic data. The plain one is used, so that a real batch shows the loss's own error.
         return LossForm()
 
     def _is_regulariser(self) -> bool:
@@ -137,16 +154,20 @@ class LossProbe:
         squeezed = LossForm("squeezed")
         is_binary_mask = self.is_mask and self.num_channels == 1
         gain = self._measure_gain(plain)
-        # The softmax of a single channel is constant, and MONAI's losses skip it.
+        # A loss that applies a softmax cannot use a single channel: the softmax is then constant, which gives no gain,
+        # and MONAI's losses skip it. Such a loss needs a second channel for the background.
         has_softmax = any(getattr(module, "softmax", None) is True for module in self._list_monai_modules())
         needs_background = is_binary_mask and (gain == 0 or has_softmax)
         if not math.isnan(gain) and not needs_background:
             can_squeeze = self.num_channels == 1 and not math.isnan(self._measure_gain(squeezed))
             return [plain, squeezed] if can_squeeze else [plain]
+        # The plain form does not suit. For a binary mask, the candidates add a background channel. That is exact only
+        # if the loss applies a softmax, so those forms come first, then the squeezed target, then the remaining ones.
         forms = [LossForm(target, is_binary_mask) for target in ("plain", "one-hot", "channel")]
         if is_binary_mask:
             forms = [*filter(self._applies_softmax, forms), squeezed, *forms]
         elif not self.has_classes:
+            # The target holds no class indices, so it cannot be converted to one-hot or to a channel of indices.
             forms = [squeezed] if self.num_channels == 1 else []
         gains = {form: self._measure_gain(form) for form in forms}
         working_forms = [form for form in forms if not math.isnan(gains[form])]
@@ -195,7 +216,7 @@ class LossProbe:
     def _make_varied_targets(self) -> Tensor:
         """Return targets that differ widely: all classes, masks from empty to full, or numbers of all magnitudes."""
         generator = torch.Generator().manual_seed(0)
-        num_samples = 6 if self.num_channels == 5 else 5
+        num_samples = 6 if self.num_channels == 5 else 5  # never equal to the number of channels, as in __init__
         if self.has_classes and not self.is_mask:
             return torch.arange(max(num_samples, self.num_channels + 1)) % self.num_channels
         shape = (num_samples, *self.target.shape[1:])
@@ -223,18 +244,21 @@ class LossProbe:
         """
         if not is_alone and self._is_regulariser():
             return []
+        # The perfect prediction holds 0 and 1. At scale 1 it is thus a perfect *probability*, for which a loss that
+        # expects probabilities is about 0. At 100 and 1000 it is a confident logit, which only a loss for logits takes.
         at_scale_1, at_scale_100, at_scale_1000 = (
             self._score(form, scale * self.perfect_prediction) for scale in (1, 100, 1000)
         )
         suits_probabilities = abs(at_scale_1) < 1e-3 * self._score(form, self.wrong_prediction)
+        # The overlap losses of MONAI state their activation in the attributes sigmoid, softmax and other_act.
         monai_modules = (
             self._list_monai_modules() if is_from_library("monai", getattr(self.function, "forward", None)) else []
         )
         outermost = next((module for module in monai_modules if hasattr(module, "other_act")), None)
         has_activation = any(getattr(outermost, name, True) for name in ("sigmoid", "softmax", "other_act"))
-        lacks_activation = (
-            not has_activation and at_scale_100 != at_scale_1000
-        )  # a sigmoid or softmax would have made them equal
+        # A sigmoid or softmax saturates, and would have made the values at these two scales equal.
+        lacks_activation = not has_activation and at_scale_100 != at_scale_1000
+        # The loss falls in proportion to the logits, as nn.NLLLoss does, which expects log-probabilities.
         is_unbounded_below = at_scale_1000 < 5 * at_scale_100 < -50
         if (
             lacks_activation
@@ -256,7 +280,10 @@ class LossProbe:
         return []
 
     def _teaches_opposite(self, form: LossForm) -> bool:
-        """Return whether it is a valid loss for inverted labels, unlike a bounded score or a negated loss."""
+        """Return whether it is a valid loss for inverted labels, unlike a bounded score or a negated loss.
+
+        Such a loss keeps growing as a correct prediction gets more confident, and is about 0 for the opposite one.
+        """
         confident_loss, more_confident_loss = (
             self._score(form, scale * (2 * self.perfect_prediction - 1)) for scale in (10, 20)
         )
@@ -291,10 +318,7 @@ class LossProbe:
     def _score(self, form: LossForm, logits: Tensor, target: Tensor | None = None) -> float:
         """Return the loss of a prediction, or NaN if the call fails."""
         target = self.target if target is None else target
-        with (
-            preserve_random_state(),
-            torch.no_grad(),
-            suppress(Exception),
-        ):  # libraries reject a shape with any kind of error
+        # Any exception is suppressed, because libraries reject a shape with any kind of error.
+        with preserve_random_state(), torch.no_grad(), suppress(Exception):
             return float(form.call(self.function, [logits.clone()], target.clone()).mean())
         return math.nan

@@ -1,8 +1,24 @@
-"""Infer a metric function's calling convention, and whether higher is better.
+"""Find out how to call a user's metric function, and whether a higher value is better.
 
-Libraries disagree on what a metric takes: probabilities or classes, one mask or a batch, tensors or arrays. Each format
-is tried on synthetic data, and one is chosen in which a perfect prediction scores differently from poor ones. In this
-module, ``true`` is the ground truth, ``perfect`` its exact prediction, and ``poor`` a list of wrong predictions.
+Libraries disagree on what a metric takes: probabilities or classes, one mask or a batch, tensors or arrays. A function
+that gets the wrong format often returns a wrong number instead of failing. So `MetricCall`, which ``functions.py``
+creates for each output, tests the function before it scores real predictions:
+
+1. Make synthetic data: the ground truth ``true``, its exact prediction ``perfect``, and wrong predictions, ``poor``.
+2. List the candidate *forms*. A form converts medvid's predictions and targets to the function's two arguments.
+3. Keep the forms in which the function runs, and scores ``perfect`` differently from ``poor``. The sign of that
+   difference gives the metric's direction. A form with the choice of tensors or arrays is a *convention*.
+4. Choose one convention. For scikit-learn, MONAI and TorchMetrics it is the first. Other functions get further tests.
+
+An unknown function for masks is tried with these forms, in this order (K is the number of channels):
+
+    form                   predicted                        true
+    _as_label_maps         class indices [H,W]              class indices [H,W]
+    as_flat_pixels         class indices [H*W]              class indices [H*W]
+    _as_one_hot_batch      one-hot [1,K,H,W]                one-hot [1,K,H,W]
+    _as_label_map_batch    class indices [1,H,W]            class indices [1,H,W]
+
+The ``_as_logits_…`` forms are for a function that applies its own sigmoid, softmax or argmax.
 """
 
 import copy
@@ -32,6 +48,7 @@ type ArgumentFormat = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]
 """Converts predictions (probabilities or numbers; [N,K], or [K,H,W] for a mask) and targets to a metric's arguments."""
 
 _ROUNDING_TOLERANCE = 1e-4
+"""Values that differ by less than this count as equal."""
 
 _SMOOTHING_TOLERANCE = 0.02
 """How far a smoothing term may move a measure of overlap, as a fraction of its scale."""
@@ -54,8 +71,9 @@ class _Convention:
         function: the metric.
         form: converts predictions and targets to its arguments.
         takes_arrays: whether it gets NumPy arrays instead of tensors.
-        directions: for each poor prediction that scored differently, whether the perfect one scored higher. It is
-            empty if the metric could not distinguish them.
+        directions: for each poor prediction that scored differently, whether the perfect one scored higher. So
+            ``{True}`` means that higher is better, ``{False}`` that lower is better, and both that the evidence
+            conflicts. It is empty if the metric could not distinguish the predictions.
     """
 
     function: Any
@@ -88,6 +106,7 @@ class _Convention:
             raise ConfigError(f"A metric must return one number, not this {type(value).__name__}.") from None
 
     def try_to_score(self, predicted: Tensor, true: Tensor) -> float:
+        """Like `score`, but return NaN if the function fails."""
         with suppress(Exception):  # an extreme prediction may cause a division by zero
             return self.score(predicted, true)
         return math.nan
@@ -97,6 +116,7 @@ class MetricCall:
     """A metric function together with the argument format that suits it.
 
     Attributes:
+        convention: the chosen way to call the function.
         higher_is_better: the metric's direction, or None if the synthetic predictions do not reveal it.
         rewards_misses: whether it scores an empty mask like a perfect one.
         takes_decisions: whether it receives predicted classes instead of probabilities.
@@ -121,11 +141,14 @@ class MetricCall:
             if self.is_mask and not is_known_library:
                 logit_convention = _find_logit_convention(function, conventions, output)
             if logit_convention:
+                # The function applies its own activation, so errors in the forms without logits do not matter.
                 self.convention = logit_convention
                 self.failure = None
             elif not conventions:
+                # Nothing worked on synthetic data. Real predictions are still tried in the preferred form.
                 self.convention = _Convention(function, forms[0], is_from_library("sklearn", function))
             elif is_known_library:
+                # The forms were listed for this library, so the first that works needs no further test.
                 self.convention = conventions[0]
             elif self.is_mask:
                 self.convention = _choose_mask_convention(conventions, true, perfect, poor)
@@ -143,11 +166,14 @@ class MetricCall:
     def __call__(self, predicted: Tensor, true: Tensor) -> float:
         """Return the metric's value; see `ArgumentFormat`. NaN if the function fails because a class is absent."""
         if self._swaps_classes:
+            # Swap the two classes, so that the finding is scikit-learn's positive class.
             predicted = predicted.flip(-1)
             true = 1 - true
         try:
             return self.convention.score(predicted, true)
         except ValueError, RuntimeError, IndexError, ZeroDivisionError:
+            # Metrics such as the AUC are undefined if a class is absent, which gives NaN. The error is a real fault
+            # if all classes occur, if the targets are not class indices, or if the synthetic data failed too.
             label_sets = [true, to_classes(predicted[None])] if self.is_mask else [true]
             has_all_classes = all(len(set(labels.flatten().tolist())) >= self.num_classes for labels in label_sets)
             if self.failure or true.is_floating_point() or has_all_classes:
@@ -160,8 +186,11 @@ def _find_conventions(
 ) -> tuple[list[_Convention], Exception | None]:
     """Return the conventions in which a function distinguishes a perfect prediction from a poor one.
 
-    The first format, which is the documented one, is included whenever it runs. The second result is the function's
-    error if no convention works, and otherwise None.
+    The first form is the preferred one. It is included whenever it returns a number, even a constant one, except for
+    MONAI's metrics. Each form is tried with tensors, and with NumPy arrays only if that did not work.
+
+    Returns:
+        The conventions, in the order of ``forms``; and the function's error if there are none, otherwise None.
     """
     is_sklearn = is_from_library("sklearn", function)
     conventions: dict[ArgumentFormat, _Convention] = {}
@@ -201,6 +230,7 @@ def _find_logit_convention(function: Any, conventions: list[_Convention], output
 
     if any(map(is_exact, conventions)):
         return None
+    # A function that already works on plain masks gets logits only on stronger evidence: it must behave like Dice.
     takes_masks = any(
         convention.form is _as_label_maps and _is_transpose_invariant(convention, true, poor)
         for convention in conventions
@@ -221,8 +251,16 @@ def _find_logit_convention(function: Any, conventions: list[_Convention], output
 def _choose_mask_convention(
     conventions: list[_Convention], true: Tensor, perfect: Tensor, poor: list[Tensor]
 ) -> _Convention:
-    """Return the first convention, unless the metric then mistakes an image axis for the batch or channel axis."""
+    """Return the first convention, unless the metric then mistakes an image axis for the batch or channel axis.
+
+    For example, a Dice score that is written for batches accepts one mask [H,W], but scores each row as an image. That
+    shows when the masks are transposed, which changes its value. Another convention is then looked for.
+
+    Raises:
+        ConfigError: the metric seems to be written for batches, but the evidence is too weak to pass it one unasked.
+    """
     first = conventions[0]
+    # The conventions in which the metric distinguishes predictions, and treats rows and columns alike.
     image_conventions = [
         convention
         for convention in conventions
@@ -231,6 +269,7 @@ def _choose_mask_convention(
     if image_conventions and image_conventions[0] is first:
         return first
     batch_conventions = [convention for convention in image_conventions if _is_for_batches(convention, true, poor)]
+    # If the first convention does distinguish predictions, only one that demonstrably handles batches may replace it.
     alternatives = batch_conventions if first.directions else image_conventions
     for convention in alternatives:
         if _is_overlap_measure(convention, true, perfect):
@@ -248,7 +287,11 @@ def _choose_mask_convention(
 
 
 def _reject_binary_only_overlap(convention: _Convention, true: Tensor, perfect: Tensor) -> None:
-    """Reject an overlap measure that is written for binary masks, and would treat class indices above 1 as weights."""
+    """Reject an overlap measure that is written for binary masks, and would treat class indices above 1 as weights.
+
+    The same structure is scored perfectly as class 1 and as class 2. A measure such as ``2 * (p * t).sum() / (p.sum() +
+    t.sum())`` gives 1 for the first, and 2 for the second. Two classes, or one-hot masks, cannot have this problem.
+    """
     if len(perfect) <= 2 or convention.form is _as_one_hot_batch:
         return
     binary_true = true * (true == 1)
@@ -286,6 +329,7 @@ def _is_for_batches(convention: _Convention, true: Tensor, poor: list[Tensor]) -
         return replace(convention, form=lambda predicted, true: (predicted, true)).try_to_score(predicted, true)
 
     pairs = [convention.form(prediction, true) for prediction in poor]
+    # Add the last pair with its roles swapped, which makes the opposite mistake, and a perfect prediction.
     last_predicted, last_true = pairs[-1]
     pairs += [(last_true, last_predicted), (last_true, last_true)]
     total = sum(score(*pair) for pair in pairs)
@@ -299,8 +343,8 @@ def _is_for_batches(convention: _Convention, true: Tensor, poor: list[Tensor]) -
 
 def _score_reference_masks(convention: _Convention, true: Tensor, perfect: Tensor) -> list[float]:
     """Return the values of a perfect mask, an empty mask, and a mask that does not overlap the ground truth."""
-    empty = perfect[:, :1, :1].expand_as(perfect)
-    disjoint = perfect.roll(_BAR_LENGTH, -1)
+    empty = perfect[:, :1, :1].expand_as(perfect)  # the corner pixel is background
+    disjoint = perfect.roll(_BAR_LENGTH, -1)  # each bar is moved by its own length
     return [convention.try_to_score(prediction, true) for prediction in (perfect, empty, disjoint)]
 
 
@@ -328,7 +372,11 @@ def _drop_broadcasting(conventions: list[_Convention], true: Tensor, predicted: 
 def _choose_prediction_convention(
     conventions: list[_Convention], documented_form: ArgumentFormat, true: Tensor, perfect: Tensor
 ) -> _Convention:
-    """Return the documented convention, or else the first that distinguishes predictions, unless others disagree."""
+    """Choose the convention of a clip-level or frame-level metric.
+
+    The ``documented_form`` is the one that the manual promises: probabilities [N,K]. If it does not suit, the first
+    convention that distinguishes predictions is chosen, provided that the others agree on a perfect prediction's value.
+    """
     discriminating = [convention for convention in conventions if convention.directions]
     if conventions[0].form is documented_form:
         # A constant value may be intended, as for a mean confidence. Another convention replaces it only if that gives
@@ -339,6 +387,7 @@ def _choose_prediction_convention(
     chosen, *others = discriminating
     names = [argument.name for argument in list_arguments(chosen.function)[:2]]
     if any(re.search(_SCORE_ARGUMENT_PATTERN, name) for name in names):
+        # An argument such as `y_score` settles that the function takes probabilities, which are tried before classes.
         return chosen
     best = chosen.try_to_score(perfect, true)
     for other in others:
@@ -362,6 +411,7 @@ def _call_monai(metric: Any, arguments: list[Tensor]) -> Any:
     """Return the value of a function or metric object of MONAI, as the mean over the classes where it is defined."""
     is_cumulative = hasattr(metric, "aggregate")
     if is_cumulative:
+        # A metric object of MONAI accumulates the values of its calls. Start from an empty copy, to score only this.
         metric = copy.copy(metric)
         metric.reset()
     batch_values = metric(*arguments)
@@ -389,6 +439,7 @@ def _takes_scores(function: Any) -> bool:
 
 
 def _calls_sklearn(function: Any) -> bool:
+    """Return whether a function is scikit-learn's, or uses it through a global or closure variable."""
     unwrapped = unwrap_partial(function)
     if not inspect.isfunction(unwrapped):
         return False
@@ -418,16 +469,19 @@ def _as_one_hot_batch(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tens
 
 
 def _as_logits_and_label_map(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
+    """Return saturated logits [K,H,W], with at least two channels, and the true class indices, [H,W]."""
     channels = encode_one_hot(to_classes(probabilities[None]), max(2, len(probabilities)))
     return _SATURATED_LOGIT * (2 * channels[0] - 1), true
 
 
 def _as_logits_and_label_map_batch(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
+    """Return saturated logits [1,K,H,W], with at least two channels, and the true class indices, [1,H,W]."""
     logits, _ = _as_logits_and_label_map(probabilities, true)
     return logits[None], true[None]
 
 
 def _as_logits_and_one_hot_batch(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
+    """Return saturated logits and the true one-hot mask, both [1,K,H,W]."""
     predicted, true = _as_one_hot_batch(probabilities, true)
     return _SATURATED_LOGIT * (2 * predicted - 1), true
 
@@ -436,6 +490,7 @@ def _list_mask_forms(function: Any) -> list[ArgumentFormat]:
     """List the argument formats to try for a segmentation metric, in order of preference."""
 
     def as_flat_pixels(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
+        # One entry per pixel: its probabilities for a metric such as the AUC, and otherwise its predicted class.
         if _takes_scores(function):
             return probabilities.flatten(1).T.squeeze(1), true.flatten()
         return to_classes(probabilities[None]).flatten(), true.flatten()
@@ -446,7 +501,7 @@ def _list_mask_forms(function: Any) -> list[ArgumentFormat]:
         predicted, true = _as_one_hot_batch(probabilities, true)
         return predicted.long(), true.long()
 
-    # With a single mask, such a metric would treat each row as a mask.
+    # TorchMetrics' segmentation metrics have `input_format`. They need a batch, or would treat each row as a mask.
     if is_from_library("torchmetrics", function) and hasattr(function, "input_format"):
         return [as_torchmetrics_batch]
     if is_from_library("monai", function):
@@ -467,19 +522,24 @@ def _list_prediction_forms(function: Any, output: OutputSpec) -> list[ArgumentFo
         return torch.from_numpy(task.decide(predicted.numpy()))
 
     if task.exclusive and is_from_library("monai", function):
+        # MONAI takes one-hot targets, with either probabilities or one-hot predicted classes.
         return [
             lambda predicted, true: (predicted, encode_one_hot(true, num_classes)),
             lambda predicted, true: (encode_one_hot(decide(predicted), num_classes), encode_one_hot(true, num_classes)),
         ]
+    # The documented form: predictions and targets as they are.
     forms: list[ArgumentFormat] = [lambda predicted, true: (predicted, true)]
     if task.exclusive and len(task.labels(output)) == num_classes and is_from_library("sklearn", function):
-        forms = [lambda predicted, true: (predicted / predicted.sum(1, keepdim=True), true)]  # it checks in float64
+        # Normalise again, because scikit-learn checks in float64 that the probabilities of the classes add up to 1.
+        forms = [lambda predicted, true: (predicted / predicted.sum(1, keepdim=True), true)]
     if task.numeric and not task.exclusive and num_classes == 1:  # one number for each case, without an axis of its own
         forms.append(lambda predicted, true: (predicted.squeeze(-1), true.squeeze(-1)))
         forms.append(lambda predicted, true: (predicted, true.squeeze(-1)))
     if task.exclusive and num_classes == 2 and (_takes_scores(function) or not is_from_library("sklearn", function)):
+        # Two classes: only the probability of the second, [N], as for a binary AUC.
         forms.append(lambda predicted, true: (predicted[:, -1], true))
     if (task.exclusive or task.several) and not task.numeric and not _takes_scores(function):
+        # The predicted classes instead of probabilities, as for accuracy or F1.
         forms.append(lambda predicted, true: (decide(predicted), true))
     return forms
 
@@ -495,6 +555,7 @@ def _make_synthetic_masks(output: OutputSpec) -> tuple[Tensor, Tensor, list[Tens
         return mask
 
     masks = torch.stack([draw(16, 16 + _BAR_LENGTH), draw(24, 48), draw(16, 24), draw(8, 60)])
+    # Probabilities are slightly smoothed. The slice drops the background channel if the output is a single structure.
     perfect, *poor = (0.9 * encode_one_hot(masks, num_classes) + 0.1 / num_classes)[:, -len(output.classes) :]
     return masks[0], perfect, poor
 
@@ -503,8 +564,10 @@ def _make_synthetic_predictions(output: OutputSpec) -> tuple[Tensor, Tensor, lis
     """Return labels, their perfect prediction, and poor predictions in which every second case is wrong."""
     task = task_of(output)
     num_classes = len(output.classes)
+    # The shape of one prediction, without the batch axis and, for a frame-level task, without the time axis.
     shape = task.shape(output, (1, 1, 3, 1, 1))[1 if task.belongs_to == "clip" else 2 :]
     cases = torch.arange(12 * max(2, num_classes))
+    # Each label occurs twice in a row. Below, one case of each such pair gets a wrong prediction.
     if task.exclusive:
         true = cases // 2 % num_classes
         mistakes = [(true + 1) % num_classes, torch.zeros_like(true), torch.full_like(true, num_classes - 1)]

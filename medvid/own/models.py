@@ -1,4 +1,12 @@
-"""Register a custom network for a new or a stored run, and save and load models."""
+"""Register a custom network for a new or a stored run, and save and load models.
+
+medvid's files hold weights and the model's name, but no code. So the user passes a custom network again to use its
+weights, and it must be registered under the name that the file has. Each function returns a context manager:
+
+    `register_model_temporarily`    for a new run; it chooses a name
+    `register_model_for_weights`    to start from stored weights; a derived model may take those of its base model
+    `register_trained_model`        to use a stored model as it is; a derived model must be the stored one
+"""
 
 import os
 import warnings
@@ -46,10 +54,11 @@ def register_model_temporarily(
     if isinstance(model, str | None):
         return nullcontext(model)
     if any(model is spec for spec in registry().specs(ModelSpec)) and isinstance(model, ModelSpec):
+        # The spec of an installed model needs no registration.
         return nullcontext(registry().name_of("model", model))
     if isinstance(model, CustomNetwork):
         model = model.network
-    if hasattr(model, "medvid"):
+    if hasattr(model, "medvid"):  # medvid sets this attribute on the networks that it builds
         raise ConfigError(
             "medvid has built this model. To go on from it, save it with save_model, and give weights=FILE."
         )
@@ -76,9 +85,7 @@ def _register_derived_model(model: ModelSpec, out: Path | None, row: Path | None
 def register_model_for_weights(
     stored: os.PathLike[str] | str, model: Network | str | None, out: Path | None = None
 ) -> AbstractContextManager[str | None]:
-    """Like `register_model_temporarily`, under the name that a run, cross-validation or model file has for
-    its network.
-    """
+    """Like `register_model_temporarily`, but under the network's name in a stored run, cross-validation or file."""
     if isinstance(model, str | None):
         return nullcontext(model)
     if isinstance(model, ModelSpec) and model.base:  # it keeps its own name, also with the weights of its base model
@@ -93,12 +100,11 @@ def register_model_for_weights(
 def register_trained_model(
     stored: os.PathLike[str] | str, model: Network | str | None
 ) -> AbstractContextManager[str | None]:
-    """Like `register_model_for_weights`, and also check that a derived model is the stored one, which is to be used as
-    it is.
-    """
+    """Like `register_model_for_weights`, but also check that a derived model is the one that was stored."""
     path = Path(stored)
     if isinstance(model, ModelSpec) and model.base:
         name = read_model_name(path).rpartition("/")[2]
+        # A derived model without a change has the network of its base model, and is stored under that model's name.
         network_name = model.name if model.change else model.base.rpartition("/")[2]
         if name and normalise_name(name) != normalise_name(network_name):
             raise ConfigError(f"{path} holds {name}, not {model.name}. Give the model that it holds.")
@@ -147,6 +153,7 @@ def _unwrap(model: nn.Module) -> nn.Module:
         if isinstance(model, _WRAPPERS):
             model = model.module
         elif inner := model._modules.keys() & {"_orig_mod", "_checkpoint_wrapped_module"}:
+            # The wrappers of torch.compile and of activation checkpointing keep the module under these names.
             model = model.get_submodule(inner.pop())
         else:
             break

@@ -1,4 +1,9 @@
-"""Choose names for custom components that match the names in a folder's existing runs. Imports no torch."""
+"""Choose names for custom components that match the names in a folder's existing runs. Imports no torch.
+
+A custom object is stored under a name such as ``own-my-loss``. Different objects with the same name are numbered, as in
+``own-my-loss--2``. When a cross-validation or a comparison is continued, each object must get the name that it had
+before, or its finished runs would seem to have other settings. So the names are read from those runs' configurations.
+"""
 
 import inspect
 import itertools
@@ -35,6 +40,7 @@ def choose_free_name(kind: str, component: Any, out: Path | None = None, row: Pa
     pattern = re.compile(rf"{re.escape(base_name)}(--\d+)?")
     matching_names = sorted(filter(pattern.fullmatch, candidates), key=lambda name: (len(name), name))
     if candidates - set(matching_names):
+        # The runs also hold other names. One of them may be this object's, in the style of releases up to 0.9.0.
         legacy_name = _make_legacy_name(base_name, component)
         if legacy_name in candidates:
             return legacy_name

@@ -1,7 +1,17 @@
-"""A wrapper that adapts a plain PyTorch network to medvid's model interface, by padding inputs and naming outputs.
+"""Adapt a user's plain PyTorch network to medvid's model interface.
 
-If the model has one output, the network may return a tensor, a result that holds ``out`` or ``logits``, or a list
-whose first element is the main prediction (for MONAI's UNet++, the last element).
+A medvid model takes a batch (a dict) and returns a dict with one tensor per output. A user's network usually takes only
+the video, [B,T,C,H,W]. `build_network`, which the registry calls for a custom model, copies the network, wraps it in
+`CustomNetwork`, and finds by trial how much the video must be padded. The wrapper accepts these results:
+
+    the network returns                     interpretation
+    a dict with the names of the outputs    one tensor per output; required if there are several outputs
+    a tensor                                the only output
+    a result with ``out`` or ``logits``     that entry is the output, and other tensors are auxiliary heads
+    a list or tuple                         the first element is the output (for MONAI's UNet++, the last)
+    a tensor [B,T,heads,K,H,W]              the first head is the output
+
+Auxiliary heads, such as those of deep supervision, are returned only in training mode, under the key `AUXILIARY`.
 
 Mask logits whose size is an exact fraction of the frame's size are upsampled bilinearly. Two channels for a single
 structure are interpreted as background and foreground.
@@ -54,7 +64,20 @@ _EXPECTED_RESULT = "a tensor, a result that holds `out` or `logits`, or a dict w
 
 
 class CustomNetwork(nn.Module):
-    """Wraps the user's ``network``. The video's length and sides are padded to the ``multiples`` that it needs."""
+    """Wraps the user's network: pads the video, and returns the outputs by name with the padding removed.
+
+    Attributes:
+        network: the user's network.
+        multiples: the number of frames is padded to a multiple of the first value, height and width to one of the
+            second. `_choose_padding` sets them.
+        tasks: the task of each output, by the output's name.
+        takes_batch: whether the first argument of the network's ``forward`` is called ``batch``. It then gets the
+            whole batch without padding, instead of the video.
+        single_structures: the names of the outputs that have a single class, such as a binary mask.
+        fixed_layers: the names of the layers that stay in evaluation mode during training.
+        scheduled: the attributes that the network's ``before_step`` and ``after_step`` set; see ``schedules.py``.
+        reverses_heads: whether the network lists its main head last.
+    """
 
     def __init__(self, network: nn.Module, outputs: tuple[OutputSpec, ...]) -> None:
         super().__init__()
@@ -89,6 +112,7 @@ class CustomNetwork(nn.Module):
         has_output_names = bool(named_outputs.keys() & self.tasks.keys())
         heads = [] if has_output_names else _list_heads(result)
         if not heads:
+            # The network names its outputs itself. A missing output is reported later, by `OutputHook`.
             return named_outputs | {
                 name: self._crop_output(name, named_outputs[name], video, batch)
                 for name in self.tasks
@@ -106,6 +130,7 @@ class CustomNetwork(nn.Module):
         outputs: dict[str, Any] = {name: self._crop_output(name, main_head, video, batch)}
         if not self.training:
             return outputs
+        # A head with other frames or classes than the main one is no prediction of this output, and is left as it is.
         auxiliary_heads = [
             self._crop_output(name, head, video, batch) if head.shape[:3] == main_head.shape[:3] else head
             for head in auxiliary_heads
@@ -120,10 +145,12 @@ class CustomNetwork(nn.Module):
         if task.belongs_to == "clip":
             if output.ndim != 3 or output.shape[1] != padded.shape[1]:
                 return output
+            # The output is [B,T,K]. `frame_real` is false for the frames that only fill up a short clip.
             real = batch["frame_real"][..., None]
             return (output[:, :frames] * real).sum(1) / real.sum(1).clamp(min=1)
         if task.belongs_to == "pixel" and output.ndim == 5:
-            if name in self.single_structures and output.shape[2] == 2:  # the sigmoid of this is their softmax
+            if name in self.single_structures and output.shape[2] == 2:
+                # Reduce background and foreground to one logit: the sigmoid of their difference equals their softmax.
                 output = output[:, :, 1:] - output[:, :, :1]
             output = _upsample_logits(output, padded)
         if output.ndim == 5 and output.shape[3:] == padded.shape[3:]:
@@ -148,11 +175,13 @@ class _StagedNetwork(CustomNetwork):
 
 
 def _store_scheduled(network: CustomNetwork, state: dict[str, Tensor], prefix: str, *_: object) -> None:
+    """State-dict hook that adds the scheduled attributes as an entry."""
     if attributes := network.scheduled.read():
         state[prefix + _SCHEDULED] = encode_attributes(attributes)
 
 
 def _restore_scheduled(network: CustomNetwork, state: dict[str, Tensor], prefix: str, *_: object) -> None:
+    """State-dict hook that sets the scheduled attributes, and removes their entry before PyTorch checks the keys."""
     entry = state.pop(prefix + _SCHEDULED, None)
     network.scheduled.write({} if entry is None else decode_attributes(entry))
 
@@ -202,11 +231,13 @@ def _find_fixed_layers(network: nn.Module) -> set[str]:
     fixed: set[nn.Module] = set()
     for module in network.modules():
         if module.training:
+            # A module in training mode: its leaf layers in eval() were set one by one, such as a frozen BatchNorm.
             eval_leaves = [child for child in module.children() if not child.training and not list(child.children())]
             weights = [weight for layer in eval_leaves for weight in layer.parameters()]
             if not any(weight.requires_grad and weight.ndim > 1 for weight in weights):
                 fixed.update(eval_leaves)
         else:
+            # A module in eval(): it counts, with all its layers, only if all its weights are frozen.
             weights = list(module.parameters())
             if weights and not any(weight.requires_grad for weight in weights):
                 fixed.update(module.modules())
@@ -254,6 +285,8 @@ def build_network(name: str, config: Any, outputs: tuple[OutputSpec, ...], clip:
     wrapper_class = _StagedNetwork if find_optional_methods(network).has_step_hooks else CustomNetwork
     wrapped = wrapper_class(network, outputs)
     with set_to_evaluation(wrapped), torch.no_grad():
+        # The trial runs of `_choose_padding` also initialise lazy layers. It skips a network that takes the batch,
+        # so such a network is run here.
         _choose_padding(wrapped, OutputHook(name, outputs), clip)
         if wrapped.takes_batch and _list_lazy_weights(network):
             with suppress(KeyError):  # a blank batch may lack an entry that the network reads
@@ -263,6 +296,7 @@ def build_network(name: str, config: Any, outputs: tuple[OutputSpec, ...], clip:
 
 
 def _call_builder(build: Callable[..., Any], clip: ClipSpec, *arguments: Any) -> nn.Module:
+    """Call the user's function that builds a network. It gets ``clip`` only if it has an argument of that name."""
     signature = read_signature(build)
     keyword_arguments = {"clip": clip} if "clip" in signature.parameters else {}
     arguments = arguments if signature.parameters else ()
@@ -274,7 +308,9 @@ def _call_builder(build: Callable[..., Any], clip: ClipSpec, *arguments: Any) ->
     network: nn.Module = require_type(
         build(*arguments, **keyword_arguments), nn.Module, "Your function", "a torch.nn.Module"
     )
-    return copy_module(network)  # it may contain a module of the user's, which would leak one fold into the next
+    # The function may have used an existing module, such as a global encoder. Without a copy, training would change
+    # that module, and the next fold would start from the trained weights.
+    return copy_module(network)
 
 
 def _list_lazy_weights(module: nn.Module) -> list[str]:
@@ -343,6 +379,7 @@ def _choose_padding(network: CustomNetwork, outputs: OutputHook, clip: ClipSpec)
     failures = _try_paddings(network, outputs, clip)
     if not failures:
         return
+    # medvid's own error means that the network ran but returned a wrong result, which is the most specific diagnosis.
     output_error = next((error for error in failures if isinstance(error, MedvidError)), None)
     if output_error:
         raise ConfigError(str(output_error))

@@ -1,6 +1,11 @@
 """Custom optimisers: build one with medvid's parameter groups, store its state, and test it on synthetic gradients.
 
-The user's factory gets a plain list of parameters, as in any training script. Its groups are subdivided afterwards.
+The user gives a *factory*, such as ``partial(torch.optim.SGD, lr=0.01)``. It gets a plain list of parameters, as in any
+training script. medvid itself groups parameters by learning-rate scale and weight decay, so the optimiser's groups are
+subdivided afterwards.
+
+Before training, `check_optimizer` tests that a run could resume exactly. `probe_optimizer` records what the optimiser
+computes, so that a later edit is detected (see ``fingerprints.py``).
 """
 
 import io
@@ -176,6 +181,7 @@ def _make_trial_weights(device: torch.device | str = "cpu") -> list[nn.Parameter
 
 
 def _build_for_trial(factory: OptimizerFactory, weights: Sequence[nn.Parameter]) -> Optimizer:
+    """Build the optimiser with two parameter groups, so that the tests cover the subdivision of groups too."""
     decay = read_rates(factory).weight_decay or 0.0
     halves = weights[:2], weights[2:]
     return build_custom_optimizer(

@@ -1,4 +1,11 @@
-"""Run a preprocessor on a fixed clip or video, on the CPU. Stored fingerprints depend on every value here."""
+"""Run a preprocessor on a fixed clip or video, on the CPU, so that ``fingerprints.py`` can detect edits to its code.
+
+A preprocessor computes *streams*: named inputs beside the video, such as optical flow or keypoints. There are two
+kinds. A *video preprocessor* is chosen with the setting ``preprocess``, and prepares whole videos ahead of training; it
+is probed on a synthetic video. The others run on each clip whenever their stream is needed, and are probed on a clip.
+
+Stored fingerprints depend on every value here.
+"""
 
 import functools
 from collections.abc import Collection, Mapping, Sequence
@@ -48,6 +55,7 @@ def list_preprocessors(info: ModelInfo, extra_streams: Sequence[str] = ()) -> li
             available_streams.update(registry().get(PreprocessorSpec, video_preprocessor).provides)
             names.append(video_preprocessor)
     needed_streams = [*info.clip.streams, *extra_streams]
+    # A preprocessor may itself require streams, so follow the requirements until all are provided.
     while needed_streams:
         stream = needed_streams.pop()
         if stream not in available_streams:
@@ -68,6 +76,7 @@ def probe_preprocessor(name: str, info: ModelInfo, perturbation: float) -> Resul
     spec = registry().get(PreprocessorSpec, name)
     settings = dict(info.preprocess)
     if settings.pop("name", "") != name:
+        # This is not the model's video preprocessor, so it is one that runs on each clip.
         yield from _probe_on_clip(spec, info, perturbation)
         return
     variants = {"settings": settings}
@@ -80,6 +89,7 @@ def probe_preprocessor(name: str, info: ModelInfo, perturbation: float) -> Resul
 
 
 def _probe_on_clip(spec: PreprocessorSpec, info: ModelInfo, perturbation: float) -> Results:
+    """Probe a per-clip preprocessor. Its inputs are computed by other preprocessors if possible, else synthetic."""
     computable_streams = {
         stream for other in registry().specs(PreprocessorSpec) if other.run for stream in other.provides
     }
@@ -111,6 +121,7 @@ class _SingleProcess:
 def _prepare_video(
     chosen: ComponentConfig, spec: PreprocessorSpec, streams: Sequence[str], perturbation: float
 ) -> tuple[Result, ...]:
+    """Prepare the synthetic video in a temporary cache. Return its streams, and the indices of the frames kept."""
     preparation = plan_preparation(registry(), chosen, streams)
     assert preparation is not None
     video = make_probe_case(spec.requires, is_perturbed=bool(perturbation))

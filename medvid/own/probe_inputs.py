@@ -1,4 +1,8 @@
-"""The fixed batches and predictions on which code is fingerprinted. Stored fingerprints depend on every value here."""
+"""The fixed batches and predictions on which ``probes.py`` runs a user's code, to detect later edits to it.
+
+All values come from `draw_noise`, which depends only on a name, so they are the same on every machine. Stored
+fingerprints depend on every value here, including those names.
+"""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -92,7 +96,7 @@ def _add_target(batch: dict[str, Any], output: OutputSpec, clip: ClipSpec, is_em
     num_used_classes = 1 if is_empty else max(2, num_classes)
     if task.belongs_to == "pixel":
         batch["mask"] = draw_blobs("mask", num_clips, clip, num_used_classes).max(2).indices
-        batch["mask"][0, 0, :2] = UNLABELLED
+        batch["mask"][0, 0, :2] = UNLABELLED  # two rows of one frame, to show how code treats unlabelled pixels
         batch["mask_labelled"] = batch["frame_real"].clone()
     elif task.located:
         batch["frame_targets"][name] = draw_noise("points", (num_clips, clip.frames, num_classes, 2)).sigmoid()
@@ -149,6 +153,7 @@ def _make_growing_batch(num_clips: int, clip: ClipSpec, outputs: Sequence[Output
     assert masks is not None
     rows, columns = (torch.arange(side) - side // 2 for side in clip.size)
     distances = rows.unsqueeze(1) ** 2 + columns**2
+    # Rank the pixels by their distance from the centre. The first n of them then form a disc of area n.
     ranks = distances.flatten().argsort(stable=True).argsort().reshape(clip.size)
     frame_index = torch.arange(num_clips * clip.frames).reshape(num_clips, clip.frames, 1, 1)
     areas = _AREA_GROWTH ** frame_index.double()
@@ -179,6 +184,7 @@ def _predict(output: OutputSpec, batch: dict[str, Any], accuracy: float) -> Tens
     if task.alarms:  # scores may be errors, which are positive
         return noise.abs() + accuracy * target
     if target.shape != noise.shape:
+        # The target holds class indices. Convert it to one boolean per logit.
         indices = torch.arange(noise.shape[-1])
         target = target.unsqueeze(-1)
         has_grades = len(indices) < len(output.classes)  # logit k then means "above grade k"

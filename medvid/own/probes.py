@@ -1,5 +1,15 @@
 """Probes: run a copy of a network, a loss or a metric on fixed inputs, on the CPU, and yield named results.
 
+``fingerprints.py`` stores a summary of these results, and repeats the probes later to detect that the code was edited.
+Each probe yields pairs of a name and a value, for example:
+
+    "layout"                        the names and shapes of the parameters, as text
+    "evaluation: 8x64x64"           the outputs for a clip of 8 frames of 64 by 64 pixels
+    "training: 8x64x64, step 0"     the outputs, gradients and updated buffers in training mode
+
+The argument ``perturbation`` is the relative noise that is added to inputs and weights. It is 0, except in a second
+pass, which measures how much the rounding errors of another processor could change each result.
+
 `medvid.own.sketches` reduces the results to a fingerprint. Stored fingerprints depend on the inputs and on the results'
 names, so any change to them needs a new ``PROBE_VERSION``.
 """
@@ -37,6 +47,7 @@ _SMALL_SIDE = 64
 _MAX_FRAMES = 32
 
 _SCORED_CLIP = ClipSpec(frames=4, size=(32, 32))
+"""The clip shape on which losses and metrics are probed."""
 
 
 def probe_initial_weights(module: nn.Module) -> Results:
@@ -116,7 +127,11 @@ def _announce_steps(listener: object) -> Iterator[int]:
 
 
 def _run_on_clips(network: nn.Module, num_clips: int, perturbation: float) -> Iterator[tuple[ClipSpec, dict[str, Any]]]:
-    """Yield each reduced clip that a network accepts, with its outputs. If it accepts none, use its training clip."""
+    """Run a network on cheaper versions of its training clip, and yield each clip that it accepts with its outputs.
+
+    These are a long clip of small frames and a short clip of full-size frames. If it accepts neither, the training
+    clip itself is used.
+    """
     info = get_model_info(network)
     full_clip = info.trained_clip
     small_side = math.ceil(_SMALL_SIDE / full_clip.multiple) * full_clip.multiple
@@ -158,7 +173,9 @@ def _probe_evaluation(network: nn.Module, perturbation: float) -> Results:
     for clip, outputs in _run_on_clips(network.eval(), 1, perturbation):
         yield f"{EVALUATION}: {_format_clip_shape(clip)}", tuple(outputs[output.name] for output in info.outputs)
     stage = getattr(network, "temporal_stage", None)
-    if isinstance(stage, nn.Module) and is_changed(stage):  # temporal refinement acts only on steady masks
+    if isinstance(stage, nn.Module) and is_changed(stage):
+        # Temporal refinement acts only on masks that are steady from frame to frame, so the probe above may not show
+        # an edit to it. Call it directly, on a still mask with a little flicker, and record the correction it makes.
         clip = replace(_SCORED_CLIP, frames=8)
         masks = find_mask_output(info.outputs)
         logits = 4 * draw_blobs("stage", 1, replace(clip, frames=1), len(masks.classes) if masks else 1)
@@ -173,6 +190,7 @@ def _probe_training(network: nn.Module, step: int, perturbation: float) -> Resul
     clip, outputs = next(_run_on_clips(network.train(), 2, perturbation))
     tensors = list(_name_float_tensors(outputs))
     network.zero_grad()
+    # A random linear function of the outputs takes the place of a loss, so that every output contributes a gradient.
     objective = torch.stack([(tensor * draw_noise(name, tensor.shape)).sum() for name, tensor in tensors]).sum()
     if objective.requires_grad:
         objective.backward()  # type: ignore[no-untyped-call]
@@ -236,6 +254,7 @@ def probe_loss(
         _fill_with_noise({name: weight for name, weight in module.cpu().named_parameters() if weight.requires_grad})
     has_layers = isinstance(module, nn.Module) and any(weight.ndim > 1 for weight in module.parameters())
     num_clips = 2 if reference_outputs else _count_clips(outputs)
+    # `reference_outputs` is the pair (clip, outputs), for a batch of two clips.
     clip = reference_outputs[0] if reference_outputs else _SCORED_CLIP
     examples = list(make_examples(num_clips, replace(clip, streams=(*clip.streams, *streams)), outputs))
     listener = module if find_optional_methods(module).has_step_hooks else loss_copy
@@ -281,7 +300,8 @@ def _make_leaf(tensor: Tensor, perturbation: float) -> Tensor:
 
 def _compute_mean_loss(loss: Loss, outputs: Mapping[str, Any], batch: Any) -> Tensor:
     counts = loss.counts(batch)
-    results = tree_map_only(Tensor, torch.clone, dict(outputs))  # a loss may work in place, which no leaf allows
+    # The outputs are leaf tensors that require a gradient. Clone them, since autograd forbids changing those in place.
+    results = tree_map_only(Tensor, torch.clone, dict(outputs))
     means = [total / torch.as_tensor(counts[term]).clamp(min=1) for term, total in loss(results, batch).items()]
     return torch.stack([mean.reshape(()) for mean in means]).sum()
 

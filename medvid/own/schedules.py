@@ -37,6 +37,8 @@ class ScheduledAttributes:
 
     def __init__(self, network: nn.Module) -> None:
         self._network = network
+        # A tracked attribute either existed before the hooks first set it, and `_initial` holds that earlier value;
+        # or the hooks created it, and its path is in `_added`.
         self._initial: Attributes = {}
         self._added: set[str] = set()
 
@@ -74,6 +76,7 @@ class ScheduledAttributes:
                 vars(layer)[name] = value
 
     def _reset(self, layers: Mapping[str, nn.Module]) -> None:
+        """Undo what was set: restore the initial values, delete the added attributes, and stop tracking them."""
         for path in self._added | self._initial.keys():
             layer_path, _, name = path.rpartition(".")
             if layer_path not in layers:
@@ -86,6 +89,7 @@ class ScheduledAttributes:
         self._initial.clear()
 
     def _remember(self, path: str, before: Attributes) -> None:
+        """Start to track an attribute, given the attributes ``before`` it was set. Its earliest value is kept."""
         if path not in before:
             self._added.add(path)
         elif path not in self._added:

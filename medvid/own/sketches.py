@@ -2,6 +2,12 @@
 
 A sketch is a count sketch (Charikar et al., ICALP 2002): the values get fixed signs, and are summed in a few buckets.
 The distance between two sketches estimates that between their tensors, wherever these differ.
+
+``fingerprints.py`` stores sketches of what a user's code computes, to detect later edits. A hash would not do, since
+another processor rounds differently. So `take_sketches` runs the code twice, the second time with slightly perturbed
+inputs, and stores a tolerance with each sketch:
+
+    tolerance = _MIN_TOLERANCE * norm(sketch) + _SAFETY_FACTOR * distance(sketch, perturbed sketch)
 """
 
 import functools
@@ -97,7 +103,7 @@ def take_sketches(probe: Probe) -> dict[str, Sketch]:
     perturbed = run_probe(probe, _PERTURBATION)
     sketches: dict[str, Sketch] = {}
     for name, sketch in exact.items():
-        if len(sketch.values) == _NUM_BUCKETS:
+        if len(sketch.values) == _NUM_BUCKETS:  # otherwise it is the checksum of a text, which must match exactly
             sensitivity = math.dist(sketch.values, perturbed.get(name, sketch).values)
             tolerance = sketch.tolerance + _SAFETY_FACTOR * sensitivity
             sketch = msgspec.structs.replace(sketch, tolerance=tolerance)
@@ -112,6 +118,7 @@ def run_probe(probe: Probe, perturbation: float = 0.0) -> dict[str, Sketch]:
         seeded_state = seed_generators()
         try:
             for name, result in probe(perturbation):
+                # If the result consumed random numbers, it is comparable only within this build of PyTorch.
                 generator = "" if torch.get_rng_state().equal(seeded_state) else identify_build()
                 items = result if isinstance(result, tuple) else (result,)
                 for index, item in enumerate(items):

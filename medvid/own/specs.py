@@ -1,5 +1,16 @@
 """Temporary registration of custom objects (networks, losses, metrics and others), with their names and specs.
 
+medvid selects components by name, in settings such as ``loss=dice``, and looks up each name's *spec* (its declaration)
+in the plugin registry. This module lets a Python object take the same route. For ``medvid.train(loss=my_loss)``:
+
+1. `choose_name` names the function ``own-my-loss``. Only this name goes into the settings and the stored files.
+2. `register_temporarily` keeps the function under that name until the call ends, and makes a spec for it.
+3. The registry finds no plugin with that name, and falls back to `find_spec`, through the hook ``medvid_unlisted``.
+4. The spec's ``build`` is a text of the form ``module:attribute``, here ``medvid.own.specs:loss own-my-loss``. This
+   module's ``__getattr__`` resolves it to the adapter for losses, which fetches the function by its name.
+
+A model from `medvid.derive` is registered in the same way, but keeps the name that the user gave it.
+
 Imports no torch.
 """
 
@@ -17,6 +28,7 @@ from medvid_core.plugins import normalise_name, registry
 from medvid_core.specs import Candidate, Card, ClipSpec, LossSpec, MetricSpec, ModelSpec, Spec, TaskSpec, resolve
 
 PREFIX = "own-"
+"""The prefix of the short name of every custom object, other than a derived model."""
 
 DISTRIBUTION = "python/"
 """The prefix of the full name of every custom object."""
@@ -29,7 +41,7 @@ _ADAPTERS = {
     "loss": "medvid.own.functions:FunctionLoss",
     "metric": "medvid.own.functions:build_metric",
 }
-"""The kinds that have a spec. The settings name an optimiser or a transform without the registry."""
+"""For each kind that has a spec, what builds the component from a name. Optimisers and transforms have no spec."""
 
 _ARGUMENTS = {
     "model": "model=build",
@@ -38,7 +50,9 @@ _ARGUMENTS = {
     "optimizer": "optimizer=my_optimizer",
     "transform": "transform=my_transform",
 }
+"""For each kind, how the Python API takes such an object. Error messages quote this."""
 
+# The default training settings of a custom network, and the configuration that the planner may choose for it.
 _RECIPE = {"loss": "auto", "optimizer.lr": 2e-3, "schedule.name": "cosine", "schedule.unit": "step"}
 _CANDIDATE = Candidate(
     summary="your own",
@@ -99,6 +113,7 @@ def register_temporarily(kind: str, name: str, component: Any) -> Iterator[str]:
     """Context manager that makes an object available in the registry, and yields its short name."""
     key = _make_key(kind, name)
     short_name = name.rpartition("/")[2]
+    # Only a derived model lacks the prefix, so only its name can collide with a plugin's or another object's.
     if not is_custom_name(name) and (key[1] in registry().names(kind) or _objects.get(key, component) != component):
         raise ConfigError(
             f"Another {kind} is called {short_name!r}. Use that one by name, or give derive another name."
@@ -160,6 +175,7 @@ def find_spec(kind: str, name: str) -> Spec | None:
     is_derived = kind == "model" and (key in _objects or name.startswith(DISTRIBUTION))
     if kind not in _ADAPTERS or not (is_custom_name(name) or is_derived):
         return None
+    # If a script's derived model has since been moved into a plugin, the plugin's model takes its place.
     if is_derived and (successor := find_plugin_successor(name)):
         return successor
     if key not in _specs:
@@ -175,10 +191,12 @@ def find_plugin_successor(name: str) -> ModelSpec | None:
 
 
 def _make_spec(kind: str, name: str, component: Any) -> Spec:
+    """Return the spec of a custom object. ``component`` is None for a loss or metric that is not registered."""
     tasks = tuple(spec.name for spec in registry().specs(TaskSpec))
     build = f"{__name__}:{kind} {name}"  # resolved by this module's __getattr__
     card = Card(summary=f"A {kind} that a program has brought.")
     if isinstance(component, ModelSpec) and component.base:
+        # A derived model keeps the `build` of its base model. Its change function is looked up by name when needed.
         return replace(component, name=name, change=component.change and Change(name, f"{__name__}:change {name}"))
     if isinstance(component, ModelSpec):
         return replace(component, name=name, build=build)
@@ -187,6 +205,7 @@ def _make_spec(kind: str, name: str, component: Any) -> Spec:
         return LossSpec(name=name, tasks=tasks, build=build, may_read_heads=may_read_heads, card=card)
     if kind == "metric":
         return MetricSpec(name=name, tasks=tasks, build=build, card=card)
+    # A plain network declares nothing, so it is offered for all tasks, with a generic clip shape and recipe.
     return ModelSpec(
         name=name,
         tasks=tasks,

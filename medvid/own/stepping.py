@@ -1,4 +1,9 @@
-"""Check that a derived model can still stream: its ``step``, frame by frame, must match ``forward`` on a clip."""
+"""Check that a derived model can still stream: its ``step``, frame by frame, must match ``forward`` on a clip.
+
+A streaming network predicts each frame as it arrives, with ``step(batch, state)``. A user's change may break that, for
+example by adding a layer that looks at later frames. Prediction therefore calls `has_exact_steps`, which compares both
+ways on a short random clip.
+"""
 
 from typing import Any
 
@@ -26,7 +31,7 @@ def has_exact_steps(network: Any) -> bool:
 
 def _try_steps(network: Any) -> bool:
     try:
-        network.initial_state(1)
+        network.initial_state(1)  # if this raises, the network cannot stream, and need not be copied
         with (
             preserve_random_state(),
             torch.inference_mode(False),
@@ -49,9 +54,8 @@ def _copy_with_noise(network: Any) -> Any:
     """Return a copy on the CPU in which every layer has an effect, even one that starts at zero."""
     network_copy = copy_module(network).cpu().eval()
     choose_backends(network_copy, torch.device("cpu"), trained=True)
-    if after_step := find_optional_methods(
-        network_copy
-    ).after_step:  # discards later fits, which may look ahead on purpose
+    # Calling after_step resets what was fitted after training, such as decoders, which may look ahead on purpose.
+    if after_step := find_optional_methods(network_copy).after_step:
         after_step(1)
     new_names = get_changes(network_copy).new
     for name, weight in network_copy.named_parameters():
@@ -62,6 +66,7 @@ def _copy_with_noise(network: Any) -> Any:
 
 
 def _compare_steps(network: Any) -> bool:
+    """Return whether ``step`` matches ``forward``. For a clip-level output, only the last step's result is compared."""
     info = get_model_info(network)
     frames = info.frames if info.clip.fixed_frames else _TRIAL_FRAMES
     batch: Any = {

@@ -1,4 +1,14 @@
-"""The stored form of fingerprints, and how two of them are compared. Imports no torch."""
+"""The stored form of fingerprints, and how two of them are compared. Imports no torch.
+
+A fingerprint records what a component, such as a user's network or loss, computes on fixed synthetic inputs (*probes*),
+so that a later edit to its code can be detected. ``fingerprints.py`` takes them. They are nested like this:
+
+    RunFingerprints     all components of a run
+      Fingerprint       one component
+        Sketch          one result of a probe, under a name such as "evaluation: 8x64x64"
+
+Two fingerprints differ if a sketch that both contain differs by more than its tolerance.
+"""
 
 import itertools
 import math
@@ -61,6 +71,7 @@ class Sketch(msgspec.Struct, frozen=True, omit_defaults=True):
     def matches(self, other: Sketch) -> bool:
         """Return whether a new sketch may come from the same computation as this stored one."""
         if self.generator and other.generator and self.generator != other.generator:
+            # The two builds draw different random numbers, so the results cannot be compared.
             return True
         return len(self.values) == len(other.values) and math.dist(self.values, other.values) <= self.tolerance
 
@@ -119,7 +130,8 @@ def have_same_code(
 
     Preprocessors count as part of the network.
     """
-    checksums = {entries.get("model", {}).get("code") for entries in (record, other_record)}  # releases up to 0.9.0
+    # Releases up to 0.9.0 stored a checksum of the network's code instead of a fingerprint.
+    checksums = {entries.get("model", {}).get("code") for entries in (record, other_record)}
     if "network" in kinds and len(checksums - {None}) > 1:
         return False
     fingerprints = _read_run_fingerprints(record)
@@ -172,7 +184,8 @@ def find_differing_aspect(stored: Mapping[str, Sketch], current: Mapping[str, Sk
     mismatches = [name for name in stored.keys() & current.keys() if not stored[name].matches(current[name])]
     computed_before = list_computed_results(stored)
     computed_now = list_computed_results(current)
-    if computed_now and set(computed_before).isdisjoint(computed_now):  # it now accepts other clip shapes
+    if computed_now and set(computed_before).isdisjoint(computed_now):
+        # The code runs, but yields none of the earlier results, for example because it now accepts other clip shapes.
         mismatches += computed_before
     aspects = set(map(_get_aspect, mismatches))
     return next((aspect for aspect in _ASPECT_DESCRIPTIONS if aspect in aspects), None)

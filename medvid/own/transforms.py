@@ -1,6 +1,13 @@
 """Custom augmentation: apply a user's transform to training clips, validate its results, and test it beforehand.
 
-The tests put a small rectangle (a *marker*) into a synthetic video and its mask, and check where it is moved.
+A transform takes ``(video, mask)``, uint8 [T,3,H,W] and [T,H,W], and returns both; or it takes only the video.
+
+- `ClipTransform` applies it to each training clip, with a seed, and checks the shapes and values that it returns.
+- `check_transform` runs before training, and rejects a transform that would corrupt the labels or ignores its seed.
+- `probe_transform` records what it computes, so that a later edit is detected (see ``fingerprints.py``).
+
+To see how a transform moves pixels, the tests put a small rectangle (a *marker*) into one frame of a synthetic video
+and into its mask. After the transform, the marker must be in the same frame, and at the same place in both.
 """
 
 import pickle
@@ -81,6 +88,7 @@ class ClipTransform:
         """Whether the function has a second argument for the mask. An optional one must have "mask" in its name."""
         arguments = list_arguments(self.function)
         if any(argument.kind is argument.VAR_POSITIONAL for argument in arguments):
+            # The signature is (*inputs), as in torchvision.transforms.v2. Pass a mask only if the model predicts one.
             return bool(self.highest_class)  # some of torchvision's, such as RandAugment, reject any mask
         positional = [argument for argument in arguments if argument.kind <= argument.POSITIONAL_OR_KEYWORD]
         return any(second.default is second.empty or "mask" in second.name for second in positional[1:2])
@@ -89,7 +97,8 @@ class ClipTransform:
         """Transform a clip's video and mask in place.
 
         Raises:
-            ConfigError: the result is not such a clip, or pixels have moved away from points or other streams.
+            ConfigError: the result has a wrong shape or wrong values; or the transform moves pixels although the
+                clip has points or other streams, which would stay where they were.
         """
         other_annotations = [*clip.points, *clip.streams]
         if other_annotations:
@@ -189,7 +198,7 @@ def _describe_value(value: object) -> str:
 
 def _as_tensor(value: object, role: str) -> Tensor:
     if isinstance(value, np.ndarray):
-        return torch.from_numpy(value.copy())  # that of np.flip has negative strides
+        return torch.from_numpy(value.copy())  # np.flip, for example, gives negative strides, which torch rejects
     if not isinstance(value, Tensor):
         raise ConfigError(
             f"Your transform returns {_describe_value(value)} as the {role}. Return a tensor or an array."
@@ -198,6 +207,7 @@ def _as_tensor(value: object, role: str) -> Tensor:
 
 
 def _check_video(result: object, shape: torch.Size) -> Tensor:
+    """Return a transform's video as uint8 in the original shape. One grey channel and floats in [0, 1] are accepted."""
     video = _as_tensor(result, "video")
     if video.shape not in (shape, (shape[0], 1, *shape[2:])):
         raise ConfigError(
@@ -275,7 +285,7 @@ def probe_transform(name: str, info: ModelInfo, perturbation: float) -> Results:
     transform = build_transform(name, info)
     assert transform is not None
     video = _make_trial_video(info.frames, info.size)
-    if perturbation:  # another processor may round a few pixels the other way
+    if perturbation:  # simulate another processor's rounding: flip the lowest bit of about 0.1% of the values
         video ^= draw_noise("rounded pixels", video.shape) > 3
     mask = video[:, 0] % (transform.highest_class + 1)
     video_changes = []
@@ -313,9 +323,10 @@ def _has_moved(pixels: Tensor, region: Tensor) -> bool:
     Blurring changes only the outline, and partial erasing only the centre.
     """
     dilated_region = F.max_pool2d(region.any(0)[None].float(), 3, stride=1, padding=1).bool()
+    # The outline: how many of the pixels lie outside the region, if that is widened by one pixel?
     if (pixels & ~dilated_region).sum() <= _STRAY_FRACTION * pixels.sum():
         return False
-    if not region.any():  # a crop has cut it off, and may have left a sliver of the pixels
+    if not region.any():  # a crop has cut off the region; a sliver of the pixels at the frame's border is tolerated
         return bool(pixels[:, 2:-2, 2:-2].any())
     centres = [points.nonzero()[:, 1:].float().mean(0) for points in (pixels, region)]
     return bool(torch.dist(centres[0], centres[1]) > _MIN_SHIFT_PX)
