@@ -1,7 +1,12 @@
 """The settings that a derived model adds to those of its base model. Imports no torch.
 
+``medvid.derive("unet", ..., settings={"model.gru_layers": 2})`` needs a subclass of the base model's configuration
+class, with the further field ``gru_layers``.
+
 `ModelSpec.config` is a ``"module:attribute"`` reference to a dataclass. For a derived model, the attribute's name
-encodes the whole definition of the class. So any process can build the class, and unpickle its instances.
+encodes the whole definition of the class: it is ``Config_`` followed by the URL-encoded JSON of ``["unet",
+{"gru_layers": 2}]``. This module's ``__getattr__`` builds the class from that name. So any process can build the class,
+and unpickle its instances.
 """
 
 import dataclasses
@@ -95,5 +100,5 @@ def __getattr__(name: str) -> type:
         kw_only=True,
         module=__name__,
     )
-    config_class.__qualname__ = name
+    config_class.__qualname__ = name  # pickle finds a class by this name, which leads back to this function
     return config_class

@@ -1,18 +1,23 @@
 """Resolve a run's configuration by merging the settings from all sources. Each value keeps a record of its origin.
 
+`resolve_config` is the entry point. It keeps two `Layers`, which map dotted keys such as ``train.epochs`` to a value
+and its origin: ``layers`` holds what medvid and the plugins choose (sources 1 to 10), and ``user`` holds the rest. They
+stay apart until the end, because the user's choices decide which defaults apply. If the user names another loss, for
+example, the recipe's settings for its own loss are dropped.
+
 The sources, from lowest to highest precedence:
 
 1. the core defaults
 2. the model's clip shape and recipe (its default training settings)
-3. the preset
+3. the preset (a named size of network and training, such as ``tiny``)
 4. the model's settings for its built-in data set
 5. the data set's defaults
 6. the preset's clip size
-7. a published method, which replaces the recipe
+7. a published method (the settings of a paper, ``train.method``), which replaces the recipe and the preset
 8. settings implied by the model's settings
 9. settings that go with ``--weights``
-10. the plan of ``preset=auto``
-11. the recipe of a derived model
+10. the plan of ``preset=auto`` (the settings that the planner chose for these data)
+11. the recipe of a derived model (one made with ``medvid.derive``)
 12. the options of ``accelerate launch``
 13. ``--config file.yaml``
 14. ``key=value`` overrides
@@ -97,7 +102,12 @@ def _reject_removed_settings(model: ModelSpec, user: Layers) -> None:
 
 
 def _check_file_overrides(model: ModelSpec, user: UserLayers, required_settings: Settings, has_weights: bool) -> None:
-    """Reject a stored run's config file if it would silently override settings that new weights or overrides imply."""
+    """Reject a stored run's config file if it would silently override settings that new weights or overrides imply.
+
+    Such a file holds every setting, and ranks above implied ones. So if the user picks another encoder, the file's clip
+    size would win over the size that this encoder needs. A value in ``required_settings`` is no conflict if the file
+    has it too, or if the file's own settings already implied it: the earlier run then overrode it on purpose.
+    """
     previously_implied = get_implied_settings(model, {**user.stored, "weights": has_weights})
     overridden = [
         quote_setting(key, value)
@@ -154,8 +164,10 @@ def resolve_config(
         user.drop("dataset", user.file)  # the file's settings belong to another data set
     if not is_resumed:
         user.drop_safety_opt_outs(root)
+    # Without any data from the user, the run is on the built-in phantom, which has its own default preset.
     default_preset = FULL_PRESET if data or root or user.get("dataset.name") else DEFAULT_PRESET
     preset = str(user.get("preset") or (default_preset if plan is None else AUTO_PRESET))
+    # preset=auto needs a plan, unless a stored run's file already holds all values that its plan chose.
     if preset == AUTO_PRESET and can_be_planned(model_spec) and plan is None and not user.repeats_run:
         preset_names = ", ".join(dict.fromkeys((*model_spec.presets, *PRESETS)))
         raise ConfigError(f"preset=auto is for the commands train, cv and compare. Choose one of {preset_names}.")
@@ -172,16 +184,21 @@ def resolve_config(
     if dataset_spec.origin and root:  # a converted copy, such as shards, takes the defaults of its original
         original_dataset = resolve(dataset_spec.origin)(parse_location(root))
     layers = _collect_defaults(model_spec, original_dataset, preset, is_recipe_dataset, method)
+    # New runs turn this on by default. A published method keeps its own sampling, and a stored run keeps its value.
     if not (method or user.repeats_run) and layers.get("clip.balance_positions") is None:
         layers.add({"clip.balance_positions": True}, DEFAULT)
+    # The default loss is that of the tasks that model and data share. Segmentation takes precedence.
     tasks = [get_task(name) for name in model_spec.tasks if name in original_dataset.tasks] or [Task()]
     task_loss = next((task.loss for task in tasks if task.belongs_to == "pixel"), tasks[0].loss)
     if default_loss or (plan is not None and layers.get("loss.name") is None):
-        layers.drop("loss")  # a loss without a name would lose the class weights of a plan
+        # Name the loss explicitly. A plan may set class weights, and `choose_loss` drops all loss settings if the
+        # defaults name no loss.
+        layers.drop("loss")
         layers.add({"loss.name": default_loss or task_loss}, DEFAULT)
 
     # 3. Add what follows from the model's settings, from the initial weights and from the plan.
     weights_settings = weights.settings if weights else {}
+    # Beside the settings, the model's `implies` function gets these facts about the run.
     run_context = {
         "dataset.name": dataset_spec.name,
         "weights": weights is not None,
@@ -204,7 +221,7 @@ def resolve_config(
         _check_file_overrides(model_spec, user, {**implied_settings, **weights_settings}, weights is not None)
 
     # 4. Choose the loss and the preprocessor.
-    inherited_loss = layers.get("loss.name") or task_loss
+    inherited_loss = layers.get("loss.name") or task_loss  # the loss if the user had named none
     loss_terms = choose_loss(registry, layers, user, task_loss)
     preprocess_config, preprocess_name = _choose_preprocessor(registry, layers, user)
 
@@ -227,6 +244,7 @@ def resolve_config(
         layers.add({"train.unlabelled_data": absolute_path}, layers.origin("train.unlabelled_data"))
     resolved = _build_config(layers, model_spec, dataset_spec, loss_terms, preprocess_config)
     if disable_untrained_heads(registry, layers, resolved):
+        # That has added settings to `layers`, so the configuration is built again.
         resolved = _build_config(layers, model_spec, dataset_spec, loss_terms, preprocess_config)
     data_path = Path(data) if data else None
     return dataclasses.replace(
@@ -242,7 +260,7 @@ def resolve_config(
 
 def _get_stored_model_name(registry: Registry, model: ModelSpec) -> str:
     """Return the model name that a run stores. For a model derived by a recipe alone, it is the base model's name."""
-    is_base = model.base and not model.change
+    is_base = model.base and not model.change  # its network is then the base model's, and loads without the user's code
     return registry.name_of("model", registry.get(ModelSpec, model.base) if is_base else model)
 
 
@@ -305,6 +323,7 @@ def _collect_defaults(
         method: the published method that the run follows.
     """
     if preset == AUTO_PRESET and can_be_planned(model):
+        # The plan takes the place of a preset. A model without candidates for it starts from its full preset.
         preset = "" if model.candidates else FULL_PRESET
     preset_settings = expand_short_keys(get_preset_settings(model, preset)) if preset else {}
     layers = Layers()
@@ -315,6 +334,7 @@ def _collect_defaults(
     added_settings = {f"model.{name}": default for name, default in model.added_settings.items()}
     layers.add(added_settings, Origin(OriginKind.DERIVED_MODEL, (model.name,)))
     if method:
+        # A method replaces the recipe and the preset. `model.embedded` holds the settings for the built-in data set.
         layers.add(expand_short_keys(dataset.defaults), Origin(OriginKind.DATASET, (dataset.name,)))
         add_method(layers, method)
         layers.add(
@@ -338,7 +358,12 @@ def _collect_defaults(
 
 
 def _choose_preprocessor(registry: Registry, layers: Layers, user: Layers) -> tuple[str, str]:
-    """Return the configuration class and the name of the user's preprocessor, else the recipe's, else none.
+    """Choose the video preprocessor: the user's, else the recipe's, else none.
+
+    If it is not the recipe's, the recipe's ``preprocess.…`` settings are removed from ``layers``.
+
+    Returns:
+        The reference to its configuration class, and its name.
 
     Raises:
         PluginError: no plugin offers it. ConfigError: it works on clips and cannot be chosen.
@@ -376,6 +401,7 @@ def _build_config(
         "preprocess": resolve(preprocess_config),
     }
     _check_keys(layers, classes)
+    # These keys select a component, and are no fields of its configuration class.
     reserved = {"model": ("name",), "dataset": ("name", "root"), "loss": ("name",), "preprocess": ("name",)}
     sections: dict[str, Any] = {}
     for section, config_class in classes.items():
@@ -395,6 +421,7 @@ def _build_config(
     if type(seed) is not int:
         raise ConfigError(f"seed={seed!r} ({layers.origin('seed')}) cannot be used: it must be an integer.")
     check_setting(0 <= seed < 2**63, "seed", seed, "from 0 to 2**63 - 1")
+    # The sections of the components are popped, so that only those that `RunConfig` takes directly remain.
     loss_terms = tuple(dataclasses.replace(term, config=sections.pop(term.section)) for term in loss_terms)
     loss, loss_config = combine_terms(loss_terms)
     config = RunConfig(

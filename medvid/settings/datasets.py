@@ -1,4 +1,18 @@
-"""Find the data set that ``--data`` means: by its name, or by the layout of a folder, file or URL."""
+"""Find the data set that ``--data`` means: by its name, or by the layout of a folder, file or URL.
+
+Plugins declare data sets as `DatasetSpec` objects. Most describe a *layout*, an arrangement of files that their
+``can_read`` recognises. A *specific* layout, such as that of a published data set, provides its patients and official
+split. A *generic* one, such as class folders, fits many folders, so it is used only if no specific one does.
+
+`choose_dataset` is the entry point. For a path, it first corrects the folder (`find_root`), and then detects the layout
+(`detect_dataset`). If ``downloads/echo`` holds a published data set:
+
+    --data downloads/echo           is read with that data set's layout
+    --data downloads                is corrected to downloads/echo, if it holds no other data
+    --data downloads/echo/Videos    is rejected, since a generic layout would lose the patients and the split
+
+Throughout this module, a location of type `Path` is local, and one of type `str` is a URL.
+"""
 
 import re
 from collections.abc import Sequence
@@ -84,7 +98,8 @@ def find_matching_datasets(registry: Registry, root: Path | str, needs_labels: b
 def find_root(registry: Registry, root: Path, named_spec: DatasetSpec | None = None) -> Path:
     """Return the folder below ``root`` that holds a data set with a specific layout, or else ``root`` itself.
 
-    A generic layout would read such files without their patients and splits, so it is used only as ``named_spec``.
+    A generic layout would read such files without their patients and splits. It does so only if the user names it:
+    ``named_spec`` is the layout that the user chose with ``dataset=``, if any, and no other is then considered.
 
     Raises:
         ConfigError: ``root`` is a subfolder of a published data set, or holds a data set beside other data.
@@ -93,13 +108,12 @@ def find_root(registry: Registry, root: Path, named_spec: DatasetSpec | None = N
     specific_specs = [spec for spec in specs if spec.can_read and not (spec.generic or spec.fallback)]
     if not root.is_dir() or not specific_specs:
         return root
-    if not named_spec:  # with a named layout, predicting on a subfolder is allowed, so indexing decides
+    if not named_spec:  # a user who names the layout may predict on a subfolder; listing the cases decides on that
         reject_dataset_subfolder(registry, root, specific_specs)
     if any(_can_read(spec, root) for spec in specific_specs) or _find_enclosing_dataset(root.resolve(), specific_specs):
         return root
-    nested_datasets = _find_nested_datasets(
-        root, [spec for spec in specific_specs if not spec.origin]
-    )  # shards may lie among their videos
+    # Formats that hold copies (with an `origin`) are not searched for: shards may lie beside their original videos.
+    nested_datasets = _find_nested_datasets(root, [spec for spec in specific_specs if not spec.origin])
     if not nested_datasets:
         return root
     folder, spec = next(iter(nested_datasets.items()))
@@ -145,6 +159,7 @@ def _find_nested_datasets(root: Path, specs: Sequence[DatasetSpec]) -> dict[Path
 
 def _find_enclosing_dataset(folder: Path, specs: Sequence[DatasetSpec]) -> DatasetSpec | None:
     """Return the data set of the parent folder, if this is one of its top-level folders and has no table of its own."""
+    # `owners` read the parent folder and expect this one in it. `readers` can read this folder by itself.
     owners = [spec for spec in specs if _is_top_folder(folder, spec) and _can_read(spec, folder.parent)]
     readers = [spec for spec in specs if owners and _can_read(spec, folder)]
     if any(not spec.folders for spec in readers):
@@ -162,9 +177,8 @@ def _is_top_folder(folder: Path, spec: DatasetSpec) -> bool:
 
 
 def _can_read(spec: DatasetSpec, folder: Path) -> bool:
-    with suppress(
-        Exception, SystemExit
-    ):  # a neighbouring folder may be locked; `_list_readers` reports a plugin's faults
+    # Any failure counts as "no": a neighbouring folder may be locked, and `_list_readers` reports a plugin's faults.
+    with suppress(Exception, SystemExit):
         return bool(resolve(spec.can_read)(folder))
     return False
 
@@ -183,6 +197,7 @@ def choose_dataset(registry: Registry, data: str | None, user: Layers, default_n
         if not data.strip():  # probably an unset shell variable: the phantom must not replace the user's data
             raise ConfigError("--data is empty. Name a data set, or a folder or file of your own; or leave it out.")
         if normalise_name(data) in registry.names("dataset") and not Path(data).exists():
+            # `data` is the name of a data set. An existing path of the same name would take precedence.
             named_spec = registry.find("dataset", data).spec
             if isinstance(named_spec, DatasetSpec) and named_spec.can_read and not root:
                 raise ConfigError(
@@ -224,7 +239,10 @@ def require_dataset_overrides(settings: Sequence[str]) -> None:
 
 
 def parse_loose_settings(settings: Sequence[str]) -> dict[str, object] | None:
-    """Return the options of `DatasetSpec.loose` that the settings give; None if a setting needs a data set."""
+    """Return the options of `DatasetSpec.loose`, which finds videos to predict on in a folder of unknown layout.
+
+    Its only setting is ``dataset.stills``. The result is None if there is any other, which needs a known data set.
+    """
     overrides = dict(parse_overrides(settings))
     stills = overrides.pop("dataset.stills", None)
     if not isinstance(stills, bool | None) and stills != "by-name":

@@ -1,4 +1,9 @@
-"""Disable an optional head of the network if the chosen loss does not train it; see `Head`. Imports no torch."""
+"""Disable an optional head of the network if the chosen loss does not train it. Imports no torch.
+
+A recipe may enable an auxiliary head, such as an edge branch, together with the loss that trains it. If the user then
+picks another loss, the head would keep its random weights. So ``composition.py`` removes it, with the help of what the
+model declares in a `Head`: ``trained_by`` lists the loss settings that train it, and ``without`` those that remove it.
+"""
 
 from collections.abc import Sequence
 
@@ -31,6 +36,7 @@ def disable_untrained_heads(registry: Registry, layers: Layers, resolved: Resolv
     terms = select_active_terms(resolved.loss_terms)
     has_changed = False
     for head in resolved.model.heads:
+        # The settings that would have to change to remove the head. There are none if it is off or cannot be removed.
         keys = [key for key, value in head.without.items() if format_value(values[key]) != format_value(value)]
         is_optional = keys and all(layers.origin(key).kind in _ORIGINS_WITH_A_LOSS for key in keys)
         if is_optional and not _may_be_trained(registry, head, terms):

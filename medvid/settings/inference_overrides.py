@@ -45,6 +45,8 @@ def parse_clip_settings(overrides: Sequence[str]) -> dict[str, Any]:
         ConfigError: a key or a value is invalid.
     """
     values = {key.removeprefix("clip."): value for key, value in parse_overrides(overrides).items()}
-    placeholders = {"frames": 2**16, "size": (1, 1)}  # an overlap is checked later, against the model's own clips
+    # The class needs a length and a size. The length is huge, so that any overlap passes: that is checked later,
+    # against the model's own clips.
+    placeholders = {"frames": 2**16, "size": (1, 1)}
     clip = build_section(f"{ClipConfig.__module__}:ClipConfig", "clip", {**placeholders, **values})
     return {key: getattr(clip, key) for key in values}

@@ -1,4 +1,10 @@
-"""Translate the options of ``accelerate launch`` to medvid's settings. Imports torch only under that launcher."""
+"""Translate the options of ``accelerate launch`` to medvid's settings. Imports torch only under that launcher.
+
+For example, ``accelerate launch --mixed_precision bf16`` stands for ``train.precision=bf16``. The launcher passes most
+options on in ``ACCELERATE_…`` environment variables. The others are read from the command line of the parent process.
+
+`find_program` reconstructs how the program was launched, for messages that show a command to run.
+"""
 
 import functools
 import os
@@ -22,9 +28,11 @@ _OPTIONS = {
     "train.compile": "dynamo_backend",
     "optimizer.clip_norm": "gradient_clipping",
 }
+"""The launcher's option for each setting."""
 _SHARDING_BACKENDS = ("FSDP", "DEEPSPEED", "MEGATRON_LM", "PARALLELISM_CONFIG")
 _COMPILE_OPTIONS = ("MODE", "USE_FULLGRAPH", "USE_DYNAMIC", "USE_REGIONAL_COMPILATION")
 _UNSET = ("", "no", "none", "false", "0", "default")
+# The name of any launcher of several processes, and the spellings of Accelerate's program or module.
 _LAUNCHERS = re.compile(r"(torchrun|torch\.distributed\.\w+|accelerate[\w.-]*)(\.exe)?$")
 _PROGRAM = re.compile(r"accelerate([-_]launch|\.commands\.launch|\.commands\.accelerate_cli)?(\.exe|-script\.py)?")
 
@@ -50,9 +58,8 @@ def read_launcher_settings() -> dict[str, Any]:
         ConfigError: the launcher requests something that medvid cannot train with.
     """
     reject_launcher_sharding()
-    command_options = (
-        _read_launcher_options() if "ACCELERATE_DYNAMO_BACKEND" in os.environ else {}
-    )  # the launcher always sets this
+    # The launcher always sets this variable, so without it there is no launcher's command line to read.
+    command_options = _read_launcher_options() if "ACCELERATE_DYNAMO_BACKEND" in os.environ else {}
     texts = {key: _read_variable(option.upper()) or command_options.get(option) for key, option in _OPTIONS.items()}
     parsers: dict[str, Callable[[str], Any]] = {
         "train.precision": _parse_precision,
@@ -120,21 +127,25 @@ def _parse_dynamo_backend(backend: str) -> bool:
 def find_program(arguments: Sequence[str]) -> str:
     """Return what was typed before medvid's own ``arguments``: the launcher with its options, or ``medvid-run``."""
     program = _find_launcher(list(arguments))
-    if "SLURM_STEP_NUM_TASKS" in os.environ and "SLURM_PTY_PORT" not in os.environ:  # the latter: an interactive shell
+    # Under Slurm, add srun. SLURM_PTY_PORT marks an interactive shell, in which the user typed the command without it.
+    if "SLURM_STEP_NUM_TASKS" in os.environ and "SLURM_PTY_PORT" not in os.environ:
         program = ["srun", "--ntasks", os.environ["SLURM_STEP_NUM_TASKS"], *program]
     return " ".join(map(shell_quote, program))
 
 
 def _find_launcher(arguments: list[str]) -> list[str]:
+    """Return the command line of the launcher that started this process, without the trailing ``arguments``."""
     if not {"TORCHELASTIC_RUN_ID", "ACCELERATE_DYNAMO_BACKEND"} & os.environ.keys():
         return ["medvid-run"]
     for command in _read_parent_commands():
         if command[-len(arguments) :] == arguments and any(map(_LAUNCHERS.search, command[:3])):
             name = os.path.basename(command[1])
-            if _LAUNCHERS.search(name) and shutil.which(name):  # the system has put the interpreter before it
+            # For a script, the system shows "python /path/to/torchrun ...", where the user typed "torchrun ...".
+            if _LAUNCHERS.search(name) and shutil.which(name):
                 return [name, *command[2 : -len(arguments)]]
             return command[: -len(arguments)]
-    num_processes = os.environ.get("LOCAL_WORLD_SIZE", "1")  # a container hides the launcher
+    # A launcher is in use, but its process is not visible, as in a container. Suggest an equivalent command.
+    num_processes = os.environ.get("LOCAL_WORLD_SIZE", "1")
     return ["medvid-run"] if num_processes == "1" else ["torchrun", "--nproc_per_node", num_processes, "-m", "medvid"]
 
 
@@ -147,7 +158,8 @@ def _read_parent_commands() -> Iterator[list[str]]:
 def _read_launcher_options() -> Mapping[str, str]:
     """Return the options on the launcher's command line.
 
-    It passes accumulation and clipping only to DeepSpeed, and its variables do not distinguish ``no`` from a default.
+    The environment variables are not enough: the launcher passes gradient accumulation and clipping on only to
+    DeepSpeed, and its variables do not distinguish an explicit ``no`` from a default.
     """
     return next(
         (options for options in map(parse_launcher_options, _read_parent_commands()) if options is not None), {}

@@ -1,4 +1,15 @@
-"""Layered settings, in which each value keeps a record of its origin."""
+"""Layered settings, in which each value keeps a record of its origin. ``composition.py`` lists the layers of a run.
+
+For example::
+
+    layers = Layers()
+    layers.add({"train.epochs": 100, "seed": 0}, DEFAULT)
+    layers.add({"train.epochs": 20}, COMMAND_LINE)
+    layers.get("train.epochs")     # 20
+    layers.origin("train.epochs")  # COMMAND_LINE
+
+A *section* is the first component of a dotted key, here ``train``.
+"""
 
 import dataclasses
 import os
@@ -92,6 +103,7 @@ class UserLayers(Layers):
         super().__init__()
         self.file = Origin(OriginKind.FILE, (str(config_file),))
         self.stored = read_config_file(config_file) if config_file else {}
+        # A stored configuration has every top-level key, which a hand-written file hardly ever has.
         self.repeats_run = self.stored.keys() >= TOP_LEVEL.keys()
         self.derived_model_origin: Origin | None = None
         self.derived_loss: str | None = None
@@ -100,6 +112,7 @@ class UserLayers(Layers):
         self.add(self.stored, self.file)
         override_values = parse_overrides(overrides)
         if self._contradicts_file(override_values, "preprocess.name"):
+            # The file's `preprocess.…` settings belong to the preprocessor that the overrides replace.
             self.drop("preprocess", self.file)
         if self._contradicts_file(override_values, "preset"):
             raise ConfigError(
@@ -119,6 +132,7 @@ class UserLayers(Layers):
         recipe = Layers()
         recipe.add(model.overrides, self.derived_model_origin)
         self.derived_loss = recipe.get("loss.name")
+        # A method and a fixed preset exclude each other, so the user's choice of one removes the recipe's other.
         if self.get("preset") not in (None, AUTO_PRESET):
             recipe.values.pop("train.method", None)
         if self.get("train.method"):
@@ -131,9 +145,7 @@ class UserLayers(Layers):
         return key in override_values and self.stored.get(key) not in (None, override_values[key])
 
     def drop_safety_opt_outs(self, root: str) -> None:
-        """Remove the `SAFETY_OPT_OUTS` that come from a stored run's file, unless that run used the data at
-        ``root``.
-        """
+        """Remove a stored run's `SAFETY_OPT_OUTS`, unless that run used the same data, at ``root``."""
         stored_root = str(self.stored.get("dataset.root") or "")
         if self.repeats_run and os.path.realpath(stored_root) != os.path.realpath(root):
             for key in SAFETY_OPT_OUTS:

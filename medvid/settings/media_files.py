@@ -14,11 +14,14 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import ReaderSpec
 
 MAX_UNRELATED_NAMES = 100_000
-"""The search stops after this many names in folders without any known file, since a table may lie in a home folder."""
+"""The search stops after this many names in folders without any known file.
+
+A data set's table may lie in a huge folder, such as a home folder, which would take too long to search.
+"""
 _WRITTEN_BY_MEDVID = {*StoredRun.MARKS, "annotated.json", "entry.json", "explanation.json", "latency.json"}
-_IGNORED_NAME = re.compile(
-    r"\..*|__MACOSX|@eaDir|(.*_)?fan\.\w+"
-)  # hidden, made by archivers and file servers, fan masks
+"""A folder with one of these files holds medvid's results, and no data."""
+_IGNORED_NAME = re.compile(r"\..*|__MACOSX|@eaDir|(.*_)?fan\.\w+")
+"""Hidden files, the folders that archivers and file servers add, and masks of the ultrasound fan."""
 
 
 class FoundMedia(NamedTuple):
@@ -35,6 +38,7 @@ def find_media(root: Path, known_paths: Iterable[str] = (), excluded_folder: Pat
     visited twice.
     """
     known_names = _group_by_folder(known_paths)
+    # The folders that hold a known file, and their ancestors. They are always searched, without a limit.
     related_folders = {*known_names, *(str(parent) for folder in known_names for parent in Path(folder).parents)}
     visited = {os.path.realpath(excluded_folder)} if excluded_folder else set[str]()
     suffixes = (*list_clip_suffixes(), *SUFFIXES)

@@ -1,4 +1,15 @@
-"""Published methods (``train.method``): the training settings of a paper, and how a run's settings differ from them."""
+"""Published methods (``train.method``): the training settings of a paper, and how a run's settings differ from them.
+
+`add_method` applies a method's settings while a configuration is resolved. The user or the planner may then override
+some, so `describe_method` lists every difference from the paper for the run's record and reports, in sentences such as
+``train.epochs=20 instead of 100 (command line)``. The differences come from:
+
+- a changed network, or other initial weights;
+- each setting whose value is not the published one;
+- the number of clips in an epoch;
+- *departures*: differences that the method itself declares, because no setting can remove them. The *premises* of a
+  departure are the settings under which it applies.
+"""
 
 import dataclasses
 from collections.abc import Iterator, Mapping
@@ -147,6 +158,7 @@ def _compare_network_and_weights(resolved: ResolvedConfig, method: PublishedMeth
     if run_weights and not run_weights.source:  # a model file has the name of the weights that it started from
         run_weights_name = "taken from a trained model"
     published_name = method.network.weights or RANDOM
+    # Two entries of the model's card with the same settings, training data and size are one set of weights.
     get_content = attrgetter("settings", "trained_on", "megabytes")
     equivalent_names = [
         weights.name
@@ -166,10 +178,14 @@ def _compare_settings(
         run_settings["train.batch_size"] = length.batch_size
     published = dict(_list_published_values(resolved, method))
     departures = _get_departures(resolved, method)
+    # A premise of None stands for a file that the paper uses and the user may add. Adding it is no difference.
     ignored_keys = {key for premises in departures.values() for key, value in premises.items() if value is None}
+    # The number of clips per case is compared only if both the run and the paper sample a fixed number of them.
     if {run_settings["clip.sampling"], published["clip.sampling"]} - {"random", "equispaced"}:
         ignored_keys.add("clip.per_case")
+    # Both train.epochs and train.max_steps limit the training. Only the limit that ends it is reported.
     if length is None:
+        # The length is not known yet. A step limit that the plan did not set takes precedence over the plan's epochs.
         planned_keys = {key for key, origin in resolved.origins.items() if origin.kind is OriginKind.PLAN}
         if (
             run_settings["train.max_steps"] is not None
@@ -178,6 +194,7 @@ def _compare_settings(
         ):
             ignored_keys.add("train.epochs")
     elif length.epochs < run_settings["train.epochs"]:
+        # The step limit ends the training first. Report the number of epochs that it amounts to.
         ignored_keys.add("train.epochs")
         if length.epochs != published["train.epochs"]:
             yield f"the schedule has {_format_epochs(length.epochs)} instead of {published['train.epochs']}", ""
@@ -191,6 +208,7 @@ def _compare_settings(
 
 
 def _collect_published(resolved: ResolvedConfig, method: PublishedMethod) -> Layers:
+    """Return the paper's settings on top of medvid's plain defaults. The model's recipe plays no part."""
     published = Layers()
     published.add({"preprocess.name": NO_PREPROCESSOR, "evaluate.at": EvaluateConfig.at, **TOP_LEVEL}, DEFAULT)
     published.add({"clip.frames": resolved.model.clip.frames, "clip.size": resolved.model.clip.size}, DEFAULT)
@@ -208,6 +226,7 @@ def _list_published_values(resolved: ResolvedConfig, method: PublishedMethod) ->
         values = published.section(section)
         config = getattr(resolved.config, section)
         if section in COMPONENT_SECTIONS:
+            # Each value comes with its origin. If the run uses another component, only the two names are compared.
             name, _ = values.pop("name", (config.name, ""))
             if name != config.name:
                 yield f"{section}.name", name

@@ -67,6 +67,7 @@ def read_origins(record: Mapping[str, Any]) -> dict[str, Origin]:
 
 def _parse_origin(text: str) -> Origin:
     if not text.endswith((".yaml", ".yml")):  # a file may be called "preset for lungs.yaml"
+        # The first kind that matches wins, so `OriginKind` lists the most general patterns last.
         for kind in OriginKind:
             name_pattern = r"(\S+)" if kind is OriginKind.MODEL_ON_DATASET else "(.+)"
             if match := re.fullmatch(kind.value.replace("{}", name_pattern), text):

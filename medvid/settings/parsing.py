@@ -1,4 +1,18 @@
-"""Parse settings from ``key=value`` overrides and YAML files, and format settings as such overrides."""
+"""Parse settings from ``key=value`` overrides and YAML files, and format settings as such overrides.
+
+Both sources become one flat dict with dotted keys. Values are read as YAML (see ``yaml.py``):
+
+    train.epochs=20          {"train.epochs": 20}
+    clip.size=[64,96]        the key "clip.size", with both numbers
+    loss=dice                {"loss.name": "dice"}
+    loss=[dice,0.5*focal]    {"loss.name": "dice + 0.5*focal"}
+
+Much of this module turns common accidents into clear errors: typographic quotes from a word processor, Windows paths
+whose backslashes YAML took for escapes, and ``${...}``, which medvid does not interpolate.
+
+There are two formatters. `format_override` is exact, and passes values on within the program. `format_value` and
+`quote_setting` write the short form that a person would type, for messages and for comparisons.
+"""
 
 import codecs
 import json
@@ -26,7 +40,9 @@ type GivenSettings = Mapping[str, Any] | Sequence[str] | None
 """Settings as the Python API takes them: a dict with dotted or nested keys, or a list of ``key=value`` overrides."""
 
 _ESCAPED = "[\x00-\x1f\x85\xa0\u2028\u2029]"  # what YAML makes of \t, \n, \N, \_, \P and the like
+# The start of a Windows path (a drive, a dot or a server) whose next backslash YAML has read as an escape.
 _MANGLED_PATH = re.compile(rf"([A-Za-z]:|\.\.?|\\[\w.-]+){_ESCAPED}")
+# The keys of settings that hold a path.
 _PATH_KEY = re.compile(r"(^|[._])(root|cache|file|folder|dir|path|table|weights)$")
 _OVERRIDE_AT_LINE_START = re.compile(r"^(\w[\w.-]*)=", re.MULTILINE)  # as --print-config writes a setting
 
@@ -51,6 +67,7 @@ def _reject_interpolation(settings: Settings, origin: str, literal_texts: Collec
     """Reject ``${``, except in texts that are tagged ``!!str`` and in the names of existing files and folders."""
 
     def blank_if_literal(text: str) -> str:
+        # Match the text up to the end of the path component that holds the last "${".
         path = re.match(r".*\$\{[^/\\]*", text, re.DOTALL)
         return "" if text in literal_texts or (path and os.path.exists(path[0])) else text
 
@@ -87,14 +104,13 @@ def parse_overrides(overrides: Sequence[str]) -> dict[str, Any]:
     for override in overrides:
         if override[:1] and override[0] in SMART_QUOTES:
             raise ConfigError(f"{override} has typographic quotes. Use straight quotes.")
-        unquoted = (
-            override[1:-1] if override.startswith("'") and override.endswith("'") else override
-        )  # Windows' cmd passes them on
+        # Windows' cmd does not remove single quotes around an argument, as other shells do.
+        unquoted = override[1:-1] if override.startswith("'") and override.endswith("'") else override
         key, separator, text = unquoted.partition("=")
         if not separator or not key:
             raise ConfigError(f"{override!r} is not a setting. {_HOW_TO_TYPE}")
         is_yaml_syntax = text.lstrip().startswith(("[", "{", "'", '"', "!!str "))
-        if "#" in text and not is_yaml_syntax:  # quote it: in a column name such as "Patient #", it starts no comment
+        if "#" in text and not is_yaml_syntax:  # quote it, or YAML would cut a name such as "Patient #" at a comment
             text = "'" + text.replace("'", "''") + "'"
         try:
             parsed, literal_texts = parse_yaml(f"value: {text}")
@@ -142,14 +158,14 @@ def read_config_file(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{line}{path} cannot be read as YAML ({_describe_yaml_error(error)}).") from error
     if not isinstance(loaded, dict | None):
         raise ConfigError(f"The configuration file {path} must hold keys and values.")
-    settings: dict[str, Any] = (
-        {"format": FORMAT} if num_override_lines else {}
-    )  # no earlier release has read such a file
+    # No earlier release could read key=value lines, so such a file is marked as current, and gets no legacy defaults.
+    settings: dict[str, Any] = {"format": FORMAT} if num_override_lines else {}
     for section, content in (loaded or {}).items():
         for key, value in expand_short_keys(flatten({str(section): content})).items():
             if settings.setdefault(key, value) is not value and settings[key] != value:
                 raise ConfigError(f"{path} sets {key} twice, to {settings[key]!r} and to {value!r}. Remove one.")
     _reject_interpolation(settings, str(path), literal_texts)
+    # Only a file outside a run's folder is checked for typing accidents. medvid wrote those inside.
     if not StoredRun(path.parent).is_run:
         for key, value in settings.items():
             check_text(key, value, str(path))

@@ -64,9 +64,7 @@ class ResolvedConfig:
 
     @property
     def input_spec(self) -> ClipSpec:
-        """The model's input, with the streams and the normalisation of these settings. See `resolve_clip_spec` for
-        errors.
-        """
+        """The model's input, with the streams and normalisation of these settings; see `resolve_clip_spec`."""
         return resolve_clip_spec(self.model, self.config.model.config, self.config.clip.mean, self.config.clip.std)
 
     @property

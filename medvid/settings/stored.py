@@ -1,4 +1,12 @@
-"""Write a run's ``config.yaml``, and bring one of an earlier release up to date."""
+"""Write a run's ``config.yaml``, and bring one of an earlier release up to date.
+
+An old run must behave as it did, although settings have been added and defaults have changed since. `upgrade_config`
+therefore fills in the values that the old release implied. It distinguishes three kinds of file:
+
+    has the key ``format``                  its version is known, and it is upgraded from that
+    has all top-level keys, no ``format``   stored by an early release, which is inferred from the keys that it has
+    lacks top-level keys                    written by hand, so that the current defaults apply
+"""
 
 import enum
 import re
@@ -84,6 +92,8 @@ def _infer_legacy_data_settings(stored: dict[str, Any]) -> dict[str, Any]:
 
 
 class _Dumper(yaml.SafeDumper):  # type: ignore[misc]
+    """Writes YAML without anchors, and quotes every text that could be read back as something else."""
+
     def ignore_aliases(self, data: Any) -> bool:
         return True
 

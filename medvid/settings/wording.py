@@ -1,4 +1,15 @@
-"""Reword error messages for Python callers, by replacing command-line options with keyword arguments."""
+"""Reword error messages for Python callers, by replacing command-line options with keyword arguments.
+
+For example:
+
+    medvid-run train --resume runs/a    medvid.train(resume='runs/a')
+    --weights best.safetensors          weights='best.safetensors'
+    --device cpu                        device='cpu'
+    --data PATH                         data=PATH
+    --out                               `out`
+
+Any other ``medvid-run`` command stays as it is, together with its options.
+"""
 
 import re
 

@@ -1,6 +1,16 @@
 """Read YAML as plain data: nothing in it is executed or looked up, and its size is limited.
 
-The loaders of PyYAML and OmegaConf would change names such as ``no``, and PyYAML expands aliases without a limit.
+The loaders of PyYAML and OmegaConf would change names such as ``no``, and PyYAML expands aliases without a limit. Here,
+a value becomes a number or a boolean only if that keeps its spelling, because it may be the name of a class:
+
+    text    PyYAML    here
+    true    True      True
+    no      False     "no"
+    010     8         "010"
+    1.10    1.1       "1.10"
+    1e-3    "1e-3"    0.001    (an exponent with a sign is always a number)
+
+A setting that is declared as a number or a boolean converts such a text later.
 """
 
 import re
@@ -34,6 +44,7 @@ class _Loader(yaml.SafeLoader):  # type: ignore[misc]
         self._anchor_sizes: dict[str, tuple[int, int]] = {}  # anchor → its number of values and of levels
 
     def compose_node(self, parent: Any, index: Any) -> Any:
+        """Compose a node as PyYAML does, and count its values and levels. An alias counts as much as its anchor."""
         event = self.peek_event()
         if isinstance(event, yaml.AliasEvent):
             if event.anchor in self.anchors and event.anchor not in self._anchor_sizes:
@@ -109,6 +120,7 @@ def _preserve_spelling(construct: Callable[[Any, Any], Any]) -> Callable[[Any, A
     return construct_or_keep_text
 
 
+# Replace PyYAML's table of constructors, so that every other tag is an error. Dates, "=" and "<<" are read as text.
 _SAFE = yaml.SafeLoader.yaml_constructors
 _ValueLoader.yaml_constructors = {
     None: _SAFE[None],
