@@ -3,6 +3,14 @@
 A *check* is the result for one measurement: the number of ``patients``, the mean ``bias``, and the ``margin``, which is
 half the width of the bias's 95 % confidence interval.
 
+`collect_agreement` runs when a model is loaded. It reads the result tables of the model's runs and evaluations, and
+selects one check per measurement. Each prediction then uses these checks:
+
+    the check has                                      the measurement gets          see
+    fewer than 20 patients, or there is none           a warning                     warn_of_measurements
+    |bias| above both its margin and 4                 a warning                     warn_of_measurements
+    |bias| - margin above 5 (cardiac values only)      no value: it is withheld      find_biases
+
 An evaluation does not count as a check if it used phantoms, prompts, mapped classes, model-labelled masks, scribbles or
 patients who were trained on without labels, or if the folder or the pseudonym key of an earlier run is missing. An area
 is checked as a mean over the annotated frames, which does not validate its change over time.
@@ -113,6 +121,7 @@ def collect_agreement(model: nn.Module, runs: Sequence[StoredRun], home: Path) -
     agreements = [info.agreement, measure_agreement([run for run in runs if run.is_run])]
     dated_agreements = []
     model_hash = ""  # computed only if needed, since it reads all weights
+    # Evaluations are subfolders of ``home``. One in ``stated`` compares with values that the data set reports.
     summaries = (*home.glob(f"*/{StoredRun.SUMMARY}"), *home.glob(f"*/stated/{StoredRun.SUMMARY}"))
     for summary in summaries:
         folder = StoredRun(summary.parent)
@@ -124,6 +133,8 @@ def collect_agreement(model: nn.Module, runs: Sequence[StoredRun], home: Path) -
             dated_agreements.append((str(folder.record.get("finished")), agreement))
     agreements += [agreement for _, agreement in sorted(dated_agreements, key=lambda dated: dated[0])]
 
+    # From the oldest to the latest, a check replaces the selected one if it has enough patients, or at least as many.
+    # A smaller check replaces it only if it finds a bias, and ``most_patients`` then keeps the larger count.
     selected: dict[str, Mapping[str, float]] = {}
     for agreement in agreements:
         for name, check in agreement.items():
@@ -137,9 +148,11 @@ def collect_agreement(model: nn.Module, runs: Sequence[StoredRun], home: Path) -
 
 def measure_agreement(folders: Sequence[StoredRun]) -> Agreement:
     """Compute the checks from the pooled tables of runs or evaluations. A damaged folder is skipped."""
+    # Measurement → patient → its (true, predicted) pairs. These are averaged, so that each patient counts once.
     pairs: dict[str, dict[str, list[tuple[float, float]]]] = {}
     for folder in folders:
-        with suppress(MedvidError, OSError, KeyError, TypeError, ValueError, AttributeError):  # a model needs no record
+        # The errors of a missing or damaged record are ignored, since a model must load without any.
+        with suppress(MedvidError, OSError, KeyError, TypeError, ValueError, AttributeError):
             for name, patient, true, predicted in list(_read_pairs(folder)):
                 pairs.setdefault(name, {}).setdefault(patient, []).append((true, predicted))
     agreement = {}
@@ -148,6 +161,7 @@ def measure_agreement(folders: Sequence[StoredRun]) -> Agreement:
         if count < MIN_SCORED_PATIENTS:
             continue
         truths, predictions = np.array([np.mean(patient_pairs, axis=0) for patient_pairs in by_patient.values()]).T
+        # The errors of a percentage are in points. All others are in percent of the mean true value.
         errors = (predictions - truths) * (1 if _is_in_points(name) else 100 / truths.mean())
         bias = errors.mean()
         margin = stdtrit(count - 1, 0.975) * errors.std(ddof=1) / math.sqrt(count)  # Student's t, 95 % two-sided
@@ -183,6 +197,7 @@ def _read_pairs(folder: StoredRun) -> Iterator[tuple[str, str, float, float]]:
             true, predicted = (float(row.get(f"{column}/{side}") or math.nan) for side in ("true", "predicted"))
             if math.isfinite(true + predicted):
                 yield name, row["group_id"], true, predicted
+    # The areas come from each case's pixel confusion matrix: a row per true class, and a column per predicted one.
     confusions: dict[str, list[dict[str, str]]] = {}
     for line in folder.table(StoredRun.PIXELS):
         confusions.setdefault(line["case_id"], []).append(line)

@@ -1,4 +1,10 @@
-"""Wrap in-memory frames and prompts (arrays, tensors, PIL images) as the cases and files that medvid reads."""
+"""Wrap in-memory frames and prompts (arrays, tensors, PIL images) as the cases and files that medvid reads.
+
+The rest of medvid reads frames through a `Source`, which names a reader function. So for ``predictor(frames)``,
+`as_video` converts the frames to uint8 with the channels last, and `as_case` makes a case whose reader, `read_held`,
+returns slices of that array. A shape with two plausible meanings is rejected rather than guessed: [3,H,W] may be one
+colour image or three grey frames.
+"""
 
 import math
 import uuid
@@ -40,9 +46,10 @@ def as_case(frames: Frames, by_content: bool = False) -> Iterator[Case]:
     video = as_video(frames).view()
     video.flags.writeable = False  # the memory may belong to the caller
     key = hash_value(video) if by_content else uuid.uuid4().hex
-    if by_content:  # another call may share them, and outlast this one
+    if by_content:  # another call with the same frames shares this entry and may outlast this one, so it is a copy
         video = _frames_in_use.setdefault(key, video.copy())
         video.flags.writeable = False
+    # The entry is weak, so it disappears when no call holds ``video`` any more.
     _frames_in_use[key] = video
     source = Source(reader=f"{__name__}:read_held", options=key)
     yield Case(case_id="frames", group_id="frames", frames=len(video), streams={"video": source})
@@ -93,7 +100,8 @@ def _to_uint8(image: object) -> Array:
             f"Frames cannot be taken from a {type(image).__name__}. Give an array, a tensor, a list of pictures, or "
             "the path of one video or folder."
         )
-    if isinstance(image, Image.Image) and image.mode[0] not in "IF":  # deeper images would be clipped
+    # PIL's modes I and F have more than 8 bits, which a conversion to RGB would clip.
+    if isinstance(image, Image.Image) and image.mode[0] not in "IF":
         image = image.convert("RGB")
     values = _to_numpy(image)
     if values.dtype == np.uint8 or not values.size:
@@ -126,7 +134,8 @@ def _to_channels_last(video: Array) -> Array:
         )
     if video.ndim == 3:
         count, height, width = video.shape
-        if width < min(count, height) and (count == height or 2 * width < height):  # as NIfTI and MATLAB keep videos
+        # A last axis that is the shortest suggests [H,W,T], the order in which NIfTI and MATLAB keep videos.
+        if width < min(count, height) and (count == height or 2 * width < height):
             raise DataError(
                 f"{problem}. If that is [H,W,T], move the last axis to the front; else give frames[:, None]."
             )
@@ -159,6 +168,7 @@ def override_fps_and_spacing(case: Case, fps: float | None, spacing: float | Seq
 
 
 def _parse_positive_numbers(value: object, count: int, error_message: str) -> list[float]:
+    """Return ``count`` finite numbers above 0. A single number is repeated."""
     try:
         numbers = [float(number) for number in np.broadcast_to(_to_numpy(value), count)]
     except TypeError, ValueError:
@@ -175,6 +185,7 @@ def read_prompt_input[T](prompts: PromptInput, file: Path, read: Callable[[Path 
     try:
         return read(prompts if isinstance(prompts, Path | str) else file)
     except (ConfigError, DataError) as error:
+        # The message should name the Python argument, and neither the temporary file nor the command's option.
         raise type(error)(str(error).replace(str(file), "prompts").replace("--prompts", "prompts")) from None
 
 

@@ -1,5 +1,8 @@
 """Blocks of predicted masks. The pipeline yields a few frames at a time, so that memory does not grow with a video.
 
+A `FrameBlock` holds class probabilities at the network's resolution [n,K,h,w], and the affine map from the video's
+pixels to those. Label maps at the video's own resolution are much larger, so they are computed only on request.
+
 The exported script uses this module without PyTorch, so the methods that need it import their helpers themselves.
 """
 
@@ -52,7 +55,10 @@ class FrameBlock(MaskBlock):
             yield frame, np.array(mask) if is_on_gpu(self.probabilities) else mask
 
     def count_masks(self) -> Iterator[tuple[int, Array, Integers]]:
-        """Yield each frame's number, label map and class pixel counts [K]. GPU masks are pinned: copy to keep them."""
+        """Yield each frame's number, label map and class pixel counts [K].
+
+        Label maps from a GPU lie in pinned (page-locked) memory, so a caller that keeps them should copy them.
+        """
         from medvid.prediction.batching.masks import upsample_masks
 
         if is_on_gpu(self.probabilities):
@@ -74,6 +80,7 @@ class FrameBlock(MaskBlock):
 
     @cached_property
     def _read_reduced(self) -> Callable[[], Iterator[tuple[Array, Array]]]:
+        """A function that waits for the GPU's part of `summary`. The first access to this property queues that work."""
         from medvid.prediction.batching.masks import begin_reducing
 
         return begin_reducing(self.probabilities)

@@ -1,4 +1,12 @@
-"""Apply the calibration that a model file holds. `medvid.fitting.calibration` fits it."""
+"""Apply the calibration that a model file holds. `medvid.fitting.calibration` fits it.
+
+A case's probabilities pass through two corrections, each of which keeps its input under another name:
+
+1. `add_calibrated` applies the fitted calibration, and keeps ``NAME:uncalibrated``.
+2. `correct_for_class_weights` undoes the effect of a class-weighted loss, and keeps ``NAME:weighted``.
+
+A `Decision` compares a final probability with a threshold that the command ``calibrate`` chose.
+"""
 
 import copy
 import itertools
@@ -100,6 +108,7 @@ def correct_for_class_weights(info: ModelInfo, predicted: Mapping[str, Tensor]) 
     The uncorrected probabilities are kept as ``NAME:weighted``. This step comes last, so that it changes no decision.
     """
     corrected = dict(predicted)
+    # For a study, the entry with the suffix ``OF_CLIPS`` holds the predictions for its single videos.
     for output, suffix in itertools.product(info.outputs, ("", PoolingSpec.OF_CLIPS)):
         name = output.name + suffix
         weights = info.class_weights.get(output.name)

@@ -2,6 +2,14 @@
 
 `ModelSpec` lists the optional methods and attributes of a network. Only this module (for inference) and
 `medvid_core.optional_methods` (for training) look them up.
+
+Callers use `detect_capabilities` once, and then read the `Capabilities` instead of probing the network. The main ones
+decide how the network is run over a video:
+
+- none: on independent windows, whose outputs are blended;
+- `Capabilities.carries_state`: on consecutive windows, with a recurrent state from each to the next;
+- `Capabilities.uses_temporal_stage`: on single frames, whose masks a further layer then refines along the video;
+- `Capabilities.is_tracker`: the network goes through the whole video itself, with its own memory.
 """
 
 from collections.abc import Callable, Iterator
@@ -34,13 +42,14 @@ class _StreamingProbe:
 
     @cached_property
     def is_possible(self) -> bool:
+        """Whether the network has a ``step`` method that reproduces its output for a whole clip."""
         if not hasattr(self.network, "step"):
             return False
         try:
             if not has_exact_steps(self.network):
                 return False
             self.network.initial_state(1)
-        except ConfigError:  # it is configured to look ahead
+        except ConfigError:  # with its current settings, the network needs later frames
             return False
         return True
 
@@ -158,9 +167,8 @@ class Capabilities:
 
     def carries_state(self, windows: SlidingWindows) -> bool:
         """Return whether its state passes from window to window. It cannot if windows overlap or are skipped."""
-        overlaps = (
-            windows.clip.overlap and not self.revises_predictions
-        )  # such a network has no seams between its windows
+        # The overlap is ignored for a network that revises its predictions, as it has no seams between its windows.
+        overlaps = windows.clip.overlap and not self.revises_predictions
         return not overlaps and _predicts_every_frame(windows) and self.has_state
 
     def uses_temporal_stage(self, windows: SlidingWindows) -> bool:
@@ -189,4 +197,5 @@ def detect_capabilities(model: nn.Module | Capabilities) -> Capabilities:
 
 
 def _predicts_every_frame(windows: SlidingWindows) -> bool:
+    """Return whether all windows are computed, and all their frames count (unlike with ``clip.blend=centre``)."""
     return windows.clip.blend == "mean" and not windows.only

@@ -1,4 +1,14 @@
-"""One folder of results per video, written atomically, so that an interrupted command can resume."""
+"""One folder of results per video, written atomically, so that an interrupted command can resume.
+
+Each folder holds a *provenance* record, ``made.json``: which model, versions, settings and video produced it. A command
+first calls `CaseFolders.find_remaining`, which treats each video in one of three ways:
+
+- It has no folder: it remains to be done.
+- Its folder has the record that this command would write: it is skipped.
+- Its folder has another record, or none: the command stops with an error, and nothing is overwritten.
+
+`CaseFolders.write` then fills a scratch folder for each remaining video, and renames it when it is complete.
+"""
 
 import math
 import os
@@ -103,7 +113,7 @@ class CaseFolders:
         """Describe how existing results differ from those that would be written; None if they do not."""
         record = read_json(self.out / name / PROVENANCE_FILE)
         if not record:
-            return ""
+            return ""  # the folder is a conflict, but without a record there is no difference to name
         expected = self._build_record(case)
         difference = next((text for key, text in _DIFFERENCES.items() if record.get(key) != expected[key]), None)
         if difference is None and model_fingerprints_differ(record, self.code_fingerprint):
@@ -118,7 +128,9 @@ class CaseFolders:
         return CaseFiles(case, *(find_fan_mask(video) for video in case.videos if uses_fans))
 
     def _build_record(self, case: Case) -> dict[str, Any]:
-        truth = hash_value([case.targets, case.frame_targets, case.history])  # tables hold it beside what is predicted
+        """Return the provenance record that the folder of a case should hold."""
+        # The result tables show the labels beside the predictions, so they are out of date once a label changes.
+        truth = hash_value([case.targets, case.frame_targets, case.history])
         return {**self.provenance, **self.code_fingerprint, "video": video_fingerprint(case), "truth": truth}
 
     def write(

@@ -1,8 +1,16 @@
 """Warnings and notes that accompany a prediction.
 
-Each becomes a `Remark`; a warning is a remark of the kind ``caution``, and is listed in `Prediction.cautions`.
-`collect_video_remarks`, `collect_reliability_remarks` and `detect_distribution_shift` are the entry points for one
-prediction.
+Each message becomes a `Remark`: a warning has the kind ``caution``, and other information the kind ``note``.
+`Predictor.conclude` calls three functions for every prediction:
+
+- `detect_distribution_shift` compares the video's image statistics with those of the training videos.
+- `collect_video_remarks` reports input that the model skipped or cannot use, and uncertain points, segments and
+  forecasts. These warnings leave the predicted values as they are.
+- `collect_reliability_remarks` reports what makes the whole prediction unreliable. These warnings have
+  ``withholds=True``, so that numbers and measurements are not reported.
+
+The other public functions give notes on a model or on a set of videos, such as on calibration and frame rates.
+`for_commands` wraps text for users of the command line or of Python, which visitors of a web page are not shown.
 """
 
 import math
@@ -108,6 +116,7 @@ def detect_distribution_shift(info: ModelInfo, case: Case, adaptations: Sequence
         return DistributionShift((), _get_subject(case))
     aspects: list[str] = []
     for video, adaptation in zip_longest(case.videos, adaptations):
+        # A normalisation with a ``matrix`` has done the cropping already, so the model's sector crop is turned off.
         compared_info = replace(info, fan_crop="none") if adaptation and adaptation.matrix else info
         with suppress(DataError):  # the prediction reports a video that cannot be read
             network_input = adaptation.apply(video) if adaptation else video
@@ -118,11 +127,13 @@ def detect_distribution_shift(info: ModelInfo, case: Case, adaptations: Sequence
 def warn_of_unused(info: ModelInfo, case: Case, clip: ClipConfig, adaptations: Sequence[Adaptation] = ()) -> list[str]:
     """Return warnings about the frames and content of a case that the model does not see, or cannot use."""
     cautions = []
-    is_limited = clip.windows and any(task_of(output).belongs_to == "clip" for output in info.outputs)
+    # ``clip.windows`` limits the number of windows only for video-level outputs. 0 means no limit.
+    has_window_limit = clip.windows and any(task_of(output).belongs_to == "clip" for output in info.outputs)
     for video, adaptation in zip_longest(case.videos, adaptations):
         stride = (adaptation or Adaptation()).clip.get("stride", clip.stride)
         covered_frames = clip.windows * clip.frames * stride
-        if is_limited and 2 * covered_frames < subsample_videos(info, [video])[0].frames:
+        # Warn if these windows cover less than half of the frames that remain at the model's frame rate.
+        if has_window_limit and 2 * covered_frames < subsample_videos(info, [video])[0].frames:
             advice = for_commands(" With clip.windows=0, it sees every frame.")
             cautions.append(
                 f"The model did not see most of the video: its answer rests on {counted(clip.windows, 'window')}, "
@@ -165,7 +176,7 @@ def group_remarks(remarks_by_case: Mapping[str, Sequence[str]]) -> list[str]:
         for remark in remarks:
             cases_by_remark.setdefault(remark, []).append(name)
     return [
-        f"{text[:-1]} ({counted(len(names), 'case')}: {join_truncated(names)})."
+        f"{text[:-1]} ({counted(len(names), 'case')}: {join_truncated(names)})."  # the list goes before the full stop
         for text, names in cases_by_remark.items()
         if text
     ]
@@ -176,15 +187,15 @@ def describe_calibration(info: ModelInfo, answers: str = "") -> list[str]:
 
     ``answers`` describes the current predictions, if they are not pooled in the model's usual way.
     """
-    current_kind = answers or describe_prediction_unit(info.pooling)
+    current_unit = answers or describe_prediction_unit(info.pooling)
     is_pooled = info.pooling and not answers
     notes = []
     for fit in info.calibration:
         note = f"{fit.output} was calibrated on {fit.cases}"
         if fit.unfitted:
             note += f", but no fit was possible for {join_truncated(fit.unfitted)}"
-        if fit.answers != current_kind:
-            note += f". These were {fit.answers}: for {current_kind}, the calibration may not hold"
+        if fit.answers != current_unit:
+            note += f". These were {fit.answers}: for {current_unit}, the calibration may not hold"
         if is_pooled:
             note += ". The answers shown for a study's videos and views are not calibrated"
         notes.append(note)
@@ -214,6 +225,7 @@ def note_frame_rate_mismatch(info: ModelInfo, cases: Sequence[Case], adapt: bool
     low = min(info.fps)
     high = max(info.fps)
     if info.uses_test_time_normalisation(adapt):
+        # Even a stride of 1 cannot make up for a rate below ``low / stride``. The factor 1.5 is a tolerance.
         min_fps = low / info.stride / 1.5
         max_fps = math.inf
     else:

@@ -1,4 +1,9 @@
-"""An ensemble that averages the predictions of several models, such as the folds of a cross-validation."""
+"""An ensemble that averages the predictions of several models, such as the folds of a cross-validation.
+
+An `Ensemble` has no ``forward``: the pipeline runs each *member* (`list_members`), and averages their results. Like
+every model, it has a `ModelInfo` in its attribute ``medvid``. That is the first member's, with the thresholds and class
+weights averaged over all members.
+"""
 
 import copy
 import dataclasses
@@ -54,6 +59,7 @@ class Ensemble(nn.ModuleList):
 
     def notes(self) -> list[str]:
         """Return a note if the members have decision thresholds, but the ensemble has none."""
+        # The ensemble has a calibration, and so thresholds, only if it is the same in all members.
         if self.medvid.calibration or not any(
             fit.thresholds for model in self for fit in get_model_info(model).calibration
         ):
@@ -95,7 +101,10 @@ def _average_alarms(rules: Sequence[Mapping[str, float]]) -> dict[str, float]:
 
 
 def _average_lesions(fits: Sequence[Mapping[str, float]]) -> dict[str, float]:
-    """Return `ModelInfo.lesions`. If each model's probability passes its own threshold, their mean passes the mean."""
+    """Return the ensemble's `ModelInfo.lesions`: the means of the members' thresholds and levels.
+
+    If each member's probability passes its own threshold, their mean probability passes the mean threshold.
+    """
     keys = dict.fromkeys(key for fit in fits for key in fit)
     values_by_key = {key: [fit.get(key, 0.0) for fit in fits] for key in keys}
     return {key: max(values) if key == "had_empty_frames" else mean(values) for key, values in values_by_key.items()}
@@ -131,11 +140,11 @@ def _list_required_matches(info: ModelInfo, known_weights: Mapping[str, str]) ->
     fields = {
         field.name: getattr(info, field.name) for field in dataclasses.fields(info) if field.name not in may_differ
     }
+    # Three fields are compared only in part: weights that an older file does not name count as the known ones, each
+    # member may have its own fitted pooling, and unset preprocessing settings are ignored, as older files lack them.
     fields["weights"] = _fill_gaps(info.weights, known_weights)
     fields["pooling"] = {**info.pooling, "fitted": ""}
-    fields["preprocess"] = {
-        name: value for name, value in info.preprocess.items() if value
-    }  # older files lack new keys
+    fields["preprocess"] = {name: value for name, value in info.preprocess.items() if value}
     return {**fields, "outputs": [(output.name, output.task, output.classes) for output in info.outputs]}
 
 
@@ -149,6 +158,7 @@ def average_predictions(predictions: Sequence[dict[str, Tensor]]) -> dict[str, T
     if len(predictions) == 1:
         return predictions[0]
     first = predictions[0]
-    common_names = [name for name in first if all(name in member for member in predictions)]  # some lack a calibration
+    # Some members may be calibrated and others not. Only the calibrated ones have entries ``NAME:uncalibrated``.
+    common_names = [name for name in first if all(name in member for member in predictions)]
     means = {name: torch.stack([member[name] for member in predictions]).mean(0) for name in common_names}
     return means | {name: first[name] for name in common_names if name.endswith(LOCATION_SUFFIX)}

@@ -1,4 +1,9 @@
-"""Load a trained model from a run or a model file, or an ensemble from several, such as a cross-validation."""
+"""Load a trained model from a run or a model file, or an ensemble from several, such as a cross-validation.
+
+`Predictor.load` calls `locate_model`, which downloads a published model, and then `load` or `load_ensemble`. Besides
+reading the weights, these check that the network's code has not changed since training, and attach the biases that
+earlier evaluations found in the model's measurements (see ``agreement``).
+"""
 
 import os
 from collections.abc import Mapping, Sequence
@@ -57,6 +62,7 @@ class LoadedModel:
 
 
 def _read_initial_weights(model: nn.Module, file: Path) -> dict[str, str]:
+    """Describe the weights that a model started from, by its file's header if it was imported, or else by its run."""
     imported = checkpoint.read_header(file).get("imported")
     record = {"begun_from": imported} if imported else StoredRun.of_model(file).training_record
     return read_initial_weights(get_model_info(model).weights, record)
@@ -79,6 +85,7 @@ def load(path: Path | str) -> LoadedModel:
     Raises:
         CheckpointError: there is no model, or one that cannot be used. DataError: a record is damaged.
     """
+    # ``runs`` lists the folds of a cross-validation, and is empty for any other path.
     if files := tuple(find_model_file(run.path) for run in StoredRun(path).runs):
         return _attach_agreement(_build_ensemble([_load_unedited(file) for file in files], files, Path(path)))
     file = choose_model_file(path)
@@ -98,6 +105,7 @@ def load_ensemble(paths: Sequence[Path], model: Network | None = None) -> Loaded
     members: dict[Path, nn.Module] = {}
     for path in paths:
         name = read_model_name(path)
+        # The user's network is passed only for a run of a user-defined network, and not for the other members.
         with register_trained_model(path, model if name.startswith(DISTRIBUTION) or is_custom_name(name) else None):
             loaded = load(path)
         for file, member in zip(loaded.files or [loaded.file], list_members(loaded.model), strict=True):
@@ -116,6 +124,7 @@ def _build_ensemble(models: Sequence[nn.Module], files: tuple[Path, ...], home: 
 
 def _attach_agreement(loaded: LoadedModel) -> LoadedModel:
     """Add to the model's `ModelInfo` how well its measurements agreed with manual masks in earlier evaluations."""
+    # A run's test results describe its final model file, so they do not count for another file in its folder.
     runs = [StoredRun.of_model(file) for file in loaded.files or [loaded.file] if file.name == MODEL_FILE]
     agreement = collect_agreement(loaded.model, runs, loaded.home)
     update_model_info(loaded.model, agreement=agreement)
@@ -169,6 +178,6 @@ def merge_fold_splits(loaded: LoadedModel) -> dict[str, list[str]]:
 
 def describe_for_record(info: ModelInfo, loaded: LoadedModel) -> dict[str, object]:
     """Return the description of a model for a record; for an ensemble, with the runs it is made of."""
-    if "fitted" in info.pooling:  # up to megabytes
+    if "fitted" in info.pooling:  # the fitted parameters may take megabytes, so the record holds only their hash
         info = replace(info, pooling={**info.pooling, "fitted": hash_value(info.pooling["fitted"])})
     return info.to_dict() | ({"mean_of": [str(run) for run in loaded.runs]} if loaded.runs else {})

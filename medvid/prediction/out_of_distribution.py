@@ -5,6 +5,10 @@ aspect, a model stores their mean and covariance over the training videos, and a
 limit comes from leave-one-patient-out distances, so that it is wide for varied data and for few patients. This detects
 another modality, organ or screen layout. It does not detect another disease, and seldom another view. The finest detail
 of any image in the stored summary is the mean brightness of 4 × 4 tiles.
+
+For training, `summarise_training_images` fits this summary, which the model file stores as ``ModelInfo.pictures``. At
+inference, `find_ood_aspects` returns the aspects in which a video exceeds its limit. A separate check,
+`warn_of_length`, detects videos that are far longer than the training videos.
 """
 
 from collections import Counter
@@ -90,6 +94,7 @@ def compute_video_statistics(video: Case, fan_crop: str = "none", black_out: boo
     Raises:
         DataError: it cannot be read.
     """
+    # The middle frame of each third of the video.
     frame_indices = {video.frames * sixths // 6 for sixths in (1, 3, 5)}
     return compute_image_statistics(_read_frames(video, frame_indices, fan_crop, black_out))
 
@@ -146,6 +151,7 @@ def _sample_videos(info: ModelInfo, videos: Sequence[Case]) -> list[Case]:
     for index in np.random.default_rng(0).permutation(len(videos))[: 100 * MAX_SUMMARY_VIDEOS]:
         video = videos[index]
         stratum = (video.view, *(task_of(output).stratum(video, output) for output in outputs))
+        # The sort key: whether its stratum has three videos already, how many its patient has, and the random order.
         ranked.append((stratum_counts[stratum] >= 3, patient_counts[video.group_id], len(ranked), video))
         stratum_counts[stratum] += 1
         patient_counts[video.group_id] += 1

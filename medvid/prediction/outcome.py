@@ -1,4 +1,22 @@
-"""`Prediction`: a model's results for one video, as arrays and objects in memory and as rows of CSV tables."""
+"""`Prediction`: a model's results for one video, as arrays and objects in memory and as rows of CSV tables.
+
+A prediction is immutable. `Predictor.conclude` builds it in steps, each of which returns a copy: `add_remarks`,
+`withhold_answers`, `add_measurements`. Most other members are views of the same data:
+
+- for Python users: `probabilities`, `numbers`, `labels`, `per_frame`, `points`, `areas`, `segments`;
+- for CSV files: `row` (one per video), `frame_rows` (one per frame), `event_tables` (one per beat or lesion);
+- for plots and notebooks: `curves`, `frame_charts`, `plot`.
+
+A prediction has four kinds of message, each of which is a `Remark`:
+
+- *finding*: a measurement in words, or the reason why it is missing;
+- *caution*: a warning that the results may be wrong;
+- *caveat*: a warning that a measurement is biased, or was validated on too few patients;
+- *note*: other information, such as how the video was normalised.
+
+A value that is known to be wrong is *withheld*: it is not reported, and the reason is given instead. A *doubt* is the
+reason why masks or numbers are unreliable, and an empty string if they are not. *Stills* are a few preview frames.
+"""
 
 from __future__ import annotations
 
@@ -119,6 +137,7 @@ class Prediction:
         def list_texts(kind: Kind) -> tuple[str, ...]:
             return tuple(remark.text for remark in added if remark.kind == kind)
 
+        # These go into `unused`: the warnings that neither apply to every video of the model nor withhold a value.
         input_warnings = (
             remark.text for remark in added if remark.kind == "caution" and not (remark.of_model or remark.withholds)
         )
@@ -195,9 +214,11 @@ class Prediction:
         if self.scored is None:
             return self
         video_reasons = Withheld.for_video(self.scored, self.outputs, self.doubt)
+        # A value may be withheld for two reasons. That of the model takes priority, and is among the cautions already.
         additional_reasons = Withheld({name: reason for name, reason in video_reasons.items() if name not in constants})
         withheld = Withheld(constants | additional_reasons)
         scored = withheld.erase_predictions(self.scored, self.outputs)
+        # The video's CSV row has a column ``implausible/<name>`` for each implausible value. Each gives a warning.
         implausible = [
             f"Check {column.partition('/')[2]}: {cell}."
             for column, cell in make_case_columns(scored, list_non_mask_outputs(self.outputs)).items()
@@ -219,6 +240,7 @@ class Prediction:
             adaptation=self.adaptation,
             tracks=tracks,
         )
+        # A measurement that was clearly biased on held-out patients is withheld, whether medvid or a plugin made it.
         biases = Withheld(find_biases(self.agreement))
         results = [biases.erase_values(result) for result in (measure_builtin(masks), *measure_with_plugins(masks))]
         values = [value for result in results for value in result.values]
@@ -253,6 +275,7 @@ class Prediction:
     def frame_charts(self) -> list[Chart]:
         """A chart for each axis of `curves`."""
         beats = [(event.start_frame, event.end_frame) for event in self.events if event.label == "beat"]
+        # The frames at which a new temporal segment begins. They are the same for all classes.
         cuts = self.quality.classes[0].cuts if self.quality and self.quality.classes else ()
         return [
             make_frame_chart(label, curves, beats, self.doubtful_frames, cuts) for label, curves in self.curves.items()
@@ -276,10 +299,12 @@ class Prediction:
         if self.areas:
             curves[f"area ({self.area_unit})"] = self.areas
         for name, values in self.per_frame.items():
+            # The values, [T] or [T,K], become one curve [T] per class. Without classes, it has the output's name.
             curves[name] = dict(zip(self.classes[name] or (name,), values.reshape(len(values), -1).T, strict=False))
         for output, points in self._get_arrays("frame"):
             if not task_of(output).located:
                 continue
+            # Points [T,K,2] get two axes, one for x and one for y, each with a curve per point.
             for axis, values in zip("xy", points.T, strict=True):
                 curves[f"{axis} of {output.name} (pixels)"] = dict(zip(output.classes, values, strict=True))
         return curves
@@ -386,6 +411,7 @@ class Prediction:
         return [row | {name: cells[frame] for name, cells in columns.items()} for frame, row in enumerate(rows)]
 
     def _identify_frame(self, frame: int) -> dict[str, Any]:
+        """Return the first columns of a frame's row: the case, the frame index and, if it is known, the time."""
         case = self.case
         row: dict[str, Any] = {"case_id": case.case_id, "frame": frame}
         if case.is_timed:
@@ -393,6 +419,7 @@ class Prediction:
         return row
 
     def _tabulate_areas(self) -> dict[str, Floats]:
+        """Return the `areas` by column name, such as ``area_mm2/<class>``."""
         unit = self.area_unit.replace("²", "2")
         return {f"area_{unit}/{name}": area.round(4) for name, area in self.areas.items()}
 
@@ -409,6 +436,7 @@ class Prediction:
         return [(output, predicted[output.name]) for output in self.outputs if task_of(output).belongs_to == level]
 
     def _get_video_values(self, numeric: bool) -> dict[str, dict[str, float]]:
+        """Return the video-level values by output and label: those of numeric outputs, or else the probabilities."""
         return {
             output.name: dict(zip(task_of(output).labels(output) or (output.name,), values.tolist(), strict=True))
             for output, values in self._get_arrays("clip")
@@ -457,12 +485,13 @@ def gather_masks(
     blocks: Iterator[FrameBlock], frames: int, classes: int, probabilities: bool
 ) -> tuple[Array, Integers, Array | None]:
     """Collect all blocks into ``masks``, ``pixels`` and, if requested, ``mask_probabilities`` of a `Prediction`."""
+    # The first block gives the frame size. The arrays are allocated once, and each block fills its frames in them.
     first = next(blocks)
     masks = np.empty((frames, *first.source_size), np.uint8)
     probability_maps = (
         np.empty((frames, first.probabilities.shape[1], *first.source_size), np.float32) if probabilities else None
     )
-    pixels = np.empty((frames, max(2, classes)), np.int64)
+    pixels = np.empty((frames, max(2, classes)), np.int64)  # a single foreground class also needs a background column
 
     def fill(block: FrameBlock) -> None:
         for index, (frame, mask, counts) in enumerate(iterate_until_cancelled(block.count_masks())):
@@ -513,6 +542,7 @@ def tabulate_quality(quality: Quality | None, names: Sequence[str]) -> dict[str,
     }
     warnings_by_frame = zip(*(estimate.doubts for estimate in estimates.values()), strict=True)
     columns["doubt"] = [_join_frame_warnings(list(estimates), warnings) for warnings in warnings_by_frame]
+    # ``stretch`` is the index of the frame's temporal segment, which is the number of cuts up to that frame.
     columns["stretch"] = [bisect.bisect(quality.classes[0].cuts, frame) for frame in range(len(columns["doubt"]))]
     return columns
 

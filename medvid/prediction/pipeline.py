@@ -9,6 +9,10 @@ A live stream is pushed frame by frame (`Streamer`), so its steps must be causal
 measure as it goes. A recording is pushed whole and then finished, so its steps may look at later frames. Its masks come
 out in blocks, which the caller writes or scores at once; `Predictor.conclude` measures them after the last block.
 
+The entry points for a recording are `segment_case` (masks) and `predict_case` (all other outputs). Both get their
+steps from `build_pipeline`, which has three variants: for a stream, for the masks of a recording, and for its other
+outputs. A *temporal stage* is a layer that refines per-frame masks along the video; a `Stage` is a pipeline step.
+
 For several videos, detect the model's `Capabilities` once, and pass them in place of the model.
 """
 
@@ -62,11 +66,12 @@ def build_pipeline(
         live: for a stream, the callback that reports its remarks as they arise; None for a recording.
     """
     info = capabilities.info
-    masks = find_mask_output(outputs)
-    lesions = None
-    if info and masks and masks.lesions and task_of(masks).outlines_objects and not windows.only:
+    mask_output = find_mask_output(outputs)
+    lesion_filter = None
+    # Lesions are tracked through consecutive frames, so not if only selected windows are computed (``windows.only``).
+    if info and mask_output and mask_output.lesions and task_of(mask_output).outlines_objects and not windows.only:
         thresholds = {} if prompts else info.lesions  # a prompted lesion is never filtered out
-        lesions = LesionFilter(masks, thresholds, None if live else video)
+        lesion_filter = LesionFilter(mask_output, thresholds, None if live else video)
 
     stages: list[Stage[Any] | None]
     if live:
@@ -76,26 +81,33 @@ def build_pipeline(
             LiveSubsampler(capabilities, adapts, live),
             LiveAdapter(info, adapts, live),
             LiveRunner(capabilities, windows),
-            lesions,
+            lesion_filter,
             StreamMonitor(info, live),
-            SizeRestorer() if masks else None,
-            LiveLesionMeasurer(masks, lesions.follower, video) if masks and lesions else None,
+            SizeRestorer() if mask_output else None,
+            LiveLesionMeasurer(mask_output, lesion_filter.follower, video) if mask_output and lesion_filter else None,
             LiveGate(capabilities),
         ]
-    elif masks:  # masks are predicted for every frame, so there is no subsampling
-        runner = MaskRunner(capabilities, masks, prompts)
-        is_judged = info and (info.form or windows.clip.adapt) and not info.form.is_unfinished
-        runner.is_judged = bool(is_judged) and lesions is None
+    elif mask_output:  # masks are predicted for every frame, so there is no subsampling
+        runner = MaskRunner(capabilities, mask_output, prompts)
+        # Mask quality is estimated from the statistics of the training videos (``info.form``), or from defaults if
+        # ``clip.adapt`` is forced on. A model that is still in training has no complete statistics yet.
+        estimates_quality = info and (info.form or windows.clip.adapt) and not info.form.is_unfinished
+        # The runner starts the per-frame statistics early only if the estimator gets its blocks unchanged.
+        runner.is_judged = bool(estimates_quality) and lesion_filter is None
         stages = [
             RecordingAdapter(info, splits_segments=runner.is_local, runner=runner),
             runner,
-            lesions,
-            QualityEstimator(info, video, windows.clip.adapt is not False) if info and video and is_judged else None,
+            lesion_filter,
+            # Unless ``clip.adapt`` is off, the estimator also removes stray components.
+            QualityEstimator(info, video, windows.clip.adapt is not False)
+            if info and video and estimates_quality
+            else None,
             SizeRestorer(),
         ]
     else:
         stages = [
             Subsampler(info),
+            # Only points can be predicted for each temporal segment separately. Other outputs need the whole video.
             RecordingAdapter(info, splits_segments=all(task_of(output).located for output in outputs)),
             NonMaskRunner(capabilities, outputs),
             RateRestorer(info, outputs),
@@ -141,7 +153,7 @@ def predict_case(
     Raises:
         DataError: a frame cannot be read.
     """
-    if isinstance(model, Answers):
+    if isinstance(model, Answers):  # a baseline, which predicts from the case's metadata without reading frames
         return model.answer(case)
     capabilities = detect_capabilities(model)
     if case.clips:
@@ -149,6 +161,7 @@ def predict_case(
             [_predict_study(member, outputs, case, windows) for member in capabilities.members]
         )
     else:
+        # There are several temporal segments only if all outputs are points per frame, which are joined along time.
         segments = [segment.answers for segment in _run_recording(capabilities, outputs, case, windows)]
         values = segments[0]
         if len(segments) > 1:
@@ -166,6 +179,7 @@ def measure_loads(
     """
 
     def takes_plain_windows(member: Capabilities) -> bool:
+        """Return whether a network's windows are independent of each other, and can be made in any thread."""
         uses_stage = member.uses_temporal_stage(windows)
         if member.is_tracker or (member.carries_state(windows) and not uses_stage):
             return False
@@ -174,6 +188,7 @@ def measure_loads(
 
     frames_per_batch = choose_gpu_batch_size(windows.clip, windows.device) * windows.clip.frames
     has_safe_tasks = all(thread_safe(task_of(output)) for output in outputs)
+    # Every case runs alone if a batch holds only one window, or if a task or a network rules out sharing.
     if frames_per_batch == windows.clip.frames or not (
         has_safe_tasks and all(map(takes_plain_windows, capabilities.members))
     ):
@@ -204,5 +219,6 @@ def _predict_study(member: Capabilities, outputs: Sequence[OutputSpec], study: C
     """Pool the predictions for the videos of a study, and calibrate only the pooled result."""
     info = member.info
     pool = resolve(get_pooling_spec(info.pooling["pool"] if info else DEFAULT_POOLING).predict)
+    # The videos are predicted by a copy of the model that applies neither a calibration nor class weights.
     network = without_calibration(member.model) if info and (info.calibration or info.class_weights) else member.model
     return add_calibrated(info, dict(pool(network, outputs, study, windows)))

@@ -1,4 +1,17 @@
-"""A label-free check of shift invariance: does a frame's prediction depend on its position in the window?"""
+"""A label-free check of shift invariance: does a frame's prediction depend on its position in the window?
+
+A network that is trained on sparsely labelled videos may learn to predict well only at the window positions at which it
+saw labels. Its predictions for a whole video then jump from frame to frame.
+
+`measure_disagreement` probes a few time points. At each, it runs three windows that are shifted against each other, and
+compares their predictions for the frames that they share. With windows of 8 frames:
+
+    first window      0 1 2 3 4 5 6 7
+    shifted by 1        1 2 3 4 5 6 7 8              compared with the first in the frames 1 and 7
+    shifted by 4              4 5 6 7 8 9 10 11      compared with the first in the frames 4 and 7
+
+That gives four *pairs* of positions. The differences of each are pooled over the probes, and the worst pair counts.
+"""
 
 import functools
 import itertools
@@ -56,6 +69,8 @@ def measure_disagreement(model: nn.Module | Capabilities, cases: Sequence[Case],
     follows_video = (
         capabilities.is_tracker or capabilities.uses_temporal_stage(windows) or capabilities.revises_predictions
     )
+    # Position cannot matter for single frames, if only each window's centre is used, or if the network links the whole
+    # video itself.
     if not outputs or clip.frames == 1 or clip.blend == "centre" or follows_video:
         return None
     # A model may rightly rely on positions if it keeps a state, or if one window holds the whole video.
@@ -77,6 +92,7 @@ def measure_disagreement(model: nn.Module | Capabilities, cases: Sequence[Case],
                 network, outputs, recording, (probe + 0.5) / _NUM_PROBES
             ):
                 differences[output, pair_index].append(_compare_predictions(output, *pair))
+    # Sum the differences and their largest possible values over the probes, and divide. Masks have one ratio per class.
     totals = (torch.stack(probes).sum(0) for probes in differences.values())
     return max((float((difference / weight).max()) for difference, weight in totals), default=None)
 
@@ -126,6 +142,8 @@ def _predict_shifted_pairs(
 
 def _compare_predictions(output: OutputSpec, first: Tensor, second: Tensor) -> Tensor:
     """Return the difference between two predictions for a frame, stacked with the largest value it could have."""
+    # Masks: 1 - Dice of each class, as its numerator and denominator. Points: their distance. Classes: the total
+    # variation distance between the two distributions.
     if task_of(output).belongs_to == "pixel":
         masks = F.one_hot(to_classes(torch.stack([first, second])).long(), len(output.mask_classes))[..., 1:]
         areas = masks.sum((0, 1, 2))  # of each class, so that a large one does not hide the failure of a small one

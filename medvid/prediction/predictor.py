@@ -1,4 +1,26 @@
-"""The inference API. `Predictor` loads a trained model and runs it; `Videos` holds the inputs that it has opened."""
+"""The inference API. `Predictor` loads a trained model and runs it; `Videos` holds the inputs that it has opened.
+
+For one video, ``Predictor.load(run)(frames)`` returns a `Prediction`. Commands and plugins take the same steps one at a
+time, so that they can handle many videos::
+
+    predictor = Predictor.load(run)
+    videos = predictor.open(folder).by_study()   # find the videos, and group them if the model pools studies
+    for case in videos:                          # iterating runs the model's preprocessor, if it has one
+        prediction = videos.predictor.predict(case, videos.windows)
+
+`Predictor.predict` has two halves. `Predictor.masks` yields the masks in blocks of a few frames. `Predictor.conclude`
+then predicts all other outputs, and adds warnings and measurements. The command ``predict`` calls the halves itself, so
+that it can write each block to disk instead of keeping it.
+
+Terms in this file:
+
+- A *case* is one video, or a study whose videos are in ``case.clips``. It is *prepared* once it is preprocessed.
+- ``windows`` describes how a video is cut into the short clips that the network takes, and how these are read.
+- An *adaptation* is the test-time normalisation of one video, such as a crop or a flip.
+- *Answers* are the predictions for all outputs other than masks. As a string parameter, ``answers`` names the unit that
+  is predicted for, such as "single videos".
+- A *caution* is a warning that a result may be wrong, and a *note* is other information. Both are kinds of `Remark`.
+"""
 
 import copy
 import os
@@ -140,9 +162,9 @@ class Predictor:
     scan: dict[str, Any] | None = None
     loaded: LoadedModel | None = None
     path: Path | None = None
-    _loaded_capabilities: (
-        Capabilities  # detected on the loaded model; `model` may be a shallow copy of it with another `ModelInfo`
-    )
+    # Detected once, by `load`. `model` may since have been replaced by a shallow copy with another `ModelInfo`, so the
+    # property `abilities` binds these capabilities to the current one.
+    _loaded_capabilities: Capabilities
 
     def __new__(cls, *positional: object, **_: object) -> Self:
         """Reject ``Predictor(run)``, a likely mistake for ``Predictor.load(run)``."""
@@ -182,6 +204,7 @@ class Predictor:
         require_choice("precision", precision, ("float32", "bf16"))
         accelerator = create_accelerator() if device is None or device == "auto" else create_local_accelerator(device)
         path = locate_model(source) if isinstance(source, os.PathLike | str) else None
+        # Anything on disk becomes a `LoadedModel`. A module or a `LoadedModel` that was passed in stays as it is.
         resolved_source: object = source
         if isinstance(source, list | tuple):
             resolved_source = load_ensemble([locate_model(member) for member in source], model)
@@ -195,7 +218,9 @@ class Predictor:
             if not has_bfloat16(accelerator.device):
                 raise ConfigError("This device has no bfloat16, and would only be slower. Leave --precision bf16 out.")
             for member in list_members(model):
-                has_exact_steps(member)  # cache the result in float32: rounding to bfloat16 would fail this test
+                # This tests whether frame-by-frame steps reproduce the output for a whole clip, and caches the result.
+                # It must run now, in float32, because the rounding errors of bfloat16 would make it fail.
+                has_exact_steps(member)
             model = copy_module(model)
             loaded = loaded and replace(loaded, model=model)
             enable_bfloat16(model, accelerator.device)
@@ -239,9 +264,10 @@ class Predictor:
             DataError: the frames or prompts cannot be used, or the path holds several videos.
             ConfigError: an argument does not fit the model.
         """
-        if isinstance(frames, str) and not frames:  # it would stand for the current folder
+        if isinstance(frames, str) and not frames:  # an empty path would be taken as the current folder
             raise DataError("The path is empty. Give frames, or the path of a video.")
         local_predictor = self
+        # In a multi-process job, this process predicts its video alone, without sharing work with the others.
         if self.accelerator.num_processes != 1:
             local_predictor = replace(self, accelerator=create_local_accelerator(self.device))
         with ExitStack() as stack:
@@ -254,8 +280,11 @@ class Predictor:
             else:
                 source = [stack.enter_context(as_case(frames, by_content=bool(cache)))]
             videos = local_predictor.open(source, settings=settings, overlap=overlap, cache=cache or folder / "cache")
-            scaled = [(override_fps_and_spacing(case, fps, spacing), name) for case, name in videos.opened.cases]
-            videos = Videos(videos.predictor, replace(videos.opened, cases=scaled)).by_study()
+            # The caller's frame rate and pixel spacing replace those from the file's header.
+            overridden_cases = [
+                (override_fps_and_spacing(case, fps, spacing), name) for case, name in videos.opened.cases
+            ]
+            videos = Videos(videos.predictor, replace(videos.opened, cases=overridden_cases)).by_study()
             count = len(videos.found) + len(videos.opened.failed)
             if count > 1:
                 raise DataError(f"{frames} holds {count} videos. Name one, or use medvid.predict for all of them.")
@@ -274,6 +303,7 @@ class Predictor:
             *prompt_notes,
             *note_unreadable_clips(case, prediction.scored),
         )
+        # `add_remarks` appends, but the notes on the input should come before those on the prediction.
         ordered_notes = (*input_notes, *prediction.notes)
         return replace(prediction.add_remarks(make_remarks("note", input_notes)), notes=ordered_notes)
 
@@ -321,10 +351,12 @@ class Predictor:
     def unchecked(self) -> Predictor:
         """Return a predictor with the same weights that withholds no value for its bias, so that it can be scored."""
         model = copy.copy(self.model)
+        # `ModelInfo.agreement` records the biases against manual masks. Without it, no measurement counts as biased.
         update_model_info(model, agreement={})
         return self._with_model(model)
 
     def _with_model(self, model: nn.Module) -> Predictor:
+        """Return a copy of this predictor for a shallow copy of its model: the same weights, but other metadata."""
         return replace(self, model=model, loaded=replace(self.loaded, model=model) if self.loaded else None)
 
     def notes(self, answers: str = "", *, decides: bool = True) -> list[str]:
@@ -349,6 +381,7 @@ class Predictor:
         return [*self._note_unfinished_runs(), *note_unused_calibrations(self.path)]
 
     def _note_unfinished_runs(self) -> list[str]:
+        """Return a note for the model's run, and for each run of an ensemble, whose training has not finished."""
         runs = self.stored.runs if self.loaded else ()
         member_notes = [f"{run}: {note}" for run in runs for note in warn_if_unfinished(run)]
         return [*warn_if_unfinished(self.path), *member_notes]
@@ -359,8 +392,10 @@ class Predictor:
 
     def list_remarks_on_model(self, answers: str = "", *, decides: bool = True) -> list[Remark]:
         """Return the `cautions` as remarks."""
-        constants = [Remark("caution", text, of_model=True) for text in Withheld.for_model(self.model).describe()]
-        return [*list_model_remarks(self.info, answers, uses_thresholds=decides), *constants]
+        constant_output_remarks = [
+            Remark("caution", text, of_model=True) for text in Withheld.for_model(self.model).describe()
+        ]
+        return [*list_model_remarks(self.info, answers, uses_thresholds=decides), *constant_output_remarks]
 
     def unlike(self, case: Case) -> str:
         """Return a warning if a video is out of distribution for the model; otherwise an empty string."""
@@ -417,20 +452,24 @@ class Predictor:
             DataError: there are no videos.
             ConfigError: a setting or the overlap does not fit, or a stream is missing.
         """
+        # The settings are of two kinds. Clip settings change how the model reads any video, and the others select the
+        # data set that lists the videos.
         overrides = to_overrides(settings)
         clip_overrides = [override for override in overrides if override.startswith(CLIP_OVERRIDE_PREFIXES)]
         has_temporal_stage = self.abilities.temporal_stage is not None
         changes = parse_clip_settings(expand_stage_setting(clip_overrides, has_temporal_stage))
-        adapts = changes.pop("adapt", None)
+        # ``clip.adapt`` goes into the clip config below. The other changes go into a copy of the model's `ModelInfo`.
+        adapt_setting = changes.pop("adapt", None)
         predictor = self._with_clip_settings(changes) if changes else self
         data_overrides = [override for override in overrides if not override.startswith(CLIP_OVERRIDE_PREFIXES)]
         require_dataset_overrides(data_overrides)
         config_file = StoredRun.of_model(self.loaded.file).config_file if self.loaded else None
         info = predictor.info
+        # The overlap must be an integer below the window length. A model of single frames accepts any overlap from 0.
         if not hasattr(overlap, "__index__") or overlap < 0 or overlap >= info.frames > 1:
             raise ConfigError(f"overlap={overlap} cannot be used: it must be from 0 to {info.frames - 1}.")
         # The clip settings are validated first, since the search for videos may take long.
-        config = info.clip_config(overlap=overlap or info.overlap, adapt=adapts)
+        config = info.clip_config(overlap=overlap or info.overlap, adapt=adapt_setting)
         index = index_videos(info, source, data_overrides, config_file)
         clips, preparation = plan_clips(info, config, index.cases, str(cache))
         named_cases = list(zip(index.cases, make_safe_names([case.case_id for case in index.cases]), strict=True))
@@ -476,6 +515,7 @@ class Predictor:
             get_stills: Callable[[], dict[int, Array]] = partial(read_stills, case)
             # Finding burnt-in text in the stills takes as long as predicting many frames, so it runs in parallel.
             if self.device.type == "cuda" and has_safe_readers(case):
+                # The worker starts now, and `get_stills` becomes a call that waits for its result.
                 get_stills = worker.submit(get_stills).result
             masks, pixels, probability_maps = gather_masks(iter(blocks), case.frames, classes, mask_probabilities)
             prediction = self.conclude(case, windows, CollectedMasks(blocks, pixels, masks.__getitem__))
@@ -511,15 +551,21 @@ class Predictor:
             masks: its masks, after all blocks have been consumed; None if the model predicts none.
             unlike: returns the result of `detect_distribution_shift`, if the caller computes that in the background.
         """
+        # Everything below uses the normalisation under which the masks were predicted. A study has one for each of its
+        # videos, so no single one is passed on for it.
         adaptations = [masks.blocks.adaptation] if masks else self.choose_adaptations(case, windows)
         prediction = self._predict_non_mask_outputs(case, windows, None if case.clips else adaptations[0])
         is_changed = any(adaptation.streams for adaptation in adaptations)
+        # ``unlike`` has examined the original frames, so its result holds only if normalisation left them unchanged.
         shift = unlike() if unlike and not is_changed else detect_distribution_shift(self.info, case, adaptations)
         quality = masks.blocks.quality if masks else None
+        # Low mask quality, in an out-of-distribution video, from a model that also has outputs other than masks:
         if quality and quality.doubt and shift and prediction.scored:
-            quality = replace(quality, classes=())  # no class is trusted then, whatever its own estimate
+            quality = replace(quality, classes=())  # drop the per-class estimates, so that no class is trusted
         prediction = replace(prediction, pixels=masks.pixels if masks else None, quality=quality)
 
+        # The order matters. The remarks determine `Prediction.doubt`, which decides what is withheld (set to NaN).
+        # Decisions use the values that remain, and the caveats refer to the measurements.
         prediction = prediction.add_remarks(self.list_remarks_on_model())
         prediction = prediction.add_remarks(collect_video_remarks(self.model, prediction, windows.clip, adaptations))
         prediction = prediction.add_remarks(collect_reliability_remarks(prediction, shift))
@@ -537,12 +583,12 @@ class Predictor:
         )
         if case.assessment:
             prediction = replace(prediction, measurements=case.assessment.measurements, values=case.assessment.values)
-        others = list_non_mask_outputs(self.info.outputs)
-        if not others:
+        non_mask_outputs = list_non_mask_outputs(self.info.outputs)
+        if not non_mask_outputs:
             return prediction
         values = self.answers(case, windows.with_adaptation(adaptation))
-        scored = replace(make_scored_case(case, others, values), alarms=self.info.alarms)
-        timelines = make_timelines(scored, others, read_orders(self.model), case.source_frames)
+        scored = replace(make_scored_case(case, non_mask_outputs, values), alarms=self.info.alarms)
+        timelines = make_timelines(scored, non_mask_outputs, read_orders(self.model), case.source_frames)
         return replace(prediction, scored=scored, timelines=timelines)
 
 
@@ -573,8 +619,8 @@ class Videos:
     @property
     def notes(self) -> list[str]:
         """What a user should know about the predictions for these videos."""
-        rates = note_frame_rate_mismatch(self.predictor.info, self.found, self.windows.clip.adapt)
-        return [*self.study_notes, *self.predictor.notes(), *rates]
+        frame_rate_notes = note_frame_rate_mismatch(self.predictor.info, self.found, self.windows.clip.adapt)
+        return [*self.study_notes, *self.predictor.notes(), *frame_rate_notes]
 
     def __iter__(self) -> Iterator[Case]:
         """Yield the prepared videos. Raises `DataError` at the end if some could not be read."""
@@ -595,6 +641,7 @@ class Videos:
         """
         videos = self.found
         trained_pooling = self.predictor.info.pooling
+        # `use_pooling` changes the metadata of the model that it is given, so it gets a shallow copy.
         predictor = self.predictor._with_model(copy.copy(self.predictor.model))
         pooling = use_pooling(predictor.model, videos, to_overrides(settings))
         notes = (
@@ -643,6 +690,7 @@ class Videos:
         predictor = self.predictor
         folders = self.folders(out, what, settings)
         remaining = folders.find_remaining(predictor.accelerator)
+        # For studies, the empty string means the model's usual pooling. Otherwise, the notes refer to single videos.
         predictor.announce(
             "" if any(case.clips for case in self.found) else describe_prediction_unit({}), decides=False
         )
@@ -672,6 +720,7 @@ class Videos:
         result = some.preparation.prepare(videos, self.windows.clips.cache, predictor.accelerator, predictor.progress)
         for line in result.format_lines():
             predictor.progress.say(line, "once")
+        # Put the preprocessed videos back into their cases. A case whose videos were all rejected is dropped.
         prepared_cases = []
         for case, name in some.cases:
             prepared_videos = result.select(case.videos)

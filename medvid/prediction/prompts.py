@@ -1,4 +1,11 @@
-"""Protocols for prompted segmentation (points, boxes or masks), and for networks that track through a whole video."""
+"""Protocols for prompted segmentation (points, boxes or masks), and for networks that track through a whole video.
+
+Models that take prompts come from plugins, which implement these protocols:
+
+- `Pointing` is the module that a model's spec names. It reads a user's prompt file, or simulates prompts from masks.
+- `Prompts` is what that module returns for one video. It can run a network of windows with these prompts.
+- `Tracking` is a network that follows objects through a whole video by itself. `track_frames` runs it.
+"""
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import lru_cache
@@ -75,7 +82,9 @@ class Tracking(Protocol):
 def track_frames(
     network: Tracking, output: OutputSpec, case: Case, windows: Windows, prompts: Prompts | None
 ) -> Iterator[WindowBatch]:
-    """Yield the logits of every frame as a window of its own. All have one sample, which only gives their geometry.
+    """Run a tracker, and yield the logits of every frame as a window of one frame.
+
+    All these windows carry the same sample, which serves only to give their geometry.
 
     Raises:
         DataError: a frame cannot be read, or the prompts cannot be used.
@@ -86,6 +95,7 @@ def track_frames(
         frames = np.arange(block * _FRAMES_PER_READ, min(case.frames, (block + 1) * _FRAMES_PER_READ))
         return windows.clips.read(case, frames, np.ones(len(frames), bool), masks=False)
 
+    # A tracker may read frames in any order, so progress is the number of distinct frames that it has read.
     is_visited = np.zeros(case.frames, bool)
 
     def read_frame(index: int) -> Tensor:
@@ -94,6 +104,7 @@ def track_frames(
         video: Tensor = read_block(index // _FRAMES_PER_READ)["video"]
         return video[index % _FRAMES_PER_READ]
 
+    # The block of the first prompted frame, which gives the geometry for the prompts and the results.
     sample = read_block(min(prompts.frames if prompts else (), default=0) // _FRAMES_PER_READ)
     video_prompts = None if prompts is None else prompts.for_video(sample)
     try:

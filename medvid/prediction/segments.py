@@ -1,4 +1,17 @@
-"""Temporal segmentation results: per-frame classes as segments, in the frames and seconds of the original video."""
+"""Temporal segmentation results: per-frame classes as segments, in the frames and seconds of the original video.
+
+`make_timelines` run-length encodes the class of each frame. At 2 frames a second, the classes ``A A A B B`` become:
+
+    label   start_frame   end_frame   start_s   end_s
+    A       0             2           0.0       1.5
+    B       3             4           1.5       2.5
+
+The segments of one output form a `Timeline`, which reports plot and ``segments.csv`` lists. A preprocessor may have
+dropped frames, so a `FrameClock` maps the frames that the model saw back to the recording.
+
+Anomaly detection has scores instead of classes. If its `AlarmRule` is *armed*, the segments are the periods in which
+the alarm is on or off. If it is not, no alarm is raised, and the segments are the *moments* around the highest scores.
+"""
 
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
@@ -96,7 +109,9 @@ class FrameClock:
         self.frames = np.append(source_frames, source_frames[-1] + 1) if source_frames else np.arange(count + 1)
         self.seconds: Floats | None = None
         if case.times_s is not None and len(case.times_s) == count > 1:
+            # Times count from the recording's first frame. If the case begins later, they are kept as they are.
             times = case.times_s - (0 if self.frames[0] else case.times_s[0])
+            # The last frame is taken to last as long as the one before it.
             self.seconds = np.append(times, 2 * times[-1] - times[-2])
         elif case.fps > 0:
             self.seconds = np.arange(count + 1) / case.fps
@@ -256,6 +271,7 @@ def make_lesion_timeline(case: Case, output: OutputSpec, lesions: Sequence[Lesio
 
 def _make_timeline(case: ScoredCase, output: OutputSpec, order: ClassOrder, source_frames: Sequence[int]) -> Timeline:
     """Run-length encode one output's predictions and labels. For anomalies, the classes are alarm off and alarm on."""
+    # The class of a frame is chosen from ``weighted``, and its confidence is read from ``probabilities``.
     probabilities = case.predicted[output.name]
     weighted = case.get_weighted(output.name)
     clock = FrameClock(case, len(probabilities), source_frames)
@@ -268,6 +284,7 @@ def _make_timeline(case: ScoredCase, output: OutputSpec, order: ClassOrder, sour
     predicted_classes = (probabilities if rule else weighted).argmax(1)
     confidence = np.nan_to_num(probabilities[np.arange(len(predicted_classes)), predicted_classes])
     is_low_confidence = confidence < MIN_FRAME_PROBABILITY
+    # Frames may be unevenly spaced, so the means over a segment weight each frame by its duration.
     weights = np.diff(clock.positions).clip(1e-9)
     segments: list[Segment] = []
     for index, frames in _list_runs(predicted_classes):
@@ -279,12 +296,14 @@ def _make_timeline(case: ScoredCase, output: OutputSpec, order: ClassOrder, sour
             ),
             unusual_order=bool(segments) and order.is_unusual(segments[-1].label, output.classes[index]),
         )
-        if rule and index:
+        if rule and index:  # class 1: the alarm is on
             frame = frames.start + int(np.nanargmax(case.predicted[output.name][frames]))
             segment = replace(segment, peak=_locate_peak(case, output.name, clock, frame))
         segments.append(segment)
+    # Frames without a label get the class -1, and form no segment.
     labels = np.nan_to_num(case.true_frames.get(output.name, np.full(1, np.nan)), nan=-1)
     truth = [clock.make_segment(output.classes[index], frames) for index, frames in _list_runs(labels) if index >= 0]
+    # The first occurrence of a name sets its position: the order from training, then as they occur, then the rest.
     names = (*order.classes, *(segment.label for segment in (*truth, *segments)), *output.classes)
     is_instant = task_of(output).is_instant
     shown_classes = output.classes[1:] if is_instant else output.classes
@@ -301,6 +320,7 @@ def _make_timeline(case: ScoredCase, output: OutputSpec, order: ClassOrder, sour
     )
     if not timeline.lists_moments:
         return timeline
+    # No alarm is raised, so the predicted segments are replaced by the moments, which get a class of their own.
     classes = {segment.label: timeline.classes[segment.label] for segment in truth} | {"unusual": len(output.classes)}
     return replace(timeline, classes=classes, segments=list(_find_moments(case, output.name, clock)))
 

@@ -1,4 +1,13 @@
-"""Study-level prediction: merge the videos of a study into one case, and choose how their predictions are pooled."""
+"""Study-level prediction: merge the videos of a study into one case, and choose how their predictions are pooled.
+
+A *study* is the videos of one patient that share a ``study_id``, such as the views of an echocardiogram. A model can
+give one prediction per study if all its outputs are video-level, and the videos of each study have the same labels.
+
+1. `choose_pooling` turns the settings ``study.…`` and the data into a `Pooling`. For a trained model, `use_pooling`
+   starts from the pooling of its training instead. An empty pooling means one prediction per video.
+2. `merge_into_studies` makes one case of each study, with its videos in ``case.clips``.
+3. The pooling plugin that ``study.pool`` names, such as ``mean``, combines the videos' predictions (see ``pooling``).
+"""
 
 import dataclasses
 from collections import Counter
@@ -37,6 +46,7 @@ def choose_pooling(config: StudyConfig, cases: Sequence[Case], outputs: Sequence
     """
     if config.pool == "none" and config.views:
         raise ConfigError('study.views needs one answer per study. Set "study.views=[]", or study.pool=mean.')
+    # With the default, ``auto``, data that cannot be pooled get one prediction per video. A request raises instead.
     is_requested = config.pool != "auto" or bool(config.views)
     if not is_requested and not any(case.study_id for case in cases):
         return {}
@@ -117,6 +127,7 @@ def use_pooling(model: nn.Module, cases: Sequence[Case], settings: Sequence[str]
         for key, value in parse_overrides(settings).items()
         if key.startswith("study.")
     }
+    # The fitted parameters are no setting. And turning pooling off also drops the stored selection of views.
     values = {"pool": "auto" if overrides or stored else otherwise, **stored, **overrides}
     values.pop("fitted", None)
     if values["pool"] == "none" and "views" not in overrides:
@@ -163,6 +174,7 @@ def count_studies(cases: Sequence[Case], pooling: Pooling) -> dict[str, Any]:
 
 def note_unreadable_clips(case: Case, scored: ScoredCase | None) -> list[str]:
     """Return a note for each video that is missing from its study's prediction, because it cannot be read."""
+    # The pooling weights have a row per video, which is NaN if it is unreadable. Any output's weights show that.
     clip_weights = next(iter(scored.weights.values()), ()) if scored else ()
     skipped = [clip.case_id for clip, weight in zip(case.clips, clip_weights, strict=False) if np.isnan(weight).all()]
     return [
@@ -204,6 +216,7 @@ def merge_into_studies(cases: Sequence[Case], pooling: Pooling, among: Sequence[
         )
         if not selected:
             continue
+        # Copies of a video have the same ``recording`` fingerprint, so the dict keeps one of them.
         clips = tuple({video.recording or video.case_id: video for video in selected}.values())
         common_metadata = {
             key: value

@@ -1,4 +1,11 @@
-"""Find the videos for a trained model, and plan how it reads them."""
+"""Find the videos for a trained model, and plan how it reads them.
+
+`Predictor.open` calls `index_videos` to turn the user's paths into cases, then `plan_clips` to rebuild the
+preprocessing of the model's training, and keeps both results in an `OpenedVideos`.
+
+A path is read in one of two ways. If a data set plugin recognises the folder layout, it lists the videos. Otherwise
+they are *loose videos*: every video that is found there is a case.
+"""
 
 import functools
 import os
@@ -83,6 +90,7 @@ def resolve_config_for_model(
 ) -> ResolvedConfig:
     """Resolve a trained model's config: that of its run, or else of its model file, overridden by ``settings``."""
     spec = info.spec
+    # ``spec.implies`` derives default settings, such as the clip size. Without a run's config, the model file is used.
     weights = describe_as_weights(info, spec) if config_file is None and spec.implies else None
     return resolve_config(registry(), info.name, data, settings, config_file, weights)
 
@@ -106,11 +114,13 @@ def find_videos(info: ModelInfo, location: Path | str, settings: Sequence[str], 
     is_generated = not path.exists() and normalise_name(path.as_posix()) in registry().names("dataset")
     data = path.as_posix() if is_generated else str(parse_location(location))
     inheritance = InheritedDatasetSettings(info, data, settings, config_file)
+    # If no setting names a data set or configures one, the layout decides between a data set and loose videos.
     if not is_generated and parse_loose_settings(settings) is not None:
         new_data = NewData(outputs=(), streams=("video",), layout="", run_settings={}, mapped_names=frozenset())
-        with NewData.read_as(new_data if inheritance.is_elsewhere else None):  # some layouts are only for training
+        # Some layouts are recognised only for training. So any folder but the run's own is examined as new data.
+        with NewData.read_as(new_data if inheritance.is_elsewhere else None):
             candidates = find_matching_datasets(registry(), parse_location(location))
-            if not candidates:
+            if not candidates:  # try again, and accept a known layout whose annotations are missing
                 candidates = find_matching_datasets(registry(), parse_location(location), needs_labels=False)
                 if candidates:
                     inheritance = InheritedDatasetSettings(
@@ -118,12 +128,15 @@ def find_videos(info: ModelInfo, location: Path | str, settings: Sequence[str], 
                     )
         if not candidates:
             return find_loose_videos(path, settings)
+        # These layouts are only annotation files beside loose videos. Prediction needs no annotations, so it takes
+        # all the videos.
         if path.is_dir() and all(spec.sidecars for spec in candidates):
             with suppress(DataError):  # the data set may still find videos
                 loose_videos = find_loose_videos(path, settings)
                 if loose_videos.cases:
                     return loose_videos
     resolve_overrides = functools.partial(resolve_config_for_model, info, data, config_file=config_file)
+    # A data set lists the videos. `read` returns the config that it used and the index.
     return inheritance.read(resolve_overrides, functools.partial(list_videos, counts_unread=True))[1]
 
 
@@ -132,6 +145,7 @@ def list_videos(resolved: ResolvedConfig, counts_unread: bool = False) -> Index:
     spec = resolved.dataset
     settings = resolved.config.dataset.config
     root = parse_location(resolved.config.data_root) if resolved.config.data_root else None
+    # ``spec.unlabelled`` is the data set's function for listing videos that need not have labels, if it has one.
     index: Index = resolve(spec.unlabelled)(root, settings) if spec.unlabelled else index_data(resolved)
     notes = []
     if counts_unread and isinstance(root, Path):

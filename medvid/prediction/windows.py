@@ -1,4 +1,17 @@
-"""Sliding-window reading for inference: windows are normalised and prefetched, and share their decoded frames."""
+"""Sliding-window reading for inference: windows are normalised and prefetched, and share their decoded frames.
+
+A network takes short clips (*windows*), so a video is cut into many. The base class `SlidingWindows` decides where they
+start and how they are blended. `Windows` adds what makes inference fast, and applies test-time normalisation.
+
+There are two ways to read a video. With 8 frames, windows of 4 frames and a stride of 1:
+
+- `Windows.batches` yields batches of windows, which may overlap: 0-3, 2-5 and 4-7 with an overlap of 2.
+- `Windows.steps` yields one window at a time without overlap, 0-3 and 4-7, for a network that carries a state.
+
+Both yield *chunks*: pairs of the windows' start frames and their samples. The samples are *compact*: where possible,
+their frames stay uint8 until `Windows.upload` normalises them on the device. Each ``_plan_…_reads`` method yields one
+function per chunk instead of the chunk itself, so that a background thread can call it ahead of the network.
+"""
 
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -58,14 +71,19 @@ class Windows(SlidingWindows):
         """Return windows that read one particular video with its normalisation. None changes nothing."""
         if adaptation is None:
             return self
+        # The adaptation may override the stride and the size. If it warps the frames, that replaces the sector crop.
         clip = replace(self.clip, **adaptation.clip, fan_crop="none" if adaptation.matrix else self.clip.fan_crop)
         return replace(self, clips=replace(self.clips, config=clip, adaptation=adaptation))
 
     @property
     def has_safe_code(self) -> bool:
-        """Whether the clips may be made in any thread. Features may not: if uncached, the network computes them."""
-        code = filter(None, [self.clips.framing, *(getattr(step, "run", step) for step in self.clips.steps)])
-        return self.clips.features is None and all(map(thread_safe, code))
+        """Whether all code that turns frames into windows is thread-safe, so that it may run in a background thread.
+
+        That code is the model's custom framing and the per-clip preprocessors. A plan with cached features is never
+        safe, because a feature that is missing from the cache is computed by running the network.
+        """
+        functions = filter(None, [self.clips.framing, *(getattr(step, "run", step) for step in self.clips.steps)])
+        return self.clips.features is None and all(map(thread_safe, functions))
 
     def group_starts(self, frames: int) -> list[list[int]]:
         """Split the window `starts` into batches. All batches after the first are large enough to fill a GPU.
@@ -102,7 +120,10 @@ class Windows(SlidingWindows):
 
     def _prefetch(self, case: Case, reads: ChunkReads[Chunk]) -> Iterator[Chunk]:
         """Execute the planned reads, in a background thread if that is safe, and report progress."""
-        if self.adaptation:  # this makes it another case, so the next video is not prefetched with this normalisation
+        if self.adaptation:
+            # After a video's last chunk, the prefetcher starts on the next video of its list with the same ``reads``.
+            # That would be wrong here, since a normalisation belongs to one video. If `apply` changes the frames, it
+            # returns a new case, which is not in that list, so the prefetcher stops at the end of this video.
             case = self.adaptation.apply(case)
         chunks: Iterable[Chunk]
         if self.has_safe_code and has_safe_readers(case):
@@ -110,23 +131,27 @@ class Windows(SlidingWindows):
         else:
             chunks = (read() for read in reads(case))
         for chunk in chunks:
-            self.watch(max(0, chunk[0][0]), case.frames)
+            self.watch(max(0, chunk[0][0]), case.frames)  # the start of the first window, which padding makes negative
             yield chunk
 
     def _plan_batch_reads(self, case: Case) -> Iterator[Callable[[], Chunk]]:
-        on_gpu = self.device.type == "cuda"  # a network on the CPU needs all cores itself
+        """Yield, for each batch of windows, a function that reads it."""
+        # Frames are resized on several cores only if the network runs on a GPU. Otherwise it needs those cores itself.
+        on_gpu = self.device.type == "cuda"
         reader = replace(self, clips=replace(self.clips, map_images=map_on_cores)) if on_gpu else self
         shared_frames = _SharedFrames(case, reader.clips)
-        span = self.clip.stride * (self.clip.frames - 1)
+        span = self.clip.stride * (self.clip.frames - 1)  # from the first frame of a window to its last
         windows_per_read = max(self.batch_size, _MAX_FRAMES_PER_READ // self.clip.frames)
 
         def read(starts: list[int]) -> Chunk:
+            # The frame cache helps in two cases. Windows that overlap or interleave would decode frames twice. Short
+            # windows can be read in one call, if the reader's pixels do not depend on which frames it reads together.
             gaps = (later - earlier for earlier, later in itertools.pairwise(starts))
-            overlap = self.clip.blend == "centre" or any(gap <= span for gap in gaps)
+            windows_overlap = self.clip.blend == "centre" or any(gap <= span for gap in gaps)
             are_short = self.clip.frames * len(starts[:windows_per_read]) <= _MAX_FRAMES_PER_READ and has_frame_readers(
                 case
             )
-            if (overlap or are_short) and _can_share_frames(self.clips):
+            if (windows_overlap or are_short) and _can_share_frames(self.clips):
                 groups = iterate_until_cancelled(itertools.batched(starts, windows_per_read, strict=False))
                 return starts, [sample for group in groups for sample in shared_frames.read_windows(group)]
             return starts, [reader.read(case, start, compact=True) for start in iterate_until_cancelled(starts)]
@@ -135,14 +160,17 @@ class Windows(SlidingWindows):
             yield partial(read, starts)
 
     def _plan_sorted_step_reads(self, case: Case) -> Iterator[Callable[[], Chunk]]:
+        """Return the reads of `_plan_step_reads`, sorted by their only argument, the start frame."""
         return iter(sorted(self._plan_step_reads(case), key=lambda read: read.args))
 
     def _plan_step_reads(self, case: Case) -> Iterator[partial[Chunk]]:
+        """Yield a function that reads one window, for all windows of the first pass, then of the second, and so on."""
+
         def read(start: int) -> Chunk:
             return [start], [self.read(case, start, real_only=True, compact=True)]
 
-        for phase in range(min(self.clip.stride, case.frames)):
-            for start in range(phase, case.frames, self.clip.stride * self.clip.frames):
+        for pass_index in range(min(self.clip.stride, case.frames)):
+            for start in range(pass_index, case.frames, self.clip.stride * self.clip.frames):
                 yield partial(read, start)
 
 
@@ -155,7 +183,12 @@ def _can_share_frames(clips: ClipPlan) -> bool:
 class _SharedFrames:
     """A frame cache for overlapping or interleaved windows. Each frame is read once, as a decoder cannot go back.
 
-    A frame's key is ``2 * index + is_real``, where ``is_real`` is 0 for padding.
+    A frame's key is ``2 * index + is_real``, where ``is_real`` is 0 for padding. So a frame and the padding that
+    repeats it are cached separately, and the keys still sort by time.
+
+    Attributes:
+        _keys: the key of each cached frame.
+        _cached: one sample that holds these frames, in the same order.
     """
 
     def __init__(self, case: Case, clips: ClipPlan) -> None:
@@ -169,6 +202,7 @@ class _SharedFrames:
         clips = self._clips
         windows = (clips.window(self._case, start) for start in starts)
         window_keys = np.stack([2 * indices + is_real for indices, is_real in windows])
+        # Windows are requested in order, so the frames before the earliest of these are not needed again.
         is_kept = self._keys >= window_keys.min()
         self._keys = self._keys[is_kept]
         self._cached = _select_frames(self._cached, is_kept)
@@ -177,6 +211,7 @@ class _SharedFrames:
             loaded = load_sample(self._case, missing_keys // 2, missing_keys % 2 == 1, clips, masks=False, compact=True)
             self._cached = _concatenate_frames(self._cached, loaded) if len(self._keys) else loaded
             self._keys = np.append(self._keys, missing_keys)
+        # For each frame of each window, find the position of its key in the cache.
         cache_indices = (window_keys[..., None] == self._keys).argmax(-1)
         return [_select_frames(self._cached, indices) for indices in cache_indices]
 

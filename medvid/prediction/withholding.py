@@ -1,6 +1,13 @@
 """Withhold values that are known to be wrong: they become NaN, with a reason, before anything is shown or written.
 
-Each reason is a phrase that continues "… is withheld, because".
+A `Withheld` maps the name of each such value to a reason, which is a phrase that continues "… is withheld, because".
+There are three sources:
+
+- `Withheld.for_model`: outputs that are the same for every video, because the model has learnt nothing about them.
+- `Withheld.for_video`: numbers of an unreliable video, impossible numbers, and forecasts that repeat the last value.
+- `medvid.prediction.agreement.find_biases`: measurements in masks that were clearly biased on held-out patients.
+
+`Withheld.erase_predictions` applies the first two to a network's outputs, and `Withheld.erase_values` the third.
 """
 
 import math
@@ -104,6 +111,7 @@ class Withheld(dict[str, str]):
             for value in measured.values
         ]
         events = [event.withhold(self) if hasattr(event, "withhold") else event for event in measured.events]
+        # A finding is a sentence. It is dropped if it contains the text of a withheld value.
         value_texts = [value.describe() for value in to_withhold if value.title]
         findings = [text for text in measured.findings if not any(number in text for number in value_texts)]
         return Measurements(values, events, findings)
@@ -113,6 +121,7 @@ def _find_constant_outputs(info: ModelInfo) -> dict[str, str]:
     """Return the reason for each value that ignores the video: a class prior, or a number fully shrunk to the mean."""
     constants = dict.fromkeys(info.constants, _PRIOR)
     for output in info.outputs:
+        # Shrinkage blends the network's number with the training mean, and ``shares`` is the network's weight in each.
         fit = info.shrinkage.get(output.name)
         if fit and "forecast" not in fit:
             network_weights = zip(list_column_suffixes(output), fit["shares"], strict=True)

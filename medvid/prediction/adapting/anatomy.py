@@ -1,4 +1,8 @@
-"""Shape priors from annotated masks: which classes are always present or connected, and if left and right differ."""
+"""Shape priors from annotated masks: which classes are always present or connected, and if left and right differ.
+
+`measure_anatomy` examines a few masks of each training video. At inference, its results decide whether a missing or
+fragmented class is a sign of failure, whether stray components are removed, and whether a video may be mirrored.
+"""
 
 import itertools
 from collections.abc import Iterator, Sequence

@@ -1,4 +1,8 @@
-"""Appearance statistics of a video that depend on the scanner and its settings, measured on a few small frames."""
+"""Appearance statistics of a video that depend on the scanner and its settings, measured on a few small frames.
+
+The same `Appearance` is measured for the training videos, which ``form`` summarises, and for each new video, which
+``matching`` compares with that summary to choose its test-time normalisation.
+"""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -87,12 +91,13 @@ def measure_frames(frames: Iterable[Array], crop: Box | None = None) -> Appearan
 
     # Drop dark frames. During a fade-in, burnt-in text would seem to move; with a lifted probe, the area seems small.
     levels = [sum(cv2.mean(thumbnail)) for thumbnail in thumbnails]
-    min_level = 0.6 * sorted(levels)[9 * len(levels) // 10]
+    min_level = 0.6 * sorted(levels)[9 * len(levels) // 10]  # 60 % of the 90th percentile
     thumbnails = [thumbnail for thumbnail, level in zip(thumbnails, levels, strict=True) if level >= min_level]
 
     grey = np.stack([cv2.cvtColor(thumbnail, cv2.COLOR_RGB2GRAY) for thumbnail in thumbnails])
     image_area = find_imaging_area(grey)
     surroundings = grey[0][~image_area.inside]
+    # The background is plain if the median absolute deviation of its grey values is below one level.
     has_plain_background = bool(surroundings.size and np.median(abs(surroundings - np.median(surroundings))) < 1)
     # Without a plain background, the detected area may be a lesion in dark tissue, so the whole frame is measured.
     measured_mask = (image_area.inside | (not has_plain_background)).view(np.uint8)

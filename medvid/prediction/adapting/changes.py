@@ -1,4 +1,9 @@
-"""A fixed set of perturbations that simulate another scanner, applied to a video together with its annotation."""
+"""A fixed set of perturbations that simulate another scanner, applied to a video together with its annotation.
+
+``perturb_case(case, "tilted", seed)`` returns the case with one of `PERTURBATIONS`. Nothing is computed or stored at
+that point: its sources are wrapped, so that frames and masks are transformed whenever they are read. The *fan* is the
+ultrasound sector, whose bounding box moves with the image.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -112,6 +117,8 @@ def _move_fan(case: Case, warp: Warp) -> dict[str, Source]:
 
 
 def _build_warp(perturbation: Perturbation, size: tuple[int, int], seed: int) -> Warp:
+    """Return the affine part of a perturbation for frames of this height and width."""
+    # The canvas grows by the same whole number of pixels on both sides, and the frame's centre maps to its centre.
     height, width = (
         side + 2 * round(side * (factor - 1) / 2) for side, factor in zip(size, perturbation.canvas, strict=True)
     )

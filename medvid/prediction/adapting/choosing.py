@@ -1,7 +1,17 @@
 """Choose the test-time normalisation of each temporal segment of a video.
 
-The default comes from appearance statistics (``matching``). If a segmentation model's estimated Dice is low with it,
-other candidates are tried: no normalisation, flips and rotations, and a smaller scale.
+The entry point is `adapt_video`. It splits the video where the image changes lastingly (``timeline``), and then takes
+these steps for each segment:
+
+1. Harmonise how the file stores it: its intensity range, and the orientation in its header (``reading``).
+2. Compare its appearance with the training videos. This gives the default candidate, a `Match` (``matching``).
+3. For a segmentation model, predict a few masks (`Preview`), and estimate their Dice without annotation (``quality``).
+4. If that is low, try other candidates: no normalisation, flips and quarter turns, and a smaller scale. One of them
+   replaces the default only if it is clearly better.
+
+``form`` is the model's statistics of its training videos. ``fit`` is their `QualityFit`, with three levels of Dice:
+``fit.dice`` is the usual one, below ``fit.unsure`` other candidates are tried, and below ``fit.limit`` masks are
+unreliable.
 """
 
 import itertools
@@ -49,14 +59,17 @@ def adapt_video(info: ModelInfo, video: Case, preview: Preview | None) -> Adapta
     """
     if info.preprocess and info.spec.framing:  # such a model has custom framing for its preprocessed videos
         return Adaptation()
-    if info.form.is_unfinished:
+    if info.form.is_unfinished:  # the model is still in training, and has no appearance statistics to match yet
         return compose_with_harmonisation(Adaptation(), video, *harmonise_video(info, video))
+    # Only masks and points can be predicted for each temporal segment separately.
     is_divisible = preview is not None or all(task_of(output).located for output in info.outputs)
     if not is_divisible:
         return _adapt_segment(info, video, preview)
     segments = find_timeline(info, video).stretches
     if len(segments) == 1:
         return _adapt_segment(info, video, preview)
+    # Outputs that need the whole video use one normalisation for all of it. Its steps are reported only if the model
+    # has more than one output.
     video_adaptation = _adapt_segment(info, video, None)
     segment_adaptations = tuple(_adapt_segment(info, video, preview, segment) for segment in segments)
     applied = segment_adaptations if len(info.outputs) == 1 else (video_adaptation, *segment_adaptations)
@@ -68,19 +81,23 @@ def _adapt_segment(info: ModelInfo, video: Case, preview: Preview | None, segmen
     """Return the normalisation of a whole video, or of one of its temporal segments."""
     harmonised, turn = harmonise_video(info, video)
     match = match_video(info, harmonised, segment)
-    if turn and abs(_find_tilt(match)) > 45:  # the sector shows that the header is wrong
+    # If the sector points the wrong way after the turn that the header asks for, and the right way without it, the
+    # header is wrong.
+    if turn and abs(_find_tilt(match)) > 45:
         unturned = match_video(info, scale_video(video, get_reading(info).stretches), segment)
         if abs(_find_tilt(unturned)) <= 45:
             match = unturned
             turn = None
 
     def complete(candidate: Match) -> Adaptation:
+        """Return a candidate as an adaptation of the original video, restricted to the segment."""
         adaptation = compose_with_harmonisation(candidate.adaptation, video, match.video, turn)
         return restrict_to_segment(adaptation, video, segment) if segment else adaptation
 
     default = complete(match)  # the preview recognises it by identity, so it must be built only once
     if preview is None or match.appearance.is_blank:
         return default
+    # The common case costs nothing: if the first block of masks looks good, prediction simply continues from it.
     if not segment and _estimate_match_dice([preview.segment_start(default)], match) >= match.form.quality.unsure:
         return default
 
@@ -111,8 +128,10 @@ def _choose_best_match(match: Match, predict_masks: Callable[[Match], Sequence[F
     dice = _estimate_match_dice(predict_masks(match), match)
     if dice >= fit.unsure:
         return match
+    # An estimate of 0 means that the masks are empty. Unless some connected structure is always visible, the video may
+    # just show no lesion, and searching the orientations would favour any that produces a false one.
     expects_anatomy = any(label in fit.always for label in match.form.in_one_piece)
-    may_be_healthy = not (dice or expects_anatomy)  # then no orientation is searched for a lesion that may be absent
+    may_be_healthy = not (dice or expects_anatomy)
     candidates = [] if may_be_healthy else _list_orientations(match)
     plain = replace(match, is_plain=True)
     if plain.adaptation != match.adaptation:
@@ -127,7 +146,9 @@ def _choose_best_match(match: Match, predict_masks: Callable[[Match], Sequence[F
         is_convincing = best_dice > fit.dice - _USUAL_DICE_TOLERANCE or best_dice > runner_up_dice + _LARGE_DICE_GAIN
         if best_dice > max(dice + MIN_DICE_GAIN, fit.limit) and is_convincing:
             return best
-    may_be_zoomed = match.form.sector_deg is not None and fit.always  # a class that may be absent could shrink away
+    # The last resort is to show a sector smaller. That needs a class that is always visible, since one that may be
+    # absent could simply vanish.
+    may_be_zoomed = match.form.sector_deg is not None and fit.always
     if dice >= fit.limit or may_be_healthy or not may_be_zoomed:
         return match
     smaller = replace(match, padding=_PADDING)
@@ -138,14 +159,18 @@ def _list_orientations(match: Match) -> list[Match]:
     """Return the other orientations that the network can distinguish, and that the video's sector allows."""
     form = match.form
     turns = [UPRIGHT]
+    # Build all combinations of the flips that affect the network. If left and right matter, only up and down may swap.
     for name in form.turns:
         if name == "invert" or not form.is_sided:
             turns += [turn @ TURNS[name] for turn in turns]
     candidates = [replace(match, turn=turn) for turn in turns[1:]]
     if form.sector_deg is None:
         return candidates
-    if match.remaining_tilt_deg is None:  # turned by a quarter, a parasternal view would pass for an apical one
+    if match.remaining_tilt_deg is None:
+        # The video's sector was not found. Allow no quarter turn (``turn[0, 0] == 0``), since a parasternal view that
+        # is turned so would pass for an apical one.
         return [candidate for candidate, turn in zip(candidates, turns[1:], strict=True) if turn[0, 0]]
+    # If the sector's direction is reliable or already agrees with training, a candidate must not point it elsewhere.
     max_tilt_deg = 45 if match.appearance.picture.has_sharp_flanks or abs(match.remaining_tilt_deg) < 15 else 180
     return [candidate for candidate in candidates if abs(candidate.remaining_tilt_deg or 0) <= max_tilt_deg]
 
@@ -163,6 +188,7 @@ class Preview:
         self._segment = segment
         self._video = video
         self._windows = windows
+        # The runs of `segment_start`, each as (its adaptation, its first block, the iterator of its other blocks).
         self._started: list[tuple[Adaptation, FrameBlock, Iterator[FrameBlock]]] = []
 
     def segment_start(self, adaptation: Adaptation) -> FrameBlock:
@@ -179,8 +205,10 @@ class Preview:
         """Return the masks of a few windows that are spread over the video, or over the adaptation's segment."""
         windows = self._windows.with_adaptation(adaptation)
         starts = windows.starts(len(adaptation.frames) or self._video.frames)
+        # The first block covers all of a short video, and may be computed already.
         if len(starts) <= min(_NUM_PREVIEW_WINDOWS, windows.batch_size) and not adaptation.frames:
             return [self.segment_start(adaptation)]
+        # The middle window of each third of the video.
         spread_starts = {
             starts[len(starts) * (2 * index + 1) // (2 * _NUM_PREVIEW_WINDOWS)] for index in range(_NUM_PREVIEW_WINDOWS)
         }

@@ -2,6 +2,14 @@
 
 A pixel that changes its class for a single frame always counts. A longer *excursion* of the whole mask counts only if
 one of the same length recurs, as it does when the prediction depends on a frame's position in its window.
+
+With one letter for the shape of each frame's mask:
+
+    A A B A A                a flip of one frame: it counts
+    A A B B A A A A          one excursion: it does not count, since it may be a real change
+    A B B A A B B A          two excursions of the same length: both count
+
+Excursions are found in small, blurred copies of the masks. A pixel count is added only once for each frame.
 """
 
 import math
@@ -41,6 +49,7 @@ class FlickerMeter:
 
     def add(self, frame: int, mask: Array, shrunk_mask: Array) -> None:
         """Add the mask [H,W] of a frame, and its small version from `shrink_classes`."""
+        # After a gap in the frames or a change of size, earlier masks cannot be compared with this one.
         if frame != self._next_frame or any(earlier.shape != mask.shape for earlier in self._last_two_masks):
             for memory in (self._last_two_masks, self._history, self._counted_pixels, self._latest_excursions):
                 memory.clear()
@@ -48,6 +57,7 @@ class FlickerMeter:
         if len(self._last_two_masks) == 2:
             before, middle = self._last_two_masks
             self._area += int(np.count_nonzero(middle | mask))
+            # The pixels of the previous frame that differ from both its neighbours, while these agree.
             self._add_flicker(range(-1, 0), int(np.count_nonzero((before == mask) & (middle != mask))))
             self._count_if_repeated(frame, *self._find_excursion(shrunk_mask))
         self._last_two_masks.append(mask)
@@ -57,6 +67,8 @@ class FlickerMeter:
 
     def _find_excursion(self, mask: Array) -> tuple[int, float]:
         """If a mask jumps back to an earlier one, return the number of masks between, and the pixels that flickered."""
+        # Go back through the earlier masks. Those of an excursion all differ from this one by about the same large
+        # amount, and the mask before it differs far less. Stop once the masks so far cannot be an excursion.
         min_difference = math.inf
         max_difference = 0.0
         jump = _JUMP_FRACTION * self._largest_area
@@ -75,6 +87,7 @@ class FlickerMeter:
         previous, previous_pixels = self._latest_excursions.get(length, (-_HISTORY_LENGTH, 0.0))
         self._latest_excursions[length] = frame, pixels
         gap = frame - previous
+        # The previous excursion must still lie within the history. If there was none, the default above ensures not.
         if gap + length <= len(self._counted_pixels):
             self._add_flicker(range(-length, 0), pixels)
             self._add_flicker(range(-gap - length, -gap), previous_pixels)

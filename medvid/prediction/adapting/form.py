@@ -1,5 +1,8 @@
-"""Fit the appearance statistics of a model's training videos (`AppearanceStatistics`), the target of test-time
-normalisation.
+"""The appearance statistics of a model's training videos, which are the target of test-time normalisation.
+
+`summarise_appearances` reduces the `Appearance` of each training video to one `AppearanceStatistics`, which the model
+file stores. `get_scanner_form` returns it at inference; *form* is the code's short name for these statistics. Most of
+them are *spans*: the low, usual and high value of a measurement, such as the left edge of the image area.
 """
 
 import math
@@ -35,6 +38,7 @@ def get_scanner_form(info: ModelInfo) -> AppearanceStatistics:
     if info.form.scanner:
         return info.form.scanner
     colour = info.pictures.statistics.get("colour")
+    # The last colour statistic is the mean distance of the pixels from grey.
     is_grey = colour is not None and colour.mean[-1] < 0.01
     rates = {"fps": ValueRange(info.fps[0], math.sqrt(info.fps[0] * info.fps[-1]), info.fps[-1])} if info.fps else {}
     return AppearanceStatistics(is_grey=is_grey, is_sided=has_laterality(info.outputs), spans=rates)
@@ -66,6 +70,7 @@ def summarise_appearances(
         is_grey=num_coloured <= max_coloured,
         moves=num_frozen <= max_exceptions,
         is_sided=has_laterality(outputs),
+        # A measurement gets a span if over half of the videos have it. The tilt gets one if any video has it.
         spans={
             name: compute_span(values)
             for name, values in columns.items()

@@ -1,6 +1,17 @@
 """Flag the unreliable masks of a video, per frame and class, from their estimated Dice (see ``quality``).
 
-Arrays have the axes T for frames and K for classes. A penalty is subtracted from the log of a mask's estimated Dice.
+The pipeline step `QualityEstimator` passes each block of masks to a `MaskJudge`, which concludes in four steps:
+
+1. Each mask gets a *penalty* from its *symptoms*: uncertain probabilities, and fragments. A mask that cannot be right,
+   such as one on a blank frame, gets a fixed high penalty.
+2. A penalty is subtracted from the log of the model's usual Dice, which gives the estimate. A frame has the mean
+   penalty of its masks. The video has the mean of all, plus a penalty for flicker.
+3. A mask gets a warning if its estimate is low, or if it is below the usual Dice in a frame whose estimate is low.
+4. The video gets a warning if its estimate is low, if several consecutive frames fail, or if it is blank, frozen or
+   shows colour flow.
+
+Arrays have the axes T for frames and K for the classes without the background. ``fit`` is the model's `QualityFit`, and
+``form`` its `AppearanceStatistics`.
 """
 
 import itertools
@@ -90,7 +101,8 @@ class MaskJudge:
         self._form = get_scanner_form(info)
         self._fit = self._form.quality
         self._dice_limit = self._fit.limit if self._fit.patients else min(self._fit.limit, _UNFITTED_LIMIT)
-        # For a poor model, the usual errors alone give a warning. A symptom is named only if its penalty exceeds them.
+        # If even the model's usual Dice counts as failed, a warning blames the model (`_POOR`). It names a symptom only
+        # if that symptom's penalty exceeds the one that the usual Dice stands for.
         self._min_named_penalty = -math.log(max(self._fit.dice, 0.1)) if self._fit.dice < _FAILED_DICE else -math.inf
         self._symptoms = Symptoms()
         output = find_mask_output(info.outputs)
@@ -144,15 +156,17 @@ class MaskJudge:
         is_marked = marked_area > 0
         is_anatomy = np.array([find_term(name, "structure") is not None for name in self._class_names])
         is_in_view = ~_find_out_of_view(~is_marked[:, 0], timeline)
+        # A class is expected if it is known anatomy that nearly all training frames show, unless it is out of view.
         is_expected = is_in_view[:, None] & is_anatomy & np.isin(self._labels, self._fit.always)
 
         uncertainty, fragments = np.moveaxis(self._symptoms.tabulate(is_expected), -1, 0)
-        is_nearly_predicted = (
-            uncertainty >= _MIN_PEAK_PROBABILITY
-        )  # an empty mask's uncertainty is its highest probability
+        # For an empty mask, the value in `uncertainty` is the highest probability of its class.
+        is_nearly_predicted = uncertainty >= _MIN_PEAK_PROBABILITY
         is_judged = is_expected | np.where(is_marked, areas >= _MIN_AREA_FRACTION * marked_area, is_nearly_predicted)
 
-        no_symptom = np.full_like(areas, np.nan)  # flicker belongs to the whole video, and lesions may be several
+        # The three symptoms are uncertainty, fragments and flicker, and NaN means that one does not apply. Flicker is
+        # judged for the whole video. Fragments count only for anatomy, since there may be several lesions.
+        no_symptom = np.full_like(areas, np.nan)
         symptoms = np.stack([uncertainty, np.where(is_anatomy, fragments, no_symptom), no_symptom], axis=-1)
         by_uncertainty, by_fragments, _ = np.moveaxis(weigh_symptoms(symptoms, self._fit), -1, 0)
         penalties = np.where(is_judged | is_marked, by_uncertainty + by_fragments, 0.0)
@@ -161,6 +175,7 @@ class MaskJudge:
         reasons[(penalties < self._min_named_penalty) & ~(is_expected & (areas == 0))] = _POOR
 
         largest_areas = [self._form.spans.get(f"area/{label}", _UNKNOWN_AREA).high for label in self._labels]
+        # Areas are fractions of the frame, so the root widens the limit: at most 25 % in training allows 50 %.
         is_too_large = areas > np.sqrt(largest_areas).clip(min=1 / 3)
         is_on_blank_frame = timeline.is_empty[:, None] & (areas > 0)
         penalties[is_too_large | is_on_blank_frame] = _IMPOSSIBLE_MASK_PENALTY

@@ -1,4 +1,16 @@
-"""Robust intensity scaling to uint8: which values become black and white, whatever the dtype and the outliers."""
+"""Robust intensity scaling to uint8: which values become black and white, whatever the dtype and the outliers.
+
+`scale_video` returns a video whose frames are scaled as they are read. Its `Levels` are measured once, on a few frames.
+*Deep* values are raw values that are not stored as bytes, and ``stretches`` means contrast stretching.
+
+    values                              black                         white
+    bytes, also in another dtype        0                             the value that stands for 255
+    deep                                0 if it is near, else low     high
+    any, with ``stretches``             low                           high
+
+``low`` and ``high`` are the extremes without outliers. An outlier lies beyond a *fence*: the central 99 % of the
+values, widened on each side by a quarter of their range. Bytes with almost no contrast are never stretched.
+"""
 
 import functools
 import math
@@ -100,9 +112,9 @@ class Scaling:
 def measure_levels(values: Floats, frames: int = 1) -> Levels:
     """Return the levels of the finite values of some frames. Without outliers, these are the smallest and largest."""
     low, high = np.quantile(values, (_OUTLIER_FRACTION, 1 - _OUTLIER_FRACTION), method="nearest")
-    margin = (_FENCE_FACTOR + 1e-4) * (
-        high - low
-    ) or math.inf  # no whole number lies on a fence, where rounding would decide
+    # The 1e-4 keeps integer values off the fences, where rounding would decide on which side they lie. If the central
+    # values are all equal, the margin is infinite, so that nothing is an outlier.
+    margin = (_FENCE_FACTOR + 1e-4) * (high - low) or math.inf
     lower_fence = float(low - margin)
     upper_fence = float(high + margin)
     is_below = values < lower_fence

@@ -1,7 +1,19 @@
 """Test-time normalisation of geometry, brightness and frame rate, to match the statistics of the training videos.
 
-A property that already lies within the training range is left unchanged. The *image area* is the region of the screen
-that shows the patient, such as an ultrasound sector; *lettering* is burnt-in text around it.
+`match_video` measures a video and returns a `Match`, whose ``adaptation`` is the result. Each property of the video is
+compared with its range in training (``form.spans``), and is left unchanged if it lies within that range:
+
+    property                          correction                                     computed by
+    direction of the sector           rotate or flip                                 _straightening
+    position of the image area        crop to it, with the margins of training       _needs_reframing, _box
+    field of view in mm               crop or pad, or change the input size          _zoom_out, _size
+    colour                            convert to grey                                warp
+    brightness                        multiply by a gain                             _tone_correction
+    frame rate                        change the stride                              stride
+
+The *image area* (``appearance.picture``) is the region of the screen that shows the patient, such as an ultrasound
+sector. A sector's *flanks* are its two straight edges. *Lettering* is burnt-in text around the image area. ``form`` is
+the model's `AppearanceStatistics`, and ``form.sector_deg`` is None if it was not trained on sectors.
 """
 
 import math
@@ -26,6 +38,7 @@ if TYPE_CHECKING:
     from medvid_core.specs import OutputSpec
 
 STRIDE_STEP = "read at the pace of the training videos"
+"""The entry of `Adaptation.steps` for a changed stride."""
 
 UPRIGHT = np.eye(2)
 TURNS = {"mirror": np.diag([-1.0, 1.0]), "invert": np.diag([1.0, -1.0]), "transpose": UPRIGHT[::-1]}
@@ -57,6 +70,7 @@ def match_video(info: ModelInfo, video: Case, segment: range | None = None) -> M
     frames = segment or range(video.frames)
     first_frames = sorted({frames[min(offset, len(frames) - 1)] for offset in _QUICK_CHECK_FRAMES})
     match = Match(info, video, measure_video(video, first_frames, info.clip_config()))
+    # The quick check suffices if it saw all frames, or if the frames are not blank and need no change.
     if len(first_frames) == len(frames) or not (match.adaptation.streams or match.appearance.is_blank):
         return match
     return Match(
@@ -128,7 +142,9 @@ class Match:
             return None
         corner, extent = self._box
         scaled = extent * self._zoom_out
-        corner = corner + (extent - scaled) * (0.5, 0.2 if self.form.sector_deg == 0 else 0.5)  # depth grows downwards
+        # A crop that is resized keeps its centre. For a sector that opens downwards, 80 % of the change in height is at
+        # the bottom instead, since that is where a greater depth adds to the image.
+        corner = corner + (extent - scaled) * (0.5, 0.2 if self.form.sector_deg == 0 else 0.5)
         width, height = np.rint(scaled).clip(1).astype(int).tolist()
         return Warp(
             source_size=self.appearance.size,
@@ -143,6 +159,8 @@ class Match:
     @property
     def stride(self) -> int:
         """The stride at which the video is read."""
+        # The model's stride is kept for vector streams, such as stored optical flow, which link neighbouring frames;
+        # for a series of visits (``history``); and if the frame rate is unknown.
         links_neighbours = any(source.kind == "vector" for source in self.video.streams.values())
         if links_neighbours or self.video.history or not self.video.fps:
             return self.info.stride
@@ -192,6 +210,7 @@ class Match:
         if abs(tilt) > 135:  # a scanner's up/down switch flips the image, and does not rotate it
             flip = TURNS["mirror" if training_direction % 180 else "invert"]
             tilt = wrap_angle(180 - tilt)
+        # A tilt close to a right angle is rounded to it, so that the frame is turned exactly.
         nearest_right_angle = 90 * round(tilt / 90)
         angle = math.radians(nearest_right_angle if abs(tilt - nearest_right_angle) <= _TILT_MARGIN_DEG else tilt)
         rotation: Floats = np.round([[math.cos(angle), -math.sin(angle)], [math.sin(angle), math.cos(angle)]], 9)
@@ -214,9 +233,10 @@ class Match:
         left, top, right, bottom = (spans[name] for name in EDGES)
         if self.form.sector_deg is None:  # crop only if the image area always filled most of the frame in training
             min_training_area = max(0, right.low - left.high) * max(0, bottom.low - top.high)
+            # Crop if the training images covered over half of the frame, and this one is at least a fifth smaller.
             is_smaller = min_training_area > 0.5 and np.prod(edges[2:] - edges[:2]) < 0.8 * min_training_area
             return bool(is_smaller) and self._is_screen_capture
-        if self.appearance.picture.inside.all():
+        if self.appearance.picture.inside.all():  # the image area fills the frame, so there is nothing to crop
             return False
         return bool(
             not all(spans[name].holds(edge, margin=_EDGE_MARGIN) for name, edge in zip(EDGES, edges, strict=True))
@@ -235,7 +255,9 @@ class Match:
         aspects = self.form.spans["aspect"]
         frame_aspect = frame.width * self.video.shown_aspect / frame.height
         width, height = edges[2:] - edges[:2]
+        # ``edges`` is (left, top, right, bottom) as fractions of the frame, so these are the four margins.
         is_surrounded = np.count_nonzero(np.append(edges[:2], 1 - edges[2:]) > _EDGE_MARGIN / 2) >= 3
+        # The image area has the aspect ratio of training, but the whole frame does not.
         is_widened = aspects.holds(frame_aspect * width / height, _SCALE_FACTOR) and not aspects.holds(
             frame_aspect, _SCALE_FACTOR
         )
@@ -274,11 +296,15 @@ class Match:
         if all(spans[name].holds(length, _SCALE_FACTOR) for name, length in zip(FIELDS, millimetres, strict=True)):
             return np.ones(2)
         ratio: Floats = millimetres / [spans[name].usual for name in FIELDS]
-        return ratio if np.abs(np.log(ratio)).max() < math.log(4) else np.ones(2)  # beyond that, a header is wrong
+        # A factor of 4 or more is taken as a wrong spacing in the header, and is not corrected.
+        return ratio if np.abs(np.log(ratio)).max() < math.log(4) else np.ones(2)
 
     @property
     def _zoom_out(self) -> Floats:
-        """The scale factors of the crop. A model that predicts sizes, such as volumes, gets its training field."""
+        """The factors on the crop's width and height; above 1, structures appear smaller.
+
+        A model that predicts sizes, such as volumes, always gets the field of view in mm that it had in training.
+        """
         if any(map(_depends_on_size, self.info.outputs)):
             return 1 / self._field_ratio
         return np.full(2, self.padding)
@@ -291,13 +317,16 @@ class Match:
         factors = self._field_ratio if self.form.sector_deg is None else np.ones(2)
         if (factors == 1).all() or info.clip.fixed_size or info.spec.framing or list_non_mask_outputs(info.outputs):
             return info.size
+        # Scale each side by 0.5 to 2.5, and round it to a multiple of ``step``, at least twice that.
         step = math.lcm(16, info.clip.multiple)
         height, width = step * np.rint(factors[::-1].clip(0.5, 2.5) * info.size / step).clip(2)
         return int(height), int(width)
 
     @cached_property
     def _tone_correction(self) -> tuple[float, ...]:
-        """`Warp.tone` for the usual brightness; empty for none. Only for masks and points: labels may depend on it.
+        """The `Warp.tone` that restores the brightness of training; empty for no change.
+
+        It applies only to grey models of masks and points, since a class or a number may depend on the brightness.
 
         A scanner's gain moves both the median and the brightest values, whereas a lesion or fluid moves only one of
         them. So the smaller of the two corrections is applied.
@@ -308,6 +337,7 @@ class Match:
             return ()
         tones = [(spans[name], value) for name, value in zip(TONES, self.appearance.tone, strict=True)]
         lower_gain, higher_gain = sorted(max(span.usual, 1 / 255) / max(value, 1 / 255) for span, value in tones)
+        # Of the two gains, take the one nearer to 1. If one would brighten and the other darken, take 1.
         gain = lower_gain if lower_gain > 1 else min(higher_gain, 1)
         is_usual = (
             all(span.holds(value, _TONE_FACTOR, 0.01) for span, value in tones)
@@ -316,6 +346,7 @@ class Match:
         return () if is_usual or self.is_plain else (round(min(gain, _MAX_GAIN), 3), 1.0)
 
     def _widen_outline(self, factor: float) -> tuple[tuple[float, float], ...]:
+        """Return the outline of the image area, enlarged about its centre; empty if the frame is not cropped to it."""
         if not self._needs_reframing:
             return ()
         outline = self.appearance.outline

@@ -4,6 +4,11 @@ The rules are stored in a model as its `StorageStatistics`. Unlike its other app
 before training, and also apply to the training videos. A *turn* is one of the eight flips and quarter rotations of a
 frame.
 
+`fit_reading` derives the rules from the training files, and `harmonise_video` applies them to a video. In this file,
+``reading`` is those rules, and ``reading.stretches`` means contrast stretching. A `Pose` is the orientation that a
+header states. Some programs write a *placeholder* there, since they know none; a pose is *made up* if it is a
+placeholder, or was derived from one.
+
 *Deep* values are those of NIfTI, NRRD and MR DICOM that are not bytes. Bytes that were saved as another type (from 0 to
 1, 255 or 65,535) still count as bytes. Scaling clips values that lie beyond the central 99 % by more than a quarter of
 its range.
@@ -67,9 +72,11 @@ def propose_turn(reading: StorageStatistics, pose: Pose) -> Floats | None:
     """Return the turn [2,2] that best aligns a pose with the training orientation; None if aligned or unknown."""
     if not reading.planes:
         return None
+    # Compare with the planes of training first, and with the standard planes if none of those is near.
     for planes in map(np.array, (reading.planes, STANDARD_PLANES)):
         cosines = _compare_planes(planes, pose.directions)
         if cosines.max() > _NEAR_PLANE_COSINE:
+            # For each turn, the sum of the dot products of the two turned directions with those of the nearest plane.
             alignments = (_TURNS @ pose.directions * planes[cosines.argmax()]).sum((1, 2))
             best_index = alignments.argmax()
             return _TURNS[best_index] if best_index else None
@@ -84,8 +91,9 @@ def find_turn(reading: StorageStatistics, pose: Pose | None) -> Floats | None:
 
 
 def fit_reading(info: ModelInfo, videos: Sequence[Case]) -> TrainingStatistics:
-    """Derive the `StorageStatistics` from the training files. The result is empty for plain videos, or with a
-    preprocessor.
+    """Derive the `StorageStatistics` from the training files.
+
+    The result is empty for 8-bit videos without an orientation, and for a model with a preprocessor.
     """
     sampled = () if info.preprocess else videos[:: 1 + len(videos) // _MAX_HEADERS]
     deep_videos = []
@@ -102,6 +110,7 @@ def fit_reading(info: ModelInfo, videos: Sequence[Case]) -> TrainingStatistics:
     for video in deep_videos[:: 1 + len(deep_videos) // _MAX_MEASURED_VIDEOS]:
         with suppress(DataError):
             is_truly_deep.append(not Scaling(video.streams["video"], video.frames, is_deep=True).measure().white)
+    # This is (deep / sampled) * (truly deep / measured) >= 1/2, without divisions.
     stretches = bool(is_truly_deep) and 2 * len(deep_videos) * sum(is_truly_deep) >= len(sampled) * len(is_truly_deep)
 
     is_made_up = any(pose.is_placeholder for pose in poses) and all(pose.is_made_up for pose in poses)
@@ -118,6 +127,8 @@ def _find_planes(directions: Floats) -> tuple[Any, ...]:
     """Group directions [N,2,3] by their plane, and return the commonest orientation of each group."""
     planes = []
     while len(directions):
+        # Two orientations are alike if the cosines of their right and of their down directions sum to nearly 2. Take
+        # the largest such cluster, and then remove all videos of its plane, whichever their orientation.
         are_alike = np.einsum("aij,bij->ab", directions, directions) > 1 + _SAME_PLANE_COSINE
         central = are_alike.sum(1).argmax()
         mean = directions[are_alike[central]].mean(0)
@@ -150,6 +161,7 @@ def harmonise_video(info: ModelInfo, video: Case) -> tuple[Case, Warp | None]:
         return scaled, None
     size = image_size(video.streams["video"])
     order = 1 if turn[0, 0] else -1  # -1 if the turn swaps x and y
+    # A flipped axis would give negative coordinates, so the frame is shifted back to start at 0.
     shift = np.maximum(0, -turn @ np.subtract(size[::-1], 1))
     height, width = size[::order]
     rows = to_rows(np.column_stack([turn, shift]))

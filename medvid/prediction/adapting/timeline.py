@@ -4,8 +4,14 @@ A segment ends where the image changes lastingly: where layout, depth or exposur
 has drifted far, and where the image freezes or is empty. A disturbance of a few frames, such as a shadow, is no cut,
 because the temporal stage can repair its masks from the neighbouring frames.
 
-A segment whose first frames match the training statistics is not examined further. Its masks are not clipped to the
-sector, since some data sets annotate a wall beyond it.
+`CutFinder` is the detector, which live streams use too. `find_timeline` runs it over a recording, and also records
+which frames are empty or show colour Doppler flow. Test-time normalisation treats each segment separately
+(`restrict_to_segment`), and the estimate of mask quality uses the same timeline.
+
+A frame's *level* is its mean grey value, and its *step* is its RMS difference from the frame before.
+
+In test-time normalisation, a segment whose first frames match the training statistics is not examined further. Its
+masks are not clipped to the sector, since some data sets annotate a wall beyond it.
 """
 
 import itertools
@@ -80,9 +86,8 @@ class CutFinder:
     """An online cut detector in constant memory. It needs `MIN_CUT_FRAMES` frames to confirm a cut."""
 
     def __init__(self) -> None:
-        self._before = deque[_FrameStatistics](
-            maxlen=MIN_CUT_FRAMES
-        )  # the latest decided frames of the current segment
+        # The latest decided frames of the current segment.
+        self._before = deque[_FrameStatistics](maxlen=MIN_CUT_FRAMES)
         self._after = deque[_FrameStatistics]()  # the frames that are not decided yet
         self._previous: Array | None = None
         self._num_decided = 0
@@ -140,9 +145,13 @@ def _is_cut(before: Sequence[_FrameStatistics], after: Sequence[_FrameStatistics
     later_steps = [frame.step for frame in after[1:]]
     levels = [frame.level for frame in after]
     return (
+        # The image jumps.
         jump > max(_MIN_JUMP, _JUMP_RATIO * max(earlier_steps + later_steps))
+        # It freezes.
         or _is_frozen(later_steps, earlier_steps)
+        # It was frozen, and moves again from this very frame.
         or (_is_frozen(earlier_steps, later_steps) and jump > _FREEZE_RATIO * max(earlier_steps))
+        # All later frames are much darker, or all much brighter, than the start of the segment.
         or not max(levels) * _MAX_DRIFT_RATIO > first_level > min(levels) / _MAX_DRIFT_RATIO
     )
 
@@ -171,7 +180,8 @@ def shows_flow(image: Array) -> bool:
     is_strong = (saturation > 128) & (value > 100)
     if not is_strong.any():
         return False
-    # A tint gives all lit pixels the same channel ratios. Flow differs from their median.
+    # On a tinted image, each channel is the same fraction of the brightest one in all pixels that are not dark. A pixel
+    # is foreign to the tint if one of its fractions lies far from their median.
     is_foreign = np.zeros_like(is_strong)
     for channel in cv2.split(middle):
         ratios = channel / np.maximum(value, 1)
@@ -180,6 +190,7 @@ def shows_flow(image: Array) -> bool:
             np.abs(ratios - (sorted_ratios[(len(sorted_ratios) - 1) // 2] + sorted_ratios[len(sorted_ratios) // 2]) / 2)
             > 0.45
         )
+    # The erosion removes single pixels and thin lines. What remains must cover 0.3 % of the middle.
     return bool(cv2.erode((is_strong & is_foreign).view(np.uint8), np.ones((2, 2), np.uint8)).mean() > 0.003)
 
 
@@ -218,6 +229,7 @@ def find_timeline(info: ModelInfo, video: Case) -> ShotTimeline:
 
 
 def _scan_video(source: Source, count: int, finds_flow: bool) -> ShotTimeline:
+    """Read all ``count`` frames once, and return their timeline. Colour flow is looked for only with ``finds_flow``."""
     finder = CutFinder()
     cuts = [0]
     moves = False

@@ -1,4 +1,8 @@
-"""Warnings about input that a model cannot use: black frames, colour flow, and misread values, axes or orientation."""
+"""Warnings about input that a model cannot use: black frames, colour flow, and misread values, axes or orientation.
+
+`list_input_warnings` runs all checks for one video of a prediction. They only warn, and change nothing. The checks of
+scaling and orientation cover what test-time normalisation would correct (see ``reading``), if it is off or cannot tell.
+"""
 
 from collections.abc import Iterator
 
@@ -31,10 +35,10 @@ def list_input_warnings(info: ModelInfo, video: Case, adapts: bool) -> Iterator[
     """Yield the warnings for a video, given whether it is normalised. Raises `DataError` if it cannot be read."""
     reading = get_reading(info)
     adapts = adapts and not info.preprocess
-    is_judged = info.form and not list_non_mask_outputs(
-        info.outputs
-    )  # the estimate of quality then covers single frames
-    if not is_judged or find_timeline(info, video).is_empty.all():
+    # For a model that predicts only masks, the estimate of their quality reports black and coloured frames already. The
+    # frames are then checked here only if all are empty.
+    has_quality_estimate = info.form and not list_non_mask_outputs(info.outputs)
+    if not has_quality_estimate or find_timeline(info, video).is_empty.all():
         yield from _check_frames(
             scale_video(video, reading.stretches), bool(info.form) and get_scanner_form(info).is_grey
         )
@@ -67,9 +71,12 @@ def _check_axes(info: ModelInfo, video: Case) -> Iterator[str]:
     if not is_volume(video) and (source.paths or source.url):
         return
     height, width = image_size(source)
+    # There is no reason to doubt the axes if the frame has the aspect ratio of training, as it is or transposed.
     aspects = get_scanner_form(info).spans.get("aspect")
     if aspects and (aspects.holds(width * video.shown_aspect / height, 1.2) or aspects.holds(height / width, 1.05)):
         return
+    # Warn if the time axis and the height would make such a frame, or if the shape looks like [H,W,T]: the first two
+    # axes are equal, or the last is far shorter than both.
     fits_otherwise = aspects and any(aspects.holds((height / video.frames) ** power, 1.02) for power in (1, -1))
     if fits_otherwise or video.frames == height != width or 2 * width < min(height, video.frames):
         order = "(x, y, time)" if source.paths else "[T,H,W]"
@@ -101,10 +108,13 @@ def _check_orientation(info: ModelInfo, video: Case, reading: StorageStatistics,
     pose = find_pose(video)
     if pose is None:
         return
+    # If both orientations are known and differ, a warning is needed only if the video is not turned.
     if find_turn(reading, pose) is not None:
         if not turns:
             yield "The file is read in another orientation than the training videos: left and right may be exchanged."
         return
+    # Otherwise, one of them may be unknown or a placeholder. Warn if what is known suggests a flip anyway. A model
+    # without orientations is compared with the standard ones.
     if reading.planes:
         may_be_flipped = propose_turn(reading, pose) is not None
     elif is_volume(video) and not pose.is_placeholder:

@@ -1,4 +1,10 @@
-"""A lazy per-frame transform of a video: affine warp, masking to an outline, greyscale and brightness correction."""
+"""A lazy per-frame transform of a video: affine warp, masking to an outline, greyscale and brightness correction.
+
+    frame  →  grey, tone, black outside the outline  →  affine map onto the canvas  →  resize to ``size``
+
+No frames are stored. `Warp.wrap_streams` returns sources whose reader, `read_warped`, reads the original source and
+transforms each frame. Test-time normalisation and the perturbations of ``changes`` both use it.
+"""
 
 import functools
 from collections.abc import Sequence
@@ -44,6 +50,7 @@ class Warp:
     def matrix(self) -> Floats:
         """The affine map [2,3] from the pixels of the video to those of the result."""
         scale = np.divide(self.size, self.canvas)[::-1, None]
+        # Resizing maps the pixel centre x to ``scale * (x + 0.5) - 0.5``, which gives the second term.
         return np.asarray(scale * self.rows + (scale - 1) / 2 * (0, 0, 1))
 
     def transform_frame(self, frame: Array) -> Array:

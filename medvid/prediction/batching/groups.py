@@ -41,6 +41,8 @@ def call_in_network_thread[T](function: Callable[[], T]) -> T:
     submit = _submit.get()
     if submit is None:
         return function()
+    # The function runs with this thread's context variables, but without `_submit`. Otherwise a nested request would
+    # wait for the very thread that is executing it.
     with _submit.set(None):
         context = copy_context()
     result: T = submit(partial(context.run, function))
@@ -70,6 +72,7 @@ class _Group:
                 self._condition.notify()
 
     def _submit_and_wait(self, index: int, request: _Request) -> Any:
+        """Hand a request of the video ``index`` to `serve`, and block its thread until there is a result."""
         future = Future[Any]()
         with self._condition:
             if self._is_closed:
@@ -87,6 +90,7 @@ class _Group:
         try:
             while True:
                 with self._condition:
+                    # Wait until every thread that has not ended has submitted a request.
                     while len(self._requests) < self._num_unfinished:
                         self._condition.wait(POLL_INTERVAL_S)
                     if not self._num_unfinished:

@@ -1,4 +1,9 @@
-"""Run a network on the windows of one or several videos, splitting the batch if the GPU runs out of memory."""
+"""Run a network on the windows of one or several videos, splitting the batch if the GPU runs out of memory.
+
+A `NetworkCall` is one video's request. `NetworkCall.run` computes it alone, and `NetworkCall.run_with` together with
+the requests of other videos (see ``groups``). After an out-of-memory error, the model's `BatchLimit` is lowered, so
+that later calls are split before they fail.
+"""
 
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -22,6 +27,7 @@ NetworkResult = tuple[Tensor, Mapping[str, Tensor]]
 """The normalised frames of some windows, and what is kept of the network's outputs. Both are on the device."""
 
 _limits = WeakKeyDictionary[object, BatchLimit]()
+"""The batch limit of each model. An entry lives as long as its model."""
 
 
 def upload(samples: Sequence[Sample], clips: ClipPlan, device: torch.device) -> Batch:
@@ -34,7 +40,14 @@ def upload(samples: Sequence[Sample], clips: ClipPlan, device: torch.device) -> 
 
 @dataclass(frozen=True, eq=False)
 class NetworkCall:
-    """A request to run a network on some windows of one video; see `SlidingWindows.run`."""
+    """A request to run a network on some windows of one video; see `SlidingWindows.run`.
+
+    Attributes:
+        model: the network.
+        windows: the clip settings and the device.
+        samples: the windows, as they were read.
+        keep: selects and postprocesses those of the network's outputs that the caller needs.
+    """
 
     model: nn.Module
     windows: SlidingWindows
@@ -64,6 +77,7 @@ class NetworkCall:
             except RuntimeError as error:
                 if len(self.samples) == 1 or not is_out_of_memory(error):
                     raise
+        # The batch exceeds the limit, which `run_with` has just lowered if the memory ran out.
         size = int(self._limit.windows)
         starts = range(0, len(self.samples), size)
         results = [replace(self, samples=self.samples[start : start + size]).run() for start in starts]
@@ -87,10 +101,11 @@ class NetworkCall:
         return results
 
     def _run_batch(self, samples: Sequence[Sample], calls: Sequence[NetworkCall]) -> list[NetworkResult]:
+        """Run the network once, and give each call its rows of the outputs. The rows of any padding are dropped."""
         batch = upload(samples, self.windows.clips, self.windows.device)
         with torch.inference_mode(), describe_batch_on_error(batch):
             outputs = self.windows.run_network(self.model, batch)
-        if len(samples) == len(self.samples):
+        if len(samples) == len(self.samples):  # a single call without padding, so there is nothing to split
             return [(batch["video"], self.keep(outputs))]
         results = []
         start = 0

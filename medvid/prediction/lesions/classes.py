@@ -1,4 +1,10 @@
-"""Infer from the class names and the annotated masks which classes are lesions."""
+"""Infer from the class names and the annotated masks which classes are lesions.
+
+The answer changes how masks are treated at inference: lesions are tracked, filtered by a threshold and measured one by
+one, whereas organs are not. `find_lesion_classes` goes by the names first (``polyp``), and looks at the shapes in a
+sample of masks only for names that decide nothing. A mask's *compactness* is the fraction of its enclosing circle that
+it fills.
+"""
 
 import math
 from collections import defaultdict
@@ -94,6 +100,8 @@ def has_empty_frames(output: OutputSpec, contents: Iterable[CaseContent]) -> boo
     """Return whether any annotated frame is certain to show no lesion."""
     is_lesion = np.isin(output.mask_classes[1:], output.lesions)
     annotated = (content for content in contents if content.annotated and content.presence)
+    # Both terms bound the fraction of a video's annotated frames that show a lesion: those with any mask, and the sum
+    # of the fractions with each lesion class.
     return any(min(content.filled or 1, np.dot(content.presence, is_lesion)) < 1 - 1e-6 for content in annotated)
 
 
@@ -110,6 +118,7 @@ def _measure_largest(videos: Sequence[Case], values: Sequence[int]) -> tuple[flo
         with suppress(DataError):  # training reports damaged videos
             masks = read_case_masks(video, frames, frame_size(video))[0]
             video_shapes = [_measure_shape(mask) for mask in np.isin(masks, values) if mask.any()]
+            # It leaves the view if some of these frames show it, and some have no mask at all.
             if video_shapes and not masks.any((1, 2)).all():
                 num_leaving += 1
             shapes += video_shapes

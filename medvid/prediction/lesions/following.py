@@ -1,5 +1,13 @@
 """Lesion tracking: link connected components through a video, and keep a track only if its peak reaches a threshold.
 
+A network's masks contain brief false detections. `LesionFollower` removes them, in three steps for each frame:
+
+1. `Components` finds the connected components of the lesion classes.
+2. `TrackLinker` assigns each to a `Track`, which is one lesion over time. This updates the track's *peak*: the highest
+   probability that it has reached in two consecutive frames. With 0.6, 0.9 and 0.8 in three frames, the peak is 0.8.
+3. `DELAY` frames later, the frame is *decided*: the components whose track has not reached the threshold are erased.
+   The delay keeps the first, faint frames of a lesion that becomes clear later.
+
 This file may import only NumPy and SciPy, because a copy of it is shipped with exported models.
 """
 
@@ -93,6 +101,7 @@ def find_components(mask: Array, bridges: Array | bool = False) -> tuple[Array, 
         The id of each pixel's component [H,W], from 1; and the grid cells that each component covers [N,GRID²].
     """
     regions, count = ndimage.label(mask | bridges, np.ones((3, 3)))
+    # Keep the largest regions, and renumber them from 1. All other regions get the id 0, like the background.
     areas = np.bincount(regions[mask], minlength=count + 1)
     areas[areas.argsort(kind="stable")[:-MAX_COMPONENTS]] = 0
     component_ids = np.cumsum(areas > 0) * (areas > 0)
@@ -141,13 +150,15 @@ class TrackLinker:
         The fragments of a lesion that splits share one track, as long as they stay close to each other.
         """
         recent = [track for track in self.tracks if abs(time_s - track.seen_s) <= _MAX_GAP_S + 1e-3]
-        self.tracks = list(dict.fromkeys([*recent, *self._previous]))  # annotated frames may lie far apart
+        # The tracks of the previous frame stay whatever the time gap, since annotated frames may lie far apart.
+        self.tracks = list(dict.fromkeys([*recent, *self._previous]))
         self._previous = []
         if not len(cells):
             return []
         distances = np.array([ndimage.distance_transform_edt(~row.reshape(GRID, GRID)).ravel() for row in cells])
         distances = distances.astype(np.float32) / GRID
         matched, is_touching = self._match(cells, distances, time_s)
+        # Two components are close if the gap between them is smaller than the width of the larger one.
         widths = np.sqrt(cells.mean(1))
         are_close = _measure_gaps(distances, cells) < np.maximum.outer(widths, widths)
         linked = []
@@ -166,6 +177,7 @@ class TrackLinker:
 
     def _match(self, cells: Array, distances: Array, time_s: float) -> tuple[dict[int, Track], Array]:
         """Match components to tracks by the Hungarian method. Also return which tracks touch which of them, [M,N]."""
+        # M tracks and N components. A track's distance map is 0 in the cells that it covered when it was last seen.
         earlier = np.reshape([track.distances for track in self.tracks], (-1, GRID**2))
         earlier_cells = (earlier == 0).astype(np.float32)
         earlier_areas = earlier_cells.sum(1, keepdims=True)
@@ -177,6 +189,7 @@ class TrackLinker:
         is_in_reach = gaps < _DRIFT_DISTANCE * np.sqrt(elapsed_s) + _JUMP_DISTANCE * area_similarity
         # A lost track must not drift into another lesion, and take one of its components.
         is_allowed = np.where(is_touching.any(0), is_touching, is_in_reach)
+        # The cost is the mean distance from each shape to the other. A forbidden pair costs 2, more than any distance.
         mean_distances = (earlier @ cells.T / areas + earlier_cells @ distances.T / earlier_areas) / 2
         pairs = zip(*scipy.optimize.linear_sum_assignment(np.where(is_allowed, mean_distances, 2)), strict=True)
         return {
@@ -246,20 +259,24 @@ class LesionFollower:
     def observe(self, number: int, time_s: float, maps: Array, affine: Array | None = None) -> _PendingFrame:
         """Link the components in the next frame's probabilities [K,h,w], and update the peaks of their tracks."""
         components = Components(maps, self.classes)
-        clear_areas = np.bincount(
+        # For each component, the number of pixels that reach the threshold.
+        confident_areas = np.bincount(
             components.ids[components.probability >= self.threshold], minlength=MAX_COMPONENTS + 1
         )[1:]
         tracks = self._linker.link(components.cells, time_s)
-        hidden = [track for track in self._linker.tracks if track not in tracks and track.peak >= self.threshold]
+        # Confirmed lesions without a component in this frame. They may have merged with one of its components.
+        hidden_tracks = [track for track in self._linker.tracks if track not in tracks and track.peak >= self.threshold]
         ranks: dict[Track, tuple[float, ...]] = {}
         for track in dict.fromkeys(tracks):
             indices = [index for index, other_track in enumerate(tracks) if other_track is track]
             peak = float(components.peaks[indices].max())
-            confirmed = peak if self.gap_s > _NEIGHBOUR_S else max(peak / 2, min(peak, track.latest_peak))
-            track.peak = max(track.peak, confirmed)
+            # Between close frames, a probability counts fully only as far as the previous sighting reached it too.
+            confirmed_peak = peak if self.gap_s > _NEIGHBOUR_S else max(peak / 2, min(peak, track.latest_peak))
+            track.peak = max(track.peak, confirmed_peak)
             track.latest_peak = peak
-            is_alone = all((track.distances + other.distances).min() >= _TOUCH_DISTANCE for other in hidden)
-            ranks[track] = (peak >= self.threshold, is_alone, int(clear_areas[indices].max()))
+            is_alone = all((track.distances + other.distances).min() >= _TOUCH_DISTANCE for other in hidden_tracks)
+            # The frame with the highest rank is the one in which the lesion is measured. Tuples compare from the left.
+            ranks[track] = (peak >= self.threshold, is_alone, int(confident_areas[indices].max()))
         return _PendingFrame(number, maps, affine, components, tracks, ranks)
 
     def decide(self, frame: _PendingFrame) -> tuple[Array, Array]:
@@ -270,6 +287,7 @@ class LesionFollower:
         """
         components = frame.components
         scores = np.array([track.peak for track in frame.tracks])
+        # A component has the peak of its track. One that is below ``level`` itself has at most its own peak.
         scores = np.where(components.peaks < self.level, np.minimum(scores, components.peaks), scores)
         for track, rank in frame.ranks.items():
             is_kept = [
@@ -284,6 +302,7 @@ class LesionFollower:
         return maps, score_map
 
     def _add_sighting(self, track: Track, frame: _PendingFrame, pixels: Array, rank: tuple[float, ...]) -> None:
+        """Record that a track is kept in a frame, at these pixels. Remember the frame if it is the best so far."""
         if track.first < 0:
             track.first = frame.number
             self.kept.append(track)
@@ -303,6 +322,7 @@ class LesionFollower:
     def _erase(self, maps: Array, score_map: Array) -> Array:
         """Redistribute the lesion probability to the other classes, except in kept lesions and their soft borders."""
         is_kept = score_map >= self.threshold
+        # Clear the rejected components, and all other pixels that lie more than 2 pixels from a kept lesion.
         is_cleared = ~is_kept & ((score_map > 0) | ~ndimage.maximum_filter(is_kept, 5))
         if len(maps) == 1:
             return np.asarray(maps * ~is_cleared)

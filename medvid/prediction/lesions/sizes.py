@@ -1,4 +1,9 @@
-"""Measure each lesion in the final mask of its best frame, at the resolution of the recording."""
+"""Measure each lesion in the final mask of its best frame, at the resolution of the recording.
+
+The tracker (``following``) has chosen each lesion's best frame, and stored its pixels at the network's resolution.
+`measure_lesion` maps those to the video, intersects them with the final mask, and places two *calipers*: the longest
+diameter, and the longest one perpendicular to it. Sizes are in mm if the pixel spacing is known, or else in pixels.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -54,15 +59,19 @@ def _list_lesions(masks: PredictedMasks, tracks: Sequence[Track]) -> list[Lesion
     quality = masks.quality
     adaptation = masks.adaptation or Adaptation()
     clock = FrameClock.from_case(masks.case)
-    changes = [cut for estimate in (quality.classes if quality else ()) for cut in gate.list_scale_changes(estimate)]
+    scale_change_frames = [
+        cut for estimate in (quality.classes if quality else ()) for cut in gate.list_scale_changes(estimate)
+    ]
     unscaled = replace(masks.case, spacing=None, regions=(), pixel_aspect=masks.case.shown_aspect)
     lesions: list[Lesion] = []
     for track in tracks:
-        shot = next((segment for segment in adaptation.stretches if track.best in segment.frames), adaptation)
+        segment_adaptation = next(
+            (segment for segment in adaptation.stretches if track.best in segment.frames), adaptation
+        )
         mask = masks.read(track.best)
         # After a change of the image, such as a zoom, the pixel spacing from the header may no longer hold.
-        case = unscaled if any(cut <= track.best for cut in changes) else masks.case
-        lesion = measure_lesion(len(lesions) + 1, track, mask, output, case, shot.outline)
+        case = unscaled if any(cut <= track.best for cut in scale_change_frames) else masks.case
+        lesion = measure_lesion(len(lesions) + 1, track, mask, output, case, segment_adaptation.outline)
         if lesion is None:
             continue
         if quality and quality.classes:
@@ -73,6 +82,7 @@ def _list_lesions(masks: PredictedMasks, tracks: Sequence[Track]) -> list[Lesion
         segment = clock.make_segment(lesion.label, slice(track.first, track.last + 1))
         borders = {name: getattr(segment, name) for name in ("start_frame", "end_frame", "start_s", "end_s")}
         lesions.append(replace(lesion, best_frame=int(clock.frames[track.best]), **borders))
+    # Among equally confident lesions, the one that is visible for longer comes first.
     return sorted(lesions, key=lambda lesion: (-lesion.confidence, lesion.start_frame - lesion.end_frame))
 
 
@@ -100,6 +110,7 @@ def measure_lesion(
     contour = np.concatenate(cv2.findContours(inside.view(np.uint8), cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_NONE)[0])
     calipers = _place_calipers((contour + _PIXEL_EDGE_OFFSETS).reshape(-1, 2) * pixel_size, pixel_size.max())
     diameter, across = np.linalg.norm(calipers[:, 1] - calipers[:, 0], axis=1).round(2).tolist()
+    # A lesion within 2 of the network's pixels of the sector's edge may continue beyond it.
     reaches_sector = bool(sector) and _measure_clearance(contour, np.array([sector]), affine) < 2
     return Lesion(
         number=number,
@@ -128,6 +139,7 @@ def _place_calipers(outline: Floats, step: float) -> Floats:
     hull = outline[cv2.convexHull(outline.astype(np.float32), returnPoints=False).ravel().astype(int)]
     farthest_pair = divmod(scipy.spatial.distance.cdist(hull, hull).argmax(), len(hull))
     start, end = hull[list(farthest_pair)]
+    # Express the outline in coordinates along and across the longest diameter, and find its widest strip.
     x, y = (end - start) / np.linalg.norm(end - start)
     axes = np.array([(x, y), (-y, x)])
     along, across = axes @ (outline - start).T

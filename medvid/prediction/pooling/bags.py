@@ -1,4 +1,13 @@
-"""Run a model on the videos of a study (a *bag*, in multiple-instance learning), and pool its predictions."""
+"""Run a model on the videos of a study (a *bag*, in multiple-instance learning), and pool its predictions.
+
+Every pooling here is a weighted sum over the videos. `read_bag` predicts each video, a pooling chooses the weights, and
+`pooled` computes the sum. For the predictions 0.2, 0.9 and 0.4:
+
+    study.pool              weights          result
+    mean                    1/3  1/3  1/3    0.5
+    median                  0    0    1      0.4
+    top (study.top=1)       0    1    0      0.9
+"""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -79,6 +88,7 @@ def _capture_features(model: nn.Module, layer: str | None) -> Iterator[list[Tens
     modules = {} if layer is None else dict(model.named_modules())
 
     def capture_input(module: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+        # Append the first input. Each later one replaces the second entry, so that the last remains.
         layer_inputs[1:] = [inputs[0].movedim(-1 if isinstance(module, nn.Linear) else 1, 0)]
 
     def store_features(module: nn.Module, inputs: tuple[Batch], _: object) -> None:
@@ -86,6 +96,7 @@ def _capture_features(model: nn.Module, layer: str | None) -> Iterator[list[Tens
             missing = f"layer {layer!r}" if layer else "linear layer"
             raise ConfigError(f"The model runs no {missing}. Name a layer that reads its features: study.features=NAME")
         batch_mean = torch.cat([values.float().flatten(1).mean(1) for values in layer_inputs]).cpu()
+        # The mean is over the whole batch. It is added once per window, so that batches count by their size.
         window_features.extend([batch_mean] * len(inputs[0]["case_id"]))
 
     with ExitStack() as hooks:
@@ -114,6 +125,7 @@ def pooled(bag: Bag, outputs: Sequence[OutputSpec], weigh: Callable[[OutputSpec]
         if is_distribution(output):  # medians of several classes do not add up to 1, and may all be 0
             study_value = (study_value + 1e-12) / (study_value + 1e-12).sum()
         results[output.name] = study_value
+        # Also return each video's prediction and weight. An unreadable video has a row of NaN.
         for suffix, values in ((PoolingSpec.OF_CLIPS, clip_values), (PoolingSpec.OF_WEIGHTS, weights)):
             results[output.name + suffix] = values.new_full((len(bag.readable), values.shape[1]), torch.nan)
             results[output.name + suffix][bag.readable] = values

@@ -1,4 +1,14 @@
-"""Pipeline steps for test-time normalisation, which makes a video resemble the training videos. See `adapt_video`."""
+"""Pipeline steps for test-time normalisation, which makes a video resemble the training videos.
+
+The choice itself (crop, orientation, brightness) is made by `adapt_video`, and recorded in an `Adaptation`.
+
+- `RecordingAdapter` chooses from the whole recording. If the image changes lastingly, as when the depth is switched (a
+  *cut*), each temporal segment between cuts may get its own normalisation (`Adaptation.stretches`).
+- `LiveAdapter` cannot see later frames. It chooses from the first frames that are not blank, which a `WarmupBuffer`
+  before the pipeline may have collected, and again after each cut.
+
+No pixels of a recording are changed here: its windows apply the normalisation when they are read.
+"""
 
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -57,12 +67,15 @@ class RecordingAdapter(Stage[Recording]):
         windows = self.runner.fit_windows(frames.windows) if self.runner else frames.windows
         preview = self.runner.make_preview(video, windows) if self.runner else None
         adaptation = choose_adaptation(self.info, video, windows, preview)
+        # The video stays in one piece if only selected windows are computed, or if the outputs need all of it.
         if adaptation.stretches and (windows.only or not self.splits_segments):
             adaptation = replace(adaptation, stretches=())
         thinning = frames.thinning
         for segment in adaptation.stretches or [adaptation]:
+            # While the candidates were compared, the network may have begun these very masks. It then continues them.
             started_masks = preview.take_started(segment) if preview else None
             segment_video = segment.shorten(video)
+            # The normalisation was chosen from all frames. Now keep only those at the model's frame rate.
             if thinning and not thinning.keeps_all:
                 segment_video = thinning.apply(segment_video)
                 segment = replace(segment, streams=thinning.subsample_streams(segment.streams))
@@ -90,6 +103,8 @@ class WarmupBuffer(Stage[LiveFrame]):
         """Yield frames with their `LiveFrame.first_images`."""
         self._buffer.append(frames)
         is_first = len(self._buffer) == 1
+        # A frame passes at once if the warm-up is over, or if it is blank and nothing is buffered. The warm-up ends
+        # when the buffer is full, or when its first frame needs no normalisation.
         if self._first_images or (is_first and _is_blank(frames.image)):
             yield replace(self._buffer.pop(), first_images=self._first_images)
         elif len(self._buffer) == _NUM_WARMUP_FRAMES or (
@@ -105,7 +120,13 @@ class WarmupBuffer(Stage[LiveFrame]):
 
 
 class LiveAdapter(Stage[LiveFrame]):
-    """Normalises a stream. The normalisation is chosen from the first frames, and again after each lasting cut."""
+    """Normalises a stream. The normalisation is chosen from the first frames, and again after each lasting cut.
+
+    Args:
+        info: the model's metadata.
+        adapts: whether test-time normalisation is on. If not, frames pass through unchanged.
+        report: is called with a note on the first normalisation, if that changes anything.
+    """
 
     def __init__(self, info: ModelInfo, adapts: bool, report: RemarkCallback) -> None:
         self._info = info
@@ -127,6 +148,7 @@ class LiveAdapter(Stage[LiveFrame]):
             if summary := self._normaliser.adaptation.summary:
                 self._report(note_adapted_stream(summary))
         elif self._normaliser and is_cut and not _is_blank(self._recent_images[0]):
+            # A cut is confirmed `MIN_CUT_FRAMES` frames after it, so the recent images are those of the new segment.
             self._normaliser = _FrameNormaliser(self._info, list(self._recent_images))
             frames = replace(frames, begins_segment=True)
         yield self._normaliser.normalise(frames) if self._normaliser and self._normaliser.changes_image else frames
@@ -148,6 +170,7 @@ class _FrameNormaliser:
     def __init__(self, info: ModelInfo, images: Sequence[Array]) -> None:
         self.images = images
         self.size = images[0].shape[:2]
+        # `adapt_video` needs a case. Its source reads from `self.images`, as do the normalised streams that wrap it.
         source = Source(reader=f"{__name__}:read_latest", options=self)
         video = Case(case_id="stream", group_id="stream", frames=len(images), streams={"video": source})
         self.adaptation = adapt_video(info, video, None)
@@ -155,9 +178,12 @@ class _FrameNormaliser:
         self.changes_image = "video" in self.adaptation.streams
 
     def normalise(self, frame: LiveFrame) -> LiveFrame:
+        """Return the frame with its normalised image, and with the geometry that maps results back."""
+        # Reading frame 0 of the normalised stream, below, now gives this image.
         self.images = [frame.image]
         height, width = frame.image.shape[:2]
         matrix = torch.tensor([*self.adaptation.matrix, (0, 0, 1)]).float() if self.adaptation.matrix else torch.eye(3)
+        # The outline and the matrix refer to the size of the first frame, which this frame need not have.
         outline = tuple((x * width / self.size[1], y * height / self.size[0]) for x, y in self.adaptation.outline)
         return replace(
             frame,

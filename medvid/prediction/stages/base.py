@@ -1,4 +1,15 @@
-"""The base class of a step of the inference pipeline (`Stage`), and the items that pass from one step to the next."""
+"""The base class of a step of the inference pipeline (`Stage`), and the items that pass from one step to the next.
+
+An item is a `Recording` (a video that can be read at will) or a `LiveFrame` (one frame of a stream). Items are
+immutable: a step yields a copy with its results added. It may yield several items for one input, as the network does
+with blocks of masks, or none yet, if it waits for later frames. A caller drives a `Pipeline` like this::
+
+    for item in items:
+        yield from pipeline.push(item)
+    yield from pipeline.finish()   # whatever the steps still hold
+
+In all steps, the parameter ``frames`` is one such item.
+"""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -65,7 +76,7 @@ class LiveFrame(PipelineItem):
         fps: the frame rate, if the stream plays a recording. Otherwise it is estimated from the first time stamps.
         arrived_s: when it arrived, by ``time.perf_counter``.
         first_images: the stream's first frames, if they were buffered to choose its normalisation.
-        pass_number: which of the interleaved passes of the model's stride it belongs to.
+        pass_number: its pass. With a stride s, the network sees s interleaved sequences of frames, called passes.
         begins_segment: whether it starts a new segment, after a lasting change of the image (a cut).
         normalised_image: the normalised image; None if the image is used unchanged.
         to_normalised: the affine map [3,3] from the pixels of the image to those of the normalised image.
@@ -130,6 +141,7 @@ class Pipeline[P: PipelineItem](Stage[P]):
 
 
 def _pass_through[P: PipelineItem](stages: Sequence[Stage[P]], items: Iterable[P]) -> Iterator[P]:
+    """Lazily push items through a chain of steps. Each output reaches the last step before the next one is computed."""
     if not stages:
         yield from items
         return

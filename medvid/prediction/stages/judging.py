@@ -1,4 +1,11 @@
-"""Pipeline steps for quality control: estimate a recording's mask quality, and monitor a stream's input and output."""
+"""Pipeline steps for quality control: estimate a recording's mask quality, and monitor a stream's input and output.
+
+- `QualityEstimator` (recordings) estimates the Dice of the masks without annotation.
+- `StreamMonitor` (streams) checks the input: colour Doppler flow for a grey model, and out-of-distribution frames.
+- `LiveGate` (streams) checks the output: it replaces wrong values by NaN, and turns anomaly scores into alarms.
+
+A recording gets the checks of the last two from `Predictor.conclude`, after the pipeline.
+"""
 
 import math
 from collections import deque
@@ -83,6 +90,7 @@ class StreamMonitor(Stage[LiveFrame]):
                 self._report(Remark("caution", ood_warning))
             self._ood_warning = ood_warning
         self._frame_count += 1
+        # If no check applies to this model, ``cautions`` stays None. An empty text means that the checks found nothing.
         if self._training_summary or self._model_warnings or self._is_grey:
             cautions = [*self._model_warnings, self._ood_warning, FLOW_WARNING if has_flow else ""]
             frames = replace(
@@ -97,7 +105,8 @@ class StreamMonitor(Stage[LiveFrame]):
         if not aspects:
             return []
         latest = self._thumbnails[-1]
-        # Also compare with single training frames, since one phase may differ from every whole video.
+        # Before warning, check that the latest frame alone differs too, both from whole training videos and from single
+        # training frames. One phase of a video may look unlike the average of any whole video.
         summaries = filter(None, (self._training_summary, self._training_summary.frames))
         if all(find_differing_aspects(summary, compute_image_statistics([latest])) for summary in summaries):
             return aspects
@@ -113,6 +122,7 @@ class LiveGate(Stage[LiveFrame]):
         self._video_outputs = [output for output in info.outputs if task_of(output).belongs_to == "clip"]
         self._constants = Withheld.for_model(capabilities.model)
         self._rules = {name: rule for name in info.alarms if (rule := AlarmRule.find(info.alarms, name))}
+        # For each anomaly output, the time at which its score was last high. An alarm stays on for a while after that.
         self._last_high_s = dict.fromkeys(self._rules, -math.inf)
 
     def push(self, frames: LiveFrame) -> Iterator[LiveFrame]:
@@ -129,6 +139,7 @@ class LiveGate(Stage[LiveFrame]):
         yield replace(frames, answers=predictions, withheld=withheld)
 
     def _update_alarm(self, output: str, frame: LiveFrame) -> Tensor:
+        """Apply an output's alarm rule to the score of the next frame, and return whether the alarm is on."""
         scores = np.array([float(frame.answers[output])])
         times_s = np.array([frame.assumed_time_s])
         is_on, self._last_high_s[output] = self._rules[output].apply(scores, times_s, self._last_high_s[output])

@@ -40,6 +40,9 @@ class LesionFilter(Stage[PipelineItem]):
 
     def __init__(self, output: OutputSpec, thresholds: Mapping[str, float], recording: Case | None) -> None:
         self._times_s = get_frame_times_s(recording, np.arange(recording.frames if recording else 0))
+        # The follower decides frame by frame, and later than it is fed, but blocks must be passed on whole. So blocks
+        # queue in `_waiting`, and the follower's results (probabilities, score map) for their frames in `_decided`.
+        # `_recent_times_s` serves to estimate a stream's frame interval.
         self._recent_times_s = deque[float](maxlen=10)
         self._waiting = deque[PipelineItem]()
         self._device = torch.device("cpu")
@@ -95,6 +98,7 @@ class LesionFilter(Stage[PipelineItem]):
 
     def _add_detections(self, block: FrameBlock, scores: Array) -> FrameBlock:
         """Return a block with its `FrameBlock.detections`, given the scores [n,h,w] of its connected components."""
+        # The score map has no class axis. Put each pixel's score into the channel of its most probable lesion class.
         likeliest = self._channels[block.probabilities[:, self._channels].max(1, keepdim=True).indices]
         by_class = torch.zeros_like(block.probabilities, dtype=torch.float64)
         by_class.scatter_(1, likeliest, torch.from_numpy(scores)[:, None])
@@ -125,6 +129,7 @@ class LiveLesionMeasurer(Stage[LiveFrame]):
         yield replace(frames, lesions=list(self._present.values()))
 
     def _update(self, track: Track, frame: LiveFrame) -> None:
+        """Extend a lesion to the current frame, and measure it again if that is its best frame so far."""
         assert frame.masks is not None
         earlier = self._present.get(track)
         lesion = earlier
@@ -132,8 +137,8 @@ class LiveLesionMeasurer(Stage[LiveFrame]):
             number = earlier.number if earlier else self._lesion_count + 1
             mask = frame.masks.classes(0)
             lesion = measure_lesion(number, track, mask, self._output, self._video, frame.adaptation.outline) or earlier
-        if lesion is None:  # it lies outside the sector, and may still enter it
-            track.best_rank = ()
+        if lesion is None:  # the final mask does not show it: it lies outside the sector, and may still enter it
+            track.best_rank = ()  # any rank beats this one, so its next frame becomes the best, and is measured
             return
         self._lesion_count = max(self._lesion_count, lesion.number)
         start_s = None if frame.time_s is None else round(frame.time_s, 3)

@@ -1,4 +1,16 @@
-"""Pipeline steps that run the network: on windows, with a state or a temporal stage, from prompts, or as a tracker."""
+"""Pipeline steps that run the network: `MaskRunner` and `NonMaskRunner` for a recording, `LiveRunner` for a stream.
+
+The masks of a recording are computed in the first of these ways that applies:
+
+1. A *tracker* goes through the whole video itself, with an internal memory.
+2. With *prompts* (the user's points, boxes or masks), the prompts object runs the network.
+3. With a *temporal stage*, the network segments single frames, and that layer refines the masks along the video.
+4. A causal network with a *state* takes consecutive windows, and carries its state from each to the next.
+5. Any other network takes independent windows.
+
+All five give batches of windows, which `blend_masks` merges into one probability map per frame. The networks of an
+ensemble are its *members*; a single model is the only member of its own.
+"""
 
 import math
 from collections import deque
@@ -50,8 +62,10 @@ class MaskRunner(Stage[Recording]):
 
     def push(self, frames: Recording) -> Iterator[Recording]:
         """Yield the masks as they are finished."""
+        # The choice of the normalisation may have started the network on these masks already.
         blocks = frames.started_masks or self._segment(frames.video, frames.windows)
         if self.is_judged:
+            # Queue the GPU work for each block's statistics at once, before the next step waits for them.
             blocks = look_ahead(map(FrameBlock.begin_summary, blocks), frames.windows.device)
         for block in blocks:
             yield replace(frames, masks=block)
@@ -84,7 +98,7 @@ class MaskRunner(Stage[Recording]):
             probabilities = block.probabilities
             if others:
                 probabilities = torch.stack([member_block.probabilities for member_block in (block, *others)]).mean(0)
-            if not probabilities.is_cuda:  # Apple's GPU lacks some of the later operations
+            if not probabilities.is_cuda:  # continue on the CPU: Apple's GPU lacks some of the later operations
                 probabilities = probabilities.cpu()
             frames = [first_frame + frame for frame in block.frames]
             yield FrameBlock(frames, probabilities, block.affine, block.source_size)
@@ -100,6 +114,7 @@ class MaskRunner(Stage[Recording]):
         elif self._prompts is not None and self._prompts.frames:
             raw = self._prompts.batches(network, self._output, video, windows)
         elif capabilities.uses_temporal_stage(windows) and windows.clip.frames == 1 and video.frames > 1:
+            # ``dict`` keeps all raw outputs of the network for the temporal stage. They are activated afterwards.
             segment = partial(run_windows, network, video, windows, dict)
             raw = capabilities.temporal_stage.follow_video(chunks, segment, self._output.name)
         elif capabilities.carries_state(windows):
@@ -115,6 +130,7 @@ class MaskRunner(Stage[Recording]):
             yield from replace(windows, clips=windows.clips.adapt_to(member.network)).batches(video)
 
         def can_share(member: Capabilities) -> bool:
+            """Return whether a network takes the ordinary windows, rather than steps or a clip plan of its own."""
             has_state = member.carries_state(windows) and not member.uses_temporal_stage(windows)
             return not (has_state or member.is_tracker) and windows.clips.adapt_to(member.network) == windows.clips
 
@@ -156,6 +172,7 @@ class NonMaskRunner(Stage[Recording]):
         yield replace(frames, answers=average_predictions(predictions))
 
     def _run(self, capabilities: Capabilities, video: Case, windows: Windows) -> Values:
+        """Return one network's predictions. With a state, frame values come from steps, and the rest from windows."""
         frame_outputs = [output for output in self.outputs if task_of(output).belongs_to == "frame"]
         if not (frame_outputs and capabilities.carries_state(windows)):
             return predict_windows(capabilities.network, self.outputs, video, windows)
@@ -177,6 +194,7 @@ class LiveRunner(Stage[LiveFrame]):
         """Yield the frame with its mask and its calibrated predictions."""
         info = self._info
         network = self._capabilities.network
+        # After a cut, the state describes a different image. It is reset if all outputs are masks or points.
         if frames.begins_segment and all(map(_is_spatial, info.outputs)):
             self.passes.states.clear()
         pixels = _normalise_on(self._device, resize_frames(frames.network_input[None], info.size), info.clip)
@@ -191,6 +209,7 @@ class LiveRunner(Stage[LiveFrame]):
             with torch.inference_mode():
                 raw = network(to_device(batch, self._device))
 
+        # Values per frame have a time axis of length 1, which is removed. Video-level values have none.
         video_output_names = {output.name for output in info.outputs if task_of(output).belongs_to == "clip"}
         values = read_step(network, list_non_mask_outputs(info.outputs), raw, {"video": pixels, "affine": affine})
         predictions = {name: value if name in video_output_names else value[0] for name, value in values.items()}

@@ -1,4 +1,13 @@
-"""Pipeline steps for temporal subsampling: select the frames that the model analyses, at its frame rate."""
+"""Pipeline steps for temporal subsampling: select the frames that the model analyses, at its frame rate.
+
+Two settings of a model thin out a video:
+
+- ``clip.rate`` is a number of frames per second. At a rate of 5, every sixth frame of a 30 fps video is kept.
+- ``clip.stride`` is the distance between the frames of a window. With a stride of 2, the network sees two interleaved
+  sequences, called *passes*: the frames 0, 2, 4, … and the frames 1, 3, 5, ….
+
+`Subsampler` applies only the rate, since a recording's windows handle the stride. `LiveSubsampler` applies both.
+"""
 
 import math
 from collections.abc import Iterator
@@ -46,8 +55,10 @@ class LiveSubsampler(Stage[LiveFrame]):
         info = get_model_info(capabilities.model)
         self._info = info
         self._report = report
+        # Test-time normalisation may adjust the stride to the stream's frame rate.
         self._matches_stride = adapts and not info.form.is_unfinished and capabilities.temporal_stage is None
         self._has_reported_stride = False
+        # The first time stamps, for `_measure_fps`. The next three attributes are the state of `_assign_kept_index`.
         self._times_s: list[float] = []
         self._first_s = 0.0
         self._latest_tick = math.nan
@@ -81,7 +92,7 @@ class LiveSubsampler(Stage[LiveFrame]):
         median_s = median_low(steps_s)
         if not median_s > 0:  # also if it is NaN
             return None
-        is_regular = (steps_s >= 0) & (steps_s < 3 * median_s)
+        is_regular = (steps_s >= 0) & (steps_s < 3 * median_s)  # a longer interval is a pause
         return round(float(1 / steps_s[is_regular].mean()), 6)
 
     def _assign_kept_index(self, frame: LiveFrame) -> int | None:

@@ -1,4 +1,10 @@
-"""Pipeline steps that map results back: masks to the video's geometry, and predictions to all of its frames."""
+"""Pipeline steps that map results back: masks to the video's geometry, and predictions to all of its frames.
+
+- Test-time normalisation may have cropped, flipped or rotated the frames. `SizeRestorer` resamples the masks to an
+  upright rectangle of the original video, at about the network's resolution.
+- Subsampling may have dropped frames. `RateRestorer` fills in their values. With a stride s, neighbouring frames come
+  from s separate *passes* of the network (pass p has the frames p, p + s, …), so it also smooths their disagreements.
+"""
 
 import functools
 from collections.abc import Iterator, Sequence
@@ -35,6 +41,7 @@ class SizeRestorer(Stage[PipelineItem]):
 
 def restore_block(block: FrameBlock, adaptation: Adaptation) -> FrameBlock:
     """Resample a block to an axis-aligned rectangle of the video. Pixels outside the network's input are background."""
+    # The normalisation of the temporal segment that holds this block, or else that of the whole video.
     segment = next((segment for segment in adaptation.stretches if block.frames[0] in segment.frames), adaptation)
     if not segment.matrix and not segment.outline:
         return replace(block, adaptation=adaptation)
@@ -43,6 +50,7 @@ def restore_block(block: FrameBlock, adaptation: Adaptation) -> FrameBlock:
         frame: (confidence * _fill_outline(segment.outline, block.affine, maps.shape[-2:]), affine)
         for frame, (confidence, affine) in block.detections.items()
     }
+    # `_plan_restoring` is cached by its arguments, so the matrix is passed as a tuple of its values.
     affine_rows = tuple(map(tuple, block.affine.tolist()))
     affine, grid, is_covered = _plan_restoring(
         affine_rows, maps.shape[-2:], block.source_size, segment.outline, maps.device
@@ -64,14 +72,17 @@ def _plan_restoring(
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Return the affine map to the bounding box of the network's input, its sampling grid, and the covered pixels."""
     height, width = size
+    # Map the four corners of the network's input to the video. ``1::-1`` turns (x, y) into (row, column).
     corners = [(x - 0.5, y - 0.5, 1) for x in (0, width) for y in (0, height)] @ np.linalg.inv(affine_rows).T
     corners = np.rint(corners[:, 1::-1] + 0.5).astype(int).clip(0, source_size)
     extent = np.ptp(corners, axis=0).clip(1)
+    # Give their bounding box as many pixels as keep the network's resolution.
     restored_size = (
         np.rint(extent * np.linalg.norm(np.array(affine_rows)[:2, 1::-1], axis=0)).clip(1).astype(int).tolist()
     )
     affine = make_crop_affine(Box(*corners.min(0).tolist(), *extent.tolist()), restored_size)
     grid = make_grid(torch.tensor(affine_rows) @ affine.inverse(), restored_size, size)
+    # A grid coordinate beyond ±1 lies outside the network's input.
     is_covered = (grid.abs() <= 1).all(-1) & _fill_outline(outline, affine, restored_size)
     return affine, send(grid, device), send(is_covered, device)
 
@@ -97,19 +108,25 @@ class RateRestorer(Stage[Recording]):
         assert frames.thinning is not None
         info = self.info
         stride = frames.windows.clip.stride if frames.windows.clip.frames > 1 else 1
-        speed = max(1, stride / info.stride) if info else 1  # of the video, compared with those of training
+        # How many times the video's frame rate exceeds that of training. Test-time normalisation has raised the stride
+        # by this factor.
+        rate_factor = max(1, stride / info.stride) if info else 1
         values = dict(frames.answers)
         for output in self.outputs:
             task = task_of(output)
             if task.belongs_to != "frame":
                 continue
-            if task.exclusive and info and info.blends_passes:
-                values[output.name] = _blend_passes(values[output.name], stride, info.spec.streaming and speed > 1)
+            if task.exclusive and info and info.blends_passes:  # ``exclusive``: each frame has exactly one class
+                values[output.name] = _blend_passes(
+                    values[output.name], stride, info.spec.streaming and rate_factor > 1
+                )
             for name in frames.answers:
                 if output.name in (name, name.rpartition(":")[0]):  # the output itself, or NAME:SUFFIX
+                    # Causal (`LIVE`) values must not be interpolated from later frames.
                     values[name] = frames.thinning.restore(values[name], looks_ahead=not name.endswith(LIVE))
-            if task.is_instant:  # each pass that a faster video adds detects the whole event again
-                values[output.name] = torch.from_numpy(task.conclude(values[output.name].numpy() / speed))
+            if task.is_instant:
+                # Events on single frames. Each additional pass detects the whole event again, hence the division.
+                values[output.name] = torch.from_numpy(task.conclude(values[output.name].numpy() / rate_factor))
         yield replace(frames, answers=values)
 
 
@@ -124,11 +141,13 @@ def _blend_passes(probabilities: Tensor, stride: int, follows_stream: bool = Fal
     margin = stride // 2
     padded = probabilities[torch.arange(-margin, frames + margin).clamp(0, frames - 1)]
     means = padded.unfold(0, stride, 1).mean(-1)
+    # An even stride gives one mean too many, each centred between two frames. Averaging neighbours centres them.
     smoothed = means if stride % 2 else (means[:-1] + means[1:]) / 2
     if follows_stream:
         smoothed = FrameSubsampling(np.arange(float(frames)), np.arange(0, frames, stride)).restore(
             probabilities[::stride]
         )
+    # A frame flickers if the class changes more than once within one stride of it.
     class_changes = F.pad(probabilities.argmax(1).diff() != 0, (stride, stride))
     is_flickering = class_changes.unfold(0, 2 * stride, 1).sum(1, keepdim=True) > 1
     return torch.where(is_flickering, smoothed, probabilities)

@@ -1,6 +1,12 @@
 """Run a causal (recurrent) network step by step. Recordings and live streams carry its state in the same way.
 
 With a stride s, a video is covered by s interleaved *passes*. Pass p has the frames p, p + s, …, and a separate state.
+With a stride of 2 and windows of 3 frames, the steps of a video of 12 frames are:
+
+    pass 0:   0 2 4   →   6 8 10
+    pass 1:   1 3 5   →   7 9 11
+
+Some networks also *revise* their predictions once a recording has ended, when they can use the later frames.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -53,7 +59,11 @@ class PassStates:
 def step_through(
     capabilities: Capabilities, video: Case, windows: Windows, rising: bool = False
 ) -> Iterator[WindowBatch]:
-    """Run a causal network over `Windows.steps`. Frames are finished in order only with ``rising``."""
+    """Run a causal network over the windows of `Windows.steps`, and yield the raw outputs of each.
+
+    With ``rising``, the windows come in the order of their start frames, as the blending of masks requires. Otherwise
+    one pass is completed before the next begins.
+    """
     clip = windows.clip
     plan = windows.clips.adapt_to(capabilities.network)
     windows = replace(windows, clips=plan if capabilities.revises_predictions else replace(plan, pixels=True))
@@ -61,6 +71,8 @@ def step_through(
     for (start,), samples in windows.steps(video, rising):
         pass_index = start % clip.stride
         raw = passes.step(windows.upload(samples), pass_index)
+        # The start of the next window in rising order: one frame on, in the next pass; or, after the last pass, the
+        # next window of pass 0. All frames before it are finished.
         next_start = start + 1 if pass_index + 1 < clip.stride else start - pass_index + clip.stride * clip.frames
         yield WindowBatch([start], samples, raw, min(next_start, video.frames))
 
@@ -68,6 +80,7 @@ def step_through(
 def predict_steps(capabilities: Capabilities, outputs: Sequence[OutputSpec], video: Case, windows: Windows) -> Values:
     """Return the frame values of causal passes through the video, which the network may then revise."""
     frame_means = FrameMeans(video.frames)
+    # A revising network also needs its extra raw outputs, named ``<output>:<suffix>``. For others, this tuple is empty.
     revision_prefixes = tuple(f"{output.name}:" for output in outputs if capabilities.revises_predictions)
     for batch in step_through(capabilities, video, windows):
         indices, real = map(torch.from_numpy, get_window_indices(batch.starts[0], video.frames, windows.clip))
@@ -88,6 +101,7 @@ def _revise_passes(network: Any, values: Values, count: int, stride: int) -> Val
         pass_frames = frames[offset::stride]
         pass_values = network.revise_answers({name: value[pass_frames] for name, value in values.items()})
         revised.add(pass_frames, pass_values, torch.ones(len(pass_frames)))
+    # For each frame, the latest frame of the first pass.
     first_pass_frames = frames - frames % stride
     return {
         name: value[first_pass_frames] if name.endswith(LIVE) else value for name, value in revised.compute().items()
