@@ -1,4 +1,14 @@
-"""Benchmark the machine for a plan, from a cheap network up to the one that is chosen, and cache the timings."""
+"""Benchmark the machine, so that the planner's cost estimates rest on measured times, and cache the timings.
+
+The plan depends on the timings, but which network is worth timing depends on the plan. `run_benchmarks` therefore
+iterates: it plans with the timings so far, times a few real steps of that plan, and plans again. It begins with a
+modest plan, and ends when the chosen one has been timed, or when the time allowed for benchmarks has run out.
+
+`measure_machine` wraps this loop in a cache on disk. A *load probe* is a fixed piece of work that shows how busy the
+machine is at the moment. Cached timings are reused only if the probes take about as long as when they were stored.
+
+With several processes, all of them benchmark together and take the slowest result, so that they make the same plan.
+"""
 
 import json
 import math
@@ -81,6 +91,7 @@ def measure_machine(
     start_time = time.monotonic()
 
     def reduce_max(values: Mapping[str, float]) -> dict[str, float]:
+        """Return the maximum of each value over all processes."""
         all_values = accelerator.gather_objects(values)
         return {
             name: max(process_values[name] for process_values in all_values if name in process_values)
@@ -97,11 +108,12 @@ def measure_machine(
             is_same_plan = machine.device == "cpu" or stored["minutes"] == machine.minutes
             planning_s = float(stored["planning_s"]) if is_same_plan else machine.planning_s
             cached = stored["load"], planning_s, tuple(map(_read_timing, stored["timings"]))
+    # Every process adopts the main process's values, since the others may have found another cache file, or none.
     load, planning_s, timings = accelerator.gather_objects(cached or (load, machine.planning_s, machine.timings))[0]
     slowness = round_coarsely(load["host_s"] / _REFERENCE_PROBE_S)
     with_cached_timings = replace(machine, slowness=slowness, planning_s=planning_s, timings=timings)
     measured = run_benchmarks(time_step, with_cached_timings, choose, lambda: time.monotonic() - start_time, reduce_max)
-    # Such timings are not cached: another job may have filled the GPU.
+    # A benchmark that ran out of memory is not cached, since another job may have filled the GPU for the moment.
     ran_out_of_memory = any("training_s" not in timing.measured for timing in measured.timings)
     if measured.timings != timings and not ran_out_of_memory and accelerator.is_main_process:
         with suppress(MedvidError, OSError):
@@ -113,6 +125,7 @@ def measure_machine(
 
 
 def _read_timing(stored: Mapping[str, Any]) -> Timing:
+    """Return a timing from its cached record. A damaged record raises a KeyError, TypeError or ValueError."""
     timing = Timing(**stored)
     declared = (timing.declared[name.replace("_bf16", "")] for name in timing.measured)
     if min(declared) < 0 or timing.clips < 1 or not all(0 < cost < math.inf for cost in timing.measured.values()):
@@ -138,6 +151,7 @@ def run_benchmarks(
     """
     budget_s = 60 * machine.minutes
     allowed_s = max(_MIN_BENCHMARK_S, _BENCHMARK_FRACTION * budget_s)
+    # The planning time before this call. A CPU's cached value is that of an earlier run, and is not counted again.
     before_s = 0.0 if machine.timings and machine.device == "cpu" else machine.planning_s
     max_steps_s = min(_MAX_STEPS_S, _STEPS_FRACTION[machine.kind] * budget_s)
     compiling_s = 0.0  # only the first run on a machine compiles, so a plan pays for little of that
@@ -150,6 +164,7 @@ def run_benchmarks(
             return machine
         schedule, plan = benchmark
         is_chosen = _get_benchmark_key(schedule) == _get_benchmark_key(choose(machine)[0])
+        # The plan that would be chosen now is timed for longer than one that is only tried.
         seconds = min(spare_s / 2, allowed_s / (5 if is_chosen else 14), max_steps_s)
         try:
             costs = time_step(plan, schedule.data.typical, seconds)
@@ -159,14 +174,17 @@ def run_benchmarks(
             problem = str(error).partition("\n")[0].rstrip(".") or type(error).__name__
         costs = dict(reduce_max(costs))
         if "failed" in costs:
+            # In float32, or in a precision that the user has set, nothing is left to try.
             if schedule.machine.precision == "no" or "train.precision" in schedule.fixed:
                 works_in_float32 = machine.half_problem and machine.valid_timings
                 return replace(machine, problem=problem, half_problem=machine.half_problem if works_in_float32 else "")
+            # Half precision has failed. Recording that makes the next plan use float32.
             machine = replace(machine, half_problem=problem)
             allowed_s += reduce_max({"spent_s": read_clock()})["spent_s"]  # float32 gets the full time again
             continue
         compiling_s += costs.pop("compiling_s", 0.0)
         if math.isinf(costs["clip_gb"]):
+            # The memory ran out, so all that is known is that this micro-batch needs at least all of it.
             costs["clip_gb"] = machine.memory_gb / schedule.micro_batch_size
             costs.pop("training_s", None)  # marks the timing as out of memory, so that it is not cached
         network, batch = _get_benchmark_key(schedule)
@@ -213,6 +231,7 @@ def _list_benchmarks(machine: Machine, choose: PlanChooser) -> Iterator[tuple[Sc
         cpu_factor = 2 if machine.bf16 else 1.5
         budget_factor = cpu_factor if machine.device == "cpu" else 4
         yield choose(replace(machine, minutes=budget_factor * machine.minutes))
+    # Some GPUs are slower in fp16 than in float32, so the same plan is timed once in float32 for comparison.
     is_compared = any(timing.precision == "no" for timing in machine.timings)
     if machine.precision == "fp16" and not is_compared and "train.precision" not in schedule.fixed:
         choices = tuple(choice for choice in plan.choices if choice.topic != "precision")
@@ -224,6 +243,7 @@ def _list_benchmarks(machine: Machine, choose: PlanChooser) -> Iterator[tuple[Sc
 
 
 def _get_benchmark_key(schedule: Schedule) -> tuple[str, str]:
+    """Return the network's summary, and the shape of a micro-batch as text: clips x frames x height x width."""
     sides = (schedule.micro_batch_size, schedule.frames, *(schedule.patch or schedule.size))
     return schedule.candidate.summary, " x ".join(map(str, sides))
 

@@ -1,7 +1,19 @@
-"""Divide the time budget of a run.
+"""Divide the time budget of a run (``train.minutes``) between training and everything else.
 
-Reading the data (preprocessing, encoding and scoring) is paid for first, validation and robustness checks get fixed
-fractions, and training gets the rest. Times "of one core" refer to the reference core; see `Machine.slowness`.
+`Schedule` is the last layer of the planner's cost model. `Workload`, its base class, estimates what one step or one
+pass over the videos costs; a schedule decides how many of each the run can afford. `options` builds one schedule for
+each candidate network, and compares them. The budget is spent in this order::
+
+    start-up                 planning, imports, starting the GPU and the loader workers
+    reading                  preprocessing, encoding (by a frozen encoder) and scoring the videos of all splits
+    checks and later fits    each gets a fixed fraction of the budget; see `_ALLOWANCES`
+    training                 the rest: affordable_steps = (budget_s - non_training_s) / step_s
+
+The checks are the single-frame ablation and the robustness check on perturbed test videos. The later fits are the
+temporal refinement stage and the decoder (see `medvid.fitting`). The test split is always scored in full, so time that
+it needs beyond its fraction comes on top of the budget (`Schedule.overtime_s`).
+
+Names that end in ``_s`` are seconds. Times "of one core" refer to the reference core; see `Machine.slowness`.
 """
 
 import math
@@ -66,7 +78,7 @@ _STAGE_SPEEDUPS = {"eager": 2, "replayed": 8}
 """The assumed speed-up of a CUDA GPU for that. If it replays CUDA graphs, the core only samples the examples."""
 
 _DECODER_FRAME_S = 4e-5
-"""The seconds in which a core trains a decoder's Mamba on one frame, or runs its Markov chain there."""
+"""The seconds that a core spends on one frame, to train a decoder's Mamba layer or to run its Markov chain."""
 
 _ALLOWANCES = {
     "decoder": (0.04, 50, 400),
@@ -77,11 +89,21 @@ _ALLOWANCES = {
     "evaluate.frames_alone": (SINGLE_FRAME_FRACTION, 0, 1_000_000),
     "evaluate.changed_cases": (0.04, 0, 24),
 }
-"""For each kind of work besides training: (fraction of the budget, minimum count, maximum count)."""
+"""For each kind of work besides training: (fraction of the budget, minimum count, maximum count).
+
+The work is repeated as often as fits into its fraction, within these limits. A dotted key is the setting that holds the
+count, so a user can override it. ``decoder`` counts training steps, and ``validations`` passes over that split.
+"""
 
 
 class StageBudget(NamedTuple):
-    """The values of ``train.temporal_steps`` and ``train.temporal_clips``, and the seconds that they take."""
+    """The budget of a component that is trained after the network: the temporal stage or the decoder.
+
+    Attributes:
+        steps: its training steps, ``train.temporal_steps``.
+        clips: the clips that it is trained on, ``train.temporal_clips``; 0 for a decoder.
+        seconds: the estimated time of the whole fit.
+    """
 
     steps: int
     clips: int
@@ -90,7 +112,12 @@ class StageBudget(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Schedule(Workload):
-    """A workload within the time budget. A plugin may override its public members; see `SpecialCandidate.schedule`."""
+    """A `Workload` together with the division of the time budget: the numbers of steps, validations and checks.
+
+    It is immutable, so the planner tries alternatives with `dataclasses.replace`. A plugin may subclass it and override
+    the public members; see `SpecialCandidate.schedule`. Members that return a constant here, such as `is_paced` or
+    `is_reduced`, exist for that purpose.
+    """
 
     @classmethod
     def minimises_error(cls, fixed: Settings) -> bool:
@@ -131,7 +158,13 @@ class Schedule(Workload):
         return False
 
     def _count_allowed(self, name: str, unit_s: float, spent_s: float = 0.0) -> int:
-        """Return how often a kind of work is done: as the user has set it, or as often as `_ALLOWANCES` permits."""
+        """Return how often a kind of work is done: as the user has set it, or as often as `_ALLOWANCES` permits.
+
+        Args:
+            name: a key of `_ALLOWANCES`.
+            unit_s: the seconds to do the work once.
+            spent_s: the seconds of its allowance that other work has already used.
+        """
         fraction, min_count, max_count = _ALLOWANCES[name]
         fixed_count = self.fixed.get(name)
         affordable_count = int((fraction * self.budget_s - spent_s) / unit_s)
@@ -151,8 +184,12 @@ class Schedule(Workload):
 
     @cached_property
     def scorings(self) -> dict[str, float]:
-        """How often each split is scored. The test cases are also scored for two baselines."""
-        if self.has_decoder:  # only its linear probe needs the training videos, and its baselines read none
+        """For each split, the number of passes over its videos.
+
+        A linear probe needs one pass over the training videos, and one more over the validation videos. The test counts
+        as 2.5 passes, since its cases are also scored for two baselines.
+        """
+        if self.has_decoder:  # training videos are read only to fit its linear probe; its baselines need no pass
             return {"train": 1 if self.candidate.encoder_cost else 0, "val": self.validations + 1, "test": 1}
         has_probe = self.candidate.encoder_cost > 0 and not self.frozen and self.data.level == "clip"
         probe_passes = 1 if has_probe else 0
@@ -167,6 +204,7 @@ class Schedule(Workload):
         """Return the seconds to preprocess, encode and score a split: the work that grows with the data."""
         machine = self.machine
         frames = self.read_fractions[split] * self.data.videos * self.data.mean_length
+        # How many frames are preprocessed in parallel. On a CPU, the speed-up is less than the number of cores.
         preparers = min(machine.cores, 8) ** CORE_SCALING_EXPONENT if machine.device == "cpu" else machine.processes
         preparing_s = self._costs["preparing_s"] * frames / preparers
         return preparing_s + self._estimate_encoding_s(split) + self._estimate_scoring_s(split)
@@ -196,7 +234,11 @@ class Schedule(Workload):
 
     @property
     def variants(self) -> int:
-        """The number of augmented variants of each training clip that a frozen encoder for masks or points encodes."""
+        """The number of augmented copies of each training clip whose features are cached (``augment.variants``).
+
+        A frozen encoder runs only once on each clip, so these copies are the only augmentation that it sees.
+        """
+        # Variants are planned only for masks and points, and not at high resolution. Random clips do not repeat.
         can_vary = self.frozen and self.data.level == "pixel" and not is_for_detail(self.candidate)
         if not can_vary or self.fixed.get("clip.sampling") == "random":
             return 0
@@ -205,14 +247,20 @@ class Schedule(Workload):
     @property
     def _perturbed_video_s(self) -> float:
         """The seconds to score one video under all perturbations, whose frames and features are not cached."""
-        window = self._encoder_s + 2 * self._costs["reading_s"]
-        preparing = self._costs["preparing_s"] * self.data.mean_length
-        scoring = self._estimate_pass_s(1 / self.data.videos) * self.machine.processes  # the main process does it alone
-        return _SCORINGS_PER_PERTURBED_CASE * (scoring + self.windows * window + preparing)
+        # Seconds for each window, for preprocessing the video, and for the network and the metrics.
+        window_s = self._encoder_s + 2 * self._costs["reading_s"]
+        preparing_s = self._costs["preparing_s"] * self.data.mean_length
+        scoring_s = (
+            self._estimate_pass_s(1 / self.data.videos) * self.machine.processes
+        )  # the main process does it alone
+        return _SCORINGS_PER_PERTURBED_CASE * (scoring_s + self.windows * window_s + preparing_s)
 
     @property
     def changed_cases(self) -> int:
-        """The number of test cases that are also scored under perturbations. One may take a tenth of the budget."""
+        """The number of test cases in the robustness check, which scores them under perturbations.
+
+        Even if the allowance suffices for none, one case is checked, unless it would take over a tenth of the budget.
+        """
         count = self._count_allowed("evaluate.changed_cases", self._perturbed_video_s)
         if "evaluate.changed_cases" not in self.fixed and self._perturbed_video_s <= self.budget_s / 10:
             count = max(1, count)
@@ -227,8 +275,9 @@ class Schedule(Workload):
             if self.frames == 1 and has_cache:  # the test has already cached the network's outputs
                 return scoring_s - self._mean_windows["test"] * self._costs["forward_s"] / self.machine.processes
             return scoring_s + self._encoder_s + FRAME_S * self.data.mean_length
-        network = self._costs["forward_s"] / self.frames + self._costs["encoding_s"]
-        return SINGLE_FRAMES_PER_VIDEO * (network + FRAME_S) + self.windows * self._costs["reading_s"]
+        # A video with one label is scored on only a few of its frames.
+        network_s = self._costs["forward_s"] / self.frames + self._costs["encoding_s"]
+        return SINGLE_FRAMES_PER_VIDEO * (network_s + FRAME_S) + self.windows * self._costs["reading_s"]
 
     @property
     def single_frame_cases(self) -> int:
@@ -240,14 +289,19 @@ class Schedule(Workload):
             if self.sees_other_frames and self.data.test
             else 0
         )
+        # The plan skips the ablation if it could afford only one case.
         return count if count > 1 or "evaluate.frames_alone" in self.fixed else 0
 
     @property
     def _appearance_fitting_s(self) -> float:
-        """The seconds to segment rotated and perturbed clips after training. Their features are not cached."""
+        """The seconds for `medvid.fitting.training_statistics` to segment rotated and perturbed clips after training.
+
+        The features of such clips are not cached, so a frozen encoder has to run on each.
+        """
         if self.data.level != "pixel":
             return 0.0
         clip_s = self._costs["forward_s"] + self._encoder_s
+        # Ultrasound sectors show which way is up, so only their mirror image is tried.
         num_rotated_clips = min(MAX_REORIENTED_CLIPS, self.training_videos) * (
             1 if self.data.shows_sectors else len(TURNS)
         )
@@ -258,6 +312,8 @@ class Schedule(Workload):
         """The budget of the temporal refinement stage; all zero if the network has none."""
         if not self.has_temporal_stage:
             return StageBudget(0, 0, 0.0)
+        # The network segments every frame of the stage's clips. A frozen encoder has cached only the labelled frames
+        # that training has used, and must encode the others.
         cached_frames = min(
             self.data.labelled, self._get_fixed_count("train.max_clips_per_case", math.ceil(self.data.labelled))
         )
@@ -280,10 +336,10 @@ class Schedule(Workload):
         if not self.has_decoder:
             return StageBudget(0, 0, 0.0)
         frame_s = _DECODER_FRAME_S * self.machine.slowness
-        step_s = 3 * frame_s * max(FRAMES_PER_STEP, self.data.mean_length)
+        step_s = 3 * frame_s * max(FRAMES_PER_STEP, self.data.mean_length)  # twice to validate it, and once to keep it
         steps = self.fixed.get("train.temporal_steps", self._count_allowed("decoder", step_s))
         fractions = self.read_fractions
-        # a trained network is evaluated on the validation cases only
+        # Alternative blends are compared on all videos, or only on the validation videos if the encoder is trained.
         evaluated_fraction = sum(fractions.values()) if self.frozen else fractions["val"]
         comparing_s = 10 * frame_s * evaluated_fraction * self.data.videos * self.data.mean_length
         return StageBudget(steps or 0, 0, (steps or 0) * step_s + comparing_s)
@@ -302,12 +358,12 @@ class Schedule(Workload):
         """The seconds of everything except the training steps."""
         machine = self.machine
         single_frame_s = min(self.single_frame_cases, self.test_videos) * self._single_frame_video_s
-        start = machine.planning_s + (START_S + self._device_start_s) * machine.slowness
-        robustness = (
+        start_s = machine.planning_s + (START_S + self._device_start_s) * machine.slowness
+        robustness_s = (
             self.variants * self._variant_s + self._appearance_fitting_s + self.changed_cases * self._perturbed_video_s
         )
-        afterwards = single_frame_s + robustness + self.stage.seconds + self.decoder.seconds
-        return start + self._decoding_s + self.reading_s + afterwards
+        afterwards_s = single_frame_s + robustness_s + self.stage.seconds + self.decoder.seconds
+        return start_s + self._decoding_s + self.reading_s + afterwards_s
 
     @property
     def can_keep_budget(self) -> bool:
@@ -316,7 +372,11 @@ class Schedule(Workload):
 
     @property
     def affordable_steps(self) -> int:
-        """The steps that fit the budget. Training gets at least a sixth of it, or a third if it is exceeded anyway."""
+        """The number of training steps that fit the budget.
+
+        However long the other work takes, training gets at least a sixth of the budget. If the other work alone uses up
+        the budget, so that the run will be late anyway, training gets a third.
+        """
         min_training_s = self.budget_s / (6 if self.can_keep_budget else 3)
         return int(max(self.budget_s - self.non_training_s, min_training_s) / self.step_s)
 
@@ -332,18 +392,24 @@ class Schedule(Workload):
 
     @property
     def training_minutes(self) -> float:
-        """The budget that is needed to train the candidate for its minimum of steps."""
+        """The budget, in minutes, with which `affordable_steps` would reach the candidate's ``least_steps``.
+
+        It is at most three times the duration of those steps, since an overrun budget leaves training a third.
+        """
         steps_s = self.candidate.least_steps * self.step_s
         return min(self.non_training_s + steps_s, 3 * steps_s) / 60
 
     @property
     def suits_long_runs(self) -> bool:
-        """Whether an experimental plan lets a GPU learn masks or points from freshly augmented clips."""
+        """Whether training may go on for much longer than usual; see `_LONG_RUN_FACTOR`.
+
+        That needs a GPU with the experimental paths enabled, masks or points, and fresh augmentation in every epoch.
+        """
         return self.machine.is_experimental and self.data.level == "pixel" and not self.frozen
 
     @property
     def useful_steps(self) -> int:
-        """The steps after which training ends, whatever time is left."""
+        """The number of steps beyond which a plan does not train, even if the budget would allow more."""
         min_steps = self.candidate.least_steps * (_TEACHER_STEPS_FACTOR if self.has_teacher else 1)
         if self.suits_long_runs:
             min_steps = max(

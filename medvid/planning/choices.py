@@ -1,4 +1,13 @@
-"""Turn the chosen option into a `Plan`: a list of `Choice` objects, each with its settings and the reason for them."""
+"""Turn the option that the planner has chosen into a `Plan`, which is applied to the settings and shown to the user.
+
+A plan is a list of `Choice` objects. Each has a topic, a reason for the user, and the settings that it makes::
+
+    Choice("size", "128 x 160 pixels: the videos are 480 x 640, but ...", {"clip.size": (128, 160)})
+
+Most decisions have already been made by the option's `Schedule`. Each ``_describe_…`` function reads some of them, and
+returns the choice for one topic, or None if there is nothing to choose. `build_plan` collects these choices, and
+removes from them every setting that the user, the candidate or a published method has fixed.
+"""
 
 import math
 from collections.abc import Iterator
@@ -47,7 +56,7 @@ def build_plan(request: PlanRequest, option: PlanOption, whole_frame_schedule: S
     schedule = option.schedule
     data = schedule.data
     candidate = schedule.candidate
-    is_closed_form = schedule.has_decoder and not schedule.steps  # no loss is ever computed
+    is_closed_form = schedule.has_decoder and not schedule.steps  # no gradient steps, so no loss needs class weights
     has_planned_patch = candidate.allows_patches and schedule.patch
     method = request.draft.method
     choices = [
@@ -72,9 +81,8 @@ def build_plan(request: PlanRequest, option: PlanOption, whole_frame_schedule: S
     planned = [omit_fixed(choice, schedule.fixed, request.user_settings) for choice in choices if choice is not None]
     if method:
         method_choice = Choice("method", f"that of {method.source}", {"train.method": method.name})
-        method_choice = omit_fixed(
-            method_choice, request.user_settings, request.user_settings
-        )  # the plan names it unless the user has
+        # Only the user's settings count as fixed here, so the plan names the method unless the user has.
+        method_choice = omit_fixed(method_choice, request.user_settings, request.user_settings)
         planned = [method_choice, *(choice for choice in planned if choice.topic not in _TOPICS_LEFT_TO_METHODS)]
     weights = candidate.weights if request.chooses_weights else ""
     explanation = _ANOMALY_LABEL_PHRASES.get(data.anomaly_labels, "") + outlook
@@ -85,20 +93,24 @@ def build_plan(request: PlanRequest, option: PlanOption, whole_frame_schedule: S
 def _raise_learning_rate(request: PlanRequest, schedule: Schedule, network: Choice) -> list[Choice]:
     """Return the choice of the network and, for a short budget, a further choice with a higher learning rate.
 
-    The best rate falls with the square root of the time. It depends on the time and not on the steps, so that all runs
-    of a comparison share it. Other weights, another optimiser or a training length set by the user keep the default.
+    The candidate's rate suits a budget of `SpecialCandidate.lr_minutes`. With a quarter of that time the rate is
+    doubled, and so on with the square root, up to `_MAX_LR_FACTOR`. The factor depends on the time and not on the
+    steps, so that all runs of a comparison share it. Other weights, another optimiser or a training length set by the
+    user keep the candidate's rate.
     """
     candidate = schedule.candidate
     usual_minutes = candidate.lr_minutes if isinstance(candidate, SpecialCandidate) else 0.0
     factor = min(_MAX_LR_FACTOR, math.sqrt(usual_minutes / (schedule.machine.minutes * schedule.machine.speed)))
     uses_candidate_weights = candidate.weights and (request.chooses_weights or request.draft.weights)
-    is_changed = request.user_settings.keys() & {"optimizer.name", *LENGTH_SETTINGS} or find_given_backbone(request)
+    is_recipe_changed = request.user_settings.keys() & {"optimizer.name", *LENGTH_SETTINGS} or find_given_backbone(
+        request
+    )
     settings = dict(network.settings)
     default_lr = settings.pop("optimizer.lr", None)
     if (
         factor <= 1
         or default_lr is None
-        or is_changed
+        or is_recipe_changed
         or not uses_candidate_weights
         or find_foreign_settings(request, candidate)
     ):
@@ -109,37 +121,43 @@ def _raise_learning_rate(request: PlanRequest, schedule: Schedule, network: Choi
 
 
 def _describe_network(request: PlanRequest, schedule: Schedule, explanation: str) -> Choice:
-    """Return the choice of the network. ``explanation`` says what has led to it, or would lead to another."""
+    """Return the choice of the network, with the candidate's settings.
+
+    The reason is normally the candidate's summary, followed by ``explanation``: what has led to this network, or would
+    lead to another. If the user's weights or backbone make that summary untrue, the reason names those instead.
+    """
     candidate = schedule.candidate
-    foreign = find_foreign_settings(request, candidate)
+    implied_settings = find_foreign_settings(request, candidate)
     user_settings = request.user_settings
     user_weights = request.draft.weights
     candidate_settings = {
-        key: value for key, value in candidate.settings.items() if key not in (*foreign, "train.batch_size")
+        key: value for key, value in candidate.settings.items() if key not in (*implied_settings, "train.batch_size")
     }
     if "schedule.warmup_steps" in user_settings:  # the two exclude each other
         candidate_settings.pop("schedule.warmup", None)
     reason = candidate.summary + explanation
     settings_by_weights = {weights.name: weights.settings for weights in request.draft.model.card.weights}
     default_settings = {**settings_by_weights.get(candidate.weights, {}), **candidate.settings}
-    backbones = [name for key, name in find_given_backbone(request).items() if name != default_settings.get(key)]
+    other_backbones = [name for key, name in find_given_backbone(request).items() if name != default_settings.get(key)]
     recipe_phrase = (
         f"with the recipe{'' if schedule.machine.timings else ' and the time estimate'} of: {candidate.summary}"
     )
     method = request.draft.method
-    has_lost_weights = not request.chooses_weights if candidate.weights else bool(method and method.network.weights)
-    if (user_weights is not None and user_weights.name != candidate.weights) or backbones:
-        name = user_weights.name if user_weights else backbones[0]
+    # The recipe is meant for pretrained weights, but the run will not start from those.
+    lacks_usual_weights = not request.chooses_weights if candidate.weights else bool(method and method.network.weights)
+    if (user_weights is not None and user_weights.name != candidate.weights) or other_backbones:
+        name = user_weights.name if user_weights else other_backbones[0]
         reason = candidate.summary if candidate.summary.startswith(f"{name}, ") else f"{name}, {recipe_phrase}"
-    elif user_weights is not None and foreign:  # more time or more patients would not change it
+    elif user_weights is not None and implied_settings:  # more time or more patients would not change it
         reason = f"your trained model, {recipe_phrase}"
-    elif has_lost_weights and not (user_weights or request.draft.weights_file):
+    elif lacks_usual_weights and not (user_weights or request.draft.weights_file):
         reason = f"random weights, {recipe_phrase}"
     metrics = {} if method else {"metrics": ("auto",)}
     return omit_fixed(Choice("network", reason, {**metrics, **candidate_settings}), user_settings, user_settings)
 
 
 def _describe_clips(schedule: Schedule, size_reason: str) -> Iterator[Choice]:
+    """Yield the choices of the frame size, of the clips and their sampling, and of the windows of a whole video."""
     data = schedule.data
     frames = schedule.frames
     height, width = schedule.size
@@ -150,7 +168,7 @@ def _describe_clips(schedule: Schedule, size_reason: str) -> Iterator[Choice]:
     sampling: Settings = {"clip.sampling": "random", "clip.per_case": schedule.per_case}
     if schedule.has_fixed_clips:
         sampling = {"clip.sampling": "all"}
-    elif data.still_share:
+    elif data.still_share:  # the data mix videos with still images
         sampling = {**sampling, "clip.per_still": 1}
         if "clip.per_still" not in schedule.fixed:
             reason += f". A video counts as much as {counted(schedule.per_case, 'still')}"
@@ -177,6 +195,7 @@ def _describe_windows(schedule: Schedule) -> Choice:
 
 
 def _describe_patches(schedule: Schedule, whole_frame_schedule: Schedule) -> Choice:
+    """Explain why training uses patches: to keep the masks' detail, or because the structures are small."""
     output_size = " x ".join(
         str(side // whole_frame_schedule.candidate.output_stride) for side in whole_frame_schedule.size
     )
@@ -201,6 +220,7 @@ def _describe_augmentation(option: PlanOption, user_settings: Settings) -> Choic
 
 
 def _balance_classes(request: PlanRequest, schedule: Schedule) -> Choice | None:
+    """Counter class imbalance: oversample rare classes if clips are sampled at random, or else weight the loss."""
     is_random = not schedule.has_fixed_clips and schedule.fixed.get("clip.sampling", "random") == "random"
     if is_random and (choice := rules.sample_rare_classes(schedule.data)):
         return choice
@@ -208,13 +228,17 @@ def _balance_classes(request: PlanRequest, schedule: Schedule) -> Choice | None:
 
 
 def _weighs_classes(request: PlanRequest, candidate: Candidate) -> bool:
-    """Whether the plan's own loss takes class weights, and the user has at most extended it."""
-    planned = find_terms(registry(), candidate.settings.get("loss") or request.draft.inherited_loss)
-    weighted = next((term for term in planned if "class_weights" in term.settings), None)
-    if weighted is None or "loss.name" not in request.user_settings:
-        return weighted is not None
+    """Whether the plan may set ``loss.class_weights``.
+
+    The loss that the plan would use must have a term that takes them. If the user has named a loss, it must be a sum
+    that includes that term.
+    """
+    planned_terms = find_terms(registry(), candidate.settings.get("loss") or request.draft.inherited_loss)
+    weighted_term = next((term for term in planned_terms if "class_weights" in term.settings), None)
+    if weighted_term is None or "loss.name" not in request.user_settings:
+        return weighted_term is not None
     user_terms = request.draft.loss_terms
-    return is_sum(user_terms) and any(map(weighted.is_same_as, user_terms))
+    return is_sum(user_terms) and any(map(weighted_term.is_same_as, user_terms))
 
 
 def _describe_steps(schedule: Schedule, has_early_stopping: bool) -> Choice:
@@ -234,15 +258,15 @@ def _describe_steps(schedule: Schedule, has_early_stopping: bool) -> Choice:
         "train.epochs": epochs,
         "train.evaluate_every": evaluate_every,
     }
-    is_cut = steps == schedule.fixed.get("train.max_steps")
-    if steps < epochs * schedule.epoch_steps and not is_cut:
+    ends_at_fixed_step = steps == schedule.fixed.get("train.max_steps")
+    if steps < epochs * schedule.epoch_steps and not ends_at_fixed_step:
         settings["train.max_steps"] = steps
     hardware = counted(machine.cores, "core") if machine.device == "cpu" else counted(machine.processes, "GPU")
     limit = f"the budget is train.minutes={machine.minutes:g}"
     if not steps:
         length = "no training steps"
         cause = limit
-    elif is_cut:
+    elif ends_at_fixed_step:
         length = f"{counted(steps, 'step')} of {counted(schedule.batch_size, 'clip')}"
         cause = "train.max_steps is set"
     else:
@@ -272,6 +296,7 @@ def _describe_decoder(schedule: Schedule) -> Choice:
 
 
 def _describe_shrinking(schedule: Schedule) -> Choice:
+    """Turn on the shrinkage of regression outputs towards a baseline; see `medvid.fitting.shrinkage`."""
     start = "the best model of the earlier values" if schedule.data.visit_length else "the mean of the training cases"
     reason = f"answers start from {start}, and the videos add what they prove on patients who are left out"
     return Choice("numbers", reason, {"train.shrink": True})
@@ -315,6 +340,7 @@ def _describe_precision(schedule: Schedule) -> Choice | None:
             f"the features of training videos {schedule.encoding_speedup:.1f} times as fast"
         )
     reason = f"bf16 makes {' and '.join(gains.values())} here; scores are computed in float32"
+    # On a GPU, `_describe_gpu` makes the choice with the topic "precision", and this one concerns only the features.
     topic = "precision" if schedule.machine.device == "cpu" else "features"
     return Choice(topic, reason, dict.fromkeys(gains, "bf16")) if gains else None
 

@@ -1,4 +1,12 @@
-"""Statistics of a data set from which a plan is made, like nnU-Net's data set fingerprint."""
+"""Statistics of a data set from which a plan is made, like nnU-Net's data set fingerprint.
+
+`compute_dataset_statistics` reduces the data to one `DatasetStatistics`, from which the planner's rules choose the
+settings. Counts, lengths and frame rates come from the index of the data set. Frames and masks are read from only a
+sample of the videos, which keeps this quick.
+
+A *case* is a video with its labels, and a *still* is a case with a single frame. Masks are *model-labelled* if a model
+has made them, and *manual* if people have.
+"""
 
 import contextlib
 import itertools
@@ -178,30 +186,33 @@ def compute_dataset_statistics(
     training = (
         _select_manual([case for case in non_test_cases if case.case_id not in test_ids]) if inspects_videos else ()
     )
-    step = getattr(config.preprocess.config, "stride", 1)  # a preprocessor may keep only every n-th frame
-    lengths = sorted(math.ceil(case.frames / step) for case in non_test_cases)
+    frame_step = getattr(config.preprocess.config, "stride", 1)  # a preprocessor may keep only every n-th frame
+    # Lengths count the frames that the network will get.
+    lengths = sorted(math.ceil(case.frames / frame_step) for case in non_test_cases)
     video_lengths = [length for length in lengths if length > 1]
     ignores_stills = find_mask_output(outputs) is not None and 2 * sum(video_lengths) > sum(lengths)
     visit_lengths = [
-        case.frames / step / len(past) for case in non_test_cases for past in case.history.values() if past
+        case.frames / frame_step / len(past) for case in non_test_cases for past in case.history.values() if past
     ]
-    masks = find_mask_output(outputs)
+    # The statistics of the images, which are slow to read, come from an evenly spread sample of at most 16 cases.
+    mask_output = find_mask_output(outputs)
     inspected = training or non_test_cases
     sample = inspected[:: math.ceil(2 * len(inspected) / NUM_SAMPLED_VIDEOS)]
     appearances = [] if config.prepares_videos else _measure_appearances(sample, config.clip)
 
     def count_labels(cases: Sequence[Case]) -> float:
+        """Return the mean number of labelled frames of a case."""
         return statistics.fmean(
-            len(case.annotated) if level == "pixel" and case.annotated else case.frames / step for case in cases
+            len(case.annotated) if level == "pixel" and case.annotated else case.frames / frame_step for case in cases
         )
 
-    may_use_unlabelled = masks is not None and config.train.unlabelled is not False and not draft.loss.unlabelled
+    may_use_unlabelled = mask_output is not None and config.train.unlabelled is not False and not draft.loss.unlabelled
     unlabelled_videos, unlabelled_patients = _count_videos_without_masks(draft, index) if may_use_unlabelled else (0, 0)
     fitted_cases = [case for case in inspected if num_folds > 1 or case.split != "val"]
     anomaly_labels = classify_anomaly_labels(fitted_cases, outputs)
     lesions = config.train.lesions
-    if masks and lesions is None:
-        lesions = find_lesion_classes(masks, index.cases)
+    if mask_output and lesions is None:
+        lesions = find_lesion_classes(mask_output, index.cases)
     return DatasetStatistics(
         outputs=outputs,
         level=level,
@@ -212,10 +223,10 @@ def compute_dataset_statistics(
         val_fixed=val_fixed,
         length=max(1, statistics.median_low(video_lengths if ignores_stills else lengths)),
         video_length=statistics.median_low(video_lengths or [0]),
-        still_share=1 - len(video_lengths) / len(lengths) if masks and video_lengths else 0.0,
-        mean_length=statistics.fmean(case.frames for case in cases) / step,
+        still_share=1 - len(video_lengths) / len(lengths) if mask_output and video_lengths else 0.0,
+        mean_length=statistics.fmean(case.frames for case in cases) / frame_step,
         labelled=count_labels(non_test_cases),
-        fps=statistics.median(rates) / step if rates else None,
+        fps=statistics.median(rates) / frame_step if rates else None,
         even=not any(case.history for case in non_test_cases),
         visit_length=math.ceil(statistics.median(visit_lengths or [0])),
         size=size,
@@ -234,10 +245,10 @@ def compute_dataset_statistics(
         training=training,
         shows_sectors=find_sector_direction(appearances) is not None,
         has_colour=sum(not appearance.is_grey for appearance in appearances) > len(appearances) / 2,
-        has_sided_masks=masks is not None and measure_anatomy(sample, masks).is_sided,
+        has_sided_masks=mask_output is not None and measure_anatomy(sample, mask_output).is_sided,
         has_other_streams=config.prepares_videos
         or any(case.points or case.streams.keys() - {"video", "mask", "fan"} for case in non_test_cases),
-        typical=_select_typical(inspected, draft, step if config.prepares_videos and level == "clip" else 0),
+        typical=_select_typical(inspected, draft, frame_step if config.prepares_videos and level == "clip" else 0),
         unlabelled=_count_unlabelled(index, cases, 1 - test - val) if draft.loss.unlabelled else 0,
         unlabelled_videos=unlabelled_videos,
         unlabelled_patients=unlabelled_patients,
@@ -255,8 +266,10 @@ def compute_dataset_statistics(
 
 
 def _summarise_segments(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> tuple[float, ...]:
-    """Return `DatasetStatistics.segments_s`; empty unless some video changes its class. A rare, brief class counts as
-    brief.
+    """Return the seconds of a brief segment and of a median one; empty unless some video changes its class.
+
+    A segment is a run of frames of one class. "Brief" is the first decile of all durations, or the median duration of
+    one class if that is shorter, so that a rare class with brief segments is not overlooked.
     """
     if not all(task_of(output).exclusive for output in outputs if task_of(output).belongs_to == "frame"):
         return ()  # the next anomaly may be briefer than any that was labelled
@@ -275,11 +288,13 @@ def _summarise_segments(cases: Sequence[Case], outputs: Sequence[OutputSpec]) ->
 
 
 def _measure_rarest(cases: Sequence[Case], output: OutputSpec) -> float:
+    """Return the fraction of the labelled frames that belong to the rarest class."""
     counts = np.unique(task_of(output).known_values(cases, output), return_counts=True)[1]
     return float(counts.min() / counts.sum()) if len(counts) else 1.0
 
 
 def _has_bouts(case: Case, output: OutputSpec) -> bool:
+    """Whether the output has a background class, and every frame of the case is labelled."""
     return find_background(output.classes) >= 0 and not np.isnan(case.frame_targets.get(output.name, math.nan)).any()
 
 
@@ -307,7 +322,11 @@ def _count_unlabelled(index: Index, labelled: Sequence[Case], training_fraction:
 
 
 def _select_typical(cases: Sequence[Case], draft: ResolvedConfig, step: int) -> list[Case]:
-    """Return up to four cases of about the median length. With a preprocessor's ``step``, long ones are cut short."""
+    """Return up to four cases of about the median length, for the benchmark.
+
+    If ``step`` is not 0, a preprocessor keeps every ``step``-th frame, and the cases are cut short so that it makes at
+    most `MAX_PREPARED_FRAMES`.
+    """
     cases = [case for case in cases if draft.config.study.includes_view(case.view)] or cases
     median_length = statistics.median_low(case.frames for case in cases)
     sample = cases[:: math.ceil(2 * len(cases) / NUM_SAMPLED_VIDEOS)]
@@ -356,6 +375,7 @@ def _measure_frame_shape(cases: Sequence[Case]) -> tuple[tuple[int, int], float]
 
 
 def _measure_smallest_class(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> float | None:
+    """Return the median fraction of a frame that the smallest class covers, in the frames where it is present."""
     if find_mask_output(outputs) is None:
         return None
     contents = [content for content in scan_contents(cases, outputs).values() if content.shares]

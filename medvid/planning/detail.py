@@ -1,4 +1,9 @@
-"""Statistics of the training masks and landmarks: the detail lost by downscaling, their size, and their motion."""
+"""Statistics of the training masks and landmarks, from which the planner chooses the frame size and the augmentation.
+
+The main one is the *Dice ceiling*. A true mask is downscaled to the resolution of a network's output, upscaled again,
+and compared with the original. A heart chamber hardly changes, whereas a thin vessel may vanish. The Dice that remains
+shows, before any training, which resolution is worth paying for. Only a few masks of a few videos are read.
+"""
 
 import contextlib
 import itertools
@@ -138,17 +143,21 @@ def _compute_dice(first: Bools, second: Bools) -> float:
 
 
 def measure_point_gap(cases: Sequence[Case], output: OutputSpec) -> float:
-    """Return `DatasetStatistics.point_gap`.
+    """Return the usual distance in pixels between the two closest landmarks; infinite if there is no such pair.
 
-    Points that coincide, as the ends of adjoining lines do, need not be told apart.
+    Pairs within one pixel of each other, such as the ends of adjoining lines, need not be told apart and are ignored.
     """
     gaps = (float(np.median(abs(vectors))) for vectors in _connect_points(cases, output))
     return min((gap for gap in gaps if gap > 1), default=math.inf)
 
 
 def measure_turning(cases: Sequence[Case], output: OutputSpec) -> float:
-    """Return `DatasetStatistics.turning_deg`, from the line between the two points that usually lie farthest apart."""
+    """Return by how many degrees the landmarks rotate: the range of orientations that covers 90 % of the frames.
+
+    The orientation is that of the line between the two points that usually lie farthest apart.
+    """
     axis = max(_connect_points(cases, output), key=lambda vectors: float(np.median(abs(vectors))), default=np.ones(1))
+    # The vectors are complex numbers, so this product gives each one's angle relative to their mean.
     angles = np.angle(axis * axis.mean().conjugate(), deg=True)
     return float(np.ptp(np.quantile(angles, (0.05, 0.95))))
 

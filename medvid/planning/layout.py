@@ -1,4 +1,12 @@
-"""How a candidate's clips are cut from the videos: the base of the cost model. Nothing here depends on costs."""
+"""How many clips, of what length and size, a candidate would cut from the videos.
+
+`ClipLayout` is the base of the planner's cost model. It only counts frames, clips and pixels; its subclasses turn these
+counts into seconds and gigabytes (`Workload`), and divide the time budget (`Schedule`).
+
+A *clip* is what the network gets at once: ``frames`` frames that lie ``stride`` apart. Training samples clips, whereas
+scoring covers a video with consecutive clips, which are called *windows*. A *still* is a case with a single frame.
+Wherever a setting is in ``fixed``, its value replaces the one that would be derived from the data.
+"""
 
 import math
 import statistics
@@ -178,6 +186,11 @@ class ClipLayout:
         }
 
     def _count_windows(self, length: float, split: str = "test") -> int:
+        """Return the number of windows on a video of this length.
+
+        Per-frame outputs need every frame to be in a window, or with ``clip.blend=centre`` at the centre of one. For a
+        video-level output, a window spans ``frames * stride`` frames, and their number may be limited.
+        """
         if self.data.level != "clip" and self.fixed.get("clip.blend") == "centre":
             return math.ceil(length)
         if self.data.level != "clip" or self.fixed.get("clip.windows") == 0:
@@ -191,7 +204,8 @@ class ClipLayout:
         """The number of clips that an epoch takes from each video."""
         if self.has_fixed_clips:
             return min(self.training_windows, math.ceil(self.data.labelled))
-        labelled = (self.data.labelled - self.data.still_share) / (1 - self.data.still_share)  # of the videos alone
+        # The mean number of labelled frames of the videos alone. The overall mean includes stills, which have one each.
+        labelled = (self.data.labelled - self.data.still_share) / (1 - self.data.still_share)
         clips_to_cover = labelled / self.frames * math.prod(self.size) / math.prod(self.patch or self.size)
         default_count = self.training_windows if self.data.level == "clip" else math.ceil(clips_to_cover)
         return self._get_fixed_count("clip.per_case", min(MAX_CLIPS_PER_CASE, default_count))
@@ -201,9 +215,8 @@ class ClipLayout:
         clips = self._count_fixed_clips() if self.frozen else self._mean_windows["train"]
         if not (max_clips and self.reads_only_its_clips):
             return clips
-        return min(
-            clips, max_clips * (math.ceil(FRAMES_PER_CACHE_BLOCK / self.frames) if self.frames > 1 else 1)
-        )  # whole blocks are cached
+        # Features are cached in whole blocks of frames, so one clip costs as many clips as fill a block.
+        return min(clips, max_clips * (math.ceil(FRAMES_PER_CACHE_BLOCK / self.frames) if self.frames > 1 else 1))
 
     def _count_random_clips(self) -> float:
         """Return the mean number of random clips per case. In data that also have videos, a still gives only one."""
@@ -216,7 +229,8 @@ class ClipLayout:
     def _count_fixed_clips(self) -> float:
         """Return the mean number of labelled windows of a video. Each video has as many as its own length needs."""
         is_sparse = self.data.level != "clip" and round(self.data.labelled) < round(self.data.mean_length)
-        repeats = max(1, self.frames / self.training_videos) if is_sparse else 1  # see `clip.balance_positions`
+        # `clip.balance_positions` shows sparse labels at every position of a clip. With few videos, clips repeat.
+        repeats = max(1, self.frames / self.training_videos) if is_sparse else 1
         return repeats * statistics.fmean(
             min(self._count_windows(length, "train"), math.ceil(self.data.labelled))
             for length in self.data.lengths or (self.data.mean_length,)

@@ -1,4 +1,9 @@
-"""Plan a published method: check that its files are available, and follow its paper as far as the time allows."""
+"""Plan a run with ``train.method=NAME``, which trains a network as its paper describes.
+
+A published method has two recipes: the paper's, and a *short run* for budgets in which the paper's would learn too
+little. `fit_method` chooses between them, and shortens the paper's recipe if only a part of it fits the budget. The
+other functions check that the files that the method needs, such as pretrained weights, have been downloaded.
+"""
 
 import math
 from collections.abc import Sequence
@@ -44,11 +49,12 @@ def fit_method(
     published = fit(network, paper_settings)
     schedule = published.schedule
     epochs = method.settings.get("train.epochs", train.epochs)
-    all_steps = epochs * schedule.epoch_steps
-    has_length = bool(request.user_settings.keys() & LENGTH_SETTINGS)
+    paper_steps = epochs * schedule.epoch_steps
+    is_length_fixed = bool(request.user_settings.keys() & LENGTH_SETTINGS)
     possible_steps = schedule.affordable_steps if schedule.fits_memory else 0
-    steps = schedule.steps if has_length else possible_steps
-    is_short = steps < max(MIN_STEPS_FRACTION * all_steps, min(network.least_steps, all_steps))
+    steps = schedule.steps if is_length_fixed else possible_steps
+    # Too few steps: less than a quarter of the paper's, or less than the network needs (unless the paper has fewer).
+    is_short = steps < max(MIN_STEPS_FRACTION * paper_steps, min(network.least_steps, paper_steps))
     if train.short_run is not None:
         is_short = train.short_run
     remedy = f"train.epochs={epochs}" + (
@@ -57,7 +63,7 @@ def fit_method(
     if is_short:
         short = _drop_unsuited_rates(short, request.user_settings)
         option = fit(short, {key: value for key, value in paper_settings.items() if key not in _SIZE_SETTINGS})
-        minutes = math.ceil((schedule.non_training_s + all_steps * schedule.step_s) / 60)
+        minutes = math.ceil((schedule.non_training_s + paper_steps * schedule.step_s) / 60)
         duration = f"{minutes} min" if minutes < 120 else f"{minutes / 60:,.0f} hours"
         reason = (
             f"a short run, with a recipe of its own. That of {method.source} would take about {duration} here. "
@@ -66,10 +72,10 @@ def fit_method(
         return replace(
             option, extra_choices=(Choice("recipe", reason, {"train.short_run": True}), *option.extra_choices)
         )
-    if not has_length:
+    if not is_length_fixed:
         affordable_epochs = max(1, min(epochs, schedule.affordable_steps // schedule.epoch_steps))
         published = fit(_add_settings(network, {"train.epochs": affordable_epochs}), paper_settings)
-    shortened = f", but shorter. For all of it, set {remedy}" if published.schedule.steps < all_steps else ""
+    shortened = f", but shorter. For all of it, set {remedy}" if published.schedule.steps < paper_steps else ""
     recipe = Choice("recipe", f"that of {method.source}{shortened}", {"train.short_run": False})
     return replace(published, extra_choices=(recipe, *published.extra_choices))
 

@@ -1,4 +1,20 @@
-"""Fit each candidate to the data and the machine, and rank the resulting options."""
+"""Fit each candidate to the data and the machine, and rank the resulting options.
+
+A *candidate* is a network with its training recipe, as a model's author has declared it. An *option* is a candidate
+whose frame rate, frame size, batch size and number of steps have been chosen for this data set and time budget.
+"Fitting" here means making those choices with the cost model (`Schedule`); nothing is trained.
+
+The planner calls `list_options`, and then takes the first of `rank_options` whose weights are available. One candidate
+is fitted by nested functions, each of which may call the next several times with different settings::
+
+    fit_option        chooses the frame rate
+    _limit_reading    reads fewer cases or clips, if reading all of them would leave no time to train
+    _fit_teacher      decides on self-training with unlabelled videos
+    _fit_candidate    chooses the validation split and the frame size, and adds the candidate's own choices
+
+Throughout, ``fixed`` holds the settings that the plan must not change. In rising priority, they come from a published
+method, the candidate, the user's weights or backbone, and the user. A decision is tried by adding it to ``fixed``.
+"""
 
 import bisect
 import math
@@ -132,6 +148,7 @@ def fit_option(
     schedule_class = _find_schedule_class(candidate)
     subsampled = choose_rate(schedule_class.read_labels(data, fixed), fixed, schedule_class.is_paced(data, candidate))
     fit = partial(_fit_teacher, request, subsampled, machine, candidate)
+    # If the user has set the length of training, reading less would gain no steps.
     option = fit(fixed)
     if not request.user_settings.keys() & LENGTH_SETTINGS:
         option = _limit_reading(option, lambda limits: fit({**fixed, **limits}))
@@ -141,7 +158,12 @@ def fit_option(
 
 
 def _limit_reading(unlimited: PlanOption, fit: Callable[[Settings], PlanOption]) -> PlanOption:
-    """Read as much data as still leaves the candidate time to train. A limit that saves little is not applied."""
+    """Return the option that reads as much data as still leaves the candidate time to train.
+
+    Args:
+        unlimited: the option that reads all data. It is returned if it fits the budget, or if limits would save little.
+        fit: fits the candidate again with further settings, such as ``train.max_train_cases``.
+    """
 
     def limit(factor: float, min_cases: dict[str, int] = MIN_CASES) -> PlanOption:
         if not (limits := choose_limits(unlimited.schedule, factor, min_cases)):
@@ -150,6 +172,7 @@ def _limit_reading(unlimited: PlanOption, fit: Callable[[Settings], PlanOption])
         return replace(option, extra_choices=(*option.extra_choices, describe_limits(unlimited.schedule, limits)))
 
     def suffices(option: PlanOption) -> bool:
+        """Whether reading leaves time to train, and the option fits the budget if the tightest limits do."""
         return not option.schedule.reads_too_much and option.has_enough_time == tightest.has_enough_time
 
     if unlimited.has_enough_time and not unlimited.schedule.reads_too_much:
@@ -160,8 +183,10 @@ def _limit_reading(unlimited: PlanOption, fit: Callable[[Settings], PlanOption])
         last_resort = limit(smallest_factor, LAST_RESORT_MIN_CASES)
         if last_resort.has_enough_time:
             return last_resort
-    first = bisect.bisect_left(factors, True, key=lambda factor: suffices(limit(factor)))
-    best = limit(READING_FACTORS[first])
+    # The factors decrease, so a binary search finds the mildest limits that suffice. If none does, the index is that of
+    # the smallest factor.
+    factor_index = bisect.bisect_left(factors, True, key=lambda factor: suffices(limit(factor)))
+    best = limit(READING_FACTORS[factor_index])
     saves_little = unlimited.schedule.reading_s <= 1.2 * best.schedule.reading_s
     return unlimited if saves_little and unlimited.has_enough_time == best.has_enough_time else best
 
@@ -182,11 +207,15 @@ def _fit_teacher(
 def _fit_candidate(
     request: PlanRequest, data: DatasetStatistics, machine: Machine, candidate: Candidate, fixed: Settings
 ) -> PlanOption:
-    """Fit a candidate, let it make its own choices, and fit it again with those."""
+    """Choose the validation split and the frame size, then add the candidate's own choices and fit it again.
+
+    A candidate makes such choices in the function that `Candidate.inspect` names, if that takes an `Outline`.
+    """
 
     def fit(fixed: Settings, validation: Choice) -> PlanOption:
         clip = request.draft.config.clip
         val = validation.settings.get("split.val", data.val)
+        # Unless the size is fixed, (1, 1) is a placeholder that `fit_frame_size` replaces.
         size = clip.size if "clip.size" in request.user_settings else fixed.get("clip.size", (1, 1))
         schedule_class = _find_schedule_class(candidate)
         draft = schedule_class(
@@ -195,18 +224,20 @@ def _fit_candidate(
         draft = replace(draft, patch=clip.patch)
         return PlanOption(*fit_frame_size(draft, request.draft.model.clip.multiple), validation)
 
-    is_needed = data.val_fixed or _needs_validation(request, data, fixed)
+    needs_validation = data.val_fixed or _needs_validation(request, data, fixed)
     shrinks = bool(fixed.get("train.shrink", rules.has_numbers(data))) and fixed.get("train.max_steps") != 0
-    sets_alarms = any(task_of(output).alarms for output in data.outputs)  # a candidate may have another way
+    # Alarm thresholds are fitted on validation videos. This is not part of `needs_validation`, because a candidate may
+    # set them in another way, and may then replace the choice of the validation split below.
+    sets_alarms = any(task_of(output).alarms for output in data.outputs)
     calibrates = str(fixed.get("train.calibrate")).lower() == "true"
-    validation = rules.choose_validation(data, is_needed or sets_alarms, calibrates, shrinks)
+    validation = rules.choose_validation(data, needs_validation or sets_alarms, calibrates, shrinks)
     option = fit(fixed, validation)
     candidate_choices = []
     if candidate.inspect and not inspects_videos(candidate):
         for choice in resolve(candidate.inspect)(_make_outline(request, option)):
             if choice.topic != "validation":
                 candidate_choices.append(omit_fixed(choice, fixed, request.user_settings))
-            elif not is_needed:
+            elif not needs_validation:
                 validation = choice
         chosen_settings = {key: value for choice in candidate_choices for key, value in choice.settings.items()}
         option = fit({**fixed, **chosen_settings}, validation)
@@ -221,7 +252,10 @@ def inspects_videos(candidate: Candidate) -> bool:
 def choose_from_videos(
     candidate: Candidate, cases: Sequence[Case], settings: Settings, **optional_arguments: object
 ) -> Choice | None:
-    """Return the choice that a candidate makes by inspecting the videos; None if it does not inspect them."""
+    """Return the choice that a candidate makes by inspecting the videos; None if it does not inspect them.
+
+    Its function gets only those of the ``optional_arguments`` that it has a parameter for.
+    """
     if not inspects_videos(candidate):
         return None
     choose: Callable[..., Choice | None] = resolve(candidate.inspect)
@@ -239,9 +273,8 @@ def list_downloads(candidates: Sequence[Candidate], settings: Settings) -> list[
 
 def _make_outline(request: PlanRequest, option: PlanOption) -> Outline:
     schedule = option.schedule
-    fixed = {
-        key: value for key, value in schedule.fixed.items() if key not in request.user_settings
-    }  # the draft has those
+    # The user's settings are taken from the draft, which already contains them.
+    fixed = {key: value for key, value in schedule.fixed.items() if key not in request.user_settings}
     clips = {f"clip.{name}": getattr(schedule, name) for name in ("size", "frames", "stride", "patch")}
     settings = request.draft.settings | fixed | clips
     return Outline(data=schedule.data, patients=option.patients, settings=settings, fixed=frozenset(schedule.fixed))
@@ -256,7 +289,8 @@ def stops_early(request: PlanRequest, fixed: Settings) -> bool:
 def _needs_validation(request: PlanRequest, data: DatasetStatistics, fixed: Settings) -> bool:
     """Whether a validation split is required: by the user, a search, a fitted pooling or the lack of test cases.
 
-    A single patient cannot replace a test split, and is worth more in training.
+    Without test cases, the validation score is the run's result. That counts only if there would be at least two
+    validation patients, since a single one gives no usable score, and is worth more in training.
     """
     config = request.draft.config
     has_fitted_pooling = config.study.pool not in ("auto", "none") and bool(
@@ -268,7 +302,11 @@ def _needs_validation(request: PlanRequest, data: DatasetStatistics, fixed: Sett
 
 
 def _prefers_detail(request: PlanRequest, schedule: Schedule, whole_frame_schedule: Schedule) -> bool:
-    """Whether the usual frames would lose much of the masks' detail, which this schedule keeps."""
+    """Whether to prefer a high-resolution schedule to the best one for whole, downscaled frames.
+
+    Both are judged by their Dice ceiling: the Dice that the true masks keep at the resolution of the network's output.
+    The downscaled frames must lose much, and this schedule must recover a clear part of that.
+    """
     candidate = schedule.candidate
     if not rules.is_for_detail(candidate) or _replaces_network(request, candidate):
         return False
@@ -300,10 +338,13 @@ def rank_options(options: Sequence[PlanOption]) -> list[PlanOption]:
     3. Those with random weights.
     """
     eligible = [option for option in options if option.has_enough_patients] or list(options[-1:])
-    useless = [option for option in eligible if option.freezes_random_weights]
-    if useless and len(useless) < len(eligible):
-        return [*rank_options([option for option in eligible if not option.freezes_random_weights]), *useless]
+    # An encoder that is both frozen and random cannot learn, so such options go last.
+    frozen_random = [option for option in eligible if option.freezes_random_weights]
+    if frozen_random and len(frozen_random) < len(eligible):
+        return [*rank_options([option for option in eligible if not option.freezes_random_weights]), *frozen_random]
+    # Recordings count as long if they are subsampled so much that consecutive frames show no motion.
     has_long_recordings = all(0 < option.schedule.data.rate < 1 / MAX_MOTION_GAP_S for option in eligible)
+    # If some option leaves time to train, drop the pretrained ones that spend the whole budget on other work.
     if not has_long_recordings and any(option.schedule.can_keep_budget for option in eligible):
         eligible = [
             option for option in eligible if option.schedule.can_keep_budget or not option.schedule.candidate.weights
@@ -325,6 +366,7 @@ def rank_options(options: Sequence[PlanOption]) -> list[PlanOption]:
     elif not affordable and frozen:
         # If decoding breaks the budget anyway, a better encoder adds little to the time.
         tolerable_minutes = 1.5 * min(option.schedule.minutes for option in frozen)
+        # So every frozen encoder that takes at most 1.5 times as long as the fastest is treated as affordable.
         affordable = [option for option in frozen if option.schedule.minutes <= tolerable_minutes]
     ranked = [
         *sorted(affordable, key=lambda option: option.schedule.is_reduced),
@@ -356,6 +398,7 @@ def choose_limits(schedule: Schedule, factor: float, min_cases: dict[str, int]) 
     limited_splits = ("train", "val") if schedule.data.test else ("train",)
     for split in limited_splits:
         cases = schedule.count_cases(split)
+        # The fraction of this split's data that can be read in the time that it is allowed.
         fraction = factor * READING_FRACTIONS[split] * schedule.budget_s / max(schedule.estimate_reading_s(split), 1e-9)
         if not cases or fraction >= (1 if split == "train" else 1 - _MIN_VALIDATION_SAVING):
             continue
@@ -364,6 +407,7 @@ def choose_limits(schedule: Schedule, factor: float, min_cases: dict[str, int]) 
             if (clips := max(round(fraction * all_clips), math.ceil(min_cases[split] / cases))) < all_clips:
                 limits[_CLIPS_KEY] = clips
                 fraction *= all_clips / schedule.count_encoded_clips(clips)
+        # Keep at least four cases for each class, on average.
         max_cases = max(int(fraction * cases), min_cases[split], 4 * len(schedule.data.counts))
         if max_cases < cases and f"train.max_{split}_cases" not in schedule.fixed:
             limits[f"train.max_{split}_cases"] = max_cases
@@ -390,6 +434,8 @@ def choose_unlabelled(schedule: Schedule, patients: int, draft: ResolvedConfig) 
     videos = counted(data.unlabelled_videos, "unlabelled video")
     obstacle = _find_teacher_obstacle(schedule, draft)
     drawback = _find_teacher_drawback(schedule, patients)
+    # Use a teacher if the user has asked for one, or if nothing speaks against it. A mere drawback is ignored if the
+    # user has supplied videos for this purpose (``train.unlabelled_data``).
     if train.unlabelled or not (obstacle or (drawback and not train.unlabelled_data)):
         reason = f"a teacher draws masks for {videos}, and the network learns from these too"
         may_enable_ema = not (train.ema or "train.ema" in schedule.fixed or schedule.candidate.encoder_cost)

@@ -1,8 +1,12 @@
 """The planner's entry points: choose the best candidate that the data, the time and the downloads allow.
 
-`assess` computes the data set statistics and benchmarks the machine. `make_plan` then chooses from these results.
-Neither downloads anything: the caller fetches the weights of a plan and, if that fails, calls again with the error in
-`PlanRequest.download_errors`.
+A *candidate* is a network with its training recipe, and an *option* is a candidate that has been fitted to the data and
+the time budget. A run with ``preset=auto`` plans in these steps:
+
+1. `assess` does the slow work: it computes the data set statistics, lists the candidates and benchmarks the machine.
+2. `make_plan` ranks the options, and returns the settings of the best one with their reasons and any warnings.
+3. The caller downloads the weights that the plan names; nothing in this module does. If that fails, it adds the error
+   to `PlanRequest.download_errors`, calls `reassess`, and repeats step 2, which then skips those weights.
 """
 
 import dataclasses
@@ -46,7 +50,8 @@ def assess(request: PlanRequest, time_step: Timer) -> tuple[Sequence[Candidate],
     data = compute_dataset_statistics(request.draft, request.test_ids, request.folds)
     machine = Machine.detect(accelerator, train.minutes)
     statistics_s = request.indexing_s + time.monotonic() - start_time
-    # This may run the network. It is not timed, since compiling does not count towards the budget.
+    # Listing the candidates may run the user's network to estimate its cost. That is left out of `statistics_s`,
+    # since it may compile kernels, which does not count towards the budget.
     candidates = list_suitable(request, data, machine.is_experimental)
     require_method_files(request, candidates)
     if not _explain_estimates(request, machine):
@@ -111,7 +116,8 @@ def plan_benchmark(
     if chosen.schedule.batch_factor < 1:  # a benchmark of the default batch also times the smaller ones
         chosen = replace(chosen, schedule=replace(chosen.schedule, batch_factor=1.0))
     plan = build_plan(request, chosen, whole_frame_schedule, "")
-    timed_both_ways = "precision" if machine.device == "cpu" else "features"  # a float32 benchmark also tries bf16
+    # Drop the choice of bfloat16 for a CPU or for a frozen encoder: a float32 benchmark times both precisions itself.
+    timed_both_ways = "precision" if machine.device == "cpu" else "features"
     choices = tuple(choice for choice in plan.choices if choice.topic != timed_both_ways)
     return chosen.schedule, replace(plan, choices=choices)
 
@@ -129,14 +135,14 @@ def _fit_all(
 def _find_available(request: PlanRequest, ranked: Sequence[PlanOption]) -> tuple[PlanOption, list[str]]:
     """Return the first option whose weights are available, and a note on each set of weights that was skipped."""
     require_method_files(request, [ranked[0].schedule.candidate])
-    lacking = request.download_errors
+    download_errors = request.download_errors
     skip_notes: dict[str, str] = {}
     for option in ranked:
         name = option.schedule.candidate.weights
-        if name not in lacking:
+        if name not in download_errors:
             return option, list(skip_notes.values())
-        skip_notes[name] = f"could not get the weights {name}, so expect a worse model. {lacking[name]}"
-    raise lacking[ranked[0].schedule.candidate.weights]
+        skip_notes[name] = f"could not get the weights {name}, so expect a worse model. {download_errors[name]}"
+    raise download_errors[ranked[0].schedule.candidate.weights]
 
 
 def _explain_estimates(request: PlanRequest, machine: Machine) -> str:
@@ -177,10 +183,12 @@ def _describe_outlook(
     current = chosen.schedule.candidate
     has_pretrained_option = any(option.schedule.candidate.weights and option.has_enough_patients for option in options)
     lacks_weights = not current.weights and has_pretrained_option
+    # Is there a candidate that the model's author prefers, and that only the number of patients rules out?
     for better in options[: options.index(chosen)]:
         if not lacks_weights and not better.has_enough_patients and better.schedule.affordable:
             other = better.schedule.candidate
             return f". With {other.least_patients} training patients it could be {other.summary}", ()
+    # Plan again with 1.5, 2, 3, 4, 6, 8, ... times the budget, until another network comes first.
     for doublings, factor in itertools.product(range(10 if lacks_weights else 4), (1.5, 2)):
         longer = replace(machine, minutes=math.ceil(machine.minutes * factor * 2**doublings))
         other = rank_options(list_options(request, candidates, data, longer)[0])[0].schedule.candidate

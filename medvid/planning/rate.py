@@ -1,4 +1,19 @@
-"""Choose the analysis frame rate, ``clip.rate``, from the length of the labelled segments, regardless of the budget."""
+"""Choose the analysis frame rate, ``clip.rate``: how many frames per second of a video the network sees.
+
+The rate follows from the labels and the length of the videos, and never from the time budget. A *segment* is a run of
+consecutive frames of one class, such as a surgical phase. The first row that applies decides:
+
+    the data                                 the gap between analysed frames
+    ``clip.rate`` is set                     as it is set
+    events of a single frame                 every frame
+    long segments                            1/16 of a brief segment or 1/64 of a median one, whichever is shorter
+    the network asks for a constant rate     about 1/15 s, or less for short segments (see `Schedule.is_paced`)
+    a long recording with one label          such that it has about 256 frames
+    anything else                            every frame
+
+`choose_rate` returns the data set statistics as they are after subsampling, so that the rest of the planner counts only
+analysed frames.
+"""
 
 import math
 from dataclasses import replace
@@ -59,17 +74,18 @@ def describe_rate(data: DatasetStatistics) -> Choice:
     is_whole = data.level == "clip" or 1 / rate > MAX_MOTION_GAP_S
     reason = "so the answer rests on the whole recording" if is_whole else "enough to show motion"
     if data.segments_s:
-        brief_s, usual_s = data.segments_s
-        reason = f"segments usually last {usual_s:.3g} s, and nine in ten at least {brief_s:.3g} s"
+        brief_s, median_s = data.segments_s
+        reason = f"segments usually last {median_s:.3g} s, and nine in ten at least {brief_s:.3g} s"
     if 1 / rate > MAX_MOTION_GAP_S and data.interval > 1:
         reason += ". If only motion shows the answer, set clip.rate=10"
     return Choice("rate", f"{rate_phrase}: {reason}", {"clip.rate": rate})
 
 
 def _compute_target_gap_s(data: DatasetStatistics) -> float:
-    brief_s, usual_s = data.segments_s
+    """Return the seconds between analysed frames at which both brief and median segments get enough frames."""
+    brief_s, median_s = data.segments_s
     max_gap_s = 1 / FRAMES_PER_S if data.has_bouts else math.inf  # a tremor shows only in motion, however long it lasts
-    return min(max_gap_s, brief_s / _FRAMES_PER_BRIEF_SEGMENT, usual_s / _FRAMES_PER_MEDIAN_SEGMENT)
+    return min(max_gap_s, brief_s / _FRAMES_PER_BRIEF_SEGMENT, median_s / _FRAMES_PER_MEDIAN_SEGMENT)
 
 
 def _get_fixed_interval(data: DatasetStatistics, fixed: Settings) -> float | None:

@@ -1,4 +1,4 @@
-"""The inputs of the planner. This module imports no torch."""
+"""`PlanRequest`: what the user has asked for, which every step of the planner receives. It imports no torch."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -10,7 +10,7 @@ from medvid_core.specs import Settings
 
 
 class Relative(NamedTuple):
-    """Another model that must run with the same plan, and the ``key=value`` overrides that it adds."""
+    """Another model that will be trained with the same plan, and the ``key=value`` overrides that it adds."""
 
     model: str
     settings: tuple[str, ...] = ()

@@ -1,4 +1,16 @@
-"""Planning rules that depend only on the data, and not on the machine: validation, clips, augmentation, classes."""
+"""Planning rules that depend only on the data and the candidate, and not on the machine or the time budget.
+
+Each rule is a pure function of the `DatasetStatistics`, and most also return the reason that the plan prints:
+
+    choose_validation                            whether there is a validation split, and how large it is
+    choose_clip_shape, choose_frame_shape        the frames and the stride of a clip; the height and width of a frame
+    choose_augmentation                          the random transforms that preserve these labels
+    exploit_stillness                            a candidate's settings for structures that do not move
+    sample_rare_classes, choose_class_weights    the remedies for class imbalance
+
+``data.level`` says what a label belongs to: a ``pixel`` (masks and landmarks), a ``frame``, or a ``clip`` (the whole
+video). ``data.drawn`` is the mean number of manually labelled frames in a video.
+"""
 
 import math
 from collections.abc import Iterator
@@ -104,7 +116,10 @@ def choose_validation(data: DatasetStatistics, is_required: bool, calibrates: bo
 
 
 def is_for_detail(candidate: Candidate) -> bool:
-    """Whether a candidate is meant for masks whose detail the usual frame sizes would lose."""
+    """Whether a candidate is meant for masks whose detail the usual frame sizes would lose.
+
+    Such a candidate trains on patches, or lists no frame sizes (``sides``) and takes whichever keeps the detail.
+    """
     return bool(candidate.patches) or not candidate.sides
 
 
@@ -126,6 +141,7 @@ def fit_whole_videos(data: DatasetStatistics, max_frames: int) -> tuple[int, int
     """Return length, stride and reason for a clip that spans 90 % of the videos, if ``max_frames`` are enough."""
     length = max(data.length, data.long_length)
     fps = data.fps or DEFAULT_FPS
+    # Skip frames down to about 15 a second. Skip more if the clip must span the video, up to `MAX_FRAME_GAP_S`.
     stride = max(1, round(fps / FRAMES_PER_S), min(math.ceil(length / max_frames), int(MAX_FRAME_GAP_S * fps)))
     frames = min(max_frames, math.ceil(length / stride))
     span = "a whole video" if frames * stride >= length else f"{frames * stride / fps:.0f} s"
@@ -137,8 +153,12 @@ def fit_whole_videos(data: DatasetStatistics, max_frames: int) -> tuple[int, int
 
 
 def _fit_visits(data: DatasetStatistics, max_frames: int) -> tuple[int, int, str]:
-    """Return length and stride of a clip for the longest history and one more visit, which a forecast will have."""
+    """Return length, stride and reason of a clip for a forecast from a patient's visits, which are joined into a video.
+
+    The clip spans the longest history and one more visit, since the model will later be given that one too.
+    """
     length = data.longest + data.visit_length
+    # The stride is at most one visit, so that no visit is skipped.
     stride = min(data.visit_length, max(round((data.fps or 0) / FRAMES_PER_S), math.ceil(length / max_frames)))
     frames = min(max_frames, math.ceil(length / stride))
     reason = f"a clip holds {counted(frames * stride // data.visit_length, 'visit')} of the usual length, in order"
@@ -163,33 +183,39 @@ def choose_clip_shape(data: DatasetStatistics, candidate: Candidate) -> tuple[in
         return fit_whole_videos(data, WHOLE_VIDEO_FRAMES)
     frames = min(candidate.frames, data.length)
     fps = data.fps or DEFAULT_FPS
-    videos = f"videos have {counted(data.length, 'frame')}" + (f" at {data.fps:.3g} fps" if data.fps else "")
+    videos_phrase = f"videos have {counted(data.length, 'frame')}" + (f" at {data.fps:.3g} fps" if data.fps else "")
     if data.prepared:  # the plan may yet change its rate
-        videos = "the preprocessor chooses the frames"
+        videos_phrase = "the preprocessor chooses the frames"
     stillness = (data.detail.stillness or 0.0) if data.detail else 0.0
+    # Choose the stride that would be ideal, by the kind of labels.
     if data.level == "clip" or (candidate.span_s and has_dense_masks(data)):
         span_s = candidate.span_s or SPAN_S
         target_stride = round(span_s * fps / frames)
-        aim = f"a clip should span {span_s:g} s"
+        stride_reason = f"a clip should span {span_s:g} s"
     elif candidate.if_still and stillness >= MIN_STILL_DICE and data.even and 1 < frames < data.length:
         stride = math.ceil(data.length / frames)
-        return math.ceil(data.length / stride), stride, f"{videos}, and a clip spans them, since the masks stand still"
+        return (
+            math.ceil(data.length / stride),
+            stride,
+            f"{videos_phrase}, and a clip spans them, since the masks stand still",
+        )
     elif data.drawn < SPARSE_LABEL_FRACTION * data.mean_length:
         frames = min(frames, 3)
         target_stride = round(fps / FRAMES_PER_S)
-        aim = f"only {data.drawn:.3g} of them are labelled"
+        stride_reason = f"only {data.drawn:.3g} of them are labelled"
     else:
         target_stride = round(fps / FRAMES_PER_S)
-        aim = f"about {FRAMES_PER_S} frames a second are enough to show motion"
+        stride_reason = f"about {FRAMES_PER_S} frames a second are enough to show motion"
+    # Use it only where frames can be skipped, and only as far as the clip still fits into the median video.
     if frames == data.length:
-        return frames, 1, f"{videos}, so one clip holds a whole video"
+        return frames, 1, f"{videos_phrase}, so one clip holds a whole video"
     if frames == 1:
-        return 1, 1, f"{videos}, and this network sees one at a time"
+        return 1, 1, f"{videos_phrase}, and this network sees one at a time"
     if data.rate and fps < FRAMES_PER_S:
-        return frames, 1, f"{videos}, and the rate of analysis sets the pace"
+        return frames, 1, f"{videos_phrase}, and the rate of analysis sets the pace"
     if data.prepared or not data.even or any(task_of(output).is_instant for output in data.outputs):
-        return frames, 1, f"{videos}, and no frame can be skipped"
-    return frames, max(1, min(target_stride, data.length // frames)), f"{videos}, and {aim}"
+        return frames, 1, f"{videos_phrase}, and no frame can be skipped"
+    return frames, max(1, min(target_stride, data.length // frames)), f"{videos_phrase}, and {stride_reason}"
 
 
 def choose_frame_shape(data: DatasetStatistics, candidate: Candidate, side: int, multiple: int) -> tuple[int, int]:
@@ -208,8 +234,9 @@ def choose_augmentation(
 ) -> Choice:
     """Choose label-preserving augmentation for this number of training patients.
 
-    If training reads nothing but cached features, ``variants`` is the number of augmented copies of each clip that
-    the frozen encoder has the time for.
+    ``is_cached`` says that the encoder is frozen, so that training reads only cached features. Augmentation is then
+    limited to ``variants``, the number of augmented copies of each clip that the encoder has the time for, unless the
+    candidate can augment without running the encoder (``augment.skip_encoder``).
     """
     if is_cached and not variants and not candidate.settings.get("augment.skip_encoder"):
         return Choice("augmentation", "none: the frozen encoder's features are computed once")
@@ -240,9 +267,9 @@ def _choose_transforms(
             "changes of position, size and brightness",
             _POSITION_AUGMENTATION | _INTENSITY_AUGMENTATION | {"scale": 0.12},
         )
-    if data.turning_deg > FREE_TURNING_DEG:  # wide movements triple the angle
+    if data.turning_deg > FREE_TURNING_DEG:  # ``augment.wide`` triples the angle, so 60° covers the full circle
         yield f"turned in all directions, since the landmarks turn by {data.turning_deg:.0f}°", {"rotation_deg": 60.0}
-    factor = 2 if is_cached else 1  # cached variants alternate with unchanged clips
+    factor = 2 if is_cached else 1  # cached variants alternate with unchanged clips, so the probabilities are doubled
     probabilities = _imitate_scanners(data, factor)
     if probabilities:
         names = ", ".join(_AUGMENTATION_NAMES[key] for key in probabilities)
@@ -260,7 +287,10 @@ def _lacks_heartbeat(data: DatasetStatistics) -> bool:
 
 
 def _imitate_scanners(data: DatasetStatistics, factor: int) -> dict[str, float]:
-    """Return the probabilities of the augmentations that imitate other scanners, operators and patients."""
+    """Return the ``augment`` probabilities that imitate other scanners, operators and patients.
+
+    `_AUGMENTATION_NAMES` says what each key changes. ``factor`` scales the probabilities for masks and landmarks.
+    """
     if data.level != "pixel":  # a finding may lie in a structure's shape, or in a region that a large shift cuts off
         return {"scanner": 0.2} if data.shows_sectors else {}
     probabilities = {"wide": 0.4 * factor}
@@ -273,9 +303,14 @@ def _imitate_scanners(data: DatasetStatistics, factor: int) -> dict[str, float]:
 
 
 def _choose_mirroring(data: DatasetStatistics, candidate: Candidate, patients: int) -> tuple[str, Settings]:
-    """Mirror lesions and the masks of few patients, unless left and right may matter, as with a covariate."""
+    """Return the reason and the ``augment`` settings for flips.
+
+    Flips are used only if masks are the single output, and either show lesions in grey videos or come from few
+    patients. They are avoided wherever left and right may matter: a class is named after a side, the masks look like
+    paired organs, or there are other streams than the video.
+    """
     masks = find_mask_output(data.outputs) if len(data.outputs) == 1 else None
-    has_grey_lesions = data.has_lesions and not data.has_colour  # polyps gain nothing
+    has_grey_lesions = data.has_lesions and not data.has_colour  # polyps, which are filmed in colour, gain nothing
     if masks and has_grey_lesions and not (has_laterality(data.outputs) or data.has_other_streams):
         return "mirrored, since a lesion may lie on either side", {"horizontal_flip": 0.5}
     if masks and patients >= FEW_PATIENTS:
@@ -327,6 +362,7 @@ def choose_class_weights(data: DatasetStatistics) -> Choice | None:
     if max_count < MIN_IMBALANCE_RATIO * min_count:
         return Choice("classes", f"equal weights: {examples}")
     inverse = [min(MAX_CLASS_WEIGHT, max_count / count) if count else 1.0 for count in data.counts]
+    # Normalise the weights, so that their mean over all examples is 1 and the scale of the loss stays the same.
     mean = sum(weight * count for weight, count in zip(inverse, data.counts, strict=True)) / sum(data.counts)
     weights = tuple(round(weight / mean, 2) for weight in inverse)
     weights_text = ", ".join(f"{weight:g}" for weight in weights[:8]) + (", …" if len(weights) > 8 else "")

@@ -1,4 +1,13 @@
-"""Choose the frame size, the patch size, the batch size and the number of windows that fit the budget."""
+"""Choose the frame size, the patch size, the batch size and the number of windows that fit the budget.
+
+Larger frames keep more detail, but leave time for fewer training steps. `fit_frame_size` builds a `Schedule` for each
+size that the candidate allows, and takes the largest that still leaves *ample* steps (see `AMPLE_STEPS_FACTOR`). It
+accepts fewer steps if that size would blur the masks or merge two landmarks. Candidates for fine detail work the other
+way round: they get the frame size that the masks need, and their patches shrink until the steps are ample.
+
+The *Dice ceiling* of a size is the Dice that the true masks keep when they are downscaled to the network's output and
+upscaled again; see `medvid.planning.detail`.
+"""
 
 import math
 from dataclasses import replace
@@ -60,42 +69,47 @@ def fit_frame_size(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     """
     data = draft.data
     candidate = draft.candidate
-    source = f"the videos are {data.size[0]} x {data.size[1]}"
+    size_phrase = f"the videos are {data.size[0]} x {data.size[1]}"
     if is_for_detail(candidate):
         return _fit_patches(draft, multiple)
+    # Skip the sizes that would upscale the videos by over 10 % in pixels. The sides are in rising order.
     sides = [side for side in candidate.sides if side**2 <= 1.1 * math.prod(data.size)] or candidate.sides[:1]
     sizes = (
         [draft.size]
         if "clip.size" in draft.fixed
         else [choose_frame_shape(data, candidate, side, multiple) for side in sides]
     )
-    options = [_focus_on_structures(replace(draft, size=size), multiple) for size in sizes]
-    options = [_limit_windows(_fit_batch(option)) for option in options]
+    schedules = [_focus_on_structures(replace(draft, size=size), multiple) for size in sizes]
+    schedules = [_limit_windows(_fit_batch(option)) for option in schedules]
     if len(candidate.sides) == 1:
-        return options[0], f"the recipe is made for this size; {source}"
-    # if decoding takes most of the time, small frames gain hardly any steps
+        return schedules[0], f"the recipe is made for this size; {size_phrase}"
+    # If decoding takes most of the time, even the smallest frames get few steps. A larger size is then good enough with
+    # 60 % of their steps.
     enough_steps = min(
-        AMPLE_STEPS_FACTOR * candidate.least_steps, options[0].useful_steps, 0.6 * options[0].affordable_steps
+        AMPLE_STEPS_FACTOR * candidate.least_steps, schedules[0].useful_steps, 0.6 * schedules[0].affordable_steps
     )
-    ample = [option for option in options if option.affordable and option.affordable_steps >= enough_steps]
-    # covering the whole video matters more than resolution
-    ample = [option for option in ample if option.training_windows == options[0].training_windows]
-    best = ample[-1] if ample else options[0]
-    larger = [option for option in options[options.index(best) + 1 :] if option.affordable]
-    if best.dice_ceiling < MIN_DICE_CEILING and larger:
-        finer = next((option for option in larger if option.dice_ceiling >= MIN_DICE_CEILING), larger[-1])
+    ample = [option for option in schedules if option.affordable and option.affordable_steps >= enough_steps]
+    # Covering the whole video matters more than resolution, so a size must not cost any training windows.
+    ample = [option for option in ample if option.training_windows == schedules[0].training_windows]
+    best = ample[-1] if ample else schedules[0]
+    larger_schedules = [option for option in schedules[schedules.index(best) + 1 :] if option.affordable]
+    if best.dice_ceiling < MIN_DICE_CEILING and larger_schedules:
+        finer = next(
+            (option for option in larger_schedules if option.dice_ceiling >= MIN_DICE_CEILING), larger_schedules[-1]
+        )
         loss = f"the network's output would leave their masks a Dice of {best.dice_ceiling:.2f}"
-        return finer, f"{source}, and at {best.size[0]} x {best.size[1]} {loss}"
-    if not _separates_points(best) and larger:
-        finer = next(filter(_separates_points, larger), larger[-1])
-        return finer, f"{source}, where the closest points lie only {data.point_gap:.0f} pixels apart"
+        return finer, f"{size_phrase}, and at {best.size[0]} x {best.size[1]} {loss}"
+    if not _separates_points(best) and larger_schedules:
+        finer = next(filter(_separates_points, larger_schedules), larger_schedules[-1])
+        return finer, f"{size_phrase}, where the closest points lie only {data.point_gap:.0f} pixels apart"
+    # The size is settled. What remains is to say why it is not another.
     if math.prod(best.size) > 1.2 * math.prod(data.size):
-        return best, f"{source}, and this network works on nothing smaller"
-    if best is not options[-1] and not options[options.index(best) + 1].fits_memory:
-        return best, f"{source}, but a larger size would not fit into the memory"
-    if best is not options[-1]:
-        return best, f"{source}, but a larger size would leave too few steps in the time budget"
-    return best, source + ("" if len(sides) < len(candidate.sides) else ", and this network is not made for more")
+        return best, f"{size_phrase}, and this network works on nothing smaller"
+    if best is not schedules[-1] and not schedules[schedules.index(best) + 1].fits_memory:
+        return best, f"{size_phrase}, but a larger size would not fit into the memory"
+    if best is not schedules[-1]:
+        return best, f"{size_phrase}, but a larger size would leave too few steps in the time budget"
+    return best, size_phrase + ("" if len(sides) < len(candidate.sides) else ", and this network is not made for more")
 
 
 def _fit_batch(schedule: Schedule) -> Schedule:
@@ -116,6 +130,7 @@ def _fit_batch(schedule: Schedule) -> Schedule:
 
 
 def _gains_needed_steps(smaller: Schedule, current: Schedule) -> bool:
+    """Whether training lacks steps, and the smaller batch makes each step clearly faster."""
     lacks_steps = current.affordable_steps < min(
         AMPLE_STEPS_FACTOR * current.candidate.least_steps, current.useful_steps
     )
@@ -123,7 +138,10 @@ def _gains_needed_steps(smaller: Schedule, current: Schedule) -> bool:
 
 
 def _fills_device(larger: Schedule, current: Schedule) -> bool:
-    """Whether a larger batch costs little. Where the epochs are limited, it would cost half of the steps."""
+    """Whether a larger batch is nearly free, because the GPU is partly idle with the current one.
+
+    This applies only to long runs. Other runs end after a fixed number of epochs, so it would halve their steps.
+    """
     has_ample_steps = larger.affordable_steps >= AMPLE_STEPS_FACTOR * larger.candidate.least_steps
     is_cheap = larger.step_s <= _MAX_STEP_SLOWDOWN * current.step_s and larger.accumulate == current.accumulate
     return current.suits_long_runs and larger.epoch_steps > 1 and has_ample_steps and is_cheap
@@ -155,6 +173,7 @@ def _suits_patches(data: DatasetStatistics) -> bool:
 
 
 def _separates_points(schedule: Schedule) -> bool:
+    """Whether the two closest landmarks are at least `MIN_POINT_GAP` pixels apart in the network's output."""
     scale = math.sqrt(math.prod(schedule.size) / math.prod(schedule.data.size))
     return scale * schedule.data.point_gap >= MIN_POINT_GAP * schedule.candidate.output_stride
 
@@ -181,8 +200,8 @@ def _fit_patches(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
         options = [option for option in options if option.has_context] or options[-1:]
         ample = [option for option in options if option.affordable_steps >= AMPLE_STEPS_FACTOR * candidate.least_steps]
         best = ample[-1] if ample else options[0]
-    source = f"the videos are {data.size[0]} x {data.size[1]}"
-    return best, f"{source}, and at this size their masks keep a Dice of {best.dice_ceiling:.2f}"
+    size_phrase = f"the videos are {data.size[0]} x {data.size[1]}"
+    return best, f"{size_phrase}, and at this size their masks keep a Dice of {best.dice_ceiling:.2f}"
 
 
 def _limit_windows(schedule: Schedule) -> Schedule:

@@ -1,4 +1,18 @@
-"""Select the candidates of a model that suit the data, and the weights and settings that the user has chosen."""
+"""Select the candidates of a model that suit the data, and the weights and settings that the user has chosen.
+
+A model lists several *candidates*: networks with their training recipes, in the order of its author's preference. Some
+start from pretrained weights, which they name, and which the model's card describes. `list_suitable` narrows that list
+in five numbered steps, without regard to time or memory; `options` then fits the remaining ones to the budget.
+
+The user's choices always win. Most of this module finds the candidate whose recipe goes best with them:
+
+    the user gives                   the candidates that remain
+    a whole trained model            those that build the same network (`match_candidates`)
+    other pretrained weights         those whose own weights are the most similar
+    random weights                   those that are meant to be trained from scratch
+    ``model.…`` settings             those that can be built with them and contradict them least (`_keep_closest`)
+    another size of the backbone     pretrained ones, switched to the weights of that size (`_switch_variant`)
+"""
 
 import dataclasses
 import math
@@ -42,15 +56,15 @@ def list_suitable(request: PlanRequest, data: DatasetStatistics, for_gpu: bool =
         resolve(candidate.refine)(candidate, request.draft, data.outputs) if candidate.refine else candidate
         for candidate in eligible
     ]
-    trained = _get_trained_settings(request)
-    if not (for_gpu or trained):
+    trained_settings = _get_trained_settings(request)
+    if not (for_gpu or trained_settings):
         eligible = [candidate for candidate in eligible if not _needs_gpu(candidate)] or eligible
     demand = Demand(
         data=data,
         segments=classify_segments(data, user_settings),
         given=user_settings,
         weights=user_weights,
-        is_trained=bool(trained),
+        is_trained=bool(trained_settings),
         chooses_weights=request.chooses_weights,
     )
     selectors = [
@@ -60,10 +74,10 @@ def list_suitable(request: PlanRequest, data: DatasetStatistics, for_gpu: bool =
         eligible = resolve(select)(eligible, demand)
 
     # 2. A complete trained model determines the network.
-    if user_weights is not None and trained:
-        changed = {key: user_settings[key] for key in trained if key in user_settings}
+    if user_weights is not None and trained_settings:
+        changed = {key: user_settings[key] for key in trained_settings if key in user_settings}
         return match_candidates(
-            model, _keep_trainable(eligible, user_settings), {**trained, **changed}, user_weights.name
+            model, _keep_trainable(eligible, user_settings), {**trained_settings, **changed}, user_weights.name
         )
 
     # 3. Filter by the user's settings and by the length of the videos.
@@ -82,11 +96,12 @@ def list_suitable(request: PlanRequest, data: DatasetStatistics, for_gpu: bool =
         same_name = [candidate for candidate in pretrained if candidate.weights == user_weights.name]
         same_source = [candidate for candidate, weights in pairs if weights.source == user_weights.source]
         same_network = [candidate for candidate, weights in pairs if _share_backbone(model, weights, user_weights)]
-        # the same network in another library's format
+        # Weights that imply the same keys are taken for the same network in another library's format.
         converted = [
             candidate for candidate, weights in pairs if weights.settings.keys() == user_weights.settings.keys()
         ]
         closest = same_network or same_source or converted
+        # They get the settings and the costs of the user's variant, but keep the name of their own weights.
         similar = [
             replace(_switch_variant(request, candidate) or candidate, weights=candidate.weights)
             for candidate in closest
@@ -104,13 +119,14 @@ def list_suitable(request: PlanRequest, data: DatasetStatistics, for_gpu: bool =
     def fits_size(candidate: Candidate) -> bool:
         size = weights_by_name[candidate.weights].settings.get("clip.size") if candidate.weights else None
         if size and _is_specialised(candidate):  # it builds the encoder for a size of its own
-            size = candidate.sides * 2
+            size = candidate.sides * 2  # its one side, repeated as (height, width)
         return not size or "clip.size" not in user_settings or tuple(size) == tuple(request.draft.config.clip.size)
 
     patients = data.patients * (1 - data.test - data.val)
     has_usable_weights = any(
         fits_architecture(candidate) and candidate.least_patients <= patients for candidate in pretrained
     )
+    # No candidate's weights fit, but the card has weights for the variant that the user has named.
     if not has_usable_weights and any(variant not in pretrained for variant in variants):
         fallbacks = [replace(variant, weights="") for variant in variants]  # in case the download fails
         return [*variants, *fallbacks]
@@ -205,7 +221,11 @@ def find_given_backbone(request: PlanRequest) -> Settings:
 
 
 def find_foreign_settings(request: PlanRequest, candidate: Candidate) -> Settings:
-    """Return the settings implied by the user's weights or backbone, where these differ from the candidate's."""
+    """Return the settings that follow from weights or a backbone that are not the candidate's own ("foreign").
+
+    For example, weights of a wider encoder imply that encoder's width. These settings override the candidate's. The
+    result is empty unless the user has named other weights, a whole trained model or a backbone.
+    """
     user_weights = request.draft.weights
     is_foreign = user_weights is not None and (
         user_weights.name != candidate.weights or bool(_get_trained_settings(request))
@@ -231,7 +251,9 @@ def _get_trained_settings(request: PlanRequest) -> Settings:
 def _keep_closest(request: PlanRequest, candidates: Sequence[Candidate]) -> list[Candidate]:
     """Drop candidates that cannot be built with the user's settings, or that match the user's flags worse than another.
 
-    Only candidates with the same weights and purpose compete, so a flag alone never rules out pretraining or detail.
+    A flag is a boolean or integer ``model.…`` setting, read as on or off. A candidate competes only with those that
+    have the same weights, and that like it are or are not meant for fine detail. So a flag alone never costs the user
+    pretrained weights or resolution.
     """
     model = request.draft.model
     user_model_settings = {
@@ -250,6 +272,7 @@ def _keep_closest(request: PlanRequest, candidates: Sequence[Candidate]) -> list
         return accepts_settings(model, settings)
 
     def measure_distance(candidate: Candidate) -> tuple[int, bool, bool]:
+        """Return a sort key: fewest contradicted flags first, then specialised candidates, and fallbacks last."""
         settings = {**defaults, **candidate.settings}
         differences = sum(bool(settings.get(key)) != is_on for key, is_on in flags.items())
         return differences, not _is_specialised(candidate), candidate.is_fallback
@@ -293,6 +316,7 @@ def match_candidates(
         )
 
     def measure_distance(candidate: Candidate) -> tuple[int, int, bool]:
+        """Return a sort key: the differences in its explicit settings, then with defaults, then in its weights."""
         settings = get_settings(candidate)
         return count_differences(settings), count_differences({**defaults, **settings}), candidate.weights != weights
 

@@ -1,7 +1,15 @@
-"""The cost model: estimate the time and memory of training and scoring, and choose the batch size.
+"""Estimate the time and the memory that a candidate needs for training and scoring, and choose its batch size.
 
-All estimates follow from `Workload.declared_costs`, each of which is corrected by the machine's benchmark timings.
-Times "of one core" refer to the reference core; see `Machine.slowness`.
+`Workload` is the middle layer of the planner's cost model: `ClipLayout` says how many clips of what size there are,
+this class what each costs, and `Schedule` how many steps fit into the budget. An estimate is made in three steps:
+
+1. `Workload.declared_costs` guesses unit costs, such as the seconds to train on one clip. It uses the costs that the
+   candidate's author has declared, and the constants below.
+2. Once the machine has been benchmarked, each unit cost is scaled by measured / declared of the most similar timing.
+3. The other members multiply the unit costs by numbers of clips, windows or frames, as `Workload.step_s` does.
+
+A *clip* is an input in training, and a *window* is a clip on which a video is scored. Names that end in ``_s`` are
+seconds. Times "of one core" refer to the reference core; see `Machine.slowness`.
 """
 
 import math
@@ -88,15 +96,16 @@ class Workload(ClipLayout):
 
     @cached_property
     def declared_costs(self) -> dict[str, float]:
-        """The estimates of the costs before any benchmark; `benchmarking.Timer` lists their names."""
+        """The unit costs before any benchmark, for one process. `benchmarking.Timer` lists their names and units."""
         candidate = self.candidate
         machine = self.machine
+        # The time that one process's device takes, relative to the reference core.
         device_slowness = machine.processes / machine.speed * (machine.slowness if machine.device == "cpu" else 1)
         frame_megapixels = math.prod(self.size) / 1e6
         training_megapixels = self.training_pixels / 1e6
-        teaching = FORWARD_FRACTION / 2 if self.has_teacher else 0.0  # the teacher sees half of the clips
+        teacher_fraction = FORWARD_FRACTION / 2 if self.has_teacher else 0.0  # the teacher sees half of the clips
         costs = {
-            "training_s": device_slowness * candidate.cost * (1 + teaching) * training_megapixels,
+            "training_s": device_slowness * candidate.cost * (1 + teacher_fraction) * training_megapixels,
             "forward_s": device_slowness * candidate.cost * FORWARD_FRACTION * self.scoring_megapixels,
             "encoding_s": device_slowness * candidate.encoder_cost * frame_megapixels,
             "loading_s": machine.slowness * self._declared_loading_s,
@@ -107,6 +116,7 @@ class Workload(ClipLayout):
         }
         if machine.device == "cpu":
             return costs
+        # A GPU's benchmark also measures these three costs, so each needs a declared value to correct.
         frame_s = (costs["forward_s"] + costs["reading_s"]) / self.frames
         labelled_megapixels = math.prod(self.data.size) / 1e6 * self.data.labelled / self.data.mean_length
         scoring_s = frame_s + machine.slowness * SCORE_S * labelled_megapixels
@@ -127,9 +137,8 @@ class Workload(ClipLayout):
         """The seconds to read a window from the files. A compressed video is opened once, and decodes the gaps too."""
         if not self.data.compressed:
             return self.frames * (FRAME_S + self._frame_decoding_s)
-        decoded_per_frame = self.stride * min(
-            self.data.interval, KEY_FRAME_INTERVAL
-        )  # over a wider gap, the decoder seeks
+        # Skipped frames must be decoded too, but over a gap wider than the key frames' interval the decoder seeks.
+        decoded_per_frame = self.stride * min(self.data.interval, KEY_FRAME_INTERVAL)
         return self.frames * (FRAME_S / 4 + self._frame_decoding_s * decoded_per_frame)
 
     @cached_property
@@ -147,7 +156,7 @@ class Workload(ClipLayout):
 
     @cached_property
     def _overhead(self) -> tuple[float, float]:
-        """The seconds of a micro-batch that do not grow with its pixels, and their fraction of the timed one."""
+        """A GPU's fixed time per micro-batch: in seconds, and as a fraction of the micro-batch that was benchmarked."""
         timing = self._find_timing("training_s")
         if timing is None:
             return 0.0, 0.0
@@ -167,7 +176,11 @@ class Workload(ClipLayout):
 
     @cached_property
     def encoding_speedup(self) -> float:
-        """The speed-up of encoding training videos in bfloat16. A cross-validation would need both precisions."""
+        """The speed-up of the frozen encoder on training videos from bfloat16; 1 if that is not used.
+
+        Test videos are encoded in float32. In a cross-validation each video is both trained on and tested, so it would
+        have to be encoded twice, and bfloat16 is not used.
+        """
         is_disabled = "no" in (self.fixed.get("train.precision"), self.fixed.get("train.feature_precision"))
         if is_disabled or self.data.is_cross_validated:
             return 1.0
@@ -179,7 +192,7 @@ class Workload(ClipLayout):
 
     @property
     def _needs_pixels(self) -> bool:
-        """Whether a batch holds more than a few cached features of each frame."""
+        """Whether a batch holds images or feature maps, and not just a small vector of cached features per frame."""
         return not self.frozen or self.data.level == "pixel"
 
     @property
@@ -195,16 +208,21 @@ class Workload(ClipLayout):
     def batch_size(self) -> int:
         """The number of clips in a step. It can be divided evenly among the processes and their micro-batches."""
         micro_batches = self.machine.processes * self._get_fixed_count("train.accumulate", 1)
+        # `batch_factor` may shrink a GPU's batch, but not below the size that a CPU would use.
         target_size = max(
             self._choose_default_batch("cpu"), self.batch_factor * self._choose_default_batch(self.machine.kind)
         )
-        clips = max(self._min_micro_batch, math.ceil(target_size / micro_batches))
-        if not self._can_hold(clips):
-            clips += clips % self._min_micro_batch  # so that it can be divided into pairs
-        return self._get_fixed_count("train.batch_size", micro_batches * clips)
+        clips_per_micro_batch = max(self._min_micro_batch, math.ceil(target_size / micro_batches))
+        if not self._can_hold(clips_per_micro_batch):
+            # `accumulate` will split it further, so make it a multiple of the smallest micro-batch.
+            clips_per_micro_batch += clips_per_micro_batch % self._min_micro_batch
+        return self._get_fixed_count("train.batch_size", micro_batches * clips_per_micro_batch)
 
     def _choose_default_batch(self, device: str) -> int:
-        """Return the default batch size, ignoring memory. A CPU gains more from many steps than from large ones."""
+        """Return the default batch size for ``cpu`` or ``gpu``, ignoring memory.
+
+        A CPU gets small batches, since it gains more from many steps than from large ones.
+        """
         if isinstance(candidate_size := self.candidate.settings.get("train.batch_size"), int):
             return candidate_size
         if self.reads_whole_videos:
@@ -224,7 +242,8 @@ class Workload(ClipLayout):
     def _min_micro_batch(self) -> int:
         """The smallest micro-batch. On a single clip, batch normalisation would remove what distinguishes that clip.
 
-        Our own full-resolution networks use no batch normalisation, since they cannot fall back on a smaller size.
+        The exception is a candidate without ``sides``, which works at full resolution and cannot fall back on smaller
+        frames if two clips do not fit. Our own such networks therefore use no batch normalisation.
         """
         return 2 if self.candidate.sides or self.fixed.get("train.method") else 1
 
@@ -242,6 +261,7 @@ class Workload(ClipLayout):
     @cached_property
     def accumulate(self) -> int:
         """The gradient accumulation steps: the fewest that fit into memory, or else the most that are allowed."""
+        # Only counts that divide the clips evenly, into micro-batches that are large enough, are possible.
         clips = self.batch_size / self.machine.processes
         divisors = [
             count for count in range(1, int(clips) // self._min_micro_batch + 1) if int(clips) % count == 0
@@ -302,7 +322,11 @@ class Workload(ClipLayout):
 
     @property
     def _decoding_s(self) -> float:
-        """The seconds to decode all training videos into the cache of frames; 0 if steps decode their own clips."""
+        """The seconds to decode all training videos once, into the cache of frames.
+
+        It is 0 if training needs no frames, or if this would take over a quarter of the budget. Decoding is then
+        counted in each step instead; see `_clip_loading_s`.
+        """
         span = self.frames * (self.stride if self.data.compressed else 1)
         windows = self.training_videos * min(self.data.mean_length / span, 2 * self.data.labelled)
         seconds = windows * self._costs["reading_s"] / self._loaders
@@ -315,13 +339,18 @@ class Workload(ClipLayout):
             return self._costs["loading_s"]
         frames_decoded_to_seek = min(KEY_FRAME_INTERVAL, self.data.length // 2) if self.data.compressed else 0
         seeking_s = frames_decoded_to_seek * self._frame_decoding_s * self.machine.slowness
+        # Once the labelled videos are cached, only the first use of each unlabelled clip needs decoding.
         unlabelled_fraction = (1 - TEACHER_WARM_UP_FRACTION) / 2 if self.has_teacher else 0.0
         uncached_fraction = unlabelled_fraction / UNLABELLED_CLIP_REPEATS if self._decoding_s else 1
         return self._costs["loading_s"] + uncached_fraction * (self._costs["reading_s"] + seeking_s)
 
     @cached_property
     def step_s(self) -> float:
-        """The seconds of a training step. A GPU computes while workers load the next clips."""
+        """The seconds of a training step.
+
+        On a CPU, loading and computing add up. They also do with cached features, which are read without workers.
+        Otherwise a GPU computes while workers load the next clips, so the slower of the two sets the pace.
+        """
         machine = self.machine
         computing_s = self._costs["training_s"] / self.training_speedup / machine.processes
         loading_s = self._clip_loading_s / self._loaders
@@ -339,14 +368,16 @@ class Workload(ClipLayout):
     def benchmark_s(self) -> float:
         """The seconds of the shortest benchmark: it builds the network, and does each kind of work a few times."""
         length = min(self.data.length, MAX_PREPARED_FRAMES) if self.data.level == "clip" else self.data.length
-        preparing = len(self.data.typical) * length * self._costs["preparing_s"]
-        building = self.machine.slowness * (2 if self.candidate.encoder_cost else 1)
-        computing = 3 * self.step_s + 2 * self._costs["forward_s"] + 4 * self._costs["encoding_s"]
-        return building + preparing + computing * (1.5 if self.machine.bf16 and self.machine.device == "cpu" else 1)
+        preparing_s = len(self.data.typical) * length * self._costs["preparing_s"]
+        building_s = self.machine.slowness * (2 if self.candidate.encoder_cost else 1)
+        computing_s = 3 * self.step_s + 2 * self._costs["forward_s"] + 4 * self._costs["encoding_s"]
+        return (
+            building_s + preparing_s + computing_s * (1.5 if self.machine.bf16 and self.machine.device == "cpu" else 1)
+        )
 
     def _estimate_pass_s(self, fraction: float, split: str = "test") -> float:
         """Return the seconds to score a fraction of all videos once, with the windows of a split."""
-        if self._find_timing("scoring_s"):
+        if self._find_timing("scoring_s"):  # a measured total per frame is better than a sum of estimates
             return self._count_frames(fraction) * self._costs["scoring_s"]
         window_s = self._costs["forward_s"] + self._costs["reading_s" if self._needs_pixels else "loading_s"]
         windows_s = fraction * self.data.videos * self._mean_windows[split] * window_s / self.machine.processes
