@@ -162,7 +162,8 @@ Reader = Callable[[Source, Sequence[int]], Array]
 class TimeStamps(tuple[float, ...]):
     """The time stamps that a video file stores for its frames; empty if the frames are evenly spaced.
 
-    Unlike other values of `Case.times_s`, they belong to the recording, so a data set's fingerprint leaves them out.
+    It is a tuple for `Case.times_s`, whose type marks where the times came from. A data set's fingerprint (its hash)
+    covers times that a table or a header gives. It leaves these out, since they are part of the recording itself.
 
     Attributes:
         header_fps: the frame rate that the file's header states, whatever the time stamps say.
@@ -356,7 +357,7 @@ class Case:
             return self.spacing
         box_start = places.min(0)
         box_end = places.max(0) + 1
-        regions = np.array(self.regions)
+        regions = np.array(self.regions)  # a row for each `Region`: top, left, bottom, right, and two spacings
         overlap_sizes = np.clip(np.minimum(box_end, regions[:, 2:4]) - np.maximum(box_start, regions[:, :2]), 0, None)
         overlap_fractions = np.prod(overlap_sizes / (box_end - box_start), axis=1)
         row_mm, column_mm = regions[overlap_fractions.argmax(), 4:].tolist()
@@ -449,6 +450,7 @@ def replace_fields(case: Case, **changes: Any) -> Case:
     """Return a copy of a case with some fields changed, like ``dataclasses.replace`` but ten times as fast."""
     if type(case) is not Case:
         return replace(case, **changes)
+    # Copy the attributes directly, without `__init__`, which would set each field of the frozen class in turn.
     fields = vars(case) | changes
     fields.pop("annotated", None)  # a cached property, which the changes may invalidate
     copy = object.__new__(Case)

@@ -1,4 +1,12 @@
-"""Runtime checks of the contract with plugins. Each error says where the mistake is and how to fix it."""
+"""Runtime checks of the contract with plugins. Each error says where the mistake is and how to fix it.
+
+The *contract* is what medvid expects of code that others write: the arguments of a plugin's functions, and the types
+and shapes that networks, losses and metrics return. The core calls these checks wherever it calls such code, so that a
+mistake does not surface later as an obscure error of PyTorch.
+
+Two things here also change values: `OutputHook` converts regression outputs to their unit, and `wrap_user_batch` fills
+in the entries that a batch from a user's own data loader lacks.
+"""
 
 from __future__ import annotations
 
@@ -119,10 +127,13 @@ class OutputHook:
         # Tasks are looked up here, because the hook may run under torch.compile.
         self.outputs = [(output, task_of(output)) for output in outputs]
         axes = ", ".join(f"{output.name!r}: tensor {task.axes}" for output, task in self.outputs)
-        self.expectation = f"{{{axes}}}"
+        self.expectation = f"{{{axes}}}"  # the dict that the network must return, as text for error messages
 
     def __call__(self, network: nn.Module, arguments: tuple[Batch, ...], returned: Any) -> dict[str, Tensor]:
-        """Return the checked outputs of the network. In evaluation mode, `ModelInfo.shrinkage` is applied.
+        """Return the checked outputs of the network.
+
+        In evaluation mode, the correction of regression outputs that was fitted after training is applied too; see
+        `ModelInfo.shrinkage`.
 
         Raises:
             PluginError: it did not return a dict with every output in the shape of its task.
@@ -157,7 +168,7 @@ class OutputHook:
                     f"{subject} returned {output.name!r} as {list(shape)}; of the task {output.task} it must be "
                     f"{task.axes}, here {list(expected_shape)}.{remedy}"
                 )
-            if output.scale:
+            if output.scale:  # a regression output: the network predicts it in standard deviations from the mean
                 raw = predictions[output.name]
                 if raw.dtype.itemsize < 4:  # half precision, under autocast
                     raw = raw.float()
@@ -176,7 +187,7 @@ def _make_device_vector(numbers: Sequence[float], like: Tensor) -> Tensor:
 
 def require_output_specs(outputs: Any) -> tuple[OutputSpec, ...]:
     """Return the ``outputs`` that a model, loss or metric is to be built for. Raises ConfigError for anything else."""
-    specs = tuple(outputs) if isinstance(outputs, Iterable) else (None,)
+    specs = tuple(outputs) if isinstance(outputs, Iterable) else (None,)  # None makes the check below fail
     if not all(isinstance(output, OutputSpec) for output in specs):
         raise ConfigError("outputs must be a list of OutputSpec, such as clips.outputs or model.medvid.outputs.")
     return specs
@@ -193,7 +204,11 @@ class _MissingEntryError(KeyError):
 
 
 class _UserBatch(dict[str, Any]):
-    """A batch from the user's own data loader. Missing validity masks default to all true."""
+    """A batch from the user's own data loader, which may hold no more than a video and its labels.
+
+    A missing entry that marks valid frames or labels (``frame_real``, ``mask_labelled``, ``…_present``) defaults to all
+    true. Any other missing entry raises an error that says what the batch holds.
+    """
 
     def __missing__(self, key: str) -> Any:
         frames = self.get("video", self.get("mask"))
@@ -208,7 +223,10 @@ class _UserBatch(dict[str, Any]):
 
 
 def wrap_user_batch(batch: Any) -> Any:
-    """Wrap a user's batch so that a missing key gets a default or a helpful error. medvid's own are unchanged."""
+    """Wrap a user's batch so that a missing key gets a default or a helpful error.
+
+    medvid's own batches, which are recognised by their ``case_id``, are complete and are returned unchanged.
+    """
     return _UserBatch(batch) if type(batch) is dict and "case_id" not in batch else batch
 
 
@@ -228,6 +246,7 @@ def check_arguments(subject: str, specs: Sequence[OutputSpec], outputs: Any, bat
     if not isinstance(outputs, Mapping) or not isinstance(batch, Mapping):
         raise ConfigError(f"{usage}. It was given ({type(outputs).__name__}, {type(batch).__name__}).")
     names = {spec.name for spec in specs}
+    # The arguments are swapped if the first has entries that only a batch has, and the second has no video.
     if {"video", "frame_real", "targets"} & (outputs.keys() - names) and "video" not in batch:
         raise ConfigError(f"{usage}. Swap them.")
     for spec in specs:

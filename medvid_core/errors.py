@@ -21,7 +21,10 @@ class MedvidError(Exception):
     """Something the user can fix: the text says what was wrong, where, and what to do."""
 
     conceal: Callable[[str], str] = str
-    """Replaces patient identifiers in a message, so that no record or log holds them. Set by the package ``medvid``."""
+    """Replaces patient identifiers in a message by pseudonyms, so that no record or log holds them.
+
+    The default, ``str``, changes nothing. The package ``medvid`` assigns the real function to this class attribute.
+    """
 
     def __str__(self) -> str:
         return MedvidError.conceal(super().__str__())
@@ -92,6 +95,7 @@ _ERRNO_NAMES_BY_REMEDY = {
 _TRANSIENT_WINDOWS_ERRORS = (21, 32, 33, 51, 53, 54, 55, 59, 64, 121, 1231)
 """Codes for a drive that is not ready, a file that is in use, and the faults of a network."""
 _RETRY_DELAYS_S = (0.02, 0.2, 1.0)
+"""The pause before each retry of a failed read."""
 
 
 def find_remedy(error: BaseException) -> str:
@@ -123,9 +127,12 @@ def describe_system_error(error: BaseException) -> str:
 def raise_if_unavailable(error: BaseException, subject: str, error_type: type[MedvidError] = UnavailableError) -> None:
     """Raise ``error_type`` if the file system caused a failed read, so that the file is not reported as damaged.
 
+    Readers call this first when they catch an error, and report the file as damaged only if it returns.
+
     ``subject`` names the file, as the beginning of a sentence. If the memory has run out, `NoMemoryError` is raised.
     """
-    # When memory is short, decoders such as H.264's and OpenJPEG report a damaged file. So probe for 128 MB.
+    # When memory is short, decoders such as H.264's and OpenJPEG report a damaged file instead. So try to allocate
+    # 128 MB, and if that fails, blame the memory whatever the error says.
     try:
         mmap.mmap(-1, 2**27, access=mmap.ACCESS_COPY).close()
     except OSError as probe_error:
@@ -136,7 +143,7 @@ def raise_if_unavailable(error: BaseException, subject: str, error_type: type[Me
     if error_type is UnavailableError and find_remedy(error) in (_CHECK_DRIVE, _CHECK_DRIVE_OR_CLOSE_FILE):
         error_type = TransientError
     is_missing = isinstance(error, FileNotFoundError | NotADirectoryError)
-    # Windows also reports an unreachable network share as a missing file.
+    # Windows also reports an unreachable network share as a missing file. That is left to the last branch.
     if is_missing and find_remedy(error) != _CHECK_DRIVE_OR_CLOSE_FILE:
         remedy = ", or remove its case from the data" if error_type is UnavailableError else ""
         raise error_type(f"{subject} does not exist. Restore it{remedy}.") from error

@@ -1,4 +1,13 @@
-"""The optional methods through which a network, one of its layers or a loss takes part in training."""
+"""The optional methods through which a network, one of its layers or a loss takes part in training.
+
+A network needs no base class of medvid. If it defines a method with one of these names, medvid calls it. For example,
+this network unfreezes its encoder halfway through training::
+
+    def before_step(self, finished_steps: int, total_steps: int) -> None:
+        self.encoder.requires_grad_(finished_steps >= total_steps // 2)
+
+`find_optional_methods` looks the methods up by name, so that callers need no ``getattr``.
+"""
 
 import warnings
 from collections.abc import Callable
@@ -9,10 +18,14 @@ from medvid_core.specs import read_signature
 
 
 class _ChangesPlan(Protocol):
+    """A method that takes a `ClipPlan` and returns one. The type is generic, since the loader imports this module."""
+
     def __call__[Plan](self, plan: Plan, /) -> Plan: ...
 
 
 class _MayChangePlan(Protocol):
+    """Like `_ChangesPlan`, but it may return None to keep the plan as it is."""
+
     def __call__[Plan](self, plan: Plan, /) -> Plan | None: ...
 
 
@@ -22,11 +35,12 @@ class OptionalMethods:
 
     Attributes:
         owner: the name of the object's class.
-        cached_clips: returns a `ClipPlan` with cached features.
-        training_clips: returns a `ClipPlan` for training alone, or None.
+        cached_clips: given the `ClipPlan` (how frames become the input), returns one that loads cached features.
+        training_clips: given the `ClipPlan`, returns another that is used only in training, or None to keep it.
         place: chooses the kernels for a device.
-        before_step: may change which parameters learn; call it through `call_before_step`.
-        after_step: may do the same; call it through `call_after_step`.
+        before_step: is called before each optimiser step, and may change which parameters learn. Call it through
+            `call_before_step`.
+        after_step: is called after each step, and may do the same. Call it through `call_after_step`.
         after_training: fits a layer after the last step.
     """
 
@@ -56,7 +70,7 @@ class OptionalMethods:
             return
         try:
             read_signature(method).bind(*arguments)
-        except TypeError as error:  # its author may have another use for the name
+        except TypeError as error:  # the method may have this name by coincidence, so warn instead of failing
             warnings.warn(f"medvid cannot call {self.owner}.{name}: {error}.", stacklevel=1)
         else:
             method(*arguments)

@@ -1,7 +1,10 @@
 """The record in which a model's plugin returns settings that it chose from the data; see `Candidate.inspect`.
 
-The *plan* is medvid's automatic configuration of a run. A choice with the topic ``validation`` replaces the plan's
-own choice on that topic, unless the run needs validation.
+The *plan* is medvid's automatic configuration of a run (``preset=auto``). It is a list of `Choice` records, each of
+which sets some settings and gives the user the reason. A plugin may add its own.
+
+If a plugin's choice has the topic ``validation``, it replaces medvid's choice on that topic, unless the run needs
+validation.
 """
 
 from dataclasses import dataclass, field

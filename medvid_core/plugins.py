@@ -1,5 +1,17 @@
 """The plugin registry: discovers plugins, loads each in isolation, and looks components up by name.
 
+A *plugin* is a module that an installed package (a *distribution*) names in the entry point group ``medvid.plugins``.
+It implements pluggy hooks (`medvid_core.hookspecs`), which are of two main sorts:
+
+- A *provider* hook, such as ``medvid_models``, returns *specs*: descriptions of models, losses and other *components*.
+  `load_registry` calls each of these once, and keeps the specs in a `Registry`.
+- An *observer* hook, such as ``medvid_step_ended``, is notified of events while a command runs; see `Observers`.
+
+The rest of medvid finds a component by its name, to which the distribution can be added if the name is ambiguous::
+
+    registry().get(ModelSpec, "my-model")
+    registry().get(ModelSpec, "my-plugin/my-model")
+
 A plugin that fails to load affects only itself: every step (import, API check, registration, each provider call) is
 guarded against everything but Ctrl-C, and a failure becomes a `PluginProblem` that names the distribution, the stage
 and the cause.
@@ -45,7 +57,7 @@ KINDS: Mapping[str, tuple[str, type[Spec]]] = {
 """Kind of component → the hook that provides it, and the type of spec that the hook must return."""
 
 REPORT_HOOKS = ("medvid_scored", "medvid_predicted")
-"""Hooks whose errors end the command."""
+"""The observer hooks that write reports. Unlike those of other observers, their errors end the command."""
 
 _HOOK_NAMES = [name for name in vars(hookspecs) if name.startswith("medvid_")]
 
@@ -64,7 +76,8 @@ class PluginProblem:
 
     Attributes:
         distribution: the installed distribution the plugin belongs to.
-        stage: ``import``, ``api``, ``register``, ``hooks``, the name of a provider hook, ``can_read``, ``hint``
+        stage: the step that failed. In loading, it is ``import``, ``api``, ``hooks``, ``register`` or the name of a
+            provider hook. Later, it is the spec's field that `Registry.probe_path` has called: ``can_read``, ``hint``
             or ``recognises``.
         cause: the error in one line.
     """
@@ -82,8 +95,8 @@ class RegistryEntry:
     """A spec and the distribution it comes from.
 
     Attributes:
-        distribution: its name.
-        version: its version.
+        distribution: the name of the distribution.
+        version: the version of the distribution.
         spec: the component.
         formerly: distributions that offered it before; their names occur in model files and configurations.
     """
@@ -103,7 +116,8 @@ class RegistryEntry:
         """Every name that refers to it, normalised."""
         distributions = (self.distribution, *self.formerly)
         return {
-            normalise_name(name) for name in (self.spec.name, *(f"{home}/{self.spec.name}" for home in distributions))
+            normalise_name(name)
+            for name in (self.spec.name, *(f"{distribution}/{self.spec.name}" for distribution in distributions))
         }
 
 
@@ -118,7 +132,7 @@ class Registry:
 
     Attributes:
         manager: pluggy's manager, with which the plugins are registered.
-        provided: the components of each kind in `KINDS`.
+        provided: the components that the provider hooks have returned, for each kind in `KINDS`.
         problems: the failures of plugins so far.
         distributions: the version of each distribution whose plugin was loaded.
         tasks: a cache of the tasks that were requested so far; see `medvid_core.tasks.get_task`.
@@ -145,21 +159,24 @@ class Registry:
         if candidates:
             names = " or ".join(sorted(entry.full_name for entry in candidates))
             raise PluginError(f"The {kind} {name!r} is offered by several plugins. Say which: {names}.")
+        # No plugin lists the name, but one may still resolve it, such as that of a network passed to the Python API.
         if (unlisted := self.manager.hook.medvid_unlisted(kind=kind, name=normalised_name)) is not None:
             return RegistryEntry("python", "", unlisted)
         known = sorted({entry.spec.name for entry in self.provided[kind]})
         lines = [
             f"No {kind} is called '{name}'.{did_you_mean(normalised_name, known)} Known: {', '.join(known) or 'none'}."
         ]
+        # Models are always listed in full. For other kinds, a long list is replaced by a shorter hint.
         if kind != "model" and len(known) > MAX_LISTED_NAMES:
             remedy = did_you_mean(normalised_name, known).strip() or "See the names in: medvid-run plugins."
             lines = [f"No {kind} is called '{name}'. {remedy}"]
+        # A plugin that failed to load may be the one that offers the name.
         lines += [str(problem) for problem in self.problems]
         raise PluginError("\n".join(lines))
 
     def get[S: Spec](self, spec_type: type[S], name: str) -> S:
         """Return the spec of this type that ``name`` refers to. Errors: as in `find`."""
-        kind = next(kind for kind, (_, offered) in KINDS.items() if offered is spec_type)
+        kind = next(kind for kind, (_, kind_spec_type) in KINDS.items() if kind_spec_type is spec_type)
         return cast(S, self.find(kind, name).spec)
 
     def names(self, kind: str) -> set[str]:
@@ -185,7 +202,8 @@ class Registry:
     ) -> Iterator[tuple[S, object]]:
         """Call the function that each spec names in ``field_name`` on a path, and yield the spec with the result.
 
-        A function that raises affects only its own plugin: the problem is recorded, and added to ``failures``.
+        This asks every reader or data set, for example, whether it recognises a user's file. A function that raises
+        affects only its own plugin: the problem is recorded, and added to ``failures``.
         """
         for entry in itertools.chain(*self.provided.values()):
             if not isinstance(entry.spec, spec_type):
@@ -216,6 +234,7 @@ def _summarise_error(error: BaseException) -> str:
 
 
 def _check_api(module: ModuleType) -> None:
+    """Require the plugin's API version (major, minor) to have this core's major number, and no later minor one."""
     api = getattr(module, "MEDVID_PLUGIN_API", None)
     if not (isinstance(api, tuple) and len(api) == 2 and all(isinstance(number, int) for number in api)):
         raise PluginError(f"MEDVID_PLUGIN_API is {api!r}; it must be a pair of integers such as {PLUGIN_API!r}.")
@@ -226,7 +245,10 @@ def _check_api(module: ModuleType) -> None:
 
 
 def _list_hooks(plugin: object) -> Iterator[tuple[str, Callable[..., Any], str]]:
-    """Yield the name of each ``@hookimpl`` function of a module or object, the function, and its hook's name."""
+    """Yield the name of each ``@hookimpl`` function of a module or object, the function, and its hook's name.
+
+    The two names differ only if the function is decorated with ``@hookimpl(specname=...)``.
+    """
     for name, function in inspect.getmembers(
         plugin, lambda value: inspect.isroutine(value) and hasattr(value, _HOOKIMPL_ATTRIBUTE)
     ):
@@ -241,6 +263,7 @@ def check_hook_names(plugin: object) -> None:
 
 
 def _check_hooks(module: ModuleType) -> None:
+    """Reject a plugin with an unknown hook, or with a function that is named like a hook but lacks ``@hookimpl``."""
     check_hook_names(module)
     for name, value in vars(module).items():
         if inspect.isroutine(value) and not hasattr(value, _HOOKIMPL_ATTRIBUTE):
@@ -271,7 +294,7 @@ def _check_fields(spec: Spec) -> None:
 
 
 def _collect_specs(registry: Registry, module: ModuleType, distribution: str, version: str) -> None:
-    """Call each provider hook of one plugin and keep what it returns."""
+    """Call each provider hook of one plugin, and register its specs. One faulty spec rejects all those of its hook."""
     for kind, (hook, spec_type) in KINDS.items():
         hook_caller = getattr(registry.manager.hook, hook)
         implementations = [impl for impl in hook_caller.get_hookimpls() if impl.plugin is module]
@@ -281,7 +304,7 @@ def _collect_specs(registry: Registry, module: ModuleType, distribution: str, ve
             if any(impl.wrapper or impl.hookwrapper for impl in implementations):
                 raise PluginError("wraps what others offer; only observers can be wrapped")
             offered = [spec for impl in implementations for spec in _require_list(impl.function(), spec_type)]
-            seen = {
+            taken_names = {
                 normalise_name(entry.spec.name)
                 for entry in registry.provided[kind]
                 if entry.distribution == distribution
@@ -290,9 +313,9 @@ def _collect_specs(registry: Registry, module: ModuleType, distribution: str, ve
                 if not isinstance(spec, spec_type):
                     raise TypeError(f"returned a {type(spec).__name__}, expected {spec_type.__name__}")
                 _check_fields(spec)
-                if normalise_name(spec.name) in seen:
+                if normalise_name(spec.name) in taken_names:
                     raise PluginError(f"offers the {kind} {spec.name!r} twice")
-                seen.add(normalise_name(spec.name))
+                taken_names.add(normalise_name(spec.name))
         except KeyboardInterrupt:
             raise
         except BaseException as error:
@@ -354,24 +377,29 @@ def require_underived_base(base: ModelSpec) -> None:
 
 
 def inherit_from_base(registry: Registry, draft: ModelSpec) -> ModelSpec:
-    """Complete a derived model's spec from its base, without the card's claims and the tables of the base's papers."""
-    provided = registry.find("model", draft.base)
-    base = cast(ModelSpec, provided.spec)
+    """Complete the spec of a derived model (see ``medvid.derive``) with the fields of its base model.
+
+    The ``draft`` holds only the name and the changes. The base model's published results and citation do not apply to
+    the changed model, so the result has no ``tables``, and its card keeps only what concerns the pretrained weights.
+    """
+    base_entry = registry.find("model", draft.base)
+    base = cast(ModelSpec, base_entry.spec)
     require_underived_base(base)
     difference = "a changed network" if draft.change else "another recipe"
     summary = f"{base.name} with {difference}. What was published about {base.name} does not hold for it."
     card = Card(summary=summary, weights=base.card.weights, weights_license=base.card.weights_license)
     derived_fields = {name: getattr(draft, name) for name in ("name", "change", "overrides", "added_settings")}
     config = draft.config if draft.added_settings else base.config
-    return replace(base, base=provided.full_name, config=config, card=card, tables={}, **derived_fields)
+    return replace(base, base=base_entry.full_name, config=config, card=card, tables={}, **derived_fields)
 
 
 def _complete_derived_models(registry: Registry) -> None:
-    """Let derived models inherit, now that all plugins are loaded."""
+    """Complete the specs of derived models. This comes last, since a base model may belong to any other plugin."""
     models = []
     for entry in registry.provided["model"]:
         spec = cast(ModelSpec, entry.spec)
         try:
+            # A derived model whose spec has no `build` function yet has not inherited from its base.
             models.append(
                 replace(entry, spec=inherit_from_base(registry, spec)) if spec.base and not spec.build else entry
             )
@@ -404,6 +432,7 @@ def registry() -> Registry:
 
 
 type _Handler = Callable[[BaseException], None]
+"""Is called with the exception that an observer has raised."""
 
 
 class Observers:
@@ -446,18 +475,23 @@ class Observers:
 
 
 def _guard_hooks(plugin: object, name: str, handle: _Handler | None) -> ModuleType:
-    """Return a module with the plugin's hooks, each wrapped in error handling."""
+    """Return a substitute for the plugin that pluggy can register: its hooks, each wrapped in error handling.
+
+    An error in one of the `REPORT_HOOKS` is raised as a `ReportError`. An error in any other hook gives a warning, and
+    disables that hook. If ``handle`` is given, it gets the errors of all hooks instead.
+    """
     guarded = ModuleType(name)
-    for hook, function, called in _list_hooks(plugin):
-        if handle or called not in REPORT_HOOKS:
-            function = _guard(function, name, hook, handle)
+    for function_name, function, hook_name in _list_hooks(plugin):
+        if handle or hook_name not in REPORT_HOOKS:
+            function = _guard(function, name, function_name, handle)
         elif not inspect.isgeneratorfunction(function):
             function = guard_report(f"Plugin {name}")(function)
-        setattr(guarded, hook, function)
+        setattr(guarded, function_name, function)
     return guarded
 
 
 def _finish_wrapper(wrapper: Generator[None, Any, Any], result: Any) -> None:
+    """Run the code after the ``yield`` of a hook wrapper, and discard what it returns."""
     with contextlib.suppress(StopIteration):
         wrapper.send(result)
 
@@ -469,14 +503,20 @@ def guard_report(author: str) -> Iterator[None]:
         yield
     except BaseException as error:
         if isinstance(error, MedvidError | KeyboardInterrupt | SystemExit) or find_remedy(error):
-            raise  # after a full disk, the result is unfinished
+            raise  # these explain themselves; and after a full disk, it would be wrong to say that the result is safe
         raise ReportError(
             f"{author} cannot show the result: {_summarise_error(error)}. Tables, masks and model are written."
         ) from error
 
 
 def _guard(function: Callable[..., Any], plugin: str, hook: str, handle: _Handler | None) -> Callable[..., Any]:
-    """Return an observer, or a wrapper of observers, that does nothing once it has raised."""
+    """Wrap an observer so that its first error gives a warning, and later calls do nothing.
+
+    With ``handle``, every error is passed to that function instead, and the observer stays active.
+
+    An observer that is a generator is one of pluggy's hook wrappers: it runs up to its ``yield`` before the other
+    observers, and to its end after them. Both halves are guarded.
+    """
     failed = False
 
     def attempt(call: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:

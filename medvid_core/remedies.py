@@ -27,8 +27,9 @@ def advise_on_path(path: Path | str, default_advice: str) -> str:
     text = str(path)
     if "*" in text:  # Windows' shells leave it to the program
         return "The wildcards match nothing, or this command takes none: give the folder itself."
-    # Windows' shells expand no ~, and read "folder\" as folder"
+    # Undo what Windows' shells do to a path: they do not expand ~, and they read "folder\" as folder" with a quote.
     repaired = os.path.expanduser(text.strip("\"' ").replace("\\", "/"))
+    # A path such as C:/data on another system. The groups are the drive's letter and the slash after it, if any.
     drive = re.match("([A-Za-z]):(/?)", repaired) if os.name != "nt" else None
     if drive:
         repaired = f"/mnt/{drive[1].lower()}/{repaired[drive.end() :]}"  # as WSL mounts it
@@ -40,7 +41,7 @@ def advise_on_path(path: Path | str, default_advice: str) -> str:
         suggestion = _find_similar_path(Path(repaired))
     if suggestion and Path(suggestion) != Path(text):
         return f"Did you mean {shell_quote(suggestion)}?"
-    if drive and not drive[2]:
+    if drive and not drive[2]:  # C:\data has arrived as C:data
         return "Write the path with / in place of \\, which the shell removes."
     return "Give a path of this machine, not of Windows." if drive else default_advice
 
@@ -51,6 +52,7 @@ def _find_similar_path(path: Path) -> str:
         first_missing = next(prefix for prefix in (*reversed(path.parents), path) if not prefix.exists())
         with os.scandir(first_missing.parent) as entries:
             names = {entry.name.lower(): entry.name for entry in itertools.islice(entries, _MAX_SCANNED_ENTRIES)}
+        # One wrong letter lowers the similarity of a short name more than that of a long one.
         min_similarity = 0.65 if len(first_missing.name) < 5 else 0.8
         for name in difflib.get_close_matches(first_missing.name.lower(), names, cutoff=min_similarity):
             candidate = first_missing.parent / names[name] / path.relative_to(first_missing)
@@ -87,8 +89,9 @@ def _find_similar_key(key: str, known_keys: Collection[str]) -> str:
             siblings[known_name] = known_key
         if known_name == name:
             same_name.append(known_key)
-    same_name.sort(key=lambda known_key: not known_key.startswith("train."))
+    same_name.sort(key=lambda known_key: not known_key.startswith("train."))  # those of `train.` come first
     similar_siblings = [siblings[match] for match in difflib.get_close_matches(name, siblings, cutoff=0.7)]
+    # If the user has named a section, assume a typo within it. Otherwise, assume that the section was forgotten.
     matches = [*similar_siblings, *same_name] if section else [*same_name, *similar_siblings]
     if not matches:
         matches = difflib.get_close_matches(key, known_keys, cutoff=0.8)

@@ -1,4 +1,14 @@
-"""Import of pretrained weights: files are read without executing code, and loaded with a report on every key."""
+"""Import of pretrained weights: files are read without executing code, and loaded with a report on every key.
+
+An import has three steps, which `medvid_core.models.build.import_weights` puts together:
+
+1. `read_state` reads a file, and finds the state dict in whatever a training script has saved around it.
+2. An *importer*, a function of the model's plugin, renames the keys to those of its network.
+3. The importer calls `load_strictly`, which loads them only if everything fits, and returns an `ImportReport`.
+
+PyTorch's ``weights_only=True`` rejects a whole pickle if it holds any unknown object, such as a script's options. To
+read the tensors of such a file, the classes of these objects are replaced by harmless placeholders, and not imported.
+"""
 
 import fnmatch
 import pickle
@@ -41,7 +51,10 @@ class _ObjectPlaceholder:
 _CLASS_NAME = re.compile(
     r".*\.[A-Z]\w*|(collections|datetime)\.\w+|builtins\.(dict|list|tuple|int|float|bool|str|object)"
 )
-"""Matches the full name of a class. In a pickle, only the spelling distinguishes a class from a function."""
+"""Matches the full name of a class: a capitalised name, or a known type of the standard library.
+
+In a pickle, only the spelling distinguishes a class from a function.
+"""
 
 _NUMPY_CONSTRUCTORS = [
     f"numpy.{core}.multiarray.{name}" for core in ("core", "_core") for name in ("scalar", "_reconstruct")
@@ -86,6 +99,7 @@ def read_state(path: Path | str, part: str = "") -> dict[str, Tensor]:
         )
     if not part:
         return state
+    # Keep the keys that have `part` as a component, without it and all before it: `a.encoder_q.conv` becomes `conv`.
     marker = f".{part}."
     selected = {f".{key}".partition(marker)[2]: tensor for key, tensor in state.items() if marker in f".{key}"}
     if not selected:
@@ -95,7 +109,7 @@ def read_state(path: Path | str, part: str = "") -> dict[str, Tensor]:
 
 @contextmanager
 def _translate_read_errors(path: Path, fault: str) -> Iterator[None]:
-    """Turn what a library raises into a `CheckpointError`, which says that the file has this fault."""
+    """Turn a library's error into a `CheckpointError`. ``fault`` follows the path in its text, as in "is damaged"."""
     try:
         yield
     except pickle.UnpicklingError as error:
@@ -116,21 +130,25 @@ def _translate_read_errors(path: Path, fault: str) -> Iterator[None]:
 
 
 def _read_pickled(path: Path) -> Any:
+    """Unpickle a file of PyTorch, with placeholders for all objects other than tensors and plain containers."""
     _check_archive(path)
     with _translate_read_errors(path, "cannot be read as PyTorch weights"):
         is_archive = zipfile.is_zipfile(path)
+        # Only a zip archive can be scanned for the classes that it names. For PyTorch's older format, allow the usual
+        # class of a script's options.
         names = torch.serialization.get_unsafe_globals_in_checkpoint(path) if is_archive else ["argparse.Namespace"]
         placeholders = dict.fromkeys(filter(_CLASS_NAME.fullmatch, names), _ObjectPlaceholder)
         placeholders |= dict.fromkeys(("numpy.dtype", "numpy.ndarray", *_NUMPY_CONSTRUCTORS), _NumpyPlaceholder)
         with torch.serialization.safe_globals([(kind, name) for name, kind in placeholders.items()]):
-            is_large = is_archive and path.stat().st_size > 2**30  # mostly an optimiser's state
+            # Most of a file above 1 GiB is usually an optimiser's state. If the file is mapped, that is never read.
+            is_large = is_archive and path.stat().st_size > 2**30
             return torch.load(path, map_location="cpu", weights_only=True, mmap=is_large)
 
 
 def _check_archive(path: Path) -> None:
     """Reject a zip bomb, or an archive with a damaged member: PyTorch does not verify the checksums."""
     with _translate_read_errors(path, "is damaged"), open(path, "rb") as file:
-        if file.read(2) != b"PK":
+        if file.read(2) != b"PK":  # every zip archive begins with these bytes; the older format has no checksums
             return
         if not zipfile.is_zipfile(path):
             raise zipfile.BadZipFile("its end is missing, as after an interrupted download")
@@ -142,7 +160,11 @@ def _check_archive(path: Path) -> None:
 
 
 def _extract_state_dict(loaded: Any, path: Path, containers: Sequence[str]) -> dict[str, Tensor]:
-    """Find the names and tensors in what a training script saved."""
+    """Find the names and tensors in what a training script saved.
+
+    First descend into any of the ``containers`` keys, as in ``{"epoch": 9, "state_dict": {…}}``. Then look for pure
+    state dicts, which hold nothing but tensors. If there are none, take all tensors, whatever lies beside them.
+    """
     for key in containers:
         if isinstance(loaded, Mapping) and isinstance(loaded.get(key), Mapping) and _collect_tensors(loaded[key]):
             loaded = loaded[key]

@@ -1,4 +1,8 @@
-"""A model's presets and implied settings, and the input specification that follows from its configuration."""
+"""A model's presets and implied settings, and the input specification that follows from its configuration.
+
+A *preset* is a named group of settings that a model offers, such as ``tiny``. *Implied* settings are defaults that the
+model derives from other settings (`ModelSpec.implies`), such as the clip size that the chosen encoder needs.
+"""
 
 import dataclasses
 from collections.abc import Sequence

@@ -1,4 +1,9 @@
-"""Build the dataclass of a section of the settings, such as ``model.…``, and validate the types of its values."""
+"""Build the dataclass of a section of the settings, such as ``model.…``, and validate the types of its values.
+
+Settings have dotted keys, ``SECTION.NAME``, and each section is a dataclass with a field for each name. A value is
+first converted from the form in which the user typed it (`medvid_core.config.values`), and then checked against the
+type of its field by OmegaConf. A mistake raises a `ConfigError` that names the key and says what is allowed.
+"""
 
 import copy
 import dataclasses
@@ -20,7 +25,7 @@ from medvid_core.specs import Settings, resolve
 
 @functools.cache
 def _build_schema(config_class: type) -> Any:
-    """Return OmegaConf's node for a section. Callers change a copy, which takes a quarter of the time to make."""
+    """Return OmegaConf's typed node for a section. Callers change a copy, which is four times faster than a new one."""
     return OmegaConf.structured(config_class)
 
 
@@ -53,7 +58,8 @@ def build_typed_section[C](config_class: type[C], section: str, values: Mapping[
     OmegaConf.set_readonly(node, False)
     arguments: dict[str, Any] = {}
     for key, (value, origin) in values.items():
-        if types[key] is str and value is None and getattr(config_class, key, None) == "":  # key= with nothing after it
+        # `key=` with nothing after it is parsed as None. For a text whose default is empty, it means the empty text.
+        if types[key] is str and value is None and getattr(config_class, key, None) == "":
             value = ""
         value = convert_value(value, types[key])
         if types[key] is bool and value not in (True, False):  # OmegaConf takes any number for true

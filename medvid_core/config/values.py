@@ -1,4 +1,16 @@
-"""Convert settings as users type them to the types of their fields. The meaning of a text depends on that type."""
+"""Convert settings as users type them to the types of their fields. The meaning of a text depends on that type.
+
+    value          type of the field      result
+    "1"            int                    1
+    "1"            bool                   True
+    "1"            str                    "1"
+    "1e3"          int                    1000
+    "none"         int | None             None
+    ["64", "64"]   tuple[int, int]        [64, 64]
+    "many"         int                    "many"
+
+Nothing here rejects a value. One that does not fit is returned unchanged, for `medvid_core.config.sections` to report.
+"""
 
 import dataclasses
 import functools
@@ -39,7 +51,7 @@ def convert_value(value: Any, annotation: Any) -> Any:
         if len(container_types) == 1 and len(allowed_types) > 1:  # a union with a single container type
             return convert_value(value, container_types[0])
         return value
-    if isinstance(value, bool):
+    if isinstance(value, bool):  # a parser has read `true` as a boolean, but the setting may take only text
         return str(value).lower() if str in allowed_types and bool not in allowed_types else value
     if isinstance(value, float) and float not in allowed_types and int in allowed_types:
         return int(value) if value.is_integer() else value
@@ -95,6 +107,7 @@ def explain_type_mismatch(value: Any, annotation: Any) -> str:
     if expects_list and isinstance(value, str) and value.strip().startswith("["):
         return " Remove the quotes around the list."
     item_types = typing.get_args(annotation)
+    # A list with decimal commas, such as [0,5,0,25], is read as twice as many numbers.
     if isinstance(value, list) and set(item_types) == {float} and len(value) == 2 * len(item_types):
         return " Write decimals with a point: a comma separates the items."
     if expects_list and not isinstance(value, list):

@@ -1,4 +1,12 @@
-"""Stack samples into a batch, move it to a device, and take clips out of it."""
+"""Stack samples into a batch, move it to a device, and take clips out of it.
+
+On its way to the network, a training batch passes through these functions in order:
+
+1. `collate` stacks the samples of the loader. In a *compact* batch, video and mask are still uint8, to save memory.
+2. `to_device` moves it to the GPU.
+3. `expand_batch` turns a compact video into normalised floats, and its mask into long integers.
+4. `drop_clips` removes the clips that could not be read.
+"""
 
 import functools
 import math
@@ -27,7 +35,8 @@ def allocate_tensor(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
     if size < _MIN_HUGE_PAGE_BYTES:
         return torch.empty(shape, dtype=dtype, device="cpu")
     buffer = np.empty(size + _ALIGNMENT_BYTES, np.uint8)
-    offset = -buffer.ctypes.data % _ALIGNMENT_BYTES  # as PyTorch aligns: kernels may round differently otherwise
+    # Align the memory as PyTorch does. At another alignment, its kernels may round differently.
+    offset = -buffer.ctypes.data % _ALIGNMENT_BYTES
     return torch.from_numpy(buffer[offset : offset + size]).view(dtype).view(*shape)
 
 
@@ -68,7 +77,10 @@ def _normalise_by_lookup(video: Tensor, spec: ClipSpec) -> Tensor:
 
 @functools.lru_cache(maxsize=8)
 def _make_lookup_table(mean: tuple[float, ...], std: tuple[float, ...], device: torch.device) -> tuple[Tensor, Tensor]:
-    """Return the normalised values of three channels [768], and where each channel begins, int32 [3,1,1]."""
+    """Return a table of the normalised value of each byte in each channel, [3 * 256], and each channel's offset in it.
+
+    The offsets are int32 [3,1,1], so that ``video + offsets`` gives the index of every value of a video.
+    """
     levels = torch.arange(256, dtype=torch.uint8, device="cpu").expand(1, 3, 1, 256)
     table = normalise_uint8(levels, ClipSpec(mean=mean, std=std)).flatten()
     return send(table, device), send([0, 256, 512], device, torch.int32).view(3, 1, 1)
@@ -99,6 +111,7 @@ def collate(samples: Sequence[Sample]) -> Batch:
             batch[key] = _stack([sample[key] for sample in samples])
         elif not isinstance(first, dict):
             batch[key] = [sample[key] for sample in samples]
+    # These entries are dicts by name. For each name, any sample that has it gives the shape and dtype of the filling.
     for key in ("targets", "targets_present", "frame_targets", "frame_targets_present", "history"):
         fill_value = math.nan if key == "history" else 0
         examples: dict[str, Tensor] = {name: value for sample in samples for name, value in sample.get(key, {}).items()}
@@ -122,9 +135,11 @@ def _move_value(value: Any, device: torch.device) -> Any:
     if isinstance(value, Tensor):
         if device.type == "mps" and value.dtype == torch.float64:
             value = value.float()
-        # only CUDA orders such a copy before what reads it, and keeps its source alive
+        # Only CUDA guarantees that an asynchronous copy ends before it is read, and keeps its source alive until then.
         moved = value.to(device, non_blocking=device.type == "cuda")
-        may_be_read_on_host = value.ndim <= 3 or not value.is_floating_point()  # labels, but not the video
+        # Losses may read labels on the host (`on_host`). Keeping the original spares them a wait for the GPU. This
+        # applies to small tensors and to integer ones, such as masks, but not to a float video.
+        may_be_read_on_host = value.ndim <= 3 or not value.is_floating_point()
         return attach_host_copy(moved, value) if may_be_read_on_host else moved
     if isinstance(value, dict):
         return to_device(value, device)

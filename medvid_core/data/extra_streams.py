@@ -39,6 +39,7 @@ def read_extra_streams(
     streams = {}
     has_next_frame = np.append(np.diff(indices) == 1, False)
     for name in spec.streams:
+        # The loader reads the video, the mask and plain numbers itself.
         if name in ("video", "mask") or name not in case.streams or case.streams[name].kind == "numbers":
             continue
         source = case.streams[name]
@@ -53,7 +54,7 @@ def read_extra_streams(
             continue
         if source.kind == "vector":  # flow is zero where the clip does not go on to the next frame, as in padding
             stream = np.where(has_next_frame[:, None, None, None], stream, np.float32(0))
-        if box != (0, 0, *source_size):
+        if box != (0, 0, *source_size):  # the clip is cropped; without a crop, a stream of any size is just resized
             if stream.shape[-2:] != source_size:
                 raise DataError(
                     f"The stream {name!r} is {stream.shape[-1]}x{stream.shape[-2]} pixels while the video is "

@@ -1,4 +1,12 @@
-"""Affine maps between the pixels of a source video and those of a cropped, resized clip."""
+"""Affine maps between the pixels of a source video and those of a cropped, resized clip.
+
+The loader records such a map in each sample, as ``affine``. With it, predictions are mapped back to the video.
+
+Pixel centres lie at integers, so the edge of a frame is at -0.5. For a crop that begins at the column ``left`` and is
+resized by the factor ``scale``::
+
+    x_clip + 0.5 = scale * (x_source - left + 0.5)
+"""
 
 from collections.abc import Sequence
 
@@ -24,8 +32,9 @@ def make_crop_affine(box: Box, size: Sequence[int]) -> Tensor:
 
 
 def recover_crop_box(affine: Tensor, size: Sequence[int], source_size: tuple[int, int]) -> Box | None:
-    """Invert `make_crop_affine`: return the crop in a source of (H, W), or None if the map is not a crop and
-    a resize.
+    """Invert `make_crop_affine`: return the rectangle of the source that a clip of this ``size`` shows.
+
+    The result is None if the map is anything but a crop within the source, followed by a resize.
     """
     (scale_x, _, shift_x), (_, scale_y, shift_y), _ = affine.double().tolist()
     if scale_x <= 0 or scale_y <= 0:
@@ -62,6 +71,7 @@ def resample_to_source(maps: Tensor, affine: Tensor, source_size: tuple[int, int
         full_frame[:, 0].fill_(1.0 if has_background_map else 0.0)
         box.cut(full_frame)[:] = resized
         return full_frame
+    # Any other map, such as a rotation or a mirror image, needs general resampling.
     grid = make_grid(affine.to(maps), source_size, maps.shape[-2:])
     return F.grid_sample(
         maps, grid.expand(len(maps), -1, -1, -1), mode="bilinear", padding_mode="border", align_corners=False

@@ -8,11 +8,17 @@
 4. Attach the targets, and what else is known about the clip.
 
 Training, evaluation and prediction all come through here, with the settings in a `ClipPlan`. `Batch`, in
-`medvid_core.data.cases`, lists the entries of the result.
+`medvid_core.cases`, lists the entries of the result.
 
 Two arrays of the clip's length T select the frames. ``indices`` holds their indices in the video. ``real`` is
 false where the clip reaches past an end of the video: those frames are padding. They repeat the nearest real frame
 or, with ``clip.padding=zero``, are 0 after normalisation.
+
+For example, a clip of 4 frames that starts at frame 8 of a video of 10 frames has ``indices`` [8, 9, 9, 9] and
+``real`` [True, True, False, False].
+
+A network with a frozen encoder may have that encoder's features cached. They are added to the sample as ``features``.
+If the network needs nothing else, steps 1 to 3 are skipped.
 """
 
 import math
@@ -72,6 +78,7 @@ def load_sample(
         if augmentation is not None:
             augmentation.change(clip, seed)
         if augmentation is not None and augmentation.pad:
+            # The shift fills the uncovered border with 0 in normalised units, so the video must be normalised here.
             _normalise(clip, clips.spec, compact_video=False, compact_mask=compact)
             augmentation.shift(clip, seed)
         else:
@@ -81,6 +88,7 @@ def load_sample(
         video = torch.empty(len(indices), clips.spec.channels, 0, 0)
         sample = {"video": video, "frame_real": torch.from_numpy(real)}
         points = {}
+    # Features of an augmented clip are looked up by its pixels, and those of any other by its case and frames.
     if augment and clips.augmented_features is not None:
         sample |= clips.augmented_features(sample)
     elif clips.features is not None:
@@ -90,6 +98,7 @@ def load_sample(
     sample |= _describe_clip(case, indices)
     for preprocessor in clips.steps:
         sample = preprocessor(sample)
+    # After test-time normalisation, the sample's geometry refers to the corrected video. Map it back to the original.
     return sample if clips.adaptation is None else clips.adaptation.locate(sample)
 
 
@@ -165,7 +174,7 @@ class ClipPlan:
         source = case.streams["video"]
         videos = []
         masks = []
-        # Huge frames are read a few at a time, unless the model's own framing needs the whole clip.
+        # Huge frames are read a few at a time to bound memory. A model's own framing gets the whole clip as one chunk.
         chunks = split_into_chunks(source, indices.tolist()) if self.framing is None else [indices.tolist()]
         for chunk in chunks:
             if self.framing is None:
@@ -181,13 +190,14 @@ class ClipPlan:
             if any(map(case.is_labelled, chunk)):
                 source_masks, _ = read_case_masks(case, chunk, source_size)
                 mask = box.cut(torch.from_numpy(source_masks))
-            else:
+            else:  # no frame has a mask: a single unlabelled pixel per frame, which is resized below
                 mask = torch.full((len(chunk), 1, 1), UNLABELLED, dtype=torch.uint8)
             videos.append(video)
             masks.append(transforms.resize_masks(mask, config.size))
         return DecodedClip(torch.cat(videos).contiguous(), torch.cat(masks).contiguous(), real, box, source_size)
 
     def _choose_crop(self, case: Case) -> Box | None:
+        """Return the rectangle to which the frames are cropped, such as the ultrasound sector; None for no crop."""
         if self.config.fan_crop == "none":
             return None
         if self.find_crop is None:
@@ -251,7 +261,7 @@ class Augmentation(Protocol):
 
     @property
     def pad(self) -> int:
-        """The largest distance of `shift` in pixels; 0 if it need not be called."""
+        """The largest distance by which `shift` moves a clip, in pixels; 0 if `shift` need not be called."""
 
     def change(self, clip: Clip, seed: int) -> None:
         """Change a clip before it is normalised. With ``clip.patch``, that includes cropping a patch."""
@@ -299,6 +309,7 @@ class Clip:
 
 
 def _decode(case: Case, indices: Integers, real: Bools, plan: ClipPlan) -> Clip:
+    """Read the frames, masks, other streams and points of a clip, all cropped and resized alike."""
     config = plan.config
     if not config.black_out:  # keep the burned-in text, which readers otherwise cover
         case = replace(case, streams={**case.streams, "video": replace(case.streams["video"], as_recorded=True)})
@@ -325,7 +336,11 @@ def _decode(case: Case, indices: Integers, real: Bools, plan: ClipPlan) -> Clip:
 
 
 def _normalise(clip: Clip, spec: ClipSpec, compact_video: bool, compact_mask: bool) -> None:
-    """Subtract the model's mean and divide by its std, unless the video stays uint8. Scale other images to [0, 1]."""
+    """Normalise the video with the model's mean and std, scale other images to [0, 1], and make the mask long.
+
+    With ``compact_video`` and ``compact_mask``, these stay uint8 for `medvid_core.data.batches.expand_batch`.
+    """
+    # `expand_batch` handles only uint8 RGB. A video that is float already, or that must become grey, is normalised now.
     stays_uint8 = compact_video and clip.video.dtype == torch.uint8 and spec.channels == 3
     if not stays_uint8:
         clip.video = transforms.normalise(clip.video, spec)
@@ -344,7 +359,8 @@ def _collect_entries(clip: Clip, config: ClipConfig) -> tuple[Sample, dict[str, 
     real = torch.from_numpy(clip.decoded.real)
     images = {"video": clip.video, **{name: clip.streams[name] for name in clip.list_image_streams()}}
     if config.padding == "zero":
-        for image in filter(torch.is_floating_point, images.values()):  # `expand_batch` does this for a compact video
+        # A compact (uint8) video is skipped: `expand_batch` sets its padding to 0 after normalising it.
+        for image in filter(torch.is_floating_point, images.values()):
             image[~real] = 0
 
     def to_fractions(points: Tensor) -> Tensor:
@@ -387,6 +403,7 @@ def _collect_targets(case: Case, indices: Integers, real: Bools, points: dict[st
 def _describe_clip(case: Case, indices: Integers) -> Sample:
     """Return the clip's metadata: its case and patient, timing, pixel spacing, and measurements at earlier visits."""
     frame_index = np.asarray(case.source_frames)[indices] if case.source_frames else indices
+    # For a forecast from earlier visits, times count from the visit that is to be forecast.
     time_origin_s = float(case.visit_time) if case.history else 0.0
     return {
         "history": {name: pack_history(visits, float(case.visit_time)) for name, visits in case.history.items()},

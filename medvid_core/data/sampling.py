@@ -5,6 +5,15 @@ workers and processes, and a resumed run needs only its step number.
 
 A *window* is the set of a clip's frames: ``clip.frames`` frames that are ``clip.stride`` apart. A *phase* is one of
 the ``clip.stride`` interleaved sequences into which a stride divides a video, such as the even and the odd frames.
+
+For a video of 10 frames, with ``clip.frames=3`` and ``clip.stride=2``:
+
+    the window that starts at 1     frames 1, 3, 5
+    `find_last_start`               5, whose window is 5, 7, 9
+    `list_covering_starts`          0 and 4 for the even frames, 1 and 5 for the odd ones
+
+Training uses the ``draw_…`` functions, which sample one start at random, and `RankBatchSampler`, which orders the
+clips. Inference uses the ``list_…_starts`` functions, which give all the windows of a video.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -25,7 +34,9 @@ class ClipItem:
     Attributes:
         case: the index of its case.
         start: its first frame, which may lie before the video; None if that is sampled at random.
-        is_balanced: whether ``clip.balance_positions`` applies to it.
+        is_balanced: whether ``clip.balance_positions`` applies to it. That setting is for videos in which only some
+            frames have labels. Training then shows these frames at every position of a clip, and the video is mirrored
+            in time where the clip reaches past its ends (`mirror_window`).
     """
 
     case: int
@@ -88,7 +99,7 @@ def draw_random_start(case: Case, clip: ClipConfig, rng: np.random.Generator) ->
         return int(rng.integers(last + 1))
     annotated = np.array(case.annotated)
     offsets = clip.stride * np.arange(clip.frames)
-    starts = (annotated[:, None] - offsets[None, :]).ravel()
+    starts = (annotated[:, None] - offsets[None, :]).ravel()  # each annotated frame at each position of the window
     starts = np.unique(starts[(starts >= 0) & (starts <= last)])
     if not len(starts):  # a short video, or an annotated frame near its end that only an overhanging window holds
         return int(rng.choice(annotated))
@@ -103,7 +114,10 @@ def list_labelled_frames(case: Case) -> list[Integers]:
 
 
 def draw_balanced_start(case: Case, clip: ClipConfig, rng: np.random.Generator) -> int:
-    """Sample a kind of label, a frame that has it, and that frame's position in the window. Return the start."""
+    """Sample a kind of label, a frame that has it, and that frame's position in the window. Return the start.
+
+    Every position is equally likely, so the window may reach past an end of the video; see `ClipItem.is_balanced`.
+    """
     frames_by_kind = list_labelled_frames(case)
     frame = rng.choice(frames_by_kind[rng.integers(len(frames_by_kind))])
     position = rng.integers(clip.frames)
@@ -135,6 +149,7 @@ def mirror_window(start: int, num_frames: int, clip: ClipConfig) -> Integers:
     first, phase = divmod(start, clip.stride)  # `first` and `last` count the frames of this phase
     last = (num_frames - 1 - phase) // clip.stride
     period = max(1, 2 * last)
+    # A triangle wave of that period, which runs 0, 1, …, last, …, 1, 0, 1, …
     reflected = last - abs((first + np.arange(clip.frames)) % period - last)
     return phase + clip.stride * reflected
 
@@ -213,10 +228,12 @@ class RankBatchSampler:
         processes: the number of processes.
         first_step: the first step to yield, counted from 0.
         last_step: the step before which to stop, which is the run's total number of steps.
-        choose_items: ``(seed, epoch)`` → the indices of the ``items`` clips that an epoch uses; None if it uses all.
+        choose_items: for an epoch that uses only a subset of the data set's clips, maps ``(seed, epoch)`` to the
+            indices of that subset, [items]; None if every epoch uses all clips.
         choose_clips: see `TrainingMethod.choose_clips`; None if no clips are replaced.
-        overlap: how many of the step's following clips each micro-batch also holds. With 1, a micro-batch of a single
-            clip becomes a pair. Every clip then counts twice, so the mean of the loss remains that of the batch.
+        overlap: how many of the step's following clips each micro-batch also holds. It is 1 if batch normalisation
+            would otherwise get a single clip: the micro-batches of the clips a, b, c become (a, b), (b, c), (c, a).
+            Every clip then counts twice, so the mean of the loss remains that of the batch.
     """
 
     seed: int
@@ -250,6 +267,8 @@ class RankBatchSampler:
     def __iter__(self) -> Iterator[list[ClipKey]]:
         epoch_steps = count_steps_per_epoch(self.items, self.batch_size)
         clips_per_process = self.batch_size // self.processes
+        # An epoch is a table with a row for each step, and a column for each clip of the step's batch. Each process
+        # takes a range of columns, and divides it into its micro-batches.
         first_column = self.rank * clips_per_process
         micro_batch_starts = range(first_column, first_column + clips_per_process, clips_per_process // self.accumulate)
         for step in range(self.first_step, self.last_step):

@@ -8,6 +8,13 @@ that epoch, and the item: which of the epoch's clips to load. From a key, `Train
 3. It lets `medvid_core.data.loader.load_sample` read the frames.
 
 A sample therefore depends only on the seed and the key, whichever process or worker loads it.
+
+The features of a frozen encoder can be cached only if the same clip comes again, which fresh augmentation prevents.
+Two settings combine augmentation with such a cache:
+
+- ``augment.variants=N`` limits each clip to N fixed augmentations, besides its unchanged form.
+- ``augment.skip_encoder=P`` gives a clip a fresh augmentation with the probability P. The encoder's features are then
+  replaced by zeros, so that only the layers which read the frames directly see that clip.
 """
 
 import contextlib
@@ -80,7 +87,7 @@ class TrainingClips(Dataset[Sample]):
         self.variants = variants
         self.skip_encoder = skip_encoder if clips.augmented_features else 0
         self.compact = compact
-        self.blank_features: Sample = {}
+        self.blank_features: Sample = {}  # zeros in the shape of a sample's features; made when they are first needed
 
     def __getitem__(self, key: ClipKey) -> Sample:
         try:
@@ -103,6 +110,7 @@ class TrainingClips(Dataset[Sample]):
         if key.chosen is not None:
             return self._load_chosen(key.chosen, replace(key, chosen=None), rng)
         item = self.items[key.item]
+        # All choices below draw from the one generator, so their order determines the sample.
         case = self.cases[item.case]
         draw_start = sampling.draw_balanced_start if item.is_balanced else draw_random_start
         if self.clips.config.rare_share and rng.random() < self.clips.config.rare_share:
@@ -112,6 +120,7 @@ class TrainingClips(Dataset[Sample]):
         if item.is_balanced:
             indices = sampling.mirror_window(start, case.frames, self.clips.config)
         skips_encoder = self.skip_encoder > 0 and rng.random() < self.skip_encoder
+        # A clip that skips the encoder loads the features of its unaugmented frames, only to get their shape.
         clips = replace(self.clips, augmented_features=None) if skips_encoder else self.clips
         augment = self._draw_augmentation(key.item, rng, skips_encoder)
         real = is_in_video | item.is_balanced  # mirrored frames count as real
@@ -123,7 +132,10 @@ class TrainingClips(Dataset[Sample]):
         return sample
 
     def _load_chosen(self, chosen: ChosenClip, replaced_key: ClipKey, rng: np.random.Generator) -> Sample:
-        """Load a clip of a `TrainingMethod`. Its features are not cached, so it skips a frozen encoder if allowed."""
+        """Load a clip that a `TrainingMethod` has chosen in place of the regular one of ``replaced_key``.
+
+        No features are cached for such a clip. If ``augment.skip_encoder`` is set, it gets zeros in their place.
+        """
         requested = np.array(chosen.frames, np.int64)
         config = self.clips.config
         if requested.shape != (config.frames,):
@@ -132,7 +144,7 @@ class TrainingClips(Dataset[Sample]):
         if augmentation is not None and not chosen.is_augmented:
             augmentation = augmentation.keep_only_patch()
         augment = None if augmentation is None else (augmentation, int(rng.integers(2**31)))
-        if self.skip_encoder and not self.blank_features:  # a regular sample gives their shape
+        if self.skip_encoder and not self.blank_features:  # load a regular sample once, for the shape of its features
             self.blank_features = {"features": torch.zeros_like(self[replaced_key]["features"])}
         clips = replace(self.clips, features=None, augmented_features=None) if self.skip_encoder else self.clips
         indices = requested.clip(0, chosen.case.frames - 1)
@@ -142,6 +154,7 @@ class TrainingClips(Dataset[Sample]):
     def _read(
         self, case: Case, indices: Integers, real: Bools, clips: ClipPlan, augment: tuple[Augmentation, int] | None
     ) -> Sample:
+        """Call `load_sample`, and add the case and the frames to the message of an unexpected error."""
         try:
             return load_sample(case, indices, real, clips, augment, compact=self.compact)
         except MedvidError:
@@ -155,19 +168,23 @@ class TrainingClips(Dataset[Sample]):
     def _draw_augmentation(
         self, item: int, rng: np.random.Generator, is_uncached: bool
     ) -> tuple[Augmentation, int] | None:
-        """Return the augmentation with its seed. With ``augment.variants``, an item has only that many seeds."""
+        """Return the augmentation with its seed; None for a clip without augmentation.
+
+        If features are cached, the item gets one of its ``variants`` fixed seeds, or no augmentation. A clip that skips
+        the encoder (``is_uncached``) gets a fresh seed, as all clips do without a cache.
+        """
         if (self.variants or self.skip_encoder) and not is_uncached:
             variant = int(rng.integers(self.variants + 1))
             if variant == 0:  # the clip without augmentation
                 return None
-            rng = np.random.default_rng((self.seed, item, variant))
+            rng = np.random.default_rng((self.seed, item, variant))  # without the epoch, so that the variant recurs
         return None if self.augmentation is None else (self.augmentation, int(rng.integers(2**31)))
 
     def _load_substitute(self, key: ClipKey) -> Sample | None:
         """Return a readable clip of another case than the key's, or None if none is found."""
         failed_case = self.items[key.item].case
         for item in np.linspace(0, len(self.items) - 1, _MAX_SUBSTITUTE_ATTEMPTS, dtype=int):
-            if key.chosen or self.items[item].case != failed_case:
+            if key.chosen or self.items[item].case != failed_case:  # if a chosen clip failed, any regular one will do
                 with contextlib.suppress(DataError):
                     return self.load(replace(key, item=int(item), chosen=None))
         return None

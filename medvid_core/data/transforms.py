@@ -29,8 +29,9 @@ def to_centred_pixels(points: Array, box: Box, size: Sequence[int]) -> Tensor:
 
 
 def to_unit_coordinates(points: Tensor, size: Sequence[int]) -> Tensor:
-    """Convert the result of `to_centred_pixels` to fractions of width and height from the top left; NaN outside the
-    frame.
+    """Convert the result of `to_centred_pixels` to fractions of width and height, counted from the top left corner.
+
+    Points outside the frame become NaN.
     """
     coordinates = points / points.new_tensor([size[1], size[0]]) + 0.5
     is_inside = ((coordinates >= 0) & (coordinates <= 1)).all(-1, keepdim=True)
@@ -88,7 +89,9 @@ def resize_each(
 
 def _resize_channels_last(frames: Array, size: Sequence[int]) -> Tensor:
     """Resize [T,H,W,3] to [T,3,h,w] with the channels last in memory: separating them takes longer than resizing."""
-    values = np.require(frames, requirements=["C", "W"]).ravel()  # a single frame may have a stride that hides this
+    # Flatten and reshape, to get standard strides. With a single frame, the stride of the first axis is arbitrary, and
+    # may keep PyTorch from recognising the channels-last layout.
+    values = np.require(frames, requirements=["C", "W"]).ravel()
     return resize_images(torch.from_numpy(values).view(frames.shape).permute(0, 3, 1, 2), size)
 
 

@@ -1,4 +1,14 @@
-"""Compare predicted masks with the annotation, a few frames at a time, so that memory does not grow with a window."""
+"""Compare predicted masks with the annotation, a few frames at a time, so that memory does not grow with a window.
+
+Inference yields a video's class probabilities in blocks of frames (`MaskBlock`). For each block, `FrameScorer`
+
+1. reads the annotated masks of these frames;
+2. brings prediction and annotation to one size (`match_resolution`);
+3. passes both to each metric's ``per_frame``, and counts the pixels of a confusion matrix.
+
+The result is a `MaskScores` for each chunk of frames. `medvid_core.evaluation.scoring` joins them, and reduces them to
+the row of the case.
+"""
 
 import functools
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -66,7 +76,7 @@ class FrameScorer:
         max_chunk_pixels: the most pixels that a metric gets in one call; a larger frame is passed alone.
     """
 
-    frames_class: type[ScoredFrames] = ScoredFrames
+    frames_class: type[ScoredFrames] = ScoredFrames  # what the metrics get; a subclass may compute on the GPU instead
 
     def __init__(
         self,
@@ -92,14 +102,15 @@ class FrameScorer:
         Raises:
             DataError: a mask cannot be read.
         """
-        needed = [
+        needed_positions = [
             position
             for position, frame in enumerate(block.frames)
             if self.every_frame_metrics or self.case.is_labelled(frame)
         ]
         scored_size = block.source_size if self.resolution == "source" else block.probabilities.shape[-2:]
-        # Masks are read in large groups, and each group is scored in smaller chunks.
-        for group in _split_by_pixels(needed, block.source_size, limits.FRAME_PIXELS):
+        # Masks are read in large groups, and each group is scored in smaller chunks. A *position* counts the frames of
+        # the block, and an *offset* those of the group.
+        for group in _split_by_pixels(needed_positions, block.source_size, limits.FRAME_PIXELS):
             masks, _ = read_case_masks(self.case, [block.frames[position] for position in group], block.source_size)
             for offsets in _split_by_pixels(range(len(group)), scored_size, self._max_chunk_pixels):
                 positions = [group[offset] for offset in offsets]
@@ -108,8 +119,11 @@ class FrameScorer:
                 yield self._score_chunk(chunk, masks[offsets[0] : offsets[-1] + 1])
 
     def _score_chunk(self, block: MaskBlock, annotation: Array) -> MaskScores:
+        """Score a few frames, given their annotated masks at the size of the video, uint8 [n,H,W]."""
         probabilities, masks = match_resolution(block, annotation, self.resolution)
-        if unknown_classes := list(self.case.unknown_classes):  # the masks show them as background
+        # Classes that this case does not annotate appear as background in its masks. Move their probability to the
+        # background too, so that predicting them is no error.
+        if unknown_classes := list(self.case.unknown_classes):
             probabilities = probabilities.index_fill(1, send(unknown_classes, probabilities.device), 0)
             probabilities[:, 0] += 1 - probabilities.sum(1)
         is_labelled = [
@@ -122,6 +136,7 @@ class FrameScorer:
         if spacing:  # convert it from source pixels to the pixels that are scored
             spacing = (spacing[0] * box.height / masks.shape[1], spacing[1] * box.width / masks.shape[2])
 
+        # Most metrics get only the annotated frames. Those with `every_frame` get all of them.
         all_frames = self.frames_class(probabilities, masks, labelled, spacing, block.frames, self.case, box)
         annotated = all_frames
         if not labelled.all():
@@ -136,11 +151,13 @@ class FrameScorer:
                 self.case,
                 box,
             )
+        # Each confidence map has an affine from the video's pixels. Make it start from the pixels that are scored.
         scored_to_source = block.affine.inverse().numpy() if self.resolution == "model" else np.eye(3)
         annotated.detections = {
             frame: (confidence, affine @ scored_to_source) for frame, (confidence, affine) in block.detections.items()
         }
 
+        # The confusion matrix of each annotated frame, [n,K,K]
         confusion = (
             annotated.pairs if annotated.indices else np.zeros((0, self.num_classes, self.num_classes), np.int64)
         )
@@ -185,7 +202,11 @@ def get_visible_box(block: MaskBlock) -> Box:
 
 
 def _find_annotated_spacing(case: Case, size: tuple[int, int]) -> tuple[float, float] | None:
-    """Return mm per source pixel where the masks of a case lie, the same for all its frames; None where unknown."""
+    """Return mm per source pixel where the masks of a case lie, the same for all its frames; None where unknown.
+
+    An ultrasound frame may have several regions with different scales (`Case.regions`). The annotated pixels of all
+    frames together then decide which scale applies.
+    """
     if not case.regions:
         return case.spacing
     is_foreground = np.zeros(size, bool)

@@ -1,4 +1,15 @@
-"""Score a model case by case. Each case gives one row of values, which is the same for any number of processes."""
+"""Score a model case by case. Each case gives one row of values, which is the same for any number of processes.
+
+Validation during training and the final evaluation both take these steps:
+
+1. `score_cases` divides the cases among the processes, and gathers their rows.
+2. For each case, a *scorer* (`BaseScorer`, or a subclass of the package ``medvid``) runs the model over the video, and
+   returns a `CaseRow`. That becomes a line of ``cases.csv``.
+3. `summarise` reduces the rows to a single value for each metric.
+
+Masks are scored by a `Metric`, while the video is still being predicted. All other outputs are small enough to be kept
+whole, as a `ScoredCase`, and are scored by a `CaseMetric`.
+"""
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
@@ -30,10 +41,13 @@ from medvid_core.tasks.scored_case import ScoredCase
 
 _CASE_COLUMNS = ("case_id", "group_id", "frames", "fps", "scored_frames")
 _NON_METRIC_COLUMNS = (*_CASE_COLUMNS, "problem", "adapted", "doubtful", "estimated_dice")
+"""The columns of a row that describe the case or how it was predicted, and that are hidden from the metrics."""
 
 
 class CaseRow(dict[str, Any]):
     """The row of one case: its ids, number of scored frames, prediction and ground truth, and every metric.
+
+    The dict holds the columns of the table. The attributes hold data that do not fit into its cells.
 
     Attributes:
         scored: the predictions other than masks, for metrics over several cases; None if there are none.
@@ -58,7 +72,14 @@ class CaseRow(dict[str, Any]):
 
 @dataclass(frozen=True)
 class BaseScorer:
-    """Scores cases by basic sliding-window inference. A subclass may predict in other ways, by overriding `score`."""
+    """Scores cases by basic sliding-window inference. A subclass may predict in other ways, by overriding `score`.
+
+    Attributes:
+        outputs: the outputs of the model that are scored.
+        metrics: the metrics to compute. In validation, the first selects the best weights.
+        clips: the clip plan, which says how frames become the network's input.
+        device: the device of the network.
+    """
 
     outputs: tuple[OutputSpec, ...]
     metrics: tuple[Metric | CaseMetric, ...]
@@ -82,6 +103,7 @@ class BaseScorer:
     def score(self, model: nn.Module, case: Case) -> CaseRow:
         """Return the row of one case: its masks, if any are predicted, and everything else."""
         row = CaseRow.create_empty(case)
+        # One window at a time. Masks are compared at the video's own resolution, and no frames serve as prompts.
         windows = SlidingWindows(self.clips, 1, self.device)
         if self.masks is not None:
             num_classes = len(self.masks.mask_classes)
@@ -97,7 +119,11 @@ class BaseScorer:
     def schedule(
         self, model: nn.Module, cases: Sequence[Case]
     ) -> AbstractContextManager[Iterator[Callable[[], CaseRow]]]:
-        """Return a context that gives for each case, in order, a function that returns its row."""
+        """Return a context that gives for each case, in order, a function that returns its row.
+
+        Functions are given instead of rows so that the caller can catch the error of one case and go on. Here, each
+        scores its case when it is called; a subclass may work ahead on the following cases.
+        """
         return nullcontext(partial(self.score, model, case) for case in cases)
 
     def list_problems(self, cases: Sequence[Case], rows: Sequence[CaseRow]) -> list[str]:
@@ -113,6 +139,7 @@ class BaseScorer:
         return [metric for metric in self.metrics if isinstance(metric, Metric)]
 
     def _add_mask_scores(self, row: CaseRow, total: MaskScores) -> None:
+        """Reduce the values of a case's frames to its columns. Each metric gets those that begin with its name."""
         row["scored_frames"] = total.frames
         row.pixels = total.pixels
         row.holding = total.holding
@@ -121,6 +148,7 @@ class BaseScorer:
             row |= metric.per_case(columns)
 
     def _add_predictions(self, row: CaseRow, case: Case, scored: ScoredCase) -> None:
+        """Add the predictions other than masks to a row, with their ground truth and their metrics."""
         row.scored = scored
         if has_target(case, *self.others):
             row["scored_frames"] = case.frames
@@ -191,9 +219,10 @@ def score_cases(
 def _add_cross_case_values(
     rows: Sequence[CaseRow], cases: Sequence[Case], metrics: Sequence[Metric | CaseMetric]
 ) -> None:
-    """Let the metrics add values that depend on all cases, then remove the arrays they kept for this.
+    """Let the metrics add values that depend on all cases, then remove the arrays they kept for this from the rows.
 
-    Curves are kept beside the row: together with other cases, the best threshold may differ.
+    Arrays that hold a value for each threshold move to `CaseRow.curves`. They are needed again if these cases are
+    pooled with others, as in cross-validation, since the best threshold may then differ.
     """
     for metric in metrics:
         if isinstance(metric, Metric):
@@ -205,13 +234,16 @@ def _add_cross_case_values(
 
 def summarise(rows: Sequence[CaseRow], metrics: Sequence[Metric | CaseMetric]) -> dict[str, float]:
     """Return every metric over all rows that have scored frames."""
-    scored = [row for row in rows if row["scored_frames"]]
-    values = [{name: value for name, value in row.items() if name not in _NON_METRIC_COLUMNS} for row in scored]
-    cases = [row.scored for row in scored if row.scored is not None]
+    scored_rows = [row for row in rows if row["scored_frames"]]
+    metric_rows = [
+        {name: value for name, value in row.items() if name not in _NON_METRIC_COLUMNS} for row in scored_rows
+    ]
+    cases = [row.scored for row in scored_rows if row.scored is not None]
     summary: dict[str, float] = {}
     for metric in metrics:
-        summary |= metric.summarise(values) if isinstance(metric, Metric) else metric.summarise(cases)
-        if isinstance(metric, CaseMetric) and len(metric.outputs) > 1:  # their mean chooses the checkpoint
+        summary |= metric.summarise(metric_rows) if isinstance(metric, Metric) else metric.summarise(cases)
+        # With several outputs, a metric has a value for each. Add their mean, by which a checkpoint can be selected.
+        if isinstance(metric, CaseMetric) and len(metric.outputs) > 1:
             per_output = [summary.get(f"{metric.name}/{output.name}", math.nan) for output in metric.outputs]
             summary[metric.name] = mean(per_output)
     return summary

@@ -1,4 +1,13 @@
-"""Basic sliding-window inference: run the network on each window of a video, and blend the overlapping predictions."""
+"""Basic sliding-window inference: run the network on each window of a video, and blend the overlapping predictions.
+
+A network takes a *window* of a few frames, and windows may overlap. The prediction for a frame is the weighted mean
+over the windows that hold it, with the weights of `SlidingWindows.weights`. There are two entry points:
+
+- `segment_windows` is for masks. They are too large to keep for a whole video, so each frame is yielded as soon as its
+  last window has been added (`WindowBlender`).
+- `predict_windows` is for all other outputs. It returns those of single frames for the whole video (`FrameMeans`), and
+  for an output that describes the whole video, the plain mean over the windows.
+"""
 
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
@@ -61,7 +70,7 @@ class FrameMeans:
         has_weight = weights > 0
         self.weights[frames[has_weight]] += weights[has_weight]
         for name, value in values.items():
-            if name not in self.sums:
+            if name not in self.sums:  # the frames lie on the last axis, along which the weights broadcast
                 self.sums[name] = value.new_zeros(*value.shape[1:], len(self.weights))
             self.sums[name][..., frames[has_weight]] += value[has_weight].movedim(0, -1) * weights[has_weight]
 
@@ -81,6 +90,7 @@ def blend_masks(
     batches: Iterable[WindowBatch], output: OutputSpec, case: Case, windows: SlidingWindows
 ) -> Iterator[MaskBlock]:
     """Blend what `activate_masks` gave for the windows; yield frames as soon as no later window adds to them."""
+    # `activate_masks` has dropped the frames without weight, so the values begin `offset` frames into a window.
     weights = windows.weights[windows.weighted_frames]
     stride = windows.clip.stride
     offset = windows.weighted_frames.start * stride
@@ -89,8 +99,10 @@ def blend_masks(
         values = batch.outputs[output.name]
         frames = [start + offset + stride * step for start in batch.starts for step in range(len(weights))]
         probabilities: Tensor | None
+        # A shortcut: if no frames are pending, and the batch holds each frame up to the next batch exactly once and in
+        # order, then the windows do not overlap and there is nothing to blend.
         if not blend.sums and frames[0] >= 0 and frames == list(range(frames[0], batch.next_start)):
-            probabilities = values.flatten(0, 1).contiguous()  # the windows do not overlap, so nothing is blended
+            probabilities = values.flatten(0, 1).contiguous()
         else:
             for start, value in zip(batch.starts, values, strict=True):
                 blend.add_window(start + offset, value, weights, case.frames, stride)
@@ -102,7 +114,7 @@ def blend_masks(
 
 def predict_windows(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, windows: SlidingWindows) -> Values:
     """Return video-level predictions, averaged over at most ``clip.windows`` windows, and blended frame-level ones."""
-    if not windows.clip.windows:  # the same windows serve all outputs
+    if not windows.clip.windows:  # there is no limit, so a single pass over the windows serves all outputs
         return _average_windows(model, outputs, case, windows)
     frame_outputs = [output for output in outputs if task_of(output).belongs_to == "frame"]
     video_outputs = [output for output in outputs if output not in frame_outputs]
@@ -124,7 +136,7 @@ def _average_windows(model: nn.Module, outputs: Sequence[OutputSpec], case: Case
         predictions = {name: copy.read() for name, copy in copies.items()}
         num_windows += len(batch.starts)
         for name, prediction in predictions.items():
-            if name.removesuffix(INTERVAL_SUFFIX) in video_output_names:
+            if name.removesuffix(INTERVAL_SUFFIX) in video_output_names:  # a prediction interval is averaged likewise
                 video_sums[name] = prediction.sum(0) + video_sums.get(name, 0)
         for index, start in enumerate(batch.starts):
             indices, real = map(torch.from_numpy, get_window_indices(start, case.frames, windows.clip))

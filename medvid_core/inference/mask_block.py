@@ -19,7 +19,8 @@ class MaskBlock:
         probabilities: float [n,K,h,w] in model pixels, on the network's CUDA GPU, or else on the CPU.
         affine: [3,3], source → model pixel coordinates.
         source_size: height and width of the source in pixels.
-        detections: by frame, a confidence [K,h,w] for metrics that try many thresholds, with its own ``affine``.
+        detections: by frame, a map of confidences [K,h,w] and its own ``affine``. A metric that tries many thresholds
+            may use it in place of the probabilities. It is empty unless postprocessing has added it.
     """
 
     frames: list[int]

@@ -1,4 +1,8 @@
-"""Run a network over the windows of a video, and apply each task's activation to its raw outputs."""
+"""Run a network over the windows of a video, and apply each task's activation to its raw outputs.
+
+`run_windows` is the loop. Its argument ``keep`` is usually `activate_masks` or `activate_outputs`, which turn logits
+into probabilities and drop the outputs that are not needed. `medvid_core.inference.blending` combines the results.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -36,6 +40,7 @@ def run_windows(
 
     ``chunks`` may supply windows that are already read. The outputs stay on the model's device.
     """
+    # After n windows, boundaries[n] is the start of the next one, or the end of the video.
     boundaries = [*windows.starts(case.frames), case.frames]
     if not chunks:
         chunks = replace(windows, clips=windows.clips.adapt_to(model)).batches(case)

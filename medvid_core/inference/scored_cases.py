@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 def make_scored_case(case: Case, outputs: Sequence[OutputSpec], predicted: Mapping[str, Tensor]) -> ScoredCase:
     """Combine the predictions for a case with its ground truth."""
+    # Besides the outputs, `predicted` may hold entries named OUTPUT:SUFFIX. Three kinds get fields of their own: for a
+    # study, the predictions of its videos and their pooling weights; and the probabilities before calibration.
     arrays = {name: value.double().numpy() for name, value in predicted.items()}
     clips = _pop_by_suffix(arrays, PoolingSpec.OF_CLIPS)
     weights = _pop_by_suffix(arrays, PoolingSpec.OF_WEIGHTS)
@@ -27,7 +29,7 @@ def make_scored_case(case: Case, outputs: Sequence[OutputSpec], predicted: Mappi
     previous_values = {}
     for output in outputs:
         task = task_of(output)
-        if output.name in case.targets:
+        if output.name in case.targets:  # a vector if the task has a value for each class, and otherwise a scalar
             shape = (-1,) if task.several else ()
             true[output.name] = np.asarray(case.targets[output.name], np.float64).reshape(shape)
         frame_values = task.true_frames(case, output)

@@ -1,4 +1,13 @@
-"""The sliding windows of a video: where they start, how their frames are weighted, and how they are read."""
+"""The sliding windows of a video: where they start, how their frames are weighted, and how they are read.
+
+A network takes a fixed number of frames, so inference cuts a video into *windows* of that length. There are three ways
+to place them. For a window of 5 frames:
+
+    setting                 windows                                   weights of a window's frames
+    clip.blend=mean         cover the video, with ``clip.overlap``    1 2 3 2 1
+    clip.blend=centre       one centred on each frame                 0 0 1 0 0
+    clip.windows=N          at most N, spread over the video          (only for predictions about the whole video)
+"""
 
 import operator
 from collections.abc import Callable, Iterator, Mapping
@@ -33,7 +42,8 @@ class SlidingWindows:
         clips: the clip plan, whose settings give the length, overlap and blending of the windows.
         batch_size: the number of windows in a batch, independent of the number of processes.
         device: the device of the network.
-        whole_clip: whether they serve video-level predictions, so that ``clip.windows`` limits their number.
+        whole_clip: whether the windows serve a prediction about the whole video, rather than about each frame. Only
+            then does ``clip.windows`` limit their number.
         only: the sorted first frames of the only windows to read; empty for all.
         run_network: calls the network, or returns its cached outputs from an earlier call.
     """
@@ -52,7 +62,7 @@ class SlidingWindows:
 
     @property
     def is_limited(self) -> bool:
-        """Whether there are only a few windows, which need not hold every frame."""
+        """Whether ``clip.windows`` limits the number of windows, so that some frames may lie in none."""
         return self.whole_clip and self.clip.windows > 0
 
     def starts(self, frames: int) -> list[int]:

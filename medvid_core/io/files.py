@@ -1,4 +1,13 @@
-"""Safe file access from several processes: locks, temporary folders, and atomic writes."""
+"""Safe file access from several processes: locks, temporary folders, and atomic writes.
+
+`atomic_write` writes a file inside a temporary folder beside its target (`scratch`), and then renames it::
+
+    results/.medvid-3f2a-91c07be4/new     the file while it is written; 3f2a is a hash of the machine's name
+    results/.medvid-3f2a-91c07be4.lock    locked for as long as the writing process lives
+    results/cases.csv                     the target
+
+A killed process leaves its folder behind. Since its lock is then free, a later command can tell that it is abandoned.
+"""
 
 import errno
 import hashlib
@@ -46,8 +55,10 @@ def hold_lock(path: Path, wait: bool = False) -> Iterator[bool]:
     Raises:
         NoLocksError: the file system does not support locks. OSError: the file cannot be made.
     """
-    mode = path.parent.stat().st_mode & 0o066 | 0o600  # whoever may write to the folder can take the lock later
-    # A soft lock outlives a killed process, and blocks others forever.
+    # The file takes the folder's read and write permissions, so that whoever may write there can take the lock later.
+    mode = path.parent.stat().st_mode & 0o066 | 0o600
+    # Do not fall back on a soft lock, which is only the existence of a file: it would outlive a killed process, and
+    # block all others forever.
     lock = FileLock(path, mode=mode, fallback_to_soft=False, preserve_lock_file=True)
     try:
         with suppress(Timeout):
@@ -85,21 +96,26 @@ def scratch(parent: Path, target: Path | None = None, mode: int = 0o777) -> Iter
     folder = parent / f".medvid-{hash_host()}-{secrets.token_hex(4)}"
     with ExitStack() as cleanup:
         try:
-            if any(map(SCRATCH_NAME.fullmatch, parent.parts)):  # it needs no lock: it is removed with the outer folder
+            # Inside another scratch folder, no lock is needed: this one is removed with the outer one.
+            if any(map(SCRATCH_NAME.fullmatch, parent.parts)):
                 folder = parent / f".inner-{secrets.token_hex(4)}"
             else:
                 cleanup.callback(remove_scratch_lock, folder)
                 try:
                     cleanup.enter_context(hold_lock(locate_scratch_lock(folder)))
-                except OSError:  # writing must work on any file system
+                except (
+                    OSError
+                ):  # the file system may have no locks; write anyway, in a folder that is named as unlocked
                     folder = parent / f".medvid-{UNLOCKED_HOST}-{secrets.token_hex(4)}"
             folder.mkdir(mode)
             cleanup.callback(shutil.rmtree, folder, ignore_errors=True)
             yield folder
         except OSError as error:
+            # A disk error that names the temporary folder, or no file at all, is raised again with the target's path,
+            # which the user knows. All other errors pass unchanged.
             if not describe_system_error(error) or (error.filename and folder.name not in str(error)):
                 raise
-            cause = error.strerror or str(error)  # a new error, since PyAV's cannot be changed
+            cause = error.strerror or str(error)  # for a new error: the attributes of PyAV's errors cannot be changed
             raise OSError(error.errno, cause, str(target or parent), getattr(error, "winerror", None)) from error
 
 

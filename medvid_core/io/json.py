@@ -27,9 +27,10 @@ def parse_json(text: str | bytes, *, unique: bool = False) -> Any:
         data = json.loads(text, object_pairs_hook=_reject_duplicate_keys) if unique else _decode(text)  # noqa: TID251
     except RecursionError:
         raise ValueError(too_deep) from None
+    # Descend one level at a time. If a list or dict is left after the permitted number of levels, it is too deep.
     level = [data]
     for _ in range(limits.NESTING):
-        level = gc.get_referents(*level)  # all that the lists and dicts hold, without a loop in Python
+        level = gc.get_referents(*level)  # the items of all lists and dicts of this level, without a loop in Python
     if any(type(item) in _CONTAINER_TYPES for item in level):
         raise ValueError(too_deep)
     return data
@@ -54,8 +55,9 @@ def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 def restore_dataclass[T](dataclass_type: type[T], data: Mapping[str, Any]) -> T:
     """Return a dataclass from its fields as JSON holds them: lists become tuples.
 
-    msgspec only checks the types: its own result lacks unknown fields, and has 1.0 for 1, which hashes differently.
-    What a mapping holds is not checked: stored ones have flags and nulls among their numbers.
+    msgspec is used only to check the types. Its own result is discarded, because it silently drops unknown fields, and
+    turns 1 into 1.0, which would change the hashes of stored data. The contents of a field that is a mapping are not
+    checked, because stored mappings of numbers also hold booleans and nulls.
 
     Raises:
         TypeError: a field is missing, unknown or of another type.

@@ -1,4 +1,14 @@
-"""Read and write tables of results as CSV files, with protection against formula injection in spreadsheets."""
+"""Read and write tables of results as CSV files, with protection against formula injection in spreadsheets.
+
+A spreadsheet runs a cell that begins with ``=``, ``+``, ``-`` or ``@`` as a formula, and cells hold text from users'
+files, such as case ids. Writing therefore puts an apostrophe in front of such text, and reading removes it:
+
+    value       in the file
+    =A1         '=A1
+    a;=A1       a;'=A1       a spreadsheet may take the semicolon for the separator
+    '=A1        ''=A1        so that reading restores the original apostrophe
+    -0.5        -0.5         a number stays as it is
+"""
 
 import csv
 import itertools
@@ -39,7 +49,10 @@ _NUMBER = re.compile(r" *[-+]?((\d+(\.\d*)?|\.\d+)(e[-+]?\d+)?|inf|nan) *", re.I
 _CELL_START = r"(?<![^;\t\r\n])"  # also where a spreadsheet with another separator splits a cell
 _FORMULA = r'(?:"|[^\S\t\r\n])*[-=+@\uff0d\uff1d\uff0b\uff20]'  # quotes and spaces, then a sign, also in full width
 _BEFORE_FORMULA = rf"(?:^(?='*[\t\r])|{_CELL_START}(?='*{_FORMULA}))"
-"""Where an apostrophe is put. Text that has apostrophes there gets one more, so that it can be restored."""
+"""Matches where an apostrophe is inserted: before a formula, or before a tab or carriage return that begins the text.
+
+Apostrophes that are there already are skipped, so that such text gets one more.
+"""
 
 
 def _format_cell(value: Any) -> Any:
@@ -80,5 +93,9 @@ def parse_numeric_columns(
 
 
 def restore_text(cell: Any) -> Any:
-    """Return a cell without the apostrophes of `write_lines`; a damaged line may lack cells, or have too many."""
+    """Remove the apostrophes that `write_lines` has added to a cell.
+
+    A value that is not text is returned unchanged. ``csv.DictReader`` gives None or a list for a damaged line with too
+    few or too many cells.
+    """
     return re.sub(f"{_BEFORE_FORMULA}'", "", cell) if isinstance(cell, str) and "'" in cell else cell

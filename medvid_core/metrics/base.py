@@ -1,5 +1,12 @@
 """The base classes of metrics: `Metric` for masks, and `CaseMetric` for all other predictions.
 
+A `Metric` gets a few frames at a time (`ScoredFrames`), and its values are reduced in steps::
+
+    per_frame   →   per_case   →   across (optional)   →   summarise
+
+A `CaseMetric` gets all predictions of a case at once (`ScoredCase`), and has only ``per_case`` and ``summarise``.
+medvid's evaluation calls these methods. In a user's own loop, both kinds can also be called on batches.
+
 Reports import this module, so it imports torch only where tensors are made.
 """
 
@@ -27,6 +34,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 Row = Mapping[str, float]
+"""The values of one case, by the name of their column."""
 
 
 class ScoredFrames:
@@ -86,7 +94,11 @@ class ScoredFrames:
         return _to_uint8_classes(self.probabilities)
 
     def _is_overridden(self, name: str) -> bool:
-        """Return whether an attribute may have been assigned or overridden, as by a metric of postprocessed masks."""
+        """Return whether ``mask`` or ``predicted`` may have been assigned, or overridden by a subclass.
+
+        A metric of postprocessed masks does that. The faster uint8 arrays must then be made from that attribute, and
+        not from the original tensors.
+        """
         return name in vars(self) or getattr(type(self), name) is not getattr(ScoredFrames, name)
 
     @functools.cached_property
@@ -117,7 +129,8 @@ class ScoredFrames:
         num_classes = self.foreground.stop
         counts = []
         for true, predicted in zip(self.mask_array, self.predicted_array, strict=True):
-            pair_codes = true * np.uint16(num_classes) + predicted  # those of unlabelled pixels are too large to count
+            # Each pair of classes gets a number below K². Unlabelled pixels (255) get larger ones, and are not counted.
+            pair_codes = true * np.uint16(num_classes) + predicted
             counts.append(count_values(pair_codes, num_classes**2))
         return np.array(counts, np.int64).reshape(-1, num_classes, num_classes)
 
@@ -158,6 +171,7 @@ class _BatchMetric:
 
     def update(self, outputs: Mapping[str, Tensor], batch: Batch) -> None:
         """Add a batch to those that `compute` summarises, given what the model returned for it."""
+        # The list is created here, because a subclass need not call any `__init__` of its base.
         vars(self).setdefault("_updates", []).extend(self._score_clips(outputs, batch))
 
     def compute(self) -> dict[str, float]:
@@ -235,6 +249,7 @@ class CaseMetric(_BatchMetric):
             true_frames=true_frames,
             fps=float(clip.sample.get("fps", math.nan)),
             spacing=clip.compute_spacing(of_source=True) or (math.nan, math.nan),
+            # Row 0 of a history is the latest visit, and its column 0 the value.
             last={name: past[0, :1].double().numpy() for name, past in clip.sample.get("history", {}).items()},
         )
 

@@ -1,4 +1,8 @@
-"""Split a batch and a model's outputs into single clips, for metrics that are called from a custom loop."""
+"""Split a batch and a model's outputs into single clips, for metrics that are called from a custom loop.
+
+Metrics are written for whole cases. If a user calls ``metric(outputs, batch)`` instead, each clip of the batch is
+treated as a case. `PredictedClip` converts its tensors to the form that a metric gets in medvid's own evaluation.
+"""
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -32,6 +36,7 @@ class PredictedClip:
         """Return mm per pixel (row, column) of the clip, or of its recording; None where unknown."""
         if "spacing" not in self.sample or self.sample["spacing"].isnan().any():
             return None
+        # The affine's diagonal holds the factors by which the recording was resized to the clip.
         scale_x, scale_y, _ = (1, 1, 1) if of_source else self.sample["affine"].diagonal().tolist()
         return float(self.sample["spacing"][0]) / scale_y, float(self.sample["spacing"][1]) / scale_x
 
@@ -47,6 +52,7 @@ class PredictedClip:
         for output in outputs:
             name = output.name
             task = task_of(output)
+            # A task that labels whole clips needs `targets`, so let a user's batch without them raise its error.
             targets = sample["targets"] if task.belongs_to == "clip" else sample.get("targets", {})
             if name in targets and sample["targets_present"][name].all():
                 clip_targets[name] = targets[name].double().numpy().reshape((-1,) if task.several else ())

@@ -22,9 +22,10 @@ def argmax_classes(maps: Iterable[Array]) -> Array:
     maximum = next(remaining_maps)
     classes: Array | None = None
     for class_index, probabilities in enumerate(remaining_maps, 1):
-        is_larger = ~(probabilities <= maximum)  # also true for NaN
-        is_larger &= maximum == maximum  # an earlier NaN keeps its class
-        winners = is_larger.view(np.uint8)
+        is_larger = ~(probabilities <= maximum)  # unlike `>`, this is also true for NaN
+        # `x == x` is false only for NaN, so a pixel at which an earlier class was NaN keeps that class.
+        is_larger &= maximum == maximum
+        winners = is_larger.view(np.uint8)  # becomes this class's index where it is the largest so far, and else 0
         winners *= np.uint8(class_index)
         if classes is None:
             maximum = np.maximum(maximum, probabilities)  # not in place, since the first map belongs to the caller

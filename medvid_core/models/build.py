@@ -1,7 +1,19 @@
 """Create, save and load models by name, and import pretrained weights. Both the library and the commands use this.
 
-A model is an ordinary ``nn.Module`` with its `ModelInfo` in the attribute ``medvid``. A *derived* model is an installed
-one that a user's function has modified; see ``medvid.derive``.
+A model is an ordinary ``nn.Module`` with its `ModelInfo` in the attribute ``medvid``. That metadata is enough to build
+the network again, so a model file needs to hold only it and the weights:
+
+    create_model     name and settings → `ModelInfo` → network with initial weights
+    save_model       network → safetensors file, with the `ModelInfo` in its header
+    load_model       file → `ModelInfo` → network, into which the file's weights are loaded
+    import_weights   weights that others have published → an existing network, through an *importer* of its plugin
+
+Two separate things are called "base" here:
+
+- A *derived* model is an installed one, its *base model*, that a user's ``change`` function has modified; see
+  ``medvid.derive``.
+- *Base weights* (`BaseWeights`) are a file of pretrained weights to which a model file refers for its frozen tensors,
+  instead of holding a copy of them.
 """
 
 import copy
@@ -74,7 +86,7 @@ def build_model(info: ModelInfo) -> nn.Module:
     """Build the network that ``info`` describes, freshly initialised, with ``info`` as its ``medvid`` attribute."""
     spec = info.spec
     check_tasks(spec, info.outputs)
-    if spec.change:
+    if spec.change:  # a derived model: build its base model, and then change that
         return derive_model(build_model(info.base_info), info)
     config = build_section(spec.config, "model", info.config)
     try:
@@ -87,8 +99,10 @@ def build_model(info: ModelInfo) -> nn.Module:
 def derive_model(base_model: nn.Module, info: ModelInfo) -> nn.Module:
     """Apply a derived model's ``change`` function to its base model, which may already have pretrained weights."""
     clip = get_model_info(base_model).clip  # an importer of weights may have set another normalisation
+    # Strip the base model's metadata and checking hooks. The change may wrap the network in another module, and they
+    # belong on the outermost one.
     del base_model.medvid
-    for hooks in (base_model._forward_pre_hooks, base_model._forward_hooks):  # the change may wrap the network
+    for hooks in (base_model._forward_pre_hooks, base_model._forward_hooks):
         for key in [key for key, hook in hooks.items() if isinstance(hook, InputHook | OutputHook)]:
             del hooks[key]
     assert info.spec.change is not None
@@ -99,9 +113,11 @@ def derive_model(base_model: nn.Module, info: ModelInfo) -> nn.Module:
 
 def _attach_info_and_hooks(module: nn.Module, info: ModelInfo) -> nn.Module:
     """Attach the `ModelInfo` to a network, and the hooks that check its inputs and outputs."""
+    # `save_model` compares the layers with this snapshot, to detect edits that `load_model` could not reproduce.
     vars(module)["medvid_layers"] = _describe_layers(module)
     set_model_info(module, info)
-    module.register_forward_pre_hook(InputHook(info), prepend=True)  # the network's own hooks may convert the video
+    # The input is checked first, because the network's own pre-hooks may convert the video to another layout.
+    module.register_forward_pre_hook(InputHook(info), prepend=True)
     module.register_forward_hook(OutputHook(info.name, info.outputs))
     return module
 
@@ -113,8 +129,12 @@ def _describe_layers(network: nn.Module) -> dict[str, object]:
 
 
 def _describe_layer(layer: nn.Module) -> object:
-    """Return what must stay the same for a layer's weights to load. Buffers may change shape when they are fitted."""
-    if "BatchNorm" in type(layer).__name__:  # it may have been frozen or synchronised
+    """Return a layer's signature: what must stay the same for its weights to load.
+
+    That is its class, the shapes of its parameters, and the names of its stored buffers. The shapes of buffers are left
+    out, because they may change when a layer is fitted.
+    """
+    if "BatchNorm" in type(layer).__name__:  # freezing or synchronising it changes its class, so only shapes count
         return tuple(getattr(getattr(layer, name, None), "shape", None) for name in ("weight", "running_mean"))
     shapes = frozenset((name, weight.shape) for name, weight in layer.named_parameters(recurse=False))
     return type(layer).__name__, shapes, frozenset(layer._buffers.keys()) - layer._non_persistent_buffers_set
@@ -143,10 +163,14 @@ def make_model_info(
 ) -> ModelInfo:
     """Return the `ModelInfo` of the model that `create_model` builds, with the settings that ``weights`` need."""
     spec = get_model_spec(name)
+    # A derived model without a `change` function has the network of its base. It is stored under the base's name, so
+    # that its files load without the user's code.
     only_overrides_settings = spec.base and not spec.change
     entry = plugins.registry().find("model", spec.base if only_overrides_settings else name)
     outputs = require_output_specs(outputs)
-    # In rising priority: the recipe, the preset, implied settings, and the overrides.
+    # In rising priority: the recipe (the model's default settings), the preset, the settings that `ModelSpec.implies`
+    # derives from the others, and the overrides. "weights", "preset" and "source" are no settings: they are extra
+    # inputs to `implies`. The overrides are those of the weights, then of a derived model, and then of the caller.
     settings = {**spec.recipe, **get_preset_settings(spec, preset or "full"), "weights": weights is not None}
     settings |= {"preset": preset, "source": weights and weights.source}
     overrides = {**(weights.settings if weights else {}), **spec.overrides}
@@ -264,6 +288,7 @@ def save_model(
     if isinstance(model, nn.parallel.DistributedDataParallel | nn.DataParallel):
         model = model.module
     layers = _describe_layers(model).items()
+    # The symmetric difference with the snapshot from `_attach_info_and_hooks` holds every layer that has changed.
     layers_as_built = vars(model).get("medvid_layers", dict(layers)).items()
     edited = sorted({name or "its top level" for name, _ in layers ^ layers_as_built})
     if edited:
@@ -303,7 +328,7 @@ def find_model_file(run_or_file: os.PathLike[str] | str) -> Path:
         raise CheckpointError(f"There is no run or model file {path}. {advise_on_run_path(path)}")
     if path.suffix != ".safetensors" and path.is_file():
         with path.open("rb") as file:
-            if file.read(9)[8:] != b"{":  # where the header of a safetensors file begins
+            if file.read(9)[8:] != b"{":  # a safetensors file has a length of 8 bytes, and then its JSON header
                 is_foreign_weights = path.suffix in (".pth", ".pt", ".ckpt", ".bin", ".pyth")
                 remedy = (
                     f"Convert it first: medvid-run import {shell_quote(path)}."
@@ -358,8 +383,8 @@ def read_model_info(file: Path, header: Mapping[str, Any]) -> ModelInfo:
         CheckpointError: it is damaged.
     """
     info = ModelInfo.from_header(header)
-    if "training" not in header and "imported" not in header:
-        with suppress(DataError, KeyError, TypeError, AttributeError):  # a model needs no record
+    if "training" not in header and "imported" not in header:  # only such a file may be one of the older ones
+        with suppress(DataError, KeyError, TypeError, AttributeError):  # a damaged record must not prevent loading
             if file.name == MODEL_FILE and read_json(file.with_name("medvid.json")).get("synthetic") is True:
                 return dataclasses.replace(info, synthetic=True)
             run = StoredRun.of_model(file)
@@ -389,15 +414,16 @@ def load_model(run_or_file: os.PathLike[str] | str) -> nn.Module:
     except MedvidError as error:
         raise type(error)(f"{path} cannot be loaded: {error}") from error
     if base is not None and base_path is not None:
+        # The file holds only the trained tensors. Import the pretrained file to get the frozen ones.
         stored_description = get_model_info(model)
         import_weights(model, base_path, base.source)
         set_model_info(model, stored_description)  # an importer may set another normalisation
         imported_state = model.state_dict()
         tensors |= {name: imported_state[name] for name in base.entries if name in imported_state}
-    # Any submodule may have been compiled, which adds `_orig_mod.` to its keys.
-    names = {name.replace("_orig_mod.", ""): name for name in model.state_dict()}
+    # Compiling a submodule adds `_orig_mod.` to its keys, in the file or in the model. Match the keys without it.
+    model_keys = {name.replace("_orig_mod.", ""): name for name in model.state_dict()}
     try:
-        model.load_state_dict({names.get(name.replace("_orig_mod.", ""), name): tensors[name] for name in tensors})
+        model.load_state_dict({model_keys.get(name.replace("_orig_mod.", ""), name): tensors[name] for name in tensors})
     except RuntimeError as error:
         advice = "If you have edited the network, restore its code or train it again."
         raise CheckpointError(f"The weights in {path} do not fit the model they name: {error}\n{advice}") from error
@@ -430,12 +456,14 @@ def import_weights(model: nn.Module, path: Path | str, source: str = "upstream")
     header = checkpoint.read_header(Path(path))
     if holds_base_model_weights(header, get_model_info(model)):
         return _import_before_change(model, path, source)
-    omits_base_weights = "base" in header
+    omits_base_weights = "base" in header  # then it is an incomplete model file, which `load_model` completes
     state: dict[str, Tensor] = load_model(path).state_dict() if omits_base_weights else read_state(path, submodule)
     load: Callable[..., ImportReport] = resolve(spec.importers[kind])
     unwrapped_state = unwrap_state(state)
+    # If the keys have a wrapper's prefix, such as `module.`, first try them as they are: the importer may have been
+    # written for a published file with that prefix. If that fails, try them without it.
     if unwrapped_state.keys() != state.keys():
-        with suppress(CheckpointError, KeyError):  # an importer may expect the prefix that a published file has
+        with suppress(CheckpointError, KeyError):
             return load(state, model)
     return load(unwrapped_state, model)
 
@@ -446,22 +474,30 @@ def holds_base_model_weights(header: Mapping[str, Any], info: ModelInfo) -> bool
     has_same_name = plugins.normalise_name(str(stored_name).rpartition("/")[2]) == plugins.normalise_name(
         info.spec.name
     )
-    # The full names may differ for one and the same derived model, if it has been moved into a plugin since.
+    # Only a file of this derived model holds weights that are changed already. It is recognised by the name without
+    # the distribution, which differs if the model has been moved into a plugin since. A file that has the base model's
+    # full name is the base's in any case.
     return bool(info.spec.base) and (stored_name == info.spec.base or not has_same_name)
 
 
 def _import_before_change(model: nn.Module, path: Path | str, source: str) -> ImportReport:
-    """Import weights into the base model, apply the change again, and copy the result into the derived model."""
+    """Import weights that were made for the base model into a derived model.
+
+    They may not fit the changed network. So they are imported into a new base model, the ``change`` is applied to that,
+    and the result is copied into ``model``.
+    """
     info = get_model_info(model)
     with torch.random.fork_rng(devices=()):
         base_model = build_model(info.base_info)
+    # Find the tensors that the change leaves alone, by applying it to a copy.
     base_state = base_model.state_dict()
     derived_state = derive_model(copy.deepcopy(base_model), info).state_dict()
     unchanged_names = {
         name for name in base_state.keys() & derived_state.keys() if base_state[name].equal(derived_state[name])
     }
     unchanged_state = {name: tensor for name, tensor in model.state_dict().items() if name in unchanged_names}
-    # These supply the tensors that the file lacks. Changed tensors are excluded, or they would be changed twice.
+    # Where the file lacks a tensor, `model` should keep its present value, so copy these into the base model first.
+    # Tensors that the change modifies are not copied, since it would then be applied to them twice.
     base_model.load_state_dict(unchanged_state, strict=False)
     report = import_weights(base_model, path, source)
     derived_model = derive_model(base_model, info)

@@ -1,4 +1,15 @@
-"""`ModelInfo`, the metadata of a model. It is stored in the model file, so that clips are made as in training."""
+"""`ModelInfo`, the metadata of a model. It is stored in the model file, so that clips are made as in training.
+
+A model file's header holds it in three entries (see `ModelInfo.to_header`)::
+
+    {"model":           {"name": …, "config": …, "outputs": …, "clip": …, "frames": …, …},
+     "training":        {"synthetic": …, "pictures": …, "form": …, …},
+     "settings_format": 1}
+
+``model`` determines the network and its clips, and ``training`` holds the `TRAINING_FIELDS` that are set. The names of
+the fields are the keys in the file, so they cannot change. The default of a field is the value for an older file that
+lacks it, and may differ from what a new model gets.
+"""
 
 from __future__ import annotations
 
@@ -124,8 +135,8 @@ class ModelInfo:
         depends_on_position: whether a frame's prediction changes with its position in the window; None if not checked.
         overlap: the number of frames that neighbouring windows shared when its run scored it; see `ClipConfig`.
         rate: the frames per second to which videos are subsampled; see `ClipConfig`. 0 keeps all frames.
-        blends_passes: whether the classes of frames are averaged over the interleaved passes of a stride. It is false
-            in models up to 0.5.0.
+        blends_passes: whether the predicted classes of neighbouring frames are averaged. With a stride, these frames
+            come from separate, interleaved passes over the video. It is false in models up to 0.5.0.
         locates_peaks: whether a point is located around the peak of its heatmap. Models up to 0.5.0 use the whole map.
         alarms: the thresholds on its anomaly scores, as in `ScoredCase.alarms`.
         alarm_curves: by output, falling thresholds, each with its expected number of false alarms per hour.
@@ -140,7 +151,8 @@ class ModelInfo:
             probabilities are corrected for them, and decisions are not; see `ScoredCase.get_weighted`.
         constants: the outputs, or labels as ``OUTPUT/LABEL``, whose probabilities have collapsed to a constant.
         training_summary: the numbers of videos and patients that it was trained on, and its score, as plain data.
-        added_settings: the dotted keys that its file lacked, and that have the defaults of release 0.8.0.
+        added_settings: the dotted keys of the settings that an older file lacked, and that were filled in with the
+            defaults of release 0.8.0. It is unrelated to `ModelSpec.added_settings`, the settings of a derived model.
     """
 
     name: str
@@ -212,7 +224,8 @@ class ModelInfo:
     @property
     def assumed_fps(self) -> float:
         """The frame rate of a video that states none: that of the training videos, or else 25."""
-        return float(f"{max(self.fps, default=DEFAULT_FPS):.2g}")  # push and export keep two digits
+        # Round to two digits, as the files of `push` and `export` do, so that a published model assumes the same rate.
+        return float(f"{max(self.fps, default=DEFAULT_FPS):.2g}")
 
     def uses_test_time_normalisation(self, setting: bool | None) -> bool:
         """Return whether videos get test-time normalisation, given the setting ``clip.adapt`` (None: automatic)."""
@@ -248,9 +261,10 @@ class ModelInfo:
         """Return the entries of a model file's header that describe the model."""
         plain = vars(self) | {"pictures": self.pictures.to_dict(), "form": self.form.to_dict()}
         training = {name: plain[name] for name in TRAINING_FIELDS if plain[name]}
-        if self.depends_on_position is False:  # unlike None, this is a result
+        if self.depends_on_position is False:  # empty values were left out above, but False is the result of a check
             training["depends_on_position"] = False
         header = {
+            # A new file holds all settings, including those that were filled in when an older one was read.
             "model": dataclasses.replace(self, added_settings=()).to_dict(),
             "settings_format": legacy_defaults.FORMAT,
         }
@@ -266,6 +280,7 @@ class ModelInfo:
             raise CheckpointError("The model file's description of its training is damaged.")
         info = ModelInfo.from_dict(header["model"] | {key: training[key] for key in TRAINING_FIELDS if key in training})
         if "settings_format" in header:
+            # This is called only to reject settings that a later version has written.
             upgrade_header(
                 "settings", {"format": header["settings_format"]}, legacy_defaults.FORMAT, "The model", CheckpointError
             )

@@ -20,7 +20,8 @@ class InputHook:
     def __init__(self, info: ModelInfo) -> None:
         self.name = info.name.rpartition("/")[2]
         self.channels = info.clip.channels
-        self.in_channels = info.config.get("in_channels", self.channels)  # the network may differ from its clips
+        # A network with the setting `model.in_channels` may take another number of channels than the loader gives it.
+        self.in_channels = info.config.get("in_channels", self.channels)
 
     def __call__(self, network: nn.Module, arguments: tuple[Any, ...]) -> tuple[Any, ...]:
         """Return the arguments for the network.
@@ -55,6 +56,7 @@ class InputHook:
             and video.shape[2] != self.in_channels
             and not _fits_first_convolution(network, video)
         ):
+            # The channel axis has the wrong length. Look for the channels on another axis, to suggest a remedy.
             shape = list(video.shape)
             if shape[4] == self.in_channels:
                 return f"The video is {shape}, with its channels last: use video.permute(0, 1, 4, 2, 3)."

@@ -1,5 +1,17 @@
 """Statistics of the training videos in a model file, for test-time normalisation and out-of-distribution detection.
 
+A model records what its training videos were like. *Test-time normalisation* uses that to make a new video more like
+them, for example by mirroring it or changing its contrast. *Out-of-distribution* detection uses it to warn of a video
+that is unlike them. `ModelInfo` holds the statistics in two fields::
+
+    form: TrainingStatistics
+        reading: StorageStatistics          bit depth and anatomical orientation
+        scanner: AppearanceStatistics       colour, geometry and intensities
+            quality: QualityFit             estimates the Dice of masks without annotation
+    pictures: OodStatistics
+        statistics: FeatureDistribution     one for each group of image features
+        class_orders: ClassOrder            one for each output that labels frames
+
 They are published with the model, so none describes a single patient. The names of the fields are the keys in the
 file, so a field whose meaning changes needs a new name.
 """
@@ -26,7 +38,8 @@ class ValueRange(NamedTuple):
 class QualityFit:
     """A model that estimates Dice without annotation: ``dice * exp(-weights @ (symptoms - usual))``.
 
-    The *symptoms* are three signs of error that are measured in the predicted masks.
+    The *symptoms* are three signs of error that are measured in the predicted masks, such as their uncertainty and
+    their flicker from frame to frame; see `medvid.prediction.adapting.quality`.
 
     Attributes:
         dice: the Dice of masks with typical symptoms.
@@ -98,8 +111,9 @@ class TrainingStatistics:
     """The statistics to which new videos are normalised at test time. It is falsy if it records nothing.
 
     Attributes:
-        reading: determined before training; None for ordinary 8-bit videos without an orientation.
-        scanner: added when training ends.
+        reading: how the files store the videos, which is determined before training; None for ordinary 8-bit videos
+            without an orientation.
+        scanner: what the videos look like, which is added when training ends; None until then.
     """
 
     reading: StorageStatistics | None = None

@@ -68,6 +68,7 @@ class Run:
             with open(self.directory / StoredRun.LOG, "a", encoding="utf-8") as file:
                 file.write(json.dumps(to_json_values(values)) + "\n")
         except OSError as error:
+            # Only lines with scores have a `split`.
             if error.errno in (errno.ENOSPC, errno.EDQUOT) or "split" in values:
                 raise
             warnings.warn(f"A line is missing from {StoredRun.LOG}: {error.strerror}.", stacklevel=2)

@@ -1,4 +1,21 @@
-"""Read the folder of a run, an evaluation or a cross-validation. The names of its files are defined only here."""
+"""Read the folder of a run, an evaluation or a cross-validation. The names of its files are defined only here.
+
+A *run* is one training. Its folder holds, among other files::
+
+    run.json             its *record*: settings, data, status and results
+    config.yaml          the settings, in the form that ``--config`` takes
+    splits.json          the ids of the training, validation and test cases
+    identities.json      hashes by which these recordings and patients are recognised in other data
+    inherited.json       the same for earlier runs that it builds on, such as the one that gave its initial weights
+    metrics.jsonl        the log: a line for each step and each validation
+    cases.csv            predictions and metrics, with a row for each case; frames.csv has one for each frame
+    pixels.csv           for masks, each case's confusion matrix
+    curves.csv           each case's values at all thresholds, for metrics that choose the best one
+    model.safetensors    the finished model
+    checkpoints/         the best weights so far, and the checkpoint from which training resumes
+
+An evaluation has the record ``summary.json``, and tables. A cross-validation has ``cv.json``, and a run for each fold.
+"""
 
 import html
 import math
@@ -56,7 +73,8 @@ class StoredRun:
     # Each kind of folder, with its record and its report
     _KINDS = (("run", RECORD, "report.html"), ("evaluation", SUMMARY, "evaluation.html"), ("cv", CV, "cv.html"))
 
-    program = "medvid-run"  # how the present command was started, with its launcher
+    # How the present command was started, for the commands in advice. The command line replaces it while it runs.
+    program = "medvid-run"
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         if not isinstance(path, str | os.PathLike):
@@ -185,6 +203,7 @@ class StoredRun:
                 if all(map(_is_list_of_strings, splits.values())):
                     return splits
             problem = "damaged"
+        # A run that has recorded its identities has recorded its splits too, so their file has been lost.
         elif (self / self.IDENTITIES).is_file():
             problem = "missing"
         else:
@@ -234,6 +253,7 @@ class StoredRun:
         if not self.path.is_dir() or self.model_file.is_file():
             return ()
         runs = read_json(self / self.CV).get("runs") or ()
+        # If there are folds but no runs are recorded, the cross-validation has begun and not finished.
         with suppress(DataError):  # damaged splits are reported where they are needed
             if not runs and read_json(self.folds_file).get("folds"):
                 raise CheckpointError(
@@ -289,6 +309,7 @@ class StoredRun:
         outputs = (self.record.get("dataset") or self.record).get("outputs") or ()
         rows = list(self.table(table))
         text_columns = {"case_id", "group_id", "problem", "adapted", "doubtful"}
+        # An output's columns hold class names if any prediction is one of its classes. Otherwise they hold numbers.
         for output in outputs:
             predicted = f"predicted/{output['name']}"
             if any(row.get(predicted) in output["classes"] for row in rows):
@@ -345,7 +366,7 @@ def _to_float(value: Any) -> float:
 
 
 def _read_record(path: Path) -> dict[str, Any]:
-    """Read a record. Release 0.1.0 marks generated data only by the lack of a folder."""
+    """Read a record, and set ``synthetic`` in one of release 0.1.0, which marks generated data by an empty ``root``."""
     record = read_json(path)
     data = record.get("dataset")
     if isinstance(data, dict) and data.get("root") == "":
@@ -363,6 +384,7 @@ def advise_on_run_path(path: Path | str) -> str:
     """Return advice on what to give in place of a path that is not a run directory."""
     if StoredRun(Path(path).parent).is_run:
         return f"Give the run directory, {shell_quote(Path(path).parent)}."
+    # Suggest the newest run in that folder, in its subfolders for each seed, or else in ./runs.
     runs = StoredRun.find(Path(path), "*") or StoredRun.find(Path(path), "seed*/*") or StoredRun.find(Path("runs"), "*")
     latest = max(runs, key=lambda run: os.path.getmtime(run / run.RECORD), default=None)
     if latest:

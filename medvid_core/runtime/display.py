@@ -7,7 +7,12 @@ from typing import Literal
 from medvid_core.remarks import Note, as_remark
 
 LineKind = Literal["message", "once", "detail", "closing", "script"]
-"""How important a line is, which decides when the console shows it; a ``detail`` is shown only on request."""
+"""The kind of a line, which decides whether the console shows it.
+
+By default, a ``message`` is shown, a ``once`` only the first time, and a ``detail`` not at all. A ``closing`` line is
+part of the summary at the end of a training or an evaluation, and is hidden if the command has its own summary. A
+``script`` line is a plain result, such as a score, which is hidden where that summary takes its place.
+"""
 
 
 class Display:

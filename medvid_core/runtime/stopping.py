@@ -12,9 +12,9 @@ class StopControl:
 
     Attributes:
         is_requested: whether a stop was requested.
-        is_single_process: whether this is the only process. Several must stop after the same step, so none is
-            interrupted.
-        interrupted: whether `waiting` has ended with an exception. The last complete step is then saved.
+        is_single_process: whether this is the only process. The processes of a distributed run must all stop after the
+            same step, so they are never interrupted in the middle of one.
+        interrupted: whether code inside `waiting` has ended with an exception. The last complete step is then saved.
     """
 
     is_requested = False
@@ -37,7 +37,8 @@ class StopControl:
 def end_with_parent(*_: object) -> None:
     """Initialise a worker process so that it exits when its parent does, even in the middle of a read.
 
-    The worker has one core, so this also limits OpenCV to one thread. OpenCV reads that variable on first use.
+    A worker is meant to use one core, so this also limits OpenCV to one thread, through an environment variable that
+    OpenCV reads on first use.
     """
     parent = multiprocessing.parent_process()
     if parent is not None:

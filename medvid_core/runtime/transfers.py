@@ -2,6 +2,10 @@
 
 The host queues kernels ahead of the GPU. A plain copy in either direction makes it wait until the queue is empty, and
 so does indexing with a mask; the GPU then idles until the queue has filled again.
+
+- `send` copies to the GPU through pinned memory, which does not wait.
+- `PendingCopy` starts a copy from the GPU, and lets the caller read it later.
+- `on_host` avoids the copy altogether for a batch's labels: their GPU tensors remember the originals on the host.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

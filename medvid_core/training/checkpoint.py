@@ -3,6 +3,8 @@
 A checkpoint holds the weights, the optimiser's state, the moving average and, in its header, the plain values of
 `medvid_core.training.trainer.TrainingState`. The order of samples and every random draw are functions of (seed, step),
 so on the same cases a run resumes bit for bit.
+
+The tensors are named ``model/…``, ``optimizer/…``, ``average/…`` and ``loss/…``. The package ``medvid`` reads them.
 """
 
 from collections.abc import Callable, Mapping
@@ -53,8 +55,7 @@ def save_training(
     for prefix, module in (("average", average), ("loss", loss)):
         if module is not None:
             tensors |= _add_prefix(prefix, module.state_dict())
-    if find_optional_methods(
-        model
-    ).has_step_hooks:  # the network may have frozen or unfrozen parameters during training
+    # A network with `before_step` or `after_step` may have frozen or unfrozen parameters. Store which are trained now.
+    if find_optional_methods(model).has_step_hooks:
         tensors["trainable"] = torch.tensor([weight.requires_grad for weight in model.parameters()])
     write(path, tensors, {"kind": "training", "state": dict(state)})

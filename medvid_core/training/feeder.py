@@ -52,7 +52,8 @@ class BatchFeeder:
             except RuntimeError:
                 if stop.is_single_process or not stop.is_requested:
                     raise
-                # The signal has killed the workers too. Load this step without them, since other processes wait for it.
+                # The stop signal has killed the loader's workers too. The other processes still wait for this step, so
+                # load its clips in this process.
                 return _take_micro_batches(iter(self.build_loader(workers=0, pin=False)), count)
 
     def build_loader(self, workers: int, pin: bool) -> DataLoader[Sample]:

@@ -64,7 +64,9 @@ def train_loop(trainer: Trainer, build_feeder: Callable[[Trainer], BatchFeeder] 
                 _stop_together(trainer)
             trainer.between_steps(trainer, schedule.log_steps)
     except KeyboardInterrupt, RuntimeError:
-        if trainer.stop.interrupted:  # the caller saves the weights, which must not have diverged
+        # If the loop was interrupted while it waited, the caller saves the last complete step. Read the queued losses
+        # first: that raises an error if training has diverged, so that such weights are not saved.
+        if trainer.stop.interrupted:
             schedule.log_steps()
         raise
     if state.step < last_step and not state.is_ended_early:
@@ -120,6 +122,9 @@ class _StepScheduler:
 
     def log_steps(self, except_last: int = 0) -> None:
         """Pass the loss of the queued steps to the log, the observers and the progress bar.
+
+        Reading a loss waits until the GPU has finished that step. The newest ``except_last`` steps stay in the queue,
+        so that the GPU still has work.
 
         Raises:
             MedvidError: training has diverged.

@@ -10,6 +10,10 @@
 
 A step never synchronises with the GPU. The values to log are read later (`medvid_core.training.values`).
 
+Some functions here are called through a field of the trainer: ``trainer.run_update(update_weights, trainer, lr)`` is by
+default just ``update_weights(trainer, lr)``. The package ``medvid`` replaces these ``run_…`` fields to add CUDA graphs
+and the recovery from a lack of memory, among other things.
+
 A loss has one or more named terms, such as Dice and cross-entropy. Before the forward pass, ``loss.counts(batch)``
 gives a *count* for each term, such as the number of labelled pixels. After it, ``loss(outputs, batch)`` gives a *sum*,
 such as the cross-entropy summed over these pixels. The step minimises the total of sum / count over the terms, where
@@ -103,7 +107,7 @@ def _change_batch(trainer: Trainer, batch: Batch, micro_batch_index: int) -> Bat
     accelerator = trainer.accelerator
     step = trainer.state.step
     seed = compute_step_seed(trainer.seed, step, micro_batch_index, accelerator.process_index)
-    _set_seed(seed + 1, accelerator.device)  # dropout gets the seed itself
+    _set_seed(seed + 1, accelerator.device)  # `prepare_pass` uses `seed` for dropout, which must draw other numbers
     return trainer.method.change_batch(batch, step)
 
 
@@ -120,15 +124,17 @@ def _synchronize_batches(
     changes = list_readability_changes(trainer, micro_batches)
     cleaned = _drop_damaged_clips(trainer, micro_batches)
     local_counts = _count_labels(trainer, cleaned)
-    # A loss may omit a term for which a batch has no labels, so the terms may differ between processes. They are the
-    # same if the largest and the smallest checksum are equal. Since max(-x) gives the smallest, one reduction on the
-    # CPU finds out all three things: whether to stop, whether a case has failed, and whether the terms differ.
+    # Before they go on, the processes must find out three things, for which one max-reduction on the CPU suffices:
+    # - whether any of them was asked to stop;
+    # - whether any has found a case newly unreadable, or readable again;
+    # - whether their loss terms differ, since a loss may omit a term for which a batch has no labels. The terms are the
+    #   same if the largest checksum of their names equals the smallest, and max(-x) gives the negated smallest.
     checksum = zlib.crc32(repr(sorted(local_counts)).encode())
     with trainer.stop.waiting():  # for the slowest process to load its clips
         any_stop, any_change, max_checksum, negated_min_checksum = accelerator.reduce_max(
             [int(is_stop_requested), len(changes), checksum, -checksum]
         )
-    if any_change:
+    if any_change:  # another process may have found a damaged case of which this one has clips too, so start again
         record_readability_changes(trainer, changes)
         cleaned = _drop_damaged_clips(trainer, micro_batches)
         local_counts = _count_labels(trainer, cleaned)
@@ -137,12 +143,17 @@ def _synchronize_batches(
     else:
         terms = sorted(local_counts)
     zero = torch.zeros((), device=accelerator.device)
+    # `torch.stack` needs at least one tensor. If there is no term, the `zip` below drops that placeholder.
     stacked_counts = torch.stack([local_counts.get(term, zero) for term in terms] or [zero])
     counts = _sum_over_processes(trainer, stacked_counts).clamp(min=1)
     return cleaned, dict(zip(terms, counts.unbind(), strict=False)), bool(any_stop)
 
 
 def _drop_damaged_clips(trainer: Trainer, micro_batches: Sequence[Batch]) -> list[MicroBatch]:
+    """Remove the clips that failed to load, and all clips of cases that are known to be damaged.
+
+    A case that is only ``unavailable`` may recover, so those of its clips that did load are kept.
+    """
     cleaned = []
     damaged_ids = trainer.state.damaged.keys() - trainer.state.unavailable
     for batch in micro_batches:
@@ -210,7 +221,7 @@ def prepare_pass(
     accelerator = trainer.accelerator
     seed = compute_step_seed(trainer.seed, trainer.state.step, micro_batch_index, accelerator.process_index)
     _set_seed(seed, accelerator.device)
-    is_single_survivor = len(batch["case_id"]) == 1 and trainer.batches.micro_batch_size > 1
+    is_single_survivor = len(batch["case_id"]) == 1 and trainer.batches.micro_batch_size > 1  # the others were dropped
     if not is_usable or is_single_survivor:
         return freeze_batch_norms(trainer.model)
     return contextlib.nullcontext()
@@ -221,6 +232,7 @@ def backpropagate(
 ) -> dict[str, Tensor]:
     """Add the gradients of one micro-batch, and return its contribution to each term of the loss."""
     sums = _compute_loss(trainer, batch, counts)
+    # An unusable micro-batch is multiplied by 0 instead of skipped: the backward pass must still run; see `MicroBatch`.
     losses = {term: value / counts[term] if is_usable else 0 * value for term, value in sums.items()}
     # The gradients of the processes will be averaged. Multiply by their number to get the sum.
     total_loss = torch.stack(list(losses.values())).sum()
@@ -248,7 +260,8 @@ def freeze_batch_norms(network: nn.Module) -> Iterator[list[nn.Module]]:
         for module in network.modules()
         if isinstance(module, nn.modules.batchnorm._BatchNorm)
         and module.training
-        and not isinstance(module, nn.SyncBatchNorm)  # the other processes would wait for this one in vain
+        # SyncBatchNorm exchanges statistics only in training mode, so the other processes would wait forever.
+        and not isinstance(module, nn.SyncBatchNorm)
     ]
     try:
         yield [norm.eval() for norm in norms]
@@ -297,6 +310,7 @@ def _clip_gradients(trainer: Trainer) -> Tensor:
     max_norm = trainer.clip_norm
     if max_norm or trainer.strategy.is_sharded:  # only this call can find the norm of sharded gradients
         norm = accelerator.clip_grad_norm_(trainer.parameters, max_norm or math.inf)
+        # With sharded gradients, the norm is a distributed tensor, which `full_tensor` turns into an ordinary one.
         return cast(Tensor, norm.full_tensor() if hasattr(norm, "full_tensor") else norm)
     accelerator.unscale_gradients()
     return nn.utils.get_total_norm([weight.grad for weight in trainer.parameters if weight.grad is not None])

@@ -3,6 +3,9 @@
 - `Trainer` holds the clips, the network, the loss, the optimiser and the scorer.
 - `TrainingState` is its progress, which checkpoints store beside the weights.
 - `Strategy` is the interface to distributed training.
+
+The package ``medvid`` builds a `Trainer` from a run's settings, and passes it to
+`medvid_core.training.loop.train_loop`. The trainer itself is mostly data: the functions of this package do the work.
 """
 
 import math
@@ -49,7 +52,8 @@ class TrainingState:
         damaged: the training cases that could not be read, as case id → reason. Training ignores their clips.
         unavailable: those of them whose failure lies with the file system. They are used again once they can be read.
         validation_due: whether the run was stopped before it finished the validation that follows ``step``.
-        is_ended_early: whether `Trainer.between_steps` has made ``step`` the last.
+        is_ended_early: whether training ends after ``step`` because `Trainer.between_steps` has asked for that, as it
+            does for a user's callback.
     """
 
     step: int = 0
@@ -104,8 +108,8 @@ class RunContext:
         accelerator: Accelerate's interface to the device and to the other processes.
         run: writes the run's folder. Only the main process really writes; there, ``run.main`` is true.
         progress: shows the progress and the messages.
-        stop: handles Ctrl-C and SIGTERM. ``stop.asked`` is true once one has arrived; the loop then finishes its step,
-            saves and ends. Code inside ``stop.waiting()`` changes no weights, so a single process (``stop.alone``) is
+        stop: handles Ctrl-C and SIGTERM. ``stop.is_requested`` is true once one has arrived; the loop then finishes its
+            step, saves and ends. Code inside ``stop.waiting()`` changes no weights, so a run with a single process is
             interrupted there at once. Code inside ``stop.writing()`` is given time to finish its file.
         state: the progress so far.
     """
@@ -148,13 +152,14 @@ class Trainer(RunContext):
         observers: the plugins and callbacks that are notified of each step and each validation.
         keeps_last: whether the last weights are kept, so that validation only reports scores and selects none.
         workers: the number of processes that load clips; 0 loads them in this one.
-        method: chooses clips and changes batches.
+        method: lets a plugin replace some of a step's clips and change its batches, as in semi-supervised training.
         listeners: the objects with ``before_step`` or ``after_step`` methods, such as the network and the loss.
         average: the exponential moving average of the network's weights, if one is kept.
         loss_module: holds the loss's parameters and buffers, which are trained and stored; None if it has none.
         base: the file that holds the frozen weights, if model files store only the trained ones.
-        run_passes: calls a function on a step's micro-batches. It may divide them further if memory runs out. This
-            and the following fields are extension points, whose defaults give plain training.
+        run_passes: is called as ``run_passes(function, micro_batches)`` for the forward and backward passes of a step.
+            It may divide the micro-batches further if memory runs out. This and the following fields are extension
+            points. By default, each ``run_…`` field just calls its first argument with the remaining ones.
         run_accumulation: calls the function that accumulates their gradients. It may substitute another loss.
         run_micro_batch: calls `medvid_core.training.step.backpropagate`, or replays a CUDA graph of it.
         run_update: does the same for `medvid_core.training.step.update_weights`.

@@ -1,6 +1,11 @@
 """Keep track of the training cases that cannot be read.
 
 Their clips are still sampled, and are dropped after loading, so that the order of the other clips does not change.
+
+`TrainingState.damaged` lists every case that has failed. Most are excluded for the rest of the run. If the file system
+was at fault, the case is also listed in ``unavailable``, and is trained on again as soon as one of its clips loads.
+
+`medvid_core.training.step` calls both functions here, so that all processes of a distributed run keep the same lists.
 """
 
 from collections.abc import Sequence
@@ -21,6 +26,7 @@ def list_readability_changes(trainer: Trainer, micro_batches: Sequence[Batch]) -
         unavailable_flags = batch.get("is_unavailable", [False] * len(batch["case_id"]))
         for case_id, problem, is_unavailable in zip(batch["case_id"], batch["problem"], unavailable_flags, strict=True):
             has_newly_failed = problem and case_id not in state.damaged
+            # This includes a case whose file can be reached again but turns out to be damaged: `problem` then says so.
             is_available_again = case_id in state.unavailable and not is_unavailable
             if has_newly_failed or is_available_again:
                 # Loader workers do not pseudonymise their messages, so that is done here.
@@ -38,6 +44,7 @@ def record_readability_changes(trainer: Trainer, local_changes: Sequence[Readabi
     step = trainer.state.step + 1
     changes_by_process = trainer.accelerator.gather_objects(local_changes)
     changes = sorted(change for process_changes in changes_by_process for change in process_changes)
+    # A case may occur in several clips. Since the changes are sorted, all processes keep the same one for it.
     last_change_by_case = {change[0]: change for change in changes}
     for case_id, problem, is_temporary in last_change_by_case.values():
         other_ids = tuple(other_id for other_id in state.unavailable if other_id != case_id)

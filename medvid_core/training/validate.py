@@ -1,4 +1,9 @@
-"""Score the validation cases during training, and keep the best weights."""
+"""Score the validation cases during training, and keep the best weights.
+
+The first of the run's metrics decides which weights are the best. They are written to the model file
+``checkpoints/best.safetensors``. If nothing can decide, because there are no validation cases or none can be scored,
+that file gets the latest weights instead, so that a run always ends with a model.
+"""
 
 import math
 from collections.abc import Sequence
@@ -23,13 +28,17 @@ def score_and_record(
         )
     for line in scorer.list_problems(cases, rows):
         context.note(line)
+    # Update the run's list of unreadable cases. One that training has excluded stays on it, even if it was read here.
     readable = {row["case_id"] for row in rows} - context.state.damaged.keys()
     context.run.add_damaged({row["case_id"]: row["problem"] for row in rows if "problem" in row}, readable)
     return rows
 
 
 def validate(trainer: Trainer) -> None:
-    """Score the validation cases, and save the weights if they are the best. If interrupted, it runs on resumption."""
+    """Score the validation cases, and save the weights if they are the best so far.
+
+    ``state.validation_due`` is cleared only at the end, so that a resumed run repeats an interrupted validation.
+    """
     network = trainer.strategy.gather_weights(trainer.scored_network)
     summary = _score_validation_cases(trainer, network)
     if summary is not None:

@@ -44,6 +44,7 @@ class StepValues:
         """
         *losses, norm = self._numbers.read().tolist()
         by_term = dict(zip(self._terms, losses, strict=True))
+        # Log this process's terms in the loss's own order, and then those that only other processes have added to.
         computed_terms = (*self._local_terms, *(term for term in self._terms if by_term[term]))
         logged = {term: by_term[term] for term in computed_terms}
         values = {"loss": sum(logged.values())}

@@ -1,11 +1,15 @@
-"""Read frames and masks: one function each, whatever the files are.
+"""Read the frames, masks and other streams of a case as arrays, whatever files they are stored in.
 
-A `Source` names its reader: ``frames`` (one file per frame), a format whose files hold a whole clip, such as ``video``
-or ``dicom``, or ``"module:attribute"`` of a function ``(source, frame_indices) -> uint8 [T,H,W] or [T,H,W,3]``. Masks
-are mapped from raw values to class indices. Streams of other kinds (`Source.kind`) come through `read_stream`.
+The main functions are `read_images`, `read_masks` (which maps raw pixel values to class indices) and `read_stream`.
+Each takes a `Source` and the indices of some frames, and distinguishes three forms of ``Source.reader``:
 
-Formats come from plugins, through the hook ``medvid_readers``. So does ``frames``: it reads each file as a clip of one
-frame.
+    reader                  the frames are                      they are read by
+    ``frames``              one image file each                 the format ``frames``, file by file
+    ``video``, ``dicom``…   all in a single file                the format of that name
+    ``module:attribute``    anywhere, or generated              that function: ``(source, frame_indices) -> array``
+
+A *format* is a module with the interface `medvid_core.data.readers.formats.Format`. Plugins offer formats through the
+hook ``medvid_readers``.
 """
 
 import contextlib
@@ -30,7 +34,7 @@ _XY_STREAM_LAYOUTS = {"vector": (4, 1, "[T,2,H,W]"), "points": (3, 2, "[T,K,2]")
 """For each kind of stream that holds (x, y) pairs: its number of axes, the axis of the pairs, and its shape as text."""
 
 SUBSAMPLED_READER = "medvid_core.data.readers:read_thinned"
-"""The reader of a temporally subsampled source. Its options are the original source and the indices of the frames."""
+"""The reader of a source that consists of some frames of another. Its options are that original and their indices."""
 
 
 def unwrap_subsampled(source: Source, frames: Sequence[int]) -> tuple[Source, Sequence[int]]:
@@ -46,11 +50,11 @@ def read_thinned(source: Source, frames: Sequence[int]) -> Array:
     if source.kind == "image":
         return read_images(*unwrap_subsampled(source, frames))
     values = read_stream(*unwrap_subsampled(source, frames))
-    return values[:, 0] if source.kind == "mask" else values
+    return values[:, 0] if source.kind == "mask" else values  # a reader returns masks without the channel axis
 
 
 def _is_single_file(source: Source) -> bool:
-    """Whether one file holds the whole clip."""
+    """Whether the reader is a format with one file per video, rather than ``frames`` or a ``module:attribute``."""
     return source.reader != "frames" and ":" not in source.reader
 
 
@@ -89,6 +93,7 @@ def iterate_images(source: Source, frames: Sequence[int]) -> Iterator[tuple[list
         _check_range(source, frames)
         return _iterate_with_retries(lambda: _read_each_file(source.paths, frames))
     read_each = _find_optional_function(source, "read_each")
+    # `read_each` blacks out burned-in text just as `read` does, so it cannot serve a source that must keep the text.
     if read_each and not (source.as_recorded and hasattr(load_format(source.reader), "read_as_recorded")):
         return _iterate_with_retries(lambda: read_each(_get_only_path(source), frames))
     return (([position], image) for position, image in enumerate(read_images(source, frames)))
@@ -207,18 +212,20 @@ def _iterate_raw_masks(source: Source, frames: Sequence[int]) -> Iterator[tuple[
             path = source.paths[frame]
             yield frame, path, load_format("frames").read_raw(path, [0])[0] if path else None
         return
-    if _is_single_file(source):  # a second path is that of the clip, see `Format`
-        origin, *clip = source.paths if get_format_spec(source.reader).located else (_get_only_path(source),)
-        stored = load_format(source.reader).read_raw(origin, frames, *clip)
+    if _is_single_file(source):
+        # In a format that locates its pixels in the patient, the source may name a second file: that of the video,
+        # by which the mask is oriented (see `Format`).
+        location, *video_paths = source.paths if get_format_spec(source.reader).located else (_get_only_path(source),)
+        stored = load_format(source.reader).read_raw(location, frames, *video_paths)
     else:
-        origin = join_truncated([path for path in source.paths if path], 2) or source.reader
+        location = join_truncated([path for path in source.paths if path], 2) or source.reader
         stored = read_generated(source, frames)
     for frame, raw in zip(frames, stored, strict=True):
-        yield frame, f"{origin} (frame {frame})", masks.reduce_to_grey(raw)
+        yield frame, f"{location} (frame {frame})", masks.reduce_to_grey(raw)
 
 
 def read_stream(source: Source, frames: Sequence[int]) -> Array:
-    """Read a stream beside video and annotation, by its kind.
+    """Read a stream other than the video and its masks, such as optical flow. Its `Source.kind` decides the result.
 
     Returns:
         image: uint8 [T,3,H,W]; mask: uint8 [T,1,H,W], 255 is certain; vector: float32 [T,2,H,W], dx and dy in pixels;
@@ -286,7 +293,7 @@ def _call_reader(source: Source, frames: Sequence[int]) -> Array:
 
 
 def read_generated(source: Source, frames: Sequence[int]) -> Array:
-    """Call the source's own reader and check what it gives: uint8 [T,H,W] or [T,H,W,3]."""
+    """Call a reader that is named as ``module:attribute``, and check its result: uint8 [T,H,W] or [T,H,W,3]."""
     array = _call_reader(source, frames)
     shape: tuple[int, ...] = getattr(array, "shape", ())
     has_valid_shape = len(shape) == 3 or (len(shape) == 4 and shape[-1] == 3)

@@ -1,4 +1,8 @@
-"""The metadata of a video file, as read from its header without decoding frames."""
+"""The metadata of a video file, as read from its header without decoding frames, and two helpers for readers.
+
+A format's ``probe`` returns a `CineInfo`. A data set turns it into a `Case` with `CineInfo.case`, and adds what the
+file does not hold, such as labels.
+"""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
@@ -25,7 +29,7 @@ class CineInfo:
         notes: warnings about missing or contradictory data in the file; see `Case.notes`.
         pixel_aspect: the width over the height of a pixel in the upright frame; 1 unless the file declares it.
         aliases: further identifiers of the patient in the file; see `medvid.cohort.header_aliases`.
-        regions: as in `Case`, like the attributes that follow it.
+        regions: the rectangles of the frame with a known scale. This and the following attributes are those of `Case`.
     """
 
     UNSCALED: ClassVar[str] = "unknown_spacing"
@@ -58,8 +62,9 @@ class CineInfo:
             fields: the other fields of the case. Those that are None or empty leave the file's value; others replace
                 it, and a given ``fps`` replaces the frame times too. ``notes`` are added to the file's.
         """
+        # A placeholder in the header's patient field does not identify anybody, so it must not link cases as an alias.
         is_identified = self.patient and not has_code(self.notes, self.PLACEHOLDER)
-        declared: dict[str, Any] = {
+        file_values: dict[str, Any] = {
             "frames": self.frames,
             "group_id": self.patient or fields.get("case_id"),
             "fps": self.fps,
@@ -75,19 +80,19 @@ class CineInfo:
             "study_uid": self.study,
             "aliases": (self.patient, *self.aliases) if is_identified else (),
         }
-        resolved = {name: fields.get(name) or value for name, value in declared.items()}
+        merged_values = {name: fields.get(name) or value for name, value in file_values.items()}
         # Warnings about the file no longer apply where the data set gives the missing value.
         is_overruled = {
             self.UNSCALED: fields.get("spacing"),
-            self.PLACEHOLDER: resolved["group_id"] != self.patient,
+            self.PLACEHOLDER: merged_values["group_id"] != self.patient,
             self.VOLUME: fields.get("fps"),
         }
         notes = [note for note in self.notes if not is_overruled.get(as_remark(note).code)]
-        return Case(**{**fields, **resolved, "notes": (*notes, *fields.get("notes", ()))})
+        return Case(**{**fields, **merged_values, "notes": (*notes, *fields.get("notes", ()))})
 
 
 def group_positions_by_frame(frames: Sequence[int]) -> dict[int, list[int]]:
-    """Return the positions at which each frame index occurs in a sequence that may repeat some."""
+    """Return the positions at which each frame index occurs: ``[7, 7, 9]`` gives ``{7: [0, 1], 9: [2]}``."""
     positions: dict[int, list[int]] = {}
     for position, frame in enumerate(frames):
         positions.setdefault(frame, []).append(position)

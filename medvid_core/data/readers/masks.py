@@ -1,11 +1,23 @@
-"""Convert the raw pixel values of mask files to class indices.
+"""Convert the raw pixel values of mask files to class indices. `to_classes` is the entry point.
 
-Binary masks have grey edges if they were antialiased, resized or stored in a lossy format. Such masks are binarised
-again. Each connected object is thresholded at half of its own brightest value, so the result does not depend on other
-masks. A grey value that fills an area, rather than an edge, is taken to be a class.
+A `Source` declares the meaning of the values in one of two ways:
 
-Transparent pixels count as black. The nearly black border of an endoscopic image is background, even with
-``Source.nonzero``, where every other value above 0 is the object.
+    values=(0, 128, 255)   0 → class 0, 128 → class 1, 255 → class 2; any other value is an error
+    nonzero=True           0 → class 0, and any other value → class 1
+
+That mapping is simple. Most of this module deals with binary masks that are no longer binary: they have grey edges if
+they were antialiased, resized or stored in a lossy format. *White* is the value of the objects in such a mask, and a
+*grey* is any value between 0 and white. A grey can be one of three things:
+
+- **An edge** of an object. The mask is then binarised again. Each connected object is thresholded at half of its own
+  brightest value, so the result does not depend on other masks.
+- **A class** that the source does not declare. It is recognised because it fills *areas*: its pixels lie in flat 2×2
+  blocks, whereas an edge changes from pixel to pixel. Such a mask is not binarised, so that the user gets an error
+  instead of wrong labels. With ``nonzero``, it counts as the object.
+- **A border**: the nearly black frame of an endoscopic image, which some masks retain. It is background, even with
+  ``nonzero``.
+
+Greys up to an eighth of white are called *dark*. Transparent pixels count as black.
 """
 
 import functools
@@ -19,6 +31,7 @@ from medvid_core.cases import UNLABELLED, Source
 from medvid_core.errors import DataError
 
 _NUM_RAW_VALUES = 65536
+"""The number of values that a mask of 16 bits can hold."""
 _NO_CLASS = 256
 """In a lookup table, marks a raw value that belongs to no class."""
 _MAX_FEW_CLASSES = 12
@@ -52,18 +65,19 @@ def to_classes(raw: Array, source: Source, name: str) -> Array:
         raise DataError(f"No mask values are declared for {name}. {hint}.")
     white = int(raw.max(initial=0)) if source.nonzero else get_white_value(source.values)
     if source.nonzero and white < MIN_WHITE and _find_darkest_corner(raw) >= _MIN_BORDER_GREY:
-        white = 255  # the mask holds nothing but a border
+        # No pixel is bright, and even the corners are grey: the mask is empty but for a border. Assuming the usual
+        # white makes the border dark by comparison, so that it is binarised to background.
+        white = 255
     if raw.dtype == np.bool_:
         raw = raw * np.uint16(white or 255)
-    elif source.ignore < 0 and white >= MIN_WHITE:
+    elif source.ignore < 0 and white >= MIN_WHITE:  # a binary mask; binarising would destroy a value for "unlabelled"
         raw = _binarise_grey_edges(raw, source, white)
     classes_by_comparison = _map_by_comparison(raw, source)
     if classes_by_comparison is not None:
         return classes_by_comparison
     if raw.dtype not in (np.uint8, np.uint16):
-        raw = raw.astype(np.int64).clip(
-            -1, _NUM_RAW_VALUES
-        )  # both bounds index the table's last entry, for other values
+        # Negative and huge values become -1 and 65536. Both index the table's last entry, which is for other values.
+        raw = raw.astype(np.int64).clip(-1, _NUM_RAW_VALUES)
     classes = _make_class_table(source.values, source.nonzero, source.ignore)[raw]
     if not source.nonzero and classes.max(initial=0) == _NO_CLASS:
         raise _make_unknown_value_error(raw, classes == _NO_CLASS, source, name)
@@ -104,8 +118,10 @@ def _find_darkest_corner(raw: Array) -> int:
 def _binarise_grey_edges(raw: Array, source: Source, white: int) -> Array:
     """Binarise a mask with grey edges. Return it unchanged if its greys may be classes."""
     greys = (raw > 0) & (raw < white)
+    # Nothing to do without greys. Values above white, or small class indices, show that the mask is not binary.
     if not greys.any() or raw.max() > white or _has_class_indices(raw, greys, white // 8):
         return raw
+    # With `nonzero`, all classes are merged into one anyway. Otherwise, greys that look like classes must be kept.
     if not source.nonzero and _has_close_classes(raw, greys, white):
         return raw
     foreground, has_grey_areas = _threshold_objects(raw, white)
@@ -115,7 +131,10 @@ def _binarise_grey_edges(raw: Array, source: Source, white: int) -> Array:
 
 
 def _has_close_classes(raw: Array, greys: Array, white: int) -> bool:
-    """Return whether a mask has sharp edges, and several values that binarisation would merge into white or black."""
+    """Return whether a mask has sharp edges, and several values that binarisation would merge into white or black.
+
+    Examples are the values 0, 254 and 255, or 0, 1, 2 and 255. These are classes rather than a blurred binary mask.
+    """
     values, fills_areas = _find_area_values(raw, greys)
     num_dark = np.count_nonzero(values <= white // 8)
     num_bright = len(values) - num_dark
@@ -135,22 +154,25 @@ def _find_area_values(raw: Array, selection: Array) -> tuple[Array, Array]:
 
 
 def _has_class_indices(raw: Array, greys: Array, max_dark: int) -> bool:
-    """Return whether the greys up to ``max_dark`` are class indices, rather than noise or an image border.
+    """Return whether the dark greys, those up to ``max_dark``, are class indices rather than noise or an image border.
 
-    A border either covers all four corners, or touches a bright object that is larger than itself.
+    They are a border if they cover all four corners, or if they touch a bright object that is larger than they are.
+    Otherwise they are classes if most of them lie in flat areas, or if the mask shows no sign of smoothing.
     """
-    is_faint = greys & (raw <= max_dark)
+    is_dark = greys & (raw <= max_dark)
     is_bright = raw > max_dark
     num_bright = np.count_nonzero(is_bright)
-    touches_bright = (is_faint[1:] & is_bright[:-1]).any() or (is_faint[:-1] & is_bright[1:]).any()
-    is_border = touches_bright and is_faint.sum() < num_bright and np.median(raw[is_faint]) >= _MIN_BORDER_GREY
-    min_corner_grey = 1 if num_bright else _MIN_BORDER_GREY
+    touches_bright = (is_dark[1:] & is_bright[:-1]).any() or (is_dark[:-1] & is_bright[1:]).any()
+    is_border = touches_bright and is_dark.sum() < num_bright and np.median(raw[is_dark]) >= _MIN_BORDER_GREY
+    min_corner_grey = 1 if num_bright else _MIN_BORDER_GREY  # without a bright object, a small index may fill the mask
     if is_border or _find_darkest_corner(raw) >= min_corner_grey:
         return False
-    if np.array_equal(is_faint, greys) and (not num_bright or np.ptp(raw[is_faint]) < 2):
-        # Without smoothed edges, even thin lines are classes, if they have 8 pixels for each value.
-        return bool(is_faint.sum() >= 8 * len(np.unique(raw[is_faint])))
-    return bool(2 * (find_flat_blocks(raw) & is_faint[1:, 1:]).sum() > is_faint.sum())  # most of them lie in flat areas
+    if np.array_equal(is_dark, greys) and (not num_bright or np.ptp(raw[is_dark]) < 2):
+        # There is no sign of smoothing: all greys are dark and, beside a bright object, differ by at most 1. Then even
+        # thin lines are classes, unless they are mere specks with fewer than 8 pixels for each value.
+        return bool(is_dark.sum() >= 8 * len(np.unique(raw[is_dark])))
+    # More than half of the dark pixels lie in flat areas.
+    return bool(2 * (find_flat_blocks(raw) & is_dark[1:, 1:]).sum() > is_dark.sum())
 
 
 def _threshold_objects(raw: Array, white: int) -> tuple[Array, bool]:
@@ -163,18 +185,19 @@ def _threshold_objects(raw: Array, white: int) -> tuple[Array, bool]:
 
     foreground = np.zeros(raw.shape, bool)
     has_grey_areas = False
-    labels, _ = ndimage.label(raw > white // 8, np.ones((3, 3)))
+    labels, _ = ndimage.label(raw > white // 8, np.ones((3, 3)))  # the 8-connected components of all that is not dark
     for label, box in enumerate(ndimage.find_objects(labels), 1):
         component = np.where(labels[box] == label, raw[box], 0)
         flat_values = component[1:, 1:][find_flat_blocks(component, white // 16)].astype(np.int64)
         # Bin the greys in sixteenths of white. A wide edge spreads over all bins, an area over one or two. So a grey
-        # fills an area if two neighbouring bins hold more than a fifth of the component.
+        # fills an area if two neighbouring bins hold more than a fifth of the component. Only the bins 2 to 13 count,
+        # since the others are nearly black or nearly white. Pair i consists of the bins i + 2 and i + 3.
         histogram = np.bincount(16 * flat_values // white, minlength=17)
         area_bins = np.flatnonzero(histogram[2:13] + histogram[3:14] > 0.2 * np.count_nonzero(component))
         has_area = len(area_bins) > 0
         brightness = (int(area_bins[0]) + 3) * white // 16 if has_area else int(component.max())
         has_grey_areas |= has_area
-        if brightness >= white // 4 or has_area:  # otherwise it is an artefact of lossy compression
+        if brightness >= white // 4 or has_area:  # a dimmer component is an artefact of lossy compression
             foreground[box] |= component > brightness // 2
     return foreground, has_grey_areas
 
@@ -214,6 +237,7 @@ def _make_unknown_value_error(raw: Array, is_unknown: Array, source: Source, nam
     shown = ", ".join(map(str, values[:8])) + (f" and {len(values) - 8} more" if len(values) > 8 else "")
     ignored = f" ({source.ignore} is unlabelled)" if source.ignore >= 0 else ""
     has_close_values = len(values) > 3 and np.diff(values).min() < 4
+    # Many or nearly equal values, most of which lie on edges, suggest a blurred mask rather than undeclared classes.
     if values[-1] >= MIN_WHITE and fills_areas.mean() < 0.5 and (len(values) > 8 or has_close_values):
         remedy = "Such greys come from smoothing, or a lossy format such as JPEG: export the masks again as PNG"
     elif source.configured and values[0] <= len(source.values) <= values[-1]:  # they look like numbers of classes
@@ -222,6 +246,7 @@ def _make_unknown_value_error(raw: Array, is_unknown: Array, source: Source, nam
         remedy = "Set dataset.mask_values=[…], one value for each class in order"
     else:
         remedy = "Correct the mask, or the values that its data set allows"
+    # For a binary mask, suggest `nonzero`, unless small class indices lie beside a white object, which it would merge.
     if source.configured and len(source.values) == 2 and not values[-1] < MIN_WHITE <= raw.max():
         remedy += ", or dataset.mask_nonzero=true if every non-zero pixel is the one class"
     return DataError(
@@ -261,6 +286,7 @@ def _is_rotated(mask_size: tuple[int, ...], frame_size: tuple[int, int]) -> bool
     """Whether a mask is distorted less if it is first rotated by 90°."""
     mask_log_aspect = math.log(mask_size[0] / mask_size[1])
     frame_log_aspect = math.log(frame_size[0] / frame_size[1])
+    # A rotation negates the logarithm of the aspect ratio. The margin keeps nearly square masks from counting.
     return abs(mask_log_aspect + frame_log_aspect) + 0.05 < abs(mask_log_aspect - frame_log_aspect)
 
 
