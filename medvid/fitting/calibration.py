@@ -1,6 +1,15 @@
-"""Calibration by temperature or Platt scaling, and decision thresholds, fitted on a run's validation cases.
+"""Calibrate a model's probabilities, and choose its decision thresholds, on the validation cases of its run.
 
-`fit_calibration` is a step at the end of training. `calibrate` is the command, which writes a new model file.
+A calibration replaces each logit by ``slope * logit + intercept``. Exclusive classes and grades share one slope, the
+inverse temperature. Independent labels (a task with ``several``) each get a slope and an intercept: Platt scaling.
+There are two entry points:
+
+- `fit_calibration` runs at the end of training. It smooths the labels, so that it works with very few patients.
+- `calibrate` is the command. It fits by maximum likelihood, can shift the result to another prevalence, and writes a
+  new model file. For models of lesions or anomalies, it changes the threshold instead.
+
+A *finding* is one class, grade or label, seen as a yes-or-no question. The *offset* is the correction for class weights
+in training, which is added to the logits after the calibration, and so must be taken into account when fitting it.
 """
 
 import math
@@ -73,7 +82,7 @@ class CalibrationGoals:
         )
 
     def check(self, outputs: Sequence[OutputSpec]) -> None:
-        """Raise a ConfigError if the aims are impossible for these outputs."""
+        """Raise a ConfigError if the sensitivity or the prevalences are impossible for these outputs."""
         if not 0 < self.sensitivity <= 1:
             raise ConfigError(f"--sensitivity {self.sensitivity:g} must be above 0 and at most 1, such as 0.9.")
         output_labels = [
@@ -122,19 +131,20 @@ def calibrate(
     """
     predictor = Predictor.load(run)
     accelerator = predictor.accelerator
-    loaded = predictor.stored
+    stored_model = predictor.stored
     aims = aims or CalibrationGoals()
-    if loaded.runs:
+    if stored_model.runs:
         raise ConfigError(
             "The mean of several models has no validation cases of its own. Name one run: "
-            f"{shell_quote(loaded.runs[0])}"
+            f"{shell_quote(stored_model.runs[0])}"
         )
     if Path(name).name != name:
         raise ConfigError(f"--name {name} must be a plain name, such as screening: the file is written into the run.")
-    out = loaded.file.with_name(f"{name.removesuffix('.safetensors')}.safetensors")
-    remove_abandoned(out.parent)
-    if broadcast_from_main(accelerator, out.exists):
-        raise DataError(f"{out} exists already. Remove it, or choose another --name.")
+    output_path = stored_model.file.with_name(f"{name.removesuffix('.safetensors')}.safetensors")
+    remove_abandoned(output_path.parent)
+    if broadcast_from_main(accelerator, output_path.exists):
+        raise DataError(f"{output_path} exists already. Remove it, or choose another --name.")
+    # Three things can be adjusted: class probabilities, or else the threshold of lesions, or else that of alarms.
     if aims.threshold is None and aims.false_alarms is None:
         info = _calibrate_classes(predictor, data, settings, aims)
         lines = _describe_calibrations(info)
@@ -149,18 +159,21 @@ def calibrate(
         info, lines = _adjust_alarms(predictor.info, aims)
 
     def write() -> None:
-        tensors, header = checkpoint.read(loaded.file)
-        checkpoint.write(out, tensors, {**header, **info.to_header()})
+        tensors, header = checkpoint.read(stored_model.file)
+        checkpoint.write(output_path, tensors, {**header, **info.to_header()})
         print(*map(escape_control_characters, lines), sep="\n")
-        Progress().say(f"wrote    {out}. Use it in place of the run: medvid-run evaluate {shell_quote(out)}")
+        Progress().say(
+            f"wrote    {output_path}. Use it in place of the run: medvid-run evaluate {shell_quote(output_path)}"
+        )
 
     broadcast_from_main(accelerator, write)
-    return out
+    return output_path
 
 
 def _calibrate_classes(
     predictor: Predictor, data: str | None, settings: Sequence[str], aims: CalibrationGoals
 ) -> ModelInfo:
+    """Predict the validation cases without any earlier calibration, and return the metadata with a new one."""
     outputs = [output for output in predictor.info.outputs if has_findings(output)]
     if not outputs:
         remedy = "for its lesions, give --threshold" if predictor.info.lesions else "there is nothing to calibrate"
@@ -265,9 +278,11 @@ def _fit_maximum_likelihood(output: OutputSpec, cases: Sequence[ScoredCase], off
             else (0, math.nan)
             for finding in list_findings(output, cases)
         ]
+        # The regression has fitted the whole intercept. The offset will be added later, so it is subtracted here.
         return [
             (intercept - shift, slope) for (intercept, slope), shift in zip(coefficients, offset.tolist(), strict=True)
         ]
+    # One temperature for all classes, and no intercept.
     return [(0, 1 / fit_temperature(output, predicted, true, offset))] * predicted.shape[1]
 
 
@@ -314,9 +329,11 @@ def _build_calibration(
     )
 
     def apply_fit(fit: Calibration) -> Floats:
+        """Return the probabilities that the model will give with this calibration and the class weights' offset."""
         corrected = replace(fit, intercept=tuple(np.add(fit.intercept, _find_offset(info, output))))
         return corrected.apply(output, torch.tensor(predicted)).numpy()
 
+    # The prior is the mean calibrated probability of each class: the prevalence from which any shift starts.
     fit = replace(fit, prior=tuple(apply_fit(fit).mean(0).tolist()))
     fit = _shift_prevalence(fit, output, aims.get_prevalences(output))
     calibrated_cases = [
@@ -348,6 +365,7 @@ def fit_temperature(output: OutputSpec, predicted: Floats, true: Floats, offset:
     y = encode_binary_targets(output, true)
 
     def gradient(inverse: float) -> float:
+        """Return the loss's derivative by 1 / T, up to a factor. The loss is convex, so its root is the minimum."""
         scaled = inverse * logits + offset
         p = special.softmax(scaled, 1) if is_distribution(output) else special.expit(scaled)
         return float(((p - y) * logits).mean())

@@ -1,4 +1,12 @@
-"""Estimate how much training favoured each class, so that predicted probabilities can be corrected (prior shift)."""
+"""Estimate how much training favoured each class, so that predicted probabilities can be corrected (prior shift).
+
+Class weights in the loss, oversampling and a class-balanced linear probe all make a model predict rare classes more
+often than they occur. For exclusive classes, the factor of each class is::
+
+    (its frequency as training made it appear) / (its true frequency in the training split)
+
+The factors are stored in the model file, and prediction subtracts their logarithms from the logits.
+"""
 
 from collections.abc import Sequence
 from typing import Any, cast
@@ -41,9 +49,9 @@ def _find_weights(session: Session, output: OutputSpec) -> Floats:
     task = task_of(output)
     weights = average_class_weights(session.composed.loss_terms if session.state.step else (), output)
     network_weight = _get_network_weight(session, output)
-    if task.several:
+    if task.several:  # independent labels: only the weights in the loss count
         return weights**network_weight
-    # All training cases count, since a limit on them keeps more of the rare classes.
+    # The true prior comes from all training cases. A run that uses only some keeps more of the rare classes.
     prior = _compute_class_fractions(output, task.known_values(session.data.splits["train"], output))
     training_prior = _compute_class_fractions(output, task.known_values(session.data.list_used("train"), output))
     clip = session.config.clip
@@ -51,7 +59,9 @@ def _find_weights(session: Session, output: OutputSpec) -> Floats:
         training_prior = (1 - clip.rare_share) * training_prior + clip.rare_share * _compute_class_fractions(
             output, _sample_rare_clips(session, output)
         )
-    implied_prior: Floats = (training_prior * weights) ** network_weight  # the probe assumes a uniform prior
+    # The blend multiplies the network's logits by its weight, and so raises its prior to that power. The probe assumes
+    # a uniform prior, and adds nothing.
+    implied_prior: Floats = (training_prior * weights) ** network_weight
     return np.asarray(implied_prior / implied_prior.sum() / prior)
 
 

@@ -1,12 +1,20 @@
 """Fit the temporal decoders after training, for frame classification such as surgical phase recognition.
 
-A decoder blends the network's logits with linear probes of frozen features, optionally refines this evidence with
-Mamba, and smooths it with a Markov chain. Each component is evaluated on patients who were held out from the
-components before it. A "trial" is such a held-out recording.
+A network sees only a short clip. A *decoder* revises its per-frame logits with the help of the whole recording::
 
-If a recording seems to begin as the training videos do, the probe subtracts what all frames so far have in common,
-such as the patient's anatomy. For brief actions, a motion network adds its score. With only a few recordings, Mamba is
-usually dropped. Without validation patients, a trained network gets a fixed weight, and Mamba is not used.
+    the network's logits  --+
+                            +--  weighted sum  -->  Mamba (optional)  -->  Markov chain  -->  a class for each frame
+    linear probe's logits --+    ("evidence")       ("memory")             (order and duration of the classes)
+
+The probe reads the features of a frozen encoder, and exists only if ``decoder.width`` is not 0. It has two variants:
+*plain* reads each frame's features, and *relative* first subtracts their running mean, which removes what all frames so
+far have in common, such as the patient's anatomy. The latter is used only if a recording seems to begin as the training
+videos do. For brief actions, the network scores motion. The weights of all these components form a `Blend`.
+
+`fit_decoder` fits the probes and the chain, calibrates the probes, tunes the blend, and then tries Mamba. Each choice
+is made on *trials*: recordings that are scored by a copy of the decoder that was fitted without their patient. With
+only a few recordings, Mamba is usually dropped. Without validation patients, a trained network gets a fixed weight, and
+Mamba is not used.
 """
 
 import statistics
@@ -47,7 +55,7 @@ _INDEPENDENT_FRAMES = 8
 
 @dataclass(frozen=True)
 class _HeldOutRecording:
-    """A recording, and a decoder that was fitted without its patient."""
+    """A trial: a recording, and a decoder that was fitted without its patient."""
 
     recording: Recording
     decoder: Decoder
@@ -65,14 +73,19 @@ class _HeldOutRecording:
         return replace(self, recording=cropped)
 
     def score(self) -> Scores:
+        """Return the logits of the network and of both probes."""
         return self.decoder.score(self.recording.logits[None], self.recording.features[None], self.decoder.begin(1))[0]
 
     def compute_evidence(self, blend: Blend) -> Tensor:
+        """Return the blended logits [1,T,K]. This leaves the blend set in the trial's decoder."""
         self.decoder.set_blend(blend)
         return self.decoder.join(self.score(), self.decoder.begin(1))[0]
 
     def count_overlaps(self, blend: Blend) -> Tensor:
-        """Return each class's intersection and union with the labels, [2,K], over causal and smoothed predictions."""
+        """Return each class's intersection and union with the labels, [2,K].
+
+        Both ways of decoding count: causal (from past frames only) and smoothed (from the whole recording).
+        """
         labels = self.recording.labels.cpu()
         chain = self.decoder.chain
         evidence = self.compute_evidence(blend)
@@ -142,9 +155,10 @@ def fit_decoder(
     trials = list(_cross_validate(decoder, training, recordings))
     if decoder.width:
         _calibrate_probes(decoder, trials or [_HeldOutRecording(recording, decoder) for recording in training])
+    # A trained network has seen the training patients, so only validation patients can judge a blend that includes it.
     trials = [trial for trial in trials if trial.recording.is_validation or not has_network]
     if not _list_classes([trial.recording for trial in trials]) >= _list_classes(training):
-        trials = []  # without every class, they cannot show whether one is lost
+        trials = []  # if a class is missing, they cannot show whether a blend stops predicting it
 
     network_weight = 0.0
     if has_network:
@@ -158,6 +172,7 @@ def fit_decoder(
     if trials:
         blend = _choose_blend(blend, trials)
     verdict = "Mamba over the whole recording is not used: it takes two patients left out, with all classes"
+    # Mamba is trained on the trials, whose evidence has the errors that new patients will have.
     examples = [trial for trial in trials if not (reports_validation and trial.recording.is_validation)]
     if not steps:
         verdict = "Mamba over the whole recording is not used, since train.temporal_steps=0"
@@ -248,8 +263,9 @@ def _choose_blend(blend: Blend, trials: Sequence[_HeldOutRecording]) -> Blend:
     if blend.network and blend.probe:
         blend = _keep_best(blend, [blend._replace(network=0.0), blend._replace(probe=0.0)], trials)
     if blend.probe:
-        # Relative features mislead if a recording begins late, but they rescue the rare patient who looks different.
-        # A few patients cannot rule out such a one, unless the plain features hardly ever fail.
+        # Relative features mislead if a recording begins late, but help with the rare patient whose images look
+        # different. A few patients may not include such a one. So dropping the relative features is considered only
+        # with enough patients, or if the plain ones work well for all. Late starts are simulated in that comparison.
         plain = blend._replace(relative=0.0)
         scores = _compute_patient_jaccard(plain, trials)
         if len(scores) >= MIN_PATIENTS_TO_OVERRULE or scores.min() >= _RELIABLE_JACCARD:
@@ -271,7 +287,11 @@ def _keep_best(best: Blend, candidates: Sequence[Blend], trials: Sequence[_HeldO
 def _add_memory(
     decoder: Decoder, blend: Blend, trials: Sequence[_HeldOutRecording], steps: int, seed: int
 ) -> tuple[Blend, str]:
-    """Train Mamba on each half of the patients, and keep it if it is at least as good on the other half."""
+    """Return the blend with Mamba's weight, and a sentence on the result.
+
+    Mamba is trained on each half of the patients, and scored on the other half. If that is at least as good as without
+    it, the decoder's own Mamba is trained on all of them.
+    """
 
     def train(student: Decoder, examples: Sequence[_HeldOutRecording]) -> None:
         evidence = [example.compute_evidence(blend)[0] for example in examples]
@@ -282,6 +302,7 @@ def _add_memory(
         student = copy_module(decoder)
         train(student, [trial for trial in trials if trial.recording.patient not in patients])
         held_out = [trial for trial in trials if trial.recording.patient in patients]
+        # Each trial keeps its own probes and chain, which have not seen its patient, and gets this half's Mamba.
         copies = {original: copy_module(original) for original in {trial.decoder for trial in held_out}}
         for decoder_copy in copies.values():
             decoder_copy.memory = student.memory

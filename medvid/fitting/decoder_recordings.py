@@ -1,4 +1,8 @@
-"""Collect the training data of the decoders: the labels, logits and features of whole recordings."""
+"""Collect the training data of the decoders: the labels, logits and features of whole recordings.
+
+Each video is predicted as usual, while a forward pre-hook records what its decoder receives. `medvid.fitting.decoder`
+then fits the decoders to these tensors, without running the network again.
+"""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -43,6 +47,7 @@ def collect_recordings(
     """Run the network over the training and validation videos, and return the inputs of each output's decoder."""
 
     def read(split: str, case: Case) -> dict[str, list[Tensor]]:
+        """Return by output the logits [T,K] and the features [T,D] that its decoder gets for a video."""
         inputs = defaultdict(list)
 
         def record_inputs(decoder: Decoder, arguments: tuple[Tensor, ...]) -> None:
@@ -57,6 +62,7 @@ def collect_recordings(
         return {name: [*map(torch.cat, zip(*inputs[decoder], strict=True))] for name, decoder in decoders.items()}
 
     def create_empty_inputs(case: Case) -> dict[str, list[Tensor]]:
+        """Return logits and features of shape [T,0], for a video of which only the labels are needed."""
         return dict.fromkeys(decoders, [torch.empty(subsample_videos(session.info, [case])[0].frames, 0)] * 2)
 
     recordings = defaultdict(list)
@@ -70,7 +76,8 @@ def collect_recordings(
             (subsampled,) = subsample_videos(session.info, [case])
             for name in case_inputs.keys() & subsampled.frame_targets.keys():
                 labels = torch.tensor(subsampled.frame_targets[name]).nan_to_num(-1).long()
-                passes = [labels[offset::stride].to(device) for offset in range(stride)]  # in the order of prediction
+                # With stride 2, prediction covers frames 0, 2, 4, ... and then 1, 3, 5, ... The labels follow that.
+                passes = [labels[offset::stride].to(device) for offset in range(stride)]
                 lengths = [*map(len, passes)]
                 logits, features = (torch.split(tensor.to(device), lengths) for tensor in case_inputs[name])
                 for pass_labels, pass_logits, pass_features in zip(passes, logits, features, strict=True):

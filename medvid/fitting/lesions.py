@@ -1,9 +1,14 @@
 """Choose, on the validation patients, the confidence thresholds that filter false lesions out of the masks.
 
-A lesion is tracked over frames, and stays if its peak probability reaches the ``threshold``. Each of its connected
-components in a single frame must also reach the lower ``level``, which is chosen for the fewest false components at a
-cost of at most 0.01 Dice. With too few lesions, a fine-tuned model keeps its inherited threshold if that loses none of
-them. The ensemble of a cross-validation uses the means of its folds' thresholds and levels.
+At prediction, a lesion is followed from frame to frame, and two thresholds apply to its peak probability:
+
+- ``threshold``, to the whole lesion. It minimises false alarms plus lost lesions, but keeps 95 % of those detected.
+- ``level``, no higher, to each connected component in a single frame. It minimises the false components, at a cost of
+  at most 0.01 Dice.
+
+Both are picked from the grid `THRESHOLDS`. A *curve* holds a count or a score for each value of that grid, so its first
+entry is the result with the least filtering. With too few lesions to choose from, a fine-tuned model keeps its
+inherited threshold if that loses none of them. The ensemble of a cross-validation uses the means of its folds' values.
 """
 
 import copy
@@ -40,10 +45,11 @@ _MAX_DICE_LOSS = 0.01
 """The level may lower the mean Dice of the validation videos by at most this much."""
 
 _MIN_LESIONS = 10
+"""The number of detected validation lesions that a new threshold needs."""
 
 
 def fit_lesion_threshold(session: Session, held_out: HeldOutPredictions) -> dict[str, Any]:
-    """Return `ModelInfo.lesions`."""
+    """Return `ModelInfo.lesions`: the thresholds, and whether training has seen any frames without a lesion."""
     output = session.scorer.masks
     if output is None or not output.lesions:
         return {}
@@ -57,7 +63,7 @@ def fit_lesion_threshold(session: Session, held_out: HeldOutPredictions) -> dict
     train = session.config.train
     if train.lesion_threshold is not None and not inherited.get("threshold"):
         fitted = {"threshold": train.lesion_threshold}
-    elif session.scorer.pointing:  # a prompted lesion is always kept
+    elif session.scorer.pointing:  # the model segments what a prompt points at, and such a lesion is always kept
         fitted = {"threshold": 0.0}
     else:
         fitted = _fit_on_validation(session)
@@ -110,6 +116,7 @@ def _fit_level(session: Session, threshold: float) -> dict[str, float]:
     videos = [case for case in session.list_cases_to_score("val") if case.frames > 2]
     if not (threshold and videos):
         return {}
+    # A shallow copy shares the weights, so the threshold can be tried without setting it on the session's network.
     network = copy.copy(session.network)
     update_model_info(network, lesions={"threshold": threshold})
     outputs = (session.scorer.masks,) if session.scorer.masks else ()
@@ -135,7 +142,8 @@ def _sum_curves(
     scorer = replace(session.scorer, metrics=tuple(metrics))
     counts = np.zeros((count, len(THRESHOLDS)))
     track = partial(session.progress.track, title="threshold of lesions")
-    with suppress(DataError), session.stop.waiting():  # validation has said why no case can be scored
+    # A DataError means that no case can be scored, which validation has already reported.
+    with suppress(DataError), session.stop.waiting():
         for row in score_cases(network, cases, scorer, session.accelerator, track):
             if row.curves:
                 counts += np.reshape([row.curves[metric.name + Metric.CURVE] for metric in metrics], counts.shape)
@@ -154,7 +162,7 @@ class LevelCurves(Metric):
         for maps, mask in zip(frames.probabilities.numpy(), frames.mask_array, strict=True):
             components = Components(maps, values)
             is_annotated = np.isin(mask, values)
-            is_kept = components.peaks >= THRESHOLDS[:, None]
+            is_kept = components.peaks >= THRESHOLDS[:, None]  # [thresholds, components]
             areas = np.bincount(components.ids[mask != UNLABELLED], minlength=len(components.peaks) + 1)[1:]
             overlaps = np.bincount(components.ids[is_annotated], minlength=len(components.peaks) + 1)[1:]
             dice = 2 * is_kept @ overlaps / (is_kept @ areas + max(1, int(is_annotated.sum())))

@@ -1,4 +1,13 @@
-"""Fit the memory-bank anomaly detector: store features of normal videos, and calibrate the distances to them."""
+"""Fit the memory-bank anomaly detector: store features of normal videos, and calibrate the distances to them.
+
+A frame is anomalous if its features lie far from their nearest neighbours among those of normal videos. No gradient
+steps are needed. `fit_memory` works in three steps:
+
+1. It fills the banks (of appearance and of motion) with an equal random sample of each normal video's features.
+2. It measures the *cues* of every training video: per frame, the distances to the banks and further signs of unusual
+   motion. The patient's own entries are hidden meanwhile, since a video would otherwise find itself.
+3. It fits the weights that combine the cues into one score; see `medvid.fitting.memory_weights`.
+"""
 
 import math
 from collections.abc import Sequence
@@ -36,6 +45,7 @@ class _Reservoir:
 
     def __call__(self, layer: nn.Module, inputs: tuple[Any, ...]) -> None:
         features = inputs[0].flatten(0, -2).cpu()
+        # Each vector gets a random key. Those with the highest keys are a uniform sample of all so far.
         keys = torch.cat([self.keys, torch.from_numpy(self.rng.random(len(features)))])
         self.keys, chosen = keys.topk(min(self.size, len(keys)))
         self.features = torch.cat([self.features, features])[chosen]
@@ -50,6 +60,7 @@ def fit_memory(network: NormalMemory, session: Session) -> HeldOutPredictions:
     """
     info = session.info
     outputs = info.outputs
+    # The seconds between two frames that the network sees.
     network.set_tick(torch.tensor(info.stride / min(info.rate or math.inf, max(info.fps, default=info.assumed_fps))))
     banks = [bank for bank in (network.frames.bank, network.motions) if bank]
     task = task_of(outputs[0])
@@ -94,7 +105,7 @@ def fit_memory(network: NormalMemory, session: Session) -> HeldOutPredictions:
     abnormal_cues = [
         cues for _, cues in collect_from_cases(session, abnormal, outputs, measure_held_out, "abnormal videos")
     ]
-    hide("")
+    hide("")  # no patient has this id, so only the unused entries stay hidden
     weighting = fit_weighting([cues for _, cues in held_out_cues], abnormal_cues)
     network.usual.copy_(torch.from_numpy(weighting.usual))
     network.gains.copy_(torch.from_numpy(weighting.gains))

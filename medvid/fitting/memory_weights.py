@@ -1,7 +1,10 @@
 """Fit the weights of the cues in an anomaly score.
 
 The cues of a video are an array [T,7]: the distances of its appearance and of its motion to the memory bank, followed
-by five further motion cues.
+by five further motion cues. `medvid.fitting.memory` measures them. Each cue's deviation from its median in normal
+videos is weighted, and a frame's score is the larger of two sums: that of appearance, and that of motion.
+
+If there are abnormal videos, the weights are learnt from the labels of whole videos, without any label of a frame.
 """
 
 from collections.abc import Sequence
@@ -45,6 +48,7 @@ def fit_weighting(normal: Sequence[Floats], abnormal: Sequence[Floats]) -> Weigh
     spread = np.maximum(high - usual, _MIN_SPREAD)
     if not abnormal:
         return Weighting(usual, _DISTANCE_ONLY_WEIGHTS / spread)
+    # Each frame becomes two rows, one for each group, so a video's highest row is its highest score.
     videos = [np.vstack([group * (cues - usual) / spread for group in _CUE_GROUPS]) for cues in (*normal, *abnormal)]
     weights = _learn_from_videos(videos, np.repeat([0.0, 1.0], [len(normal), len(abnormal)]))
     return Weighting(usual, weights / np.linalg.norm(weights) / spread)

@@ -1,6 +1,18 @@
 """Fit a `LinearProbe` on the training patients, and choose its blend with the network on the validation patients.
 
-The probe is a ridge regression, because a head that is trained by gradient descent overfits a few dozen patients.
+The probe predicts a video's labels from the features of a frozen encoder, summarised over time by their mean, spread
+and trend. It is a ridge regression, because a head that is trained by gradient descent overfits a few dozen patients.
+The model's final score for each output is::
+
+    probe_weight * probe(features) + network_weight * network(video)
+
+How the two weights are chosen depends on `LinearProbe.is_rival`:
+
+- Not a rival: the probe counts alone, unless adding the network is clearly better (`_add_network`).
+- A rival: the network predicts from motion and the probe from appearance, and either may win. Their weights sum to 1
+  (`_weigh_appearance_and_motion`).
+
+"Clearly better" means by more than one standard error over the patients.
 """
 
 from collections.abc import Mapping, Sequence
@@ -65,12 +77,14 @@ def fit_probe(probe: LinearProbe, session: Session) -> HeldOutPredictions:
     training = _extract_features(probe, session, "train")
     if not training:
         raise DataError("No training case can be read, so the linear probe cannot be fitted.")
-    refits = session.config.train.refit_probe
+    refits_with_validation = session.config.train.refit_probe
     shrinks = session.config.train.shrink
-    validation = _extract_features(probe, session, "val") if session.state.step or refits or shrinks else []
+    validation = (
+        _extract_features(probe, session, "val") if session.state.step or refits_with_validation or shrinks else []
+    )
     motion_weights = []
     held_out = {}
-    constants: list[str] = []
+    constant_names: list[str] = []
     for output, line in zip(probe.outputs, cast("Sequence[Line]", probe.lines), strict=True):
         train_videos = [video for video in training if output.name in video.case.targets]
         val_videos = [video for video in validation if output.name in video.case.targets]
@@ -84,22 +98,26 @@ def fit_probe(probe: LinearProbe, session: Session) -> HeldOutPredictions:
             is_trained = session.state.step > 0
             probe_weight, network_weight, verdict = _add_network(output, fit, val_videos, is_trained=is_trained)
         if shrinks and task_of(output).numeric:
+            # The probe's cross-validated predictions of the training videos represent the blend only if it dominates.
             probe_dominates = not network_weight or (is_useful and probe_weight >= network_weight)
             held_out[output.name] = _predict_held_out(
                 output, fit, train_videos if probe_dominates else [], val_videos, (probe_weight, network_weight)
             )
-        if refits and val_videos:
+        if refits_with_validation and val_videos:
             fit = _fit_output(output, [*train_videos, *val_videos], probe.width)[0]
             verdict += ". The probe was then fitted again, with the validation patients"
+        # The probe's weight in the blend is folded into its coefficients. `share` holds that of the network.
         line.weight.copy_(torch.tensor(probe_weight * fit.weight))
         line.bias.copy_(torch.tensor(probe_weight * fit.bias))
         line.share.fill_(network_weight)
         if not network_weight:
-            constants += compress(Withheld.list_value_names(output), fit.are_constant)
+            constant_names += compress(Withheld.list_value_names(output), fit.are_constant)
         session.note(f"{output.name}: {description}; {verdict}", "detail")
-    update_model_info(session.network, constants=tuple(constants))
+    update_model_info(session.network, constants=tuple(constant_names))
     session.run.update(
-        caveat="" if probe.uses_network else PROBE_ALONE, fitted_on_validation=refits, motion_shares=motion_weights
+        caveat="" if probe.uses_network else PROBE_ALONE,
+        fitted_on_validation=refits_with_validation,
+        motion_shares=motion_weights,
     )
     return held_out
 
@@ -113,7 +131,8 @@ def _predict_held_out(
 ) -> list[ScoredCase]:
     """Return held-out predictions in the targets' unit.
 
-    The network was trained on the ``training`` videos, so these get the probe's cross-validated predictions alone.
+    The network was trained on the ``training`` videos, so these get the probe's cross-validated predictions alone. The
+    ``validation`` videos get the blend, whose ``factors`` are the weights of the probe and of the network.
     """
     standardised = list(fit.held_out) if training else []
     if validation:
@@ -130,7 +149,7 @@ def _extract_features(probe: LinearProbe, session: Session, split: str) -> list[
     def record_inputs(_: nn.Module, inputs: tuple[Any, ...]) -> None:
         summary = probe.summary(inputs[1])
         if not probe.fits_trend:
-            summary[:, 2 * probe.width :] = 0  # a constant gets no weight
+            summary[:, 2 * probe.width :] = 0  # blank the trend: a constant feature gets no weight in the fit
         windows.append([summary, *(inputs[0][output.name] for output in probe.outputs)])
 
     def read(case: Case) -> list[Floats]:
@@ -168,7 +187,7 @@ def _fit_output(output: OutputSpec, videos: Sequence[VideoFeatures], width: int)
         )
     features = np.stack([video.summary for video in videos])
     truth = _build_targets(output, videos)
-    if task_of(output).several:
+    if task_of(output).several:  # independent labels or numbers, each of which is fitted alone
         column_fits = [_fit_column(features, width, truth.column(column)) for column in range(truth.values.shape[1])]
         fit = RidgeFit(
             np.concatenate([column_fit.weight for column_fit in column_fits]),

@@ -1,4 +1,11 @@
-"""Fit the factors that scale and blend models' scores into probabilities or numbers, robustly for few patients."""
+"""Fit the factors that scale and blend models' scores into probabilities or numbers, robustly for few patients.
+
+`fit_scales` minimises the loss of ``link(scores @ factors + intercept)``. With the scores of one model, this is
+temperature scaling, or with an intercept Platt scaling. With several, it finds their blend. Calibration, the linear
+probe and its ridge regression all use it.
+
+In shapes, N counts cases, K an output's classes, labels or numbers, and M models.
+"""
 
 from dataclasses import dataclass
 
@@ -112,6 +119,7 @@ def fit_scales(scores: Floats, truth: FitTargets, intercept: bool = False, offse
     num_cases, num_values, num_models = scores.shape
 
     def objective(x: Floats) -> tuple[float, Floats]:
+        """Return the mean loss and its gradient. ``x`` holds the M factors, followed by the K intercepts."""
         losses, gradient = truth.compute_loss_and_gradient(scores @ x[:num_models] + x[num_models:] + offset)
         return float(losses.mean()), np.concatenate(
             [np.einsum("nk,nkm->m", gradient, scores), gradient.sum(0)]

@@ -2,6 +2,10 @@
 
 The final prediction is ``baseline + weight * (network - baseline)``. The baseline is the mean of the training cases or,
 for a forecast, the best model of the patient's earlier values. Settings and records call the weight a "share".
+
+With few patients, a network's numbers may be worse than the baseline's. The weight is 1 if the network's deviations
+from the baseline (its *corrections*) fully predict the baseline's errors (the *residuals*), and 0 if they cannot be
+shown to help. Values in between come from the regression of residuals on corrections; see `estimate_network_weight`.
 """
 
 import math
@@ -54,8 +58,10 @@ def estimate_network_weight(corrections: Floats, residuals: Floats, patients: Ar
     from the jackknife over at least two patients.
     """
     patient = np.unique(patients, return_inverse=True)[1]
+    # The terms of the least-squares slope, summed for each patient.
     products = np.bincount(patient, corrections * residuals)
     squares = np.bincount(patient, corrections**2)
+    # There is no positive slope, or it rests on one patient, without whom the jackknife would divide by zero.
     if products.sum() <= 0 or squares.sum() <= squares.max():
         return 0.0
     slope = products.sum() / squares.sum()
@@ -93,6 +99,7 @@ def _fit_output(
     patients = np.array([case.group_id for case in cases])
     true = np.array([case.targets[output.name] for case in cases], np.float64).reshape(len(cases), -1)
     network = np.array([predictions.get(case.case_id, np.full(true.shape[1], math.nan)) for case in cases])
+    # A single number with earlier values in every case is a forecast.
     if true.shape[1] == 1 and all(case.history.get(output.name) for case in cases):
         forecaster, baseline = choose_forecaster(training, validation, output.name)
         baseline_name = joined([METHODS[method] for method in forecaster.methods])
@@ -105,6 +112,7 @@ def _fit_output(
     corrections = network - baseline
     residuals = true - baseline
     inputs = "the videos and the earlier values" if session.info.config.get("history") else "the videos"
+    # Without enough patients to judge the network, a forecast keeps its baseline, and any other output the network.
     default_weight = 0.0 if forecaster else 1.0
     weights = []
     sentences = []

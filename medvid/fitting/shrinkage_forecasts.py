@@ -1,6 +1,9 @@
 """Choose a `Forecaster` and its prediction interval by cross-validation over patients.
 
-A "course" is a patient's series of earlier values, as pairs of time and value.
+A forecaster predicts a patient's next value from the earlier values alone, without any video. It is the baseline
+towards which `medvid.fitting.shrinkage` shrinks the network. It carries the last value forward, follows the patient's
+trend, or uses a mixed model of all patients. A "course" is a patient's series of earlier values, as pairs of time and
+value.
 """
 
 import math
@@ -27,6 +30,7 @@ def choose_forecaster(training: Sequence[Case], validation: Sequence[Case], name
     cases = [*training, *validation]
     folds = split_patients_into_folds((case.group_id for case in training), _NUM_FOLDS)
     mixed_models = []
+    # One model for each fold, and a last one on all training patients, which serves validation and is returned.
     for held_out in (*folds, set()):
         courses = list_courses([case for case in training if case.group_id not in held_out], name)
         mixed_models.append(
@@ -46,6 +50,7 @@ def choose_forecaster(training: Sequence[Case], validation: Sequence[Case], name
     true = np.array([case.targets[name] for case in cases], np.float64).ravel()
     errors = {method: np.abs(values - true).mean() for method, values in forecasts.items()}
     best_methods = tuple(method for method, error in errors.items() if error <= _TIE_FACTOR * min(errors.values()))
+    # The days from each last visit to the forecast, from which the times of a course are counted.
     horizons = [-course[-1][0] for _, course in inputs]
     # Exact horizons could identify a patient, so they are rounded.
     median_days, max_days = (float(f"{days:.2g}") for days in (np.median(horizons), max(horizons)))

@@ -1,8 +1,16 @@
 """Train the temporal stage, a small module that refines per-frame masks with the help of neighbouring frames.
 
-The training is self-supervised denoising: given a disturbed clip, the stage must restore the masks that the network
-predicts for the clean clip. No label is a target, so one mask per video serves as well as a mask on every frame. The
-result depends only on the network's weights and the seed, so a CPU run that is stopped here resumes bit for bit.
+The stage is trained after the network, which stays fixed. The training is self-supervised denoising: given a disturbed
+clip, the stage must restore the masks that the network predicts for the clean clip. No label is a target, so one mask
+per video serves as well as a mask on every frame. The steps are:
+
+1. The network segments some training clips, frame by frame. They are kept at a low resolution.
+2. If the masks of neighbouring frames hardly overlap, neighbours cannot help, and the stage stays off.
+3. Each training step disturbs one of these clips at random (`medvid.fitting.stage_examples`).
+4. The stage is kept unless it lowers the scores on annotated clips (`medvid.fitting.stage_validation`).
+
+``stage.strength`` is the switch: 1 if the stage is on, and 0 if it is off. The result depends only on the network's
+weights and the seed, so a CPU run that is stopped here resumes bit for bit.
 """
 
 import itertools
@@ -58,13 +66,15 @@ def fit_temporal_stage(stage: TemporalStage, session: Session) -> None:
     if not steps or not any(weight.requires_grad for weight in stage.parameters()):
         return
     device = session.accelerator.device
-    fitted = copy_module(stage).to(device if device.type == "cuda" else "cpu").float()  # other GPUs have no graphs
+    # A copy is trained: on a CUDA GPU, where its steps can be replayed as graphs, and otherwise on the CPU.
+    fitted = copy_module(stage).to(device if device.type == "cuda" else "cpu").float()
     if session.run.main:
         session.note(f"the temporal stage {_fit_and_validate(fitted, session, steps)}")
-    before = nn.utils.parameters_to_vector(stage.parameters())
+    earlier_weights = nn.utils.parameters_to_vector(stage.parameters())
     with session.stop.waiting():
         stage.load_state_dict(session.accelerator.gather_objects(fitted.cpu().state_dict())[0])
-    if session.info.lesions and not before.equal(nn.utils.parameters_to_vector(stage.parameters())):
+    # An inherited threshold of lesions was chosen for the masks of the earlier stage.
+    if session.info.lesions and not earlier_weights.equal(nn.utils.parameters_to_vector(stage.parameters())):
         update_model_info(session.network, lesions={})
         session.note(
             "the threshold of lesions in --weights was for the earlier stage: train.lesion_threshold applies, where "
@@ -127,6 +137,7 @@ def _choose_clips(videos: Sequence[Case], count: int, random: Random) -> list[tu
     clips_by_video = []
     for video in (videos[index] for index in random.permutation(len(videos))[:count]):
         length = min(CLIP_FRAMES, video.frames)
+        # Cut the video into consecutive clips, move the last one back to fit, and take those with a labelled frame.
         starts = np.unique((list_labelled_frames(video)[0] // length * length).clip(max=video.frames - length))
         clips_by_video.append([(video, range(start, start + length)) for start in random.permutation(starts)[:count]])
     return [clip for turn in itertools.zip_longest(*clips_by_video) for clip in turn if clip][:count]
@@ -149,7 +160,7 @@ def _segment_clips(
     map_clips = map_on_cores if may_use_threads and windows.device.type == "cuda" else map
     all_samples = map_clips(partial(_read_frames, single_frames), clips)
     for (video, _), samples in zip(session.progress.track(clips, title), all_samples, strict=True):
-        if not samples:  # the other clips are enough
+        if not samples:  # the clip cannot be read, and training can do without it
             continue
         chunks = itertools.batched(map(_hide_masks, samples), batch_size, strict=False)
         results = [windows.run(network, list(chunk), lambda raw: {output.name: raw[output.name]}) for chunk in chunks]
@@ -222,6 +233,7 @@ def _take_step(stage: TemporalStage, optimizer: Muon, rate: Tensor | float, *exa
     clean = SegmentedClip(*example[:2])
     disturbed = SegmentedClip(*example[2:])
     is_real = clean.logits.new_ones(1, len(clean.logits), dtype=torch.bool)
+    # Besides correcting the masks, the stage learns to predict how disturbed each frame is.
     logits, disturbance_logits = stage.correct(disturbed.images, disturbed.logits, is_real)
     loss = _compute_mask_loss(logits, clean.logits.softmax(1))
     is_disturbed = _measure_disturbance(clean, disturbed).expand_as(disturbance_logits)

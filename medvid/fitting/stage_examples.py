@@ -1,8 +1,11 @@
 """Synthetic training examples from which the temporal stage learns when to rely on neighbouring frames.
 
-A disturbed frame is not segmented again. Instead, its mask is corrupted at random where the image is disturbed. So
-every step gets a new disturbance, even if the network needs a second per frame. For the same reason, the loader's
-augmentation, which comes before the network, cannot produce these clips.
+`sample_example` makes a pair from a clip that the network has segmented: the clean clip, which is the target, and a
+copy in which a region of a few frames is darkened, blurred or covered, and whose masks are damaged in those frames.
+
+The network is not run on the disturbed frames; its failure is imitated by warping and erasing the masks. So every step
+gets a new disturbance, even if the network needs a second per frame. The loader's augmentation cannot make these
+clips, because it is applied before the network. All numbers below are ranges of random draws.
 """
 
 import math
@@ -73,6 +76,7 @@ def _augment(clip: SegmentedClip, random: Random) -> SegmentedClip:
 
 def _remove_structures(clip: SegmentedClip, start_frame: int, random: Random) -> SegmentedClip:
     """From ``start_frame`` on, cover the structures with tissue from elsewhere in the frame."""
+    # The region that holds a structure in any frame, dilated and then feathered.
     outline = F.max_pool2d(1 - clip.logits.softmax(1)[:, :1].amin(0, keepdim=True), 7, stride=1, padding=3)
     cover = F.avg_pool2d(outline, 3, stride=1, padding=1) * (torch.arange(len(clip.logits)) >= start_frame).view(
         -1, 1, 1, 1
@@ -141,13 +145,14 @@ def _corrupt_images(images: Tensor, random: Random) -> Tensor:
 
 def _damage_masks(logits: Tensor, area: float, random: Random) -> Tensor:
     """Warp, blur and erase masks, as a failing network does. ``area`` is the fraction of the frame that they cover."""
-    fields = len(logits) if random.random() < 0.5 else 1  # a network may repeat its mistake from frame to frame
+    # One random field for each frame, or one for all, since a network may repeat its mistake from frame to frame.
+    fields = len(logits) if random.random() < 0.5 else 1
     bend = random.uniform(0, 0.7) * (math.sqrt(area) + 0.05) * _sample_noise_field(fields, 2, 6, MASK_SIDE, random)
     grid = F.affine_grid(torch.eye(2, 3).expand(len(logits), 2, 3), list(logits.shape), align_corners=False)
     bent = F.grid_sample(logits, grid + bend.permute(0, 2, 3, 1), padding_mode="border", align_corners=False)
     noise = _sample_noise_field(fields, logits.shape[1], 8, MASK_SIDE, random)
     damaged = random.uniform(0.5, 1) * bent + random.uniform(0, 3) * noise
-    damaged[:, 0] += max(0, random.uniform(-10, 12))
+    damaged[:, 0] += max(0, random.uniform(-10, 12))  # raising the background's logit shrinks or erases the masks
     return damaged
 
 

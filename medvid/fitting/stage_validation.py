@@ -41,6 +41,7 @@ class AnnotatedClip(NamedTuple):
 def validate_stage(stage: nn.Module, clips: Iterable[AnnotatedClip], patient_noun: str) -> tuple[bool, str]:
     """Return whether a fitted stage may be kept, and the evidence as text, which counts ``patient_noun``s."""
     patients = set[str]()
+    # Each score is (class, Dice, error of the change in area) of one structure in one clip, with and without the stage.
     refined_scores = list[tuple[int, float, float]]()
     frame_scores = list[tuple[int, float, float]]()
     for clip in clips:
@@ -52,6 +53,7 @@ def validate_stage(stage: nn.Module, clips: Iterable[AnnotatedClip], patient_nou
         return True, "it is unproven, since none of the clips that could judge it has a structure that people drew"
     labels, dice, errors = np.transpose(refined_scores)
     _, frame_dice, frame_errors = np.transpose(frame_scores)
+    # Smoothing over time may flatten a real change, such as a contraction. The class that suffers most counts.
     added_error = max((errors - frame_errors)[labels == label].mean() for label in set(labels))
     evidence = (
         f"on {counted(len(patients), patient_noun)}, Dice is {dice.mean():.3f} with it and "
@@ -75,6 +77,7 @@ def _score_structures(logits: Tensor, mask: Tensor) -> Iterator[tuple[int, float
         areas = (predicted == label).sum((1, 2))
         true_areas = (true == label).sum((1, 2))
         dice = 2 * ((predicted == label) & (true == label)).sum() / (areas.sum() + true_areas.sum())
+        # The error of the area in each frame. A constant bias cancels between the largest and the smallest true area.
         excess = (areas - true_areas) / true_areas.max()
         error = excess[true_areas.argmax()] - excess[true_areas.argmin()] if len(true) > 1 else excess[0]
         yield label, float(dice), min(1.0, abs(float(error)))

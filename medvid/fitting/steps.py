@@ -1,4 +1,12 @@
-"""The steps of post-hoc fitting in their order, and the rule for components inherited from ``--weights``."""
+"""Run the post-hoc fitting steps, which follow the training loop, in their order.
+
+There are two kinds of step. The first four of `STEPS` fit a layer inside the network, and run only if the network has
+such a layer. The others return values for the model's metadata (`ModelInfo`), such as a calibration or a threshold.
+The order matters, since each step works on the predictions as the earlier ones have left them.
+
+A model that was loaded with ``--weights`` may already have these components. They are kept if the run has trained for
+no step, unless the user asks for a new fit; see `_keep_inherited`.
+"""
 
 import operator
 from collections.abc import Callable
@@ -84,7 +92,8 @@ def run_fitting_steps(session: Session, cache: OutputCache) -> None:
     """
     network: Any = session.network
     uncached = replace(session, scorer=replace(session.scorer, run_network=operator.call))
-    # A plugin may still add layers, so it gets a copy of the session, whose cached abilities are then discarded.
+    # A plugin's `after_training` may add layers, which would make the cached `Session.abilities` out of date. So it
+    # gets a copy of the session, and those of the original are first detected afterwards.
     plugin_session = replace(uncached)
     for name in plugin_session.abilities.post_training_layers:
         layer = network.get_submodule(name)
@@ -100,14 +109,17 @@ def run_fitting_steps(session: Session, cache: OutputCache) -> None:
                     is_stage = step.layer is TemporalStage
                     held_out |= step.fit(layer, session if is_stage else uncached) or {}
                     cache.invalidate(keeps_single_frames=is_stage)
-        elif held_out or not _keep_inherited(
-            session, step, get_model_info(network)
-        ):  # held-out predictions imply a new fit
+        # Held-out predictions come from a layer that has just been fitted, so inherited metadata no longer suit it.
+        elif held_out or not _keep_inherited(session, step, get_model_info(network)):
             update_model_info(network, **step.fit(session, held_out))
 
 
 def _keep_inherited(session: Session, step: FittingStep, holder: object) -> bool:
-    """Return whether to keep an inherited component, and log it. It is refitted after training or on request."""
+    """Return whether to keep a component from the initial weights, and log it if so.
+
+    It is kept if it has been fitted, the network was not trained, and the user has not asked for a new fit. ``holder``
+    is the layer or the `ModelInfo` that has the step's ``fitted_attribute``.
+    """
     is_trained = session.state.step or session.fitting.must_refit
     is_refit_requested = step.setting and _is_set_by_user(session, step.setting)
     if is_trained or is_refit_requested or not getattr(holder, step.fitted_attribute, False):

@@ -1,4 +1,12 @@
-"""Choose the anomaly threshold for a given false alarm rate, from the normal video of held-out patients."""
+"""Choose the anomaly threshold for a given false alarm rate, from the normal video of held-out patients.
+
+Every alarm in normal video is a false one. `fit_alarm_curve` estimates their rate per hour at up to 60 thresholds, and
+the run takes the lowest threshold that meets ``train.false_alarms_per_hour``. The whole `AlarmCurve` is stored in the
+model file, so that the command ``calibrate`` can choose another point later, without the data.
+
+A little normal video cannot prove a low rate: even without any alarm, one hour supports only three alarms per hour. If
+no threshold meets the requested rate, the rule is *disarmed*.
+"""
 
 import math
 from collections import defaultdict
@@ -37,7 +45,12 @@ _MAX_RATE_PER_HOUR = 3600.0
 
 @dataclass(frozen=True)
 class AlarmCurve:
-    """Pairs of threshold and false alarms per hour, by falling threshold, estimated on so many held-out patients."""
+    """The false alarm rate of an anomaly score as a function of its threshold.
+
+    Attributes:
+        points: pairs of threshold and false alarms per hour, by falling threshold.
+        patients: the number of held-out patients on whom the rates were estimated.
+    """
 
     points: Sequence[tuple[float, float]]
     patients: float
@@ -80,6 +93,7 @@ def choose_thresholds(session: Session, model: nn.Module, held_out: HeldOutPredi
         cases = [*validation, *held_out.get(name, ())]
         if cases and list_alarm_metrics(session.scorer.metrics) and session.reported_split == "test":
             alarms[name] = task.choose_alarms(output, cases)
+        # A curve from the initial weights is still valid if no layer was fitted again for this output.
         has_curve = model is session.network and name in session.info.alarm_curves and name not in held_out
         curve = AlarmCurve.find(session.info, name) if has_curve else None
         if "frame" in task.alarms and (curve := curve or fit_alarm_curve(cases, name)):
@@ -113,9 +127,11 @@ def fit_alarm_curve(cases: Sequence[ScoredCase], output: str) -> AlarmCurve | No
         return None
     patient_scores = [np.array(scores) for scores in scores_by_patient.values() if scores]
     descending = np.sort(np.concatenate(patient_scores))[::-1]
+    # A new peak exceeds the k-th highest of n with probability k / (n + 1). That limits how many may be skipped.
     affordable_outliers = math.floor(_MAX_ALARMED_FRACTION * (len(peaks) + 1)) - 1
     num_outliers = min(max(1, affordable_outliers), _MAX_OUTLIER_PEAKS, len(peaks) - 1)
     highest_threshold = sorted(peaks, reverse=True)[num_outliers]
+    # The thresholds are observed scores, spaced geometrically by rank, so that most points lie at low rates.
     first_rank = int(np.count_nonzero(descending > highest_threshold)) + 1
     last_rank = max(first_rank, len(descending) // 2)
     ranks = np.unique(np.geomspace(first_rank, last_rank, _NUM_CURVE_POINTS).round().astype(int)) - 1

@@ -1,7 +1,17 @@
-"""Record statistics of the training videos, and fit the estimator of mask quality.
+"""Record what the training videos look like, and fit the estimator of mask quality. Both go into the model file.
 
-The statistics (called the "form") drive test-time normalisation and out-of-distribution warnings. The estimator
-predicts Dice from "symptoms", which are properties of predicted masks that need no annotation, such as uncertainty.
+`describe_training` runs after training, and returns two fields of `ModelInfo`:
+
+- ``pictures``, a summary of the images and lengths of the videos, for out-of-distribution warnings;
+- ``form``, the appearance statistics to which test-time normalisation matches a new video.
+
+For segmentation, ``form`` also holds the estimator with which a model judges its own masks, without any annotation::
+
+    estimated Dice = dice * exp(-weights @ (symptoms - usual))
+
+*Symptoms* are signs of error in the predicted masks, of which the first is their uncertainty. To fit this, `ClipTester`
+segments annotated clips, both as they are and perturbed so that the network fails on some. It also segments rotated and
+mirrored clips ("turns"), to find the orientations that are worth trying at test time.
 """
 
 import itertools
@@ -84,7 +94,7 @@ def describe_training(session: Session, held_out: HeldOutPredictions) -> dict[st
     """
     cases = session.training_cases
     info = get_model_info(session.network)
-    if info.pictures:
+    if info.pictures:  # inherited from the initial weights
         return {}
     unread_ids = {*session.data.missing_clip_counts, *session.state.damaged}
     used_cases = [cases[index] for index in sorted({item.case for item in session.items})]
@@ -117,10 +127,12 @@ def compute_scanner_statistics(session: Session, videos: Sequence[Case]) -> Appe
     if not measured:
         return None
     form = summarise_appearances(measured, info.outputs)
+    # The estimator of quality needs masks that the network predicts without prompts (``pointing``) or tracking.
     if scorer.masks is None or scorer.pointing or session.abilities.is_tracker:
         return form
     training = [video for video, _ in measured if video.mask_count]
     validation = interleave_patients([video for video in session.list_cases_to_score("val") if video.mask_count])
+    # Segment at most a twentieth as many clips as training has seen.
     max_clips = max(2, session.state.step * session.batches.batch_size // 20)
     anatomy = measure_anatomy(training[:MAX_UNCHANGED_CLIPS], scorer.masks)
     tester = ClipTester(session.abilities, scorer.masks, scorer.windows, QualityFit(always=anatomy.always))
@@ -146,7 +158,14 @@ def compute_scanner_statistics(session: Session, videos: Sequence[Case]) -> Appe
 
 @dataclass(frozen=True)
 class ClipTester:
-    """Runs a network on one annotated clip of a video, and compares its masks with the annotation."""
+    """Runs a network on one annotated clip of a video, and compares its masks with the annotation.
+
+    Attributes:
+        abilities: the network, with its capabilities.
+        output: its segmentation output.
+        windows: how videos are cut into clips and read.
+        default: the estimator before fitting, with which the symptoms are measured.
+    """
 
     abilities: Capabilities
     output: OutputSpec
@@ -156,7 +175,13 @@ class ClipTester:
     def run(
         self, videos: Sequence[Case], changes: Sequence[Sequence[str]] = ((),), turn: str = ""
     ) -> Iterator[ClipResult]:
-        """Yield a result for each readable video. The videos cycle through the lists of perturbations."""
+        """Yield a result for each readable video.
+
+        Args:
+            videos: videos with masks.
+            changes: lists of names of `PERTURBATIONS`. The n-th video gets the n-th list, starting over at the end.
+            turn: the name of one of the `TURNS` in which the network sees the videos; empty for none.
+        """
 
         def run_changed(video: Case, names: Sequence[str], seed: int) -> list[ClipResult]:
             with suppress(DataError):
@@ -172,6 +197,7 @@ class ClipTester:
             yield from get_trials()
 
     def _turn(self, video: Case, name: str) -> Adaptation:
+        """Return an adaptation that only rotates or mirrors a video, since it matches it to empty statistics."""
         info = replace(get_model_info(self.abilities.model), form=TrainingStatistics(scanner=AppearanceStatistics()))
         return Match(info, video, measure_video(video, [0], self.windows.clip), TURNS[name]).adaptation
 
@@ -230,7 +256,8 @@ def fit_quality_and_orientations(
         weights=weights,
     )
     if num_patients >= _MIN_PATIENTS:
-        # Flips are excluded, since a network can be confident about a mask on the wrong side.
+        # All pairs of perturbations. Flips (a negative zoom) are excluded, since a network can be confident about a
+        # mask on the wrong side.
         perturbations = list(
             itertools.combinations([name for name in PERTURBATIONS if min(PERTURBATIONS[name].zoom) > 0], 2)
         )
@@ -245,7 +272,10 @@ def fit_quality_and_orientations(
 
 
 def _fit_weights(fit: QualityFit, trials: Sequence[ClipResult]) -> QualityFit:
-    """Fit the weights by least squares within `_WEIGHT_BOUNDS`. Gross failures count less, as any fit detects them."""
+    """Fit the weights by least squares within `_WEIGHT_BOUNDS`, on the drop in log Dice of each clip.
+
+    Gross failures count less, as any fit detects them. Extra rows pull the weights towards their defaults.
+    """
     excess_symptoms = np.nan_to_num([trial.symptoms - fit.usual for trial in trials])
     log_dice_drops = np.log(max(fit.dice, 0.1) / np.maximum([trial.dice for trial in trials], 0.1))
     sample_weights = 1 / np.maximum(1, excess_symptoms @ fit.weights / 0.2)
@@ -258,9 +288,11 @@ def _fit_weights(fit: QualityFit, trials: Sequence[ClipResult]) -> QualityFit:
 def _find_useful_orientations(
     form: AppearanceStatistics, tester: ClipTester, videos: Sequence[Case], upright: Sequence[ClipResult]
 ) -> AppearanceStatistics:
-    """Keep the orientations that lower both the true and the estimated Dice, so that they can be detected.
+    """Return the statistics with the orientations that are worth trying at test time, and with ``is_sided``.
 
-    If mirroring lowers the true Dice but not the estimate, the network tells structures apart by their side.
+    An orientation is worth trying if it lowers both the true and the estimated Dice: the network needs the correction,
+    and the estimate can detect that without labels. If mirroring lowers the true Dice but not the estimate, the network
+    tells structures apart by their side (``is_sided``).
     """
 
     def score(trial: ClipResult) -> Floats:
@@ -269,7 +301,7 @@ def _find_useful_orientations(
     turns = []
     is_sided = form.is_sided
     for name in TURNS:
-        if name != "mirror" and form.sector_deg is not None:  # a sector shows which way is up
+        if name != "mirror" and form.sector_deg is not None:  # a sector shows which way is up, so no test is needed
             turns.append(name)
             continue
         pairs = zip(upright, tester.run(videos, turn=name), strict=False)

@@ -1,8 +1,16 @@
 """Detect heartbeats in masks of the left ventricle: the frames of end diastole (ED) and end systole (ES).
 
-The volume in each frame, by the method of discs, forms a curve. Its peaks are end diastoles, and the troughs that
-follow are end systoles. Frames with failed masks are interpolated, and each candidate beat is checked for a plausible
-duration and shape. If no beat passes, the result is a `Reason` instead.
+`find_beat` is the entry point. It works in these steps:
+
+1. `measure_outline` measures each frame's mask by the method of discs, which gives a curve of the volume over time.
+2. Frames with failed masks (missing, fragmented, untrusted, or a spike in the curve) are interpolated.
+3. `beat_obstacle` checks that the curve as a whole can show a beat: that it is long enough, smooth and not cut short.
+4. Each peak is an ED, and the trough that follows is its ES. `_is_heartbeat` checks the duration and shape of the fall.
+5. The beats that pass are averaged. If none does, the result holds a `Reason` instead.
+
+The *discs* of a frame are 20 diameters followed by the length of the long axis. The *stroke* is the volume at ED minus
+that at ES, and a *limb* is the part of the curve between them. A *segment* is a part of the video between scene cuts.
+Functions that check something return the reason for a failure as text, which is empty if the check passes.
 """
 
 import itertools
@@ -96,16 +104,17 @@ MapFrames = Callable[[Callable[[Any], Any], Iterable[Any]], Iterable[Any]]
 
 @dataclass(frozen=True)
 class Beat:
-    """The beats that were detected in a video, and their mean.
+    """The result of beat detection in one video: all its beats, and their mean.
 
     Attributes:
         frames: end diastole and end systole of the beat nearest to the mean, counted from 0; empty if there is none.
         discs: the mean discs [2,DISCS+1] of all beats, see `medvid.measuring.ventricle.measure_discs`; empty likewise.
-        failure_reason: why none was measured.
+        failure_reason: why no beat was measured; empty if one was.
         fractions: the ejection fraction of each beat, in percent.
         per_beat: the frames and the discs of each beat.
         num_excluded: how many further beats could not be measured.
-        interruptions: frames in which a beat was excluded, or may be hidden. No interval between beats may span one.
+        interruptions: frames in which a beat was excluded, or may be hidden. The heart rate ignores the intervals
+            between beats that span one of them.
     """
 
     frames: tuple[int, ...]
@@ -133,9 +142,8 @@ def measure_outline(
     area = np.count_nonzero(cavity)
     if not area:
         return measure_discs(cavity, pixel), Reason.MISSING
-    cavity_discs = measure_discs(
-        fill_holes(find_box(cavity).cut(cavity)), pixel, surroundings
-    )  # papillary muscles count as cavity
+    # Holes are filled, since papillary muscles count as cavity.
+    cavity_discs = measure_discs(fill_holes(find_box(cavity).cut(cavity)), pixel, surroundings)
     if area < _MIN_COMPONENT_FRACTION * np.count_nonzero(mask):
         return cavity_discs, Reason.PIECES
     return cavity_discs, Reason.CUT if is_cut_off(cavity, surroundings) else ""
@@ -177,8 +185,8 @@ def find_beat(
         return (unmeasured, warning) if warning else measure_outline(mask, pixel, get_surroundings(frame))
 
     outlines = list(map_frames(measure, enumerate(itertools.zip_longest(masks, frame_warnings))))
-    measured = np.array([frame_discs for frame_discs, _ in outlines])
-    volumes = np.array([compute_volume_ml(frame_discs, frame_discs) for frame_discs in measured])
+    discs_by_frame = np.array([frame_discs for frame_discs, _ in outlines])
+    volumes = np.array([compute_volume_ml(frame_discs, frame_discs) for frame_discs in discs_by_frame])
     problems = [problem for _, problem in outlines]
     interval_s = (seconds or 0) / max(1, len(volumes) - 1)
     segments = {
@@ -188,22 +196,25 @@ def find_beat(
     best_frames = max(segments, key=lambda frames: (len(segments[frames].beats), len(frames)))
     best_segment = segments[best_frames]
     if best_segment.failure_reason:
-        return Beat((), measured[:0], best_segment.failure_reason)
-    ends = np.add(best_segment.beats, best_frames.start)
-    reasons = [problems[ed] or problems[es] or explain_area_mismatch(measured[[ed, es]]) for ed, es in ends]
+        return Beat((), discs_by_frame[:0], best_segment.failure_reason)
+    ed_es_frames = np.add(best_segment.beats, best_frames.start)
+    reasons = [
+        problems[ed] or problems[es] or explain_area_mismatch(discs_by_frame[[ed, es]]) for ed, es in ed_es_frames
+    ]
     if all(reasons):
-        return Beat((), measured[:0], statistics.mode(reasons))
+        return Beat((), discs_by_frame[:0], statistics.mode(reasons))
     is_measured = np.array([not reason for reason in reasons])
     interruptions = [best_frames.start + frame for frame in best_segment.excluded]
-    interruptions += [*ends[~is_measured, 1].tolist(), *_list_gaps(problems, interval_s)]
-    ends = ends[is_measured]
-    fractions = compute_ejection_fraction(*volumes[ends].T)
+    interruptions += [*ed_es_frames[~is_measured, 1].tolist(), *_list_gaps(problems, interval_s)]
+    ed_es_frames = ed_es_frames[is_measured]
+    ejection_fractions = compute_ejection_fraction(*volumes[ed_es_frames].T)
     return Beat(
-        frames=tuple(ends[abs(fractions - fractions.mean()).argmin()].tolist()),
-        discs=average_discs(measured[ends]),
-        fractions=tuple(fractions.tolist()),
-        per_beat=list(zip(ends.tolist(), measured[ends], strict=True)),
-        num_excluded=sum(len(segment.beats) + len(segment.excluded) for segment in segments.values()) - len(ends),
+        frames=tuple(ed_es_frames[abs(ejection_fractions - ejection_fractions.mean()).argmin()].tolist()),
+        discs=average_discs(discs_by_frame[ed_es_frames]),
+        fractions=tuple(ejection_fractions.tolist()),
+        per_beat=list(zip(ed_es_frames.tolist(), discs_by_frame[ed_es_frames], strict=True)),
+        num_excluded=sum(len(segment.beats) + len(segment.excluded) for segment in segments.values())
+        - len(ed_es_frames),
         interruptions=tuple(sorted(interruptions)),
     )
 
@@ -238,6 +249,7 @@ def _list_beats(volumes: Floats, problems: Sequence[str], interval_s: float) -> 
         problems: for each frame, why its mask has failed; empty if it has not.
         interval_s: the time between frames; 0 if unknown.
     """
+    # A mask that is cut off by the border does not count as failed here. `find_beat` rejects it only at ED or ES.
     reasons = [problem for problem in problems if problem not in ("", Reason.CUT)]
     failed = np.isin(problems, reasons)
     commonest_reason = statistics.mode(reasons or [Reason.JUMPS])
@@ -264,8 +276,10 @@ def _list_beats(volumes: Floats, problems: Sequence[str], interval_s: float) -> 
     if not beats:
         return _SegmentBeats(failure_reason=commonest_reason if has_gaps else Reason.PARTIAL)
 
+    # `curve` begins at the first valid frame, so the indices are shifted.
     plausible = [(ed, es) for ed, es in beats if _is_heartbeat(curve, ed - valid[0], es - valid[0], interval_s)]
     rejected = [ends for ends in beats if ends not in plausible]
+    # Three in four falls must look like beats, and there must be about as many as the slowest heart would make.
     are_most_plausible = 4 * len(plausible) >= 3 * len(beats)
     are_frequent_enough = (len(plausible) + 1) * _MAX_BEAT_S > interval_s * len(valid)
     if not (are_most_plausible and are_frequent_enough):
@@ -289,6 +303,7 @@ def _is_heartbeat(curve: Floats, ed: int, es: int, interval_s: float) -> bool:
     # A slow heart rests for long when it is full, so the limb starts where the volume leaves that plateau.
     limb = curve[first : last + 1] if ed < es else curve[first : last + 1][::-1]
     limb = limb[np.flatnonzero(limb >= curve[ed] - _VOLUME_TOLERANCE * stroke).max(initial=0) :]
+    # If ES comes first, the limb is the filling of the ventricle, which may take the rest of the longest beat.
     longest_s = _SYSTOLE_LIMITS_S[1] if ed < es else _MAX_BEAT_S - _SYSTOLE_LIMITS_S[1]
     is_timely = is_long_enough and (len(limb) - 1) * interval_s <= longest_s
     # Between distant frames, even a true beat has large second differences.
@@ -326,7 +341,7 @@ def _find_spikes(volumes: Floats, interval_s: float) -> Bools:
     is_spike = np.zeros(len(volumes), bool)
     if len(volumes) < 1 / _MAX_SKIPPED_FRACTION:
         return is_spike
-    typical_step = np.quantile(np.sort(np.abs(steps))[:-2], 0.9)
+    typical_step = np.quantile(np.sort(np.abs(steps))[:-2], 0.9)  # without the two steps that one spike would cause
     threshold = max(1.5 * typical_step, max(0.1, 4 * interval_s) * np.quantile(volumes, 0.9))
     steep = np.sign(steps) * (np.abs(steps) > threshold)  # 1 for a steep rise, -1 for a steep fall, else 0
     for length in (1, 2):
@@ -349,9 +364,8 @@ def _find_contractions(volumes: Floats, interval_s: float) -> list[_BeatFrames]:
     strong = _find_falls(volumes, smooth, min_prominence)
     if not interval_s:
         return strong
-    candidates = _find_falls(
-        volumes, smooth, MASK_NOISE_PERCENT / 200 * volumes.max()
-    )  # smoothing may halve a short beat
+    # Half of the noise level suffices as prominence here, since smoothing may halve the height of a short beat.
+    candidates = _find_falls(volumes, smooth, MASK_NOISE_PERCENT / 200 * volumes.max())
     falls = [
         (ed, es) for ed, es in candidates if compute_ejection_fraction(volumes[ed], volumes[es]) > MASK_NOISE_PERCENT
     ]
@@ -361,9 +375,9 @@ def _find_contractions(volumes: Floats, interval_s: float) -> list[_BeatFrames]:
 
 def _find_falls(volumes: Floats, smooth: Floats, min_prominence: float) -> list[_BeatFrames]:
     """Return each peak of the volumes [T] with the trough that follows it, of at least this prominence when smooth."""
-    is_full = volumes[:2].max() >= volumes.max() - _VOLUME_TOLERANCE * np.ptp(
-        volumes
-    )  # a clip may begin at end diastole
+    # A clip may begin at end diastole, but a first value is never a peak. So one value is put before the curve, a low
+    # one if the ventricle starts full. That shifts the indices of the peaks by 1, which is undone below.
+    is_full = volumes[:2].max() >= volumes.max() - _VOLUME_TOLERANCE * np.ptp(volumes)
     peaks = find_peaks(np.insert(smooth, 0, smooth.min() if is_full else smooth[0]), min_prominence)
     troughs = find_peaks(-smooth, min_prominence)
     return [
@@ -406,6 +420,7 @@ def beat_obstacle(volumes: Floats, seconds: float | None) -> str:
         return Reason.JUMPS
     if volumes.min() == volumes.max():
         return Reason.STILL
+    # The steps of white noise have a mean square of twice its variance. Those of a densely sampled beat have far less.
     if (
         0 < interval_s <= _DENSE_INTERVAL_S
         and len(volumes) >= 15
@@ -414,11 +429,14 @@ def beat_obstacle(volumes: Floats, seconds: float | None) -> str:
         return Reason.JUMPS
     normalised = (volumes - volumes.min()) / np.ptp(volumes)
     margin = float(np.clip(MASK_NOISE_PERCENT / 100 * volumes.max() / np.ptp(volumes), _VOLUME_TOLERANCE, 0.5))
-    errors = 0 if seconds is not None and seconds < _USUAL_SYSTOLE_S else _NUM_STANDARD_ERRORS
-    # Filling also pauses before the atrium contracts. So a plateau marks an end only if a contraction adjoins it.
-    has_diastole = _has_inner_peak(normalised, margin) or _starts_on_plateau(normalised, _PLATEAU_SLOPE_ED, errors)
+    num_standard_errors = 0 if seconds is not None and seconds < _USUAL_SYSTOLE_S else _NUM_STANDARD_ERRORS
+    # ED or ES is seen if the curve turns there, or if the clip starts or ends on its plateau. Filling also pauses
+    # before the atrium contracts, so a plateau counts only before a contraction (ED) or after one (ES).
+    has_diastole = _has_inner_peak(normalised, margin) or _starts_on_plateau(
+        normalised, _PLATEAU_SLOPE_ED, num_standard_errors
+    )
     has_systole = _has_inner_peak(1 - normalised, margin) or _starts_on_plateau(
-        1 - normalised[::-1], _PLATEAU_SLOPE_ES, errors
+        1 - normalised[::-1], _PLATEAU_SLOPE_ES, num_standard_errors
     )
     return "" if has_diastole and has_systole else Reason.PARTIAL
 
@@ -446,6 +464,7 @@ def _starts_on_plateau(curve: Floats, max_slope_fraction: float, errors: float) 
     noise = np.std(limb - np.polyval(cubic, frames), ddof=len(cubic))
     slopes = -np.polyval(np.polyder(cubic), frames)
     is_at_top = curve[:2].max() + errors * noise >= 1 - _VOLUME_TOLERANCE
+    # The slope at the first frame is the cubic's linear coefficient, whose variance is `covariance[2, 2]`.
     return bool(is_at_top and slopes[0] - errors * covariance[2, 2] ** 0.5 < max_slope_fraction * slopes.max())
 
 

@@ -1,8 +1,17 @@
-"""Validity checks for clinical measurements. Each returns a value with its unit, or the reason for withholding it.
+"""Measure the left ventricle in a video's masks, and withhold every value that would not be valid.
 
-Metrics, reports, DICOM results and the web page all use them. A measurement needs a view to which its formula applies,
-a pixel spacing at the location of the mask, a whole beat (`medvid.measuring.beat`), and a possible value
-(`medvid.measuring.quantities`).
+A wrong number is worse than none, so each value comes as a `Reading`: a number with its unit, or the reason why there
+is none. Metrics, reports, DICOM results and the web page all use these checks. `measure_lv_function` applies them in
+this order:
+
+1. The metadata allow an apical ultrasound view (`view_obstacle`), and the masks are trusted.
+2. The masks show a whole beat (`medvid.measuring.beat`), or the metadata name its frames (`_check_named_beat`).
+3. If the view is unknown, the ventricle is elongated, as it is in an apical view (`shape_obstacle`).
+4. The values are physiologically possible (`medvid.measuring.quantities`).
+
+The volumes also need a pixel spacing. The ejection fraction is a ratio, and is reported without one. A function named
+``…_obstacle`` returns a `Reason`, or an empty string if nothing is wrong. *Discs* are the diameters and the long axis
+of the method of discs (`medvid.measuring.ventricle`), and *cuts* are the frames at which the scene changes.
 """
 
 import bisect
@@ -138,12 +147,14 @@ def view_obstacle(case: Case) -> str:
         return Reason.VIEW
     if case.has_changing_scale:
         return Reason.RESCALED
+    # `source_frames` is set if frames of the recording were left out, as by a preprocessor.
     return Reason.PREPARED if case.source_frames else ""
 
 
 def shape_obstacle(elongations: Iterable[float]) -> str:
-    """Return why a ventricle of an unknown view is too round, given its `measure_elongation` at both ends of
-    the beat.
+    """Return `Reason.ROUND` if a ventricle is too round for an apical view; else empty.
+
+    ``elongations`` holds its `measure_elongation` at end diastole and at end systole.
     """
     return Reason.ROUND if np.mean(list(elongations)) < MIN_ELONGATION else ""
 
@@ -232,17 +243,20 @@ def measure_lv_function(
     frame_warnings = estimate.doubts if estimate else ()
     cuts = estimate.cuts if estimate else ()
     view = get_view(case)
-    key_frames = get_annotated_ed_es_frames(case)
+    annotated_frames = get_annotated_ed_es_frames(case)
     reason = view_obstacle(case) or unreliable_reason
-    regions = [_find_usual_region(mask, key_frames or range(case.frames))] if case.regions and not reason else []
-    spacing, spacing_problem = find_pixel_spacing(case, regions)
+    # A DICOM file may have several ultrasound regions with different spacings, so the ventricle's location matters.
+    ventricle_masks = (
+        [_find_usual_region(mask, annotated_frames or range(case.frames))] if case.regions and not reason else []
+    )
+    spacing, spacing_problem = find_pixel_spacing(case, ventricle_masks)
     if reason or spacing_problem == Reason.REGIONS:
         return _withhold_measurement(reason or spacing_problem)
 
     pixel = spacing or (1.0, case.shown_aspect)
-    if key_frames:
-        outlines = [measure_outline(mask(frame), pixel, get_surroundings(frame)) for frame in key_frames]
-        beat = _check_named_beat(case, key_frames, outlines, frame_warnings, cuts)
+    if annotated_frames:
+        outlines = [measure_outline(mask(frame), pixel, get_surroundings(frame)) for frame in annotated_frames]
+        beat = _check_named_beat(case, annotated_frames, outlines, frame_warnings, cuts)
     else:
         masks = map(mask, range(case.frames))
         beat = find_beat(masks, pixel, get_duration_s(case), frame_warnings, cuts, get_surroundings, map_frames)
@@ -259,8 +273,10 @@ def measure_lv_function(
     function = validate_discs(beat.discs, beat.discs, in_mm)
     if function.ef.reason:
         return _withhold_measurement(function.ef.reason)
-    if not key_frames and function.ef.value < MASK_NOISE_PERCENT:
+    # Between detected frames, so small a change could be noise in the masks. Annotated frames are trusted.
+    if not annotated_frames and function.ef.value < MASK_NOISE_PERCENT:
         return _withhold_measurement(Reason.NO_BEAT)
+    # Report the mean of the beats' ejection fractions, and not the ejection fraction of their mean volumes.
     if beat.fractions:
         function = function._replace(ef=Reading(float(np.mean(beat.fractions)), "%"))
     if spacing and not in_mm:
@@ -298,7 +314,10 @@ def _check_named_beat(
 
 
 def list_scale_changes(estimate: Estimate) -> list[int]:
-    """Return the cuts at which the scale may change: all but those before which no mask of this class is trusted."""
+    """Return the scene cuts at which the scale may change.
+
+    A cut counts only if a trusted mask of this class comes before it.
+    """
     is_trusted = np.isfinite(estimate.dice) & (np.array(estimate.doubts) == "")
     return [cut for cut in estimate.cuts if is_trusted[:cut].any()]
 
@@ -327,8 +346,15 @@ def measure_cavity(
 ) -> VentricleMeasurement:
     """Measure the class of predicted masks that is the left ventricle; see `measure_lv_function`.
 
-    If ``quality`` specifies which masks are unreliable, warnings about other classes and frames withhold nothing.
-    With the ``output`` that names the classes, the atrium, the wall and the sector are taken into account.
+    Args:
+        case: the video.
+        read_mask: returns the class map [H,W] of a frame.
+        label: the mask value of the left ventricle's cavity.
+        unreliable_reason: why the masks are not trusted; empty if they are.
+        quality: the estimated quality of the masks. If it says which classes and frames are unreliable, only those of
+            the cavity count, in place of ``unreliable_reason``.
+        output: names the classes. With it, the atrium, the wall and the sector help to locate the mitral plane.
+        map_frames: see `find_beat`.
     """
     estimate = quality.classes[label - 1] if quality and quality.classes else None
     if quality and estimate and quality.doubt:
@@ -387,4 +413,5 @@ def validate_predicted_number(output: OutputSpec, index: int, value: float) -> R
     readings = [validate_value(definition.name, value, unit) for unit in units]
     if len(readings) == 1:
         return readings[0]
+    # The unit is ambiguous or unknown. The value is withheld only if it fails in each unit that it might have.
     return readings[0] if readings and all(reading.reason for reading in readings) else Reading(value)

@@ -1,6 +1,11 @@
 """Left-heart measurements from predicted masks: ejection fraction, volumes, heart rate, strain and atrial volume.
 
-Values are averaged over all beats of a video. A study with a two- and a four-chamber view also gets biplane values.
+`measure_ventricle` takes the masks of one video. `medvid.measuring.gate` finds the beats and checks the ejection
+fraction; this module adds the other values, and returns them all as `Measurements` for reports and tables. A value that
+cannot be measured is still listed, with the reason in its ``withheld``.
+
+Values are averaged over all beats of a video. A study with a two- and a four-chamber view also gets biplane values,
+from `Heartbeat.join_videos`.
 """
 
 import functools
@@ -101,35 +106,37 @@ class Heartbeat(Event):
 
 def measure_ventricle(masks: PredictedMasks, map_frames: MapFrames = map) -> Measurements:
     """Measure the left heart in a video's masks. The result is empty unless exactly one class is the left ventricle."""
-    cavity = find_class(masks.output, "lv")
-    if cavity is None:
+    cavity_label = find_class(masks.output, "lv")
+    if cavity_label is None:
         return Measurements()
     case = masks.case
     masks = replace(masks, read=functools.lru_cache(2)(masks.read))
-    measured = gate.measure_cavity(case, masks.read, cavity, masks.doubt, masks.quality, masks.output, map_frames)
-    ef, edv, esv = _make_function_values(measured.function)
-    if ef.withheld:
+    ventricle = gate.measure_cavity(
+        case, masks.read, cavity_label, masks.doubt, masks.quality, masks.output, map_frames
+    )
+    ef, edv, esv = _make_function_values(ventricle.function)
+    if ef.withheld:  # the other values need the same beats, so they are withheld for the same reason
         others = [
             replace(template, title="", withheld=ef.withheld) for template in (_HEART_RATE, _STRAIN, _ATRIAL_VOLUME)
         ]
         return Measurements([ef, edv, esv, *others], findings=[f"No ejection fraction: {ef.withheld}."])
-    beats = _list_beats(masks, cavity, measured)
-    frames = [int(frame) for frame in measured.beat.frames]
-    caveats = measured.list_caveats(case)
+    beats = _list_beats(masks, cavity_label, ventricle)
+    frames = [int(frame) for frame in ventricle.beat.frames]
+    caveats = ventricle.list_caveats(case)
     values = [
-        replace(value, frames=value_frames, caution=measured.function.caution, caveats=caveats)
+        replace(value, frames=value_frames, caution=ventricle.function.caution, caveats=caveats)
         for value, value_frames in ((ef, frames), (edv, frames[:1]), (esv, frames[1:]))
     ]
     values += [Value("end_diastole_frame", frames[0]), Value("end_systole_frame", frames[1])]
-    fractions = measured.beat.fractions
+    fractions = ventricle.beat.fractions
     if len(fractions) > 1:
         deviation = round(float(np.std(fractions, ddof=1)), 1)
         values[0] = replace(values[0], remark=f"(SD {deviation:.0f}, {len(fractions)} beats)")
         values += [Value("beats", len(beats)), Value("ejection_fraction_spread", round(float(np.ptp(fractions)), 1))]
         values += [Value("ejection_fraction_sd", deviation, "%")]
     strain = round(float(np.mean([beat.strain for beat in beats])), 1)
-    values += [_measure_rate(beats, measured.beat), replace(_STRAIN, value=strain)]
-    values += _measure_atrium(masks, measured)
+    values += [_measure_rate(beats, ventricle.beat), replace(_STRAIN, value=strain)]
+    values += _measure_atrium(masks, ventricle)
     volumes = "" if edv.withheld else f", from {edv.describe()} at end diastole and {esv.describe()} at end systole"
     return Measurements(values, beats, [f"{SUMMARY} {ef.describe()}{volumes}.", *caveats])
 
@@ -176,6 +183,7 @@ def _measure_rate(beats: Sequence[Heartbeat], detection: Beat) -> Value:
     intervals_s = np.diff([beat.end_s for beat in beats if beat.end_s is not None])
     if not len(intervals_s):
         return replace(_HEART_RATE, withheld="the frame rate of the recording is unknown")
+    # Two beats are truly consecutive if equally many interruptions come before each.
     interruptions_before = np.searchsorted(detection.interruptions, [beat.end_frame for beat in beats])
     intervals_s = intervals_s[np.diff(interruptions_before) == 0]
     if not len(intervals_s):
@@ -187,6 +195,7 @@ def _measure_rate(beats: Sequence[Heartbeat], detection: Beat) -> Value:
         _WEAK_BEATS_WARNING: min(detection.fractions) < max(detection.fractions) / 4,
         _LOW_RATE_WARNING: rate < 50,
     }
+    # Only the first warning that applies is shown.
     caution = next((sentence for sentence, applies in warnings.items() if applies), "")
     return replace(_HEART_RATE, value=round(rate, 1), caution=caution)
 

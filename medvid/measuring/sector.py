@@ -1,6 +1,11 @@
 """Find the imaging area on a scanner's screen, and the direction in which an ultrasound sector opens.
 
-A sector's two straight sides are called its flanks.
+A frame from an ultrasound scanner shows a fan-shaped *sector* of echoes on a dark *screen*, among text, scales and an
+ECG trace. The sector's two straight sides are its *flanks*, which meet at the probe. The search has three steps:
+
+1. Estimate the brightness and the noise of the empty screen from the border of the frames (`_find_on_screen`).
+2. Keep the solid regions that are brighter than that, and prefer those that change over time (`_find_echoes`).
+3. Take their convex hull. If it has two long slanted edges, it is a sector, whose axis bisects them (`_find_axis`).
 
 `medvid.media.fan_estimate` finds only a rectangle, and cannot change, because stored models are cropped with it.
 """
@@ -64,7 +69,8 @@ def find_imaging_area(frames: Array) -> ImagingArea:
     is_rectangle = area.inside.sum() > 0.97 * np.prod(np.ptp(area.outline, axis=0) + 1)
     if not is_rectangle:
         return area
-    # A slide or a video editor may have put margins around the screen.
+    # A rectangle may be the whole screen, inside margins that a slide or a video editor has added. So look for a sector
+    # within it. The top left pixel gives the colour of the margins.
     brightest = frames.max(0)
     left, top, width, height = cv2.boundingRect(
         (abs(brightest - float(brightest[0, 0])) > 2 * _MIN_ECHO_CONTRAST).view(np.uint8)
@@ -90,6 +96,7 @@ def _find_on_screen(frames: Array) -> ImagingArea:
     screen_level = int(np.argmax(counts >= counts.max() / 3))
     # A recording of a screen has noise all over, which the border's range over time reveals.
     noise_level = _MIN_ECHO_CONTRAST + 3 * int(np.quantile(np.ptp(border, axis=0), 0.2))
+    # Unless a tenth of the border is as dark as the screen, the image fills the frame.
     is_framed = counts[: screen_level + _MIN_ECHO_CONTRAST + 1].sum() >= 0.1 * border.shape[1]
     echoes = _find_echoes(frames, screen_level, noise_level) if is_framed else np.zeros_like(brightest)
     if echoes.mean() < _MIN_AREA_FRACTION:
@@ -110,17 +117,20 @@ def _find_echoes(frames: Array, screen_level: int, noise_level: int) -> Array:
     changing = cv2.morphologyEx(changing, cv2.MORPH_OPEN, _make_disc(_OPENING_SIZE, lit))
     solid = cv2.morphologyEx(lit | changing, cv2.MORPH_OPEN, _make_disc(_OPENING_SIZE, lit))
     components: Array = cv2.connectedComponents(solid)[1]
+    # Keep the large components. In a video, only their changing pixels count, which rules out static panels.
     has_motion = changing.mean() >= _MIN_AREA_FRACTION
     areas = np.bincount(components[(changing if has_motion else solid) > 0], minlength=int(components.max()) + 1)
     areas[0] = 0
     min_area = max(1, (_MIN_FRAGMENT_FRACTION if has_motion else 0.3) * areas.max())
     kept: Array = (areas >= min_area)[components].astype(np.uint8)
-    if has_motion and not _is_upright_sector(kept):  # a static panel may touch the imaging area
+    # A static panel may touch the imaging area and distort its shape. If enough of the area changes over time, keep
+    # only what lies near the changing pixels.
+    if has_motion and not _is_upright_sector(kept):
         near_motion = kept & cv2.dilate(changing, _make_disc(_OPENING_SIZE, lit))
         changing_fraction = changing[kept > 0].mean()
         if changing_fraction > 0.6 or (changing_fraction > 0.3 and _is_upright_sector(near_motion)):
             kept = near_motion
-    # Opening has rounded off the corners, such as the apex.
+    # The opening has rounded off the corners, such as the apex, so grow the mask back into the bright pixels.
     for _ in range(round(_OPENING_SIZE * max(lit.shape) / 2)):
         kept |= cv2.dilate(kept, np.ones((3, 3), np.uint8)) & lit
     return np.asarray(kept)
@@ -159,7 +169,9 @@ def _find_axis(hull: Array, echoes: Array) -> tuple[float | None, bool]:
     if not _SECTOR_ANGLE_RANGE_DEG[0] < opening_deg < _SECTOR_ANGLE_RANGE_DEG[1]:
         return None, False
     middles = starts[flanks] + edges[flanks] / 2
+    # The difference of the unit vectors bisects the flanks. Its sign is chosen so that it points away from the apex.
     axis = (first_flank - second_flank) * np.sign((middles[0] - middles[1]) @ (first_flank + second_flank))
+    # The flanks are sharp if they are long, and echoes touch them at over 90 % of 32 points along each.
     flank_points = np.rint(starts[flanks] + np.linspace(0, 1, 32)[:, None, None] * edges[flanks]).astype(int)
     reached = cv2.dilate(echoes, np.ones((3, 3), np.uint8))[flank_points[..., 1], flank_points[..., 0]]
     is_sharp = reached.mean(0).min() > 0.9 and lengths[flanks[1]] > 0.6 * side

@@ -1,7 +1,11 @@
 """Find the anatomical context of the left ventricle: the direction of its base, its mitral plane, and the sector edge.
 
-Candidate directions of the base are scored by contact with the atrium, the cavity's length, a straight end, distance
-from the probe, and a gap in the myocardium. The median score over several frames decides.
+The method of discs needs to know which end of the ventricle is its *base* (at the mitral valve, opposite the apex). The
+shape of the cavity alone can mislead, so the other classes of the mask and the ultrasound sector are used as well.
+
+Directions in steps of 5 degrees are scored by five cues, from the strongest to the weakest: the atrium touches that
+end, the cavity is long in that direction, the end is straight, it lies away from the probe, and the myocardium (the
+*wall*) has a gap there. The median score over several frames decides. The result is a `Surroundings` for each frame.
 """
 
 import functools
@@ -61,6 +65,7 @@ class _BaseEvidence:
 
     def score_directions(self) -> Floats:
         """Return a score with zero mean for each of `_DIRECTIONS`; the highest is the likeliest for the base."""
+        # For each direction and outline point [directions, N]: how far the point lies behind the cavity's end there.
         heights = _DIRECTIONS @ self.points.T
         depths = heights.max(1, keepdims=True) - heights
         is_at_end = depths < 0.2
@@ -156,6 +161,7 @@ def make_surroundings_finder(
         if evidence is None:
             return NO_SURROUNDINGS
         axis = get_voted_axis() if voters else _choose_axis([evidence])
+        # The mitral plane lies where the cavity meets the atrium or, without an atrium, where it has no wall.
         plane = _fit_plane(evidence.points[evidence.at_atrium if evidence.at_atrium.any() else evidence.is_open], axis)
         edge = evidence.sector.edge if evidence.sector else None
         return Surroundings(axis / pixel, None if plane is None else plane / pixel, edge)
@@ -193,15 +199,18 @@ def _collect_evidence(
 
     centre, covariance = measure_moments(cavity, (pixel[0], pixel[1]))
     points = (rim * pixel - centre) / (side * math.sqrt(pixel.prod()))
+    # A pixel's own variance, side² / 12, keeps the covariance of a thin mask from being singular.
     return _BaseEvidence(points, at_atrium, is_open, side, covariance + np.diag(pixel**2) / 12, sector)
 
 
 def _fit_plane(opening: Floats, axis: Floats) -> Floats | None:
     """Return the direction of an opening [N,2] at the basal end; None unless it is a long line across the axis."""
+    # Keep the points within about 53 degrees of the direction of the base.
     basal = opening[opening @ axis > 0.6 * np.linalg.norm(opening, axis=1)]
     if not len(basal):
         return None
     variances, axes = np.linalg.eigh(np.cov(basal.T, bias=True))
+    # A uniform line of length L has the variance L² / 12.
     thickness, length = np.sqrt(12 * variances.clip(min=0))
     is_plane = length > max(3 * thickness, _MIN_VALVE_WIDTH) and abs(axes[:, 1] @ axis) < math.sin(MAX_AXIS_DEVIATION)
     return axes[:, 1] if is_plane else None

@@ -90,8 +90,9 @@ def measure_discs(mask: Bools, spacing: tuple[float, float], surroundings: Surro
 
 
 def cut_into_discs(chamber: Bools, base: Floats, apex: Floats, spacing: tuple[float, float]) -> Floats:
-    """Return the `measure_discs` of a chamber [H,W] along the axis from one point to another, in the unit of the
-    spacing.
+    """Return the disc diameters and the axis length [DISCS+1] of a chamber [H,W], along the axis from base to apex.
+
+    Both points and the result are in the unit of the spacing.
     """
     axis = apex - base
     length = float(np.hypot(*axis))
@@ -101,11 +102,11 @@ def cut_into_discs(chamber: Bools, base: Floats, apex: Floats, spacing: tuple[fl
     box = find_box(chamber)
     row_depths = (np.arange(box.top, box.top + box.height) * spacing[0] - base[0]) * direction[0] + half_pixel
     column_depths = (np.arange(box.left, box.left + box.width) * spacing[1] - base[1]) * direction[1]
-    depths = np.sort(
-        np.add.outer(row_depths, column_depths)[box.cut(chamber)]
-    )  # of each pixel's centre, along the axis
+    # The position of each pixel's centre along the axis, in rising order.
+    depths = np.sort(np.add.outer(row_depths, column_depths)[box.cut(chamber)])
     width = float(np.abs(direction) @ spacing)  # extent of a pixel along the axis
     borders = np.linspace(0, length, NUM_DISCS + 1)[1:-1]
+    # Count the pixels before each border between discs. Those that straddle it count with the fraction before it.
     firsts, stops = np.searchsorted(depths, (borders - width / 2, borders + width / 2)).tolist()
     cumulative_pixels = [0.0]
     for border, first, stop in zip(borders.tolist(), firsts, stops, strict=True):
@@ -143,6 +144,7 @@ def measure_elongation(mask: Bools, spacing: tuple[float, float]) -> float:
 
 def find_landmarks(cavity: Bools, spacing: tuple[float, float], surroundings: Surroundings) -> tuple[Floats, Floats]:
     """Return both ends of the mitral plane [2,2] and the apex [2] of a cavity [H,W], in the unit of the spacing."""
+    # `up` is a unit vector along the long axis. Which way it points is settled below, by flipping `height`.
     centre, covariance = measure_moments(cavity, spacing)
     if surroundings.along_base is None:
         up = np.linalg.eigh(covariance)[1][:, 1]

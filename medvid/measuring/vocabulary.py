@@ -1,5 +1,9 @@
 """A vocabulary of structures, views, findings and measurements with their aliases, and heuristics on class names.
 
+Data sets spell the same thing differently. `find_term` maps ``LV``, ``lv_endo`` and ``Left Ventricle`` to one `Term`,
+so that measurements find their class, and DICOM results their code. The other functions guess from a class name alone
+whether it is a lesion, an organ, one side of the body, or the healthy class.
+
 An alias means the same as its term. Whatever needs judgement (is ``patient`` the same as ``abnormal``?) is left to
 the user: see `medvid.evaluation.mapping`.
 """
@@ -53,6 +57,7 @@ class Term:
     aliases: tuple[str, ...]
 
 
+# Each row holds the name, the meaning, the SNOMED CT code and the aliases, which are separated by spaces.
 _TABLE: dict[Kind, tuple[tuple[str, str, str, str], ...]] = {
     "structure": (
         (

@@ -236,7 +236,7 @@ def choose_augmentation(
 
     ``is_cached`` says that the encoder is frozen, so that training reads only cached features. Augmentation is then
     limited to ``variants``, the number of augmented copies of each clip that the encoder has the time for, unless the
-    candidate can augment without running the encoder (``augment.skip_encoder``).
+    candidate's trained layers also learn from fresh clips without features (``augment.skip_encoder``).
     """
     if is_cached and not variants and not candidate.settings.get("augment.skip_encoder"):
         return Choice("augmentation", "none: the frozen encoder's features are computed once")
