@@ -158,7 +158,7 @@ BLANKED = (
 
 SALTED = (
     re.compile(r"(?:(?<=recording: )|(?<=patient: )|(?<=study: )|(?<=aliases: ))[0-9a-f]{32}\b"),
-    re.compile(r"\b[0-9a-f]{12}(?:,[0-9a-f]{12})+\b"),  # of a case's annotations and files
+    re.compile(r"\b[0-9a-f]{12}(?:,+[0-9a-f]{12})+\b"),  # of a case's annotations and files
 )
 """The hashes that every run salts anew. They are numbered, which still shows those that are equal."""
 

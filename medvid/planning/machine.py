@@ -19,7 +19,7 @@ GPU_CORES = {"cuda": 100.0, "mps": 12.0}
 """The assumed speed of a GPU, in CPU cores, until it has been benchmarked."""
 
 CORE_SCALING_EXPONENT = 0.7
-"""n cores train n ** SCALING times as fast as one."""
+"""n cores train n ** CORE_SCALING_EXPONENT times as fast as one."""
 
 DEFAULT_MINUTES = {"cpu": 15.0, "mps": 30.0, "cuda": 120.0}
 """The time budget if ``train.minutes`` gives none."""
