@@ -143,11 +143,9 @@ def _take_fingerprint(callback: object) -> CallbackFingerprint:
     contents = _inspect_callback(callback)
     options = {}
     for option, value in contents.values.items():
-        if (
-            (contents.name, option) not in _mutable_state_names
-            and not isinstance(value, Path)
-            and not _is_clock_reading(value)
-        ):
+        is_state = (contents.name, option) in _mutable_state_names
+        is_option = not (is_state or isinstance(value, Path) or _is_clock_reading(value))
+        if is_option:
             with suppress(ConfigError, RecursionError):  # only plain values can be hashed
                 options[option] = hash_value(value)[:16]
     statements = [list(_list_operands(function.__code__)) for function in contents.functions]

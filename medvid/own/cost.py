@@ -15,6 +15,8 @@ import math
 import os
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
 
 import torch
 from torch import nn
@@ -43,6 +45,22 @@ _RECIPE_KEYS = ("metrics", "loss.class_weights", "train.accumulate", "train.cali
 
 _TRIAL_SIDE = 160
 """The approximate frame side, in pixels, at which a network that accepts any size is measured."""
+
+_MIN_SIDE = 64
+_SIDE_INTERVAL = 32
+"""The planner is offered frame sides from the first value upwards, at intervals of the second, in pixels."""
+
+_RESNET50_COST = 11.0
+_RESNET50_MEMORY = 2.0
+"""The seconds and gigabytes per megapixel that are assumed for a network that cannot be measured."""
+
+
+class _CostEstimate(NamedTuple):
+    """A candidate with its cost, and whether the planner must keep the recipe's frame size and number of frames."""
+
+    candidate: Candidate
+    keeps_size: bool
+    keeps_length: bool
 
 
 def measure_candidate(candidate: Candidate, draft: ResolvedConfig, outputs: tuple[OutputSpec, ...]) -> Candidate:
@@ -89,45 +107,73 @@ def derive_candidate(candidate: Candidate, draft: ResolvedConfig, outputs: tuple
 
     Its cost is measured, and the clip size and length of the model's recipe become the upper limits.
     """
-    config = draft.config
-    clip_config = config.clip
-    clip = replace(draft.input_spec, frames=clip_config.frames, size=clip_config.size)
-
-    def try_measuring(clip: ClipSpec) -> Candidate | None:
-        """Build and measure the network for this clip shape. Return None if it fails."""
-        with suppress(Exception), torch.random.fork_rng(devices=()):  # libraries reject a shape with any kind of error
-            network = build.build_network(draft.model, config.model.config, outputs, clip)
-            network = _apply_change(draft.model, network, config.model.config)
-            network.register_forward_hook(OutputHook(draft.model.name, outputs))
-            with announce_compiling(Progress(enabled=os.environ.get("RANK", "0") == "0")):
-                return count_cost(candidate, network, clip)
-        return None
-
-    size_step = math.lcm(16, clip.multiple)
-    side = math.isqrt(math.prod(clip.size))
-    # `keeps_size` and `keeps_length` forbid the planner to change the frame size and the number of frames. The size is
-    # kept if it is already the smallest on offer, or if the model, its patches or its preprocessor determine it.
-    keeps_size = (
-        side <= 64 or clip.fixed_size or bool(draft.model.framing or clip_config.patch) or config.prepares_videos
-    )
-    keeps_length = clip.fixed_frames or clip_config.overlap > 0
-    # A network may need a certain size or length without declaring it. To find out, try a frame that is not square and
-    # whose sides are odd multiples of the step, and then clips of 1 and 3 frames. What fails there is kept fixed.
-    height = size_step * (1 + 2 * (min(side, _TRIAL_SIDE) // (2 * size_step)))
-    odd_clip = replace(clip, size=(height, height + 2 * size_step))
-    resized_candidate = None if keeps_size else try_measuring(odd_clip)
-    measured_candidate = resized_candidate or try_measuring(clip)
-    if measured_candidate:
-        keeps_size = resized_candidate is None
-        if not keeps_length:
-            accepted_clip = odd_clip if resized_candidate else clip
-            keeps_length = not all(try_measuring(replace(accepted_clip, frames=frames)) for frames in (1, 3))
-    else:
-        summary = f"{candidate.summary}, whose cost is unknown and taken for that of a ResNet-50"
-        measured_candidate = replace(candidate, summary=summary, cost=11.0, memory=2.0)
+    clip = replace(draft.input_spec, frames=draft.config.clip.frames, size=draft.config.clip.size)
+    estimate = _estimate_cost(candidate, draft, outputs, clip)
     settings = {key: draft.settings[key] for key in _RECIPE_KEYS if draft.origins.get(key, DEFAULT) != DEFAULT}
-    if keeps_size:
+    if estimate.keeps_size:
         settings["clip.size"] = clip.size
-    if keeps_length:
+    if estimate.keeps_length:
         settings["clip.frames"] = clip.frames
-    return replace(measured_candidate, settings=settings, sides=(*range(64, side, 32), side), frames=clip.frames)
+    max_side = _compute_side(clip)
+    sides = (*range(_MIN_SIDE, max_side, _SIDE_INTERVAL), max_side)
+    return replace(estimate.candidate, settings=settings, sides=sides, frames=clip.frames)
+
+
+def _estimate_cost(
+    candidate: Candidate, draft: ResolvedConfig, outputs: tuple[OutputSpec, ...], clip: ClipSpec
+) -> _CostEstimate:
+    """Measure the network's cost, and find out by trial whether it accepts other clip shapes than the recipe's.
+
+    A network may need a certain frame size or clip length without declaring it.
+    """
+    measure = partial(_try_measuring, candidate, draft, outputs)
+    has_fixed_size = _has_fixed_size(draft, clip)
+    has_fixed_length = clip.fixed_frames or draft.config.clip.overlap > 0
+
+    resized_clip = _resize_for_trial(clip)
+    resized_candidate = None if has_fixed_size else measure(resized_clip)
+    measured_candidate = resized_candidate or measure(clip)
+    if measured_candidate is None:
+        summary = f"{candidate.summary}, whose cost is unknown and taken for that of a ResNet-50"
+        assumed_candidate = replace(candidate, summary=summary, cost=_RESNET50_COST, memory=_RESNET50_MEMORY)
+        return _CostEstimate(assumed_candidate, keeps_size=has_fixed_size, keeps_length=has_fixed_length)
+
+    accepted_clip = resized_clip if resized_candidate else clip
+    short_clips = [replace(accepted_clip, frames=frames) for frames in (1, 3)]
+    keeps_length = has_fixed_length or not all(map(measure, short_clips))
+    return _CostEstimate(measured_candidate, keeps_size=resized_candidate is None, keeps_length=keeps_length)
+
+
+def _compute_side(clip: ClipSpec) -> int:
+    """Return the side of a square with the area of the clip's frames."""
+    return math.isqrt(math.prod(clip.size))
+
+
+def _has_fixed_size(draft: ResolvedConfig, clip: ClipSpec) -> bool:
+    """Return whether the frame size is already minimal, or determined by the model, its patches or its preprocessor."""
+    is_minimal = _compute_side(clip) <= _MIN_SIDE
+    has_own_cropping = bool(draft.model.framing or draft.config.clip.patch)
+    return is_minimal or clip.fixed_size or has_own_cropping or draft.config.prepares_videos
+
+
+def _resize_for_trial(clip: ClipSpec) -> ClipSpec:
+    """Return the clip at an awkward size: not square, with sides that are odd multiples of the size step."""
+    size_step = math.lcm(16, clip.multiple)
+    side = min(_compute_side(clip), _TRIAL_SIDE)
+    odd_factor = 1 + 2 * (side // (2 * size_step))
+    return replace(clip, size=(odd_factor * size_step, (odd_factor + 2) * size_step))
+
+
+def _try_measuring(
+    candidate: Candidate, draft: ResolvedConfig, outputs: tuple[OutputSpec, ...], clip: ClipSpec
+) -> Candidate | None:
+    """Build the network for this clip shape, and return the candidate with its cost. Return None if that fails."""
+    model_config = draft.config.model.config
+    with suppress(Exception), torch.random.fork_rng(devices=()):  # libraries reject a shape with any kind of error
+        network = build.build_network(draft.model, model_config, outputs, clip)
+        network = _apply_change(draft.model, network, model_config)
+        network.register_forward_hook(OutputHook(draft.model.name, outputs))
+        is_main_process = os.environ.get("RANK", "0") == "0"
+        with announce_compiling(Progress(enabled=is_main_process)):
+            return count_cost(candidate, network, clip)
+    return None

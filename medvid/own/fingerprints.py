@@ -124,17 +124,15 @@ def fingerprint_code(
         for kind, name in (("optimizer", optimizer), ("transform", transform))
         if is_custom_name(name)
     }
-    if not (
-        network_fingerprint
-        or loss_fingerprints
-        or metric_fingerprints
-        or preprocessor_fingerprints
-        or training_fingerprints
-    ):
+    has_editable_code = any(
+        (network_fingerprint, loss_fingerprints, metric_fingerprints, preprocessor_fingerprints, training_fingerprints)
+    )
+    if not has_editable_code:
         return {}
     make_fingerprints = partial(
         RunFingerprints, model=info.to_dict(), network=network_fingerprint, preprocessors=preprocessor_fingerprints
     )
+    # A sum of losses is stored by the label of each term, and a single loss directly.
     if is_sum(loss_terms):
         fingerprints = make_fingerprints(loss_config=configs, loss_terms=loss_fingerprints)
     else:
@@ -191,24 +189,49 @@ def find_changed_code(run: StoredRun, is_resumed: bool = False) -> list[CodeChan
     if not stored.model:
         return []
     info = ModelInfo.from_dict(stored.model)
-    changes = _compare_preprocessors(stored.preprocessors, info, is_resumed, must_run=True)
-    if stored.network and is_present("model", info.name) and _is_comparable("model", stored.network, is_resumed):
-        # If the run began from a weights file, the weights that the user's module came with are not compared.
-        has_given_weights = is_custom_name(info.name) and bool(record.get("begun_from"))
-        probe = partial(_probe_network, info, with_initial=not (is_resumed or has_given_weights))
-        changes += _compare("network", stored.network, probe, must_run=True)
-        if not changes and run.model_file.is_file():
-            changes += _compare_model_file(run.model_file)
+    return [
+        *_compare_run_network(run, stored, info, is_resumed),
+        *_compare_losses(stored, info, is_resumed),
+        *_compare_optimizer_and_transform(stored, info),
+        *find_changed_metrics(record["fingerprints"].get("metrics", {}), info.outputs, allows_upgrade=is_resumed),
+    ]
+
+
+def _compare_run_network(
+    run: StoredRun, stored: RunFingerprints, info: ModelInfo, is_resumed: bool
+) -> list[CodeChange]:
+    """Compare a run's preprocessors and architecture. If they are unchanged, also compare its trained network."""
+    changes = _compare_preprocessors(stored.preprocessors, info, allows_upgrade=is_resumed, must_run=True)
+    if not stored.network or not is_present("model", info.name):
+        return changes
+    if not _is_comparable("model", stored.network, allows_upgrade=is_resumed):
+        return changes
+    # If the run began from a weights file, the weights that the user's module came with are not compared.
+    has_given_weights = is_custom_name(info.name) and bool(run.training_record.get("begun_from"))
+    probe = partial(_probe_network, info, with_initial=not (is_resumed or has_given_weights))
+    changes += _compare("network", stored.network, probe, must_run=True)
+    if not changes and run.model_file.is_file():
+        changes += _compare_model_file(run.model_file)
+    return changes
+
+
+def _compare_losses(stored: RunFingerprints, info: ModelInfo, is_resumed: bool) -> list[CodeChange]:
     # A single loss is stored in `loss`, and a sum in `loss_terms`, so only one of the two is present.
     terms = [(fingerprint, stored.loss_config.get(label, {})) for label, fingerprint in stored.loss_terms.items()]
+    changes: list[CodeChange] = []
     for loss, config in [(stored.loss, stored.loss_config), *terms]:
-        if loss and is_present("loss", loss.name) and _is_comparable("loss", loss, is_resumed):
+        if loss and is_present("loss", loss.name) and _is_comparable("loss", loss, allows_upgrade=is_resumed):
             probe = partial(_probe_loss, info, loss.name, config, with_initial=not is_resumed)
             changes += _compare("loss", loss, probe, must_run=True)
+    return changes
+
+
+def _compare_optimizer_and_transform(stored: RunFingerprints, info: ModelInfo) -> list[CodeChange]:
+    changes: list[CodeChange] = []
     for kind, fingerprint in (("optimizer", stored.optimizer), ("transform", stored.transform)):
         if fingerprint and fingerprint.probes == PROBE_VERSION and fingerprint.name in get_registered_objects(kind):
             changes += _compare(kind, fingerprint, _choose_probe(kind, fingerprint.name, info), must_run=True)
-    return changes + find_changed_metrics(record["fingerprints"].get("metrics", {}), info.outputs, is_resumed)
+    return changes
 
 
 def find_changed_metrics(
@@ -349,14 +372,16 @@ def _probe_loss(
         yield from probes.probe_layout(module)
     ran_on_declared_outputs = False
     with suppress(Exception):  # the loss may need extra outputs of the network
-        yield from probes.probe_loss(loss, info.outputs, spec.streams, None, perturbation)
+        yield from probes.probe_loss(loss, info.outputs, spec.streams, reference=None, perturbation=perturbation)
         ran_on_declared_outputs = True
-    if not ran_on_declared_outputs or is_editable("model", info.name):
-        # Probe again with everything that the network returns in training, such as auxiliary heads, if the loss needs
-        # more than the declared outputs or the network returns more. The pair holds the clip and those outputs.
-        training_outputs = probes.find_training_outputs(build_model(info))
-        if not ran_on_declared_outputs or training_outputs[1].keys() > {output.name for output in info.outputs}:
-            yield from probes.probe_loss(loss, info.outputs, spec.streams, training_outputs, perturbation)
+    if ran_on_declared_outputs and not is_editable("model", info.name):
+        return
+    # Probe again with everything that the network returns in training, such as auxiliary heads, if the loss needs
+    # more than the declared outputs or the network returns more.
+    reference = probes.find_training_outputs(build_model(info))
+    has_extra_outputs = reference.outputs.keys() > {output.name for output in info.outputs}
+    if not ran_on_declared_outputs or has_extra_outputs:
+        yield from probes.probe_loss(loss, info.outputs, spec.streams, reference, perturbation)
 
 
 def _probe_metric(name: str, outputs: tuple[OutputSpec, ...], perturbation: float) -> Results:

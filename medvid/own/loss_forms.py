@@ -27,6 +27,11 @@ from medvid_core.errors import ConfigError
 
 _ROUNDING_TOLERANCE = 1e-5
 """The relative difference between two ways to compute the same loss in float32."""
+_NEGLIGIBLE_FRACTION = 1e-3
+"""A value below this fraction of another counts as zero beside it."""
+
+_CLEARLY_NONZERO_LOSS = 0.1
+"""A loss of a perfect prediction whose magnitude exceeds this is not just a smoothing term."""
 
 _LOGITS_ADVICE = (
     "Write nn.BCEWithLogitsLoss() for nn.BCELoss(), nn.CrossEntropyLoss() for nn.NLLLoss(), and sigmoid=True or "
@@ -161,21 +166,26 @@ class LossProbe:
         if not math.isnan(gain) and not needs_background:
             can_squeeze = self.num_channels == 1 and not math.isnan(self._measure_gain(squeezed))
             return [plain, squeezed] if can_squeeze else [plain]
-        # The plain form does not suit. For a binary mask, the candidates add a background channel. That is exact only
-        # if the loss applies a softmax, so those forms come first, then the squeezed target, then the remaining ones.
-        forms = [LossForm(target, is_binary_mask) for target in ("plain", "one-hot", "channel")]
-        if is_binary_mask:
-            forms = [*filter(self._applies_softmax, forms), squeezed, *forms]
-        elif not self.has_classes:
-            # The target holds no class indices, so it cannot be converted to one-hot or to a channel of indices.
-            forms = [squeezed] if self.num_channels == 1 else []
+        forms = self._list_converted_forms(is_binary_mask)
         gains = {form: self._measure_gain(form) for form in forms}
         working_forms = [form for form in forms if not math.isnan(gains[form])]
         if not working_forms:  # a loss for probabilities may fail on any logits, which `check` then explains
             working_forms = [
                 form for form in (plain, *forms) if not math.isnan(self._score(form, self.perfect_prediction))
             ]
-        return sorted(working_forms, key=lambda form: not gains.get(form, 0) > 0)
+        return sorted(working_forms, key=lambda form: gains.get(form, 0) > 0, reverse=True)
+
+    def _list_converted_forms(self, is_binary_mask: bool) -> list[LossForm]:
+        """List the forms to try if the plain one does not suit, in order of preference."""
+        squeezed = LossForm("squeezed")
+        forms = [LossForm(target, adds_background=is_binary_mask) for target in ("plain", "one-hot", "channel")]
+        if is_binary_mask:
+            # Adding a background channel is exact only if the loss applies a softmax, so those forms come first.
+            return [*filter(self._applies_softmax, forms), squeezed, *forms]
+        if self.has_classes:
+            return forms
+        # The target holds no class indices, so it cannot be converted to one-hot or to a channel of indices.
+        return [squeezed] if self.num_channels == 1 else []
 
     def is_mean_of_samples(self, form: LossForm, sample_count: int) -> bool:
         """Return whether the value and the gradient for a batch are the means of those for its samples.
@@ -210,7 +220,7 @@ class LossProbe:
         wrong_loss = self._score(form, -logits, target)
         shuffled_losses = (self._score(form, logits.roll(shift, 0), target) for shift in (1, 2))
         gain = abs(wrong_loss - correct_loss)
-        is_sensitive = gain > 1e-3 * abs(correct_loss)
+        is_sensitive = gain > _NEGLIGIBLE_FRACTION * abs(correct_loss)
         return is_sensitive and all(abs(loss - correct_loss) < _ROUNDING_TOLERANCE * gain for loss in shuffled_losses)
 
     def _make_varied_targets(self) -> Tensor:
@@ -222,15 +232,12 @@ class LossProbe:
         shape = (num_samples, *self.target.shape[1:])
         broadcast_shape = (-1, *[1] * (len(shape) - 1))
         if self.is_numeric:
-            return torch.logspace(-1, 2.5, num_samples).reshape(broadcast_shape) * (
-                0.5 + torch.rand(shape, generator=generator)
-            )
-        is_foreground = torch.rand(shape, generator=generator) < torch.linspace(0, 1, num_samples).reshape(
-            broadcast_shape
-        )
-        return (is_foreground * torch.randint(1, self.num_label_values, shape, generator=generator)).to(
-            self.target.dtype
-        )
+            magnitudes = torch.logspace(-1, 2.5, num_samples).reshape(broadcast_shape)
+            return magnitudes * (0.5 + torch.rand(shape, generator=generator))
+        foreground_fractions = torch.linspace(0, 1, num_samples).reshape(broadcast_shape)
+        is_foreground = torch.rand(shape, generator=generator) < foreground_fractions
+        classes = torch.randint(1, self.num_label_values, shape, generator=generator)
+        return (is_foreground * classes).to(self.target.dtype)
 
     def _encode(self, labels: Tensor) -> Tensor:
         """Return labels as floats in the shape of the logits."""
@@ -244,53 +251,65 @@ class LossProbe:
         """
         if not is_alone and self._is_regulariser():
             return []
-        # The perfect prediction holds 0 and 1. At scale 1 it is thus a perfect *probability*, for which a loss that
-        # expects probabilities is about 0. At 100 and 1000 it is a confident logit, which only a loss for logits takes.
-        at_scale_1, at_scale_100, at_scale_1000 = (
-            self._score(form, scale * self.perfect_prediction) for scale in (1, 100, 1000)
-        )
-        suits_probabilities = abs(at_scale_1) < 1e-3 * self._score(form, self.wrong_prediction)
-        # The overlap losses of MONAI state their activation in the attributes sigmoid, softmax and other_act.
-        monai_modules = (
-            self._list_monai_modules() if is_from_library("monai", getattr(self.function, "forward", None)) else []
-        )
-        outermost = next((module for module in monai_modules if hasattr(module, "other_act")), None)
-        has_activation = any(getattr(outermost, name, True) for name in ("sigmoid", "softmax", "other_act"))
-        # A sigmoid or softmax saturates, and would have made the values at these two scales equal.
-        lacks_activation = not has_activation and at_scale_100 != at_scale_1000
+        if warnings := self._check_takes_logits(form):
+            return warnings
+        return self._check_direction(form)
+
+    def _check_takes_logits(self, form: LossForm) -> list[str]:
+        """Reject a loss that certainly expects probabilities, and return a warning for one that probably does."""
+        # The perfect prediction holds 0 and 1. Unscaled, it is a perfect *probability*, for which a loss that expects
+        # probabilities is about 0. Scaled by 100 or 1000 it is a confident logit, which only a loss for logits takes.
+        loss_at_1 = self._score(form, self.perfect_prediction)
+        loss_at_100 = self._score(form, 100 * self.perfect_prediction)
+        loss_at_1000 = self._score(form, 1000 * self.perfect_prediction)
+        suits_probabilities = abs(loss_at_1) < _NEGLIGIBLE_FRACTION * self._score(form, self.wrong_prediction)
+        fails_on_logits = math.isnan(loss_at_100) or loss_at_100 < -_CLEARLY_NONZERO_LOSS
+        # A sigmoid or softmax saturates, and would make the losses at the two large scales equal.
+        lacks_activation = self._declares_no_activation() and loss_at_100 != loss_at_1000
         # The loss falls in proportion to the logits, as nn.NLLLoss does, which expects log-probabilities.
-        is_unbounded_below = at_scale_1000 < 5 * at_scale_100 < -50
-        if (
-            lacks_activation
-            or is_unbounded_below
-            or (suits_probabilities and (math.isnan(at_scale_100) or at_scale_100 < -0.1))
-        ):
+        is_unbounded_below = loss_at_1000 < 5 * loss_at_100 < -50
+        if lacks_activation or is_unbounded_below or (suits_probabilities and fails_on_logits):
             raise ConfigError(
                 f"Your loss expects probabilities or their logarithms, but it gets logits. {_LOGITS_ADVICE}"
             )
-        if suits_probabilities and at_scale_100 > 0.1:
+        if suits_probabilities and loss_at_100 > _CLEARLY_NONZERO_LOSS:
             return [f"your loss seems to expect probabilities, but it gets logits. {_LOGITS_ADVICE}"]
-        if self._measure_gain(form) < 0:
-            if self._teaches_opposite(form):
-                return ["your loss is lowest for the opposite of the annotation, so the network learns the opposite"]
-            raise ConfigError(
-                "Your loss is higher for a right answer than for a wrong one, so the network would learn to be wrong. "
-                "If it is a score, return 1 - score."
-            )
         return []
+
+    def _declares_no_activation(self) -> bool:
+        """Return whether this is an overlap loss of MONAI with ``sigmoid``, ``softmax`` and ``other_act`` all off."""
+        if not is_from_library("monai", getattr(self.function, "forward", None)):
+            return False
+        for module in self._list_monai_modules():
+            if hasattr(module, "other_act"):  # the outermost such module decides
+                return not any(getattr(module, name, True) for name in ("sigmoid", "softmax", "other_act"))
+        return False
+
+    def _check_direction(self, form: LossForm) -> list[str]:
+        """Reject a loss that prefers wrong predictions. If it is a valid loss for inverted labels, return a warning."""
+        prefers_wrong_prediction = self._measure_gain(form) < 0
+        if not prefers_wrong_prediction:
+            return []
+        if self._teaches_opposite(form):
+            return ["your loss is lowest for the opposite of the annotation, so the network learns the opposite"]
+        raise ConfigError(
+            "Your loss is higher for a correct prediction than for a wrong one, so the network would learn to be "
+            "wrong. If it is a score, return 1 - score."
+        )
 
     def _teaches_opposite(self, form: LossForm) -> bool:
         """Return whether it is a valid loss for inverted labels, unlike a bounded score or a negated loss.
 
         Such a loss keeps growing as a correct prediction gets more confident, and is about 0 for the opposite one.
         """
-        confident_loss, more_confident_loss = (
-            self._score(form, scale * (2 * self.perfect_prediction - 1)) for scale in (10, 20)
-        )
-        return (
-            more_confident_loss > 1.5 * confident_loss > 0
-            and 0 <= self._score(form, 20 * (2 * self.wrong_prediction - 1)) < 1e-3 * more_confident_loss
-        )
+        correct_signs = 2 * self.perfect_prediction - 1
+        confident_loss = self._score(form, 10 * correct_signs)
+        more_confident_loss = self._score(form, 20 * correct_signs)
+        keeps_growing = more_confident_loss > 1.5 * confident_loss > 0
+        if not keeps_growing:
+            return False
+        opposite_loss = self._score(form, 20 * (2 * self.wrong_prediction - 1))
+        return 0 <= opposite_loss < _NEGLIGIBLE_FRACTION * more_confident_loss
 
     def has_gradient(self, form: LossForm) -> bool:
         """Return whether the loss has a non-zero gradient for a wrong prediction."""
@@ -308,12 +327,16 @@ class LossProbe:
         """Return whether the loss depends only on the difference between the foreground and background logits."""
         logits = torch.cat([self.wrong_prediction, self.perfect_prediction], 1)
         target = self.target[:, 0].long()
-        loss, shifted_loss = (self._score(LossForm(form.target), logits + shift, target) for shift in (0, 1))
-        return abs(loss - shifted_loss) <= 1e-3 * abs(loss)
+        two_channel_form = LossForm(form.target)
+        loss = self._score(two_channel_form, logits, target)
+        shifted_loss = self._score(two_channel_form, logits + 1, target)
+        return abs(loss - shifted_loss) <= _NEGLIGIBLE_FRACTION * abs(loss)
 
     def _measure_gain(self, form: LossForm) -> float:
         """Return the loss of a wrong prediction minus that of a perfect one. It is positive for a sound loss."""
-        return self._score(form, 5 * self.wrong_prediction - 2) - self._score(form, 5 * self.perfect_prediction - 2)
+        wrong_loss = self._score(form, 5 * self.wrong_prediction - 2)
+        perfect_loss = self._score(form, 5 * self.perfect_prediction - 2)
+        return wrong_loss - perfect_loss
 
     def _score(self, form: LossForm, logits: Tensor, target: Tensor | None = None) -> float:
         """Return the loss of a prediction, or NaN if the call fails."""

@@ -30,7 +30,7 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -61,6 +61,16 @@ _SATURATED_LOGIT = 20.0
 
 _SCORE_ARGUMENT_PATTERN = "score|prob"
 """Matches the name of an argument that takes probabilities."""
+
+_KNOWN_LIBRARIES = ("sklearn", "monai", "torchmetrics")
+
+
+class _SyntheticData(NamedTuple):
+    """Synthetic ground truth, its exact prediction, and several wrong predictions."""
+
+    true: Tensor
+    perfect: Tensor
+    poor: list[Tensor]
 
 
 @dataclass(frozen=True)
@@ -133,34 +143,14 @@ class MetricCall:
         self.rewards_misses = False
         self._swaps_classes = _needs_swapped_classes(function, output)
         forms = _list_mask_forms(function) if self.is_mask else _list_prediction_forms(function, output)
-        true, perfect, poor = _make_synthetic_masks(output) if self.is_mask else _make_synthetic_predictions(output)
+        data = _make_synthetic_masks(output) if self.is_mask else _make_synthetic_predictions(output)
         with preserve_random_state():
-            conventions, self.failure = _find_conventions(function, forms, true, perfect, poor)
-            is_known_library = any(is_from_library(name, function) for name in ("sklearn", "monai", "torchmetrics"))
-            logit_convention = None
-            if self.is_mask and not is_known_library:
-                logit_convention = _find_logit_convention(function, conventions, output)
-            if logit_convention:
-                # The function applies its own activation, so errors in the forms without logits do not matter.
-                self.convention = logit_convention
-                self.failure = None
-            elif not conventions:
-                # Nothing worked on synthetic data. Real predictions are still tried in the preferred form.
-                self.convention = _Convention(function, forms[0], is_from_library("sklearn", function))
-            elif is_known_library:
-                # The forms were listed for this library, so the first that works needs no further test.
-                self.convention = conventions[0]
-            elif self.is_mask:
-                self.convention = _choose_mask_convention(conventions, true, perfect, poor)
-                _reject_binary_only_overlap(self.convention, true, perfect)
-            else:
-                conventions = _drop_broadcasting(conventions, true, poor[0])
-                self.convention = _choose_prediction_convention(conventions, forms[0], true, perfect)
+            self.convention, self.failure = _choose_convention(function, output, forms, data)
             self.higher_is_better = self.convention.higher_is_better
-            converted_prediction, _ = self.convention.form(perfect, true)
+            converted_prediction, _ = self.convention.form(data.perfect, data.true)
             self.takes_decisions = not converted_prediction.is_floating_point()
             if self.is_mask and self.higher_is_better is not None:
-                perfect_value, empty_value, _ = _score_reference_masks(self.convention, true, perfect)
+                perfect_value, empty_value, _ = _score_reference_masks(self.convention, data.true, data.perfect)
                 self.rewards_misses = empty_value == perfect_value
 
     def __call__(self, predicted: Tensor, true: Tensor) -> float:
@@ -179,6 +169,31 @@ class MetricCall:
             if self.failure or true.is_floating_point() or has_all_classes:
                 raise
             return math.nan
+
+
+def _choose_convention(
+    function: Any, output: OutputSpec, forms: list[ArgumentFormat], data: _SyntheticData
+) -> tuple[_Convention, Exception | None]:
+    """Return the way to call a metric, and the function's error if it could not score the synthetic data at all."""
+    true, perfect, poor = data
+    preferred_form = forms[0]
+    is_mask = task_of(output).belongs_to == "pixel"
+    is_known_library = any(is_from_library(library, function) for library in _KNOWN_LIBRARIES)
+    conventions, failure = _find_conventions(function, forms, true, perfect, poor)
+    if is_mask and not is_known_library:
+        logit_convention = _find_logit_convention(function, conventions, output)
+        if logit_convention:  # the function applies its own activation, so errors in the other forms do not matter
+            return logit_convention, None
+    if not conventions:  # real predictions are still tried, in the preferred form
+        return _Convention(function, preferred_form, takes_arrays=is_from_library("sklearn", function)), failure
+    if is_known_library:  # the forms were listed for this library, so the first that works needs no further test
+        return conventions[0], None
+    if is_mask:
+        convention = _choose_mask_convention(conventions, true, perfect, poor)
+        _reject_binary_only_overlap(convention, true, perfect)
+        return convention, None
+    conventions = _drop_broadcasting(conventions, true, poor[0])
+    return _choose_prediction_convention(conventions, preferred_form, true, perfect), None
 
 
 def _find_conventions(
@@ -208,7 +223,8 @@ def _find_conventions(
         best = convention.try_to_score(perfect, true)
         values += [convention.try_to_score(prediction, true) for prediction in poor[1:]]
         directions = frozenset(best > value for value in values if abs(best - value) > 0)
-        if directions or (form is forms[0] and not math.isnan(values[0]) and not is_from_library("monai", function)):
+        may_be_constant = form is forms[0] and not is_from_library("monai", function)
+        if directions or (may_be_constant and not math.isnan(values[0])):
             conventions[form] = replace(convention, directions=directions)
     if errors and not conventions:
         # scikit-learn's last error is the most useful: it names a missing option once the shapes are right.
@@ -259,31 +275,33 @@ def _choose_mask_convention(
     Raises:
         ConfigError: the metric seems to be written for batches, but the evidence is too weak to pass it one unasked.
     """
-    first = conventions[0]
-    # The conventions in which the metric distinguishes predictions, and treats rows and columns alike.
-    image_conventions = [
-        convention
-        for convention in conventions
-        if convention.directions and _is_transpose_invariant(convention, true, poor)
-    ]
-    if image_conventions and image_conventions[0] is first:
-        return first
-    batch_conventions = [convention for convention in image_conventions if _is_for_batches(convention, true, poor)]
-    # If the first convention does distinguish predictions, only one that demonstrably handles batches may replace it.
-    alternatives = batch_conventions if first.directions else image_conventions
-    for convention in alternatives:
+    preferred = conventions[0]
+    discriminating = [convention for convention in conventions if convention.directions]
+    invariant = [convention for convention in discriminating if _is_transpose_invariant(convention, true, poor)]
+    if invariant and invariant[0] is preferred:
+        return preferred
+
+    # The preferred convention gives a constant value, or treats rows and columns differently. In the second case it
+    # may be intended, so only a convention that demonstrably handles batches may replace it.
+    batched = [convention for convention in invariant if _is_for_batches(convention, true, poor)]
+    is_preferred_constant = not preferred.directions
+    replacements = invariant if is_preferred_constant else batched
+    for convention in replacements:
         if _is_overlap_measure(convention, true, perfect):
             return convention
-    if first.form is not _as_label_maps:
-        return batch_conventions[0] if batch_conventions else first
-    if first.directions and any(convention.form is _as_label_map_batch for convention in batch_conventions):
+
+    # No replacement behaves like Dice, so the evidence for one is weak.
+    accepts_single_mask = preferred.form is _as_label_maps
+    if not accepts_single_mask:
+        return batched[0] if batched else preferred
+    accepts_mask_batch = any(convention.form is _as_label_map_batch for convention in batched)
+    if accepts_mask_batch and not is_preferred_constant:
         raise ConfigError(
-            f"Your metric {_quote_name(first)} seems to be written for a batch of masks, but gets one mask [H,W], "
-            "whose "
-            "rows it would score as images. Let it begin with `predicted, true = predicted[None], true[None]`. If you "
-            "do mean rows, count the axis from the end, as in `sum(-1)`."
+            f"Your metric {_quote_name(preferred)} seems to be written for a batch of masks, but gets one mask [H,W], "
+            "whose rows it would score as images. Let it begin with `predicted, true = predicted[None], true[None]`. "
+            "If you do mean rows, count the axis from the end, as in `sum(-1)`."
         )
-    return first
+    return preferred
 
 
 def _reject_binary_only_overlap(convention: _Convention, true: Tensor, perfect: Tensor) -> None:
@@ -416,11 +434,14 @@ def _call_monai(metric: Any, arguments: list[Tensor]) -> Any:
         metric.reset()
     batch_values = metric(*arguments)
     value = batch_values
-    if is_cumulative and not (isinstance(batch_values, Tensor) and batch_values.isnan().any()):  # NaN would count as 0
+    has_nan = isinstance(batch_values, Tensor) and batch_values.isnan().any()
+    if is_cumulative and not has_nan:  # `aggregate` would count NaN as 0
         metric.get_buffer = lambda: batch_values  # the real method waits for all processes, which score other cases
         value = metric.aggregate()
-        value = value[0] if isinstance(value, list) and len(value) == 1 else value
-        value = value[0] if getattr(metric, "get_not_nans", False) else value
+        if isinstance(value, list) and len(value) == 1:
+            value = value[0]
+        if getattr(metric, "get_not_nans", False):  # it is then the pair (value, number of defined values)
+            value = value[0]
     return value.double().nanmean() if isinstance(value, Tensor) else value
 
 
@@ -529,22 +550,29 @@ def _list_prediction_forms(function: Any, output: OutputSpec) -> list[ArgumentFo
         ]
     # The documented form: predictions and targets as they are.
     forms: list[ArgumentFormat] = [lambda predicted, true: (predicted, true)]
-    if task.exclusive and len(task.labels(output)) == num_classes and is_from_library("sklearn", function):
+    is_sklearn = is_from_library("sklearn", function)
+    takes_scores = _takes_scores(function)
+    has_class_probabilities = task.exclusive and len(task.labels(output)) == num_classes
+    is_single_number = task.numeric and not task.exclusive and num_classes == 1
+    is_binary = task.exclusive and num_classes == 2
+    predicts_classes = (task.exclusive or task.several) and not task.numeric
+    if has_class_probabilities and is_sklearn:
         # Normalise again, because scikit-learn checks in float64 that the probabilities of the classes add up to 1.
         forms = [lambda predicted, true: (predicted / predicted.sum(1, keepdim=True), true)]
-    if task.numeric and not task.exclusive and num_classes == 1:  # one number for each case, without an axis of its own
+    if is_single_number:
+        # Without the last axis: for both arguments, or only for the target.
         forms.append(lambda predicted, true: (predicted.squeeze(-1), true.squeeze(-1)))
         forms.append(lambda predicted, true: (predicted, true.squeeze(-1)))
-    if task.exclusive and num_classes == 2 and (_takes_scores(function) or not is_from_library("sklearn", function)):
-        # Two classes: only the probability of the second, [N], as for a binary AUC.
+    if is_binary and (takes_scores or not is_sklearn):
+        # Only the probability of the second class, [N], as for a binary AUC.
         forms.append(lambda predicted, true: (predicted[:, -1], true))
-    if (task.exclusive or task.several) and not task.numeric and not _takes_scores(function):
+    if predicts_classes and not takes_scores:
         # The predicted classes instead of probabilities, as for accuracy or F1.
         forms.append(lambda predicted, true: (decide(predicted), true))
     return forms
 
 
-def _make_synthetic_masks(output: OutputSpec) -> tuple[Tensor, Tensor, list[Tensor]]:
+def _make_synthetic_masks(output: OutputSpec) -> _SyntheticData:
     """Return a mask with one bar per structure, its probabilities, and those of shifted, short and long bars."""
     num_classes = max(2, len(output.classes))
 
@@ -554,13 +582,17 @@ def _make_synthetic_masks(output: OutputSpec) -> tuple[Tensor, Tensor, list[Tens
             mask[8 * class_index : 8 * class_index + 6, left:right] = class_index
         return mask
 
-    masks = torch.stack([draw(16, 16 + _BAR_LENGTH), draw(24, 48), draw(16, 24), draw(8, 60)])
-    # Probabilities are slightly smoothed. The slice drops the background channel if the output is a single structure.
-    perfect, *poor = (0.9 * encode_one_hot(masks, num_classes) + 0.1 / num_classes)[:, -len(output.classes) :]
-    return masks[0], perfect, poor
+    true = draw(left=16, right=16 + _BAR_LENGTH)
+    shifted = draw(left=24, right=48)
+    too_short = draw(left=16, right=24)
+    too_long = draw(left=8, right=60)
+    one_hot = encode_one_hot(torch.stack([true, shifted, too_short, too_long]), num_classes)
+    smoothed = 0.9 * one_hot + 0.1 / num_classes
+    perfect, *poor = smoothed[:, -len(output.classes) :]  # a single structure has no background channel
+    return _SyntheticData(true, perfect, poor)
 
 
-def _make_synthetic_predictions(output: OutputSpec) -> tuple[Tensor, Tensor, list[Tensor]]:
+def _make_synthetic_predictions(output: OutputSpec) -> _SyntheticData:
     """Return labels, their perfect prediction, and poor predictions in which every second case is wrong."""
     task = task_of(output)
     num_classes = len(output.classes)
@@ -585,4 +617,4 @@ def _make_synthetic_predictions(output: OutputSpec) -> tuple[Tensor, Tensor, lis
         predictions = [0.9 * (grades[:, None] > thresholds).double() + 0.05 for grades in predictions]
     elif not task.numeric and not task.located:
         predictions = [0.9 * labels + 0.05 for labels in predictions]
-    return true, predictions[0], predictions[1:]
+    return _SyntheticData(true, perfect=predictions[0], poor=predictions[1:])

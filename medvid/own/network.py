@@ -57,7 +57,7 @@ _SCHEDULED = "scheduled_attributes"
 """The entry of a ``state_dict`` that holds the `ScheduledAttributes`, if there are any."""
 
 _WRAPPER_ADVICE = (
-    "It must take a video [B,T,C,H,W]. Wrap a network for pictures in medvid.FrameByFrame, and one for [B,C,T,H,W] in "
+    "It must take a video [B,T,C,H,W]. Wrap a network for images in medvid.FrameByFrame, and one for [B,C,T,H,W] in "
     "medvid.AsVolume. "
 )
 _EXPECTED_RESULT = "a tensor, a result that holds `out` or `logits`, or a dict with a tensor for each output"
@@ -217,7 +217,7 @@ def describe_unclear_heads(network: nn.Module, outputs: Mapping[str, Any]) -> st
         return ""
     return (
         "Your network returns several heads, and a later one is computed by more of its layers than the first, so "
-        "medvid cannot tell which is the answer. Return a dict that has the answer under 'out', such as "
+        "medvid cannot tell which is the prediction. Return a dict that has the prediction under 'out', such as "
         "{'out': heads[-1], 'aux': heads[0]}. For a library's network, a forward hook can return that dict."
     )
 
@@ -397,11 +397,16 @@ def _choose_padding(network: CustomNetwork, outputs: OutputHook, clip: ClipSpec)
 
 def _try_paddings(network: CustomNetwork, outputs: OutputHook, clip: ClipSpec) -> list[Exception]:
     """Set the smallest padding that works, and return []. If none works, return the error of each."""
-    lengths = (1,) if isinstance(network.network, FrameByFrame) else sorted({*MULTIPLES[:-1], clip.frames})
+    if isinstance(network.network, FrameByFrame):
+        length_multiples = [1]
+    else:
+        length_multiples = sorted({*MULTIPLES[:-1], clip.frames})
     # Of the multiples that lead to the same padding, only the smallest is tried.
-    sides = {(-clip.size[0] % multiple, -clip.size[1] % multiple): multiple for multiple in reversed(MULTIPLES)}
+    height, width = clip.size
+    multiple_by_padding = {(-height % multiple, -width % multiple): multiple for multiple in reversed(MULTIPLES)}
+    side_multiples = sorted(multiple_by_padding.values())
     failures: list[Exception] = []
-    for multiples in itertools.product(lengths, sorted(sides.values())):
+    for multiples in itertools.product(length_multiples, side_multiples):
         network.multiples = multiples
         try:
             for frames in dict.fromkeys((clip.frames, 1)):

@@ -19,7 +19,7 @@ import math
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -48,6 +48,16 @@ _MAX_FRAMES = 32
 
 _SCORED_CLIP = ClipSpec(frames=4, size=(32, 32))
 """The clip shape on which losses and metrics are probed."""
+
+_NUM_TRAINING_CLIPS = 2
+"""The batch size with which a network is run in training mode."""
+
+
+class ClipOutputs(NamedTuple):
+    """The shape of a clip, and a network's outputs by name for a batch of such clips."""
+
+    clip: ClipSpec
+    outputs: dict[str, Any]
 
 
 def probe_initial_weights(module: nn.Module) -> Results:
@@ -126,7 +136,7 @@ def _announce_steps(listener: object) -> Iterator[int]:
         yield step
 
 
-def _run_on_clips(network: nn.Module, num_clips: int, perturbation: float) -> Iterator[tuple[ClipSpec, dict[str, Any]]]:
+def _run_on_clips(network: nn.Module, num_clips: int, perturbation: float) -> Iterator[ClipOutputs]:
     """Run a network on cheaper versions of its training clip, and yield each clip that it accepts with its outputs.
 
     These are a long clip of small frames and a short clip of full-size frames. If it accepts neither, the training
@@ -151,9 +161,9 @@ def _run_on_clips(network: nn.Module, num_clips: int, perturbation: float) -> It
         except Exception:  # libraries reject a shape with any kind of error
             continue
         has_run = True
-        yield clip, outputs
+        yield ClipOutputs(clip, outputs)
     if not has_run:
-        yield full_clip, run(full_clip)
+        yield ClipOutputs(full_clip, run(full_clip))
 
 
 def _format_clip_shape(clip: ClipSpec) -> str:
@@ -170,24 +180,33 @@ def _name_float_tensors(outputs: Mapping[str, Any]) -> Iterator[tuple[str, Tenso
 @torch.no_grad()
 def _probe_evaluation(network: nn.Module, perturbation: float) -> Results:
     info = get_model_info(network)
-    for clip, outputs in _run_on_clips(network.eval(), 1, perturbation):
+    for clip, outputs in _run_on_clips(network.eval(), num_clips=1, perturbation=perturbation):
         yield f"{EVALUATION}: {_format_clip_shape(clip)}", tuple(outputs[output.name] for output in info.outputs)
     stage = getattr(network, "temporal_stage", None)
     if isinstance(stage, nn.Module) and is_changed(stage):
-        # Temporal refinement acts only on masks that are steady from frame to frame, so the probe above may not show
-        # an edit to it. Call it directly, on a still mask with a little flicker, and record the correction it makes.
-        clip = replace(_SCORED_CLIP, frames=8)
-        masks = find_mask_output(info.outputs)
-        logits = 4 * draw_blobs("stage", 1, replace(clip, frames=1), len(masks.classes) if masks else 1)
-        logits = perturb(logits + 0.3 * draw_blobs("flicker", 1, clip, logits.shape[2]), perturbation)
-        with suppress(Exception):  # a plugin's stage may take other arguments
-            yield f"{EVALUATION}: temporal stage", stage(make_batch(1, clip, ())["video"], logits) - logits
+        yield from _probe_temporal_refinement(stage, info.outputs, perturbation)
+
+
+def _probe_temporal_refinement(stage: nn.Module, outputs: tuple[OutputSpec, ...], perturbation: float) -> Results:
+    """Yield the correction that a temporal refinement module makes to a still mask with a little flicker.
+
+    It acts only on masks that are steady from frame to frame, so running the whole network may not show an edit to it.
+    """
+    clip = replace(_SCORED_CLIP, frames=8)
+    mask_output = find_mask_output(outputs)
+    num_classes = len(mask_output.classes) if mask_output else 1
+    still_logits = 4 * draw_blobs("stage", 1, replace(clip, frames=1), num_classes)
+    flicker = 0.3 * draw_blobs("flicker", 1, clip, still_logits.shape[2])
+    logits = perturb(still_logits + flicker, perturbation)
+    with suppress(Exception):  # a plugin's module may take other arguments
+        video = make_batch(1, clip, ())["video"]
+        yield f"{EVALUATION}: temporal stage", stage(video, logits) - logits
 
 
 @torch.enable_grad()
 def _probe_training(network: nn.Module, step: int, perturbation: float) -> Results:
     """Yield the outputs, the updated buffers, and the gradients, which reveal a frozen layer or a ``detach``."""
-    clip, outputs = next(_run_on_clips(network.train(), 2, perturbation))
+    clip, outputs = next(_run_on_clips(network.train(), _NUM_TRAINING_CLIPS, perturbation))
     tensors = list(_name_float_tensors(outputs))
     network.zero_grad()
     # A random linear function of the outputs takes the place of a loss, so that every output contributes a gradient.
@@ -219,15 +238,17 @@ def run_training_steps(
     for step in steps:
         for methods in listeners:
             methods.call_before_step(step, _PROBE_STEPS[-1] + 1)
-        clip, outputs = next(_run_on_clips(network_copy, 2, 0.0))
+        clip, outputs = next(_run_on_clips(network_copy, _NUM_TRAINING_CLIPS, perturbation=0.0))
         clip_with_streams = replace(clip, streams=(*clip.streams, *streams))
-        yield network_copy, outputs, make_batch(2, clip_with_streams, get_model_info(network_copy).outputs)
+        batch = make_batch(_NUM_TRAINING_CLIPS, clip_with_streams, get_model_info(network_copy).outputs)
+        yield network_copy, outputs, batch
 
 
-def find_training_outputs(network: nn.Module) -> tuple[ClipSpec, dict[str, Any]]:
-    """Return a clip, and all that a network returns in training for a batch of two such clips."""
+def find_training_outputs(network: nn.Module) -> ClipOutputs:
+    """Run a copy of a network in training mode, and return all its outputs, including any auxiliary heads."""
     with torch.no_grad():
-        return next(_run_on_clips(_copy_to_cpu(network).train(), 2, 0.0))
+        network_copy = _copy_to_cpu(network).train()
+        return next(_run_on_clips(network_copy, _NUM_TRAINING_CLIPS, perturbation=0.0))
 
 
 @torch.enable_grad()
@@ -235,7 +256,7 @@ def probe_loss(
     loss: Loss,
     outputs: tuple[OutputSpec, ...],
     streams: tuple[str, ...],
-    reference_outputs: tuple[ClipSpec, dict[str, Any]] | None,
+    reference: ClipOutputs | None,
     perturbation: float,
 ) -> Results:
     """Yield the values of a loss, and its gradients.
@@ -243,27 +264,26 @@ def probe_loss(
     Args:
         loss: the built loss.
         outputs: the outputs for which it was built.
-        streams: see `LossSpec.streams`.
-        reference_outputs: the result of `find_training_outputs`, for a loss that may read extra outputs. Only their
-            shapes are used.
-        perturbation: see `Probe`.
+        streams: the names of the inputs beside the video that the loss reads from the batch.
+        reference: the result of `find_training_outputs`, for a loss that may read extra outputs. Only their shapes
+            are used.
+        perturbation: the relative noise that is added to the inputs.
     """
     loss_copy = copy_loss(loss)
     module = getattr(loss_copy, "__wrapped__", loss_copy)
     if isinstance(module, nn.Module):
         _fill_with_noise({name: weight for name, weight in module.cpu().named_parameters() if weight.requires_grad})
     has_layers = isinstance(module, nn.Module) and any(weight.ndim > 1 for weight in module.parameters())
-    num_clips = 2 if reference_outputs else _count_clips(outputs)
-    # `reference_outputs` is the pair (clip, outputs), for a batch of two clips.
-    clip = reference_outputs[0] if reference_outputs else _SCORED_CLIP
+    num_clips = _NUM_TRAINING_CLIPS if reference else _count_clips(outputs)
+    clip = reference.clip if reference else _SCORED_CLIP
     examples = list(make_examples(num_clips, replace(clip, streams=(*clip.streams, *streams)), outputs))
     listener = module if find_optional_methods(module).has_step_hooks else loss_copy
     for step in _announce_steps(listener):
         values = []
         gradients: list[tuple[str, Tensor]] = []
         for index, (predictions, batch) in enumerate(examples):
-            if reference_outputs:
-                predictions = _complete_outputs(predictions, reference_outputs[1])
+            if reference:
+                predictions = _complete_outputs(predictions, reference.outputs)
             inputs = tree_map_only(Tensor, lambda tensor: _make_leaf(tensor, perturbation), predictions)
             value = _compute_mean_loss(loss_copy, inputs, batch)
             if value.requires_grad:

@@ -29,7 +29,7 @@ rejected unless it is marked as text or is part of an existing path. In the othe
 import dataclasses
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from medvid.settings.datasets import choose_dataset, parse_location
 from medvid.settings.heads import disable_untrained_heads
@@ -63,6 +63,29 @@ from medvid_core.specs import (
 from medvid_core.tasks import Task, get_task
 
 DEFAULT_DATASET = "echo-phantom"
+
+
+class _Selection(NamedTuple):
+    """The choices that decide which defaults apply to a run.
+
+    Attributes:
+        model: the model.
+        dataset: the data set that reads the data.
+        root: the path or URL of the data; empty for a built-in data set.
+        original_dataset: for a converted copy, such as shards, the data set that it was made from. Otherwise
+            ``dataset``. Its defaults apply.
+        is_recipe_dataset: whether ``dataset`` is the one that the model's recipe names.
+        preset: the name of the preset.
+        method: the published method that the run follows, if any.
+    """
+
+    model: ModelSpec
+    dataset: DatasetSpec
+    root: str
+    original_dataset: DatasetSpec
+    is_recipe_dataset: bool
+    preset: str
+    method: PublishedMethod | None
 
 
 def _check_keys(layers: Layers, classes: Mapping[str, type]) -> None:
@@ -109,12 +132,13 @@ def _check_file_overrides(model: ModelSpec, user: UserLayers, required_settings:
     has it too, or if the file's own settings already implied it: the earlier run then overrode it on purpose.
     """
     previously_implied = get_implied_settings(model, {**user.stored, "weights": has_weights})
-    overridden = [
-        quote_setting(key, value)
-        for key, value in required_settings.items()
-        if user.origin(key) == user.file
-        and format_value(value) not in (format_value(user.stored[key]), format_value(previously_implied.get(key)))
-    ]
+    overridden = []
+    for key, value in required_settings.items():
+        if user.origin(key) != user.file:
+            continue
+        accepted_values = (format_value(user.stored[key]), format_value(previously_implied.get(key)))
+        if format_value(value) not in accepted_values:
+            overridden.append(quote_setting(key, value))
     if overridden:
         raise ConfigError(
             f"{user.file} would override settings that go with the weights or settings you gave. Leave --config out, "
@@ -152,116 +176,186 @@ def resolve_config(
         ConfigError: an unknown key, a bad value, or a choice that does not exist.
         PluginError: a name that no plugin offers.
     """
-    # 1. Choose the model, the data set and the preset.
     user = UserLayers(overrides, config_file)
-    model_spec = choose_model(registry, model, user)
-    user.add_derived_recipe(model_spec)
-    _reject_removed_settings(model_spec, user)
-    recipe_dataset = str(expand_short_keys(model_spec.recipe).get("dataset.name", DEFAULT_DATASET))
-    dataset_spec, root = choose_dataset(registry, data, user, recipe_dataset)
-    named_dataset = user.get("dataset.name")
-    if named_dataset is not None and registry.find("dataset", str(named_dataset)).spec is not dataset_spec:
-        user.drop("dataset", user.file)  # the file's settings belong to another data set
-    if not is_resumed:
-        user.drop_safety_opt_outs(root)
-    # Without any data from the user, the run is on the built-in phantom, which has its own default preset.
-    default_preset = FULL_PRESET if data or root or user.get("dataset.name") else DEFAULT_PRESET
-    preset = str(user.get("preset") or (default_preset if plan is None else AUTO_PRESET))
-    # preset=auto needs a plan, unless a stored run's file already holds all values that its plan chose.
-    if preset == AUTO_PRESET and can_be_planned(model_spec) and plan is None and not user.repeats_run:
-        preset_names = ", ".join(dict.fromkeys((*model_spec.presets, *PRESETS)))
-        raise ConfigError(f"preset=auto is for the commands train, cv and compare. Choose one of {preset_names}.")
-    plan_settings = {key: value for choice in (plan or Plan()).choices for key, value in choice.settings.items()}
-    method_name = user.get("train.method") or plan_settings.get("train.method")
-    method = find_method(model_spec, method_name) if method_name else None
-    if method and user.get("preset") not in (None, AUTO_PRESET):
-        raise ConfigError(f"train.method={method.name} does not go with preset={preset}. Leave one of them out.")
+    selection = _select(registry, user, model, data, plan, is_resumed)
 
-    # 2. Collect their defaults.
-    is_installed = normalise_name(recipe_dataset) in registry.names("dataset")
-    is_recipe_dataset = is_installed and registry.find("dataset", recipe_dataset).spec is dataset_spec
-    original_dataset = dataset_spec
-    if dataset_spec.origin and root:  # a converted copy, such as shards, takes the defaults of its original
-        original_dataset = resolve(dataset_spec.origin)(parse_location(root))
-    layers = _collect_defaults(model_spec, original_dataset, preset, is_recipe_dataset, method)
-    # New runs turn this on by default. A published method keeps its own sampling, and a stored run keeps its value.
-    if not (method or user.repeats_run) and layers.get("clip.balance_positions") is None:
-        layers.add({"clip.balance_positions": True}, DEFAULT)
-    # The default loss is that of the tasks that model and data share. Segmentation takes precedence.
-    tasks = [get_task(name) for name in model_spec.tasks if name in original_dataset.tasks] or [Task()]
-    task_loss = next((task.loss for task in tasks if task.belongs_to == "pixel"), tasks[0].loss)
+    # Collect what medvid and the plugins choose.
+    layers = _collect_defaults(selection)
+    _balance_positions_in_new_runs(layers, user, selection.method)
+    task_loss = _get_task_loss(selection)
     if default_loss or (plan is not None and layers.get("loss.name") is None):
         # Name the loss explicitly. A plan may set class weights, and `choose_loss` drops all loss settings if the
         # defaults name no loss.
         layers.drop("loss")
         layers.add({"loss.name": default_loss or task_loss}, DEFAULT)
+    _add_implied_settings(layers, user, selection, weights, plan, command)
 
-    # 3. Add what follows from the model's settings, from the initial weights and from the plan.
-    weights_settings = weights.settings if weights else {}
-    # Beside the settings, the model's `implies` function gets these facts about the run.
-    run_context = {
-        "dataset.name": dataset_spec.name,
-        "weights": weights is not None,
-        "source": weights and weights.source,
-    }
-    run_context["command"] = command
-    implied_settings = get_implied_settings(
-        model_spec, {**layers.to_dict(), **weights_settings, **plan_settings, **user.to_dict(), **run_context}
-    )
-    layers.add(implied_settings, Origin(OriginKind.MODEL_SETTINGS, (model_spec.name,)))
-    if weights is not None:
-        layers.add(weights_settings, Origin(OriginKind.WEIGHTS, (weights.name,)))
-    if plan is not None:
-        if method is None:  # the plan replaces the recipe's augmentation, and the clips that the data set suggests
-            layers.drop("augment")
-            layers.drop("clip", Origin(OriginKind.DATASET, (original_dataset.name,)))
-        _add_plan(layers, plan)
-    # In a hand-written file every value is intended, so only a stored run's file is checked.
-    if user.repeats_run and (implied_settings or weights_settings):
-        _check_file_overrides(model_spec, user, {**implied_settings, **weights_settings}, weights is not None)
-
-    # 4. Choose the loss and the preprocessor.
+    # If the user names another loss or preprocessor, choosing it removes the default one's settings from `layers`.
     inherited_loss = layers.get("loss.name") or task_loss  # the loss if the user had named none
     loss_terms = choose_loss(registry, layers, user, task_loss)
     preprocess_config, preprocess_name = _choose_preprocessor(registry, layers, user)
 
-    # 5. Put the user's settings on top, record what was chosen, and validate the result.
+    # Put the user's settings on top, and store each choice under its canonical name.
     layers.values.update(user.values)
-    layers.add({"preset": preset}, user.origin("preset"))
-    layers.add(
-        {"model.name": _get_stored_model_name(registry, model_spec)},
-        Origin(OriginKind.OPTION, ("model",)) if model else user.origin("model.name"),
-    )
-    layers.add(
-        {"dataset.name": registry.name_of("dataset", dataset_spec), "dataset.root": root},
-        Origin(OriginKind.OPTION, ("data",)) if data else layers.origin("dataset.name"),
-    )
+    _record_selection(registry, layers, user, selection, has_model_option=bool(model), has_data_option=bool(data))
     layers.add({"loss.name": format_loss_name(loss_terms)}, layers.origin("loss.name"))
     layers.add({"preprocess.name": preprocess_name}, layers.origin("preprocess.name"))
-    unlabelled_data = layers.get("train.unlabelled_data")
-    if isinstance(unlabelled_data, str) and unlabelled_data and "://" not in unlabelled_data:
-        absolute_path = str(Path(unlabelled_data).expanduser().resolve())  # a run may be resumed from another folder
-        layers.add({"train.unlabelled_data": absolute_path}, layers.origin("train.unlabelled_data"))
-    resolved = _build_config(layers, model_spec, dataset_spec, loss_terms, preprocess_config)
-    if disable_untrained_heads(registry, layers, resolved):
-        # That has added settings to `layers`, so the configuration is built again.
-        resolved = _build_config(layers, model_spec, dataset_spec, loss_terms, preprocess_config)
-    data_path = Path(data) if data else None
+    _make_unlabelled_path_absolute(layers)
+
+    resolved = _build_config(layers, selection.model, selection.dataset, loss_terms, preprocess_config)
+    has_added_settings = disable_untrained_heads(registry, layers, resolved)
+    if has_added_settings:
+        resolved = _build_config(layers, selection.model, selection.dataset, loss_terms, preprocess_config)
     return dataclasses.replace(
         resolved,
         weights=weights,
-        original=original_dataset.name,
+        original=selection.original_dataset.name,
         plan=plan,
-        method=method,
-        given_data=data_path,
+        method=selection.method,
+        given_data=Path(data) if data else None,
         inherited_loss=inherited_loss,
     )
 
 
+def _select(
+    registry: Registry, user: UserLayers, model_name: str | None, data: str | None, plan: Plan | None, is_resumed: bool
+) -> _Selection:
+    """Choose the model, the data set, the preset and the method.
+
+    This also changes ``user``: it gains a derived model's recipe, and loses the settings that belong to other data.
+    """
+    model = choose_model(registry, model_name, user)
+    user.add_derived_recipe(model)
+    _reject_removed_settings(model, user)
+
+    recipe_dataset = str(expand_short_keys(model.recipe).get("dataset.name", DEFAULT_DATASET))
+    dataset, root = choose_dataset(registry, data, user, recipe_dataset)
+    named_dataset = user.get("dataset.name")
+    if named_dataset is not None and registry.find("dataset", str(named_dataset)).spec is not dataset:
+        user.drop("dataset", user.file)  # the file's settings belong to another data set
+    if not is_resumed:
+        user.drop_safety_opt_outs(root)
+
+    has_user_data = bool(data or root or user.get("dataset.name"))
+    preset = _choose_preset(model, user, plan, has_user_data)
+    method = _choose_method(model, user, plan, preset)
+
+    is_installed = normalise_name(recipe_dataset) in registry.names("dataset")
+    is_recipe_dataset = is_installed and registry.find("dataset", recipe_dataset).spec is dataset
+    original_dataset = dataset
+    if dataset.origin and root:
+        original_dataset = resolve(dataset.origin)(parse_location(root))
+    return _Selection(model, dataset, root, original_dataset, is_recipe_dataset, preset, method)
+
+
+def _choose_preset(model: ModelSpec, user: UserLayers, plan: Plan | None, has_user_data: bool) -> str:
+    """Return the name of the user's preset, or else of the default one."""
+    if plan is not None:
+        default_preset = AUTO_PRESET
+    elif has_user_data:
+        default_preset = FULL_PRESET
+    else:  # the run is on the built-in phantom
+        default_preset = DEFAULT_PRESET
+    preset = str(user.get("preset") or default_preset)
+    needs_plan = preset == AUTO_PRESET and can_be_planned(model)
+    has_planned_values = plan is not None or user.repeats_run  # a stored run's file holds all that its plan chose
+    if needs_plan and not has_planned_values:
+        preset_names = ", ".join(dict.fromkeys((*model.presets, *PRESETS)))
+        raise ConfigError(f"preset=auto is for the commands train, cv and compare. Choose one of {preset_names}.")
+    return preset
+
+
+def _choose_method(model: ModelSpec, user: UserLayers, plan: Plan | None, preset: str) -> PublishedMethod | None:
+    """Return the published method that the user names, or else the plan; None if neither names one."""
+    method_name = user.get("train.method") or _merge_plan_settings(plan).get("train.method")
+    if not method_name:
+        return None
+    method = find_method(model, method_name)
+    has_fixed_preset = user.get("preset") not in (None, AUTO_PRESET)
+    if has_fixed_preset:
+        raise ConfigError(f"train.method={method.name} does not go with preset={preset}. Leave one of them out.")
+    return method
+
+
+def _merge_plan_settings(plan: Plan | None) -> dict[str, Any]:
+    choices = () if plan is None else plan.choices
+    return {key: value for choice in choices for key, value in choice.settings.items()}
+
+
+def _balance_positions_in_new_runs(layers: Layers, user: UserLayers, method: PublishedMethod | None) -> None:
+    """Turn ``clip.balance_positions`` on by default. A published method and a stored run keep their own sampling."""
+    keeps_sampling = method is not None or user.repeats_run
+    if not keeps_sampling and layers.get("clip.balance_positions") is None:
+        layers.add({"clip.balance_positions": True}, DEFAULT)
+
+
+def _get_task_loss(selection: _Selection) -> str:
+    """Return the default loss of the first task that the model and the data share. Segmentation takes precedence."""
+    shared_tasks = [get_task(name) for name in selection.model.tasks if name in selection.original_dataset.tasks]
+    tasks = shared_tasks or [Task()]
+    return next((task.loss for task in tasks if task.belongs_to == "pixel"), tasks[0].loss)
+
+
+def _add_implied_settings(
+    layers: Layers, user: UserLayers, selection: _Selection, weights: Weights | None, plan: Plan | None, command: str
+) -> None:
+    """Add the settings that follow from the model's settings, the initial weights and the plan (sources 8 to 10)."""
+    model = selection.model
+    weights_settings = weights.settings if weights else {}
+    # Beside the settings, the model's `implies` function gets these facts about the run.
+    run_context = {
+        "dataset.name": selection.dataset.name,
+        "weights": weights is not None,
+        "source": weights and weights.source,
+        "command": command,
+    }
+    known_settings = {**layers.to_dict(), **weights_settings, **_merge_plan_settings(plan), **user.to_dict()}
+    implied_settings = get_implied_settings(model, {**known_settings, **run_context})
+    layers.add(implied_settings, Origin(OriginKind.MODEL_SETTINGS, (model.name,)))
+    if weights is not None:
+        layers.add(weights_settings, Origin(OriginKind.WEIGHTS, (weights.name,)))
+    if plan is not None:
+        if selection.method is None:  # the plan replaces the recipe's augmentation and the data set's clip settings
+            layers.drop("augment")
+            layers.drop("clip", Origin(OriginKind.DATASET, (selection.original_dataset.name,)))
+        _add_plan(layers, plan)
+    required_settings = {**implied_settings, **weights_settings}
+    # In a hand-written file every value is intended, so only a stored run's file is checked.
+    if user.repeats_run and required_settings:
+        _check_file_overrides(model, user, required_settings, has_weights=weights is not None)
+
+
+def _record_selection(
+    registry: Registry,
+    layers: Layers,
+    user: UserLayers,
+    selection: _Selection,
+    has_model_option: bool,
+    has_data_option: bool,
+) -> None:
+    """Add the chosen preset, model and data set. The flags say whether ``--model`` and ``--data`` were given."""
+    layers.add({"preset": selection.preset}, user.origin("preset"))
+    model_origin = Origin(OriginKind.OPTION, ("model",)) if has_model_option else user.origin("model.name")
+    layers.add({"model.name": _get_stored_model_name(registry, selection.model)}, model_origin)
+    dataset_name = registry.name_of("dataset", selection.dataset)
+    dataset_origin = Origin(OriginKind.OPTION, ("data",)) if has_data_option else layers.origin("dataset.name")
+    layers.add({"dataset.name": dataset_name, "dataset.root": selection.root}, dataset_origin)
+
+
+def _make_unlabelled_path_absolute(layers: Layers) -> None:
+    """Make ``train.unlabelled_data`` absolute, since a run may be resumed from another working directory."""
+    location = layers.get("train.unlabelled_data")
+    is_local_path = isinstance(location, str) and location and "://" not in location
+    if is_local_path:
+        absolute_path = str(Path(location).expanduser().resolve())
+        layers.add({"train.unlabelled_data": absolute_path}, layers.origin("train.unlabelled_data"))
+
+
 def _get_stored_model_name(registry: Registry, model: ModelSpec) -> str:
     """Return the model name that a run stores. For a model derived by a recipe alone, it is the base model's name."""
-    is_base = model.base and not model.change  # its network is then the base model's, and loads without the user's code
-    return registry.name_of("model", registry.get(ModelSpec, model.base) if is_base else model)
+    has_base_network = model.base and not model.change  # it then loads without the user's code
+    stored_model = registry.get(ModelSpec, model.base) if has_base_network else model
+    return registry.name_of("model", stored_model)
 
 
 def accepts_settings(model: ModelSpec, settings: Settings) -> bool:
@@ -279,8 +373,11 @@ def can_be_planned(model: ModelSpec) -> bool:
 
     A model without candidates or methods qualifies only if it is trained with labels, and needs no pretrained weights.
     """
-    suits_recipe = not model.needs_weights and "reconstruction" not in model.tasks
-    return AUTO_PRESET not in model.presets and (bool(model.candidates or model.methods) or suits_recipe)
+    if AUTO_PRESET in model.presets:  # the model defines this preset itself
+        return False
+    declares_options = bool(model.candidates or model.methods)
+    can_plan_from_recipe = not model.needs_weights and "reconstruction" not in model.tasks
+    return declares_options or can_plan_from_recipe
 
 
 def _add_plan(layers: Layers, plan: Plan) -> None:
@@ -310,18 +407,11 @@ def resolve_dataset_config(
     return spec, parse_location(root) if root else None, build_section(spec.config, "dataset", dataset_values)
 
 
-def _collect_defaults(
-    model: ModelSpec, dataset: DatasetSpec, preset: str, is_recipe_dataset: bool, method: PublishedMethod | None
-) -> Layers:
-    """Collect all settings that do not come from the user. Later layers override earlier ones.
-
-    Args:
-        model: the model.
-        dataset: the data set.
-        preset: the name of the preset.
-        is_recipe_dataset: whether the data set is the one that the model's recipe names.
-        method: the published method that the run follows.
-    """
+def _collect_defaults(selection: _Selection) -> Layers:
+    """Collect the defaults of medvid, the model, the preset or method, and the data set (sources 1 to 7)."""
+    model = selection.model
+    dataset = selection.original_dataset
+    preset = selection.preset
     if preset == AUTO_PRESET and can_be_planned(model):
         # The plan takes the place of a preset. A model without candidates for it starts from its full preset.
         preset = "" if model.candidates else FULL_PRESET
@@ -333,27 +423,24 @@ def _collect_defaults(
     )
     added_settings = {f"model.{name}": default for name, default in model.added_settings.items()}
     layers.add(added_settings, Origin(OriginKind.DERIVED_MODEL, (model.name,)))
-    if method:
-        # A method replaces the recipe and the preset. `model.embedded` holds the settings for the built-in data set.
+    # `model.embedded` holds the model's settings for the data set that its recipe names.
+    model_on_dataset = Origin(OriginKind.MODEL_ON_DATASET, (model.name, dataset.name))
+    if selection.method:  # it replaces the recipe and the preset
         layers.add(expand_short_keys(dataset.defaults), Origin(OriginKind.DATASET, (dataset.name,)))
-        add_method(layers, method)
-        layers.add(
-            expand_short_keys(model.embedded if is_recipe_dataset else {}),
-            Origin(OriginKind.MODEL_ON_DATASET, (model.name, dataset.name)),
-        )
+        add_method(layers, selection.method)
+        if selection.is_recipe_dataset:
+            layers.add(expand_short_keys(model.embedded), model_on_dataset)
         return layers
     layers.add(expand_short_keys(model.recipe), Origin(OriginKind.RECIPE, (model.name,)))
     layers.add(preset_settings, Origin(OriginKind.PRESET, (preset,)))
-    if is_recipe_dataset:
-        layers.add(expand_short_keys(model.embedded), Origin(OriginKind.MODEL_ON_DATASET, (model.name, dataset.name)))
+    if selection.is_recipe_dataset:
+        layers.add(expand_short_keys(model.embedded), model_on_dataset)
     else:
         layers.drop("dataset")  # the recipe's settings for its own data set do not apply to others
     layers.add(expand_short_keys(dataset.defaults), Origin(OriginKind.DATASET, (dataset.name,)))
     # A preset sizes the network and the clips together, so its clip size wins over that of the data set.
-    layers.add(
-        {key: preset_settings[key] for key in ("clip.frames", "clip.size") if key in preset_settings},
-        Origin(OriginKind.PRESET, (preset,)),
-    )
+    preset_clip = {key: preset_settings[key] for key in ("clip.frames", "clip.size") if key in preset_settings}
+    layers.add(preset_clip, Origin(OriginKind.PRESET, (preset,)))
     return layers
 
 
@@ -401,26 +488,13 @@ def _build_config(
         "preprocess": resolve(preprocess_config),
     }
     _check_keys(layers, classes)
-    # These keys select a component, and are no fields of its configuration class.
-    reserved = {"model": ("name",), "dataset": ("name", "root"), "loss": ("name",), "preprocess": ("name",)}
-    sections: dict[str, Any] = {}
-    for section, config_class in classes.items():
-        values = {key: value for key, value in layers.section(section).items() if key not in reserved.get(section, ())}
-        sections[section] = build_typed_section(config_class, section, values)
-    if sections["clip"].fan_crop != "none" and layers.get("preprocess.name") != NO_PREPROCESSOR:
-        raise ConfigError(
-            f"clip.fan_crop={sections['clip'].fan_crop} crops videos as recorded, but "
-            f"preprocess={layers.get('preprocess.name')} changes them. Set clip.fan_crop=none "
-            "or preprocess=none."
-        )
+    sections = _build_sections(layers, classes)
+    _reject_fan_crop_with_preprocessor(sections["clip"].fan_crop, layers.get("preprocess.name"))
     metrics = _read_names("metrics", "a metric", layers)
     outputs = _read_names("outputs", "an output", layers)
     check_setting(isinstance(layers.get("cache"), str | None), "cache", layers.get("cache"), "a folder")
     check_setting(len(metrics) > 0, "metrics", list(metrics), "the name of a metric, or a list of names")
-    seed = convert_value(layers.get("seed"), int)
-    if type(seed) is not int:
-        raise ConfigError(f"seed={seed!r} ({layers.origin('seed')}) cannot be used: it must be an integer.")
-    check_setting(0 <= seed < 2**63, "seed", seed, "from 0 to 2**63 - 1")
+    seed = _read_seed(layers)
     # The sections of the components are popped, so that only those that `RunConfig` takes directly remain.
     loss_terms = tuple(dataclasses.replace(term, config=sections.pop(term.section)) for term in loss_terms)
     loss, loss_config = combine_terms(loss_terms)
@@ -439,6 +513,34 @@ def _build_config(
     )
     origins = {key: layers.origin(key) for key in flatten(config.to_dict())}
     return ResolvedConfig(config, origins, model, dataset, loss, loss_terms)
+
+
+def _build_sections(layers: Layers, classes: Mapping[str, type]) -> dict[str, Any]:
+    """Return an instance of each section's configuration class, by the section's name."""
+    # These keys select a component, and are not fields of its configuration class.
+    selector_keys = {"model": ("name",), "dataset": ("name", "root"), "loss": ("name",), "preprocess": ("name",)}
+    sections: dict[str, Any] = {}
+    for section, config_class in classes.items():
+        skipped_keys = selector_keys.get(section, ())
+        values = {key: value for key, value in layers.section(section).items() if key not in skipped_keys}
+        sections[section] = build_typed_section(config_class, section, values)
+    return sections
+
+
+def _reject_fan_crop_with_preprocessor(fan_crop: str, preprocessor: str) -> None:
+    if fan_crop != "none" and preprocessor != NO_PREPROCESSOR:
+        raise ConfigError(
+            f"clip.fan_crop={fan_crop} crops videos as recorded, but preprocess={preprocessor} changes them. "
+            "Set clip.fan_crop=none or preprocess=none."
+        )
+
+
+def _read_seed(layers: Layers) -> int:
+    seed = convert_value(layers.get("seed"), int)
+    if type(seed) is not int:
+        raise ConfigError(f"seed={seed!r} ({layers.origin('seed')}) cannot be used: it must be an integer.")
+    check_setting(0 <= seed < 2**63, "seed", seed, "from 0 to 2**63 - 1")
+    return seed
 
 
 def _read_names(key: str, description: str, layers: Layers) -> tuple[str, ...]:

@@ -98,7 +98,8 @@ def describe_method(resolved: ResolvedConfig, length: TrainingLength | None = No
         origins[f"an epoch has {counted(length.clips, 'clip')} instead of {length.published_clips}"] = ""
     run_settings = resolved.settings
     for departure, premises in _get_departures(resolved, method).items():
-        if all(run_settings.get(key) == value for key, value in premises.items()):
+        is_applicable = all(run_settings.get(key) == value for key, value in premises.items())
+        if is_applicable:
             origins[departure] = ""
     differences = [f"{difference} ({origin})" if origin else difference for difference, origin in origins.items()]
     record = {"name": method.name, "source": method.source, "differences": differences}
@@ -165,7 +166,9 @@ def _compare_network_and_weights(resolved: ResolvedConfig, method: PublishedMeth
         for weights in resolved.model.card.weights
         if run_weights and get_content(weights) == get_content(run_weights)
     ]
-    if run_weights_name != published_name and not {run_weights_name, published_name} <= set(equivalent_names):
+    has_published_weights = run_weights_name == published_name
+    has_equivalent_weights = run_weights_name in equivalent_names and published_name in equivalent_names
+    if not (has_published_weights or has_equivalent_weights):
         yield f"the initial weights are {run_weights_name} instead of {published_name}"
 
 
@@ -177,21 +180,15 @@ def _compare_settings(
     if length:
         run_settings["train.batch_size"] = length.batch_size
     published = dict(_list_published_values(resolved, method))
-    departures = _get_departures(resolved, method)
-    # A premise of None stands for a file that the paper uses and the user may add. Adding it is no difference.
-    ignored_keys = {key for premises in departures.values() for key, value in premises.items() if value is None}
-    # The number of clips per case is compared only if both the run and the paper sample a fixed number of them.
-    if {run_settings["clip.sampling"], published["clip.sampling"]} - {"random", "equispaced"}:
+    ignored_keys = _find_optional_file_keys(resolved, method)
+    sampling_modes = {run_settings["clip.sampling"], published["clip.sampling"]}
+    both_use_per_case = sampling_modes <= {"random", "equispaced"}  # these take a fixed number of clips per case
+    if not both_use_per_case:
         ignored_keys.add("clip.per_case")
+
     # Both train.epochs and train.max_steps limit the training. Only the limit that ends it is reported.
     if length is None:
-        # The length is not known yet. A step limit that the plan did not set takes precedence over the plan's epochs.
-        planned_keys = {key for key, origin in resolved.origins.items() if origin.kind is OriginKind.PLAN}
-        if (
-            run_settings["train.max_steps"] is not None
-            and "train.epochs" in planned_keys
-            and "train.max_steps" not in planned_keys
-        ):
+        if _has_step_limit_over_planned_epochs(resolved):
             ignored_keys.add("train.epochs")
     elif length.epochs < run_settings["train.epochs"]:
         # The step limit ends the training first. Report the number of epochs that it amounts to.
@@ -200,11 +197,34 @@ def _compare_settings(
             yield f"the schedule has {_format_epochs(length.epochs)} instead of {published['train.epochs']}", ""
     else:
         ignored_keys.add("train.max_steps")
-    for key, value in published.items():
-        if key not in ignored_keys and format_value(run_settings[key]) != format_value(value):
-            origin = resolved.origins[key]
-            origin_text = "plan" if origin.kind is OriginKind.PLAN else str(origin)
-            yield f"{key}={format_value(run_settings[key])} instead of {format_value(value)}", origin_text
+
+    for key in published:
+        if key in ignored_keys:
+            continue
+        run_value = format_value(run_settings[key])
+        published_value = format_value(published[key])
+        if run_value != published_value:
+            yield f"{key}={run_value} instead of {published_value}", _format_origin(resolved.origins[key])
+
+
+def _find_optional_file_keys(resolved: ResolvedConfig, method: PublishedMethod) -> set[str]:
+    """Return the settings that name a file which the paper uses and the user may add. Adding it is no difference.
+
+    The method declares the lack of such a file as a departure, which applies while the setting is None.
+    """
+    departures = _get_departures(resolved, method)
+    return {key for premises in departures.values() for key, value in premises.items() if value is None}
+
+
+def _has_step_limit_over_planned_epochs(resolved: ResolvedConfig) -> bool:
+    """Return whether the plan chose ``train.epochs``, while another source set ``train.max_steps``, which then wins."""
+    planned_keys = {key for key, origin in resolved.origins.items() if origin.kind is OriginKind.PLAN}
+    has_step_limit = resolved.settings["train.max_steps"] is not None
+    return has_step_limit and "train.epochs" in planned_keys and "train.max_steps" not in planned_keys
+
+
+def _format_origin(origin: Origin) -> str:
+    return "plan" if origin.kind is OriginKind.PLAN else str(origin)
 
 
 def _collect_published(resolved: ResolvedConfig, method: PublishedMethod) -> Layers:
@@ -222,20 +242,8 @@ def _list_published_values(resolved: ResolvedConfig, method: PublishedMethod) ->
     for section in _SECTIONS:
         if section == "loss":
             yield from _list_published_loss(resolved, method, published)
-            continue
-        values = published.section(section)
-        config = getattr(resolved.config, section)
-        if section in COMPONENT_SECTIONS:
-            # Each value comes with its origin. If the run uses another component, only the two names are compared.
-            name, _ = values.pop("name", (config.name, ""))
-            if name != config.name:
-                yield f"{section}.name", name
-                continue
-            config = config.config
-        for field, value in dataclasses.asdict(build_typed_section(type(config), section, values)).items():
-            is_relevant = section != "train" or field in _METHOD_TRAIN_FIELDS or field in values
-            if is_relevant and f"{section}.{field}" not in _IGNORED_KEYS:
-                yield f"{section}.{field}", value
+        else:
+            yield from _list_published_section(resolved, section, published)
     if resolved.config.train.unlabelled or resolved.config.train.unlabelled_data:
         yield "train.unlabelled", published.get("train.unlabelled")
     metrics = published.get("metrics")
@@ -243,6 +251,23 @@ def _list_published_values(resolved: ResolvedConfig, method: PublishedMethod) ->
     if resolved.config.metrics[0] != main_metric:  # the first metric selects the best checkpoint
         yield "metrics", metrics
     yield "evaluate.at", published.get("evaluate.at")
+
+
+def _list_published_section(resolved: ResolvedConfig, section: str, published: Layers) -> Iterator[tuple[str, Any]]:
+    """Yield the paper's settings of one section. If the run uses another component there, yield only its name."""
+    values = published.section(section)
+    config = getattr(resolved.config, section)
+    if section in COMPONENT_SECTIONS:
+        published_name, _origin = values.pop("name", (config.name, ""))
+        if published_name != config.name:
+            yield f"{section}.name", published_name
+            return
+        config = config.config
+    published_config = build_typed_section(type(config), section, values)
+    for field, value in dataclasses.asdict(published_config).items():
+        is_relevant = section != "train" or field in _METHOD_TRAIN_FIELDS or field in values
+        if is_relevant and f"{section}.{field}" not in _IGNORED_KEYS:
+            yield f"{section}.{field}", value
 
 
 def _list_published_loss(
