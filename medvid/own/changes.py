@@ -83,13 +83,7 @@ def apply_change(network: nn.Module, change: Callable[[nn.Module], object], mode
             for weight in layer.parameters(recurse=False):
                 weight.requires_grad_(weight.requires_grad or weight not in original_names)
         setattr(layer, _CHANGED_ATTRIBUTE, snapshots.get(layer) != _take_snapshot(layer))
-    # Prediction looks for `temporal_stage` on the outermost module. If the change wrapped the network, expose the stage
-    # on the wrapper. Writing to `vars` avoids registering it as a submodule a second time.
-    temporal_stage = getattr(network, "temporal_stage", None)
-    if any(layer is temporal_stage for layer in changed_network.modules()) and not hasattr(
-        changed_network, "temporal_stage"
-    ):
-        vars(changed_network)["temporal_stage"] = temporal_stage
+    _expose_temporal_stage(network, changed_network)
     weights = dict(changed_network.named_parameters())
     changed_network.medvid_changes = ParameterChanges(  # type: ignore[assignment]  # plain data on a module
         new=frozenset(name for name, weight in weights.items() if weight not in original_names),
@@ -102,6 +96,14 @@ def apply_change(network: nn.Module, change: Callable[[nn.Module], object], mode
         },
     )
     return changed_network
+
+
+def _expose_temporal_stage(network: nn.Module, changed_network: nn.Module) -> None:
+    """If the change wrapped the network, put its ``temporal_stage`` on the wrapper, where prediction looks for it."""
+    temporal_stage = getattr(network, "temporal_stage", None)
+    contains_stage = any(layer is temporal_stage for layer in changed_network.modules())
+    if contains_stage and not hasattr(changed_network, "temporal_stage"):
+        vars(changed_network)["temporal_stage"] = temporal_stage  # `setattr` would register the submodule again
 
 
 def require_modified_network(network: nn.Module, spec: ModelSpec) -> None:

@@ -72,7 +72,9 @@ def measure_candidate(candidate: Candidate, draft: ResolvedConfig, outputs: tupl
         candidate = replace(candidate, frames=1)
     with suppress(KeyError):  # a blank batch may lack an entry that the network reads
         return count_cost(candidate, network, clip)
-    return replace(candidate, summary=f"{candidate.summary}, whose cost is unknown and taken for that of a ResNet-18")
+    return replace(
+        candidate, summary=f"{candidate.summary}, whose cost is unknown and assumed to be that of a ResNet-18"
+    )
 
 
 def count_cost(candidate: Candidate, network: nn.Module, clip: ClipSpec) -> Candidate:
@@ -134,7 +136,7 @@ def _estimate_cost(
     resized_candidate = None if has_fixed_size else measure(resized_clip)
     measured_candidate = resized_candidate or measure(clip)
     if measured_candidate is None:
-        summary = f"{candidate.summary}, whose cost is unknown and taken for that of a ResNet-50"
+        summary = f"{candidate.summary}, whose cost is unknown and assumed to be that of a ResNet-50"
         assumed_candidate = replace(candidate, summary=summary, cost=_RESNET50_COST, memory=_RESNET50_MEMORY)
         return _CostEstimate(assumed_candidate, keeps_size=has_fixed_size, keeps_length=has_fixed_length)
 

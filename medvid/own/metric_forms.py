@@ -320,7 +320,7 @@ def _reject_binary_only_overlap(convention: _Convention, true: Tensor, perfect: 
     if is_weighted and is_one_for_binary and _is_overlap_measure(convention, binary_true, binary_perfect):
         best = convention.try_to_score(perfect, true)
         raise ConfigError(
-            f"Your metric {_quote_name(convention)} gives {best:.3g} for a perfect prediction, where 1 is due. It is "
+            f"Your metric {_quote_name(convention)} gives {best:.3g} for a perfect prediction, instead of 1. It is "
             f"written for masks of 0 and 1, but gets the class numbers 0 to {len(perfect) - 1}. Compute it for each "
             "class k, on `predicted == k` and `true == k`."
         )

@@ -118,25 +118,30 @@ class CustomNetwork(nn.Module):
                 for name in self.tasks
                 if name in named_outputs
             }
+        if self.reverses_heads and isinstance(result, list):
+            heads = heads[::-1]
+        head_outputs = self._name_heads(heads, video, batch)
+        return named_outputs | head_outputs if self.training else head_outputs
+
+    def _name_heads(self, heads: list[Tensor], padded: Tensor, batch: Batch) -> dict[str, Any]:
+        """Return the first head as the only output, without padding. In training, the others are under `AUXILIARY`."""
         name = next(iter(self.tasks))
         if len(self.tasks) > 1:
             raise ConfigError(
                 f"Your network returned one tensor, but the data offer {', '.join(self.tasks)}. Return a dict with "
                 f"these keys, or choose one with the setting {quote_setting('outputs', [name])}."
             )
-        if self.reverses_heads and isinstance(result, list):
-            heads = heads[::-1]
         main_head, *auxiliary_heads = heads
-        outputs: dict[str, Any] = {name: self._crop_output(name, main_head, video, batch)}
+        outputs: dict[str, Any] = {name: self._crop_output(name, main_head, padded, batch)}
         if not self.training:
             return outputs
         # A head with other frames or classes than the main one is no prediction of this output, and is left as it is.
         auxiliary_heads = [
-            self._crop_output(name, head, video, batch) if head.shape[:3] == main_head.shape[:3] else head
+            self._crop_output(name, head, padded, batch) if head.shape[:3] == main_head.shape[:3] else head
             for head in auxiliary_heads
         ]
         auxiliary: dict[str, Any] = {AUXILIARY: auxiliary_heads} if auxiliary_heads else {}
-        return named_outputs | auxiliary | outputs
+        return auxiliary | outputs
 
     def _crop_output(self, name: str, output: Tensor, padded: Tensor, batch: Batch) -> Tensor:
         """Remove the padding from an output. For a clip-level task, average per-frame predictions over real frames."""
@@ -397,10 +402,8 @@ def _choose_padding(network: CustomNetwork, outputs: OutputHook, clip: ClipSpec)
 
 def _try_paddings(network: CustomNetwork, outputs: OutputHook, clip: ClipSpec) -> list[Exception]:
     """Set the smallest padding that works, and return []. If none works, return the error of each."""
-    if isinstance(network.network, FrameByFrame):
-        length_multiples = [1]
-    else:
-        length_multiples = sorted({*MULTIPLES[:-1], clip.frames})
+    is_2d = isinstance(network.network, FrameByFrame)
+    length_multiples = [1] if is_2d else sorted({*MULTIPLES[:-1], clip.frames})
     # Of the multiples that lead to the same padding, only the smallest is tried.
     height, width = clip.size
     multiple_by_padding = {(-height % multiple, -width % multiple): multiple for multiple in reversed(MULTIPLES)}

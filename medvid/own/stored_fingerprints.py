@@ -49,7 +49,7 @@ _ASPECT_DESCRIPTIONS = {
     TRAINING: "computes something else in training",
     VALUES: "computes something else",
     DIRECTION: "points the other way",
-    FAILURE: "fails on the made-up clips on which it ran before",
+    FAILURE: "fails on the synthetic clips on which it ran before",
     INITIAL: "starts from other weights (if they are random, call torch.manual_seed before you make them)",
 }
 """The message for a difference in each aspect. Only the first is reported, since it may explain the later ones."""

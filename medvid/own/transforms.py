@@ -146,7 +146,8 @@ class ClipTransform:
         for level in (_DARK, _BRIGHT):
             transformed, mask = self.apply_seeded(video.masked_fill(marker[:, None], level), marker.byte(), seed)
             videos.append(transformed.short())
-        difference = (videos[1] - videos[0]).abs().amax(1)
+        dark_video, bright_video = videos
+        difference = (bright_video - dark_video).abs().amax(1)
         in_video = difference > max(_VISIBLE, int(difference.max()) // 2)
         return _MarkerTrace(marker, in_video, in_mask=(mask != 0) & (mask != UNLABELLED))
 
@@ -217,7 +218,8 @@ def _check_video(result: object, shape: torch.Size) -> Tensor:
     if video.dtype != torch.uint8:
         lowest = float(video.min())
         highest = float(video.max())
-        if not (video.is_floating_point() and -0.5 / 255 < lowest <= highest < 1 + 0.5 / 255):
+        is_in_unit_range = -0.5 / 255 < lowest <= highest < 1 + 0.5 / 255  # up to half a grey level
+        if not (video.is_floating_point() and is_in_unit_range):
             raise ConfigError(
                 f"Your transform returns a video of {video.dtype} from {lowest:.3g} to {highest:.3g}. Return uint8, or "
                 "floats that are clamped to [0, 1]. Leave Normalize out: medvid normalises for the model afterwards."
@@ -251,33 +253,40 @@ def check_transform(name: str, info: ModelInfo) -> None:
     video = _make_trial_video(info.frames, info.size)
     with preserve_random_state():
         for seed in range(_count_trials(info)):
-            try:
-                trace = transform.trace_visible_marker(video, seed)
-                first, second = (transform.apply_seeded(video, trace.before.byte(), seed) for _ in range(2))
-            except ConfigError:
-                raise
-            except Exception as error:
-                raise ConfigError(
-                    f"Your transform fails on a made-up clip: {quote_error(error)}. {_SIGNATURE_HINT} For a transform "
-                    "of another library, write a function of this form that calls it."
-                ) from error
-            if not all(map(torch.equal, first, second, strict=True)):
-                raise ConfigError(
-                    "Your transform gives different results for one seed, so a run could not resume exactly. Draw "
-                    "from the global generators of torch, numpy.random or random, or seed your own from them in each "
-                    "call."
-                )
-            is_marked_frame = trace.before.flatten(1).any(1)
-            if trace.in_video.any() and not trace.in_video[is_marked_frame].any():
-                raise ConfigError(
-                    "Your transform moves frames in time, but their labels and times cannot follow. Keep their order, "
-                    "and choose frames with the settings clip.…."
-                )
-            if transform.highest_class and _has_moved(trace.in_video[is_marked_frame], trace.in_mask[is_marked_frame]):
-                raise ConfigError(
-                    f"Your transform does not move the masks with the frames. {_SIGNATURE_HINT} Move both in the same "
-                    "way, as torchvision.transforms.v2 does if it gets both in one call."
-                )
+            _check_trial(transform, video, seed)
+
+
+def _check_trial(transform: ClipTransform, video: Tensor, seed: int) -> None:
+    """Run the tests of `check_transform` with one seed."""
+    try:
+        trace = transform.trace_visible_marker(video, seed)
+        first, second = (transform.apply_seeded(video, trace.before.byte(), seed) for _ in range(2))
+    except ConfigError:
+        raise
+    except Exception as error:
+        raise ConfigError(
+            f"Your transform fails on a synthetic clip: {quote_error(error)}. {_SIGNATURE_HINT} For a transform "
+            "of another library, write a function of this form that calls it."
+        ) from error
+    is_reproducible = all(map(torch.equal, first, second, strict=True))
+    if not is_reproducible:
+        raise ConfigError(
+            "Your transform gives different results for one seed, so a run could not resume exactly. Draw "
+            "from the global generators of torch, numpy.random or random, or seed your own from them in each "
+            "call."
+        )
+    is_marked_frame = trace.before.flatten(1).any(1)
+    is_in_other_frame = trace.in_video.any() and not trace.in_video[is_marked_frame].any()
+    if is_in_other_frame:
+        raise ConfigError(
+            "Your transform moves frames in time, but their labels and times cannot follow. Keep their order, "
+            "and choose frames with the settings clip.…."
+        )
+    if transform.highest_class and _has_moved(trace.in_video[is_marked_frame], trace.in_mask[is_marked_frame]):
+        raise ConfigError(
+            f"Your transform does not move the masks with the frames. {_SIGNATURE_HINT} Move both in the same "
+            "way, as torchvision.transforms.v2 does if it gets both in one call."
+        )
 
 
 def probe_transform(name: str, info: ModelInfo, perturbation: float) -> Results:

@@ -191,25 +191,7 @@ def _list_readers(registry: Registry, root: Path, problems: list[PluginProblem])
 
 def choose_dataset(registry: Registry, data: str | None, user: Layers, default_name: str) -> tuple[DatasetSpec, str]:
     """Return the data set and its root, from ``--data NAME|PATH`` and the user's settings, or else the default one."""
-    name = user.get("dataset.name")
-    root = user.get("dataset.root") or ""
-    if data is not None:
-        if not data.strip():  # probably an unset shell variable: the phantom must not replace the user's data
-            raise ConfigError("--data is empty. Name a data set, or a folder or file of your own; or leave it out.")
-        if normalise_name(data) in registry.names("dataset") and not Path(data).exists():
-            # `data` is the name of a data set. An existing path of the same name would take precedence.
-            named_spec = registry.find("dataset", data).spec
-            if isinstance(named_spec, DatasetSpec) and named_spec.can_read and not root:
-                raise ConfigError(
-                    f"--data {data}: there is no such folder or file here. {named_spec.name!r} is also the name of a "
-                    "data set layout: give the folder that holds the data."
-                )
-            name = data
-            root = ""
-        else:
-            root = data
-            if user.origin("dataset.name") != COMMAND_LINE:
-                name = None  # a stored configuration names the data it was made with, not the new data
+    name, root = _read_name_and_root(registry, data, user)
     location = parse_location(root)
     if root and isinstance(location, Path):
         layout = registry.get(DatasetSpec, str(name)) if name else None
@@ -222,6 +204,28 @@ def choose_dataset(registry: Registry, data: str | None, user: Layers, default_n
     if isinstance(location, str) and not spec.urls:
         raise ConfigError(f"dataset={spec.name} reads no URL. Leave it out, or copy the data to a folder.")
     return spec, root
+
+
+def _read_name_and_root(registry: Registry, data: str | None, user: Layers) -> tuple[Any, str]:
+    """Return the data set's name (None if the user gave none) and its root ("" likewise). ``--data`` may be either."""
+    name = user.get("dataset.name")
+    root = user.get("dataset.root") or ""
+    if data is None:
+        return name, root
+    if not data.strip():  # probably an unset shell variable: the phantom must not replace the user's data
+        raise ConfigError("--data is empty. Name a data set, or a folder or file of your own; or leave it out.")
+    is_dataset_name = normalise_name(data) in registry.names("dataset") and not Path(data).exists()
+    if not is_dataset_name:
+        if user.origin("dataset.name") != COMMAND_LINE:
+            name = None  # a stored configuration names the data it was made with, not the new data
+        return name, data
+    named_spec = registry.find("dataset", data).spec
+    if isinstance(named_spec, DatasetSpec) and named_spec.can_read and not root:
+        raise ConfigError(
+            f"--data {data}: there is no such folder or file here. {named_spec.name!r} is also the name of a "
+            "data set layout: give the folder that holds the data."
+        )
+    return data, ""
 
 
 def require_dataset_overrides(settings: Sequence[str]) -> None:

@@ -136,6 +136,24 @@ def read_config_file(path: Path) -> dict[str, Any]:
     Raises:
         ConfigError: the file is absent, not YAML, not a mapping, of a later release, or holds an interpolation.
     """
+    loaded, literal_texts, has_override_lines = _load_yaml_file(path)
+    # No earlier release could read key=value lines, so such a file is marked as current, and gets no legacy defaults.
+    settings: dict[str, Any] = {"format": FORMAT} if has_override_lines else {}
+    for section, content in loaded.items():
+        for key, value in expand_short_keys(flatten({str(section): content})).items():
+            first_value = settings.setdefault(key, value)
+            if first_value is not value and first_value != value:
+                raise ConfigError(f"{path} sets {key} twice, to {first_value!r} and to {value!r}. Remove one.")
+    _reject_interpolation(settings, str(path), literal_texts)
+    # Only a file outside a run's folder is checked for typing accidents. medvid wrote those inside.
+    if not StoredRun(path.parent).is_run:
+        for key, value in settings.items():
+            check_text(key, value, str(path))
+    return convert_settings(upgrade_config(settings, path), SECTIONS)
+
+
+def _load_yaml_file(path: Path) -> tuple[dict[Any, Any], set[str], bool]:
+    """Return a file's mapping, its literal texts (see `parse_yaml`), and whether it has ``key=value`` lines."""
     try:
         if path.stat().st_size > MAX_YAML_BYTES:
             raise ConfigError(
@@ -158,18 +176,7 @@ def read_config_file(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{line}{path} cannot be read as YAML ({_describe_yaml_error(error)}).") from error
     if not isinstance(loaded, dict | None):
         raise ConfigError(f"The configuration file {path} must hold keys and values.")
-    # No earlier release could read key=value lines, so such a file is marked as current, and gets no legacy defaults.
-    settings: dict[str, Any] = {"format": FORMAT} if num_override_lines else {}
-    for section, content in (loaded or {}).items():
-        for key, value in expand_short_keys(flatten({str(section): content})).items():
-            if settings.setdefault(key, value) is not value and settings[key] != value:
-                raise ConfigError(f"{path} sets {key} twice, to {settings[key]!r} and to {value!r}. Remove one.")
-    _reject_interpolation(settings, str(path), literal_texts)
-    # Only a file outside a run's folder is checked for typing accidents. medvid wrote those inside.
-    if not StoredRun(path.parent).is_run:
-        for key, value in settings.items():
-            check_text(key, value, str(path))
-    return convert_settings(upgrade_config(settings, path), SECTIONS)
+    return loaded or {}, literal_texts, num_override_lines > 0
 
 
 def _decode(content: bytes) -> str:

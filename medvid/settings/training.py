@@ -9,53 +9,84 @@ from medvid_core.errors import ConfigError
 
 @dataclass
 class TrainConfig(LoopConfig):
-    """The training: its loop, the plan before it, and what is fitted after it.
+    """The settings ``train.…``: the planning before the training loop, the loop, and what is fitted after it.
+
+    The attributes are listed by topic. Those of the loop itself, such as ``epochs``, are in `LoopConfig`. In a
+    configuration, ``null`` stands for None.
+
+    **Planning.** With ``preset=auto``, a planner chooses settings that suit the data and the time budget.
 
     Attributes:
         minutes: the time budget from which ``preset=auto`` plans; null: 15 on a CPU, 30 on Apple's GPU and
             120 on other GPUs.
-        measure: whether ``preset=auto`` times this machine. With false, the plan does not depend on timings. null: it
-            does time it, unless you set ``epochs`` or ``max_steps`` on a CPU and give no ``minutes``.
-        feature_precision: of a frozen encoder while it caches the features of training videos: ``no`` or ``bf16``.
-        max_train_cases: the most training cases that the run reads, spread over the patients; 0 for all.
-        max_val_cases: likewise, the most validation cases. The videos of a study stay together.
-        max_windows: the most of a training video's ``clip.windows`` that are read; 0 for all.
-        max_clips_per_case: the most of a case's clips that are trained on, evenly spread; 0 for all.
-        tf32: whether training on a CUDA GPU uses the less precise TF32 format for float32 products; null: PyTorch's
-            default, which is TF32 in convolutions but not in matrix products.
-        cudnn_benchmark: whether training lets cuDNN time its kernels and take the fastest; null: PyTorch's default,
-            which is off.
-        cache_gb: gigabytes of disk on each host for decoded frames, and half as many for a CPU's outputs; 0 for none;
-            null for half of the free space, up to 100.
+        measure: whether ``preset=auto`` benchmarks this machine. With false, the plan does not depend on timings.
+            null: it does, unless you set ``epochs`` or ``max_steps`` on a CPU and give no ``minutes``.
+        method: the published training method to follow, such as ``paper``; empty: medvid's variant. The run lists each
+            difference from the paper.
+        short_run: whether ``method`` uses its settings for a short run instead of the paper's. null: it does, unless
+            there is time for a quarter of the paper's epochs.
+
+    **What is trained, saved and logged.**
+
+    Attributes:
         trainable: which parameters to train: ``all``, or a selection that the model names, such as ``decoder``.
         save: save ``all`` weights, or only the ``trained`` ones. With ``trained``, the other weights are read from
             their published file, which must be available whenever the model is loaded.
         trackers: experiment trackers that follow the run: ``tensorboard``, ``wandb``, ``trackio``, or a plugin's.
-        calibrate: whether probabilities of whole cases are calibrated on the validation cases once training ends.
+
+    **Speed and disk space.**
+
+    Attributes:
+        tf32: whether training on a CUDA GPU uses the less precise TF32 format for float32 products; null: PyTorch's
+            default, which is TF32 in convolutions but not in matrix products.
+        cudnn_benchmark: whether training lets cuDNN time its kernels and take the fastest; null: PyTorch's default,
+            which is off.
+        cache_gb: gigabytes of disk on each host for decoded frames, and half as many for outputs computed on a CPU;
+            0 for none; null for half of the free space, up to 100.
+        feature_precision: the precision of a frozen encoder while it caches the features of training videos: ``no``
+            (float32) or ``bf16``.
+
+    **The data that are used.** A *case* is one video with its labels.
+
+    Attributes:
+        max_train_cases: the maximum number of training cases, spread over the patients; 0 for all.
+        max_val_cases: the maximum number of validation cases; 0 for all. The videos of a study stay together.
+        max_windows: the maximum number of a training video's ``clip.windows`` that are read; 0 for all.
+        max_clips_per_case: the maximum number of training clips from one case, evenly spread; 0 for all.
+        unlabelled: whether a segmentation model is also trained on videos without masks. null: ``preset=auto``
+            decides, and other presets do so only with ``unlabelled_data``.
+        unlabelled_data: a further folder or manifest of unlabelled videos. Any labels in it are ignored.
+        partial_classes: the mask classes that were annotated in only some videos. In a video whose masks lack such a
+            class, it is neither trained as background nor scored.
+
+    **Classification and regression, after training.**
+
+    Attributes:
+        calibrate: whether case-level probabilities are calibrated on the validation cases once training ends.
         refit_probe: whether a linear probe is refitted with the validation cases, after they have decided its weight in
             the prediction. These cases can then no longer be used to calibrate or evaluate the model.
         motion_share: the weight, from 0 to 1, of the motion network in the prediction; the linear probe gets the rest.
-            null: the validation cases decide.
-        shrink: whether numbers are shrunk towards their baseline after training, by a factor fitted on held-out
-            patients.
-        video_shares: with ``shrink``, the network's weight in each number, from 0 to 1. Empty: fitted on held-out
-            patients.
+            null: it is chosen on the validation cases.
+        shrink: whether regression outputs are shrunk towards their baseline after training, by a factor fitted on
+            held-out patients.
+        video_shares: with ``shrink``, the network's weight in each regression output, from 0 to 1. Empty: fitted on
+            held-out patients.
+
+    **Temporal refinement of masks.**
+
+    Attributes:
         temporal_steps: the steps for which ``model.temporal_stage`` is trained, after the rest of the network; null:
             as many as the rest has had, up to 600. It also sets the steps of Mamba in ``model.decoder``; null: 200.
-        temporal_clips: the largest number of clips, of 16 frames each, from which the temporal stage learns.
-        unlabelled: whether a model of masks also learns from videos without any. null: ``preset=auto`` decides, and
-            other presets do so only with ``unlabelled_data``.
-        unlabelled_data: a further folder or manifest of such videos. Any labels in it are ignored.
-        method: the published method to follow, such as ``paper``; empty: medvid's variant. The run lists each
-            difference from the paper.
-        short_run: whether ``method`` takes its recipe for a short run in place of the paper's. null: it does, unless
-            there is time for a quarter of the paper's epochs.
-        partial_classes: the classes of the masks that were outlined in only some videos. In a video whose masks lack
-            such a class, it is neither trained as background nor scored.
-        false_alarms_per_hour: how often a model of anomalies may raise an alarm in normal video. If the held-out normal
+        temporal_clips: the maximum number of clips, of 16 frames each, on which ``model.temporal_stage`` is trained.
+
+    **Detection of anomalies and lesions.**
+
+    Attributes:
+        false_alarms_per_hour: how often an anomaly detector may raise an alarm in normal video. If the held-out normal
             video cannot support so low a rate, the model lists its most unusual moments, and raises no alarm.
-        lesions: the classes of the masks that are followed, listed and scored as lesions. ``null``: the data decide.
-        lesion_threshold: the peak probability that a lesion needs; 0 keeps all. ``null``: validation decides.
+        lesions: the mask classes that are tracked, listed and scored as lesions. ``null``: chosen from the data.
+        lesion_threshold: the peak probability that a lesion needs; 0 keeps all. ``null``: chosen on the validation
+            cases.
         lesion_level: the peak probability that each connected component of such a lesion needs. It is fitted, or set,
             with the threshold.
     """
