@@ -62,7 +62,7 @@ def derive(
         build="",
         config=make_config_reference(model, added_settings),
         base=model,
-        change=None if change is None else Change(name, change),
+        change=None if change is None else NetworkChange(name, change),
         overrides=overrides,
         added_settings=added_settings,
     )
@@ -117,21 +117,25 @@ def _check_change(change: Any, added_settings: Settings) -> None:
 
 
 @dataclass(frozen=True)
-class Change:
+class NetworkChange:
     """The value of `ModelSpec.change`: a callable that applies the user's function to a network.
 
     Attributes:
         model: the name of the derived model.
-        given: the user's function, or a ``"module:attribute"`` reference to it.
+        function_or_reference: the user's function, or a ``"module:attribute"`` reference to it.
     """
 
     model: str
-    given: Callable[..., Any] | str
+    function_or_reference: Callable[..., Any] | str
 
     @property
     def function(self) -> Any:
         """The user's function. Raises a `PluginError` if it cannot be imported, or was not passed to this call."""
-        return resolve(self.given) if isinstance(self.given, str) else self.given
+        return (
+            resolve(self.function_or_reference)
+            if isinstance(self.function_or_reference, str)
+            else self.function_or_reference
+        )
 
     def __call__(self, network: Any, /, **added_settings: Any) -> Any:
         """Return the changed network."""
@@ -142,5 +146,5 @@ class Change:
 
 def get_change(model: ModelSpec) -> Any:
     """Return the user's ``change`` function of a derived model. Raises a `PluginError` if it is unavailable."""
-    assert isinstance(model.change, Change)
+    assert isinstance(model.change, NetworkChange)
     return model.change.function

@@ -272,7 +272,7 @@ class _PredictionMetric(FunctionMetric, CaseMetric):
         task = task_of(output)
         pairs = []
         for case in cases:
-            prediction = case.get_weighted(name) if self.calls[name].takes_decisions else case.predicted[name]
+            prediction = case.get_weighted(name) if self.calls[name].takes_predicted_classes else case.predicted[name]
             if task.belongs_to == "clip":
                 if name in case.true:
                     pairs.append((prediction[None], case.true[name][None]))

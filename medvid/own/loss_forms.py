@@ -104,7 +104,7 @@ class LossProbe:
         if isinstance(self.function, nn.Module):
             self.function.cpu()
         self.sample_shape = sample_shape
-        self.has_classes = has_classes
+        self.has_class_indices = has_classes
         self.is_numeric = is_numeric
         self.num_channels = sample_shape[0]
         self.is_mask = len(sample_shape) > 1
@@ -182,7 +182,7 @@ class LossProbe:
         if is_binary_mask:
             # Adding a background channel is exact only if the loss applies a softmax, so those forms come first.
             return [*filter(self._applies_softmax, forms), squeezed, *forms]
-        if self.has_classes:
+        if self.has_class_indices:
             return forms
         # The target holds no class indices, so it cannot be converted to one-hot or to a channel of indices.
         return [squeezed] if self.num_channels == 1 else []
@@ -227,7 +227,7 @@ class LossProbe:
         """Return targets that differ widely: all classes, masks from empty to full, or numbers of all magnitudes."""
         generator = torch.Generator().manual_seed(0)
         num_samples = 6 if self.num_channels == 5 else 5  # never equal to the number of channels, as in __init__
-        if self.has_classes and not self.is_mask:
+        if self.has_class_indices and not self.is_mask:
             return torch.arange(max(num_samples, self.num_channels + 1)) % self.num_channels
         shape = (num_samples, *self.target.shape[1:])
         broadcast_shape = (-1, *[1] * (len(shape) - 1))
@@ -241,7 +241,7 @@ class LossProbe:
 
     def _encode(self, labels: Tensor) -> Tensor:
         """Return labels as floats in the shape of the logits."""
-        return encode_one_hot(labels, self.num_channels) if self.has_classes else labels.float()
+        return encode_one_hot(labels, self.num_channels) if self.has_class_indices else labels.float()
 
     def check(self, form: LossForm, is_alone: bool = True) -> list[str]:
         """Return warnings about a loss that gets raw logits. A term of a sum (not ``is_alone``) may be a regulariser.

@@ -129,7 +129,7 @@ class MetricCall:
         convention: the chosen way to call the function.
         higher_is_better: the metric's direction, or None if the synthetic predictions do not reveal it.
         rewards_misses: whether it scores an empty mask like a perfect one.
-        takes_decisions: whether it receives predicted classes instead of probabilities.
+        takes_predicted_classes: whether it receives predicted classes instead of probabilities.
         failure: the function's error, if it could not score the synthetic predictions in any format.
 
     Raises:
@@ -148,7 +148,7 @@ class MetricCall:
             self.convention, self.failure = _choose_convention(function, output, forms, data)
             self.higher_is_better = self.convention.higher_is_better
             converted_prediction, _ = self.convention.form(data.perfect, data.true)
-            self.takes_decisions = not converted_prediction.is_floating_point()
+            self.takes_predicted_classes = not converted_prediction.is_floating_point()
             if self.is_mask and self.higher_is_better is not None:
                 perfect_value, empty_value, _ = _score_reference_masks(self.convention, data.true, data.perfect)
                 self.rewards_misses = empty_value == perfect_value

@@ -22,7 +22,7 @@ from dataclasses import replace
 from typing import Any
 
 from medvid.own.conventions import takes_batch, unwrap_partial
-from medvid.own.derivation import Change, get_change
+from medvid.own.derivation import NetworkChange, get_change
 from medvid_core.errors import ConfigError, PluginError, shell_quote
 from medvid_core.plugins import normalise_name, registry
 from medvid_core.specs import Candidate, Card, ClipSpec, LossSpec, MetricSpec, ModelSpec, Spec, TaskSpec, resolve
@@ -197,7 +197,9 @@ def _make_spec(kind: str, name: str, component: Any) -> Spec:
     card = Card(summary=f"A {kind} that a program has brought.")
     if isinstance(component, ModelSpec) and component.base:
         # A derived model keeps the `build` of its base model. Its change function is looked up by name when needed.
-        return replace(component, name=name, change=component.change and Change(name, f"{__name__}:change {name}"))
+        return replace(
+            component, name=name, change=component.change and NetworkChange(name, f"{__name__}:change {name}")
+        )
     if isinstance(component, ModelSpec):
         return replace(component, name=name, build=build)
     if kind == "loss":

@@ -131,17 +131,17 @@ def _check_file_overrides(model: ModelSpec, user: UserLayers, required_settings:
     size would win over the size that this encoder needs. A value in ``required_settings`` is no conflict if the file
     has it too, or if the file's own settings already implied it: the earlier run then overrode it on purpose.
     """
-    previously_implied = get_implied_settings(model, {**user.stored, "weights": has_weights})
+    previously_implied = get_implied_settings(model, {**user.file_settings, "weights": has_weights})
     overridden = []
     for key, value in required_settings.items():
-        if user.origin(key) != user.file:
+        if user.origin(key) != user.file_origin:
             continue
-        accepted_values = (format_value(user.stored[key]), format_value(previously_implied.get(key)))
+        accepted_values = (format_value(user.file_settings[key]), format_value(previously_implied.get(key)))
         if format_value(value) not in accepted_values:
             overridden.append(quote_setting(key, value))
     if overridden:
         raise ConfigError(
-            f"{user.file} would override settings that go with the weights or settings you gave. Leave --config out, "
+            f"{user.file_origin} would override settings that go with the weights or settings you gave. Leave --config out, "
             f"or set them yourself: {' '.join(overridden)}"
         )
 
@@ -232,7 +232,7 @@ def _select(
     dataset, root = choose_dataset(registry, data, user, recipe_dataset)
     named_dataset = user.get("dataset.name")
     if named_dataset is not None and registry.find("dataset", str(named_dataset)).spec is not dataset:
-        user.drop("dataset", user.file)  # the file's settings belong to another data set
+        user.drop("dataset", user.file_origin)  # the file's settings belong to another data set
     if not is_resumed:
         user.drop_safety_opt_outs(root)
 

@@ -206,7 +206,7 @@ def choose_dataset(registry: Registry, data: str | None, user: Layers, default_n
     return spec, root
 
 
-def _read_name_and_root(registry: Registry, data: str | None, user: Layers) -> tuple[Any, str]:
+def _read_name_and_root(registry: Registry, data: str | None, user: Layers) -> tuple[object, str]:
     """Return the data set's name (None if the user gave none) and its root ("" likewise). ``--data`` may be either."""
     name = user.get("dataset.name")
     root = user.get("dataset.root") or ""

@@ -92,8 +92,8 @@ class UserLayers(Layers):
     loop may be launched in any way.
 
     Attributes:
-        file: the origin of the config file's settings.
-        stored: the config file's settings.
+        file_origin: the origin of the config file's settings.
+        file_settings: the config file's settings.
         derived_model_origin: the origin of the settings that `add_derived_recipe` added.
         derived_loss: the loss that the derived model's recipe names, if any.
         repeats_run: whether the file holds all settings, as a run stores them. Otherwise it was written by hand.
@@ -101,23 +101,23 @@ class UserLayers(Layers):
 
     def __init__(self, overrides: Sequence[str], config_file: Path | None) -> None:
         super().__init__()
-        self.file = Origin(OriginKind.FILE, (str(config_file),))
-        self.stored = read_config_file(config_file) if config_file else {}
+        self.file_origin = Origin(OriginKind.FILE, (str(config_file),))
+        self.file_settings = read_config_file(config_file) if config_file else {}
         # A stored configuration has every top-level key, which a hand-written file hardly ever has.
-        self.repeats_run = self.stored.keys() >= TOP_LEVEL.keys()
+        self.repeats_run = self.file_settings.keys() >= TOP_LEVEL.keys()
         self.derived_model_origin: Origin | None = None
         self.derived_loss: str | None = None
         with suppress(ConfigError):
             self.add(read_launcher_settings(), FROM_LAUNCHER)
-        self.add(self.stored, self.file)
+        self.add(self.file_settings, self.file_origin)
         override_values = parse_overrides(overrides)
         if self._contradicts_file(override_values, "preprocess.name"):
             # The file's `preprocess.…` settings belong to the preprocessor that the overrides replace.
-            self.drop("preprocess", self.file)
+            self.drop("preprocess", self.file_origin)
         if self._contradicts_file(override_values, "preset"):
             raise ConfigError(
-                f"preset={override_values['preset']} has no effect with {self.file}, which was made with preset "
-                f"{self.stored['preset']!r}: the values in the file override every preset. Set the values you mean, or "
+                f"preset={override_values['preset']} has no effect with {self.file_origin}, which was made with preset "
+                f"{self.file_settings['preset']!r}: the values in the file override every preset. Set the values you mean, or "
                 "leave --config out."
             )
         self.add(override_values, COMMAND_LINE)
@@ -142,12 +142,12 @@ class UserLayers(Layers):
         self.values = recipe.values | self.values
 
     def _contradicts_file(self, override_values: Settings, key: str) -> bool:
-        return key in override_values and self.stored.get(key) not in (None, override_values[key])
+        return key in override_values and self.file_settings.get(key) not in (None, override_values[key])
 
     def drop_safety_opt_outs(self, root: str) -> None:
         """Remove a stored run's `SAFETY_OPT_OUTS`, unless that run used the same data, at ``root``."""
-        stored_root = str(self.stored.get("dataset.root") or "")
+        stored_root = str(self.file_settings.get("dataset.root") or "")
         if self.repeats_run and os.path.realpath(stored_root) != os.path.realpath(root):
             for key in SAFETY_OPT_OUTS:
-                if self.origin(key) == self.file:
+                if self.origin(key) == self.file_origin:
                     del self.values[key]

@@ -34,11 +34,11 @@ def choose_loss(registry: Registry, layers: Layers, user: UserLayers, default_lo
     else:
         inherit_settings(layers, find_terms(registry, recipe_loss), terms)
     # The settings of a config file whose loss an override replaces. Between two single losses, the keys stay the same.
-    file_loss = user.stored.get(_LOSS_NAME_KEY)
+    file_loss = user.file_settings.get(_LOSS_NAME_KEY)
     if file_loss and file_loss != user.get(_LOSS_NAME_KEY):
         earlier_terms = find_terms(registry, file_loss)
         if is_sum(earlier_terms) or is_sum(terms):
-            inherit_settings(user, earlier_terms, terms, user.file)
+            inherit_settings(user, earlier_terms, terms, user.file_origin)
     # The settings of a derived model's recipe, if the user has named a loss.
     if user.derived_model_origin and user.origin(_LOSS_NAME_KEY).is_from_user:
         derived_terms = find_terms(registry, user.derived_loss or recipe_loss or default_loss)
@@ -78,7 +78,9 @@ def inherit_settings(
 def _qualify_keys(user: UserLayers, terms: Sequence[LossTerm]) -> None:
     """Add term labels to the user's keys. If two keys name one setting, the command line wins, else the later key."""
     # Sort by rising precedence, since later keys overwrite earlier ones: a derived recipe, the file, the command line.
-    keys = sorted(_list_keys(user), key=lambda key: (user.origin(key).is_from_user, user.origin(key) != user.file))
+    keys = sorted(
+        _list_keys(user), key=lambda key: (user.origin(key).is_from_user, user.origin(key) != user.file_origin)
+    )
     settings = [(qualify_key(key, terms), user.values.pop(key)) for key in keys]
     user.values.update(settings)
 
