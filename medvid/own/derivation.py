@@ -131,11 +131,9 @@ class NetworkChange:
     @property
     def function(self) -> Any:
         """The user's function. Raises a `PluginError` if it cannot be imported, or was not passed to this call."""
-        return (
-            resolve(self.function_or_reference)
-            if isinstance(self.function_or_reference, str)
-            else self.function_or_reference
-        )
+        if isinstance(self.function_or_reference, str):
+            return resolve(self.function_or_reference)
+        return self.function_or_reference
 
     def __call__(self, network: Any, /, **added_settings: Any) -> Any:
         """Return the changed network."""

@@ -197,9 +197,8 @@ def _make_spec(kind: str, name: str, component: Any) -> Spec:
     card = Card(summary=f"A {kind} that a program has brought.")
     if isinstance(component, ModelSpec) and component.base:
         # A derived model keeps the `build` of its base model. Its change function is looked up by name when needed.
-        return replace(
-            component, name=name, change=component.change and NetworkChange(name, f"{__name__}:change {name}")
-        )
+        change = component.change and NetworkChange(name, f"{__name__}:change {name}")
+        return replace(component, name=name, change=change)
     if isinstance(component, ModelSpec):
         return replace(component, name=name, build=build)
     if kind == "loss":

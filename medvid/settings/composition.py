@@ -141,8 +141,8 @@ def _check_file_overrides(model: ModelSpec, user: UserLayers, required_settings:
             overridden.append(quote_setting(key, value))
     if overridden:
         raise ConfigError(
-            f"{user.file_origin} would override settings that go with the weights or settings you gave. Leave --config out, "
-            f"or set them yourself: {' '.join(overridden)}"
+            f"{user.file_origin} would override settings that go with the weights or settings you gave. "
+            f"Leave --config out, or set them yourself: {' '.join(overridden)}"
         )
 
 

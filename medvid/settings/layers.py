@@ -117,8 +117,8 @@ class UserLayers(Layers):
         if self._contradicts_file(override_values, "preset"):
             raise ConfigError(
                 f"preset={override_values['preset']} has no effect with {self.file_origin}, which was made with preset "
-                f"{self.file_settings['preset']!r}: the values in the file override every preset. Set the values you mean, or "
-                "leave --config out."
+                f"{self.file_settings['preset']!r}: the values in the file override every preset. "
+                "Set the values you mean, or leave --config out."
             )
         self.add(override_values, COMMAND_LINE)
         root = self.get("dataset.root")

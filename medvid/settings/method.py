@@ -52,13 +52,13 @@ class TrainingLength(NamedTuple):
         epochs: the number of epochs, unless training stops early.
         batch_size: the number of clips per step.
         clips: the number of clips per epoch.
-        published_clips: the number of clips per epoch if they were sampled as in the paper.
+        published_clips_per_epoch: the number of clips per epoch if they were sampled as in the paper.
     """
 
     epochs: float
     batch_size: int
     clips: int
-    published_clips: int
+    published_clips_per_epoch: int
 
 
 def find_method(model: ModelSpec, name: object) -> PublishedMethod:
@@ -94,8 +94,8 @@ def describe_method(resolved: ResolvedConfig, length: TrainingLength | None = No
     # Each difference, with the origin of the setting that causes it, or "" if there is no single one.
     origins = dict.fromkeys(_compare_network_and_weights(resolved, method), "")
     origins |= dict(_compare_settings(resolved, method, length))
-    if length and length.clips != length.published_clips:
-        origins[f"an epoch has {counted(length.clips, 'clip')} instead of {length.published_clips}"] = ""
+    if length and length.clips != length.published_clips_per_epoch:
+        origins[f"an epoch has {counted(length.clips, 'clip')} instead of {length.published_clips_per_epoch}"] = ""
     run_settings = resolved.settings
     for departure, premises in _get_departures(resolved, method).items():
         is_applicable = all(run_settings.get(key) == value for key, value in premises.items())
