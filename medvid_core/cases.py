@@ -352,19 +352,10 @@ class Case:
         """
         if self.has_changing_scale or (self.unexpected_mode and not self.regions):
             return None
-        places = places[~np.isnan(places).any(1)]
-        if not self.regions or not len(places):
+        known_points = places[~np.isnan(places).any(1)]
+        if not self.regions or not len(known_points):
             return self.spacing
-        box_start = places.min(0)
-        box_end = places.max(0) + 1
-        regions = np.array(self.regions)  # a row for each `Region`: top, left, bottom, right, and two spacings
-        overlap_sizes = np.clip(np.minimum(box_end, regions[:, 2:4]) - np.maximum(box_start, regions[:, :2]), 0, None)
-        overlap_fractions = np.prod(overlap_sizes / (box_end - box_start), axis=1)
-        row_mm, column_mm = regions[overlap_fractions.argmax(), 4:].tolist()
-        overlapped_scales = regions[overlap_fractions > MIN_REGION_OVERLAP, 4:]
-        has_one_scale = all(is_same_scale((row_mm, column_mm), scale) for scale in overlapped_scales)
-        is_covered = overlap_fractions.sum() >= MIN_REGION_COVERAGE
-        return (row_mm, column_mm) if row_mm and has_one_scale and is_covered else None
+        return _find_region_spacing(self.regions, known_points)
 
     @property
     def mask_count(self) -> int:
@@ -418,6 +409,8 @@ class Case:
         labelled = None
         if self.labelled is not None:
             labelled = tuple(index for index, frame in enumerate(frames) if frame in self.labelled)
+        source_frames = tuple(self.source_frames[frame] for frame in frames) if self.source_frames else tuple(frames)
+        frame_targets = {name: tuple(values[frame] for frame in frames) for name, values in self.frame_targets.items()}
         model_labelled = set(self.model_labelled)
         number_streams = {name: source for name, source in self.streams.items() if source.kind == "numbers"}
         return replace(
@@ -431,10 +424,24 @@ class Case:
             regions=(),
             times_s=tuple(times_s) if has_times else (),
             header_timing=None,
-            frame_targets={name: tuple(values[f] for f in frames) for name, values in self.frame_targets.items()},
+            frame_targets=frame_targets,
             points={},  # they have moved with the crop and the resizing
-            source_frames=tuple(self.source_frames[f] if self.source_frames else f for f in frames),
+            source_frames=source_frames,
         )
+
+
+def _find_region_spacing(regions: Sequence[Region], points: Array) -> tuple[float, float] | None:
+    """Return the spacing of the region that holds the bounding box of points [N,2]; see `Case.spacing_at`."""
+    box_start = points.min(0)
+    box_end = points.max(0) + 1
+    region_starts, region_ends, spacings = np.hsplit(np.array(regions), 3)  # each [regions,2], as (row, column)
+    overlap_sizes = np.clip(np.minimum(box_end, region_ends) - np.maximum(box_start, region_starts), 0, None)
+    overlap_fractions = np.prod(overlap_sizes / (box_end - box_start), axis=1)
+    row_mm, column_mm = spacings[overlap_fractions.argmax()].tolist()
+    overlapped_spacings = spacings[overlap_fractions > MIN_REGION_OVERLAP]
+    has_one_scale = all(is_same_scale((row_mm, column_mm), spacing) for spacing in overlapped_spacings)
+    is_covered = overlap_fractions.sum() >= MIN_REGION_COVERAGE
+    return (row_mm, column_mm) if row_mm and has_one_scale and is_covered else None
 
 
 def drop_masks(case: Case) -> Case:

@@ -24,6 +24,9 @@ if TYPE_CHECKING:
 
     from medvid_core.cases import Batch
 
+_PROBABILITY_SUM_TOLERANCE = 1e-5
+"""Outputs whose sum over the classes is this close to 1 are taken for probabilities."""
+
 
 def call_reference(reference: str, argument_names: str, *arguments: Any, **keywords: Any) -> Any:
     """Import a plugin's function, check its signature, and call it.
@@ -107,7 +110,7 @@ def check_logits(outputs: Sequence[OutputSpec], predictions: Mapping[str, Tensor
         if not uses_softmax or values.min() < 0:
             continue
         possible_class_axes = [axis for axis in range(1, values.ndim) if values.shape[axis] == num_classes]
-        if any((values.sum(axis) - 1).abs().max() < 1e-5 for axis in possible_class_axes):
+        if any((values.sum(axis) - 1).abs().max() < _PROBABILITY_SUM_TOLERANCE for axis in possible_class_axes):
             raise PluginError(
                 f"The network returned probabilities for {output.name!r}: they are all positive, and those of the "
                 "classes sum to 1. Return logits, and leave the softmax out."
@@ -162,20 +165,30 @@ class OutputHook:
             shape = tuple(predictions[output.name].shape)
             expected_shape = task.shape(output, video_shape)
             if not task.fits(shape, expected_shape):
-                has_swapped_axes = len(shape) > 2 and (shape[0], shape[2], shape[1], *shape[3:]) == expected_shape
-                remedy = " Swap two axes: .transpose(1, 2)." if has_swapped_axes else ""
+                remedy = " Swap two axes: .transpose(1, 2)." if _has_swapped_axes(shape, expected_shape) else ""
                 raise PluginError(
-                    f"{subject} returned {output.name!r} as {list(shape)}; of the task {output.task} it must be "
+                    f"{subject} returned {output.name!r} as {list(shape)}; for the task {output.task} it must be "
                     f"{task.axes}, here {list(expected_shape)}.{remedy}"
                 )
-            if output.scale:  # a regression output: the network predicts it in standard deviations from the mean
-                raw = predictions[output.name]
-                if raw.dtype.itemsize < 4:  # half precision, under autocast
-                    raw = raw.float()
-                predictions[output.name] = (
-                    _make_device_vector(output.center, raw) + _make_device_vector(output.scale, raw) * raw
-                )
+            if output.scale:  # only regression outputs have one
+                predictions[output.name] = _undo_standardisation(output, predictions[output.name])
         return predictions
+
+
+def _has_swapped_axes(shape: tuple[int, ...], expected_shape: Sequence[object]) -> bool:
+    """Return whether a shape is the expected one with axes 1 and 2 swapped, such as [B,K,T,H,W] for [B,T,K,H,W]."""
+    if len(shape) < 3:
+        return False
+    clips, classes, frames, *image_size = shape
+    return (clips, frames, classes, *image_size) == expected_shape
+
+
+def _undo_standardisation(output: OutputSpec, z_scores: Tensor) -> Tensor:
+    """Convert a regression output from standard deviations around the training mean to its unit."""
+    is_half_precision = z_scores.dtype.itemsize < 4
+    if is_half_precision:
+        z_scores = z_scores.float()
+    return _make_device_vector(output.center, z_scores) + _make_device_vector(output.scale, z_scores) * z_scores
 
 
 def _make_device_vector(numbers: Sequence[float], like: Tensor) -> Tensor:
@@ -246,8 +259,8 @@ def check_arguments(subject: str, specs: Sequence[OutputSpec], outputs: Any, bat
     if not isinstance(outputs, Mapping) or not isinstance(batch, Mapping):
         raise ConfigError(f"{usage}. It was given ({type(outputs).__name__}, {type(batch).__name__}).")
     names = {spec.name for spec in specs}
-    # The arguments are swapped if the first has entries that only a batch has, and the second has no video.
-    if {"video", "frame_real", "targets"} & (outputs.keys() - names) and "video" not in batch:
+    outputs_look_like_batch = bool({"video", "frame_real", "targets"} & (outputs.keys() - names))
+    if outputs_look_like_batch and "video" not in batch:
         raise ConfigError(f"{usage}. Swap them.")
     for spec in specs:
         if spec.name not in outputs:
@@ -255,7 +268,8 @@ def check_arguments(subject: str, specs: Sequence[OutputSpec], outputs: Any, bat
         if task_of(spec).belongs_to == "pixel" and "mask" in batch:
             logits_shape = list(outputs[spec.name].shape)
             mask_shape = list(batch["mask"].shape)
-            if len(mask_shape) != 4 or logits_shape[:2] + logits_shape[3:] != mask_shape:
+            shape_without_classes = logits_shape[:2] + logits_shape[3:]
+            if len(mask_shape) != 4 or shape_without_classes != mask_shape:
                 raise ConfigError(
                     f"{usage}, with logits [B,T,K,H,W] and a mask [B,T,H,W], not {logits_shape} and {mask_shape}."
                 )
@@ -274,16 +288,16 @@ def check_loss_terms(name: str, returned: Any, counts: Mapping[str, Tensor]) -> 
         PluginError: they are not a dict of scalars, or one has no count.
     """
     subject = f"The loss {name!r}"
-    terms = dict(require_mapping(returned, subject, "the sum of each part, {'part': tensor []}, beside counts(batch)"))
+    terms = dict(require_mapping(returned, subject, "the sum of each term, {'term': tensor []}, beside counts(batch)"))
     for term, value in terms.items():
         if term not in counts:
             raise PluginError(
-                f"{subject} returned the part {term!r}, for which counts(batch) has no number."
-                f"{did_you_mean(term, counts)} It has: {', '.join(counts) or 'none'}. Let both name the same parts."
+                f"{subject} returned the term {term!r}, for which counts(batch) has no number."
+                f"{did_you_mean(term, counts)} It has: {', '.join(counts) or 'none'}. Let both name the same terms."
             )
         if value.ndim:
             raise PluginError(
-                f"{subject} returned the part {term!r} as {list(value.shape)}; it must be a scalar: the sum over "
+                f"{subject} returned the term {term!r} as {list(value.shape)}; it must be a scalar: the sum over "
                 "all that counts(batch) counts."
             )
     return terms

@@ -96,6 +96,8 @@ _TRANSIENT_WINDOWS_ERRORS = (21, 32, 33, 51, 53, 54, 55, 59, 64, 121, 1231)
 """Codes for a drive that is not ready, a file that is in use, and the faults of a network."""
 _RETRY_DELAYS_S = (0.02, 0.2, 1.0)
 """The pause before each retry of a failed read."""
+_MEMORY_PROBE_BYTES = 128 * 2**20
+"""If this much cannot be allocated, a failed read is blamed on the memory."""
 
 
 def find_remedy(error: BaseException) -> str:
@@ -131,24 +133,31 @@ def raise_if_unavailable(error: BaseException, subject: str, error_type: type[Me
 
     ``subject`` names the file, as the beginning of a sentence. If the memory has run out, `NoMemoryError` is raised.
     """
-    # When memory is short, decoders such as H.264's and OpenJPEG report a damaged file instead. So try to allocate
-    # 128 MB, and if that fails, blame the memory whatever the error says.
-    try:
-        mmap.mmap(-1, 2**27, access=mmap.ACCESS_COPY).close()
-    except OSError as probe_error:
-        if find_remedy(probe_error) == _FREE_MEMORY:
-            error = probe_error
-    if find_remedy(error) == _FREE_MEMORY:
+    # When memory is short, decoders such as H.264's and OpenJPEG report a damaged file instead.
+    error = _probe_memory() or error
+    remedy = find_remedy(error)
+    if remedy == _FREE_MEMORY:
         raise NoMemoryError(f"{subject} cannot be loaded: there is not enough memory. {_FREE_MEMORY}.") from error
-    if error_type is UnavailableError and find_remedy(error) in (_CHECK_DRIVE, _CHECK_DRIVE_OR_CLOSE_FILE):
+    if error_type is UnavailableError and remedy in (_CHECK_DRIVE, _CHECK_DRIVE_OR_CLOSE_FILE):
         error_type = TransientError
     is_missing = isinstance(error, FileNotFoundError | NotADirectoryError)
-    # Windows also reports an unreachable network share as a missing file. That is left to the last branch.
-    if is_missing and find_remedy(error) != _CHECK_DRIVE_OR_CLOSE_FILE:
-        remedy = ", or remove its case from the data" if error_type is UnavailableError else ""
-        raise error_type(f"{subject} does not exist. Restore it{remedy}.") from error
-    if isinstance(error, OSError) and (remedy := find_remedy(error)):
+    # Windows also reports an unreachable network share as a missing file.
+    is_unreachable_on_windows = remedy == _CHECK_DRIVE_OR_CLOSE_FILE
+    if is_missing and not is_unreachable_on_windows:
+        alternative = ", or remove its case from the data" if error_type is UnavailableError else ""
+        raise error_type(f"{subject} does not exist. Restore it{alternative}.") from error
+    if isinstance(error, OSError) and remedy:
         raise error_type(f"{subject} cannot be read ({error.strerror}). {remedy}.") from error
+
+
+def _probe_memory() -> OSError | None:
+    """Try an allocation, and return its error if the memory has run out."""
+    try:
+        mmap.mmap(-1, _MEMORY_PROBE_BYTES, access=mmap.ACCESS_COPY).close()
+    except OSError as error:
+        if find_remedy(error) == _FREE_MEMORY:
+            return error
+    return None
 
 
 def wait_for_retry(error: UnavailableError, failures: int) -> None:

@@ -29,7 +29,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import ModuleType
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import pluggy
 
@@ -40,21 +40,29 @@ from medvid_core.specs import PLUGIN_API, Card, ModelSpec, Spec, resolve
 
 ENTRY_POINT_GROUP = "medvid.plugins"
 
-KINDS: Mapping[str, tuple[str, type[Spec]]] = {
-    "model": ("medvid_models", specs.ModelSpec),
-    "dataset": ("medvid_datasets", specs.DatasetSpec),
-    "loss": ("medvid_losses", specs.LossSpec),
-    "metric": ("medvid_metrics", specs.MetricSpec),
-    "preprocessor": ("medvid_preprocessors", specs.PreprocessorSpec),
-    "task": ("medvid_tasks", specs.TaskSpec),
-    "reader": ("medvid_readers", specs.ReaderSpec),
-    "writer": ("medvid_writers", specs.WriterSpec),
-    "command": ("medvid_commands", specs.CommandSpec),
-    "tracker": ("medvid_trackers", specs.TrackerSpec),
-    "pooling": ("medvid_poolings", specs.PoolingSpec),
-    "baseline": ("medvid_baselines", specs.BaselineSpec),
+
+class ComponentKind(NamedTuple):
+    """The hook that provides one kind of component, and the type of spec that this hook must return."""
+
+    hook: str
+    spec_type: type[Spec]
+
+
+KINDS: Mapping[str, ComponentKind] = {
+    "model": ComponentKind("medvid_models", specs.ModelSpec),
+    "dataset": ComponentKind("medvid_datasets", specs.DatasetSpec),
+    "loss": ComponentKind("medvid_losses", specs.LossSpec),
+    "metric": ComponentKind("medvid_metrics", specs.MetricSpec),
+    "preprocessor": ComponentKind("medvid_preprocessors", specs.PreprocessorSpec),
+    "task": ComponentKind("medvid_tasks", specs.TaskSpec),
+    "reader": ComponentKind("medvid_readers", specs.ReaderSpec),
+    "writer": ComponentKind("medvid_writers", specs.WriterSpec),
+    "command": ComponentKind("medvid_commands", specs.CommandSpec),
+    "tracker": ComponentKind("medvid_trackers", specs.TrackerSpec),
+    "pooling": ComponentKind("medvid_poolings", specs.PoolingSpec),
+    "baseline": ComponentKind("medvid_baselines", specs.BaselineSpec),
 }
-"""Kind of component → the hook that provides it, and the type of spec that the hook must return."""
+"""Every kind of component that a plugin can offer, by name."""
 
 REPORT_HOOKS = ("medvid_scored", "medvid_predicted")
 """The observer hooks that write reports. Unlike those of other observers, their errors end the command."""
@@ -162,21 +170,23 @@ class Registry:
         # No plugin lists the name, but one may still resolve it, such as that of a network passed to the Python API.
         if (unlisted := self.manager.hook.medvid_unlisted(kind=kind, name=normalised_name)) is not None:
             return RegistryEntry("python", "", unlisted)
-        known = sorted({entry.spec.name for entry in self.provided[kind]})
-        lines = [
-            f"No {kind} is called '{name}'.{did_you_mean(normalised_name, known)} Known: {', '.join(known) or 'none'}."
-        ]
-        # Models are always listed in full. For other kinds, a long list is replaced by a shorter hint.
-        if kind != "model" and len(known) > MAX_LISTED_NAMES:
-            remedy = did_you_mean(normalised_name, known).strip() or "See the names in: medvid-run plugins."
-            lines = [f"No {kind} is called '{name}'. {remedy}"]
-        # A plugin that failed to load may be the one that offers the name.
-        lines += [str(problem) for problem in self.problems]
-        raise PluginError("\n".join(lines))
+        raise PluginError(self._describe_unknown_name(kind, name))
+
+    def _describe_unknown_name(self, kind: str, name: str) -> str:
+        """Return the error message for a name that no plugin offers, with the names that the user may have meant."""
+        known_names = sorted({entry.spec.name for entry in self.provided[kind]})
+        suggestion = did_you_mean(normalise_name(name), known_names)
+        lists_all_names = kind == "model" or len(known_names) <= MAX_LISTED_NAMES
+        if lists_all_names:
+            advice = f"{suggestion} Known: {', '.join(known_names) or 'none'}."
+        else:
+            advice = suggestion or " See the names in: medvid-run plugins."
+        failures = [str(problem) for problem in self.problems]  # a plugin that failed to load may offer the name
+        return "\n".join([f"No {kind} is called '{name}'.{advice}", *failures])
 
     def get[S: Spec](self, spec_type: type[S], name: str) -> S:
         """Return the spec of this type that ``name`` refers to. Errors: as in `find`."""
-        kind = next(kind for kind, (_, kind_spec_type) in KINDS.items() if kind_spec_type is spec_type)
+        kind = next(kind for kind in KINDS if KINDS[kind].spec_type is spec_type)
         return cast(S, self.find(kind, name).spec)
 
     def names(self, kind: str) -> set[str]:
@@ -235,13 +245,16 @@ def _summarise_error(error: BaseException) -> str:
 
 def _check_api(module: ModuleType) -> None:
     """Require the plugin's API version (major, minor) to have this core's major number, and no later minor one."""
-    api = getattr(module, "MEDVID_PLUGIN_API", None)
-    if not (isinstance(api, tuple) and len(api) == 2 and all(isinstance(number, int) for number in api)):
+    api: Any = getattr(module, "MEDVID_PLUGIN_API", None)
+    is_pair_of_integers = isinstance(api, tuple) and len(api) == 2 and all(isinstance(number, int) for number in api)
+    if not is_pair_of_integers:
         raise PluginError(f"MEDVID_PLUGIN_API is {api!r}; it must be a pair of integers such as {PLUGIN_API!r}.")
-    if api[0] > PLUGIN_API[0] or (api[0] == PLUGIN_API[0] and api[1] > PLUGIN_API[1]):
-        raise PluginError(f"it needs plugin API {api}, this core speaks {PLUGIN_API}. Upgrade medvid-core.")
-    if api[0] < PLUGIN_API[0]:
-        raise PluginError(f"it was written for plugin API {api}, this core speaks {PLUGIN_API}. {UPGRADE_ADVICE}")
+    if api > PLUGIN_API:
+        raise PluginError(f"it needs plugin API {api}, but this core has {PLUGIN_API}. Upgrade medvid-core.")
+    plugin_major, _ = api
+    core_major, _ = PLUGIN_API
+    if plugin_major < core_major:
+        raise PluginError(f"it was written for plugin API {api}, but this core has {PLUGIN_API}. {UPGRADE_ADVICE}")
 
 
 def _list_hooks(plugin: object) -> Iterator[tuple[str, Callable[..., Any], str]]:
@@ -249,10 +262,13 @@ def _list_hooks(plugin: object) -> Iterator[tuple[str, Callable[..., Any], str]]
 
     The two names differ only if the function is decorated with ``@hookimpl(specname=...)``.
     """
-    for name, function in inspect.getmembers(
-        plugin, lambda value: inspect.isroutine(value) and hasattr(value, _HOOKIMPL_ATTRIBUTE)
-    ):
-        yield name, function, getattr(function, _HOOKIMPL_ATTRIBUTE)["specname"] or name
+
+    def is_hook_implementation(value: object) -> bool:
+        return inspect.isroutine(value) and hasattr(value, _HOOKIMPL_ATTRIBUTE)
+
+    for name, function in inspect.getmembers(plugin, is_hook_implementation):
+        options = getattr(function, _HOOKIMPL_ATTRIBUTE)
+        yield name, function, options["specname"] or name
 
 
 def check_hook_names(plugin: object) -> None:
@@ -266,13 +282,13 @@ def _check_hooks(module: ModuleType) -> None:
     """Reject a plugin with an unknown hook, or with a function that is named like a hook but lacks ``@hookimpl``."""
     check_hook_names(module)
     for name, value in vars(module).items():
-        if inspect.isroutine(value) and not hasattr(value, _HOOKIMPL_ATTRIBUTE):
-            if name in _HOOK_NAMES:
-                raise PluginError(f"{name!r} is not called: write @hookimpl above it.")
-            if name.startswith("medvid_") and did_you_mean(name, _HOOK_NAMES):
-                raise PluginError(
-                    f"{name!r} is no hook.{did_you_mean(name, _HOOK_NAMES)} Write @hookimpl above it, too."
-                )
+        is_undecorated_function = inspect.isroutine(value) and not hasattr(value, _HOOKIMPL_ATTRIBUTE)
+        if not is_undecorated_function:
+            continue
+        if name in _HOOK_NAMES:
+            raise PluginError(f"{name!r} is not called: write @hookimpl above it.")
+        if name.startswith("medvid_") and (suggestion := did_you_mean(name, _HOOK_NAMES)):
+            raise PluginError(f"{name!r} is no hook.{suggestion} Write @hookimpl above it, too.")
 
 
 def _require_list(returned: Any, spec_type: type[Spec]) -> list[Any]:
@@ -293,6 +309,20 @@ def _check_fields(spec: Spec) -> None:
         raise TypeError(f"tasks={tasks!r} of {spec.name!r}; it must be a tuple of names")
 
 
+def _check_offered_specs(registry: Registry, kind: str, offered: Sequence[Any], distribution: str) -> None:
+    """Reject specs of the wrong type, and a name that a distribution offers twice."""
+    spec_type = KINDS[kind].spec_type
+    registered = [entry.spec for entry in registry.provided[kind] if entry.distribution == distribution]
+    taken_names = {normalise_name(spec.name) for spec in registered}
+    for spec in offered:
+        if not isinstance(spec, spec_type):
+            raise TypeError(f"returned a {type(spec).__name__}, expected {spec_type.__name__}")
+        _check_fields(spec)
+        if normalise_name(spec.name) in taken_names:
+            raise PluginError(f"offers the {kind} {spec.name!r} twice")
+        taken_names.add(normalise_name(spec.name))
+
+
 def _collect_specs(registry: Registry, module: ModuleType, distribution: str, version: str) -> None:
     """Call each provider hook of one plugin, and register its specs. One faulty spec rejects all those of its hook."""
     for kind, (hook, spec_type) in KINDS.items():
@@ -304,18 +334,7 @@ def _collect_specs(registry: Registry, module: ModuleType, distribution: str, ve
             if any(impl.wrapper or impl.hookwrapper for impl in implementations):
                 raise PluginError("wraps what others offer; only observers can be wrapped")
             offered = [spec for impl in implementations for spec in _require_list(impl.function(), spec_type)]
-            taken_names = {
-                normalise_name(entry.spec.name)
-                for entry in registry.provided[kind]
-                if entry.distribution == distribution
-            }
-            for spec in offered:
-                if not isinstance(spec, spec_type):
-                    raise TypeError(f"returned a {type(spec).__name__}, expected {spec_type.__name__}")
-                _check_fields(spec)
-                if normalise_name(spec.name) in taken_names:
-                    raise PluginError(f"offers the {kind} {spec.name!r} twice")
-                taken_names.add(normalise_name(spec.name))
+            _check_offered_specs(registry, kind, offered, distribution)
         except KeyboardInterrupt:
             raise
         except BaseException as error:
@@ -398,31 +417,28 @@ def _complete_derived_models(registry: Registry) -> None:
     models = []
     for entry in registry.provided["model"]:
         spec = cast(ModelSpec, entry.spec)
+        is_draft = bool(spec.base) and not spec.build  # a derived model that has not inherited from its base yet
         try:
-            # A derived model whose spec has no `build` function yet has not inherited from its base.
-            models.append(
-                replace(entry, spec=inherit_from_base(registry, spec)) if spec.base and not spec.build else entry
-            )
+            models.append(replace(entry, spec=inherit_from_base(registry, spec)) if is_draft else entry)
         except MedvidError as error:
-            registry.record_problem(entry.distribution, KINDS["model"][0], error)
+            registry.record_problem(entry.distribution, KINDS["model"].hook, error)
     registry.provided["model"] = models
 
 
 def _check_tasks(registry: Registry) -> None:
     """Record a problem for each component whose tasks no plugin offers, since no data could ever fit it."""
-    tasks = [entry.spec.name for entry in registry.provided["task"]]
+    known_tasks = [entry.spec.name for entry in registry.provided["task"]]
+    if not known_tasks:
+        return
     for kind in ("model", "dataset", "loss", "metric"):
         for entry in registry.provided[kind]:
             spec_tasks = getattr(entry.spec, "tasks", ())
-            if tasks and spec_tasks and not {*spec_tasks} & {*tasks}:
-                registry.record_problem(
-                    entry.distribution,
-                    KINDS[kind][0],
-                    PluginError(
-                        f"the {kind} {entry.spec.name!r} is for the task {spec_tasks[0]!r}, which no plugin offers."
-                        f"{did_you_mean(spec_tasks[0], tasks)} Known: {', '.join(tasks)}."
-                    ),
+            if spec_tasks and set(spec_tasks).isdisjoint(known_tasks):
+                error = PluginError(
+                    f"the {kind} {entry.spec.name!r} is for the task {spec_tasks[0]!r}, which no plugin offers."
+                    f"{did_you_mean(spec_tasks[0], known_tasks)} Known: {', '.join(known_tasks)}."
                 )
+                registry.record_problem(entry.distribution, KINDS[kind].hook, error)
 
 
 @functools.cache
@@ -509,42 +525,53 @@ def guard_report(author: str) -> Iterator[None]:
         ) from error
 
 
-def _guard(function: Callable[..., Any], plugin: str, hook: str, handle: _Handler | None) -> Callable[..., Any]:
-    """Wrap an observer so that its first error gives a warning, and later calls do nothing.
+@dataclass
+class _ObserverGuard:
+    """Catches the errors of one observer. The first gives a warning, and later calls then do nothing.
 
-    With ``handle``, every error is passed to that function instead, and the observer stays active.
+    With a ``handler``, every error is passed to that function instead, and the observer stays active.
+    """
+
+    plugin: str
+    hook: str
+    handler: _Handler | None
+    has_failed: bool = False
+
+    def call(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        """Return the result of the function; None if it raises, or if an earlier call has failed."""
+        if self.has_failed:
+            return None
+        try:
+            return function(*arguments, **keywords)
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:  # panics in Rust code are not subclasses of Exception
+            if self.handler:
+                return self.handler(error)
+            self.has_failed = True
+            problem = f"the observer {self.hook} raised {_summarise_error(error)}"
+            warnings.warn(f"Plugin {self.plugin}: {problem}; it is not called again.", stacklevel=2)
+            return None
+
+
+def _guard(function: Callable[..., Any], plugin: str, hook: str, handle: _Handler | None) -> Callable[..., Any]:
+    """Wrap an observer in an `_ObserverGuard`.
 
     An observer that is a generator is one of pluggy's hook wrappers: it runs up to its ``yield`` before the other
     observers, and to its end after them. Both halves are guarded.
     """
-    failed = False
-
-    def attempt(call: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
-        nonlocal failed
-        if failed:
-            return None
-        try:
-            return call(*arguments, **keywords)
-        except KeyboardInterrupt:
-            raise
-        except BaseException as error:  # panics in Rust code are not subclasses of Exception
-            if handle:
-                return handle(error)
-            failed = True
-            message = f"Plugin {plugin}: the observer {hook} raised {_summarise_error(error)}; it is not called again."
-            warnings.warn(message, stacklevel=2)
-            return None
+    guard = _ObserverGuard(plugin, hook, handle)
 
     @functools.wraps(function)
     def observer(*arguments: Any, **keywords: Any) -> Any:
-        return attempt(function, *arguments, **keywords)
+        return guard.call(function, *arguments, **keywords)
 
     @functools.wraps(function)
     def wrapper(*arguments: Any, **keywords: Any) -> Generator[None, Any, Any]:
-        inner = function(*arguments, **keywords)
-        attempt(next, inner, None)
+        generator = function(*arguments, **keywords)
+        guard.call(next, generator, None)  # run it up to its `yield`
         result = yield
-        attempt(_finish_wrapper, inner, result)
+        guard.call(_finish_wrapper, generator, result)
         return result
 
     return wrapper if inspect.isgeneratorfunction(function) else observer

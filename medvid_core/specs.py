@@ -724,13 +724,16 @@ def check_tasks(spec: ModelSpec | LossSpec | MetricSpec, outputs: Sequence[Outpu
         ConfigError: naming the component and the first such output.
     """
     kind = {ModelSpec: "model", LossSpec: "loss", MetricSpec: "metric"}[type(spec)]
-    if output := next((output for output in outputs if output.task not in spec.tasks), None):
-        could_use_masks = kind == "model" and "segmentation" in spec.tasks
-        mask_advice = ", or make masks with medvid-run annotate" if could_use_masks else ""
-        raise ConfigError(
-            f"{kind.capitalize()} {spec.name!r} does {', '.join(spec.tasks)}, but the data ask for {output.task} "
-            f"(output {output.name!r}). {advice or f'Choose another {kind} or data set'}{mask_advice}."
-        )
+    unsupported = next((output for output in outputs if output.task not in spec.tasks), None)
+    if unsupported is None:
+        return
+    remedy = advice or f"Choose another {kind} or data set"
+    if kind == "model" and "segmentation" in spec.tasks:
+        remedy += ", or make masks with medvid-run annotate"
+    raise ConfigError(
+        f"{kind.capitalize()} {spec.name!r} does {', '.join(spec.tasks)}, but the data need {unsupported.task} "
+        f"(output {unsupported.name!r}). {remedy}."
+    )
 
 
 def load_module(reference: str) -> ModuleType:

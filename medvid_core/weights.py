@@ -31,6 +31,8 @@ from medvid_core.errors import CheckpointError, raise_if_unavailable
 PICKLE_SUFFIXES = (".pth", ".pt", ".ckpt", ".bin", ".pyth")
 STATE_DICT_KEYS = ("state_dict", "model", "model_state", "module", "weights")
 """Keys under which training scripts keep a state dict beside other things."""
+_MIN_MAPPED_BYTES = 2**30
+"""A larger file is memory-mapped. Most of it is usually an optimiser's state, which is then never read."""
 
 
 class _NumpyPlaceholder:
@@ -92,18 +94,25 @@ def read_state(path: Path | str, part: str = "") -> dict[str, Tensor]:
             path.open("rb").close()  # the library would call a forbidden file missing
             state = dict(load_file(path))
     elif path.suffix in PICKLE_SUFFIXES:
-        state = _extract_state_dict(_read_pickled(path), path, () if part else STATE_DICT_KEYS)
+        # The named network may lie outside the usual containers, so search the whole file for it.
+        containers = () if part else STATE_DICT_KEYS
+        state = _extract_state_dict(_read_pickled(path), path, containers)
     else:
         raise CheckpointError(
             f"{path} is not a weights file medvid reads: .safetensors and {', '.join(PICKLE_SUFFIXES)}."
         )
-    if not part:
-        return state
-    # Keep the keys that have `part` as a component, without it and all before it: `a.encoder_q.conv` becomes `conv`.
-    marker = f".{part}."
-    selected = {f".{key}".partition(marker)[2]: tensor for key, tensor in state.items() if marker in f".{key}"}
+    return _select_submodule(state, part, path) if part else state
+
+
+def _select_submodule(state: Mapping[str, Tensor], submodule: str, path: Path) -> dict[str, Tensor]:
+    """Return the tensors of a submodule, with keys relative to it: ``a.encoder_q.conv`` becomes ``conv``."""
+    selected = {}
+    for key, tensor in state.items():
+        _, separator, relative_key = f".{key}".partition(f".{submodule}.")
+        if separator:
+            selected[relative_key] = tensor
     if not selected:
-        raise CheckpointError(f"{path} holds nothing under {part!r}. Leave that name out to see which parts fit.")
+        raise CheckpointError(f"{path} holds nothing under {submodule!r}. Leave that name out to see which parts fit.")
     return selected
 
 
@@ -140,8 +149,7 @@ def _read_pickled(path: Path) -> Any:
         placeholders = dict.fromkeys(filter(_CLASS_NAME.fullmatch, names), _ObjectPlaceholder)
         placeholders |= dict.fromkeys(("numpy.dtype", "numpy.ndarray", *_NUMPY_CONSTRUCTORS), _NumpyPlaceholder)
         with torch.serialization.safe_globals([(kind, name) for name, kind in placeholders.items()]):
-            # Most of a file above 1 GiB is usually an optimiser's state. If the file is mapped, that is never read.
-            is_large = is_archive and path.stat().st_size > 2**30
+            is_large = is_archive and path.stat().st_size > _MIN_MAPPED_BYTES
             return torch.load(path, map_location="cpu", weights_only=True, mmap=is_large)
 
 
@@ -153,7 +161,8 @@ def _check_archive(path: Path) -> None:
         if not zipfile.is_zipfile(path):
             raise zipfile.BadZipFile("its end is missing, as after an interrupted download")
         with zipfile.ZipFile(path) as archive:
-            if sum(member.file_size for member in archive.infolist()) > limits.PACKING * path.stat().st_size:
+            unpacked_bytes = sum(member.file_size for member in archive.infolist())
+            if unpacked_bytes > limits.PACKING * path.stat().st_size:
                 raise zipfile.BadZipFile(f"it unpacks to more than {limits.PACKING} times its size, which is the limit")
             if (damaged := archive.testzip()) is not None:
                 raise zipfile.BadZipFile(f"the checksum of {damaged} is wrong")
@@ -166,8 +175,9 @@ def _extract_state_dict(loaded: Any, path: Path, containers: Sequence[str]) -> d
     state dicts, which hold nothing but tensors. If there are none, take all tensors, whatever lies beside them.
     """
     for key in containers:
-        if isinstance(loaded, Mapping) and isinstance(loaded.get(key), Mapping) and _collect_tensors(loaded[key]):
-            loaded = loaded[key]
+        child = loaded.get(key) if isinstance(loaded, Mapping) else None
+        if isinstance(child, Mapping) and _collect_tensors(child):
+            loaded = child
     state = _flatten_state_dicts(loaded)
     if not state:
         state = {key.removeprefix("."): tensor for key, tensor in _collect_tensors(loaded).items() if key}
@@ -176,9 +186,15 @@ def _extract_state_dict(loaded: Any, path: Path, containers: Sequence[str]) -> d
     return state
 
 
+def _is_state_dict(loaded: Any) -> bool:
+    if not isinstance(loaded, Mapping):
+        return False
+    return all(isinstance(key, str) and isinstance(value, Tensor) for key, value in loaded.items())
+
+
 def _flatten_state_dicts(loaded: Any, depth: int = 2) -> dict[str, Tensor]:
     """Return a state dict unchanged, or merge those in a mapping or list, prefixed with their names or indices."""
-    if isinstance(loaded, Mapping) and all(isinstance(k, str) and isinstance(v, Tensor) for k, v in loaded.items()):
+    if _is_state_dict(loaded):
         return dict(loaded)
     return {
         f"{name}.{key}": tensor
@@ -253,7 +269,7 @@ class ImportReport:
         if self.missing:
             lines.append(f"  missing from the file: {abbreviate(self.missing)}")
         if self.unexpected:
-            lines.append(f"  no place in the model: {abbreviate(self.unexpected)}")
+            lines.append(f"  unexpected in the file: {abbreviate(self.unexpected)}")
         lines += [
             f"  {name}: shape {file_shape} in the file, {model_shape} in the model"
             for name, file_shape, model_shape in self.mismatched[:most]
@@ -308,7 +324,8 @@ def _summarise_keys(keys: Sequence[str]) -> str:
 
 def _get_module_pattern(key: str, depth: int) -> str:
     """Return a key's first components, with ``*`` for layer numbers: ``blocks.3.attn.qkv`` gives ``blocks.*.attn``."""
-    return ".".join("*" if component.isdigit() else component for component in key.split(".")[:-1][:depth]) or key
+    module_path = key.split(".")[:-1]
+    return ".".join("*" if component.isdigit() else component for component in module_path[:depth]) or key
 
 
 def load_strictly(
@@ -337,7 +354,7 @@ def load_strictly(
     report.check(hint)
     for name in report.loaded:
         if not state[name].is_meta and state[name].isnan().any():
-            raise CheckpointError(f"The weights ({source}) are damaged: {name} holds values that are no numbers (NaN).")
+            raise CheckpointError(f"The weights ({source}) are damaged: {name} holds NaN values.")
     model.load_state_dict({name: state[name] for name in report.loaded}, strict=False)
     return report
 
@@ -347,22 +364,24 @@ def compare(
 ) -> ImportReport:
     """Return the report that `load_strictly` would give, without loading or refusing anything."""
     model_state = model.state_dict()
-    dropped = {key: reason for key in state if key not in model_state and (reason := _find_drop_reason(key, dead))}
-    common = [name for name in model_state if name in state]
-    absent = [name for name in model_state if name not in state]
-    initialised = tuple(name for name in absent if any(fnmatch.fnmatchcase(name, pattern) for pattern in fresh))
+    extra_keys = [key for key in state if key not in model_state]
+    common_keys = tuple(key for key in model_state if key in state)
+    absent_keys = [key for key in model_state if key not in state]
+    drop_reasons = {key: reason for key in extra_keys if (reason := _find_drop_reason(key, dead))}
+    initialised = tuple(key for key in absent_keys if any(fnmatch.fnmatchcase(key, pattern) for pattern in fresh))
+    mismatched = tuple(
+        (key, tuple(state[key].shape), tuple(model_state[key].shape))
+        for key in common_keys
+        if state[key].shape != model_state[key].shape
+    )
     return ImportReport(
         source=source,
-        loaded=tuple(common),
-        dropped=tuple(dropped.items()),
+        loaded=common_keys,
+        dropped=tuple(drop_reasons.items()),
         initialised=initialised,
-        missing=tuple(name for name in absent if name not in initialised),
-        unexpected=tuple(key for key in state if key not in model_state and key not in dropped),
-        mismatched=tuple(
-            (name, tuple(state[name].shape), tuple(model_state[name].shape))
-            for name in common
-            if state[name].shape != model_state[name].shape
-        ),
+        missing=tuple(key for key in absent_keys if key not in initialised),
+        unexpected=tuple(key for key in extra_keys if key not in drop_reasons),
+        mismatched=mismatched,
     )
 
 

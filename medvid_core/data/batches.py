@@ -23,6 +23,8 @@ from medvid_core.specs import ClipSpec
 
 _MIN_HUGE_PAGE_BYTES = 2**22
 _ALIGNMENT_BYTES = 64
+_CHUNK_VALUES_PER_THREAD = 2**18
+"""Normalisation works in chunks of about this size, which stay in the CPU's cache between its operations."""
 
 
 def allocate_tensor(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
@@ -46,9 +48,8 @@ def _stack(tensors: Sequence[Tensor]) -> Tensor:
     is_plain = all(
         type(tensor) is Tensor and tensor.dtype == first.dtype and not tensor.requires_grad for tensor in tensors
     )
-    out = (
-        allocate_tensor((len(tensors), *first.shape), first.dtype) if is_plain and first.device.type == "cpu" else None
-    )
+    can_preallocate = is_plain and first.device.type == "cpu"
+    out = allocate_tensor((len(tensors), *first.shape), first.dtype) if can_preallocate else None
     return torch.stack(list(tensors), out=out)
 
 
@@ -59,9 +60,8 @@ def normalise_uint8(video: Tensor, spec: ClipSpec) -> Tensor:
     result = allocate_tensor(video.shape, torch.float32)
     mean = result.new_tensor(spec.mean).view(-1, 1, 1)
     std = result.new_tensor(spec.std).view(-1, 1, 1)
-    # Work in chunks of about 2**18 values for each thread, which stay in the CPU's cache between the operations.
     values_per_frame = max(1, math.prod(video.shape[-3:]))
-    frames_per_chunk = torch.get_num_threads() * max(1, 2**18 // values_per_frame)
+    frames_per_chunk = torch.get_num_threads() * max(1, _CHUNK_VALUES_PER_THREAD // values_per_frame)
     video_chunks = torch.split(video.flatten(0, -4), frames_per_chunk)
     result_chunks = torch.split(result.flatten(0, -4), frames_per_chunk)
     for video_chunk, result_chunk in zip(video_chunks, result_chunks, strict=True):

@@ -49,7 +49,7 @@ def load_sample(
     case: Case,
     indices: Integers,
     real: Bools,
-    clips: ClipPlan,
+    clip_plan: ClipPlan,
     augment: tuple[Augmentation, int] | None = None,
     masks: bool = True,
     compact: bool = False,
@@ -60,7 +60,7 @@ def load_sample(
         case: the video with its labels.
         indices: the index of each of the clip's frames in the video, [T].
         real: false for frames that are padding, [T].
-        clips: the clip plan, which says how frames become the network's input.
+        clip_plan: how frames become the network's input.
         augment: the augmentation and the seed of its random choices; None for no augmentation.
         masks: whether to read the masks. Without them, every pixel is unlabelled.
         compact: leave video and mask as uint8 where possible, which takes a fifth of the memory. The caller then
@@ -69,37 +69,34 @@ def load_sample(
     Raises:
         DataError: a file cannot be read; the message names it.
     """
-    if clips.adaptation is not None:
-        case = clips.adaptation.apply(case)
-    if clips.pixels:
-        augmentation, seed = augment or (None, 0)
-        compact = compact and not clips.has_preprocessors
-        clip = _decode(case if masks else replace(case, labelled=()), indices, real, clips)
-        if augmentation is not None:
-            augmentation.change(clip, seed)
-        if augmentation is not None and augmentation.pad:
-            # The shift fills the uncovered border with 0 in normalised units, so the video must be normalised here.
-            _normalise(clip, clips.spec, compact_video=False, compact_mask=compact)
-            augmentation.shift(clip, seed)
-        else:
-            _normalise(clip, clips.spec, compact_video=compact, compact_mask=compact)
-        sample, points = _collect_entries(clip, clips.config)
+    test_time_normalisation = clip_plan.adaptation
+    if test_time_normalisation is not None:
+        case = test_time_normalisation.apply(case)
+
+    needs_pixels = clip_plan.pixels
+    if needs_pixels:
+        clip = _decode(case if masks else replace(case, labelled=()), indices, real, clip_plan)
+        _augment_and_normalise(clip, clip_plan.spec, augment, compact=compact and not clip_plan.has_preprocessors)
+        sample, target_points = _collect_entries(clip, clip_plan.config)
     else:  # the network needs only its cached features
-        video = torch.empty(len(indices), clips.spec.channels, 0, 0)
-        sample = {"video": video, "frame_real": torch.from_numpy(real)}
-        points = {}
+        empty_video = torch.empty(len(indices), clip_plan.spec.channels, 0, 0)
+        sample = {"video": empty_video, "frame_real": torch.from_numpy(real)}
+        target_points = {}
+
     # Features of an augmented clip are looked up by its pixels, and those of any other by its case and frames.
-    if augment and clips.augmented_features is not None:
-        sample |= clips.augmented_features(sample)
-    elif clips.features is not None:
-        sample |= clips.features(case, indices, real)
-    sample |= _read_covariates(case, indices, clips.spec)
-    sample |= _collect_targets(case, indices, real, points)
+    if augment and clip_plan.augmented_features is not None:
+        sample |= clip_plan.augmented_features(sample)
+    elif clip_plan.features is not None:
+        sample |= clip_plan.features(case, indices, real)
+    sample |= _read_covariates(case, indices, clip_plan.spec)
+    sample |= _collect_targets(case, indices, real, target_points)
     sample |= _describe_clip(case, indices)
-    for preprocessor in clips.steps:
+    for preprocessor in clip_plan.steps:
         sample = preprocessor(sample)
-    # After test-time normalisation, the sample's geometry refers to the corrected video. Map it back to the original.
-    return sample if clips.adaptation is None else clips.adaptation.locate(sample)
+
+    if test_time_normalisation is not None:  # map the sample's geometry from the corrected video back to the original
+        sample = test_time_normalisation.locate(sample)
+    return sample
 
 
 # -- How clips are made ------------------------------------------------------------------------------------------------
@@ -115,17 +112,21 @@ class ClipPlan:
         config: the settings ``clip.…``: length, stride, size, crop and padding.
         spec: the channels, normalisation and streams that the model expects.
         steps: preprocessors that add entries to each finished sample, such as optical flow.
+
+    Attributes for reading frames:
         framing: the model's own way to crop and resize frames; None for the usual one.
-        cache: the folder in which features are cached; empty for the user's default folder.
+        find_crop: returns the rectangle to which all frames of a video are cropped; needed for ``clip.fan_crop``.
+        adaptation: the test-time normalisation of the one video for which this plan is made; None if not chosen yet.
+        frame_cache: a cache of decoded frames; None if they are decoded whenever they are read.
+        map_images: the ``map`` function with which frames are resized, such as that of a thread pool.
+
+    Attributes for the cached features of a frozen encoder:
         features: returns a clip's cached features as entries of its sample, given ``(case, indices, real)``. Its
             ``str`` says where they are cached. None unless `adapt_to` has set it.
-        pixels: whether frames are read at all. If not, the sample's ``video`` is empty, [T,C,0,0].
-        frame_cache: a cache of decoded frames; None if they are decoded whenever they are read.
         augmented_features: with ``augment.variants``, returns the cached features of a sample's augmented ``video``.
-        adaptation: the test-time normalisation of the one video for which this plan is made; None if not chosen yet.
+        pixels: whether the network needs the frames too. If not, the sample's ``video`` is empty, [T,C,0,0].
+        cache: the folder in which features are cached; empty for the user's default folder.
         feature_precision: ``bf16`` if the cached features are computed in bfloat16; otherwise ``no``.
-        find_crop: returns the rectangle to which all frames of a video are cropped; needed for ``clip.fan_crop``.
-        map_images: the ``map`` function with which frames are resized, such as that of a thread pool.
     """
 
     config: ClipConfig
@@ -170,31 +171,28 @@ class ClipPlan:
         Raises:
             DataError: a file cannot be read.
         """
-        config = self.config
+        if self.framing is None:
+            return self._decode_in_chunks(case, indices, real)
+        size = self.config.size
+        frames, real, box = self.framing(case, indices, real, self.config)
+        video = transforms.resize_frames(frames, size)
+        source_size = image_size(case.streams["video"])
+        mask = _read_resized_masks(case, indices.tolist(), source_size, box, size)
+        return _join_chunks([DecodedClip(video, mask, real, box, source_size)])
+
+    def _decode_in_chunks(self, case: Case, indices: Integers, real: Bools) -> DecodedClip:
+        """Crop and resize in the usual way. Huge frames are read a few at a time, to bound the memory."""
+        size = self.config.size
         source = case.streams["video"]
-        videos = []
-        masks = []
-        # Huge frames are read a few at a time to bound memory. A model's own framing gets the whole clip as one chunk.
-        chunks = split_into_chunks(source, indices.tolist()) if self.framing is None else [indices.tolist()]
-        for chunk in chunks:
-            if self.framing is None:
-                crop = self._choose_crop(case)
-                video, source_size = transforms.resize_each(
-                    iterate_images(source, chunk), len(chunk), crop, config.size, self.map_images
-                )
-                box = crop or Box(0, 0, *source_size)
-            else:
-                frames, real, box = self.framing(case, indices, real, config)
-                video = transforms.resize_frames(frames, config.size)
-                source_size = image_size(source)
-            if any(map(case.is_labelled, chunk)):
-                source_masks, _ = read_case_masks(case, chunk, source_size)
-                mask = box.cut(torch.from_numpy(source_masks))
-            else:  # no frame has a mask: a single unlabelled pixel per frame, which is resized below
-                mask = torch.full((len(chunk), 1, 1), UNLABELLED, dtype=torch.uint8)
-            videos.append(video)
-            masks.append(transforms.resize_masks(mask, config.size))
-        return DecodedClip(torch.cat(videos).contiguous(), torch.cat(masks).contiguous(), real, box, source_size)
+        chunks = []
+        for frames in split_into_chunks(source, indices.tolist()):
+            crop = self._choose_crop(case)
+            images = iterate_images(source, frames)
+            video, source_size = transforms.resize_each(images, len(frames), crop, size, self.map_images)
+            box = crop or Box(0, 0, *source_size)
+            mask = _read_resized_masks(case, frames, source_size, box, size)
+            chunks.append(DecodedClip(video, mask, real, box, source_size))
+        return _join_chunks(chunks)
 
     def _choose_crop(self, case: Case) -> Box | None:
         """Return the rectangle to which the frames are cropped, such as the ultrasound sector; None for no crop."""
@@ -223,6 +221,25 @@ class DecodedClip(NamedTuple):
     real: Bools
     box: Box
     source_size: tuple[int, int]
+
+
+def _read_resized_masks(
+    case: Case, frames: Sequence[int], source_size: tuple[int, int], crop: Box, size: tuple[int, int]
+) -> Tensor:
+    """Return the masks of some frames, cropped and then resized to ``size``, as uint8 [T,H,W]."""
+    if any(map(case.is_labelled, frames)):
+        source_masks, _ = read_case_masks(case, frames, source_size)
+        masks = crop.cut(torch.from_numpy(source_masks))
+    else:  # a single unlabelled pixel for each frame, which resizing spreads over the frame
+        masks = torch.full((len(frames), 1, 1), UNLABELLED, dtype=torch.uint8)
+    return transforms.resize_masks(masks, size)
+
+
+def _join_chunks(chunks: Sequence[DecodedClip]) -> DecodedClip:
+    """Concatenate the videos and masks of a clip's chunks into new tensors. The other fields are the same in all."""
+    video = torch.cat([chunk.video for chunk in chunks]).contiguous()
+    mask = torch.cat([chunk.mask for chunk in chunks]).contiguous()
+    return chunks[-1]._replace(video=video, mask=mask)
 
 
 class Framing(Protocol):
@@ -319,20 +336,37 @@ def _decode(case: Case, indices: Integers, real: Bools, plan: ClipPlan) -> Clip:
         decoded = plan.frame_cache.decode(plan, case, indices, real)
     box = decoded.box
     streams = read_extra_streams(case, indices, config, plan.spec, box, decoded.source_size)
+    stream_kinds = {name: case.streams[name].kind for name in streams}
+    points = {
+        name: transforms.to_centred_pixels(case.positions(name)[indices], box, config.size) for name in case.points
+    }
+    is_labelled = np.array([case.is_labelled(frame) for frame in indices.tolist()], dtype=bool)
     return Clip(
         video=decoded.video,
         mask=decoded.mask,
         streams=streams,
-        kinds={name: case.streams[name].kind for name in streams},
-        points={
-            name: transforms.to_centred_pixels(case.positions(name)[indices], box, config.size) for name in case.points
-        },
-        labelled=np.array([case.is_labelled(frame) for frame in indices.tolist()], dtype=bool),
+        kinds=stream_kinds,
+        points=points,
+        labelled=is_labelled,
         decoded=decoded,
     )
 
 
-# -- 3. Normalising ----------------------------------------------------------------------------------------------------
+# -- 2. and 3. Augmenting and normalising ------------------------------------------------------------------------------
+
+
+def _augment_and_normalise(clip: Clip, spec: ClipSpec, augment: tuple[Augmentation, int] | None, compact: bool) -> None:
+    """Augment and normalise a clip in place. For ``augment`` and ``compact``, see `load_sample`."""
+    if augment is None:
+        _normalise(clip, spec, compact_video=compact, compact_mask=compact)
+        return
+    augmentation, seed = augment
+    augmentation.change(clip, seed)
+    # A shift fills the uncovered border with 0 in normalised units, so the video cannot stay uint8 then.
+    has_shift = bool(augmentation.pad)
+    _normalise(clip, spec, compact_video=compact and not has_shift, compact_mask=compact)
+    if has_shift:
+        augmentation.shift(clip, seed)
 
 
 def _normalise(clip: Clip, spec: ClipSpec, compact_video: bool, compact_mask: bool) -> None:

@@ -47,6 +47,8 @@ from medvid_core.runtime.stopping import end_with_parent
 
 _MAX_SUBSTITUTE_ATTEMPTS = 20
 """Number of other clips to try before concluding that the fault does not lie with a single case."""
+_NUM_SEEDS = 2**31
+"""The seed of an augmentation is sampled below this number."""
 
 
 class TrainingClips(Dataset[Sample]):
@@ -110,25 +112,47 @@ class TrainingClips(Dataset[Sample]):
         if key.chosen is not None:
             return self._load_chosen(key.chosen, replace(key, chosen=None), rng)
         item = self.items[key.item]
-        # All choices below draw from the one generator, so their order determines the sample.
         case = self.cases[item.case]
-        draw_start = sampling.draw_balanced_start if item.is_balanced else draw_random_start
-        if self.clips.config.rare_share and rng.random() < self.clips.config.rare_share:
-            draw_start = sampling.draw_rare_start
-        start = draw_start(case, self.clips.config, rng) if item.start is None else item.start
-        indices, is_in_video = get_window_indices(start, case.frames, self.clips.config)
-        if item.is_balanced:
-            indices = sampling.mirror_window(start, case.frames, self.clips.config)
+        # These random choices come from one generator, so their order determines the sample.
+        start = self._sample_start(item, rng)
         skips_encoder = self.skip_encoder > 0 and rng.random() < self.skip_encoder
+        augment = self._draw_augmentation(key.item, rng, is_uncached=skips_encoder)
+
         # A clip that skips the encoder loads the features of its unaugmented frames, only to get their shape.
-        clips = replace(self.clips, augmented_features=None) if skips_encoder else self.clips
-        augment = self._draw_augmentation(key.item, rng, skips_encoder)
-        real = is_in_video | item.is_balanced  # mirrored frames count as real
-        sample = self._read(case, indices, real, clips, augment)
-        if item.is_balanced and not is_in_video.all():
-            _unlabel_mirrored_frames(sample, torch.from_numpy(~is_in_video))
+        clip_plan = replace(self.clips, augmented_features=None) if skips_encoder else self.clips
+        if item.is_balanced:
+            sample = self._read_mirrored_window(case, start, clip_plan, augment)
+        else:
+            indices, real = get_window_indices(start, case.frames, clip_plan.config)
+            sample = self._read(case, indices, real, clip_plan, augment)
         if skips_encoder:
             return sample | {"features": torch.zeros_like(sample["features"])}
+        return sample
+
+    def _sample_start(self, item: ClipItem, rng: np.random.Generator) -> int:
+        """Return the first frame of an item's clip: its fixed start if it has one, and otherwise a random one."""
+        case = self.cases[item.case]
+        config = self.clips.config
+        rare_class_probability = config.rare_share
+        oversamples_rare_class = bool(rare_class_probability) and rng.random() < rare_class_probability
+        if item.start is not None:
+            return item.start
+        if oversamples_rare_class:
+            return sampling.draw_rare_start(case, config, rng)
+        if item.is_balanced:
+            return sampling.draw_balanced_start(case, config, rng)
+        return draw_random_start(case, config, rng)
+
+    def _read_mirrored_window(
+        self, case: Case, start: int, clip_plan: ClipPlan, augment: tuple[Augmentation, int] | None
+    ) -> Sample:
+        """Read a window with reflection padding in time. Frames beyond the video count as real, not as padding."""
+        _, is_in_video = get_window_indices(start, case.frames, clip_plan.config)
+        indices = sampling.mirror_window(start, case.frames, clip_plan.config)
+        real = np.ones_like(is_in_video)
+        sample = self._read(case, indices, real, clip_plan, augment)
+        if not is_in_video.all():
+            _unlabel_mirrored_frames(sample, torch.from_numpy(~is_in_video))
         return sample
 
     def _load_chosen(self, chosen: ChosenClip, replaced_key: ClipKey, rng: np.random.Generator) -> Sample:
@@ -143,13 +167,13 @@ class TrainingClips(Dataset[Sample]):
         augmentation = self.augmentation
         if augmentation is not None and not chosen.is_augmented:
             augmentation = augmentation.keep_only_patch()
-        augment = None if augmentation is None else (augmentation, int(rng.integers(2**31)))
+        augment = None if augmentation is None else (augmentation, int(rng.integers(_NUM_SEEDS)))
         if self.skip_encoder and not self.blank_features:  # load a regular sample once, for the shape of its features
             self.blank_features = {"features": torch.zeros_like(self[replaced_key]["features"])}
-        clips = replace(self.clips, features=None, augmented_features=None) if self.skip_encoder else self.clips
+        clip_plan = replace(self.clips, features=None, augmented_features=None) if self.skip_encoder else self.clips
         indices = requested.clip(0, chosen.case.frames - 1)
         real = indices == requested
-        return self._read(chosen.case, indices, real, clips, augment) | self.blank_features
+        return self._read(chosen.case, indices, real, clip_plan, augment) | self.blank_features
 
     def _read(
         self, case: Case, indices: Integers, real: Bools, clips: ClipPlan, augment: tuple[Augmentation, int] | None
@@ -173,12 +197,13 @@ class TrainingClips(Dataset[Sample]):
         If features are cached, the item gets one of its ``variants`` fixed seeds, or no augmentation. A clip that skips
         the encoder (``is_uncached``) gets a fresh seed, as all clips do without a cache.
         """
-        if (self.variants or self.skip_encoder) and not is_uncached:
+        uses_cached_features = bool(self.variants or self.skip_encoder) and not is_uncached
+        if uses_cached_features:
             variant = int(rng.integers(self.variants + 1))
             if variant == 0:  # the clip without augmentation
                 return None
             rng = np.random.default_rng((self.seed, item, variant))  # without the epoch, so that the variant recurs
-        return None if self.augmentation is None else (self.augmentation, int(rng.integers(2**31)))
+        return None if self.augmentation is None else (self.augmentation, int(rng.integers(_NUM_SEEDS)))
 
     def _load_substitute(self, key: ClipKey) -> Sample | None:
         """Return a readable clip of another case than the key's, or None if none is found."""

@@ -53,14 +53,14 @@ class MaskScores:
     def concatenate(num_classes: int, chunks: Sequence[MaskScores]) -> MaskScores:
         """Combine the scores of consecutive chunks of frames."""
         names = dict.fromkeys(name for chunk in chunks for name in chunk.columns)
+        columns = {
+            name: np.concatenate([chunk.columns[name] for chunk in chunks if name in chunk.columns]) for name in names
+        }
         return MaskScores(
-            sum(chunk.frames for chunk in chunks),
-            sum((chunk.pixels for chunk in chunks), np.zeros((num_classes, num_classes), np.int64)),
-            sum((chunk.holding for chunk in chunks), np.zeros(num_classes, np.int64)),
-            {
-                name: np.concatenate([chunk.columns[name] for chunk in chunks if name in chunk.columns])
-                for name in names
-            },
+            frames=sum(chunk.frames for chunk in chunks),
+            pixels=sum((chunk.pixels for chunk in chunks), np.zeros((num_classes, num_classes), np.int64)),
+            holding=sum((chunk.holding for chunk in chunks), np.zeros(num_classes, np.int64)),
+            columns=columns,
         )
 
 
@@ -121,58 +121,72 @@ class FrameScorer:
     def _score_chunk(self, block: MaskBlock, annotation: Array) -> MaskScores:
         """Score a few frames, given their annotated masks at the size of the video, uint8 [n,H,W]."""
         probabilities, masks = match_resolution(block, annotation, self.resolution)
-        # Classes that this case does not annotate appear as background in its masks. Move their probability to the
-        # background too, so that predicting them is no error.
-        if unknown_classes := list(self.case.unknown_classes):
-            probabilities = probabilities.index_fill(1, send(unknown_classes, probabilities.device), 0)
-            probabilities[:, 0] += 1 - probabilities.sum(1)
-        is_labelled = [
+        probabilities = _merge_into_background(probabilities, list(self.case.unknown_classes))
+        all_frames, annotated_frames = self._make_scored_frames(block, probabilities, masks)
+        annotated_frames.detections = self._locate_detections(block)
+
+        confusion_by_frame = np.zeros((0, self.num_classes, self.num_classes), np.int64)
+        columns: dict[str, Tensor] = {}
+        if annotated_frames.indices:
+            confusion_by_frame = annotated_frames.pairs
+            for metric in self.annotated_frame_metrics:
+                columns |= compute_frame_values(metric, annotated_frames)
+        for metric in self.every_frame_metrics:
+            columns |= compute_frame_values(metric, all_frames)
+
+        true_class_areas = confusion_by_frame.sum(2)  # in pixels, [n,K]
+        return MaskScores(
+            frames=len(confusion_by_frame),
+            pixels=confusion_by_frame.sum(0),
+            holding=np.count_nonzero(true_class_areas, axis=0),
+            columns={name: column.double().numpy() for name, column in columns.items()},
+        )
+
+    def _make_scored_frames(
+        self, block: MaskBlock, probabilities: Tensor, masks: Tensor
+    ) -> tuple[ScoredFrames, ScoredFrames]:
+        """Return the input of the metrics twice: for all frames of a chunk, and for only its annotated frames."""
+        is_annotated = [
             frame not in self.prompted_frames and int(mask.min()) != UNLABELLED
             for frame, mask in zip(block.frames, masks.numpy(), strict=True)
         ]
-        labelled = torch.tensor(is_labelled)
+        labelled = torch.tensor(is_annotated)
         box = get_visible_box(block) if self.resolution == "model" else Box(0, 0, *block.source_size)
         spacing = self._get_spacing(block.source_size)
         if spacing:  # convert it from source pixels to the pixels that are scored
-            spacing = (spacing[0] * box.height / masks.shape[1], spacing[1] * box.width / masks.shape[2])
+            row_mm, column_mm = spacing
+            height, width = masks.shape[1:]
+            spacing = (row_mm * box.height / height, column_mm * box.width / width)
 
-        # Most metrics get only the annotated frames. Those with `every_frame` get all of them.
         all_frames = self.frames_class(probabilities, masks, labelled, spacing, block.frames, self.case, box)
-        annotated = all_frames
-        if not labelled.all():
-            positions = labelled.nonzero()[:, 0].tolist()
-            indices = [block.frames[position] for position in positions]
-            annotated = self.frames_class(
-                _select_frames(probabilities, positions),
-                masks[labelled],
-                labelled[labelled],
-                spacing,
-                indices,
-                self.case,
-                box,
-            )
-        # Each confidence map has an affine from the video's pixels. Make it start from the pixels that are scored.
+        if labelled.all():
+            return all_frames, all_frames
+        positions = labelled.nonzero()[:, 0].tolist()
+        indices = [block.frames[position] for position in positions]
+        annotated_probabilities = _select_frames(probabilities, positions)
+        annotated_frames = self.frames_class(
+            annotated_probabilities, masks[labelled], labelled[labelled], spacing, indices, self.case, box
+        )
+        return all_frames, annotated_frames
+
+    def _locate_detections(self, block: MaskBlock) -> dict[int, tuple[Tensor, Array]]:
+        """Return the block's confidence maps, with affines from the scored pixels instead of the video's pixels."""
         scored_to_source = block.affine.inverse().numpy() if self.resolution == "model" else np.eye(3)
-        annotated.detections = {
+        return {
             frame: (confidence, affine @ scored_to_source) for frame, (confidence, affine) in block.detections.items()
         }
 
-        # The confusion matrix of each annotated frame, [n,K,K]
-        confusion = (
-            annotated.pairs if annotated.indices else np.zeros((0, self.num_classes, self.num_classes), np.int64)
-        )
-        columns: dict[str, Tensor] = {}
-        if annotated.indices:
-            for metric in self.annotated_frame_metrics:
-                columns |= compute_frame_values(metric, annotated)
-        for metric in self.every_frame_metrics:
-            columns |= compute_frame_values(metric, all_frames)
-        return MaskScores(
-            frames=len(confusion),
-            pixels=confusion.sum(0),
-            holding=np.count_nonzero(confusion.sum(2), axis=0),
-            columns={name: column.double().numpy() for name, column in columns.items()},
-        )
+
+def _merge_into_background(probabilities: Tensor, unannotated_classes: list[int]) -> Tensor:
+    """Move the probability [n,K,H,W] of the classes that a case does not annotate to the background.
+
+    Such classes appear as background in the case's masks, so predicting them must not count as an error.
+    """
+    if not unannotated_classes:
+        return probabilities
+    merged = probabilities.index_fill(1, send(unannotated_classes, probabilities.device), 0)
+    merged[:, 0] += 1 - merged.sum(1)
+    return merged
 
 
 def _select_frames(maps: Tensor, indices: Sequence[int]) -> Tensor:

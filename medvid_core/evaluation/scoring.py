@@ -103,11 +103,17 @@ class BaseScorer:
     def score(self, model: nn.Module, case: Case) -> CaseRow:
         """Return the row of one case: its masks, if any are predicted, and everything else."""
         row = CaseRow.create_empty(case)
-        # One window at a time. Masks are compared at the video's own resolution, and no frames serve as prompts.
-        windows = SlidingWindows(self.clips, 1, self.device)
+        windows = SlidingWindows(self.clips, 1, self.device)  # one window at a time
         if self.masks is not None:
             num_classes = len(self.masks.mask_classes)
-            frame_scorer = FrameScorer(case, self._mask_metrics, num_classes, "source", (), limits.FRAME_PIXELS)
+            frame_scorer = FrameScorer(
+                case,
+                self._mask_metrics,
+                num_classes,
+                resolution="source",
+                prompted_frames=(),
+                max_chunk_pixels=limits.FRAME_PIXELS,
+            )
             blocks = segment_windows(model, self.masks, case, windows)
             chunk_scores = [scores for block in blocks for scores in frame_scorer.score(block)]
             self._add_mask_scores(row, MaskScores.concatenate(num_classes, chunk_scores))
@@ -193,27 +199,39 @@ def score_cases(
     scorer = scorer.prepare_for(model)
     rank = accelerator.process_index if accelerator else 0
     num_processes = accelerator.num_processes if accelerator else 1
+    process_group = create_waiting_group(num_processes)
+
     cache = {} if cache is None else cache
     cached_rows = dict(cache)
-    process_group = create_waiting_group(num_processes)
     remaining_cases = [case for case in cases if case.case_id not in cached_rows]
     local_cases = remaining_cases[rank::num_processes]
     with scorer.schedule(model, local_cases) as row_getters:
         for case, get_row in zip(track(local_cases), row_getters, strict=True):
-            try:
-                cache[case.case_id] = get_row()
-            except DataError as error:  # a corrupt file excludes its case, but does not end the run
-                cache[case.case_id] = CaseRow(CaseRow.create_empty(case), problem=str(error))
+            cache[case.case_id] = _score_or_exclude(case, get_row)
     model.train(was_training)
+
     local_rows = {case.case_id: cache[case.case_id] for case in local_cases}
-    rows = cached_rows | gather_results(local_rows, num_processes, process_group)
-    ordered = [rows[case.case_id] for case in cases]
-    _add_cross_case_values(ordered, cases, scorer.metrics)
-    if ordered and not any(row["scored_frames"] for row in ordered):
-        reason = next((f" First problem: {row['problem']}" for row in ordered if "problem" in row), "")
+    rows_by_id = cached_rows | gather_results(local_rows, num_processes, process_group)
+    rows = [rows_by_id[case.case_id] for case in cases]
+    _add_cross_case_values(rows, cases, scorer.metrics)
+    _require_scored_frames(rows, scorer)
+    return rows
+
+
+def _score_or_exclude(case: Case, get_row: Callable[[], CaseRow]) -> CaseRow:
+    """Return a case's row. A corrupt file does not end the run, but gives an empty row with the ``problem``."""
+    try:
+        return get_row()
+    except DataError as error:
+        return CaseRow(CaseRow.create_empty(case), problem=str(error))
+
+
+def _require_scored_frames(rows: Sequence[CaseRow], scorer: BaseScorer) -> None:
+    """Raise `DataError` if there are cases, but none of them could be scored."""
+    if rows and not any(row["scored_frames"] for row in rows):
+        reason = next((f" First problem: {row['problem']}" for row in rows if "problem" in row), "")
         requirement = "an annotated frame" if scorer.masks is not None else "a known target"
-        raise DataError(f"None of the {len(ordered)} cases to evaluate has {requirement}.{reason}")
-    return ordered
+        raise DataError(f"None of the {len(rows)} cases to evaluate has {requirement}.{reason}")
 
 
 def _add_cross_case_values(

@@ -47,7 +47,7 @@ def build_loss(spec: LossSpec, config: Any, outputs: tuple[OutputSpec, ...]) -> 
     if not callable(loss) or not callable(getattr(loss, "counts", None)):
         raise PluginError(
             f"{spec.build} returned a {type(loss).__name__} without a method counts(batch). A loss returns the sum of "
-            "each part when it is called with (outputs, batch), and counts(batch) what each is averaged over, such as "
+            "each term when it is called with (outputs, batch), and counts(batch) what each is averaged over, such as "
             "the number of annotated pixels."
         )
     return loss

@@ -143,16 +143,18 @@ class ScoredFrames:
         import torch
 
         counts = np.empty((len(self.mask_array), len(self.foreground), 4))
-        arrays = self.mask_array, self.predicted_array, self.valid.cpu().numpy()
-        for row, mask, classes, valid in zip(counts, *arrays, strict=True):
-            total = np.count_nonzero(valid)
+        valid_masks = self.valid.cpu().numpy()
+        frames = zip(self.mask_array, self.predicted_array, valid_masks, strict=True)
+        for frame, (true_classes, predicted_classes, is_valid) in enumerate(frames):
+            num_valid = np.count_nonzero(is_valid)
             for position, class_index in enumerate(self.foreground):
-                predicted = (classes == class_index) & valid
-                actual = (mask == class_index) & valid
-                tp = np.count_nonzero(predicted & actual)
-                fp = np.count_nonzero(predicted) - tp
-                fn = np.count_nonzero(actual) - tp
-                row[position] = tp, fp, fn, total - tp - fp - fn
+                is_predicted = (predicted_classes == class_index) & is_valid
+                is_true = (true_classes == class_index) & is_valid
+                tp = np.count_nonzero(is_predicted & is_true)
+                fp = np.count_nonzero(is_predicted) - tp
+                fn = np.count_nonzero(is_true) - tp
+                tn = num_valid - tp - fp - fn
+                counts[frame, position] = tp, fp, fn, tn
         return torch.from_numpy(counts).to(self._mask.device)
 
 

@@ -8,12 +8,12 @@ the network again, so a model file needs to hold only it and the weights:
     load_model       file → `ModelInfo` → network, into which the file's weights are loaded
     import_weights   weights that others have published → an existing network, through an *importer* of its plugin
 
-Two separate things are called "base" here:
+Two special cases recur below:
 
 - A *derived* model is an installed one, its *base model*, that a user's ``change`` function has modified; see
   ``medvid.derive``.
-- *Base weights* (`BaseWeights`) are a file of pretrained weights to which a model file refers for its frozen tensors,
-  instead of holding a copy of them.
+- To save space, a model file may omit its frozen tensors, and refer to the file of pretrained weights that holds them
+  (`BaseWeights`, stored under the key ``base``).
 """
 
 import copy
@@ -50,9 +50,16 @@ from medvid_core.models.info import ModelInfo, describe_weights
 from medvid_core.models.inputs import InputHook
 from medvid_core.runs.stored import StoredRun, advise_on_run_path
 from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, Settings, Weights, check_tasks, read_signature, resolve
-from medvid_core.weights import ImportReport, get_download_folder, read_state, unwrap_state
+from medvid_core.weights import PICKLE_SUFFIXES, ImportReport, get_download_folder, read_state, unwrap_state
 
 MODEL_FILE = StoredRun.MODEL
+
+_FROZEN_WEIGHTS_KEY = "base"
+"""The key under which a model file's header and a run's record store a `BaseWeights`."""
+_COMPILED_PREFIX = "_orig_mod."
+"""What ``torch.compile`` inserts into the keys of a state dict."""
+_SAFETENSORS_LENGTH_BYTES = 8
+"""A safetensors file begins with the length of its JSON header in this many bytes, followed by that header."""
 
 
 def list_models() -> list[str]:
@@ -168,14 +175,7 @@ def make_model_info(
     only_overrides_settings = spec.base and not spec.change
     entry = plugins.registry().find("model", spec.base if only_overrides_settings else name)
     outputs = require_output_specs(outputs)
-    # In rising priority: the recipe (the model's default settings), the preset, the settings that `ModelSpec.implies`
-    # derives from the others, and the overrides. "weights", "preset" and "source" are no settings: they are extra
-    # inputs to `implies`. The overrides are those of the weights, then of a derived model, and then of the caller.
-    settings = {**spec.recipe, **get_preset_settings(spec, preset or "full"), "weights": weights is not None}
-    settings |= {"preset": preset, "source": weights and weights.source}
-    overrides = {**(weights.settings if weights else {}), **spec.overrides}
-    overrides |= {f"model.{key}": value for key, value in config.items()}
-    settings |= {**get_implied_settings(spec, settings | overrides), **overrides}
+    settings = _resolve_settings(spec, preset, config, weights)
     model_settings = {key.removeprefix("model."): value for key, value in settings.items() if key.startswith("model.")}
     model_config = build_section(spec.config, "model", model_settings)
     return ModelInfo(
@@ -194,6 +194,18 @@ def make_model_info(
         windows=settings.get("clip.windows", 0),
         weights=describe_weights(weights),
     )
+
+
+def _resolve_settings(spec: ModelSpec, preset: str, config: Settings, weights: Weights | None) -> dict[str, Any]:
+    """Merge a model's settings from all their sources, by dotted key. In each merge, a later source wins."""
+    defaults = {**spec.recipe, **get_preset_settings(spec, preset or "full")}
+    # These are not settings, but further inputs of the function `ModelSpec.implies`.
+    context = {"weights": weights is not None, "preset": preset, "source": weights and weights.source}
+    weights_settings = weights.settings if weights else {}
+    caller_settings = {f"model.{key}": value for key, value in config.items()}
+    overrides = {**weights_settings, **spec.overrides, **caller_settings}
+    implied_settings = get_implied_settings(spec, {**defaults, **context, **overrides})
+    return {**defaults, **context, **implied_settings, **overrides}
 
 
 def get_model_info(model: nn.Module) -> ModelInfo:
@@ -259,27 +271,29 @@ class BaseWeights:
         Raises:
             CheckpointError: it is in none of these places, or a different file has its name.
         """
-        folder = StoredRun.of_model(model_path).training_record.get("base", {}).get("folder")
+        training_record = StoredRun.of_model(model_path).training_record
+        training_folder = training_record.get(_FROZEN_WEIGHTS_KEY, {}).get("folder")
         folders = [model_path.parent]
-        if folder:
-            folders.append(Path(folder))
+        if training_folder:
+            folders.append(Path(training_folder))
         folders.append(get_download_folder())
-        candidates = [directory / self.file for directory in folders if (directory / self.file).is_file()]
+        candidates = [folder / self.file for folder in folders if (folder / self.file).is_file()]
         for path in candidates:
             if sha256(path) == self.sha256:
                 return path
         problem = f"{candidates[0]} has different content" if candidates else "it was not found"
         raise CheckpointError(
-            f"{model_path} holds what was trained, and takes the rest from {self.file} (sha256 {self.sha256}); "
-            f"{problem}. "
-            f"Put that file into {model_path.parent}."
+            f"{model_path} holds only the trained weights, and takes the rest from {self.file} "
+            f"(sha256 {self.sha256}); {problem}. Put that file into {model_path.parent}."
         )
 
 
 def save_model(
     model: nn.Module, path: Path | str, extra: Mapping[str, Any] | None = None, base: BaseWeights | None = None
 ) -> None:
-    """Write weights and description to one safetensors file that `load_model` reads, without what ``base`` holds.
+    """Write a model's weights and metadata to one safetensors file that `load_model` reads.
+
+    ``extra`` holds further entries of the header. The frozen tensors that ``base`` lists are omitted.
 
     Raises:
         CheckpointError: layers were added, removed or replaced after the model was built.
@@ -287,10 +301,7 @@ def save_model(
     model = getattr(model, "_orig_mod", model)  # unwrap torch.compile
     if isinstance(model, nn.parallel.DistributedDataParallel | nn.DataParallel):
         model = model.module
-    layers = _describe_layers(model).items()
-    # The symmetric difference with the snapshot from `_attach_info_and_hooks` holds every layer that has changed.
-    layers_as_built = vars(model).get("medvid_layers", dict(layers)).items()
-    edited = sorted({name or "its top level" for name, _ in layers ^ layers_as_built})
+    edited = _list_edited_layers(model)
     if edited:
         raise CheckpointError(
             f"This network was edited after it was built, at {join_truncated(edited)}, "
@@ -300,12 +311,20 @@ def save_model(
     write_model(model, path, extra, base)
 
 
+def _list_edited_layers(model: nn.Module) -> list[str]:
+    """Return the layers that were added, removed or replaced since `_attach_info_and_hooks` took its snapshot."""
+    layers = _describe_layers(model)
+    layers_as_built = vars(model).get("medvid_layers", layers)
+    differences = layers.items() ^ layers_as_built.items()
+    return sorted({name or "its top level" for name, _ in differences})
+
+
 def write_model(model: nn.Module, path: Path | str, extra: Mapping[str, Any] | None, base: BaseWeights | None) -> None:
     """Like `save_model`, but without checking that the layers are still those that were built."""
     header = {"kind": "model", **get_model_info(model).to_header(), **(extra or {})}
     tensors = model.state_dict()
     if base is not None:
-        header["base"] = {key: value for key, value in dataclasses.asdict(base).items() if key != "folder"}
+        header[_FROZEN_WEIGHTS_KEY] = {key: value for key, value in dataclasses.asdict(base).items() if key != "folder"}
         tensors = {name: tensor for name, tensor in tensors.items() if name not in base.entries}
     checkpoint.write(Path(path), tensors, header)
 
@@ -326,17 +345,19 @@ def find_model_file(run_or_file: os.PathLike[str] | str) -> Path:
         return run.model_file
     if not path.exists():
         raise CheckpointError(f"There is no run or model file {path}. {advise_on_run_path(path)}")
-    if path.suffix != ".safetensors" and path.is_file():
-        with path.open("rb") as file:
-            if file.read(9)[8:] != b"{":  # a safetensors file has a length of 8 bytes, and then its JSON header
-                is_foreign_weights = path.suffix in (".pth", ".pt", ".ckpt", ".bin", ".pyth")
-                remedy = (
-                    f"Convert it first: medvid-run import {shell_quote(path)}."
-                    if is_foreign_weights
-                    else advise_on_run_path(path)
-                )
-                raise CheckpointError(f"{path} is not a model file of medvid. {remedy}")
+    if path.suffix != ".safetensors" and path.is_file() and not _begins_like_safetensors(path):
+        if path.suffix in PICKLE_SUFFIXES:
+            remedy = f"Convert it first: medvid-run import {shell_quote(path)}."
+        else:
+            remedy = advise_on_run_path(path)
+        raise CheckpointError(f"{path} is not a model file of medvid. {remedy}")
     return path
+
+
+def _begins_like_safetensors(path: Path) -> bool:
+    with path.open("rb") as file:
+        file.read(_SAFETENSORS_LENGTH_BYTES)
+        return file.read(1) == b"{"
 
 
 @contextmanager
@@ -405,29 +426,38 @@ def load_model(run_or_file: os.PathLike[str] | str) -> nn.Module:
     if header.get("kind") != "model" or not isinstance(header.get("model"), dict):
         raise CheckpointError(f"{path} is not a model file (its header says {header.get('kind')!r}).")
     try:
-        base = BaseWeights.from_dict(header["base"]) if "base" in header else None
-        base_path = None if base is None else base.find(path)
-        num_tensors = len(tensors) + (0 if base is None else len(base.entries))
-        file_bytes = sum(file.stat().st_size for file in (path, base_path) if file is not None)
+        frozen_weights = BaseWeights.from_dict(header[_FROZEN_WEIGHTS_KEY]) if _FROZEN_WEIGHTS_KEY in header else None
+        frozen_path = None if frozen_weights is None else frozen_weights.find(path)
+        num_tensors = len(tensors) + (0 if frozen_weights is None else len(frozen_weights.entries))
+        file_bytes = sum(file.stat().st_size for file in (path, frozen_path) if file is not None)
         with _limit_model_size(num_tensors, file_bytes):
             model = build_model(read_model_info(path, header))
     except MedvidError as error:
         raise type(error)(f"{path} cannot be loaded: {error}") from error
-    if base is not None and base_path is not None:
-        # The file holds only the trained tensors. Import the pretrained file to get the frozen ones.
-        stored_description = get_model_info(model)
-        import_weights(model, base_path, base.source)
-        set_model_info(model, stored_description)  # an importer may set another normalisation
-        imported_state = model.state_dict()
-        tensors |= {name: imported_state[name] for name in base.entries if name in imported_state}
-    # Compiling a submodule adds `_orig_mod.` to its keys, in the file or in the model. Match the keys without it.
-    model_keys = {name.replace("_orig_mod.", ""): name for name in model.state_dict()}
+    if frozen_weights is not None and frozen_path is not None:
+        tensors |= _import_frozen_tensors(model, frozen_weights, frozen_path)
+    _load_tensors(model, tensors, path)
+    return model.eval()
+
+
+def _import_frozen_tensors(model: nn.Module, frozen_weights: BaseWeights, path: Path) -> dict[str, Tensor]:
+    """Import the pretrained file at ``path`` into a model, and return the tensors that its model file omits."""
+    stored_info = get_model_info(model)
+    import_weights(model, path, frozen_weights.source)
+    set_model_info(model, stored_info)  # an importer may have set another normalisation
+    state = model.state_dict()
+    return {name: state[name] for name in frozen_weights.entries if name in state}
+
+
+def _load_tensors(model: nn.Module, tensors: Mapping[str, Tensor], path: Path) -> None:
+    """Load the tensors of the model file at ``path``, whether or not submodules are compiled in either of them."""
+    model_keys = {name.replace(_COMPILED_PREFIX, ""): name for name in model.state_dict()}
+    state = {model_keys.get(name.replace(_COMPILED_PREFIX, ""), name): tensor for name, tensor in tensors.items()}
     try:
-        model.load_state_dict({model_keys.get(name.replace("_orig_mod.", ""), name): tensors[name] for name in tensors})
+        model.load_state_dict(state)
     except RuntimeError as error:
         advice = "If you have edited the network, restore its code or train it again."
         raise CheckpointError(f"The weights in {path} do not fit the model they name: {error}\n{advice}") from error
-    return model.eval()
 
 
 def import_weights(model: nn.Module, path: Path | str, source: str = "upstream") -> ImportReport:
@@ -456,8 +486,8 @@ def import_weights(model: nn.Module, path: Path | str, source: str = "upstream")
     header = checkpoint.read_header(Path(path))
     if holds_base_model_weights(header, get_model_info(model)):
         return _import_before_change(model, path, source)
-    omits_base_weights = "base" in header  # then it is an incomplete model file, which `load_model` completes
-    state: dict[str, Tensor] = load_model(path).state_dict() if omits_base_weights else read_state(path, submodule)
+    omits_frozen_tensors = _FROZEN_WEIGHTS_KEY in header  # then it is a model file, which `load_model` completes
+    state: dict[str, Tensor] = load_model(path).state_dict() if omits_frozen_tensors else read_state(path, submodule)
     load: Callable[..., ImportReport] = resolve(spec.importers[kind])
     unwrapped_state = unwrap_state(state)
     # If the keys have a wrapper's prefix, such as `module.`, first try them as they are: the importer may have been
@@ -471,13 +501,15 @@ def import_weights(model: nn.Module, path: Path | str, source: str = "upstream")
 def holds_base_model_weights(header: Mapping[str, Any], info: ModelInfo) -> bool:
     """Return whether the model is derived, and the file with this header holds weights for its base model."""
     stored_name = header["model"].get("name", "") if isinstance(header.get("model"), dict) else ""
-    has_same_name = plugins.normalise_name(str(stored_name).rpartition("/")[2]) == plugins.normalise_name(
-        info.spec.name
-    )
+    base_model_name = info.spec.base
+    if not base_model_name:
+        return False
+    if stored_name == base_model_name:
+        return True
     # Only a file of this derived model holds weights that are changed already. It is recognised by the name without
-    # the distribution, which differs if the model has been moved into a plugin since. A file that has the base model's
-    # full name is the base's in any case.
-    return bool(info.spec.base) and (stored_name == info.spec.base or not has_same_name)
+    # the distribution, which differs if the model has been moved into a plugin since.
+    _, _, stored_short_name = str(stored_name).rpartition("/")
+    return plugins.normalise_name(stored_short_name) != plugins.normalise_name(info.spec.name)
 
 
 def _import_before_change(model: nn.Module, path: Path | str, source: str) -> ImportReport:

@@ -108,51 +108,59 @@ class Calibration:
 class ModelInfo:
     """The metadata of a model, kept as ``module.medvid`` and in the header of its file.
 
-    Attributes:
+    What the network is:
         name: the full name, ``distribution/name``.
         version: the version of the distribution that built it.
         config: the model's own settings, ``model.…``.
         outputs: what it predicts.
         clip: the input that its architecture was designed for, with its own normalisation. For the length and size that
             it was trained with, see `trained_clip`.
+        weights: ``name``, ``terms``, ``trained_on`` and ``datasets`` of the weights it started from; empty for none.
+        added_settings: the dotted keys of the settings that an older file lacked, and that were filled in with the
+            defaults of release 0.8.0. It is unrelated to `ModelSpec.added_settings`, the settings of a derived model.
+
+    How its clips are made (`ClipConfig` has the details):
         frames: the clip length that it was trained with.
         size: the height and width that it was trained with.
         stride: the frame stride that it was trained with.
-        padding: how clips that extended beyond their video were padded; see `ClipConfig`.
-        fan_crop: whether its clips were cropped to the ultrasound sector; see `ClipConfig`.
-        blend: how the predictions of overlapping windows are combined for a frame; see `ClipConfig`.
-        black_out: whether burned-in text is blacked out in its frames; see `ClipConfig`. It is false in older models.
-        fps: the lowest and highest frame rate of its training videos; empty if unknown.
-        pooling: how the predictions for a study's videos are pooled: the fields of `StudyConfig`, and ``fitted``.
+        rate: the frames per second to which videos are subsampled. 0 keeps all frames.
+        padding: how clips that extended beyond their video were padded.
+        fan_crop: whether its clips were cropped to the ultrasound sector.
+        black_out: whether burned-in text is blacked out in its frames. It is false in older models.
         preprocess: the name and settings of the preprocessor that is applied to its videos; empty for none.
-        weights: ``name``, ``terms``, ``trained_on`` and ``datasets`` of the weights it started from; empty for none.
-        calibration: the calibration of each output that has one.
-        windows: the maximum number of windows that a video-level prediction is averaged over; see `ClipConfig`.
-        synthetic: whether it was trained on generated clips; see `medvid_core.data.cases.Index`.
-        pictures: statistics of its training images, for out-of-distribution detection.
-        form: the appearance statistics of its training videos, for test-time normalisation and for estimating the
-            quality of its masks.
+
+    How inference combines its predictions:
+        overlap: the number of frames that neighbouring windows shared when its run scored it.
+        blend: how the predictions of overlapping windows are combined for a frame.
+        windows: the maximum number of windows that a video-level prediction is averaged over.
         depends_on_position: whether a frame's prediction changes with its position in the window; None if not checked.
-        overlap: the number of frames that neighbouring windows shared when its run scored it; see `ClipConfig`.
-        rate: the frames per second to which videos are subsampled; see `ClipConfig`. 0 keeps all frames.
         blends_passes: whether the predicted classes of neighbouring frames are averaged. With a stride, these frames
             come from separate, interleaved passes over the video. It is false in models up to 0.5.0.
         locates_peaks: whether a point is located around the peak of its heatmap. Models up to 0.5.0 use the whole map.
+        pooling: how the predictions for a study's videos are pooled: the fields of `StudyConfig`, and ``fitted``.
+
+    Corrections and thresholds for its outputs:
+        calibration: the calibration of each output that has one.
+        class_weights: by output, the factors by which training has raised the odds of its classes or labels. Reported
+            probabilities are corrected for them, and decisions are not; see `ScoredCase.get_weighted`.
+        shrinkage: by regression output, the weight from 0 to 1 that the network's prediction gets for each number
+            (``shares``), and any ``forecast``; see `Task.shrink`.
         alarms: the thresholds on its anomaly scores, as in `ScoredCase.alarms`.
         alarm_curves: by output, falling thresholds, each with its expected number of false alarms per hour.
         lesions: the parameters of lesion detection: the ``threshold`` of a lesion, the ``level`` at which connected
             components are formed, and whether training ``had_empty_frames`` (1 or 0).
-        shrinkage: by regression output, the weight from 0 to 1 that the network's prediction gets for each number
-            (``shares``), and any ``forecast``; see `Task.shrink`.
+
+    Its training data and results:
+        synthetic: whether it was trained on generated clips; see `medvid_core.data.cases.Index`.
+        fps: the lowest and highest frame rate of its training videos; empty if unknown.
+        pictures: statistics of its training images, for out-of-distribution detection.
+        form: the appearance statistics of its training videos, for test-time normalisation and for estimating the
+            quality of its masks.
+        training_summary: the numbers of videos and patients that it was trained on, and its score, as plain data.
+        constants: the outputs, or labels as ``OUTPUT/LABEL``, whose probabilities have collapsed to a constant.
         agreement: how well each measurement in its masks agrees with the annotation: the number of held-out
             ``patients``, the ``bias``, and the 95% ``margin`` of the bias. These are in points for an ejection
             fraction, and otherwise in percent. ``most_patients`` is the number in an earlier, larger check.
-        class_weights: by output, the factors by which training has raised the odds of its classes or labels. Reported
-            probabilities are corrected for them, and decisions are not; see `ScoredCase.get_weighted`.
-        constants: the outputs, or labels as ``OUTPUT/LABEL``, whose probabilities have collapsed to a constant.
-        training_summary: the numbers of videos and patients that it was trained on, and its score, as plain data.
-        added_settings: the dotted keys of the settings that an older file lacked, and that were filled in with the
-            defaults of release 0.8.0. It is unrelated to `ModelSpec.added_settings`, the settings of a derived model.
     """
 
     name: str
@@ -279,22 +287,12 @@ class ModelInfo:
         if not isinstance(training, Mapping):
             raise CheckpointError("The model file's description of its training is damaged.")
         info = ModelInfo.from_dict(header["model"] | {key: training[key] for key in TRAINING_FIELDS if key in training})
-        if "settings_format" in header:
-            # This is called only to reject settings that a later version has written.
-            upgrade_header(
-                "settings", {"format": header["settings_format"]}, legacy_defaults.FORMAT, "The model", CheckpointError
-            )
-            return info
-        # Older files lack the settings that were introduced since. Add them with the values that applied then.
-        stored = flatten({"model": {"name": info.name, **info.config}, "preprocess": info.preprocess})
-        added = legacy_defaults.list_missing_settings(stored)
-        completed: dict[str, Any] = {
-            field_name: dict(getattr(info, field_name)) for field_name in _FIELD_BY_SECTION.values()
-        }
-        for key, value in added.items():
-            section, _, name = key.partition(".")
-            completed[_FIELD_BY_SECTION[section]][name] = value
-        return dataclasses.replace(info, added_settings=tuple(added), **completed)
+        if "settings_format" not in header:
+            return _add_legacy_settings(info)
+        # This is called only to reject settings that a later version has written.
+        settings_header = {"format": header["settings_format"]}
+        upgrade_header("settings", settings_header, legacy_defaults.FORMAT, "The model", CheckpointError)
+        return info
 
     @staticmethod
     def from_dict(data: Mapping[str, Any]) -> ModelInfo:
@@ -317,6 +315,17 @@ class ModelInfo:
             return info
         except (KeyError, TypeError, AttributeError) as error:
             raise CheckpointError(f"The model file's description is incomplete or unknown: {error}.") from error
+
+
+def _add_legacy_settings(info: ModelInfo) -> ModelInfo:
+    """Add the settings that were introduced after an older file was written, with the values that applied then."""
+    stored = flatten({"model": {"name": info.name, **info.config}, "preprocess": info.preprocess})
+    missing_settings = legacy_defaults.list_missing_settings(stored)
+    fields: dict[str, Any] = {field_name: dict(getattr(info, field_name)) for field_name in _FIELD_BY_SECTION.values()}
+    for key, value in missing_settings.items():
+        section, _, name = key.partition(".")
+        fields[_FIELD_BY_SECTION[section]][name] = value
+    return dataclasses.replace(info, added_settings=tuple(missing_settings), **fields)
 
 
 def _check_fitted_values(info: ModelInfo) -> None:

@@ -78,7 +78,9 @@ class StoredRun:
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         if not isinstance(path, str | os.PathLike):
-            raise DataError(f"A value of the type {type(path).__name__} is no path. Give the path of a run directory.")
+            raise DataError(
+                f"A value of the type {type(path).__name__} is not a path. Give the path of a run directory."
+            )
         self.path = Path(path)
         self.printed = ""
 
@@ -137,7 +139,9 @@ class StoredRun:
     def require_run(self) -> StoredRun:
         """Return this run, or raise a `DataError` if no training has begun here."""
         if not self.is_run:
-            raise DataError(f"{self} is no run directory: it holds no {self.RECORD}. {advise_on_run_path(self.path)}")
+            raise DataError(
+                f"{self} is not a run directory: it holds no {self.RECORD}. {advise_on_run_path(self.path)}"
+            )
         return self
 
     def require_finished(self) -> StoredRun:
@@ -253,9 +257,9 @@ class StoredRun:
         if not self.path.is_dir() or self.model_file.is_file():
             return ()
         runs = read_json(self / self.CV).get("runs") or ()
-        # If there are folds but no runs are recorded, the cross-validation has begun and not finished.
         with suppress(DataError):  # damaged splits are reported where they are needed
-            if not runs and read_json(self.folds_file).get("folds"):
+            is_unfinished = not runs and read_json(self.folds_file).get("folds")
+            if is_unfinished:
                 raise CheckpointError(
                     f"The cross-validation {self} has not finished: it holds no {self.CV}. Resume it with the same "
                     "medvid-run cv."
@@ -306,7 +310,8 @@ class StoredRun:
 
     def _read_typed_table(self, table: str) -> list[dict[str, Any]]:
         """Read a table with its numbers parsed. Ids and names of classes stay text, even if they look like numbers."""
-        outputs = (self.record.get("dataset") or self.record).get("outputs") or ()
+        data_record = self.record.get("dataset") or self.record
+        outputs = data_record.get("outputs") or ()
         rows = list(self.table(table))
         text_columns = {"case_id", "group_id", "problem", "adapted", "doubtful"}
         # An output's columns hold class names if any prediction is one of its classes. Otherwise they hold numbers.

@@ -57,6 +57,14 @@ class MicroBatch(NamedTuple):
     is_usable: bool
 
 
+class _Consensus(NamedTuple):
+    """What all processes must know about each other before the forward pass."""
+
+    is_stop_requested: bool
+    has_readability_changed: bool
+    have_same_terms: bool
+
+
 def train_step(trainer: Trainer, micro_batches: list[Batch], lr: float, stop: bool) -> tuple[StepValues, bool]:
     """Do one optimiser step. All processes call this together.
 
@@ -124,29 +132,48 @@ def _synchronize_batches(
     changes = list_readability_changes(trainer, micro_batches)
     cleaned = _drop_damaged_clips(trainer, micro_batches)
     local_counts = _count_labels(trainer, cleaned)
-    # Before they go on, the processes must find out three things, for which one max-reduction on the CPU suffices:
-    # - whether any of them was asked to stop;
-    # - whether any has found a case newly unreadable, or readable again;
-    # - whether their loss terms differ, since a loss may omit a term for which a batch has no labels. The terms are the
-    #   same if the largest checksum of their names equals the smallest, and max(-x) gives the negated smallest.
-    checksum = zlib.crc32(repr(sorted(local_counts)).encode())
-    with trainer.stop.waiting():  # for the slowest process to load its clips
-        any_stop, any_change, max_checksum, negated_min_checksum = accelerator.reduce_max(
-            [int(is_stop_requested), len(changes), checksum, -checksum]
-        )
-    if any_change:  # another process may have found a damaged case of which this one has clips too, so start again
+    consensus = _reach_consensus(trainer, is_stop_requested, len(changes), sorted(local_counts))
+    # Another process may have found a damaged case of which this one has clips too, so drop and count again.
+    if consensus.has_readability_changed:
         record_readability_changes(trainer, changes)
         cleaned = _drop_damaged_clips(trainer, micro_batches)
         local_counts = _count_labels(trainer, cleaned)
-    if any_change or max_checksum != -negated_min_checksum:
+    if consensus.has_readability_changed or not consensus.have_same_terms:
         terms = sorted({term for names in accelerator.gather_objects(list(local_counts)) for term in names})
     else:
         terms = sorted(local_counts)
-    zero = torch.zeros((), device=accelerator.device)
+    return cleaned, _sum_counts(trainer, local_counts, terms), consensus.is_stop_requested
+
+
+def _reach_consensus(trainer: Trainer, is_stop_requested: bool, num_changes: int, terms: list[str]) -> _Consensus:
+    """Combine the state of all processes, with a single max-reduction on the CPU.
+
+    Args:
+        trainer: gives access to the other processes.
+        is_stop_requested: whether this process was asked to stop.
+        num_changes: the number of cases that it has found newly unreadable, or readable again.
+        terms: the sorted names of its loss terms. A loss may omit a term for which a batch has no labels.
+    """
+    # All processes have the same terms if the largest checksum equals the smallest, and min(x) is -max(-x).
+    checksum = zlib.crc32(repr(terms).encode())
+    with trainer.stop.waiting():  # for the slowest process to load its clips
+        any_stop, max_changes, max_checksum, negated_min_checksum = trainer.accelerator.reduce_max(
+            [int(is_stop_requested), num_changes, checksum, -checksum]
+        )
+    return _Consensus(
+        is_stop_requested=bool(any_stop),
+        has_readability_changed=bool(max_changes),
+        have_same_terms=max_checksum == -negated_min_checksum,
+    )
+
+
+def _sum_counts(trainer: Trainer, local_counts: Mapping[str, Tensor], terms: Sequence[str]) -> dict[str, Tensor]:
+    """Return the label count of each loss term over all processes, at least 1."""
+    zero = torch.zeros((), device=trainer.accelerator.device)
     # `torch.stack` needs at least one tensor. If there is no term, the `zip` below drops that placeholder.
     stacked_counts = torch.stack([local_counts.get(term, zero) for term in terms] or [zero])
     counts = _sum_over_processes(trainer, stacked_counts).clamp(min=1)
-    return cleaned, dict(zip(terms, counts.unbind(), strict=False)), bool(any_stop)
+    return dict(zip(terms, counts.unbind(), strict=False))
 
 
 def _drop_damaged_clips(trainer: Trainer, micro_batches: Sequence[Batch]) -> list[MicroBatch]:
@@ -173,7 +200,7 @@ def _count_labels(trainer: Trainer, micro_batches: Sequence[MicroBatch]) -> dict
     """
     total: dict[str, Tensor] = {}
     method = f"counts(batch) of the loss {trainer.loss_name!r}"
-    expected = "how many each part is averaged over, {'part': tensor []}"
+    expected = "the number of labels that each loss term is averaged over, {'term': tensor []}"
     for batch, is_usable in micro_batches:
         for term, returned in require_mapping(trainer.loss.counts(batch), method, expected).items():
             count = send(returned, trainer.accelerator.device, torch.float32)

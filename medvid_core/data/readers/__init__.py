@@ -94,7 +94,8 @@ def iterate_images(source: Source, frames: Sequence[int]) -> Iterator[tuple[list
         return _iterate_with_retries(lambda: _read_each_file(source.paths, frames))
     read_each = _find_optional_function(source, "read_each")
     # `read_each` blacks out burned-in text just as `read` does, so it cannot serve a source that must keep the text.
-    if read_each and not (source.as_recorded and hasattr(load_format(source.reader), "read_as_recorded")):
+    must_keep_text = source.as_recorded and _find_optional_function(source, "read_as_recorded") is not None
+    if read_each and not must_keep_text:
         return _iterate_with_retries(lambda: read_each(_get_only_path(source), frames))
     return (([position], image) for position, image in enumerate(read_images(source, frames)))
 
@@ -128,7 +129,7 @@ def _iterate_with_retries(start: Callable[[], Iterator[tuple[list[int], Array]]]
 
 
 def _find_optional_function(source: Source, name: str) -> Callable[..., Any] | None:
-    """Return ``read_each`` or ``frame_pixels`` of the source's `Format`, or None if it offers no such function."""
+    """Return an optional function of the source's `Format`, such as ``read_each``; None if it has no such function."""
     return getattr(load_format(source.reader), name, None) if _is_single_file(source) else None
 
 
@@ -215,7 +216,8 @@ def _iterate_raw_masks(source: Source, frames: Sequence[int]) -> Iterator[tuple[
     if _is_single_file(source):
         # In a format that locates its pixels in the patient, the source may name a second file: that of the video,
         # by which the mask is oriented (see `Format`).
-        location, *video_paths = source.paths if get_format_spec(source.reader).located else (_get_only_path(source),)
+        paths = source.paths if get_format_spec(source.reader).located else (_get_only_path(source),)
+        location, *video_paths = paths
         stored = load_format(source.reader).read_raw(location, frames, *video_paths)
     else:
         location = join_truncated([path for path in source.paths if path], 2) or source.reader
@@ -265,7 +267,7 @@ def read_numbers(source: Source, frames: Sequence[int]) -> Array:
     try:
         return np.asarray(values, np.float32)
     except (TypeError, ValueError) as error:
-        raise DataError(f"{source.reader or 'A stream of numbers'} gave {values!r}, which are no numbers.") from error
+        raise DataError(f"{source.reader or 'A stream of numbers'} gave {values!r} instead of numbers.") from error
 
 
 @retry_reads

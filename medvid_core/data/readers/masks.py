@@ -17,7 +17,13 @@ they were antialiased, resized or stored in a lossy format. *White* is the value
 - **A border**: the nearly black frame of an endoscopic image, which some masks retain. It is background, even with
   ``nonzero``.
 
-Greys up to an eighth of white are called *dark*. Transparent pixels count as black.
+Greys up to an eighth of white are called *dark*, and all higher values *bright*. Transparent pixels count as black.
+
+For example, with ``values=(0, 255)``, a row through an object gives:
+
+    0  0  60 190 255 255     an edge     → 0 0 0 1 1 1
+    0  0 128 128 255 255     a class     → an error that names the value 128
+    9  9   9   9 255 255     a border    → 0 0 0 0 1 1
 """
 
 import functools
@@ -40,6 +46,21 @@ _MIN_BORDER_GREY = 8
 """The darkest grey that counts as an image border. Darker greys may be class indices wherever they lie."""
 MIN_WHITE = 32
 """The darkest value that counts as a white object. Lower values are class indices or nearly black."""
+_MIN_PIXELS_PER_CLASS = 8
+"""Dark greys with fewer pixels than this for each distinct value are specks of noise, not class indices."""
+_NUM_GREY_BINS = 16
+"""The number of bins between black and white in the histogram of an object."""
+_FIRST_MID_GREY_BIN = 2
+_LAST_MID_GREY_BIN = 13
+"""The bins outside this range are nearly black or nearly white."""
+_MIN_AREA_FRACTION = 0.2
+"""A grey fills an area if its flat blocks make up more than this fraction of their object."""
+_MAX_LISTED_VALUES = 8
+"""An error lists up to this many unknown values."""
+_MIN_CLASS_GAP = 4
+"""Unknown values that lie closer together than this suggest smoothing rather than classes."""
+_ROTATION_MARGIN = 0.05
+"""A margin on the logarithm of the aspect ratio, so that a nearly square mask does not count as rotated."""
 
 
 def to_classes(raw: Array, source: Source, name: str) -> Array:
@@ -61,24 +82,41 @@ def to_classes(raw: Array, source: Source, name: str) -> Array:
             raise make_colour_error(name, source.configured)
         raw = np.maximum(np.maximum(raw[..., 0], raw[..., 1]), raw[..., 2])
     if not source.values and not source.nonzero:
-        hint = "Set dataset.mask_values=[…], one for each class" if source.configured else "Its data set must say them"
-        raise DataError(f"No mask values are declared for {name}. {hint}.")
-    white = int(raw.max(initial=0)) if source.nonzero else get_white_value(source.values)
-    if source.nonzero and white < MIN_WHITE and _find_darkest_corner(raw) >= _MIN_BORDER_GREY:
-        # No pixel is bright, and even the corners are grey: the mask is empty but for a border. Assuming the usual
-        # white makes the border dark by comparison, so that it is binarised to background.
-        white = 255
+        if source.configured:
+            remedy = "Set dataset.mask_values=[…], one for each class"
+        else:
+            remedy = "Its data set must declare them"
+        raise DataError(f"No mask values are declared for {name}. {remedy}.")
+
+    white = _choose_white_value(raw, source)
+    is_binary = white >= MIN_WHITE
+    has_ignore_value = source.ignore >= 0  # binarising would destroy that value
     if raw.dtype == np.bool_:
         raw = raw * np.uint16(white or 255)
-    elif source.ignore < 0 and white >= MIN_WHITE:  # a binary mask; binarising would destroy a value for "unlabelled"
+    elif is_binary and not has_ignore_value:
         raw = _binarise_grey_edges(raw, source, white)
-    classes_by_comparison = _map_by_comparison(raw, source)
-    if classes_by_comparison is not None:
-        return classes_by_comparison
+
+    classes = _map_by_comparison(raw, source)
+    return _map_by_table(raw, source, name) if classes is None else classes
+
+
+def _choose_white_value(raw: Array, source: Source) -> int:
+    """Return the value that objects have in a mask: the declared one or, with ``nonzero``, the brightest."""
+    if not source.nonzero:
+        return get_white_value(source.values)
+    brightest = int(raw.max(initial=0))
+    # If no pixel is bright and even the corners are grey, the mask is empty but for a border. Assuming the usual white
+    # makes the border dark by comparison, so that it is binarised to background.
+    has_only_border = brightest < MIN_WHITE and _find_darkest_corner(raw) >= _MIN_BORDER_GREY
+    return 255 if has_only_border else brightest
+
+
+def _map_by_table(raw: Array, source: Source, name: str) -> Array:
+    """Map raw values to classes with a lookup table. Raises DataError if a value belongs to no class."""
     if raw.dtype not in (np.uint8, np.uint16):
         # Negative and huge values become -1 and 65536. Both index the table's last entry, which is for other values.
         raw = raw.astype(np.int64).clip(-1, _NUM_RAW_VALUES)
-    classes = _make_class_table(source.values, source.nonzero, source.ignore)[raw]
+    classes: Array = _make_class_table(source.values, source.nonzero, source.ignore)[raw]
     if not source.nonzero and classes.max(initial=0) == _NO_CLASS:
         raise _make_unknown_value_error(raw, classes == _NO_CLASS, source, name)
     return classes.astype(np.uint8)
@@ -115,17 +153,24 @@ def _find_darkest_corner(raw: Array) -> int:
     return int(raw[[0, 0, -1, -1], [0, -1, 0, -1]].min())
 
 
+def _get_max_dark(white: int) -> int:
+    """Return the brightest grey that counts as dark."""
+    return white // 8
+
+
 def _binarise_grey_edges(raw: Array, source: Source, white: int) -> Array:
     """Binarise a mask with grey edges. Return it unchanged if its greys may be classes."""
     greys = (raw > 0) & (raw < white)
-    # Nothing to do without greys. Values above white, or small class indices, show that the mask is not binary.
-    if not greys.any() or raw.max() > white or _has_class_indices(raw, greys, white // 8):
+    if not greys.any():
         return raw
-    # With `nonzero`, all classes are merged into one anyway. Otherwise, greys that look like classes must be kept.
-    if not source.nonzero and _has_close_classes(raw, greys, white):
+    is_multiclass = raw.max() > white or _has_class_indices(raw, greys, _get_max_dark(white))
+    if is_multiclass:
+        return raw
+    keeps_classes_apart = not source.nonzero  # with `nonzero`, all classes are merged into one anyway
+    if keeps_classes_apart and _has_close_classes(raw, greys, white):
         return raw
     foreground, has_grey_areas = _threshold_objects(raw, white)
-    if has_grey_areas and not source.nonzero:
+    if keeps_classes_apart and has_grey_areas:
         return raw
     return foreground * np.uint16(white)
 
@@ -136,11 +181,13 @@ def _has_close_classes(raw: Array, greys: Array, white: int) -> bool:
     Examples are the values 0, 254 and 255, or 0, 1, 2 and 255. These are classes rather than a blurred binary mask.
     """
     values, fills_areas = _find_area_values(raw, greys)
-    num_dark = np.count_nonzero(values <= white // 8)
-    num_bright = len(values) - num_dark
+    num_dark_values = np.count_nonzero(values <= _get_max_dark(white))
+    num_bright_values = len(values) - num_dark_values
     if raw.max() == white:
-        num_bright += 1
-    return bool(fills_areas.all() and 1 < max(num_dark, num_bright) <= _MAX_FEW_CLASSES)
+        num_bright_values += 1
+    has_sharp_edges = fills_areas.all()
+    num_merged_values = max(num_dark_values, num_bright_values)
+    return bool(has_sharp_edges and 1 < num_merged_values <= _MAX_FEW_CLASSES)
 
 
 def _find_area_values(raw: Array, selection: Array) -> tuple[Array, Array]:
@@ -149,30 +196,38 @@ def _find_area_values(raw: Array, selection: Array) -> tuple[Array, Array]:
     A value fills areas if more than half of its pixels lie in flat 2×2 blocks.
     """
     values, pixel_counts = np.unique(raw[selection], return_counts=True)
-    flat_value_indices = np.searchsorted(values, raw[1:, 1:][find_flat_blocks(raw) & selection[1:, 1:]])
-    return values, 2 * np.bincount(flat_value_indices, minlength=len(values)) > pixel_counts
+    is_flat_and_selected = find_flat_blocks(raw) & selection[1:, 1:]  # a block counts for its bottom right pixel
+    flat_values = raw[1:, 1:][is_flat_and_selected]
+    flat_counts = np.bincount(np.searchsorted(values, flat_values), minlength=len(values))
+    return values, 2 * flat_counts > pixel_counts
 
 
 def _has_class_indices(raw: Array, greys: Array, max_dark: int) -> bool:
-    """Return whether the dark greys, those up to ``max_dark``, are class indices rather than noise or an image border.
-
-    They are a border if they cover all four corners, or if they touch a bright object that is larger than they are.
-    Otherwise they are classes if most of them lie in flat areas, or if the mask shows no sign of smoothing.
-    """
+    """Return whether the dark greys, those up to ``max_dark``, are class indices rather than noise or a border."""
     is_dark = greys & (raw <= max_dark)
     is_bright = raw > max_dark
+    if _is_image_border(raw, is_dark, is_bright):
+        return False
+    dark_values = raw[is_dark]
+    # Smoothing leaves bright greys too, or a range of dark ones around a bright object.
+    has_only_dark_greys = np.array_equal(is_dark, greys)
+    is_unsmoothed = has_only_dark_greys and (not is_bright.any() or np.ptp(dark_values) <= 1)
+    if is_unsmoothed:  # even thin lines are classes then, unless they are mere specks
+        return len(dark_values) >= _MIN_PIXELS_PER_CLASS * len(np.unique(dark_values))
+    # In a smoothed mask, they are classes only if most of them lie in flat areas.
+    num_flat_pixels = (find_flat_blocks(raw) & is_dark[1:, 1:]).sum()
+    return bool(2 * num_flat_pixels > len(dark_values))
+
+
+def _is_image_border(raw: Array, is_dark: Array, is_bright: Array) -> bool:
+    """Return whether the dark greys are a border: they adjoin a larger bright object, or no corner is black."""
     num_bright = np.count_nonzero(is_bright)
     touches_bright = (is_dark[1:] & is_bright[:-1]).any() or (is_dark[:-1] & is_bright[1:]).any()
-    is_border = touches_bright and is_dark.sum() < num_bright and np.median(raw[is_dark]) >= _MIN_BORDER_GREY
+    adjoins_larger_object = touches_bright and is_dark.sum() < num_bright
+    if adjoins_larger_object and np.median(raw[is_dark]) >= _MIN_BORDER_GREY:
+        return True
     min_corner_grey = 1 if num_bright else _MIN_BORDER_GREY  # without a bright object, a small index may fill the mask
-    if is_border or _find_darkest_corner(raw) >= min_corner_grey:
-        return False
-    if np.array_equal(is_dark, greys) and (not num_bright or np.ptp(raw[is_dark]) < 2):
-        # There is no sign of smoothing: all greys are dark and, beside a bright object, differ by at most 1. Then even
-        # thin lines are classes, unless they are mere specks with fewer than 8 pixels for each value.
-        return bool(is_dark.sum() >= 8 * len(np.unique(raw[is_dark])))
-    # More than half of the dark pixels lie in flat areas.
-    return bool(2 * (find_flat_blocks(raw) & is_dark[1:, 1:]).sum() > is_dark.sum())
+    return _find_darkest_corner(raw) >= min_corner_grey
 
 
 def _threshold_objects(raw: Array, white: int) -> tuple[Array, bool]:
@@ -185,21 +240,33 @@ def _threshold_objects(raw: Array, white: int) -> tuple[Array, bool]:
 
     foreground = np.zeros(raw.shape, bool)
     has_grey_areas = False
-    labels, _ = ndimage.label(raw > white // 8, np.ones((3, 3)))  # the 8-connected components of all that is not dark
-    for label, box in enumerate(ndimage.find_objects(labels), 1):
+    min_brightness = white // 4  # a dimmer component is an artefact of lossy compression
+    labels, _ = ndimage.label(raw > _get_max_dark(white), structure=np.ones((3, 3)))  # 8-connected components
+    for label, box in enumerate(ndimage.find_objects(labels), start=1):
         component = np.where(labels[box] == label, raw[box], 0)
-        flat_values = component[1:, 1:][find_flat_blocks(component, white // 16)].astype(np.int64)
-        # Bin the greys in sixteenths of white. A wide edge spreads over all bins, an area over one or two. So a grey
-        # fills an area if two neighbouring bins hold more than a fifth of the component. Only the bins 2 to 13 count,
-        # since the others are nearly black or nearly white. Pair i consists of the bins i + 2 and i + 3.
-        histogram = np.bincount(16 * flat_values // white, minlength=17)
-        area_bins = np.flatnonzero(histogram[2:13] + histogram[3:14] > 0.2 * np.count_nonzero(component))
-        has_area = len(area_bins) > 0
-        brightness = (int(area_bins[0]) + 3) * white // 16 if has_area else int(component.max())
-        has_grey_areas |= has_area
-        if brightness >= white // 4 or has_area:  # a dimmer component is an artefact of lossy compression
-            foreground[box] |= component > brightness // 2
+        area_grey = _find_darkest_area_grey(component, white)
+        if area_grey is not None:
+            has_grey_areas = True
+            foreground[box] |= component > area_grey // 2
+        elif (brightest := int(component.max())) >= min_brightness:
+            foreground[box] |= component > brightest // 2
     return foreground, has_grey_areas
+
+
+def _find_darkest_area_grey(component: Array, white: int) -> int | None:
+    """Return the darkest grey that fills an area of a connected component; None if its greys are only edges.
+
+    In a histogram of the greys, a wide edge spreads over all bins, whereas an area falls into one or two neighbours.
+    """
+    is_flat = find_flat_blocks(component, tolerance=white // _NUM_GREY_BINS)
+    flat_values = component[1:, 1:][is_flat].astype(np.int64)
+    histogram = np.bincount(_NUM_GREY_BINS * flat_values // white, minlength=_NUM_GREY_BINS + 1)
+    min_area = _MIN_AREA_FRACTION * np.count_nonzero(component)
+    for lower_bin in range(_FIRST_MID_GREY_BIN, _LAST_MID_GREY_BIN):
+        upper_bin = lower_bin + 1
+        if histogram[lower_bin] + histogram[upper_bin] > min_area:
+            return upper_bin * white // _NUM_GREY_BINS  # the grey at the boundary between the two bins
+    return None
 
 
 def find_flat_blocks(raw: Array, tolerance: int = 0) -> Array:
@@ -234,25 +301,37 @@ def _make_class_table(values: tuple[int, ...], nonzero: bool, ignore: int) -> Ar
 def _make_unknown_value_error(raw: Array, is_unknown: Array, source: Source, name: str) -> DataError:
     """Return the error for raw values that belong to no class, with advice that depends on their likely cause."""
     values, fills_areas = _find_area_values(raw, is_unknown)
-    shown = ", ".join(map(str, values[:8])) + (f" and {len(values) - 8} more" if len(values) > 8 else "")
-    ignored = f" ({source.ignore} is unlabelled)" if source.ignore >= 0 else ""
-    has_close_values = len(values) > 3 and np.diff(values).min() < 4
-    # Many or nearly equal values, most of which lie on edges, suggest a blurred mask rather than undeclared classes.
-    if values[-1] >= MIN_WHITE and fills_areas.mean() < 0.5 and (len(values) > 8 or has_close_values):
-        remedy = "Such greys come from smoothing, or a lossy format such as JPEG: export the masks again as PNG"
-    elif source.configured and values[0] <= len(source.values) <= values[-1]:  # they look like numbers of classes
-        remedy = "Set dataset.classes=[background,…] with a name for each number from 0, or dataset.mask_values=[…]"
-    elif source.configured:
-        remedy = "Set dataset.mask_values=[…], one value for each class in order"
-    else:
-        remedy = "Correct the mask, or the values that its data set allows"
-    # For a binary mask, suggest `nonzero`, unless small class indices lie beside a white object, which it would merge.
-    if source.configured and len(source.values) == 2 and not values[-1] < MIN_WHITE <= raw.max():
+    listed = ", ".join(map(str, values[:_MAX_LISTED_VALUES]))
+    if len(values) > _MAX_LISTED_VALUES:
+        listed += f" and {len(values) - _MAX_LISTED_VALUES} more"
+    allowed = ", ".join(map(str, source.values))
+    if source.ignore >= 0:
+        allowed += f" ({source.ignore} is unlabelled)"
+
+    remedy = _advise_on_unknown_values(values, fills_areas, source)
+    # `nonzero` suits a binary mask, unless it would merge small class indices with a white object.
+    has_indices_beside_white = values.max() < MIN_WHITE <= raw.max()
+    if source.configured and len(source.values) == 2 and not has_indices_beside_white:
         remedy += ", or dataset.mask_nonzero=true if every non-zero pixel is the one class"
     return DataError(
-        f"The mask {name} holds the values {shown}, which belong to no class; allowed are "
-        f"{', '.join(map(str, source.values))}{ignored}. {remedy}."
+        f"The mask {name} holds the values {listed}, which belong to no class; allowed are {allowed}. {remedy}."
     )
+
+
+def _advise_on_unknown_values(values: Array, fills_areas: Array, source: Source) -> str:
+    """Return advice on sorted raw values that belong to no class; for ``fills_areas``, see `_find_area_values`."""
+    has_many_values = len(values) > _MAX_LISTED_VALUES
+    has_close_values = len(values) > 3 and np.diff(values).min() < _MIN_CLASS_GAP
+    are_mostly_edges = fills_areas.mean() < 0.5
+    looks_blurred = values.max() >= MIN_WHITE and are_mostly_edges and (has_many_values or has_close_values)
+    if looks_blurred:
+        return "Such greys come from smoothing, or a lossy format such as JPEG: export the masks again as PNG"
+    if not source.configured:
+        return "Correct the mask, or the values that its data set allows"
+    look_like_class_indices = values.min() <= len(source.values) <= values.max()
+    if look_like_class_indices:
+        return "Set dataset.classes=[background,…] with a name for each number from 0, or dataset.mask_values=[…]"
+    return "Set dataset.mask_values=[…], one value for each class in order"
 
 
 def fit_mask_to_frame(mask: Array, size: tuple[int, int] | None, source: Source, name: str, frame: int) -> Array:
@@ -286,8 +365,10 @@ def _is_rotated(mask_size: tuple[int, ...], frame_size: tuple[int, int]) -> bool
     """Whether a mask is distorted less if it is first rotated by 90°."""
     mask_log_aspect = math.log(mask_size[0] / mask_size[1])
     frame_log_aspect = math.log(frame_size[0] / frame_size[1])
-    # A rotation negates the logarithm of the aspect ratio. The margin keeps nearly square masks from counting.
-    return abs(mask_log_aspect + frame_log_aspect) + 0.05 < abs(mask_log_aspect - frame_log_aspect)
+    # A rotation negates the logarithm of the aspect ratio.
+    distortion_if_rotated = abs(mask_log_aspect + frame_log_aspect)
+    distortion_as_stored = abs(mask_log_aspect - frame_log_aspect)
+    return distortion_if_rotated + _ROTATION_MARGIN < distortion_as_stored
 
 
 def reduce_to_grey(mask: Array, tint: int = 0) -> Array:
