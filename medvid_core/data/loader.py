@@ -336,7 +336,7 @@ def _decode(case: Case, indices: Integers, real: Bools, plan: ClipPlan) -> Clip:
         decoded = plan.frame_cache.decode(plan, case, indices, real)
     box = decoded.box
     streams = read_extra_streams(case, indices, config, plan.spec, box, decoded.source_size)
-    stream_kinds = {name: case.streams[name].kind for name in streams}
+    stream_kinds: dict[str, str] = {name: case.streams[name].kind for name in streams}
     points = {
         name: transforms.to_centred_pixels(case.positions(name)[indices], box, config.size) for name in case.points
     }

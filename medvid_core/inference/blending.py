@@ -94,19 +94,19 @@ def blend_masks(
     weights = windows.weights[windows.weighted_frames]
     stride = windows.clip.stride
     offset = windows.weighted_frames.start * stride
-    blend = WindowBlender()
+    blender = WindowBlender()
     for batch in batches:
         values = batch.outputs[output.name]
         frames = [start + offset + stride * step for start in batch.starts for step in range(len(weights))]
         probabilities: Tensor | None
-        # A shortcut: if no frames are pending, and the batch holds each frame up to the next batch exactly once and in
-        # order, then the windows do not overlap and there is nothing to blend.
-        if not blend.sums and frames[0] >= 0 and frames == list(range(frames[0], batch.next_start)):
+        has_pending_frames = bool(blender.sums)
+        holds_each_frame_once = frames[0] >= 0 and frames == list(range(frames[0], batch.next_start))
+        if holds_each_frame_once and not has_pending_frames:  # the windows do not overlap: there is nothing to blend
             probabilities = values.flatten(0, 1).contiguous()
         else:
             for start, value in zip(batch.starts, values, strict=True):
-                blend.add_window(start + offset, value, weights, case.frames, stride)
-            frames, probabilities = blend.pop_before(batch.next_start)
+                blender.add_window(start + offset, value, weights, case.frames, stride)
+            frames, probabilities = blender.pop_before(batch.next_start)
         if probabilities is not None:
             height, width = batch.samples[0]["source_size"].tolist()
             yield MaskBlock(frames, probabilities, batch.samples[0]["affine"], (height, width))

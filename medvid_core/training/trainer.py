@@ -132,34 +132,43 @@ class RunContext:
 class Trainer(RunContext):
     """Everything that the training loop needs. Each process has a trainer of its own.
 
-    Attributes:
+    Data and settings:
         seed: the seed from which all random numbers of a step are derived.
         train: the settings of the loop.
         dataset: loads the training clips.
         batches: the batch sampler, which gives this process's clips for each step up to ``batches.last_step``.
+        workers: the number of processes that load clips; 0 loads them in this one.
+
+    Network:
         network: the PyTorch module as the plugin built it.
         model: the module that a step calls: ``network`` itself, or a wrapper such as DistributedDataParallel.
         outputs: what the network predicts.
+        average: the exponential moving average of the network's weights, if one is kept.
+        base: the file that holds the frozen weights, if model files store only the trained ones.
+
+    Optimisation:
         loss: gives a count and a sum for each of its terms; see `medvid_core.training.step`.
         loss_name: the name of the loss, for error messages.
+        loss_module: holds the loss's parameters and buffers, which are trained and stored; None if it has none.
         optimizer: the optimiser. A parameter group may have a factor on the learning rate, ``lr_scale``.
         clip_norm: the maximum gradient norm; 0 for no clipping.
         learning_rate: the schedule, which maps a step (counted from 0) to its learning rate.
         strategy: the distributed training strategy.
+
+    Validation:
         validation_cases: the videos on which the best weights are selected. Without any, the last weights are kept.
         scorer: scores these videos. Its first metric selects the best weights.
         higher_is_better: whether larger values of that metric are better.
-        observers: the plugins and callbacks that are notified of each step and each validation.
         keeps_last: whether the last weights are kept, so that validation only reports scores and selects none.
-        workers: the number of processes that load clips; 0 loads them in this one.
+
+    Plugins:
+        observers: the plugins and callbacks that are notified of each step and each validation.
         method: lets a plugin replace some of a step's clips and change its batches, as in semi-supervised training.
         listeners: the objects with ``before_step`` or ``after_step`` methods, such as the network and the loss.
-        average: the exponential moving average of the network's weights, if one is kept.
-        loss_module: holds the loss's parameters and buffers, which are trained and stored; None if it has none.
-        base: the file that holds the frozen weights, if model files store only the trained ones.
+
+    Extension points (by default, each ``run_…`` field just calls its first argument with the remaining ones):
         run_passes: is called as ``run_passes(function, micro_batches)`` for the forward and backward passes of a step.
-            It may divide the micro-batches further if memory runs out. This and the following fields are extension
-            points. By default, each ``run_…`` field just calls its first argument with the remaining ones.
+            It may divide the micro-batches further if memory runs out.
         run_accumulation: calls the function that accumulates their gradients. It may substitute another loss.
         run_micro_batch: calls `medvid_core.training.step.backpropagate`, or replays a CUDA graph of it.
         run_update: does the same for `medvid_core.training.step.update_weights`.
