@@ -88,10 +88,9 @@ def _complete_graph_module(original: fx.GraphModule, memo: Memo) -> None:
 
 def _copy_unusual_tensors(module: nn.Module) -> Memo:
     """Copy the tensors that `copy.deepcopy` rejects: lazy buffers, and non-leaf tensors as in ``weight_norm``."""
-    values, _ = _trace_references([module], ())
-    memo: Memo = {
-        key: value.detach().clone() for key, value in values.items() if isinstance(value, Tensor) and not value.is_leaf
-    }
+    reachable_objects, _referrers = _trace_references([module], copied_ids=())
+    tensors = [value for value in reachable_objects.values() if isinstance(value, Tensor)]
+    memo: Memo = {id(tensor): tensor.detach().clone() for tensor in tensors if not tensor.is_leaf}
     for buffer in filter(nn.parameter.is_lazy, module.buffers()):
         memo[id(buffer)] = nn.UninitializedBuffer(device=buffer.device, dtype=buffer.dtype)  # type: ignore[call-arg]
     return memo
@@ -127,13 +126,7 @@ class _Rebinder:
         self.originals: list[Any] = memo[id(memo)]
         module_objects = [*self.originals, *module.parameters(), *module.buffers()]
         self.values, referrers = _trace_references(module_objects, memo)
-        self.dependent_ids = {id(value) for value in module_objects}
-        # Walk the references backwards: whatever refers to a dependent object is dependent too.
-        pending_ids = list(self.dependent_ids)
-        while pending_ids:
-            new_ids = set(referrers[pending_ids.pop()]) - self.dependent_ids
-            self.dependent_ids |= new_ids
-            pending_ids += new_ids
+        self.dependent_ids = _find_dependent_ids({id(value) for value in module_objects}, referrers)
 
     def rebind_copies(self) -> None:
         """Rebind the contents of every copy, including the copies that are made during this loop."""
@@ -183,11 +176,15 @@ class _Rebinder:
             return self.memo.get(id(value)) or self._copy_function(value)
         if isinstance(value, BuiltinMethodType):
             return getattr(self._copy(value.__self__), value.__name__)
-        return weakref.ref(self._copy(value())) if type(value) is weakref.ref else value
+        if type(value) is weakref.ref:
+            return weakref.ref(self._copy(value()))
+        return value
 
     def _copy(self, value: Any) -> Any:
         """Copy a value that refers to the original module. Any other value is returned unchanged."""
-        return self._rebind(copy.deepcopy(value, self.memo)) if id(value) in self.dependent_ids else value
+        if id(value) not in self.dependent_ids:
+            return value
+        return self._rebind(copy.deepcopy(value, self.memo))
 
     def _copy_function(self, function: FunctionType) -> FunctionType:
         """Rebuild a function with a closure, globals and defaults that refer to the copied objects."""
@@ -226,6 +223,17 @@ class _Globals(dict[str, Any]):
 
     def __missing__(self, name: str) -> Any:
         return self.shared[name]
+
+
+def _find_dependent_ids(target_ids: set[int], referrers: Mapping[int, list[int]]) -> set[int]:
+    """Return the ids of the targets, and of all objects that refer to one of them, directly or indirectly."""
+    dependent_ids = set(target_ids)
+    pending_ids = list(target_ids)
+    while pending_ids:
+        new_ids = set(referrers[pending_ids.pop()]) - dependent_ids
+        dependent_ids |= new_ids
+        pending_ids += new_ids
+    return dependent_ids
 
 
 def _trace_references(roots: Iterable[Any], copied_ids: Container[int]) -> tuple[dict[int, Any], dict[int, list[int]]]:
@@ -291,4 +299,6 @@ def _is_library(module_name: str) -> bool:
     """Whether a Python module belongs to the standard library, to medvid or to an installed package."""
     package = str(module_name).partition(".")[0]
     file = str(getattr(sys.modules.get(module_name), "__file__", ""))
-    return package in {*sys.stdlib_module_names, "medvid", "medvid_core"} - {"__main__"} or "-packages" in file
+    library_packages = {*sys.stdlib_module_names, "medvid", "medvid_core"} - {"__main__"}
+    is_installed = "-packages" in file  # site-packages or dist-packages
+    return package in library_packages or is_installed

@@ -53,8 +53,8 @@ def register_model_temporarily(
     """
     if isinstance(model, str | None):
         return nullcontext(model)
-    if any(model is spec for spec in registry().specs(ModelSpec)) and isinstance(model, ModelSpec):
-        # The spec of an installed model needs no registration.
+    is_installed_spec = any(model is spec for spec in registry().specs(ModelSpec))
+    if isinstance(model, ModelSpec) and is_installed_spec:  # it needs no registration
         return nullcontext(registry().name_of("model", model))
     if isinstance(model, CustomNetwork):
         model = model.network

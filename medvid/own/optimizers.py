@@ -29,7 +29,20 @@ STATE_ENTRY = "own_optimizer"
 
 _EXAMPLE = "optimizer=partial(torch.optim.SGD, lr=0.01)"
 
-_TRIAL_WEIGHTS = {"kernel": ((8, 4, 3, 3), 1.0), "matrix": ((8, 8), 1e-3), "bias": ((8,), 0.1), "idle": ((8, 8), 1e-7)}
+
+class _TrialWeight(NamedTuple):
+    """A synthetic parameter on which an optimiser is tested."""
+
+    shape: tuple[int, ...]
+    gradient_magnitude: float
+
+
+_TRIAL_WEIGHTS = {
+    "kernel": _TrialWeight(shape=(8, 4, 3, 3), gradient_magnitude=1.0),
+    "matrix": _TrialWeight(shape=(8, 8), gradient_magnitude=1e-3),
+    "bias": _TrialWeight(shape=(8,), gradient_magnitude=0.1),
+    "idle": _TrialWeight(shape=(8, 8), gradient_magnitude=1e-7),
+}
 """The shape and gradient magnitude of each test weight. Tiny gradients reveal an optimiser's epsilon.
 
 The names seed the noise, so stored fingerprints depend on them.
@@ -74,7 +87,8 @@ def _call_factory(factory: OptimizerFactory, parameters: Sequence[nn.Parameter])
         )
     optimized_parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     trainable_parameters = {parameter for parameter in parameters if parameter.requires_grad}
-    if not trainable_parameters <= set(optimized_parameters) <= set(parameters):
+    holds_given_parameters = trainable_parameters <= set(optimized_parameters) <= set(parameters)
+    if not holds_given_parameters:
         raise ConfigError(
             "Your optimiser must hold exactly the parameters that it is given: medvid trains its own copy of the "
             "network. To freeze some, use train.trainable or requires_grad_(False). For other rates, set "
@@ -153,7 +167,9 @@ def check_optimizer(factory: OptimizerFactory, device: torch.device) -> None:
         except Exception as error:
             raise ConfigError(f"The state_dict of your optimiser cannot be restored, {advice}") from error
         _take_steps(optimizer, weights, steps[middle:])
-    if not all(torch.allclose(*pair, rtol=1e-6, atol=0, equal_nan=True) for pair in zip(weights, copies, strict=True)):
+    pairs = zip(weights, copies, strict=True)
+    resumes_exactly = all(torch.allclose(weight, copy, rtol=1e-6, atol=0, equal_nan=True) for weight, copy in pairs)
+    if not resumes_exactly:
         raise ConfigError(f"Your optimiser takes other steps once it is restored from its state_dict, {advice}")
 
 
@@ -195,7 +211,7 @@ def _take_steps(
     for step in steps:
         seed_generators()  # as in training, no step depends on what earlier ones have drawn
         gradient_scale = 0.01 if step % 5 > 2 else 1.0  # some rules show only when gradients shrink, such as AMSGrad
-        for weight, (name, (shape, size)) in zip(weights, _TRIAL_WEIGHTS.items(), strict=True):
+        for weight, (name, (shape, gradient_magnitude)) in zip(weights, _TRIAL_WEIGHTS.items(), strict=True):
             direction = draw_noise(f"trend of {name}", shape) + draw_noise(f"{name} in step {step}", shape)
-            weight.grad = perturb(gradient_scale * size * direction, perturbation).to(weight.device)
+            weight.grad = perturb(gradient_scale * gradient_magnitude * direction, perturbation).to(weight.device)
         optimizer.step()

@@ -19,7 +19,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from medvid.own.conventions import takes_batch, unwrap_partial
 from medvid.own.derivation import NetworkChange, get_change
@@ -114,7 +114,7 @@ def register_temporarily(kind: str, name: str, component: Any) -> Iterator[str]:
     key = _make_key(kind, name)
     short_name = name.rpartition("/")[2]
     # Only a derived model lacks the prefix, so only its name can collide with a plugin's or another object's.
-    if not is_custom_name(name) and (key[1] in registry().names(kind) or _objects.get(key, component) != component):
+    if not is_custom_name(name) and _is_name_taken(key, component):
         raise ConfigError(
             f"Another {kind} is called {short_name!r}. Use that one by name, or give derive another name."
         )
@@ -131,8 +131,20 @@ def register_temporarily(kind: str, name: str, component: Any) -> Iterator[str]:
         _objects.update(outer_objects)
 
 
-def _make_key(kind: str, name: str) -> tuple[str, str]:
-    return kind, normalise_name(name.rpartition("/")[2])
+class _Key(NamedTuple):
+    """Identifies a custom object by its kind, such as ``loss``, and its normalised short name."""
+
+    kind: str
+    name: str
+
+
+def _make_key(kind: str, name: str) -> _Key:
+    return _Key(kind, normalise_name(name.rpartition("/")[2]))
+
+
+def _is_name_taken(key: _Key, component: Any) -> bool:
+    """Return whether a plugin, or a registered object other than ``component``, already has this name."""
+    return key.name in registry().names(key.kind) or _objects.get(key, component) != component
 
 
 def get_registered_object(kind: str, name: str) -> Any:
@@ -144,11 +156,11 @@ def get_registered_object(kind: str, name: str) -> Any:
                 f"The model {name.rpartition('/')[2]!r} was made by medvid.derive, and medvid's files hold no code. "
                 "Pass what derive returns again in Python, as model=ours; for other weights, use create_model(ours, "
                 "weights=FILE). The commands need a plugin with the same name and change: medvid-run plugins new "
-                f"{shell_quote(key[1])} --from MODEL writes one."
+                f"{shell_quote(key.name)} --from MODEL writes one."
             )
         metric_hint = " An evaluation can do without it: set metrics=auto." if kind == "metric" else ""
         raise PluginError(
-            f"The {kind} {key[1]!r} is code of your own, and medvid's files hold no code. Pass it again in Python, "
+            f"The {kind} {key.name!r} is code of your own, and medvid's files hold no code. Pass it again in Python, "
             f"as {_ARGUMENTS[kind]}; the commands can use only what a plugin offers.{metric_hint}"
         )
     return _objects[key]
@@ -179,13 +191,14 @@ def find_spec(kind: str, name: str) -> Spec | None:
     if is_derived and (successor := find_plugin_successor(name)):
         return successor
     if key not in _specs:
-        _specs[key] = _make_spec(*key, get_registered_object(kind, name) if kind == "model" else None)
+        component = get_registered_object(kind, name) if kind == "model" else None
+        _specs[key] = _make_spec(kind, key.name, component)
     return _specs[key]
 
 
 def find_plugin_successor(name: str) -> ModelSpec | None:
     """Return the derived model that a plugin provides under the same name as one derived in a script, if any."""
-    short_name = _make_key("model", name)[1]
+    short_name = _make_key("model", name).name
     spec = registry().get(ModelSpec, short_name) if short_name in registry().names("model") else None
     return spec if spec and spec.base else None
 

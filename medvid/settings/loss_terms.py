@@ -143,13 +143,18 @@ def find_terms(registry: Registry, loss: Any) -> tuple[LossTerm, ...]:
         if looks_like_sum and normalise_name(name) not in registry.names("loss"):
             raise ConfigError(f"No loss is called {name!r}. A sum of losses is a list. {_HOW_TO_WRITE}")
         spec = registry.get(LossSpec, name)
-        base_label = normalise_name(spec.name).replace(".", "-")
-        numbered_labels = (f"{base_label}-{number}" for number in itertools.count(2))
-        label = next(label for label in itertools.chain([base_label], numbered_labels) if label not in used_labels)
+        label = _choose_label(spec, used_labels)
         used_labels.add(label)
         section = "loss" if is_single else f"loss.{label}"
         terms.append(LossTerm(registry.name_of("loss", spec), weight, label, spec, section))
     return tuple(terms)
+
+
+def _choose_label(spec: LossSpec, used_labels: set[str]) -> str:
+    """Return the first unused label for a term: ``focal``, then ``focal-2``, ``focal-3`` and so on."""
+    base_label = normalise_name(spec.name).replace(".", "-")
+    numbered_labels = (f"{base_label}-{number}" for number in itertools.count(2))
+    return next(label for label in itertools.chain([base_label], numbered_labels) if label not in used_labels)
 
 
 def is_sum(terms: Sequence[LossTerm]) -> bool:
@@ -232,10 +237,11 @@ def require_matching_outputs(terms: Sequence[LossTerm], outputs: Sequence[Output
     if unused_terms := [term for term in terms if not term.select_outputs(outputs)]:
         tasks = ", ".join(dict.fromkeys(output.task for output in outputs))
         addition = f", and add {missing_losses}" if missing_losses else ""
+        first_unused = unused_terms[0]
+        unused_names = " and ".join(term.name for term in unused_terms)
         raise ConfigError(
-            f"The loss term {unused_terms[0].name!r} reads no output: it does {', '.join(unused_terms[0].spec.tasks)}, "
-            f"but the data ask for {tasks}. Remove {' and '.join(term.name for term in unused_terms)} from the "
-            f"loss{addition}."
+            f"The loss term {first_unused.name!r} reads no output: it is for {', '.join(first_unused.spec.tasks)}, "
+            f"but the data are labelled for {tasks}. Remove {unused_names} from the loss{addition}."
         )
     if untrained:
         trained_list = ",".join(output.name for output in outputs if output.name in trained_names)
