@@ -49,55 +49,83 @@ def list_training_notes(session: Session) -> list[Note]:
         MedvidError: the loss cannot learn from these cases.
     """
     data = session.data
-    is_from_scratch = not session.is_resumed and session.composed.weights_file is None
+    is_new = not session.is_resumed
+    is_from_scratch = is_new and session.composed.weights_file is None
     notes: list[Note] = []
     if is_from_scratch and not is_custom_name(session.info.name):
         notes += [*_explain_random_start(session), *_warn_if_frozen_at_random(session.network)]
-    if data.unusable_ids and not session.is_resumed:
+    if data.unusable_ids and is_new:
         notes.append(
-            f"{len(data.unusable_ids)} case(s) of the given parts cannot be used and are skipped; "
-            f"the parts are otherwise unchanged: {join_truncated(data.unusable_ids)}"
+            f"{len(data.unusable_ids)} case(s) of the given splits cannot be used and are skipped; "
+            f"the splits are otherwise unchanged: {join_truncated(data.unusable_ids)}"
         )
+    notes += _describe_unannotated_cases(session)
+    notes += _describe_lesion_classes(session)
+    if restrict_mirroring(session.config.augment, session.info.outputs) != session.config.augment:
+        notes.append(Remark("note", "clips are not mirrored, because the names of the points tell left from right"))
+    notes += _check_loss_on_cases(session)
+    if is_from_scratch:
+        notes += _warn_if_too_few_steps(session.batches, session.config.train.max_steps)
+    notes += _describe_conversions(session)
+    notes += collect_format_notes(data.index.cases, session.info.black_out)
+    if is_new:
+        lineage = Lineage.from_run_inputs(session.composed.weights_file, session.config.data_root)
+        notes += _describe_test_leakage(session, lineage)
+    if session.reported_split != "test":  # this includes a resumed run whose test cases have gone missing
+        notes.append(f"no test cases: the result is that of the {session.reported_split} cases, and too optimistic")
+    return notes
+
+
+def _describe_unannotated_cases(session: Session) -> list[str]:
+    """Return a note on training cases without any target, except those that are missing or known to be unlabelled."""
+    data = session.data
     flagged_cases = zip(data.splits["train"], have_targets(data.splits["train"], session.info.outputs), strict=True)
     already_reported = {*data.missing_clip_counts, *(case.case_id for case in data.unlabelled)}
     unannotated = [
         case.case_id for case, has_target in flagged_cases if not has_target and case.case_id not in already_reported
     ]
-    if unannotated:
-        usage = "are used for training anyway" if session.composed.loss.unlabelled else "are not used for training"
-        notes.append(f"{len(unannotated)} training case(s) without annotation {usage}: {join_truncated(unannotated)}")
+    if not unannotated:
+        return []
+    usage = "are used for training anyway" if session.composed.loss.unlabelled else "are not used for training"
+    return [f"{len(unannotated)} training case(s) without annotation {usage}: {join_truncated(unannotated)}"]
+
+
+def _describe_lesion_classes(session: Session) -> list[str]:
+    """Return a note on the mask classes that are treated as lesions, and on how to choose others."""
+    notes = []
     for output in session.info.outputs:
         if not output.lesions:
             continue
-        others = ", ".join(name for name in output.mask_classes[1:] if name not in output.lesions)
-        remedy = f"Not listed: {others}. Choose with train.lesions" if others else 'For organs, set "train.lesions=[]"'
-        notes.append(f"followed and listed as lesions: {', '.join(output.lesions)}. {remedy}")
-    if restrict_mirroring(session.config.augment, session.info.outputs) != session.config.augment:
-        notes.append(Remark("note", "clips are not mirrored, because the names of the points tell left from right"))
+        other_classes = ", ".join(name for name in output.mask_classes[1:] if name not in output.lesions)
+        if other_classes:
+            remedy = f"Not listed: {other_classes}. Choose with train.lesions"
+        else:
+            remedy = 'For organs, set "train.lesions=[]"'
+        notes.append(f"these classes are tracked and listed as lesions: {', '.join(output.lesions)}. {remedy}")
+    return notes
+
+
+def _check_loss_on_cases(session: Session) -> list[Note]:
+    """Return the loss's own notes on the training cases. Raises a MedvidError if it cannot learn from them."""
+    notes: list[Note] = []
     if isinstance(session.loss, ChecksTraining):
-        notes += session.loss.check_training(session.network, data.list_used("train"))
-    losses = {term.spec.name for term in session.composed.loss_terms}
-    learns_from_labels = losses & {"by-task", "auto", "cross-entropy", "focal"}
+        notes += session.loss.check_training(session.network, session.data.list_used("train"))
+    loss_names = {term.spec.name for term in session.composed.loss_terms}
+    learns_from_labels = loss_names & {"by-task", "auto", "cross-entropy", "focal"}
     if learns_from_labels and not session.is_resumed and session.config.train.max_steps != 0:
-        require_abnormal_cases(data.list_used("train"), session.info.outputs)
-    if is_from_scratch:
-        notes += _warn_if_too_few_steps(session.batches, session.config.train.max_steps)
-    # `training_cases` are the training split after it was rescaled, rotated or subsampled for the model. These steps
-    # append notes to the cases that they change, and only those notes have not been reported yet.
-    pairs = zip(session.training_cases, data.splits["train"], strict=True)
-    notes += collect_case_notes(
+        require_abnormal_cases(session.data.list_used("train"), session.info.outputs)
+    return notes
+
+
+def _describe_conversions(session: Session) -> list[Note]:
+    """Return the notes that were added to training cases when they were rescaled, rotated or subsampled."""
+    pairs = zip(session.training_cases, session.data.splits["train"], strict=True)
+    cases_with_new_notes = (
         replace(converted, notes=converted.notes[len(original.notes) :])
         for converted, original in pairs
         if converted is not original
     )
-    notes += collect_format_notes(data.index.cases, session.info.black_out)
-    if not session.is_resumed:
-        notes += _describe_test_leakage(
-            session, Lineage.from_run_inputs(session.composed.weights_file, session.config.data_root)
-        )
-    if session.reported_split != "test":  # this includes a resumed run whose test cases have gone missing
-        notes.append(f"no test cases: the result is that of the {session.reported_split} cases, and too optimistic")
-    return notes
+    return list(collect_case_notes(cases_with_new_notes))
 
 
 def _describe_test_leakage(session: Session, lineage: Lineage) -> list[Note]:
@@ -109,41 +137,53 @@ def _describe_test_leakage(session: Session, lineage: Lineage) -> list[Note]:
         return []
     cases = session.data.index.cases
     test_cases = session.data.splits["test"]
-    split = session.config.split
-    root = session.config.data_root
     trained_case_ids = lineage.find_patients(cases, session.config)
     notes = lineage.describe_gaps(cases)
-    is_random = not split.file and not has_predefined_splits(cases)
-    source = "--weights or the model that made the masks" if Lineage.from_masks(root).ancestors else "--weights"
+    has_model_labels = bool(Lineage.from_masks(session.config.data_root).ancestors)
+    source = "--weights or the model that made the masks" if has_model_labels else "--weights"
     unlabelled_case_ids = lineage.unlabelled_lineage.find_patients(cases, session.config) - trained_case_ids
     if leaked := [case.case_id for case in test_cases if case.case_id in unlabelled_case_ids]:
         note = (
-            f"{source} has seen {len(leaked)} test case(s) without labels, which may flatter them: "
+            f"{source} has seen {len(leaked)} test case(s) without labels, which may inflate their scores: "
             f"{join_truncated(leaked)}"
         )
         notes.append(Flaw.SEEN_UNLABELLED.make_warning(note))
-    num_tested = len({case.group_id for case in test_cases})
-    num_patients = len({case.group_id for case in cases})
-    # Three cases: test patients were trained on before; the earlier run's test split is reused; or a new random split
-    # has kept the earlier training patients out of the test. The last two may leave few test patients.
+    is_split_random = not session.config.split.file and not has_predefined_splits(cases)
     if leaked := [case.case_id for case in test_cases if case.case_id in trained_case_ids]:
         notes.append(LEARNT_BEFORE_NOTE)
-        notes.append(f"{source} has learnt from {len(leaked)} test case(s): {join_truncated(leaked)}")
-    elif is_random and not find_earlier_test(session.composed, cases).isdisjoint(case.case_id for case in test_cases):
-        session.progress.say("split    the test patients are those of --weights; another split.seed draws them anew")
-        if 2 * num_tested < split.test * num_patients:
-            notes.append(
-                f"only {num_tested} of {num_patients} patients are tested, as in --weights. For more, change split.seed"
-            )
-    elif trained_case_ids and test_cases and is_random:
-        num_trained = len(trained_case_ids)
-        session.progress.say(f"split    {num_trained} case(s) stay out of the test: {source} knows their patients")
-        if num_tested < round(split.test * num_patients) and len(test_cases) + num_trained == len(cases):
-            notes.append(
-                f"only {num_tested} of {num_patients} patients are tested, as {source} has learnt from the others. Add "
-                "patients, or hold out more in the run that makes the weights (split.test)"
-            )
+        notes.append(f"{source} was trained on {len(leaked)} test case(s): {join_truncated(leaked)}")
+    elif is_split_random:
+        notes += _explain_constrained_test_split(session, len(trained_case_ids), source)
     return notes
+
+
+def _explain_constrained_test_split(session: Session, num_trained_cases: int, source: str) -> list[str]:
+    """Print how an earlier run has constrained the random test split. Return a note if few test patients are left.
+
+    Either the earlier run's test split is reused, or the cases that ``source`` was trained on are kept out of it.
+    """
+    cases = session.data.index.cases
+    test_cases = session.data.splits["test"]
+    num_tested = len({case.group_id for case in test_cases})
+    num_patients = len({case.group_id for case in cases})
+    num_requested = session.config.split.test * num_patients
+    shortfall = f"only {num_tested} of {num_patients} patients are tested"
+    earlier_test_ids = find_earlier_test(session.composed, cases)
+    if any(case.case_id in earlier_test_ids for case in test_cases):
+        session.progress.say("split    the test patients are those of --weights; another split.seed draws them anew")
+        if 2 * num_tested < num_requested:
+            return [f"{shortfall}, as in --weights. For more, change split.seed"]
+    elif num_trained_cases and test_cases:
+        session.progress.say(
+            f"split    {num_trained_cases} case(s) stay out of the test: {source} knows their patients"
+        )
+        are_all_unseen_tested = len(test_cases) + num_trained_cases == len(cases)
+        if num_tested < round(num_requested) and are_all_unseen_tested:
+            return [
+                f"{shortfall}, as {source} was trained on the others. Add patients, or hold out more in the run that "
+                "makes the weights (split.test)"
+            ]
+    return []
 
 
 def _explain_random_start(session: Session) -> list[str]:
@@ -175,7 +215,7 @@ def _warn_if_frozen_at_random(model: nn.Module) -> list[str]:
     may_unfreeze = find_optional_methods(model).before_step is not None
     if not num_frozen or may_unfreeze or detect_capabilities(model).is_pretrained:
         return []
-    return [f"{num_frozen / 1e6:.2f} M parameters stay as drawn at random: give them weights with --weights."]
+    return [f"{num_frozen / 1e6:.2f} M parameters are frozen at random values: give them weights with --weights."]
 
 
 MAX_CPU_PARAMETERS = 20_000_000
@@ -252,9 +292,39 @@ _MAX_LISTED_FAILURES = 5
 def list_data_notes(session: Session) -> list[Note]:
     """Return notes on data and plugins before a new run starts."""
     resolved = session.composed
-    splits = session.data.splits
-    notes: list[Note] = [*map(str, session.registry.problems), *session.data.index.notes]
-    notes += resolved.plan.notes if resolved.plan else ()
+    data = session.data
+    will_train = resolved.config.train.max_steps != 0
+    notes: list[Note] = [*map(str, session.registry.problems), *data.index.notes]
+    notes += _describe_preset(session)
+    feature_cache = session.clips.adapt_to(session.network).features  # only a frozen encoder has one
+    # If training uses the plain clip plan, it reads no cached features, and the encoder runs in every step.
+    caches_training_features = bool(feature_cache) and session.training_clip_plan is not session.clips
+    if feature_cache:
+        _print_feature_caching(session, feature_cache, caches_training_features)
+    if will_train:
+        notes += _describe_cpu_training_time(session, caches_training_features)
+        notes += _describe_small_validation_split(session)
+        notes += _suggest_cross_validation(session)
+    notes += data.notes
+    notes += warn_of_scribbles(data.splits[session.reported_split])
+    if will_train:
+        notes += warn_of_missing_background(data.splits["train"])
+    has_model_labels = any(case.model_labelled for cases in data.splits.values() for case in cases)
+    if has_model_labels and not data.scores_manual_only:
+        notes.append(MODEL_LABELLED_NOTE)
+    notes += note_pretraining_overlap(session.info, resolved.original)
+    notes += warn_of_pooling_choice(resolved.config.study, data.index.cases, session.info.outputs)
+    if has_patient_overlap(data.splits):
+        notes.append(STRADDLING_NOTE)
+    notes += _describe_cases_outside_folds(session)
+    notes += _describe_skipped_cases(session)
+    return notes
+
+
+def _describe_preset(session: Session) -> list[Note]:
+    """Return the plan's notes, and notes on a preset that the user may not expect."""
+    resolved = session.composed
+    notes: list[Note] = list(resolved.plan.notes) if resolved.plan else []
     if resolved.origins["preset"] == DEFAULT and resolved.config.preset == "small":
         notes.append(
             "no --data was given: this is the built-in phantom with preset=small. "
@@ -263,58 +333,70 @@ def list_data_notes(session: Session) -> list[Note]:
     notes += _explain_missing_plan(session)
     if resolved.origins["train.minutes"] == COMMAND_LINE and resolved.config.preset != AUTO_PRESET:
         notes.append("train.minutes has no effect without preset=auto. Set train.epochs or train.max_steps instead")
-    will_train = resolved.config.train.max_steps != 0
-    is_large = will_train and sum(parameter.numel() for parameter in session.network.parameters()) > MAX_CPU_PARAMETERS
-    if features := session.clips.adapt_to(session.network).features:  # a frozen encoder's features are cached
-        # If training uses the plain clip plan, it reads no cached features, and the encoder runs in every step.
-        caches_training_features = session.training_clip_plan is not session.clips
-        exception = "" if caches_training_features else "; not those of training clips, unless augment.preset=none"
-        # `features` prints as where they are cached. This is not recorded: the report would show it like a warning.
-        session.progress.say(f"{features}{exception}", "detail")
-        if is_large and caches_training_features and not resolved.plan and session.accelerator.device.type == "cpu":
-            notes.append("on a CPU, the first epoch takes seconds per clip: days for thousands of videos")
-        is_large = is_large and not caches_training_features
-    if (
-        is_large
-        and session.accelerator.device.type == "cpu"
-        and "small" in resolved.model.presets
-        and resolved.config.preset not in ("small", "auto")
-    ):
-        fast_preset = "auto" if can_be_planned(resolved.model) else "small"
-        notes.append(f"a network of this size takes days on a CPU: preset={fast_preset} takes minutes")
-    if will_train and not splits["val"]:
-        notes.append(Remark("note", "no validation cases: the last weights are kept, not the best"))
-    if will_train and splits["val"] and len({case.group_id for case in splits["val"]}) == 1:
-        alternative = "" if resolved.config.split.file else ", or test everybody once (medvid-run cv)"
-        notes.append(
-            "the best weights are chosen on a single patient: validation results are a matter of chance. Validate "
-            f"on more (split.val){alternative}"
-        )
-    notes += _suggest_cross_validation(session) if will_train else []
-    notes += session.data.notes
-    notes += warn_of_scribbles(splits[session.reported_split])
-    notes += warn_of_missing_background(splits["train"]) if will_train else []
-    if not session.data.scores_manual_only and any(case.model_labelled for cases in splits.values() for case in cases):
-        notes.append(MODEL_LABELLED_NOTE)
-    notes += note_pretraining_overlap(session.info, resolved.original)
-    notes += warn_of_pooling_choice(resolved.config.study, session.data.index.cases, session.info.outputs)
-    if has_patient_overlap(splits):
-        notes.append(STRADDLING_NOTE)
-    file = resolved.config.split.file
-    skipped = session.data.index.skipped
-    unused = Folds.read(Path(file)).unused.difference(skipped) if file else frozenset()
-    if excluded := [case.case_id for case in session.data.index.cases if case.case_id in unused]:
-        notes.append(
-            f"{len(excluded)} case(s) could not be used when the folds were made, are in none, and are left out: "
-            f"{join_truncated(excluded)}"
-        )
-    # If a plan has decided on the unannotated videos, it explains that itself, so do not list them as skipped.
-    if resolved.origins["train.unlabelled"].kind is OriginKind.PLAN:
-        skipped = {case: reason for case, reason in skipped.items() if case not in session.data.index.unannotated}
-    failures = describe_failures(skipped, max_cases=_MAX_LISTED_FAILURES)
-    notes += [Flaw.SKIPPED_CASES.make_warning(f"left out {line}") for line in failures[:_MAX_LISTED_FAILURES]]
-    if len(failures) > _MAX_LISTED_FAILURES:
-        notes.append(
-            Flaw.SKIPPED_CASES.make_warning(f"… and more, {len(skipped)} cases in all: see {StoredRun.RECORD}")
-        )
     return notes
+
+
+def _print_feature_caching(session: Session, feature_cache: object, caches_training_features: bool) -> None:
+    """Log where a frozen encoder's features are cached. This is no note, which the report would show as a warning."""
+    exception = "" if caches_training_features else "; not those of training clips, unless augment.preset=none"
+    session.progress.say(f"{feature_cache}{exception}", "detail")
+
+
+def _describe_cpu_training_time(session: Session, caches_training_features: bool) -> list[str]:
+    """Return a note if a large network is trained on a CPU."""
+    resolved = session.composed
+    num_parameters = sum(parameter.numel() for parameter in session.network.parameters())
+    if session.accelerator.device.type != "cpu" or num_parameters <= MAX_CPU_PARAMETERS:
+        return []
+    if caches_training_features:  # only the first epoch, which fills the cache, is slow
+        if resolved.plan:
+            return []
+        return ["on a CPU, the first epoch takes seconds per clip: days for thousands of videos"]
+    if "small" not in resolved.model.presets or resolved.config.preset in ("small", "auto"):
+        return []
+    fast_preset = "auto" if can_be_planned(resolved.model) else "small"
+    return [f"a network of this size takes days on a CPU: preset={fast_preset} takes minutes"]
+
+
+def _describe_small_validation_split(session: Session) -> list[Note]:
+    """Return a note if the validation split has no patient, or only one."""
+    num_patients = len({case.group_id for case in session.data.splits["val"]})
+    if num_patients == 0:
+        return [Remark("note", "no validation cases: the last weights are kept, not the best")]
+    if num_patients > 1:
+        return []
+    alternative = "" if session.config.split.file else ", or test everybody once (medvid-run cv)"
+    return [
+        "the best weights are chosen on a single patient: validation results are a matter of chance. Validate "
+        f"on more (split.val){alternative}"
+    ]
+
+
+def _describe_cases_outside_folds(session: Session) -> list[str]:
+    """Return a note on cases that are usable now, but were not when the folds in ``split.file`` were made."""
+    folds_file = session.config.split.file
+    if not folds_file:
+        return []
+    index = session.data.index
+    unused_ids = Folds.read(Path(folds_file)).unused.difference(index.skipped)
+    excluded = [case.case_id for case in index.cases if case.case_id in unused_ids]
+    if not excluded:
+        return []
+    return [
+        f"{len(excluded)} case(s) could not be used when the folds were made, are in none, and are excluded: "
+        f"{join_truncated(excluded)}"
+    ]
+
+
+def _describe_skipped_cases(session: Session) -> list[Note]:
+    """Return warnings on the first few cases that could not be indexed, with their reasons."""
+    index = session.data.index
+    skipped = index.skipped
+    # If a plan has decided on the unannotated videos, it explains that itself, so do not list them as skipped.
+    if session.composed.origins["train.unlabelled"].kind is OriginKind.PLAN:
+        skipped = {case_id: reason for case_id, reason in skipped.items() if case_id not in index.unannotated}
+    failures = describe_failures(skipped, max_cases=_MAX_LISTED_FAILURES)
+    messages = [f"left out {line}" for line in failures[:_MAX_LISTED_FAILURES]]
+    if len(failures) > _MAX_LISTED_FAILURES:
+        messages.append(f"… and more, {len(skipped)} cases in all: see {StoredRun.RECORD}")
+    return [Flaw.SKIPPED_CASES.make_warning(message) for message in messages]

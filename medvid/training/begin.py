@@ -14,6 +14,7 @@ trustworthy, stored under a code. A *fingerprint* is a hash of data or of code.
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
+from typing import Any
 
 from medvid.cohort.fingerprints import (
     fingerprint,
@@ -71,11 +72,7 @@ def begin_run(session: Session, notes: Sequence[Note]) -> None:
     weights = session.composed.weights_file
     notes = [*notes, *list_training_notes(session)]
     if is_new:
-        notes += [*describe_loss_parameters(session.loss), *try_custom_code(session)]
-        loaded_keys = session.import_report.loaded if session.import_report else ()
-        require_trained_heads(session.composed, session.network, session.loss, loaded_keys)
-        notes += describe_disabled_heads(session.composed)
-        notes += _fingerprint_code(session)
+        notes += _check_new_run(session)
     notes += warn_if_unfinished(weights and StoredRun.of_model(weights).path)
     if not is_new:
         restore_session(session)
@@ -94,6 +91,16 @@ def begin_run(session: Session, notes: Sequence[Note]) -> None:
     new_notes = {str(note): note for note in notes if str(note) not in recorded_notes}
     session.run.update(notes=[*recorded_notes, *new_notes], flaws=collect_flaws(notes, session.run.record))
     show_notes(session.progress, [*first_notes, *new_notes.values()])
+
+
+def _check_new_run(session: Session) -> list[Note]:
+    """Test the loss, the output layers and any user-defined code, and hash that code. Return notes on them."""
+    notes: list[Note] = [*describe_loss_parameters(session.loss), *try_custom_code(session)]
+    loaded_keys = session.import_report.loaded if session.import_report else ()
+    require_trained_heads(session.composed, session.network, session.loss, loaded_keys)
+    notes += describe_disabled_heads(session.composed)
+    notes += _fingerprint_code(session)
+    return notes
 
 
 def _fingerprint_code(session: Session) -> list[str]:
@@ -120,57 +127,23 @@ def update_metric_fingerprints(session: Session) -> None:
 def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
     """Write the settings, the splits and the record, and print the header. Return the notes in the record."""
     run = session.run
-    config = session.config
     data = session.data
-    split_ids = _list_case_ids(session)
-    unlabelled = {"unlabelled": [case.case_id for case in data.unlabelled]} if data.unlabelled else {}
-    extra_ids = unlabelled | ({"omitted": sorted(data.omitted)} if data.omitted else {})
+    case_ids = _list_case_ids(session)
+    if data.unlabelled:
+        case_ids["unlabelled"] = [case.case_id for case in data.unlabelled]
+    if data.omitted:
+        case_ids["omitted"] = sorted(data.omitted)
     # All processes hash the files, because the others could time out while they wait for the main one.
-    files = _fingerprint_files(session) if is_new else {}
+    file_fingerprints = _fingerprint_files(session) if is_new else {}
     if run.main:
-        _write_settings_and_cases(session, split_ids | extra_ids, files, is_new)
-    if run.main and data.index.paths:
-        session.progress.say(write_paths(run.directory, data.index.paths))
-    parameters = list(session.network.parameters())
-    method = describe_followed_method(session)
-    variant = summarise_method(method) if method else session.info.variant
-    # A resumed run takes its notes from the record, as remarks of the level "note". It has shown them before, so they
-    # now go only to its log. `run.record.get` below likewise keeps the values with which it began.
+        _write_settings_and_cases(session, case_ids, file_fingerprints, is_new)
+        if data.index.paths:
+            session.progress.say(write_paths(run.directory, data.index.paths))
+    # A resumed run has shown its notes before. At the level "note", they now go only to its log.
     notes = make_remarks("note", run.record["notes"]) if "notes" in run.record else list_data_notes(session)
-    experiment = describe_experiment(run.directory)
     run.update(
-        format=FORMAT,
-        status="running",
-        directory=str(run.directory),
-        preset=config.preset,
-        # "form" holds the appearance statistics of the training videos, for test-time normalisation.
-        **({"form": session.info.form.to_dict()} if session.info.form else {}),
-        **{name: True for name in INFERENCE_FLAG_FIELDS if getattr(session.info, name)},
-        seed=config.seed,
-        precision=config.train.precision,
-        batch_size=session.batches.batch_size,
-        started=run.record.get("started", format_now()),
-        model={
-            "name": session.info.name,
-            "version": session.info.version,
-            "parameters": sum(parameter.numel() for parameter in parameters),
-            "trained_parameters": sum(parameter.numel() for parameter in parameters if parameter.requires_grad),
-            "trainable": session.config.train.trainable,
-            **({"variant": variant} if variant else {}),
-        },
-        **({"method": method} if method else {}),
-        **({"experiment": experiment} if experiment else {}),
-        dataset=describe_dataset(session),
-        key_fingerprint="" if data.index.synthetic else key_fingerprint(),
-        weights=read_initial_weights(session.info.weights, run.record),
-        scan=session.backend,
-        preprocess=session.prepared,
-        metrics=describe_metrics(session),
-        **describe_environment(session.registry, session.accelerator.device, session.accelerator.num_processes),
-        # a resumed run keeps the command that began it
-        command=run.record.get("command", get_command_line()),
-        plan=run.record.get("plan", session.composed.plan and session.composed.plan.to_dict()),
-        origins=run.record.get("origins", {key: str(origin) for key, origin in session.composed.origins.items()}),
+        **_build_training_entries(session),
+        **_build_provenance_entries(session),
         notes=list(map(str, notes)),
         flaws=collect_flaws(notes, run.record),
     )
@@ -180,6 +153,71 @@ def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
     if session.state.step:
         session.progress.say(f"resumes  at step {session.state.step}")
     return notes
+
+
+def _build_training_entries(session: Session) -> dict[str, Any]:
+    """Return the entries of the record that say which model is trained, how, and on which data."""
+    run = session.run
+    config = session.config
+    entries: dict[str, Any] = {
+        "format": FORMAT,
+        "status": "running",
+        "directory": str(run.directory),
+        "preset": config.preset,
+    }
+    if appearance_statistics := session.info.form:  # of the training videos, for test-time normalisation
+        entries["form"] = appearance_statistics.to_dict()
+    entries |= {name: True for name in INFERENCE_FLAG_FIELDS if getattr(session.info, name)}
+    published_method = describe_followed_method(session)
+    variant = summarise_method(published_method) if published_method else session.info.variant
+    entries |= {
+        "seed": config.seed,
+        "precision": config.train.precision,
+        "batch_size": session.batches.batch_size,
+        "started": run.record.get("started", format_now()),
+        "model": _describe_model(session, variant),
+    }
+    if published_method:
+        entries["method"] = published_method
+    if experiment := describe_experiment(run.directory):
+        entries["experiment"] = experiment
+    return entries | {
+        "dataset": describe_dataset(session),
+        "key_fingerprint": "" if session.data.index.synthetic else key_fingerprint(),
+        "weights": read_initial_weights(session.info.weights, run.record),
+        "scan": session.backend,
+        "preprocess": session.prepared,
+        "metrics": describe_metrics(session),
+    }
+
+
+def _build_provenance_entries(session: Session) -> dict[str, Any]:
+    """Return the entries on the machine and on where the settings come from. A resumed run keeps the latter."""
+    record = session.run.record
+    resolved = session.composed
+    plan = resolved.plan.to_dict() if resolved.plan else None
+    origins = {key: str(origin) for key, origin in resolved.origins.items()}
+    return {
+        **describe_environment(session.registry, session.accelerator.device, session.accelerator.num_processes),
+        "command": record.get("command", get_command_line()),
+        "plan": record.get("plan", plan),
+        "origins": record.get("origins", origins),
+    }
+
+
+def _describe_model(session: Session, variant: str) -> dict[str, object]:
+    """Return the entry ``model`` of the record."""
+    parameters = list(session.network.parameters())
+    entry: dict[str, object] = {
+        "name": session.info.name,
+        "version": session.info.version,
+        "parameters": sum(parameter.numel() for parameter in parameters),
+        "trained_parameters": sum(parameter.numel() for parameter in parameters if parameter.requires_grad),
+        "trainable": session.config.train.trainable,
+    }
+    if variant:
+        entry["variant"] = variant
+    return entry
 
 
 def describe_metrics(session: Session) -> dict[str, bool]:
@@ -304,10 +342,12 @@ def _record_fitting_options(session: Session) -> list[Note]:
         }
         session.run.update(inherits=True, **inherited_entries)
         for fit in getattr(session.import_report, "lost_fits", ()):
-            notes.append(f"not taken from --weights, since your classes or settings differ: the {fit}")
+            notes.append(f"the {fit} of --weights cannot be kept, since your classes or settings differ")
     if session.fitting.keeps_last:
-        text = "the last weights are kept, so that the validation patients can judge the network fairly"
+        text = "the last weights are kept, so that the validation scores of the network are unbiased"
         notes.append(Remark("note", text))
     elif uses_validation_for_blending(session.network, train, session.data):
-        notes.append("with train.patience, the patients who judge the network also choose it, and flatter it")
+        notes.append(
+            "with train.patience, the validation patients also select the weights, which inflates their scores"
+        )
     return notes

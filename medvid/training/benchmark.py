@@ -20,6 +20,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Protocol, runtime_checkable
 
 import torch
 from torch import Tensor
@@ -55,7 +56,7 @@ from medvid.training.trainer import build_single_process_trainer, cache_frames, 
 from medvid_core.cases import Batch, Case
 from medvid_core.data.batches import collate, expand_batch, select_clips, to_device
 from medvid_core.data.loader import ClipPlan
-from medvid_core.data.training_clips import start_loader
+from medvid_core.data.training_clips import TrainingClips, start_loader
 from medvid_core.errors import DataError
 from medvid_core.evaluation.scoring import score_cases
 from medvid_core.optional_methods import find_optional_methods
@@ -110,11 +111,10 @@ class TrialStep:
         self.session = session
         process_batch_size = session.batches.batch_size // session.accelerator.num_processes
         batches = plan_batches(session.config, session.data.splits["train"], session.items, process_batch_size)
+        uses_cpu = session.accelerator.device.type == "cpu"
         self.local_session = replace(
             session,
-            accelerator=_SingleProcessAccelerator(
-                session.accelerator.device.type == "cpu", session.config.train.precision
-            ),
+            accelerator=_SingleProcessAccelerator(uses_cpu, session.config.train.precision),
             run=Run(Path(), main=False),
             progress=Progress(enabled=False),
             batches=replace(batches, last_step=PLACEHOLDER_STEP_COUNT),
@@ -174,12 +174,12 @@ class TrialStep:
             MedvidError: the loss is not finite.
         """
         values, _ = train_step(self.trainer, [batch] * self.session.config.train.accumulate, lr=0.0, stop=False)
-        due: StepValues | None = values
+        values_to_read: StepValues | None = values
         if self.session.accelerator.device.type != "cpu":
-            due = self._pending_values
+            values_to_read = self._pending_values
             self._pending_values = values
-        if due is not None:
-            due.read()
+        if values_to_read is not None:
+            values_to_read.read()
 
     @contextmanager
     def replaying(self, load: Callable[[], Batch]) -> Iterator[None]:
@@ -212,17 +212,19 @@ def build_trial_session(resolved: ResolvedConfig, cases: Sequence[Case]) -> Sess
     index = index_data(resolved)
     info = build_model_info(resolved, index.outputs, index.cases)
     cases = [drop_unneeded_masks(case, info.outputs) for case in cases]
-    clips, preparation = plan_reading(resolved, info, SplitData(index, {}))
-    prepared: dict[str, float] = {}
+    clip_plan, preparation = plan_reading(resolved, info, SplitData(index, {}))
+    preprocessing_speed: dict[str, float] = {}
     if preparation is not None:
-        cases, prepared = _prepare_for_trial(preparation, cases, config, accelerator.device)
-    cases = [case for case in cases if _is_readable(case, clips)]
+        cases, preprocessing_speed = _prepare_for_trial(preparation, cases, config, accelerator.device)
+    cases = [case for case in cases if _is_readable(case, clip_plan)]
     if not cases:
-        raise DataError("none of the videos that it tried can be used")
+        raise DataError("none of the sampled videos can be read")
     setup = RunSetup(
         resolved=resolved, run=Run(Path(), main=False), accelerator=accelerator, progress=Progress(enabled=False)
     )
-    cohort = Cohort(SplitData(index, {"train": list(cases), "val": [], "test": []}), info, clips, prepared=prepared)
+    cohort = Cohort(
+        SplitData(index, {"train": list(cases), "val": [], "test": []}), info, clip_plan, prepared=preprocessing_speed
+    )
     learner = build_learner(setup, cohort, is_trial=True)
     learner.network.to(accelerator.device)
     session = assemble_session(setup, cohort, learner)
@@ -251,9 +253,8 @@ def _prepare_for_trial(
     for case in cases:
         with suppress(DataError):
             clock = Clock()
-            prepared_cases += preparation.prepare(
-                [case], config.cache, local_accelerator, Progress(enabled=False)
-            ).select([case])
+            prepared = preparation.prepare([case], config.cache, local_accelerator, Progress(enabled=False))
+            prepared_cases += prepared.select([case])
             if len(prepared_cases) > 1:
                 seconds += clock.seconds()
                 frames += case.frames / getattr(config.preprocess.config, "stride", 1)  # with a stride, few are kept
@@ -263,9 +264,9 @@ def _prepare_for_trial(
     return prepared_cases, speed
 
 
-def _is_readable(case: Case, clips: ClipPlan) -> bool:
+def _is_readable(case: Case, clip_plan: ClipPlan) -> bool:
     with suppress(DataError):  # the run itself reports damaged cases
-        return bool(clips.read(case, *clips.window(case)))
+        return bool(clip_plan.read(case, *clip_plan.window(case)))
     return False
 
 
@@ -322,13 +323,17 @@ def benchmark_run(resolved: ResolvedConfig, cases: Sequence[Case], seconds: floa
             costs["clip_gb"] = math.inf
     finally:
         lockstep.leave()
-        gc.collect()  # the next network needs the memory
-        if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-            torch.cuda.empty_cache()
-            torch.cuda.reset_peak_memory_stats()  # the run records its own peak
-        elif torch.backends.mps.is_available():
-            torch.mps.empty_cache()
+        _free_memory()  # the next network needs it
     return costs
+
+
+def _free_memory() -> None:
+    gc.collect()
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        torch.cuda.empty_cache()
+        torch.cuda.reset_peak_memory_stats()  # the run records its own peak
+    elif torch.backends.mps.is_available():
+        torch.mps.empty_cache()
 
 
 def _measure(session: Session, seconds: float, lockstep: _Lockstep) -> Iterator[tuple[str, float]]:
@@ -342,33 +347,24 @@ def _measure(session: Session, seconds: float, lockstep: _Lockstep) -> Iterator[
     frame_plan = session.scorer.clips  # reads frames, never cached features
     device = session.accelerator.device
     window = frame_plan.read(cases[0], *frame_plan.window(cases[0]))
-    case_cycle = itertools.cycle(cases)
+    yield "reading_s", _time_reading(frame_plan, cases, seconds / 15)
 
-    def read_next_case() -> object:
-        case = next(case_cycle)
-        return frame_plan.read(case, *frame_plan.window(case), masks=False)
-
-    yield "reading_s", _time(read_next_case, seconds / 15)
     if session.config.train.unlabelled:
         unlabelled = [replace(cases[0], case_id=_UNLABELLED_ID)]
         session = replace(session, data=replace(session.data, unlabelled=unlabelled))
     step = TrialStep(session, with_method=True)
     dataset = step.trainer.dataset
     scoring_plan = frame_plan.adapt_to(session.network.eval())
-    # A frozen encoder whose features are cached. It is timed here, and a stub replaces it in all later timings.
-    if hasattr(scoring_plan.features, "encode"):
-        yield from _time_encoder(window["video"][None].to(device), (scoring_plan, dataset.clips), seconds / 2)
+    if isinstance(scoring_plan.features, _FeatureCache):
+        feature_caches = [plan.features for plan in (scoring_plan, dataset.clips)]
+        yield from _time_encoder(window["video"][None].to(device), feature_caches, seconds / 2)
+
     with cache_frames(step.local_session, dataset) as (caching_dataset, _):
-        # Time the loading with the plain training method, which loads only labelled clips: the unlabelled case above
-        # is a placeholder. Every other clip of the loaded batch is marked as unlabelled afterwards.
-        trainer = replace(step.trainer, dataset=caching_dataset, state=TrainingState(), method=TrainingMethod())
-        feeder = build_feeder(trainer)
+        feeder = _build_labelled_feeder(step, caching_dataset)
         batch, loading_s = _time_loading(feeder, seconds)
     yield "loading_s", loading_s
     if session.config.train.unlabelled:
-        batch["case_id"] = [
-            _UNLABELLED_ID if position % 2 else case_id for position, case_id in enumerate(batch["case_id"])
-        ]
+        _mark_half_as_unlabelled(batch)
 
     def load() -> Batch:
         moved = feeder.send(batch)  # a GPU may augment it
@@ -381,7 +377,29 @@ def _measure(session: Session, seconds: float, lockstep: _Lockstep) -> Iterator[
         yield from _time_scoring(session, scoring_plan)
 
 
-def _time_scoring(session: Session, clips: ClipPlan) -> Iterator[tuple[str, float]]:
+def _time_reading(clip_plan: ClipPlan, cases: Sequence[Case], seconds: float) -> float:
+    """Return the seconds that reading one window of a video takes, without its masks."""
+    case_cycle = itertools.cycle(cases)
+
+    def read_next_case() -> object:
+        case = next(case_cycle)
+        return clip_plan.read(case, *clip_plan.window(case), masks=False)
+
+    return _time(read_next_case, seconds)
+
+
+def _build_labelled_feeder(step: TrialStep, dataset: TrainingClips) -> BatchFeeder:
+    """Return a feeder of labelled clips only, since the unlabelled case of a benchmark is a placeholder."""
+    trainer = replace(step.trainer, dataset=dataset, state=TrainingState(), method=TrainingMethod())
+    return build_feeder(trainer)
+
+
+def _mark_half_as_unlabelled(batch: Batch) -> None:
+    case_ids = batch["case_id"]
+    batch["case_id"] = [_UNLABELLED_ID if position % 2 else case_id for position, case_id in enumerate(case_ids)]
+
+
+def _time_scoring(session: Session, clip_plan: ClipPlan) -> Iterator[tuple[str, float]]:
     """Yield the seconds per frame of validation and of testing, unless the cases' first frames have no masks."""
     short_cases = [_truncate_case(case) for case in session.training_cases]
     # An empty tuple means that no frame is annotated; None means that all are.
@@ -391,7 +409,7 @@ def _time_scoring(session: Session, clips: ClipPlan) -> Iterator[tuple[str, floa
     count = min(_MAX_SCORED_CASES, math.ceil(_SCORED_FRAMES / short_cases[0].frames))
     repeated = itertools.islice(itertools.cycle(short_cases), count)
     cases = [replace(case, case_id=f"{case.case_id}/{index}") for index, case in enumerate(repeated)]
-    test_scorer = replace(session.scorer, clips=clips)
+    test_scorer = replace(session.scorer, clips=clip_plan)
     validation_scorer = drop_extra_metrics(test_scorer, session.config.metrics)
     with suppress(DataError):  # the run itself reports damaged cases
         score_cases(session.network, cases, test_scorer)  # loads the kernels and the libraries of the metrics
@@ -408,15 +426,15 @@ def _truncate_case(case: Case) -> Case:
 
 
 @torch.no_grad()
-def _time_forward(session: Session, clips: ClipPlan, seconds: float) -> float:
+def _time_forward(session: Session, clip_plan: ClipPlan, seconds: float) -> float:
     """Return the seconds that the network takes for a window, in a batch such as scoring makes."""
     case = session.training_cases[0]
     device = session.accelerator.device
-    pixels = clips.config.frames * math.prod(clips.config.size)
+    pixels = clip_plan.config.frames * math.prod(clip_plan.config.size)
     max_windows = math.ceil(_TIMED_PIXELS["cpu" if device.type == "cpu" else "gpu"] / pixels)
     windows_per_case = len(session.scorer.windows.group_starts(case.frames)[0])
-    count = min(max_windows, max(windows_per_case, choose_gpu_batch_size(clips.config, device)))
-    windows = to_device(collate([clips.read(case, *session.scorer.clips.window(case))] * count), device)
+    count = min(max_windows, max(windows_per_case, choose_gpu_batch_size(clip_plan.config, device)))
+    windows = to_device(collate([clip_plan.read(case, *session.scorer.clips.window(case))] * count), device)
     session.network.eval()(windows)
     return _time(lambda: session.network(windows), seconds, device) / count
 
@@ -489,7 +507,8 @@ def _time_gpu_steps(
         return {"training_s": step_s}
     small_batch = select_clips(load(), slice(small_size))
     step.take(small_batch)
-    clip_s = max(0.0, step_s - time_as_in_run(lambda: small_batch, seconds / 3)) / (num_clips - small_size)
+    small_step_s = time_as_in_run(lambda: small_batch, seconds / 3)
+    clip_s = max(0.0, step_s - small_step_s) / (num_clips - small_size)
     return {"training_s": step_s, "overhead_s": max(0.0, step_s - num_clips * clip_s)}
 
 
@@ -501,26 +520,40 @@ def _succeeds(workload: Callable[[], object]) -> bool:
     return False
 
 
+@runtime_checkable
+class _FeatureCache(Protocol):
+    """The cache of a frozen encoder's features, which a plugin may provide as `ClipPlan.features`.
+
+    Attributes:
+        encode: the encoder, from a video [B,T,C,H,W] to its features [B,T',...].
+        window: the number of frames that the encoder takes together; 1 for an image encoder.
+    """
+
+    encode: Callable[[Tensor], Tensor]
+    window: int
+
+
 @torch.no_grad()
-def _time_encoder(video: Tensor, plans: Sequence[ClipPlan], seconds: float) -> Iterator[tuple[str, float]]:
-    """Yield a frozen encoder's seconds per frame. Then replace it in ``plans`` by a stub that repeats its output.
+def _time_encoder(video: Tensor, feature_caches: Sequence[object], seconds: float) -> Iterator[tuple[str, float]]:
+    """Yield the seconds per frame of the caches' frozen encoder, and replace it by a stub that repeats its output.
 
     A real run encodes a frame once and then reads its features from a cache. The stub keeps the encoder's time out of
     the later timings in the same way. ``video`` is one clip, [1,T,C,H,W].
     """
-    # The attributes of the plan's feature cache: `encode` is the encoder, and `window` the frames it takes together.
-    features = vars(plans[0].features)
-    frames = math.ceil(_TIMED_PIXELS["cpu" if video.is_cpu else "gpu"] / math.prod(video.shape[-2:]))
-    encode = features["encode"]
-    video = video[:, : features["window"] if features["window"] > 1 else frames]
-    encoded: Tensor = encode(video)
+    caches = [cache for cache in feature_caches if isinstance(cache, _FeatureCache)]
+    encode = caches[0].encode
+    num_frames = caches[0].window
+    if num_frames <= 1:  # an image encoder takes any number of frames at once
+        num_frames = math.ceil(_TIMED_PIXELS["cpu" if video.is_cpu else "gpu"] / math.prod(video.shape[-2:]))
+    video = video[:, :num_frames]
+    features = encode(video)
 
-    def repeat_encoded(other: Tensor) -> Tensor:
-        return encoded[:, torch.arange(other.shape[1] * encoded.shape[1] // video.shape[1]) % encoded.shape[1]]
+    def repeat_features(other_video: Tensor) -> Tensor:
+        output_length = other_video.shape[1] * features.shape[1] // video.shape[1]
+        return features[:, torch.arange(output_length) % features.shape[1]]
 
-    for plan in plans:
-        if plan.features is not None:
-            vars(plan.features)["encode"] = repeat_encoded
+    for cache in caches:
+        cache.encode = repeat_features
     workloads = {"encoding_s": lambda: encode(video)}
     if has_bfloat16(video.device):
         encode_in_bfloat16 = _BFLOAT16(video.device.type)(workloads["encoding_s"])
@@ -532,7 +565,8 @@ def _time_encoder(video: Tensor, plans: Sequence[ClipPlan], seconds: float) -> I
 
 def _time_loading(feeder: BatchFeeder, seconds: float) -> tuple[Batch, float]:
     """Return a micro-batch, and the seconds that one loader takes for a clip whose frames are in the cache."""
-    dataset, batches = feeder.trainer.dataset, feeder.trainer.batches
+    dataset = feeder.trainer.dataset
+    batches = feeder.trainer.batches
     is_cuda = feeder.device.type == "cuda"
     loaded = start_loader(feeder.build_loader(workers=0, pin=is_cuda))
     batch = next(loaded)

@@ -41,12 +41,14 @@ def restore_session(session: Session) -> None:
     earlier_processes = run.record.get("hardware", {}).get("processes", processes)
     if earlier_processes != processes:
         session.progress.say(
-            f"The run had {earlier_processes} process(es) and continues with {processes}: equal, but not bit for bit."
+            f"The run had {earlier_processes} process(es) and continues with {processes}. "
+            "The result is the same, but not bit for bit."
         )
     if not path.exists():
         # Restarting is safe only if building the network gives the same initial weights again: random ones, those of
         # the user's code, or those that the model's own settings name. The file of `--weights` is not loaded again.
-        if session.info.weights.get("name", OWN_WEIGHTS) != OWN_WEIGHTS and not session.info.config.get("weights"):
+        has_pretrained_weights = session.info.weights.get("name", OWN_WEIGHTS) != OWN_WEIGHTS
+        if has_pretrained_weights and not session.info.config.get("weights"):
             raise CheckpointError(
                 f"{run.directory} holds no checkpoint, so it would restart from random weights instead of "
                 f"{session.info.weights['name']}. Start a new run with the command in its {StoredRun.RECORD}."
@@ -60,14 +62,19 @@ def restore_session(session: Session) -> None:
         raise CheckpointError(f"{path} is damaged or of another version: {error}.") from error
     is_out_of_patience = 0 < session.config.train.patience <= session.state.without_improvement
     stopped_early = is_out_of_patience or session.state.is_ended_early
-    # A stub, although the settings leave steps to take: it lacks the state from which they could continue.
-    if "best" in read_header(path) and session.state.step < session.batches.last_step and not stopped_early:
+    has_steps_left = session.state.step < session.batches.last_step and not stopped_early
+    if _is_stub(read_header(path)) and has_steps_left:
         raise CheckpointError(
             f"{run.directory} has finished after {session.state.step} steps, and has kept neither its last weights nor "
             "its optimiser for further ones. To train its model longer, start a new run: "
             f"medvid-run --weights {shell_quote(run.directory)} train.epochs=N"
         )
     truncate_log(run, session.state.step)
+
+
+def _is_stub(header: Mapping[str, Any]) -> bool:
+    """Return whether a checkpoint is the stub of a finished run, from which training cannot continue."""
+    return "best" in header
 
 
 def load_training(
@@ -85,7 +92,7 @@ def load_training(
     tensors, header = read(path)
     if header.get("kind") != "training":
         raise CheckpointError(f"{path} is not a training checkpoint; give the run directory to --resume.")
-    if "best" in header:  # a stub checkpoint: no step follows, so the best weights can replace the last
+    if _is_stub(header):  # no step follows, so the best weights can replace the last
         best = read_weights(path.parent.parent / StoredRun.BEST)
         tensors |= {f"{prefix}/{name}": tensor for prefix in ("model", "average") for name, tensor in best.items()}
     try:
@@ -146,7 +153,7 @@ def _shrink_checkpoints(setup: RunSetup) -> None:
     run = setup.run.stored
     last_header = read_header(run / run.LAST)
     keeps_checkpoints = os.environ.get("MEDVID_KEEP_CHECKPOINTS", "").lower() not in ("", "0", "false", "no")
-    were_kept = setup.resume_state is not None and setup.resume_state.has_finished and "best" not in last_header
+    were_kept = setup.resume_state is not None and setup.resume_state.has_finished and not _is_stub(last_header)
     if keeps_checkpoints or were_kept:
         return
     best, best_header = read(run / run.BEST)
@@ -178,7 +185,7 @@ def restore_best(run: StoredRun) -> None:
     Raises:
         CheckpointError: the model file is not the one with which the run has finished.
     """
-    if (run / run.BEST).is_file() or "best" not in read_header(run / run.LAST):
+    if (run / run.BEST).is_file() or not _is_stub(read_header(run / run.LAST)):
         return
     tensors, header = read(run / run.LAST)
     final_weights = read(run.model_file)[0] if run.model_file.exists() else {}

@@ -19,7 +19,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from os import PathLike
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
@@ -65,6 +65,22 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
 
 _Model = str | PathLike[str] | nn.Module
+
+
+class _Inputs(NamedTuple):
+    """What the arguments of `open_clips` resolve to.
+
+    Attributes:
+        resolved: the settings.
+        index_of_cases: all cases of the data set.
+        model_info: the description of an existing model; None if the model was given by name.
+        run: the run that has trained this model, if its settings apply.
+    """
+
+    resolved: ResolvedConfig
+    index_of_cases: Index
+    model_info: ModelInfo | None = None
+    run: StoredRun | None = None
 
 
 class Clips(Dataset[Sample]):
@@ -135,19 +151,23 @@ class Clips(Dataset[Sample]):
         position = int(index) % len(self)
         item = self._get_epoch_items(epoch)[position] if self.split == "train" else position
         sample = self._samples.load(ClipKey(epoch, position, int(item)))
-        if (cache := self._samples.clips.frame_cache) is not None and (warning := cache.remark()):
+        frame_cache = self._samples.clips.frame_cache
+        if frame_cache is not None and (warning := frame_cache.remark()):
             warnings.warn(warning, stacklevel=2)
         return sample | {key: placeholders | sample[key] for key, placeholders in self._target_placeholders.items()}
 
     def _get_epoch_items(self, epoch: int) -> Integers:
         """Return the item indices of an epoch, in an order that does not depend on the batch size."""
-        if self._order is None or self._order[0] != epoch:
-            seed = self._samples.seed
-            order = shuffle_epoch(seed, epoch, len(self), len(self))[0]
-            if self._clip_limiter is not None:
-                order = self._clip_limiter.items(seed, epoch)[order]
-            self._order = (epoch, order)
-        return self._order[1]
+        if self._order is not None:
+            shuffled_epoch, order = self._order
+            if shuffled_epoch == epoch:
+                return order
+        seed = self._samples.seed
+        order = shuffle_epoch(seed, epoch, len(self), len(self))[0]  # the whole epoch as a single batch
+        if self._clip_limiter is not None:
+            order = self._clip_limiter.items(seed, epoch)[order]
+        self._order = (epoch, order)
+        return order
 
     def __repr__(self) -> str:
         clip = self.info.trained_clip
@@ -178,9 +198,9 @@ def _build_target_placeholders(cases: Sequence[Case], frames: int) -> dict[str, 
 
 def open_clips(data: str | None, model: _Model | Network, split: str, overrides: list[str], augment: bool) -> Clips:
     """Index, split and preprocess the data as training does; see `medvid.clips`."""
-    # A name, a path, or a module that medvid has built, which has its description in the attribute `medvid`.
-    if isinstance(model, str | PathLike) or (isinstance(model, nn.Module) and hasattr(model, "medvid")):
-        return _open_clips(data, model, split, overrides, augment)
+    is_built_by_medvid = isinstance(model, nn.Module) and hasattr(model, "medvid")
+    if isinstance(model, str | PathLike) or is_built_by_medvid:
+        return _open_clips(data, cast(_Model, model), split, overrides, augment)
     # Otherwise it is the user's own network, which needs a registered name while the settings are resolved.
     with register_model_temporarily(model) as name:
         clips = _open_clips(data, str(name), split, overrides, augment)
@@ -206,10 +226,10 @@ def _open_clips(data: str | None, model: _Model, split: str, overrides: list[str
         info = _merge_with_model(plan_model(resolved, split_data), model_info)
     if not split_data.splits[split]:
         raise ConfigError(f"The data have no {split} cases. Set split.{split}, or ask for another split.")
-    omitted = (
-        choose_omitted({split: split_data.splits[split]}, resolved.config, info.outputs) if split == "train" else ()
-    )
-    cases = [case for case in split_data.splits[split] if case.case_id not in omitted]
+    cases = split_data.splits[split]
+    if split == "train":  # as in a run, `train.max_train_cases` may omit some
+        omitted_ids = choose_omitted({split: cases}, resolved.config, info.outputs)
+        cases = [case for case in cases if case.case_id not in omitted_ids]
     clips = Clips(info, split, _build_samples(resolved, info, plan, cases, split, augment))
     clips._notes = notes
     return clips
@@ -251,40 +271,40 @@ def _cache_frames(samples: TrainingClips, config: RunConfig) -> None:
     weakref.finalize(samples, close_in_owner)
 
 
-def _resolve_settings_and_index(
-    data: str | None, model: _Model, overrides: list[str], notes: list[str]
-) -> tuple[ResolvedConfig, Index, ModelInfo | None, StoredRun | None]:
-    """Return the settings, the index of the cases, the description of an existing model, and its run.
-
-    ``model`` is a name, a module, a model file or a run. The last two results are None where they do not apply.
-    """
-    registry = plugins.registry()
-    # A model's name. A string that is no existing path counts as one too, so that the error is about the name.
-    if isinstance(model, str) and (
-        plugins.normalise_name(model) in registry.names("model") or not Path(model).exists()
-    ):
-        resolved = resolve_config(registry, model, data, overrides, command="train")
-        return resolved, index_data(resolved), None, None
+def _resolve_settings_and_index(data: str | None, model: _Model, overrides: list[str], notes: list[str]) -> _Inputs:
+    """Resolve the settings, and index the cases. ``model`` is a name, a module, a model file or a run."""
     if not isinstance(model, str | PathLike):
-        info = get_model_info(model)
-    else:
-        file = choose_model_file(model)
-        if not isinstance((header := checkpoint.read_header(file)).get("model"), dict):
-            raise CheckpointError(f"{file} is not a model file.")
-        info = ModelInfo.from_header(header)
-        run = StoredRun.of_model(file)
-        if run.config_file is not None:  # the file belongs to a run, whose stored settings apply
-            resolved, index = _read_for_run(data, info, run, overrides, notes)
-            return replace(resolved, weights_file=file), index, info, run
-    # A module, or a model file without its run: rebuild the settings from the model's own description.
+        return _resolve_from_model_info(data, get_model_info(model), overrides)
+    if isinstance(model, str) and _is_model_name(model):
+        resolved = resolve_config(plugins.registry(), model, data, overrides, command="train")
+        return _Inputs(resolved, index_data(resolved))
+    file = choose_model_file(model)
+    header = checkpoint.read_header(file)
+    if not isinstance(header.get("model"), dict):
+        raise CheckpointError(f"{file} is not a model file.")
+    info = ModelInfo.from_header(header)
+    run = StoredRun.of_model(file)
+    if run.config_file is None:  # the file was copied out of its run's folder
+        return _resolve_from_model_info(data, info, overrides)
+    resolved, index = _read_for_run(data, info, run, overrides, notes)
+    return _Inputs(replace(resolved, weights_file=file), index, info, run)
+
+
+def _is_model_name(text: str) -> bool:
+    """Return whether a string names a model. So does one that is no existing path: the error is then about the name."""
+    return plugins.normalise_name(text) in plugins.registry().names("model") or not Path(text).exists()
+
+
+def _resolve_from_model_info(data: str | None, info: ModelInfo, overrides: list[str]) -> _Inputs:
+    """Rebuild the settings from a model's own description, for a model without a run."""
     model_settings: dict[str, Any] = {"outputs": [output.name for output in info.outputs]}
     if not any(override.startswith(("preprocess=", "preprocess.name=")) for override in overrides):
-        model_settings |= {
-            f"preprocess.{key}": value for key, value in {"name": NO_PREPROCESSOR, **info.preprocess}.items()
-        }
+        preprocessing = {"name": NO_PREPROCESSOR, **info.preprocess}
+        model_settings |= {f"preprocess.{key}": value for key, value in preprocessing.items()}
     overrides = [*(format_override(key, value) for key, value in model_settings.items()), *overrides]
-    resolved = resolve_config(registry, info.name, data, overrides, weights=describe_as_weights(info, info.spec))
-    return resolved, index_data(resolved), info, None
+    weights = describe_as_weights(info, info.spec)
+    resolved = resolve_config(plugins.registry(), info.name, data, overrides, weights=weights)
+    return _Inputs(resolved, index_data(resolved), info)
 
 
 def _read_for_run(
@@ -313,10 +333,11 @@ def _find_recorded_splits(
     run: StoredRun, index: Index, overrides: Sequence[str], is_run_data: bool
 ) -> dict[str, list[str]] | None:
     """Return the case ids of a run's splits; None if the data are different, or the overrides split them anew."""
-    if any(
+    changes_splits = any(
         override.startswith(("split.", "dataset.")) and not override.startswith("dataset.root=")
         for override in overrides
-    ):
+    )
+    if changes_splits:
         return None
     is_same_data = is_run_data or run.training_record.get("dataset", {}).get("fingerprint") == fingerprint(index)
     return run.splits if is_same_data and run.splits else None

@@ -66,9 +66,13 @@ def count_failures(metric: Metric | CaseMetric, higher_is_better: bool) -> Metri
 class _MaskCriterion(Metric):
     """Wraps a mask metric with a second, penalised set of values, in which a miss counts as a distant prediction.
 
-    The scorer calls `per_frame`, `per_case`, `across`, `summarise` and `criterion`, in this order. The first two carry
-    the penalised values along with the plain ones, under a prefix. `across` removes them from the rows, and keeps their
-    summary in this object, where `criterion` reads it.
+    The scorer calls the methods in this order:
+
+    1. `per_frame` returns each of the metric's columns twice: as it is, and penalised, under a prefixed name.
+    2. `per_case` returns the metric's row. If any frame was penalised, the penalised row is attached to it.
+    3. `across` detaches the penalised rows, and stores their summary in this object.
+    4. `summarise` returns the metric's own summary, which is reported.
+    5. `criterion` reads the stored, penalised summary.
     """
 
     def __init__(self, metric: Metric, penalty: float) -> None:
@@ -78,7 +82,7 @@ class _MaskCriterion(Metric):
         self.thread_safe = thread_safe(metric)
         self._metric = metric
         self._penalty = penalty
-        self._prefix = f"{metric.name}//charged/"  # marks the penalised values
+        self._prefix = f"{metric.name}//charged/"  # marks the penalised values; no column of a metric begins like this
         self._penalised_summary: dict[str, float] = {}
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
@@ -88,19 +92,24 @@ class _MaskCriterion(Metric):
         # For each frame: whether some class is in the true mask, but predicted nowhere.
         has_miss = ((true_positives + false_positives == 0) & (false_negatives > 0)).any(1).tolist()
         for position in frames.labelled.nonzero()[:, 0].tolist():
-            undefined = {name for name, column in penalised.items() if self._is_undefined(float(column[position]))}
-            if (
-                not undefined
-                and has_miss[position]
-                and self._ignores_misses(frames, position, frames.mask_array[position])
-            ):
-                # The frame's value is defined only because it is a mean over the classes that skips the missed one.
-                undefined = {self.name} & penalised.keys()
-            if undefined:
-                for name, value in self._score_failure(frames, position, undefined).items():
-                    if name in penalised:
-                        penalised[name][position] = value
+            undefined = self._find_undefined_columns(penalised, frames, position, has_miss[position])
+            if not undefined:
+                continue
+            for name, value in self._score_failure(frames, position, undefined).items():
+                if name in penalised:
+                    penalised[name][position] = value
         return {**values, **{self._prefix + name: column for name, column in penalised.items()}}
+
+    def _find_undefined_columns(
+        self, columns: Mapping[str, Tensor], frames: ScoredFrames, position: int, has_miss: bool
+    ) -> set[str]:
+        """Return the names of the columns that fail to measure the error of the frame at ``position``."""
+        if undefined := {name for name, column in columns.items() if self._is_undefined(float(column[position]))}:
+            return undefined
+        if has_miss and self._ignores_misses(frames, position, frames.mask_array[position]):
+            # The frame's value is defined only because it is a mean over the classes that skips the missed one.
+            return {self.name} & columns.keys()
+        return set()
 
     def _is_undefined(self, value: float) -> bool:
         """Return whether a value is NaN, or infinite in the bad direction."""
@@ -124,13 +133,15 @@ class _MaskCriterion(Metric):
             return {}
         padded_prediction = _add_distant_pixels(predicted, perfect, valid)
         padded_truth = _add_distant_pixels(true_mask, predicted, valid)
-        # `_add_distant_pixels` returns its argument itself if it adds nothing, hence the tests with `is`.
+        # `_add_distant_pixels` returns its argument itself if it adds nothing.
+        has_missed_class = padded_prediction is not predicted
+        has_spurious_class = padded_truth is not true_mask
         # Penalise a false positive only if the metric is also undefined for a miss, as a distance is. A metric such as
         # recall is defined for a miss, and ignores false positives on purpose.
-        if padded_truth is not true_mask and not self._ignores_misses(frames, position, predicted):
-            padded_truth = true_mask
-        if padded_prediction is not predicted or padded_truth is not true_mask:
-            values = self._score(frames, position, padded_prediction, padded_truth)
+        penalises_spurious_class = has_spurious_class and self._ignores_misses(frames, position, predicted)
+        if has_missed_class or penalises_spurious_class:
+            reference = padded_truth if penalises_spurious_class else true_mask
+            values = self._score(frames, position, padded_prediction, reference)
             if undefined & values.keys():
                 return values
         # Penalise only the values that a perfect prediction would have.
@@ -139,14 +150,20 @@ class _MaskCriterion(Metric):
 
     def _score(self, frames: ScoredFrames, position: int, predicted: Array, true_mask: Array) -> dict[str, float]:
         """Return the defined values that one of the frames would have with other masks, uint8 [H,W]."""
-        channels = frames.get_tensors()[0].shape[1]
-        frame = slice(position, position + 1)
-        classes = range(channels) if channels > 1 else [1]
+        probabilities, *_ = frames.get_tensors()
+        num_channels = probabilities.shape[1]
+        classes = range(num_channels) if num_channels > 1 else [1]  # a single channel is that of the foreground
         one_hot = torch.from_numpy(np.stack([predicted == class_index for class_index in classes])).float()
-        context = frames.labelled[frame], frames.spacing, frames.indices[frame], frames.case, frames.window
-        columns = compute_frame_values(
-            self._metric, ScoredFrames(one_hot[None], torch.from_numpy(true_mask)[None], *context)
+        single_frame = ScoredFrames(
+            probabilities=one_hot[None],
+            mask=torch.from_numpy(true_mask)[None],
+            labelled=frames.labelled[position : position + 1],
+            spacing=frames.spacing,
+            indices=frames.indices[position : position + 1],
+            case=frames.case,
+            window=frames.window,
         )
+        columns = compute_frame_values(self._metric, single_frame)
         values = {name: float(column) for name, column in columns.items() if column.ndim == 1}
         return {name: value for name, value in values.items() if not self._is_undefined(value)}
 
@@ -157,23 +174,26 @@ class _MaskCriterion(Metric):
             return self._metric.per_case(plain)
         # The penalised row is wrapped in a 0-d object array. Arrays in a row are gathered from all processes for
         # `across`, but unlike numbers, they appear in no table.
-        return {**self._metric.per_case(plain), self._prefix: np.array(dict(self._metric.per_case(penalised)))}
+        row = dict(self._metric.per_case(plain))
+        row[self._prefix] = np.array(dict(self._metric.per_case(penalised)))
+        return row
 
     def across(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:
-        penalties: list[dict[str, Any]] = [row.pop(self._prefix).item() if self._prefix in row else {} for row in rows]
-        for row, penalty in zip(rows, penalties, strict=True):
-            # A case whose value is still undefined, although a class was missed altogether, gets the fixed penalty.
-            if math.isnan((row | penalty).get(self.name, 0.0)) and _misses_a_class(cast(CaseRow, row)):
-                penalty[self.name] = self._penalty
+        overrides = [self._detach_penalised_values(row) for row in rows]
         self._penalised_summary = {}
-        if any(penalties):
-            penalised_rows = [row | penalty for row, penalty in zip(rows, penalties, strict=True)]
+        if any(overrides):
+            penalised_rows = [row | penalised for row, penalised in zip(rows, overrides, strict=True)]
             self._metric.across(penalised_rows, cases)
-            scalar_rows = [
-                CaseRow(item for item in row.items() if not isinstance(item[1], np.ndarray)) for row in penalised_rows
-            ]
-            self._penalised_summary = summarise(scalar_rows, [self._metric])
+            self._penalised_summary = summarise([_drop_arrays(row) for row in penalised_rows], [self._metric])
         self._metric.across(rows, cases)
+
+    def _detach_penalised_values(self, row: dict[str, Any]) -> dict[str, Any]:
+        """Remove from a case's row the penalised values that `per_case` has attached, and return them."""
+        penalised: dict[str, Any] = row.pop(self._prefix).item() if self._prefix in row else {}
+        is_still_undefined = math.isnan((row | penalised).get(self.name, 0.0))
+        if is_still_undefined and _misses_a_class(cast(CaseRow, row)):
+            penalised[self.name] = self._penalty
+        return penalised
 
     def summarise(self, rows: Sequence[Row]) -> dict[str, float]:
         return self._metric.summarise(rows)
@@ -181,6 +201,10 @@ class _MaskCriterion(Metric):
     def criterion(self, summary: Mapping[str, float]) -> float:
         is_defined = not math.isnan(summary.get(self.name, math.nan))
         return self._metric.criterion({**summary, **self._penalised_summary} if is_defined else summary)
+
+
+def _drop_arrays(row: Mapping[str, Any]) -> CaseRow:
+    return CaseRow((name, value) for name, value in row.items() if not isinstance(value, np.ndarray))
 
 
 def _add_distant_pixels(mask: Array, other: Array, valid: Array) -> Array:
@@ -202,7 +226,11 @@ def _add_distant_pixels(mask: Array, other: Array, valid: Array) -> Array:
 
 def _misses_a_class(row: CaseRow) -> bool:
     """Return whether a case's pixel confusion matrix has a foreground class that is present but never predicted."""
-    return row.pixels is not None and bool(np.any(row.pixels[1:].any(1) & ~row.pixels[:, 1:].any(0)))
+    if row.pixels is None:
+        return False
+    is_present = row.pixels[1:].any(1)  # rows are true classes, columns predicted ones; class 0 is the background
+    is_predicted = row.pixels[:, 1:].any(0)
+    return bool(np.any(is_present & ~is_predicted))
 
 
 class _CaseCriterion(CaseMetric):
@@ -266,7 +294,6 @@ class _CaseCriterion(CaseMetric):
             elif target is not None and target.shape == prediction.shape[:-1]:
                 # Classes have a probability each. Ordinal grades have one fewer: those of exceeding a grade.
                 compare = np.equal if prediction.shape[-1] == len(output.classes) else np.greater
-                predictions[output.name] = compare(target[..., None], np.arange(prediction.shape[-1])).astype(
-                    np.float64
-                )
+                channel_indices = np.arange(prediction.shape[-1])
+                predictions[output.name] = compare(target[..., None], channel_indices).astype(np.float64)
         return replace(case, predicted=predictions)

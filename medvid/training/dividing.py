@@ -146,10 +146,10 @@ class BatchDivider:
         peak = measure_peak_bytes(
             lambda: results.append(self._compute(compute, micro_batches, limit)), accelerator.device
         )
-        needed = peak * math.ceil(len(micro_batches[0]["case_id"]) / limit)
-        (is_any_short,) = accelerator.reduce_max(
-            [int(needed > _USABLE_MEMORY_FRACTION * measure_free_gpu_bytes(accelerator.device))]
-        )
+        num_chunks = math.ceil(len(micro_batches[0]["case_id"]) / limit)
+        usable_bytes = _USABLE_MEMORY_FRACTION * measure_free_gpu_bytes(accelerator.device)
+        is_short_of_memory = peak * num_chunks > usable_bytes
+        (is_any_short,) = accelerator.reduce_max([int(is_short_of_memory)])
         self.has_returned = not is_any_short
         # The current step is `state.step + 1`, so the decision applies from the next one.
         self._set_limit(self.session.state.step + 2, limit if is_any_short else None)

@@ -44,7 +44,7 @@ def list_training_items(
     cases: Sequence[Case],
     clip: ClipConfig,
     outputs: Sequence[OutputSpec],
-    absent: Mapping[str, int] = MappingProxyType({}),
+    missing_clip_counts: Mapping[str, int] = MappingProxyType({}),
     unlabelled: bool = False,
 ) -> list[ClipItem]:
     """List the clips of one epoch according to ``clip.sampling``, from cases that are annotated for any of the outputs.
@@ -53,8 +53,8 @@ def list_training_items(
         cases: the training cases.
         clip: how clips are cut.
         outputs: what is predicted.
-        absent: the id of each case that has gone missing since a resumed run began → its number of clips. These get
-            placeholder items, so that the order of all other clips stays the same.
+        missing_clip_counts: the id of each case that has gone missing since a resumed run began → its number of clips.
+            These get placeholder items, so that the order of all other clips stays the same.
         unlabelled: whether to include clips without annotation.
 
     Raises:
@@ -68,11 +68,13 @@ def list_training_items(
     balances_positions = clip.balance_positions and clip.frames > 1 and clip.blend == "mean" and not is_clip_level
     have_labels = list(have_targets(cases, outputs))
     # The rank of each case among the labelled ones, from 1. Missing cases count, so that the others keep their ranks.
-    is_ranked = [has_label or case.case_id in absent for case, has_label in zip(cases, have_labels, strict=True)]
+    is_ranked = [
+        has_label or case.case_id in missing_clip_counts for case, has_label in zip(cases, have_labels, strict=True)
+    ]
     ranks = np.cumsum(is_ranked)
     for case_index, (case, has_label) in enumerate(zip(cases, have_labels, strict=True)):
-        if case.case_id in absent:
-            items += [ClipItem(case_index, 0)] * absent[case.case_id]
+        if case.case_id in missing_clip_counts:
+            items += [ClipItem(case_index, 0)] * missing_clip_counts[case.case_id]
         if not unlabelled and not has_label:
             continue
         if balances_positions and has_label:
@@ -84,15 +86,7 @@ def list_training_items(
             count = clip.per_still if clip.per_still and case.frames == 1 else clip.per_case
             items += [ClipItem(case_index, None)] * count
             continue
-        if clip.sampling == "equispaced":
-            starts = _space_evenly(find_last_start(case.frames, clip), clip.per_case)
-        elif clip.sampling == "dense":
-            centred = enumerate(list_centred_starts(case.frames, clip))
-            starts = [start for frame, start in centred if _is_annotated(case, frame)]
-        elif spreads_windows:
-            starts = list(list_spread_starts(case.frames, clip))
-        else:
-            starts = list(list_covering_starts(case.frames, clip))
+        starts = _list_fixed_starts(case, clip, spreads_windows)
         items += [
             ClipItem(case_index, start)
             for start in starts
@@ -104,6 +98,18 @@ def list_training_items(
             "to be predicted."
         )
     return items
+
+
+def _list_fixed_starts(case: Case, clip: ClipConfig, spreads_windows: bool) -> list[int]:
+    """Return the first frame of each of a case's clips, for any ``clip.sampling`` but ``random``."""
+    if clip.sampling == "equispaced":
+        return _space_evenly(find_last_start(case.frames, clip), clip.per_case)
+    if clip.sampling == "dense":
+        centred_starts = list_centred_starts(case.frames, clip)
+        return [start for frame, start in enumerate(centred_starts) if _is_annotated(case, frame)]
+    if spreads_windows:
+        return list(list_spread_starts(case.frames, clip))
+    return list(list_covering_starts(case.frames, clip))
 
 
 def limit_clips_per_case(items: Sequence[ClipItem], max_clips: int) -> list[ClipItem]:

@@ -16,7 +16,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -28,7 +28,7 @@ from medvid.evaluation.metric_choice import describe_absent_metrics
 from medvid.evaluation.output_cache import OutputCache
 from medvid.evaluation.results import read_results
 from medvid.evaluation.scored import Scored
-from medvid.evaluation.scorer import drop_extra_metrics, score_live, score_single_frames
+from medvid.evaluation.scorer import Scorer, drop_extra_metrics, score_live, score_single_frames
 from medvid.evaluation.tables import write_tables
 from medvid.fitting.session import Session, score_and_summarise
 from medvid.fitting.steps import run_fitting_steps
@@ -71,6 +71,9 @@ _MAX_TRAINING_FRAMES = 200
 FRAMES_PER_VIDEO = 8
 """When frames are scored without context, a video-level prediction is the mean over this many evenly spaced frames."""
 
+type _Summary = dict[str, float]
+"""The scores over all cases, by column name."""
+
 
 class FinalScores(NamedTuple):
     """The scores of a finished model.
@@ -85,8 +88,8 @@ class FinalScores(NamedTuple):
 
     cases: Sequence[Case]
     rows: list[CaseRow]
-    summary: dict[str, float]
-    baselines: dict[str, dict[str, float]]
+    summary: _Summary
+    baselines: dict[str, _Summary]
     single_frame_rows: list[CaseRow]
 
 
@@ -132,50 +135,69 @@ def choose_scored_cases(session: Session) -> list[Case]:
 def evaluate(session: Session, cases: Sequence[Case], observers: Observers) -> FinalScores:
     """Score the model and the baselines, and add the results to the run's record."""
     run = session.run
-    network = session.network
-    split = session.reported_split
-    is_sampled = _scores_training_sample(session)
-    num_omitted = _count_omitted(session, split)
+    step = session.state.step
     num_earlier_notes = len(run.record["notes"])
-    pooling = get_model_info(network).pooling
-    alarms = get_model_info(network).alarms
-    for note in (*describe_pooling(session.data.list_used(split), pooling), *describe_alarms(get_model_info(network))):
-        session.note(note)
-    rows, summary = score_and_summarise(session, network, cases, f"{split} cases", alarms, final=True)
-    if remark := describe_in_sample_thresholds(session.scorer.metrics, session.scorer.others, alarms, split):
-        session.note(remark)
-    for note in describe_absent_metrics(session.config.metrics, summary):
-        session.note(note)
-    # Some networks also output their predictions before temporal refinement. Those give the baseline "single-frames"
-    # without a second pass over the videos, so it replaces both the untrained baseline and `score_without_context`.
-    single_frames = score_single_frames(rows, session.scorer)
-    with_untrained = not (single_frames or session.abilities.revises_predictions)
-    baselines = {} if is_sampled else (_score_baselines(session, cases, with_untrained) | single_frames)
-    single_frame_rows = [] if single_frames else score_without_context(session, cases, rows)
-    # Without any step or pretrained weights, the model that was just scored is itself the untrained network.
-    if with_untrained and not (session.state.step or session.info.weights):
-        baselines = {"untrained": summary, **baselines}
-    observers.notify("medvid_evaluated", run=run, step=session.state.step, final=True, rows=rows, summary=summary)
-    calibration = {fit.output: [list(fit.slope), list(fit.intercept)] for fit in get_model_info(network).calibration}
+    rows, summary = _score_model(session, cases)
+    results = _add_baselines(session, cases, rows, summary)
+    observers.notify("medvid_evaluated", run=run, step=step, final=True, rows=rows, summary=summary)
     # The notes that scoring has added are listed separately, so that they can be dropped if the run is scored again.
     if scoring_notes := run.record["notes"][num_earlier_notes:]:
         run.record["scoring_notes"] = scoring_notes
-    run.update(  # the status is not yet "done", because the tables that comparisons need are still missing
-        split=split,
-        studies=count_studies(session.data.list_used(split), pooling),
-        **({"sampled": len(cases)} if is_sampled or num_omitted else {}),
-        results=summary,
-        **score_live(rows, session.scorer),
-        alarm_thresholds=alarms,
-        **({"calibration": calibration} if calibration else {}),
-        **({"lesions": get_model_info(network).lesions} if get_model_info(network).lesions else {}),
-        baselines=baselines,
-        best={"step": session.state.best_step, "value": session.state.best},
-        peak_memory_mib=round(measure_peak_mib(session.accelerator.device), 1),
-        seconds=round(session.state.seconds, 2),
-    )
-    run.log(kind="result", split=split, step=session.state.step, **summary)
+    # The status is not yet "done", because the tables that comparisons need are still missing.
+    run.update(**_build_result_entries(session, results))
+    run.log(kind="result", split=session.reported_split, step=step, **summary)
+    return results
+
+
+def _score_model(session: Session, cases: Sequence[Case]) -> tuple[list[CaseRow], _Summary]:
+    """Return the model's scores for each case and over all cases, and add notes on how to interpret them."""
+    split = session.reported_split
+    info = get_model_info(session.network)
+    for note in (*describe_pooling(session.data.list_used(split), info.pooling), *describe_alarms(info)):
+        session.note(note)
+    rows, summary = score_and_summarise(session, session.network, cases, f"{split} cases", info.alarms, final=True)
+    if warning := describe_in_sample_thresholds(session.scorer.metrics, session.scorer.others, info.alarms, split):
+        session.note(warning)
+    for note in describe_absent_metrics(session.config.metrics, summary):
+        session.note(note)
+    return rows, summary
+
+
+def _add_baselines(session: Session, cases: Sequence[Case], rows: list[CaseRow], summary: _Summary) -> FinalScores:
+    """Score the baselines, and return their scores together with the model's ``rows`` and ``summary``."""
+    # Some networks also output their predictions before temporal refinement. Those give the baseline "single-frames"
+    # without a second pass over the videos, so it replaces both the untrained baseline and `score_without_context`.
+    unrefined_baseline = score_single_frames(rows, session.scorer)
+    with_untrained = not (unrefined_baseline or session.abilities.revises_predictions)
+    baselines: dict[str, _Summary] = {}
+    if not _scores_training_sample(session):
+        baselines = _score_baselines(session, cases, with_untrained) | unrefined_baseline
+    single_frame_rows = [] if unrefined_baseline else score_without_context(session, cases, rows)
+    is_model_untrained = not session.state.step and not session.info.weights
+    if with_untrained and is_model_untrained:
+        baselines = {"untrained": summary, **baselines}
     return FinalScores(cases, rows, summary, baselines, single_frame_rows)
+
+
+def _build_result_entries(session: Session, results: FinalScores) -> dict[str, Any]:
+    """Return the entries of the run's record that hold its results."""
+    split = session.reported_split
+    info = get_model_info(session.network)
+    entries: dict[str, Any] = {"split": split, "studies": count_studies(session.data.list_used(split), info.pooling)}
+    if _scores_training_sample(session) or _count_omitted(session, split):
+        entries["sampled"] = len(results.cases)
+    entries["results"] = results.summary
+    entries.update(score_live(results.rows, session.scorer))
+    entries["alarm_thresholds"] = info.alarms
+    if info.calibration:
+        entries["calibration"] = {fit.output: [list(fit.slope), list(fit.intercept)] for fit in info.calibration}
+    if info.lesions:
+        entries["lesions"] = info.lesions
+    entries["baselines"] = results.baselines
+    entries["best"] = {"step": session.state.best_step, "value": session.state.best}
+    entries["peak_memory_mib"] = round(measure_peak_mib(session.accelerator.device), 1)
+    entries["seconds"] = round(session.state.seconds, 2)
+    return entries
 
 
 def write_report(session: Session, results: FinalScores, cache: OutputCache, observers: Observers) -> None:
@@ -206,6 +228,10 @@ def _sample_training_cases(session: Session, cases: list[Case]) -> list[Case]:
     if count < len(cases):
         command = f"medvid-run evaluate {shell_quote(session.run.directory)} --split train"
         session.note(f"only {count} of {len(cases)} training cases are scored. For all, and for baselines: {command}")
+    return _select_evenly(cases, count)
+
+
+def _select_evenly(cases: Sequence[Case], count: int) -> list[Case]:
     return [cases[index * len(cases) // count] for index in range(count)]
 
 
@@ -242,7 +268,8 @@ def _check_position_dependence(session: Session, cases: Sequence[Case]) -> None:
     """Record in the model whether shifting the windows changes its predictions. If so, every use of it warns."""
     network = session.network
     scorer = session.scorer
-    if scorer.pointing:  # a prompted model, which gets its prompts from the annotations, is not tested
+    is_prompted = bool(scorer.pointing)
+    if is_prompted:  # its prompts come from the annotations, so it is not tested
         return
     with session.stop.waiting():
         is_position_dependent = (
@@ -288,36 +315,39 @@ def _score_baselines(session: Session, cases: Sequence[Case], with_untrained: bo
 
 def _score_baseline(session: Session, network: nn.Module, cases: Sequence[Case], name: str) -> dict[str, float]:
     """Return the summary of a baseline's scores, with alarm thresholds that are chosen for this baseline."""
-    # A baseline of this class predicts from metadata and opens no video. Exclude the unreadable videos by hand, so that
-    # it is scored on the same cases as the model.
-    if isinstance(network, Answers):
+    opens_no_videos = isinstance(network, Answers)  # it predicts from metadata, and so never finds a video unreadable
+    if opens_no_videos:  # exclude those videos here, so that it is scored on the same cases as the model
         cases = [case for case in cases if case.case_id not in session.run.damaged]
     alarms = choose_thresholds(session, network, {}, f"alarm thresholds of the {name} baseline")["alarms"]
-    return score_and_summarise(session, network, cases, f"{name} baseline", alarms)[1]
+    _, summary = score_and_summarise(session, network, cases, f"{name} baseline", alarms)
+    return summary
 
 
 def _summarise_training(session: Session, results: FinalScores) -> TrainingSummary:
     """Return the summary that is stored in the model file: the amount of training data, and the main score."""
     record = session.run.record
     videos = [case for case in session.data.list_used("train") if case.case_id not in session.state.damaged]
-    scored = read_results(record, record["metrics"], session.scorer.outputs, (row["group_id"] for row in results.rows))
-    headline = scored.rows[0][scored.headline]
+    patient_ids = (row["group_id"] for row in results.rows)
+    table = read_results(record, record["metrics"], session.scorer.outputs, patient_ids)
+    main_metric = table.headline
+    model_row = table.rows[0]
     # The baseline "single-frames" is itself a trained model.
-    trivial_baselines = {name: row for name, row in scored.baselines.items() if name != "single-frames"}
-    baseline = replace(scored, baselines=trivial_baselines).strongest_baseline
-    result = Score(
-        metric=scored.headline,
-        is_higher_better=scored.is_higher_better(scored.headline),
-        value=round_score(headline.value),
-        baseline=round_score(baseline[scored.headline].value) if baseline else None,
+    trivial_baselines = {name: row for name, row in table.baselines.items() if name != "single-frames"}
+    baseline_row = replace(table, baselines=trivial_baselines).strongest_baseline
+    score = Score(
+        metric=main_metric,
+        is_higher_better=table.is_higher_better(main_metric),
+        value=round_score(model_row[main_metric].value),
+        baseline=round_score(baseline_row[main_metric].value) if baseline_row else None,
         may_flatter=bool(read_flaws(record)),
     )
+    is_score_usable = math.isfinite(score.value) and table.patients >= MIN_SCORED_PATIENTS
     return TrainingSummary(
         videos=len(videos),
         patients=len({case.group_id for case in videos}),
         split=session.reported_split,
-        scored_patients=scored.patients,
-        score=result if math.isfinite(result.value) and scored.patients >= MIN_SCORED_PATIENTS else None,
+        scored_patients=table.patients,
+        score=score if is_score_usable else None,
     )
 
 
@@ -329,10 +359,23 @@ def _write_results(session: Session, results: FinalScores, cache: OutputCache, o
     if agreement := measure_agreement([StoredRun(run.directory)]):
         update_model_info(session.network, agreement=agreement)
     _save_model(session)
+    report_inputs = _collect_report_inputs(session, results)
+    show_scored(report_inputs)
+    _update_training_summary(session, results)
+    cache.close()  # a plugin may change the network, and score it again
+    observers.notify("medvid_scored", scored=report_inputs)
+
+
+def _collect_report_inputs(session: Session, results: FinalScores) -> Scored:
+    """Return the model, the cases and the scores in the form that the report and the plugins receive."""
+    run = session.run
+    all_cases = [
+        case for split in session.data.splits for case in session.list_cases_to_score(split, with_omitted=True)
+    ]
     # The report may alter videos and preprocess them again. All processes would have to take part in that, but only the
     # main one is here.
     can_prepare = session.prepared and session.accelerator.num_processes == 1
-    scored = Scored(
+    return Scored(
         folder=run.directory,
         trained=True,
         record=run.record,
@@ -342,17 +385,13 @@ def _write_results(session: Session, results: FinalScores, cache: OutputCache, o
         scorer=session.scorer,
         metrics=run.record["metrics"],
         progress=session.progress,
-        among=[case for split in session.data.splits for case in session.list_cases_to_score(split, with_omitted=True)],
+        among=all_cases,
         run=run,
         rows_alone=results.single_frame_rows,
         prepare_again=partial(_preprocess_changed_case, session) if can_prepare else None,
         unlabelled=_list_unlabelled(session),
         index=session.data.index,
     )
-    show_scored(scored)
-    _update_training_summary(session, results)
-    cache.close()  # a plugin may change the network, and score it again
-    observers.notify("medvid_scored", scored=scored)
 
 
 def _update_training_summary(session: Session, results: FinalScores) -> None:
@@ -382,11 +421,10 @@ def _preprocess_changed_case(session: Session, case: Case, change: Callable[[Cas
     changed_videos = [
         change(video.drop_model_labels() if session.data.scores_manual_only else video) for video in raw_videos
     ]
-    preparation = plan_clips(info, session.config.clip, changed_videos)[1]
+    _, preparation = plan_clips(info, session.config.clip, changed_videos)
     assert preparation is not None
-    videos = preparation.prepare(changed_videos, cache, session.accelerator, Progress(enabled=False)).select(
-        case.videos
-    )
+    prepared = preparation.prepare(changed_videos, cache, session.accelerator, Progress(enabled=False))
+    videos = prepared.select(case.videos)
     return replace(case, clips=tuple(videos), streams=videos[0].streams) if case.clips else videos[0]
 
 
@@ -418,29 +456,17 @@ def score_without_context(session: Session, cases: Sequence[Case], rows_with_con
     """
     scorer = drop_extra_metrics(session.scorer, session.config.metrics)
     max_cases = session.config.evaluate.frames_alone
-    clip = scorer.clips.config
-    sees_other_frames = clip.frames > 1 or session.abilities.uses_temporal_stage(scorer.windows)
-    # Skip the comparison if it is turned off, the model has no temporal context anyway, the model is prompted
-    # (`pointing`), or only training cases are scored.
-    if not max_cases or not sees_other_frames or scorer.pointing or session.reported_split == "train":
+    clip_frames = scorer.clips.config.frames
+    has_temporal_context = clip_frames > 1 or session.abilities.uses_temporal_stage(scorer.windows)
+    is_prompted = bool(scorer.pointing)
+    if not max_cases or not has_temporal_context or is_prompted or session.reported_split == "train":
         return []
-    # The existing rows can be reused if no frame saw another, all cases are wanted, and masks are the only outputs.
-    if (
-        clip.frames == 1
-        and session.abilities.has_inactive_temporal_stage
-        and max_cases >= len(cases)
-        and not scorer.others
-    ):
+    were_frames_independent = clip_frames == 1 and session.abilities.has_inactive_temporal_stage
+    predicts_only_masks = not scorer.others
+    if were_frames_independent and predicts_only_masks and max_cases >= len(cases):
         return rows_with_context
-    # With `blend=centre`, every frame has its own window, and nothing is carried from one to the next.
-    single_frame_clip = replace(clip, frames=1, overlap=0, blend="centre", windows=FRAMES_PER_VIDEO)
-    scorer = replace(
-        scorer,
-        clips=replace(scorer.clips, config=single_frame_clip),
-        settings=replace(scorer.settings, batch_size=scorer.settings.batch_size * min(clip.frames, FRAMES_PER_VIDEO)),
-    )
-    count = min(max_cases, len(cases))
-    sampled_cases = [cases[index * len(cases) // count] for index in range(count)]
+    scorer = _make_single_frame_scorer(scorer)
+    sampled_cases = _select_evenly(cases, min(max_cases, len(cases)))
     try:
         with session.stop.waiting():
             return score_cases(
@@ -455,3 +481,13 @@ def score_without_context(session: Session, cases: Sequence[Case], rows_with_con
             raise
         session.note(f"the model could not be scored with each frame alone: {error}")
         return []
+
+
+def _make_single_frame_scorer(scorer: Scorer) -> Scorer:
+    """Return a scorer that predicts from clips of one frame, in correspondingly larger batches."""
+    clip = scorer.clips.config
+    # With `blend=centre`, every frame has its own window, and nothing is carried from one to the next.
+    single_frame_clip = replace(clip, frames=1, overlap=0, blend="centre", windows=FRAMES_PER_VIDEO)
+    clip_plan = replace(scorer.clips, config=single_frame_clip)
+    batch_size = scorer.settings.batch_size * min(clip.frames, FRAMES_PER_VIDEO)
+    return replace(scorer, clips=clip_plan, settings=replace(scorer.settings, batch_size=batch_size))

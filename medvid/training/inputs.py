@@ -9,6 +9,7 @@ Training and ``medvid.clips`` call these three functions in order. None of them 
 
 import dataclasses
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import numpy as np
 
@@ -42,27 +43,35 @@ def plan_model(resolved: ResolvedConfig, data: SplitData) -> ModelInfo:
     _check_rate(info)
     if resolved.config.augment.variants and resolved.config.clip.sampling == "random":
         raise ConfigError("augment.variants needs the same clips in every epoch. Set it to 0, or clip.sampling=all.")
-    # Pooling combines the predictions for the videos of a study into one prediction for the study.
     pooling = choose_pooling(resolved.config.study, data.index.cases, info.outputs)
+    pooling = _check_pooling(pooling, resolved.config.train, data)
+    # The lesion classes are detected from all cases, not only the training split, so that the folds of a
+    # cross-validation agree on them.
+    outputs = _mark_lesions(info.outputs, data.index.cases, resolved.config.train)
+    return dataclasses.replace(info, outputs=outputs, pooling=pooling, synthetic=data.index.synthetic)
+
+
+def _check_pooling(pooling: dict[str, Any], train: TrainConfig, data: SplitData) -> dict[str, Any]:
+    """Check that the splits allow a pooling, and return the one to use during training.
+
+    Pooling combines the predictions for the videos of a study into one prediction for the study. Some kinds have
+    parameters, which are fitted on the validation cases after training. Until then, the default kind replaces them.
+    """
     for split, cases in data.splits.items():
         if cases and not merge_into_studies(cases, pooling):
             raise ConfigError(f"No {split} video has one of study.views={list(pooling['views'])}. Name more views.")
-    train = resolved.config.train
-    # Some kinds of pooling have parameters, which are fitted on the validation cases after training.
     fits_pooling = pooling and get_pooling_spec(pooling["pool"]).fit
-    if train.refit_probe and data.splits["val"] and (train.calibrate or fits_pooling or not data.splits["test"]):
+    needs_unseen_validation = train.calibrate or fits_pooling or not data.splits["test"]
+    if train.refit_probe and data.splits["val"] and needs_unseen_validation:
         raise ConfigError(
             "train.refit_probe=true learns from the validation cases, but this run needs them unseen: for calibration, "
             "for a fitted pooling, or because it has no test cases. Set train.refit_probe=false."
         )
-    if fits_pooling:
-        if not data.splits["val"]:
-            raise ConfigError(f"study.pool={pooling['pool']} is fitted on validation studies. Set split.val=0.2.")
-        pooling["pool"] = DEFAULT_POOLING  # until it is fitted
-    # The lesion classes are detected from all cases, not only the training split, so that the folds of a
-    # cross-validation agree on them.
-    outputs = _mark_lesions(info.outputs, data.index.cases, train)
-    return dataclasses.replace(info, outputs=outputs, pooling=pooling, synthetic=data.index.synthetic)
+    if not fits_pooling:
+        return pooling
+    if not data.splits["val"]:
+        raise ConfigError(f"study.pool={pooling['pool']} is fitted on validation studies. Set split.val=0.2.")
+    return pooling | {"pool": DEFAULT_POOLING}
 
 
 def build_model_info(
@@ -115,10 +124,11 @@ def _check_shrinkage(train: TrainConfig, outputs: Sequence[OutputSpec]) -> None:
     numeric_targets = [label for output in outputs if task_of(output).numeric for label in output.classes]
     fractions = list(train.video_shares)
     if train.shrink and not numeric_targets:
-        raise ConfigError("train.shrink=true is for numbers, and this model predicts none. Set train.shrink=false.")
-    if fractions and not (
-        train.shrink and len(fractions) == len(numeric_targets) and all(0 <= fraction <= 1 for fraction in fractions)
-    ):
+        raise ConfigError(
+            "train.shrink=true needs a regression target, and this model has none. Set train.shrink=false."
+        )
+    is_one_per_target = len(fractions) == len(numeric_targets) and all(0 <= fraction <= 1 for fraction in fractions)
+    if fractions and not (train.shrink and is_one_per_target):
         raise ConfigError(
             f"train.video_shares={fractions} cannot be used: it needs train.shrink=true, and one value from 0 to 1 for "
             f"each number ({', '.join(numeric_targets)})."
@@ -168,7 +178,7 @@ def _check_rate(info: ModelInfo) -> None:
     for output in info.outputs:
         if task_of(output).belongs_to == "pixel" or task_of(output).located or task_of(output).is_instant:
             raise ConfigError(
-                f"clip.rate={info.rate:g} leaves frames out, but the masks, points or instants of {output.name!r} "
+                f"clip.rate={info.rate:g} skips frames, but the masks, points or instants of {output.name!r} "
                 "need every frame. Set clip.rate=0, or choose other outputs=[…]."
             )
 
@@ -210,7 +220,7 @@ def list_epoch_items(
     resolved: ResolvedConfig,
     cases: Sequence[Case],
     info: ModelInfo,
-    absent: Mapping[str, int],
+    missing_clip_counts: Mapping[str, int],
     omitted: frozenset[str] = frozenset(),
 ) -> list[ClipItem]:
     """Return the clips of an epoch, from the views in ``study.views``.
@@ -219,13 +229,15 @@ def list_epoch_items(
         resolved: the settings.
         cases: the cases to cut the clips from. Each item refers to its case by the index in this list.
         info: the model's description.
-        absent: case id → number of clips, for the cases that have gone missing since a resumed run began. They keep
-            their items, so that the order of all other clips stays the same.
+        missing_clip_counts: case id → number of clips, for the cases that have gone missing since a resumed run began.
+            They keep their items, so that the order of all other clips stays the same.
         omitted: the ids of the cases that are not trained on, to save time; see ``train.max_train_cases``.
     """
     config = resolved.config
     clip = limit_windows(config.clip, config.train)
-    items = list_training_items(subsample_videos(info, cases), clip, info.outputs, absent, resolved.loss.unlabelled)
+    items = list_training_items(
+        subsample_videos(info, cases), clip, info.outputs, missing_clip_counts, resolved.loss.unlabelled
+    )
     items = [item for item in items if cases[item.case].case_id not in omitted]
     if config.train.max_clips_per_case:
         items = limit_clips_per_case(items, config.train.max_clips_per_case)
@@ -234,5 +246,5 @@ def list_epoch_items(
     return [
         item
         for item in items
-        if config.study.includes_view(cases[item.case].view) or cases[item.case].case_id in absent
+        if config.study.includes_view(cases[item.case].view) or cases[item.case].case_id in missing_clip_counts
     ]

@@ -55,26 +55,33 @@ def build_optimizer(
         raise ConfigError("The network has nothing to train. Call .requires_grad_(True) on the part that should learn.")
     frozen = {name: parameter for name, parameter in model.named_parameters() if name not in trained}
     unfrozen_later = frozen if find_optional_methods(model).has_step_hooks else {}
-    names = (*trained, *(frozen if is_selection else unfrozen_later))
+    matchable_names = (*trained, *(frozen if is_selection else unfrozen_later))
     changes = get_changes(model)
     for pattern in config.lr_scale:
-        if pattern not in optional_patterns and not any(
-            _matches(name, pattern) for name in (*names, *changes.original)
-        ):
-            roots = list(dict.fromkeys(".".join(name.split(".")[:2]) for name in trained))
-            raise ConfigError(
-                f"optimizer.lr_scale names {pattern!r}, which fits no trained parameter."
-                f"{did_you_mean(pattern, [*roots, *trained])} Their names begin: {', '.join(roots)}."
-            )
+        is_matched = any(_matches(name, pattern) for name in (*matchable_names, *changes.original))
+        if not is_matched and pattern not in optional_patterns:
+            raise ConfigError(_explain_unmatched_pattern(pattern, list(trained)))
     param_groups = _group_parameters(config, trained, changes)
-    loss_has_stages = find_optional_methods(loss).has_step_hooks
+    loss_has_phases = find_optional_methods(loss).has_step_hooks
     loss_parameters = () if loss is None else loss.parameters()
-    if trained_loss_parameters := [
-        parameter for parameter in loss_parameters if parameter.requires_grad or loss_has_stages
-    ]:
+    trained_loss_parameters = [parameter for parameter in loss_parameters if parameter.requires_grad or loss_has_phases]
+    if trained_loss_parameters:
         param_groups.append({"params": trained_loss_parameters, "lr_scale": 1.0, "weight_decay": 0.0})
     # These come last, because checkpoints identify parameters by their index.
     param_groups += _group_parameters(config, unfrozen_later, changes)
+    return _create_optimizer(config, param_groups)
+
+
+def _explain_unmatched_pattern(pattern: str, trained_names: list[str]) -> str:
+    prefixes = list(dict.fromkeys(".".join(name.split(".")[:2]) for name in trained_names))
+    return (
+        f"optimizer.lr_scale names {pattern!r}, which fits no trained parameter."
+        f"{did_you_mean(pattern, [*prefixes, *trained_names])} Their names begin: {', '.join(prefixes)}."
+    )
+
+
+def _create_optimizer(config: OptimizerConfig, param_groups: list[dict[str, Any]]) -> torch.optim.Optimizer:
+    """Return the optimiser that ``optimizer.name`` names."""
     if config.is_custom:
         return build_custom_optimizer(get_registered_object("optimizer", config.name), param_groups)
     if config.name == "madgrad":

@@ -79,7 +79,7 @@ class Planner:
     def resolve(self, searches: bool = False) -> PlanAndWeights:
         """Return the initial weights with a new plan, an earlier run's, or none.
 
-        ``searches`` is true if the plan is for a search over settings; see ``is_search`` in `PlanRequest`.
+        ``is_search`` is true if the plan is for a search over settings; see `PlanRequest`.
         """
         if not self._needs_new_plan():
             return self.resolve_without_planning()
@@ -136,7 +136,10 @@ class Planner:
     def _must_create_folds(self, resolved: ResolvedConfig) -> bool:
         """Return whether folds are certain to be created. An existing folds file may hold fewer than `folds`."""
         out = self.options.out
-        return bool(self.folds > 1 and out and not (resolved.config.split.file or StoredRun(out).folds_file.is_file()))
+        if self.folds <= 1 or not out:
+            return False
+        has_folds_file = resolved.config.split.file or StoredRun(out).folds_file.is_file()
+        return not has_folds_file
 
     def _drop_undecided_splits(self, resolved: ResolvedConfig) -> ResolvedConfig:
         """Set to 0 the splits that the plan or the folds decide later. ``split.val`` does not affect the test split."""
@@ -153,9 +156,9 @@ class Planner:
         from medvid.system.devices import create_accelerator
 
         download_errors = {} if request.is_preview else self._fetch_before_timing(request)
-        situation = assess(replace(request, download_errors=download_errors), self._time_step)
+        assessment = assess(replace(request, download_errors=download_errors), self._time_step)
         while True:
-            plan = make_plan(replace(request, download_errors=download_errors), *situation)
+            plan = make_plan(replace(request, download_errors=download_errors), *assessment)
             accelerator = create_accelerator(request.draft.config.train.precision)
             failures = accelerator.gather_objects(self._try_fetching(plan.weights))
             if not any(failures):
@@ -163,7 +166,7 @@ class Planner:
                 return main_plan
             for process_errors in failures:
                 download_errors |= process_errors
-            situation = reassess(replace(request, download_errors=download_errors), self._time_step, *situation)
+            assessment = reassess(replace(request, download_errors=download_errors), self._time_step, *assessment)
 
     def _fetch_before_timing(self, request: PlanRequest) -> dict[str, CheckpointError]:
         """Download what any plan would need, and return the errors by name."""
@@ -185,13 +188,17 @@ class Planner:
         """Return whether to plan, as opposed to reusing the settings of a stored config file or of `earlier`."""
         if self.options.user_layers.repeats_run or not self._wants_plan():
             return False
+        if not self.earlier:
+            return True
         # An earlier run's plan is reused. If it had none, none is made now, unless the user has asked for one by name.
-        return not (self.earlier and (read_plan(self.earlier) or "preset" not in self.options.fixed_settings))
+        return not read_plan(self.earlier) and "preset" in self.options.fixed_settings
 
     def _wants_plan(self) -> bool:
         # A config file or pretrained weights turn the default planning off. A medvid model that is fine-tuned does not.
-        is_chosen = bool(self.user_weights.weights or self.options.config) and not self.user_weights.continues_training
-        return self.options.wants_plan(is_chosen)
+        has_weights_or_config = (
+            bool(self.user_weights.weights or self.options.config) and not self.user_weights.continues_training
+        )
+        return self.options.wants_plan(has_weights_or_config)
 
     def _read_earlier_plan(self) -> Plan | None:
         """Return the plan of a run that is repeated from its config file, or of `earlier`; else None."""

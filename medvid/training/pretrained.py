@@ -63,6 +63,15 @@ from medvid_core.weights import MAX_EXAMPLE_KEYS, ImportReport, compare, load_st
 OWN_WEIGHTS = "those of your code"
 """The recorded origin of a user-defined network's weights: medvid cannot tell whether they are random or pretrained."""
 
+_CLASS_INDEPENDENT_FITS = ("pictures", "form", "alarms", "alarm_curves", *INFERENCE_FLAG_FIELDS)
+"""Fields of `ModelInfo` that hold for any classes. The first two are appearance statistics of the training videos."""
+
+_CLIP_DEPENDENT_FITS = frozenset({"alarms", "alarm_curves", "calibration", "lesions"})
+"""Fields of `ModelInfo` that were fitted to the network's scores, which change if its clips are made differently."""
+
+_FIT_DESCRIPTIONS = {"alarms": "alarm thresholds", "calibration": "calibration", "lesions": "threshold of lesions"}
+"""The fields of `ModelInfo` whose loss is reported to the user, and what the message calls them."""
+
 
 def build_initial_network(setup: RunSetup, info: ModelInfo) -> tuple[nn.Module, ModelInfo, ImportReport | None]:
     """Return the network at step 0, its description as updated from the initial weights, and the import report.
@@ -70,43 +79,65 @@ def build_initial_network(setup: RunSetup, info: ModelInfo) -> tuple[nn.Module, 
     If the weights prescribe a normalisation, ``clip.mean`` and ``clip.std`` of the run's settings are changed in place.
     """
     resolved = setup.resolved
-    config = resolved.config
-    torch.manual_seed(config.seed)
+    torch.manual_seed(resolved.config.seed)
     header = checkpoint.read_header(setup.weights) if setup.weights else {}
     model, import_report = build_from_weights(info, setup.weights, setup.source)
     if get_model_info(model).clip != info.clip:  # the weights have set the normalisation that they were trained with
         info = get_model_info(model)
-        config.clip.mean = info.clip.mean
-        config.clip.std = info.clip.std
-        resolved.origins.update(
-            dict.fromkeys(("clip.mean", "clip.std"), Origin(OriginKind.WEIGHTS, (str(setup.weights),)))
-        )
-    # Name the origin of the weights for the record: the file of `--weights`, the setting `model.weights`, or user code.
-    origin = Path(setup.weights or str(info.config.get("weights") or "")).name
-    origin = origin or (OWN_WEIGHTS if is_custom_name(info.name) else "")
-    if not info.weights and origin not in ("", RANDOM):  # no model card describes them
-        info = dataclasses.replace(info, weights=describe_weights_by_name(origin))
-    will_train = config.train.max_steps != 0 or must_refit(resolved, import_report)
-    if will_train and setup.weights and header.get("model"):  # a medvid model is fine-tuned: keep its lesion classes
+        _copy_normalisation_to_settings(setup, info)
+    info = _add_weights_origin(info, setup.weights)
+    if setup.weights and header.get("model"):  # a model file of medvid
         stored = read_model_info(setup.weights, header)
-        if config.train.lesions is None and (lesions := _map_lesion_classes(info, stored)):
+        will_train = resolved.config.train.max_steps != 0 or must_refit(resolved, import_report)
+        if not will_train:
+            _require_same_temporal_context(info, stored, setup.weights)
+            info = _inherit_fits(info, stored, resolved)
+            if isinstance(import_report, TransferReport):
+                import_report = dataclasses.replace(import_report, lost_fits=_list_lost_fits(info, stored))
+        elif resolved.config.train.lesions is None and (lesions := _map_lesion_classes(info, stored)):
             info = _add_lesions(info, lesions)
             if isinstance(import_report, TransferReport):
                 import_report = dataclasses.replace(import_report, lesions=stored.lesions)
-    elif setup.weights and header.get("model"):
-        stored = read_model_info(setup.weights, header)  # nothing is trained, so the model keeps its post-training fits
-        if stored.frames > 1 and info.config.get("temporal_stage") and not stored.config.get("temporal_stage"):
-            raise ConfigError(
-                f"The network in {setup.weights} has learnt from clips of {stored.frames} frames, but a temporal "
-                "stage would show it single frames. Leave out train.max_steps=0, so that it learns from these."
-            )
-        info = _inherit_fits(info, stored, resolved)
-        fit_labels = {"alarms": "alarm thresholds", "calibration": "calibration", "lesions": "threshold of lesions"}
-        lost = tuple(label for name, label in fit_labels.items() if getattr(stored, name) and not getattr(info, name))
-        if isinstance(import_report, TransferReport):
-            import_report = dataclasses.replace(import_report, lost_fits=lost)
     set_model_info(model, info)
     return model, info, import_report
+
+
+def _copy_normalisation_to_settings(setup: RunSetup, info: ModelInfo) -> None:
+    """Set ``clip.mean`` and ``clip.std`` of the run in place, and record that they come from the weights."""
+    resolved = setup.resolved
+    resolved.config.clip.mean = info.clip.mean
+    resolved.config.clip.std = info.clip.std
+    origin = Origin(OriginKind.WEIGHTS, (str(setup.weights),))
+    resolved.origins.update(dict.fromkeys(("clip.mean", "clip.std"), origin))
+
+
+def _add_weights_origin(info: ModelInfo, weights_file: Path | None) -> ModelInfo:
+    """Name weights that no model card describes: by their file, the setting ``model.weights``, or as the user's own."""
+    origin = Path(weights_file or str(info.config.get("weights") or "")).name
+    if not origin and is_custom_name(info.name):
+        origin = OWN_WEIGHTS
+    if info.weights or origin in ("", RANDOM):
+        return info
+    return dataclasses.replace(info, weights=describe_weights_by_name(origin))
+
+
+def _require_same_temporal_context(info: ModelInfo, stored: ModelInfo, weights_file: Path) -> None:
+    """Reject adding temporal refinement, without any training, to a network that was trained on whole clips."""
+    adds_refinement = info.config.get("temporal_stage") and not stored.config.get("temporal_stage")
+    if stored.frames > 1 and adds_refinement:
+        raise ConfigError(
+            f"The network in {weights_file} was trained on clips of {stored.frames} frames, but a temporal "
+            "stage would show it single frames. Leave out train.max_steps=0, so that it learns from these."
+        )
+
+
+def _list_lost_fits(info: ModelInfo, stored: ModelInfo) -> tuple[str, ...]:
+    """Describe the post-training fits that the stored model has, and the new one has not inherited."""
+    return tuple(
+        description
+        for field, description in _FIT_DESCRIPTIONS.items()
+        if getattr(stored, field) and not getattr(info, field)
+    )
 
 
 def build_from_weights(
@@ -149,19 +180,13 @@ def _inherit_fits(info: ModelInfo, stored: ModelInfo, resolved: ResolvedConfig) 
     file. The names in ``inherited_fields`` are fields of `ModelInfo`, and are copied from ``stored``.
     """
     config = resolved.config
-    # These do not depend on the classes. `pictures` and `form` are appearance statistics of the training videos.
-    inherited_fields = {"pictures", "form", "alarms", "alarm_curves", *INFERENCE_FLAG_FIELDS}
+    inherited_fields = set(_CLASS_INDEPENDENT_FITS)
     outputs = info.outputs
     stored_classes = [(output.name, output.classes) for output in stored.outputs]
     if stored_classes == [(output.name, output.classes) for output in info.outputs]:
         inherited_fields |= {"shrinkage", "class_weights", "constants"}
         outputs = stored.outputs  # regression outputs keep their centre, their scale and their baseline
-        # A calibration holds only for the unit that it was fitted on: single videos, or studies pooled in one way. With
-        # default `study` settings, the stored pooling is kept, and so is its calibration.
-        if info.pooling and stored.pooling and config.study == StudyConfig():
-            inherited_fields |= {"pooling", "calibration"}
-        elif describe_prediction_unit(info.pooling) == describe_prediction_unit(stored.pooling):
-            inherited_fields.add("calibration")
+        inherited_fields |= _choose_pooling_fits(info, stored, config.study)
     masks = find_mask_output(info.outputs)
     stored_masks = find_mask_output(stored.outputs) if masks else None
     if masks and stored_masks and are_outputs_equivalent([masks], [stored_masks]):
@@ -173,14 +198,30 @@ def _inherit_fits(info: ModelInfo, stored: ModelInfo, resolved: ResolvedConfig) 
         )
         if set(lesions) == set(stored_lesions):  # the stored lesion threshold holds only for the same lesion classes
             inherited_fields.add("lesions")
-    if any(getattr(info, name) != getattr(stored, name) for name in ("size", "stride", "rate", "fan_crop")):
-        inherited_fields -= {"alarms", "alarm_curves", "calibration", "lesions"}  # other clips give other scores
+    has_other_clips = any(
+        getattr(info, name) != getattr(stored, name) for name in ("size", "stride", "rate", "fan_crop")
+    )
+    if has_other_clips:
+        inherited_fields -= _CLIP_DEPENDENT_FITS
     # Drop a fit that the user has explicitly turned off on the command line.
     for name, setting in (("shrinkage", "shrink"), ("calibration", "calibrate")):
         if not getattr(config.train, setting) and resolved.origins[f"train.{setting}"] == COMMAND_LINE:
             inherited_fields.discard(name)
     inherited = {name: getattr(stored, name) for name in inherited_fields}
     return dataclasses.replace(info, outputs=outputs, synthetic=info.synthetic or stored.synthetic, **inherited)
+
+
+def _choose_pooling_fits(info: ModelInfo, stored: ModelInfo, study: StudyConfig) -> set[str]:
+    """Return which of the fields ``pooling`` and ``calibration`` are inherited.
+
+    A calibration holds only for the unit that it was fitted on: single videos, or studies pooled in one way. With
+    default ``study`` settings, the stored pooling is kept, and so is its calibration.
+    """
+    if info.pooling and stored.pooling and study == StudyConfig():
+        return {"pooling", "calibration"}
+    if describe_prediction_unit(info.pooling) == describe_prediction_unit(stored.pooling):
+        return {"calibration"}
+    return set()
 
 
 def must_refit(resolved: ResolvedConfig, import_report: ImportReport | None) -> bool:
@@ -196,19 +237,11 @@ def load_initial_weights(model: nn.Module, weights: Path, source: str | None) ->
     """Load initial weights into a network, adapting them to other classes if necessary. Return the import report."""
     if source is not None:
         return import_weights(model, weights, source)
-    if not (header := checkpoint.read_header(weights)):  # only files that medvid wrote have a header
+    header = checkpoint.read_header(weights)
+    if not header:  # only files that medvid wrote have one
         if is_custom_name(get_model_info(model).name):
             return _load_plain_state(model, weights)
-        keys = join_truncated(list(read_state(weights)))
-        spec = get_model_info(model).spec
-        importers = ", ".join(spec.importers)
-        source_hint = f", or say what it holds with --source KIND: {importers}" if importers else ""
-        settings = list_backbone_settings(spec) if find_backbone_importer(spec) else []
-        backbone_hint = f" If it holds a network of timm, name that with {settings[0]}=NAME." if settings else ""
-        raise CheckpointError(
-            f"{weights} was not written by medvid, and its keys ({keys}) are not those of weights that this model "
-            f"lists. Choose another file{source_hint}.{backbone_hint}"
-        )
+        raise CheckpointError(_explain_unknown_file(model, weights))
     if header.get("kind") == "training":
         raise CheckpointError(f"{weights} is for --resume alone. Give the folder of its run to --weights.")
     tensors = read_weights(weights)
@@ -230,6 +263,20 @@ def load_initial_weights(model: nn.Module, weights: Path, source: str | None) ->
             source="", loaded=tuple(tensors), summary=f"all weights of {weights.name}", is_complete=True
         )
     return transfer_weights(trained, model)
+
+
+def _explain_unknown_file(model: nn.Module, weights: Path) -> str:
+    """Return the error message for a foreign file for which no importer was named or recognised."""
+    keys = join_truncated(list(read_state(weights)))
+    spec = get_model_info(model).spec
+    importers = ", ".join(spec.importers)
+    source_hint = f", or say what it holds with --source KIND: {importers}" if importers else ""
+    settings = list_backbone_settings(spec) if find_backbone_importer(spec) else []
+    backbone_hint = f" If it holds a network of timm, name that with {settings[0]}=NAME." if settings else ""
+    return (
+        f"{weights} was not written by medvid, and its keys ({keys}) are not those of weights that this model "
+        f"lists. Choose another file{source_hint}.{backbone_hint}"
+    )
 
 
 def read_weights(file: Path) -> dict[str, torch.Tensor]:

@@ -273,7 +273,7 @@ class _CaptureTrial:
             # With fp16, the first steps overflow on purpose, in the replay as in the eager call.
             is_overflow = not (values.isfinite().all() or replayed[name].isfinite().all())
             if not (is_overflow or (replayed[name] - values).norm() <= allowed):
-                raise CaptureError(f"it gives other {name}")
+                raise CaptureError(f"its {name} differ from those of the eager call")
         _, replay_s = self._run(lambda: graph.replay(self.inputs))
         if replay_s >= eager_s:
             raise CaptureError("it is no faster")

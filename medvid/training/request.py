@@ -187,6 +187,13 @@ class TrainingRequest:
         # An explicit preset decides. A published method (`train.method`) without a preset is planned.
         if fixed_settings.get("preset") or fixed_settings.get("train.method"):
             return bool(fixed_settings.get("preset", AUTO_PRESET) == AUTO_PRESET)
+        sets_architecture = self._sets_architecture(model, fixed_settings)
+        configures_recipe_loss = _configures_recipe_loss(model, fixed_settings)
+        has_data = bool(self.data or fixed_settings.get("dataset.root"))
+        return has_data and not (sets_architecture or configures_recipe_loss or has_weights_or_config)
+
+    def _sets_architecture(self, model: ModelSpec, fixed_settings: Settings) -> bool:
+        """Return whether the user has given a ``model.…`` setting that leaves a plan no choice of network."""
         # The candidates are the networks among which a plan chooses. Some `model.…` keys only narrow that choice.
         selector_keys = {
             key
@@ -196,17 +203,7 @@ class TrainingRequest:
         }
         # Only what the user has written counts, not a derived model's recipe, so such a model is planned like its base.
         user_keys = fixed_settings.keys() & self.user_layers.values.keys()
-        sets_architecture = any(
-            key.startswith("model.") for key in user_keys - {*_NON_ARCHITECTURE_KEYS, *selector_keys}
-        )
-        # Options of a loss without its name refer to the loss of the recipe. A plan might choose another loss, to which
-        # they do not apply, so in that case the recipe is used instead of a plan.
-        losses = [candidate.settings.get("loss") for candidate in model.candidates]
-        has_other_loss = any(loss not in (None, model.recipe.get("loss")) for loss in losses)
-        configures_loss = "loss.name" not in fixed_settings and any(key.startswith("loss.") for key in fixed_settings)
-        implies_recipe = has_other_loss and configures_loss
-        has_data = bool(self.data or fixed_settings.get("dataset.root"))
-        return has_data and not (sets_architecture or implies_recipe or has_weights_or_config)
+        return any(key.startswith("model.") for key in user_keys - {*_NON_ARCHITECTURE_KEYS, *selector_keys})
 
     def compose(self, weights: Weights | None, plan: Plan | None, command: str = "") -> ResolvedConfig:
         """Return all settings of a run that has these weights and this plan; see `medvid.settings.composition`."""
@@ -238,6 +235,14 @@ class TrainingRequest:
         return resolve_config(plugins.registry(), overrides=overrides, config_file=config_file, is_resumed=True)
 
 
+def _configures_recipe_loss(model: ModelSpec, fixed_settings: Settings) -> bool:
+    """Return whether the user has set options of the recipe's loss, which a plan might replace by another loss."""
+    candidate_losses = [candidate.settings.get("loss") for candidate in model.candidates]
+    may_plan_other_loss = any(loss not in (None, model.recipe.get("loss")) for loss in candidate_losses)
+    sets_loss_options = any(key.startswith("loss.") for key in fixed_settings)
+    return may_plan_other_loss and sets_loss_options and "loss.name" not in fixed_settings
+
+
 def list_data_settings(run: Path, data: str | None, user_settings: Settings) -> list[str]:
     """Return, as ``key=value`` overrides, a run's data set and split settings, method, loss, metrics and augmentation.
 
@@ -249,6 +254,12 @@ def list_data_settings(run: Path, data: str | None, user_settings: Settings) -> 
     stored_settings = read_config_file(file)
     if data and os.path.realpath(data) != stored_settings.get("dataset.root"):
         return []
+    inherited_keys = _choose_inherited_keys(earlier_run, stored_settings, user_settings)
+    return [format_override(key, stored_settings[key]) for key in inherited_keys]
+
+
+def _choose_inherited_keys(earlier_run: StoredRun, stored_settings: Settings, user_settings: Settings) -> list[str]:
+    """Return the keys of an earlier run's settings that a new run on the same data takes over."""
     inherited_keys = [
         key
         for key in stored_settings
@@ -274,4 +285,4 @@ def list_data_settings(run: Path, data: str | None, user_settings: Settings) -> 
     for section in {"loss", "metrics", "augment"} - overridden_sections:
         inherited_keys += [key for key in stored_settings if key.partition(".")[0] == section and key in explicit_keys]
     # A transform is a Python object, which the caller passes again.
-    return [format_override(key, stored_settings[key]) for key in inherited_keys if key != "augment.transform"]
+    return [key for key in inherited_keys if key != "augment.transform"]

@@ -7,7 +7,7 @@ can, and raises an error for changes that it cannot undo.
 
 import dataclasses
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -73,13 +73,13 @@ class ResumeState:
         record = require_resumable(run).training_record
         dataset = record.get("dataset") or {}
         return cls(
-            directory,
-            run.splits,
-            frozenset((*dataset.get("skipped", ()), *dataset.get("shared", ()))),
-            frozenset(record.get("damaged", ())),
-            CaseMemory.from_dict(identities) if identities else None,
-            dataset.get("fingerprint", ""),
-            read_omitted(run),
+            directory=directory,
+            split_ids=run.splits,
+            excluded_ids=frozenset((*dataset.get("skipped", ()), *dataset.get("shared", ()))),
+            damaged=frozenset(record.get("damaged", ())),
+            memory=CaseMemory.from_dict(identities) if identities else None,
+            fingerprint=dataset.get("fingerprint", ""),
+            omitted=read_omitted(run),
             has_finished=record.get("status") == "done",
             record=record,
         )
@@ -105,8 +105,8 @@ class ResumeState:
         weights = record.get("weights") or {}
         weights = {} if weights.get("name") == RANDOM else weights
         info = dataclasses.replace(info, **{name: record.get(name, False) for name in INFERENCE_FLAG_FIELDS})
-        form = read_record(TrainingStatistics, record.get("form", {}))
-        return dataclasses.replace(info, outputs=outputs, weights=weights, form=form)
+        appearance_statistics = read_record(TrainingStatistics, record.get("form", {}))
+        return dataclasses.replace(info, outputs=outputs, weights=weights, form=appearance_statistics)
 
     @property
     def _has_other_key(self) -> bool:
@@ -171,9 +171,6 @@ class ResumeState:
             return data, []
         available = {case.case_id: case for cases in data.splits.values() for case in cases}
         missing_ids = [name for names in self.split_ids.values() for name in names if name not in available]
-        known_ids = self.excluded_ids.union(*self.split_ids.values())
-        present_ids = [case.case_id for case in data.index.cases]
-        new_ids = [name for name in present_ids if name not in known_ids]
         if self.memory is None:  # a run of an early release stored no clip counts, which placeholders need
             if missing_ids:
                 raise DataError(
@@ -185,9 +182,18 @@ class ResumeState:
             raise DataError(
                 f"All {len(missing_ids)} cases of {self.directory} are gone. {advise_new_run(self.directory)}"
             )
+        data = dataclasses.replace(data, fingerprint=fingerprint(data.index))
+        notes = self._describe_changes(data, available.values(), missing_ids)
+        return self._add_placeholders(data, available, self.memory), notes
+
+    def _describe_changes(self, data: SplitData, available: Iterable[Case], missing_ids: list[str]) -> list[str]:
+        """Return notes on the cases that were removed, added or changed since the run began."""
+        known_ids = self.excluded_ids.union(*self.split_ids.values())
+        present_ids = [case.case_id for case in data.index.cases]
+        new_ids = [case_id for case_id in present_ids if case_id not in known_ids]
         notes = []
-        if self._has_other_key and any(case.study_uid for case in available.values()):
-            notes.append("the pseudonym key has changed since the run began: it keeps its cases and their parts")
+        if self._has_other_key and any(case.study_uid for case in available):
+            notes.append("the pseudonym key has changed since the run began: it keeps its cases and their splits")
         if missing_ids:
             notes.append(
                 f"{len(missing_ids)} case(s) of the run are gone, and the run continues without them: "
@@ -195,11 +201,12 @@ class ResumeState:
             )
         if new_ids:
             notes.append(
-                f"{len(new_ids)} case(s) came after the run began and are in no part of it: {join_truncated(new_ids)}"
+                f"{len(new_ids)} case(s) came after the run began and are in none of its splits: "
+                f"{join_truncated(new_ids)}"
             )
         has_same_cases = not missing_ids and not new_ids and self.excluded_ids.isdisjoint(present_ids)
-        data = dataclasses.replace(data, fingerprint=fingerprint(data.index))
-        if has_same_cases and self.fingerprint not in ("", data.fingerprint):
+        has_other_content = self.fingerprint not in ("", data.fingerprint)
+        if has_same_cases and has_other_content:
             notes.append(
                 "annotations, patients or frame times have changed since the run began; it continues with these"
             )
@@ -209,21 +216,24 @@ class ResumeState:
                     f"the patients of {len(leaked)} test case(s) are also in training: {join_truncated(leaked)}. "
                     "The result will be too optimistic; a new run keeps them apart"
                 )
-        absent_clip_counts = {
-            name: self.memory.cases[name].clips for name in self.split_ids["train"] if name not in available
-        }
+        return notes
+
+    def _add_placeholders(self, data: SplitData, available: Mapping[str, Case], memory: CaseMemory) -> SplitData:
+        """Return the data with the run's training cases in their order, and a placeholder for each missing one."""
         # The stored patient id → the current one, so that a placeholder stays with its patient's other cases.
-        groups = {self.memory.cases[name].patient: case.group_id for name, case in available.items()}
-        training = []
-        for name in self.split_ids["train"]:
-            patient = self.memory.cases[name].patient
-            if name in available:
-                training.append(available[name])
+        current_patients = {memory.cases[case_id].patient: case.group_id for case_id, case in available.items()}
+        training_cases = []
+        missing_clip_counts = {}
+        for case_id in self.split_ids["train"]:
+            stored = memory.cases[case_id]
+            if case_id in available:
+                training_cases.append(available[case_id])
             else:
-                training.append(_make_placeholder(name, groups.get(patient, patient)))
-        return dataclasses.replace(
-            data, splits={**data.splits, "train": training}, missing_clip_counts=absent_clip_counts
-        ), notes
+                patient = current_patients.get(stored.patient, stored.patient)
+                training_cases.append(_make_placeholder(case_id, patient))
+                missing_clip_counts[case_id] = stored.clips
+        splits = {**data.splits, "train": training_cases}
+        return dataclasses.replace(data, splits=splits, missing_clip_counts=missing_clip_counts)
 
     def restore_unlabelled(self, data: SplitData) -> SplitData:
         """Return the data with the run's unlabelled videos, in its order. A missing one is reported when sampled.

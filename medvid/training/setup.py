@@ -12,6 +12,9 @@
 
 import dataclasses
 
+from torch import nn
+from torch.optim import Optimizer
+
 from medvid.cohort.index import open_data
 from medvid.evaluation.metric_choice import build_metrics, list_run_metrics
 from medvid.evaluation.prompting import load_prompt_module
@@ -43,6 +46,7 @@ from medvid.training.loss_module import prepare_loss_module
 from medvid.training.optimizer import build_optimizer, freeze
 from medvid.training.pretrained import build_initial_network, describe_frozen_base, must_refit
 from medvid.training.run_setup import RunSetup
+from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import ConfigError, did_you_mean
 from medvid_core.losses.base import build_loss
 from medvid_core.models.build import build_model
@@ -102,12 +106,45 @@ def build_learner(setup: RunSetup, cohort: Cohort, is_trial: bool = False) -> Le
     resolved = setup.resolved
     config = resolved.config
     accelerator = setup.accelerator
-    clips = cohort.clips
-    cases = () if is_trial else cohort.data.index.cases
     network, info, import_report = build_initial_network(setup, cohort.info)
     if not is_trial:  # a plan may time networks that it does not choose
         require_modified_network(network, resolved.model)
         _try_optimizer_and_transform(config, info)
+    _check_settings_for_network(config, network)
+    freeze(network, resolved.model, config.train.trainable)
+    _require_compatible_loss(resolved, info)
+    clip_plan = _plan_training_clips(cohort.clips, info, config)
+    loss = build_loss(resolved.loss, config.loss.config, info.outputs)
+    if is_trial and list_function_losses(loss):
+        loss = copy_loss(loss)
+    loss_module = prepare_loss_module(loss, accelerator, config, is_shared=not is_trial)
+    cases = () if is_trial else cohort.data.index.cases
+    metrics = list_run_metrics(resolved, info.outputs, cases, setup.run.stored if setup.resume_state else None)
+    return Learner(
+        network=network,
+        info=info,
+        clips=clip_plan,
+        import_report=import_report,
+        base=describe_frozen_base(setup, network, import_report),
+        backend=devices.choose_backends(network, accelerator.device, config.train.precision),
+        average=copy_module(network).eval().requires_grad_(False).to(accelerator.device) if config.train.ema else None,
+        optimizer=_build_run_optimizer(resolved, network, loss_module),
+        loss=loss,
+        loss_module=loss_module,
+        scorer=Scorer(
+            info.outputs,
+            build_metrics(metrics, info.outputs),
+            dataclasses.replace(cohort.clips, spec=info.clip),
+            accelerator.device,
+            config.evaluate,
+            load_prompt_module(resolved.model, config.evaluate),
+            watch=setup.progress.frames,
+        ),
+    )
+
+
+def _check_settings_for_network(config: RunConfig, network: nn.Module) -> None:
+    """Reject the settings that can be checked only once the network exists."""
     layers = [name for name, _ in network.named_modules()]
     if (feature_layer := config.study.features) not in layers:
         raise ConfigError(
@@ -116,47 +153,29 @@ def build_learner(setup: RunSetup, cohort: Cohort, is_trial: bool = False) -> Le
     # A network that revises its earlier predictions reads a video from start to end, not in independent windows.
     if detect_capabilities(network).revises_predictions and config.clip.blend != "mean":
         raise ConfigError("This network follows whole recordings, and has no windows to centre. Set clip.blend=mean.")
-    freeze(network, resolved.model, config.train.trainable)
-    _require_compatible_loss(resolved, info)
-    # The initial weights may have changed the normalisation in `info.clip`. Training takes that, but keeps the streams
-    # of the cohort's plan, which include those that only the loss reads.
-    training_clips = dataclasses.replace(
-        clips,
-        spec=dataclasses.replace(info.clip, streams=clips.spec.streams),
+
+
+def _plan_training_clips(clip_plan: ClipPlan, info: ModelInfo, config: RunConfig) -> ClipPlan:
+    """Return how training clips are made: with the normalisation in ``info``, which initial weights may have changed.
+
+    The input streams remain those of ``clip_plan``, which include the ones that only the loss reads.
+    """
+    return dataclasses.replace(
+        clip_plan,
+        spec=dataclasses.replace(info.clip, streams=clip_plan.spec.streams),
         feature_precision=config.train.feature_precision,
-        config=limit_windows(clips.config, config.train),
+        config=limit_windows(clip_plan.config, config.train),
     )
-    loss = build_loss(resolved.loss, config.loss.config, info.outputs)
-    if is_trial and list_function_losses(loss):
-        loss = copy_loss(loss)
-    loss_module = prepare_loss_module(loss, accelerator, config, is_shared=not is_trial)
+
+
+def _build_run_optimizer(resolved: ResolvedConfig, network: nn.Module, loss_module: nn.Module | None) -> Optimizer:
+    config = resolved.config
     # A published method's short schedule may give learning rate factors (`optimizer.lr_scale`) for layers that the user
     # has removed. The user did not write these patterns, so it is no error if they match nothing.
-    optional_prefixes = resolved.method.short.settings.get("optimizer.lr_scale", ()) if resolved.method else ()
+    optional_patterns = resolved.method.short.settings.get("optimizer.lr_scale", ()) if resolved.method else ()
     is_selection = config.train.trainable != "all"
-    metrics = list_run_metrics(resolved, info.outputs, cases, setup.run.stored if setup.resume_state else None)
-    return Learner(
-        network=network,
-        info=info,
-        clips=training_clips,
-        import_report=import_report,
-        base=describe_frozen_base(setup, network, import_report),
-        backend=devices.choose_backends(network, accelerator.device, config.train.precision),
-        average=copy_module(network).eval().requires_grad_(False).to(accelerator.device) if config.train.ema else None,
-        optimizer=build_optimizer(
-            config.optimizer, network, loss_module, is_selection=is_selection, optional_patterns=optional_prefixes
-        ),
-        loss=loss,
-        loss_module=loss_module,
-        scorer=Scorer(
-            info.outputs,
-            build_metrics(metrics, info.outputs),
-            dataclasses.replace(clips, spec=info.clip),
-            accelerator.device,
-            config.evaluate,
-            load_prompt_module(resolved.model, config.evaluate),
-            watch=setup.progress.frames,
-        ),
+    return build_optimizer(
+        config.optimizer, network, loss_module, is_selection=is_selection, optional_patterns=optional_patterns
     )
 
 

@@ -141,55 +141,68 @@ def build_trainer(
     model, optimizer = strategy.prepare()
     base_trainer = build_single_process_trainer(session, method)
     report = LiveReport(session) if session.run.main else None
-    pace = watch_pace(session)
-    builtin_observers = {"medvid:pace": pace, "medvid:report": report}
+    pace_watcher = watch_pace(session)
+    builtin_observers = {"medvid:pace": pace_watcher, "medvid:report": report}
     active_observers = {name: observer for name, observer in builtin_observers.items() if observer}
     observers = {**trackers, **active_observers, "medvid:callbacks": callbacks}
-    scorer = drop_extra_metrics(session.scorer, session.config.metrics)
-    # The first metric selects the best checkpoint, so it is wrapped to penalise predictions that it cannot score.
-    first_metric, *other_metrics = scorer.metrics
-    metrics = (count_failures(first_metric, base_trainer.higher_is_better), *other_metrics)
-    on_masks = report.cases.keep_frame if report else scorer.on_masks
-    divider = announce_first_call(BatchDivider(session, is_new=not session.is_resumed), session.progress)
-    loss = _allow_unknown_classes(session)
-    explain_divergence = base_trainer.explain_divergence
-    # The monitor records what it needs to explain a divergence. It does so in Python, which a replayed CUDA graph would
-    # skip, so a loss that may be captured in a graph gets none.
-    if not session.composed.loss.capturable:
-        loss_watch = LossMonitor(loss, base_trainer)
-        loss = loss_watch
-        explain_divergence = loss_watch.explain_divergence
+    scorer = _build_validation_scorer(session, base_trainer.higher_is_better, report)
+    run_in_chunks = announce_first_call(BatchDivider(session, is_new=not session.is_resumed), session.progress)
+    trainer = _wrap_loss(session, base_trainer)
+    if session.config.optimizer.is_custom:
+        trainer = replace(trainer, pack_optimizer=pack_state)
     # The loop calls `before_step` and `after_step` on those of these objects that define them.
     listeners = (session.network, inspect.unwrap(session.loss), strategy, _AverageAttributeSync(session))
     check_reloading = RebuildCheck(session)
 
     def after_saving() -> None:
         check_reloading()
-        if pace:
-            pace.skip_pause()
+        if pace_watcher:
+            pace_watcher.skip_pause()
 
     return replace(
-        base_trainer,
+        trainer,
+        # Distributed training, and recovery from out-of-memory errors
         model=model,
         optimizer=optimizer,
         strategy=strategy,
-        loss=loss,
+        run_passes=cuda_kernels(train.tf32, train.cudnn_benchmark)(run_in_chunks),
+        # Validation and checkpoints
         validation_cases=session.list_cases_to_score("val"),
-        scorer=replace(scorer, metrics=metrics, on_masks=on_masks),
-        observers=Observers(session.registry, observers, enabled=session.run.main, handlers=callbacks.handlers),
+        scorer=scorer,
         keeps_last=session.fitting.keeps_last,
-        workers=count_workers(session, base_trainer.dataset.clips),
-        listeners=[find_optional_methods(listener) for listener in listeners],
-        run_passes=cuda_kernels(train.tf32, train.cudnn_benchmark)(divider),
-        # A loss that wraps a user's function may need the whole batch at once, not micro-batch by micro-batch.
-        run_accumulation=WholeBatchLoss(session)
-        if list_function_losses(session.loss)
-        else base_trainer.run_accumulation,
-        explain_divergence=explain_divergence,
-        pack_optimizer=pack_state if session.config.optimizer.is_custom else base_trainer.pack_optimizer,
         after_saving=after_saving,
+        # Observers and hooks
+        observers=Observers(session.registry, observers, enabled=session.run.main, handlers=callbacks.handlers),
+        listeners=[find_optional_methods(listener) for listener in listeners],
         between_steps=callbacks.handle_pending,
+        # Data loading
+        workers=count_workers(session, base_trainer.dataset.clips),
     )
+
+
+def _build_validation_scorer(session: Session, higher_is_better: bool, report: LiveReport | None) -> Scorer:
+    """Return the scorer of the validations. It also passes predicted masks to the live report, if there is one."""
+    scorer = drop_extra_metrics(session.scorer, session.config.metrics)
+    # The first metric selects the best checkpoint, so it is wrapped to penalise predictions that it cannot score.
+    first_metric, *other_metrics = scorer.metrics
+    metrics = (count_failures(first_metric, higher_is_better), *other_metrics)
+    on_masks = report.cases.keep_frame if report else scorer.on_masks
+    return replace(scorer, metrics=metrics, on_masks=on_masks)
+
+
+def _wrap_loss(session: Session, trainer: Trainer) -> Trainer:
+    """Return a trainer whose loss handles partial labels, explains a divergence, and may see the whole batch."""
+    loss = _allow_unknown_classes(session)
+    # The monitor records values in Python, which a replayed CUDA graph would skip. So a capturable loss gets none.
+    if session.composed.loss.capturable:
+        trainer = replace(trainer, loss=loss)
+    else:
+        monitor = LossMonitor(loss, trainer)
+        trainer = replace(trainer, loss=monitor, explain_divergence=monitor.explain_divergence)
+    # A loss that wraps a user's function may need the whole batch at once, not micro-batch by micro-batch.
+    if list_function_losses(session.loss):
+        trainer = replace(trainer, run_accumulation=WholeBatchLoss(session))
+    return trainer
 
 
 class _AverageAttributeSync:
@@ -215,14 +228,14 @@ def _allow_unknown_classes(session: Session) -> Loss:
     return MarginalLoss(session.loss, segmentation_output(session.info.outputs).name, unknown_classes)
 
 
-def count_workers(session: Session, clips: ClipPlan) -> int:
+def count_workers(session: Session, clip_plan: ClipPlan) -> int:
     """Return the number of data loader workers for the remaining steps."""
-    if clips.features:  # a missing feature must be computed by the network, which workers do not have
+    if clip_plan.features:  # a missing feature must be computed by the network, which workers do not have
         return 0
     if (configured := session.config.train.workers) is not None:
         return configured
     remaining_batches = replace(session.batches, first_step=session.state.step)
-    pixels = remaining_batches.micro_batch_size * clips.config.frames * math.prod(clips.config.size)
+    pixels = remaining_batches.micro_batch_size * clip_plan.config.frames * math.prod(clip_plan.config.size)
     return choose_worker_count(session.accelerator.device, pixels, len(remaining_batches))
 
 

@@ -109,35 +109,44 @@ def _transfer_by_class(trained: nn.Module, model: nn.Module) -> TransferReport:
     old_state = trained.state_dict()
     new_state = model.state_dict()
     class_tensors: dict[str, Tensor] = {}  # the new network's class-specific tensors, filled in class by class
-    candidates = dict(old_state)  # the old tensors, with those of heads also under their new keys
-    clauses = []
+    old_tensors = dict(old_state)  # the old tensors, with those of heads also under their new keys
+    summary_clauses = []
     for output in get_model_info(model).outputs:
         slots = _find_class_slots(model, output)
         class_tensors |= {key: new_state[key].clone() for key in slots.keys - class_tensors.keys()}
         copied_classes = []
         for old_output in _find_counterparts(output, get_model_info(model).outputs, get_model_info(trained).outputs):
             old_slots = _find_class_slots(trained, old_output)
-            candidates |= _move_head(old_state, old_slots.keys, slots.keys)
+            old_tensors |= _move_head(old_state, old_slots.keys, slots.keys)
             # Match by the labels of the slots too. These need not be class names: an ordinal output has one slot for
             # each threshold between two grades.
             by_label = match_names(list(slots.entries_by_class), list(old_slots.entries_by_class))
             for name, old_name in (by_label | match_classes(output, old_output)).items():
                 targets = list(slots.select(class_tensors, name))
                 sources = list(old_slots.select(old_state, old_name))
-                if targets and [target.shape for target in targets] == [source.shape for source in sources]:
+                if _have_same_shapes(targets, sources):
                     copied_classes.append(name)
                     for target, source in zip(targets, sources, strict=True):
                         target.copy_(source)
         if copied_classes:
-            clauses.append(f"the weights for {join_truncated(copied_classes)}")
+            summary_clauses.append(f"the weights for {join_truncated(copied_classes)}")
         if new_classes := [name for name in slots.entries_by_class if name not in copied_classes]:
-            clauses.append(f"new: {join_truncated(new_classes)}")
-    matching_keys = [key for key in new_state if key in candidates and candidates[key].shape == new_state[key].shape]
-    shared = {key: candidates[key] for key in matching_keys if key not in class_tensors}
-    model.load_state_dict({**new_state, **shared, **class_tensors})
-    fraction = sum(new_state[key].numel() for key in shared) / sum(tensor.numel() for tensor in new_state.values())
-    summary = "; ".join([f"the layers that all classes share ({100 * fraction:.1f} % of the network)", *clauses])
-    return TransferReport(source="", loaded=tuple(shared), summary=summary)
+            summary_clauses.append(f"new: {join_truncated(new_classes)}")
+    matching_keys = [key for key in new_state if key in old_tensors and old_tensors[key].shape == new_state[key].shape]
+    shared_tensors = {key: old_tensors[key] for key in matching_keys if key not in class_tensors}
+    model.load_state_dict({**new_state, **shared_tensors, **class_tensors})
+    fraction = sum(new_state[key].numel() for key in shared_tensors) / sum(
+        tensor.numel() for tensor in new_state.values()
+    )
+    summary = "; ".join(
+        [f"the layers that all classes share ({100 * fraction:.1f} % of the network)", *summary_clauses]
+    )
+    return TransferReport(source="", loaded=tuple(shared_tensors), summary=summary)
+
+
+def _have_same_shapes(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> bool:
+    """Return whether there are tensors to copy, and each has the shape of its counterpart."""
+    return bool(targets) and [target.shape for target in targets] == [source.shape for source in sources]
 
 
 def _find_counterparts(

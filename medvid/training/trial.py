@@ -79,11 +79,11 @@ def _try_temporal_stage(session: Session) -> None:
         return
     name = session.info.spec.name
     frames = torch.zeros(1, 4, 1, 32, 32)
-    trial: Any = copy_module(stage).cpu().eval()
-    trial.is_lesion = None  # this buffer would require the dummy input to have the classes of the data
-    with _explain_failure(f"The temporal stage, as the change of {name} has left it, fails"):
-        trial(frames, frames)
-    if stage.causal and not trial.mixes_causally():
+    stage_copy: Any = copy_module(stage).cpu().eval()
+    stage_copy.is_lesion = None  # this buffer would require the dummy input to have the classes of the data
+    with _explain_failure(f"The temporal stage, as modified by {name}, fails"):
+        stage_copy(frames, frames)
+    if stage.causal and not stage_copy.mixes_causally():
         raise ConfigError(
             f"The change of {name} lets a causal temporal stage look ahead, or more than {MARGIN} frames back. Let its "
             "mixer see only these earlier frames, or set model.causal=false."
@@ -106,43 +106,55 @@ def _try_step(session: Session, max_clips: int) -> list[str]:
     # Loading a clip may run the network's frozen encoder, so that must be where training will have it.
     network = copy_module(session.network.to(session.accelerator.device))
     batch = _load_labelled_batch(session, max_clips)
-    problem = ""
-    # A network must return logits, not probabilities. Some add their sigmoid only in evaluation mode, so test that mode
-    # too. Errors are ignored here, because a network need not support gradients in it.
-    if is_custom_name(session.info.name):
-        with suppress(Exception), session.accelerator.autocast():
-            problem = describe_probabilities(session.info.outputs, network.eval()(batch))
-    qualifier = f", as the change of {session.info.spec.name} has left it," if session.info.spec.base else ""
-    failure = f"The network{qualifier} fails on a training batch {list(batch['video'].shape)}"
-    with _explain_failure(failure), session.accelerator.autocast():
-        outputs = convert_to_fp32(network.train()(batch))
-    if is_custom_name(session.info.name):
-        problem = problem or describe_probabilities(session.info.outputs, outputs)
-    if problem:
-        raise ConfigError(problem)
-    if problem := describe_foreign_parameters(network, outputs) or describe_unclear_heads(network, outputs):
-        raise ConfigError(problem)
+    outputs = _try_forward(session, network, batch)
     if not session.batches.last_step or not _has_labels(session, batch):  # no step will be taken, or no loss computed
         return []
     with _explain_failure("The loss fails on a training batch"):
         notes = _try_loss(session, network, outputs, batch)
-    if is_custom_name(session.info.name):
+    is_user_network = is_custom_name(session.info.name)
+    if is_user_network:
         _try_rebuilding(session, network, batch)
     names_without_gradient = [
         name for name, weight in network.named_parameters() if weight.requires_grad and weight.grad is None
     ]
-    # Warn about parameters that a derived model has added but the loss does not reach. Layers that are fitted only
-    # after training get no gradient by design.
-    late_prefixes = tuple(f"{name}." for name in detect_capabilities(network).post_training_layers)
-    new_names = get_changes(network).new
-    unreached = [name for name in names_without_gradient if name in new_names and not name.startswith(late_prefixes)]
-    if unreached:
-        notes.append(
-            f"the loss does not reach the new {join_truncated(unreached)} on a trial batch. Does the network call them?"
-        )
-    if is_custom_name(session.info.name):
+    notes += _describe_unreached_new_layers(network, names_without_gradient)
+    if is_user_network:
         notes += _describe_layers(network, names_without_gradient)
     return notes
+
+
+def _try_forward(session: Session, network: nn.Module, batch: Batch) -> Mapping[str, Tensor]:
+    """Return the network's outputs in training mode. Raises a ConfigError if it fails, or they cannot be trained."""
+    is_user_network = is_custom_name(session.info.name)
+    problem = ""
+    # A network must return logits, not probabilities. Some add their sigmoid only in evaluation mode, so test that mode
+    # too. Errors are ignored here, because a network need not support gradients in it.
+    if is_user_network:
+        with suppress(Exception), session.accelerator.autocast():
+            problem = describe_probabilities(session.info.outputs, network.eval()(batch))
+    qualifier = f", as modified by {session.info.spec.name}," if session.info.spec.base else ""
+    failure = f"The network{qualifier} fails on a training batch {list(batch['video'].shape)}"
+    with _explain_failure(failure), session.accelerator.autocast():
+        outputs: dict[str, Tensor] = convert_to_fp32(network.train()(batch))
+    if is_user_network:
+        problem = problem or describe_probabilities(session.info.outputs, outputs)
+    problem = problem or describe_foreign_parameters(network, outputs) or describe_unclear_heads(network, outputs)
+    if problem:
+        raise ConfigError(problem)
+    return outputs
+
+
+def _describe_unreached_new_layers(network: nn.Module, names_without_gradient: list[str]) -> list[str]:
+    """Return a warning about parameters that a derived model has added, but that get no gradient."""
+    # Layers that are fitted only after training get no gradient by design.
+    exempt_prefixes = tuple(f"{name}." for name in detect_capabilities(network).post_training_layers)
+    new_names = get_changes(network).new
+    unreached = [name for name in names_without_gradient if name in new_names and not name.startswith(exempt_prefixes)]
+    if not unreached:
+        return []
+    return [
+        f"the loss does not reach the new {join_truncated(unreached)} on a trial batch. Does the network call them?"
+    ]
 
 
 def _try_rebuilding(session: Session, network: nn.Module, batch: Batch) -> None:
@@ -179,12 +191,9 @@ class RebuildCheck:
         """Call this after a checkpoint is written. Raises a ConfigError if the network cannot be rebuilt from it."""
         session = self._session
         step = self._session.state.step
-        # Check only if the steps have doubled since the last check. After the last step, the model file is checked.
-        if (
-            not self._is_needed
-            or session.stop.is_requested
-            or not 2 * self._checked_step <= step < session.batches.last_step
-        ):
+        has_doubled_steps = step >= 2 * self._checked_step
+        is_finished = step >= session.batches.last_step  # then the model file is checked instead
+        if not self._is_needed or session.stop.is_requested or is_finished or not has_doubled_steps:
             return
         if summarise_unsaved_state(session.network) == self._checked_state:
             return
@@ -232,7 +241,7 @@ def verify_model_file(session: Session) -> str:
             session.note(f"the model file could not be compared with the trained network: {quote_error(error)}")
             return ""
     if is_same is None:
-        session.note("the network answers differently in each call, so its model file could not be checked")
+        session.note("the network's output differs in each call, so its model file could not be checked")
     if is_same is not False:
         return ""
     advice = describe_unsaved_state(session.network, loaded)
@@ -270,35 +279,48 @@ def _try_loss(session: Session, network: nn.Module, outputs: Mapping[str, Tensor
     sums = loss(outputs, batch)
     total = torch.stack(list(sums.values())).sum()
     if not total.isfinite():
-        failed = [term for term, value in sums.items() if not value.isfinite()]
-        subject = f"The term {join_truncated(failed)} of the loss" if failed and len(sums) > 1 else "The loss"
-        is_single_frame = batch["video"].shape[1] == 1
-        frames_hint = (
-            " The clips have one frame: to compare frames, set clip.frames=2 or more." if is_single_frame else ""
-        )
-        raise ConfigError(
-            f"{subject} is {total.item()} before the first step. It gets logits, which may be negative: write "
-            "`F.logsigmoid(logits)` or `logits.log_softmax(1)` for their logarithm, and add 1e-6 to a divisor."
-            + frames_hint
-        )
-    leaves = find_leaves(total)
+        raise ConfigError(_explain_non_finite_loss(sums, total, batch))
+    leaves = find_leaves(total)  # the tensors that will receive a gradient
     if leaves:
         total.backward()  # type: ignore[no-untyped-call]
-    gradients = [weight.grad for weight in network.parameters() if weight.grad is not None]
-    if not any(gradient.any() for gradient in gradients):
-        # All gradients are zero or missing. That is an error only if the loss is detached from the network, since a
-        # loss may legitimately be constant on a batch without any foreground.
-        can_learn = loss.has_gradient(outputs, batch) if isinstance(loss, FunctionLoss) else None
-        has_gradient = bool(gradients) if can_learn is None else can_learn
-        if not has_gradient:
-            raise ConfigError(NO_GRADIENT)
-        notes.append("the gradient of the loss is 0 on a trial batch. If that is so on all, the network learns nothing")
+    notes += _check_network_gradients(network, loss, outputs, batch)
     modules = [network, *(term for term in map(inspect.unwrap, split_loss(loss)) if isinstance(term, nn.Module))]
     trained_weights = {weight for module in modules for weight in module.parameters()}
     # The loss depends on a parameter that belongs neither to the network nor to a loss module, so nothing updates it.
     if functions and any(isinstance(leaf, nn.Parameter) for leaf in leaves - trained_weights):
         notes.append(UNTRAINED_PARAMETERS)
     return notes
+
+
+def _explain_non_finite_loss(sums: Mapping[str, Tensor], total: Tensor, batch: Batch) -> str:
+    failed_terms = [term for term, value in sums.items() if not value.isfinite()]
+    subject = f"The term {join_truncated(failed_terms)} of the loss" if failed_terms and len(sums) > 1 else "The loss"
+    message = (
+        f"{subject} is {total.item()} before the first step. It gets logits, which may be negative: write "
+        "`F.logsigmoid(logits)` or `logits.log_softmax(1)` for their logarithm, and add 1e-6 to a divisor."
+    )
+    num_frames = batch["video"].shape[1]
+    if num_frames == 1:
+        message += " The clips have one frame: to compare frames, set clip.frames=2 or more."
+    return message
+
+
+def _check_network_gradients(
+    network: nn.Module, loss: object, outputs: Mapping[str, Tensor], batch: Batch
+) -> list[str]:
+    """Return a warning if all gradients are zero. Raises a ConfigError if the loss is detached from the network.
+
+    Zero gradients alone are no error, since a loss may legitimately be constant on a batch without any foreground.
+    """
+    gradients = [weight.grad for weight in network.parameters() if weight.grad is not None]
+    if any(gradient.any() for gradient in gradients):
+        return []
+    is_attached = loss.has_gradient(outputs, batch) if isinstance(loss, FunctionLoss) else None
+    if is_attached is None:  # the loss cannot tell
+        is_attached = bool(gradients)
+    if not is_attached:
+        raise ConfigError(NO_GRADIENT)
+    return ["the gradient of the loss is 0 on a trial batch. If that is so on all, the network learns nothing"]
 
 
 def _require_gradient(term: FunctionLoss, outputs: Mapping[str, Tensor], batch: Batch) -> None:
@@ -317,9 +339,8 @@ def _describe_layers(network: nn.Module, names_without_gradient: list[str]) -> I
         )
     layers = network.named_modules()
     norms = [(name, layer) for name, layer in layers if isinstance(layer, nn.modules.batchnorm._BatchNorm)]
-    if updating_norms := [
-        name for name, norm in norms if norm.training and norm.affine and not norm.weight.requires_grad
-    ]:
+    updating_norms = [name for name, norm in norms if norm.training and norm.affine and not norm.weight.requires_grad]
+    if updating_norms:
         yield (
             f"the batch-norm statistics of the frozen {join_truncated(updating_norms)} still change. "
             "To keep them, call .eval() on them"
@@ -346,7 +367,11 @@ def _try_metrics(session: Session) -> list[str]:
                 metric_scorer.summarise(score_cases(network, trial_cases, metric_scorer))
             except Exception as error:
                 raise failure from error
-    first = scorer.metrics[0]  # the first metric selects the best checkpoint
+    return _check_selection_metric(scorer.metrics[0])
+
+
+def _check_selection_metric(first: object) -> list[str]:
+    """Return a warning if the first metric, which selects the best checkpoint, is the user's and may select badly."""
     if not isinstance(first, FunctionMetric):
         return []
     if any(call.rewards_misses for call in first.calls.values()):
@@ -356,8 +381,8 @@ def _try_metrics(session: Session) -> list[str]:
         ]
     if first.find_direction() is None:
         return [
-            f"a perfect and a poor answer do not tell which way {first.name} points, so its highest value chooses the "
-            "checkpoint. If lower is better, set my_metric.higher_is_better = False"
+            f"a perfect and a poor prediction do not show whether higher is better for {first.name}, so its highest "
+            "value chooses the checkpoint. If lower is better, set my_metric.higher_is_better = False"
         ]
     return []
 

@@ -1,14 +1,19 @@
 """Training clips whose augmentation is sampled by the data loader, but applied later by the GPU.
 
-A sample of `DeferredClips` holds the unaugmented frames, and a list of the augmentations to apply, each with its random
-parameters. `medvid.training.feeding.cuda` uses this data set if `can_defer` allows it. As the frames of a clip are then
-the same each time, every loader process also keeps some in memory.
+Augmenting on the CPU can keep a GPU waiting. So a sample of `DeferredClips` holds the unaugmented frames, and a list of
+the augmentations to apply, each with its random parameters::
+
+    {"video": uint8 [T,C,H,W], "mask": [T,H,W], ..., CHANGES: [a flip, a gain of 1.1, ...]}
+
+`medvid.training.feeding.cuda` uses this data set if `can_defer` allows it, and applies the lists to whole batches. As
+the unaugmented frames of a clip are the same in every epoch, each loader process also keeps some in memory.
 """
 
 import functools
 import math
 import time
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from medvid.media.augmenting import anatomy, sampling
 from medvid.media.augmenting.changes import Change
@@ -39,22 +44,34 @@ _ENTRY_BYTES = 2**13
 
 def can_defer(dataset: TrainingClips) -> bool:
     """Return whether the clips are only videos with their masks, and a GPU can apply all their augmentations."""
-    plan = dataset.clips
+    clip_plan = dataset.clips
     augmentation = dataset.augmentation
-    # The GPU augments uint8 frames (`compact`) of a three-channel model. That excludes a plan which reads no frames
-    # (`pixels` is false), and one which computes a frozen encoder's features while it loads the clip.
-    if not (dataset.compact and plan.pixels and plan.spec.channels == 3) or plan.features or plan.augmented_features:
+    yields_uint8_frames = dataset.compact and clip_plan.pixels and clip_plan.spec.channels == 3
+    uses_encoder_features = clip_plan.features or clip_plan.augmented_features  # these are computed while loading
+    if not yields_uint8_frames or uses_encoder_features:
         return False
-    if plan.config.frames * math.prod(plan.config.size) > _MAX_CLIP_PIXELS:
+    if clip_plan.config.frames * math.prod(clip_plan.config.size) > _MAX_CLIP_PIXELS:
         return False
-    if augmentation is not None and not (isinstance(augmentation, RandomChanges) and augmentation.suits_batches):
+    has_gpu_implementation = isinstance(augmentation, RandomChanges) and augmentation.suits_batches
+    if augmentation is not None and not has_gpu_implementation:
         return False
-    # Points, and any further streams except plain numbers, would have to be transformed along with the frames.
-    other_streams = set(plan.spec.streams) - {"video", "mask"}
-    return not any(
-        case.points or any(case.streams[name].kind != "numbers" for name in other_streams & case.streams.keys())
-        for case in dataset.cases
-    )
+    extra_streams = set(clip_plan.spec.streams) - {"video", "mask"}
+    return not any(_has_other_spatial_data(case, extra_streams) for case in dataset.cases)
+
+
+def _has_other_spatial_data(case: Case, extra_streams: set[str]) -> bool:
+    """Return whether a case has points or further input streams that would have to be transformed with its frames."""
+    if case.points:
+        return True
+    return any(case.streams[name].kind != "numbers" for name in extra_streams & case.streams.keys())
+
+
+class _ClipId(NamedTuple):
+    """The key of a clip in the memory cache. Its arrays are converted to bytes, which can be hashed."""
+
+    case_id: str
+    frame_indices: bytes
+    is_real_frame: bytes  # false for padding
 
 
 @dataclass
@@ -66,16 +83,26 @@ class _UnaugmentedClip:
 
     @functools.cached_property
     def labels(self) -> list[int]:
+        """The foreground classes that occur in the mask."""
         return anatomy.list_labels(self.sample["mask"].numpy())
 
     @functools.cached_property
     def region(self) -> anatomy.MarkRegion:
+        """The imaged area of the frames, such as an ultrasound sector, which is slow to find on a GPU."""
         return anatomy.MarkRegion.find(self.sample["video"].numpy())
 
+    @property
+    def num_bytes(self) -> int:
+        """The approximate memory of this object: the video, the masks, one more mask frame, and the small tensors."""
+        mask = self.sample["mask"]
+        return int(self.sample["video"].nbytes + mask.nbytes + mask[0].nbytes + _ENTRY_BYTES)
+
     def sample_augmentations(self, config: AugmentConfig, seed: int) -> list[Change]:
+        """Return random augmentations for this clip, in the order in which they are to be applied."""
         rng = sampling.make_generator(seed)
         changes = list(sampling.sample_changes(self.sample["video"].shape, lambda: self.labels, config, rng))
-        return [self.region, *changes] if anatomy.FindSector in map(type, changes) else changes
+        needs_region = any(type(change) is anatomy.FindSector for change in changes)
+        return [self.region, *changes] if needs_region else changes
 
 
 class DeferredClips(TrainingClips):
@@ -85,12 +112,11 @@ class DeferredClips(TrainingClips):
     """
 
     def __init__(self, dataset: TrainingClips) -> None:
-        vars(self).update(vars(dataset))
+        vars(self).update(vars(dataset))  # a shallow copy of `dataset`, in which only `_read` differs
         self._clear_cache()
 
     def _clear_cache(self) -> None:
-        # The key is the case id, the frame indices, and the flags that say which frames are not padding.
-        self._plain_clips: dict[tuple[str, bytes, bytes], _UnaugmentedClip] = {}
+        self._cache: dict[_ClipId, _UnaugmentedClip] = {}
         # A run that caches no frames on disk caches none in memory either.
         self._free_bytes = 0 if self.clips.frame_cache is None else MEMORY_CACHE_BYTES
         self._expires_at = time.monotonic() + LIFETIME_S
@@ -98,27 +124,35 @@ class DeferredClips(TrainingClips):
     def _read(
         self, case: Case, indices: Integers, real: Bools, clips: ClipPlan, augment: tuple[Augmentation, int] | None
     ) -> Sample:
-        if time.monotonic() > self._expires_at:
-            self._clear_cache()
-        key = case.case_id, indices.tobytes(), real.tobytes()
-        plain = self._plain_clips.get(key)
-        # A training method may supply a different video with the same id.
-        if plain is None or not (plain.case is case or _is_same_case(plain.case, case)):
-            sample = super()._read(case, indices, real, clips, None)
-            sample["video"] = sampling.drop_equal_channels(sample["video"]).clone()
-            plain = _UnaugmentedClip(case, sample)
-            if self._free_bytes > 0 and is_stored(case):
-                self._plain_clips[key] = plain
-                self._free_bytes -= sample["video"].nbytes + sample["mask"].nbytes + sample["mask"][0].nbytes
-                self._free_bytes -= _ENTRY_BYTES
+        """Return the frames ``indices`` of a case unaugmented. ``augment`` is the augmentation and its seed, if any."""
+        clip = self._load_unaugmented(case, indices, real, clips)
         if augment is None:
-            return plain.sample | {CHANGES: []}
+            return clip.sample | {CHANGES: []}
         augmentation, seed = augment
         assert isinstance(augmentation, RandomChanges)
-        return plain.sample | {CHANGES: plain.sample_augmentations(augmentation.config, seed)}
+        return clip.sample | {CHANGES: clip.sample_augmentations(augmentation.config, seed)}
+
+    def _load_unaugmented(self, case: Case, indices: Integers, real: Bools, clip_plan: ClipPlan) -> _UnaugmentedClip:
+        """Return a clip from the memory cache, or read it and cache it while there is room."""
+        if time.monotonic() > self._expires_at:
+            self._clear_cache()
+        key = _ClipId(case.case_id, indices.tobytes(), real.tobytes())
+        cached = self._cache.get(key)
+        # The id alone does not suffice: a training method may supply a different video with the same id.
+        if cached is not None and _is_same_case(cached.case, case):
+            return cached
+        sample = super()._read(case, indices, real, clip_plan, augment=None)
+        sample["video"] = sampling.drop_equal_channels(sample["video"]).clone()
+        clip = _UnaugmentedClip(case, sample)
+        if self._free_bytes > 0 and is_stored(case):
+            self._cache[key] = clip
+            self._free_bytes -= clip.num_bytes
+        return clip
 
 
 def _is_same_case(case: Case, other: Case) -> bool:
+    if case is other:
+        return True
     try:
         return case == other
     except ValueError, RuntimeError:  # a reader's options hold arrays or tensors

@@ -49,14 +49,10 @@ class DataParallel(Strategy):
         self.session = session
         self.train = session.config.train
         parameters = dict(session.network.named_parameters())
-        patterns = session.composed.model.unused_parameters
-        self.unused = [name for pattern in patterns for name in fnmatch.filter(parameters, pattern)]
-        self.always_trained = [
-            # `learning` maps the names of a derived model's parameters to whether they are trained.
-            name
-            for name, is_trainable in get_changes(session.network).learning.items()
-            if is_trainable
-        ]
+        unused_patterns = session.composed.model.unused_parameters
+        self.unused = [name for pattern in unused_patterns for name in fnmatch.filter(parameters, pattern)]
+        is_trained_by_name = get_changes(session.network).learning
+        self.always_trained = [name for name, is_trained in is_trained_by_name.items() if is_trained]
         self.first_phase = self._get_trainable_flags()
         self.late_parameters: list[nn.Parameter] = []
         self.notes: list[Note] = []

@@ -79,9 +79,8 @@ class WholeBatchLoss:
         if is_undivided or self._check_divisible(micro_batches[0].batch):
             return accumulate(trainer, micro_batches, counts)
         micro_batches = sorted(micro_batches, key=lambda micro_batch: not micro_batch.is_usable)  # usable ones first
-        loss = _CachingLoss(
-            trainer, self._loss, micro_batches, self._predict_later_micro_batches(trainer, micro_batches), counts
-        )
+        later_outputs = self._predict_later_micro_batches(trainer, micro_batches)
+        loss = _CachingLoss(trainer, self._loss, micro_batches, later_outputs, counts)
         return accumulate(replace(trainer, loss=loss), micro_batches, counts)
 
     def _check_divisible(self, batch: Batch) -> bool:
