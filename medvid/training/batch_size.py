@@ -32,14 +32,14 @@ def choose_batches(session: Session) -> tuple[RankBatchSampler, list[str]]:
     """
     accelerator = session.accelerator
     notes = []
-    size = session.run.record.get("batch_size")
-    if not size and session.config.train.batch_size == "auto":
-        size, note = find_largest_batch(session)
+    batch_size = session.run.record.get("batch_size")
+    if not batch_size and session.config.train.batch_size == "auto":
+        batch_size, note = find_largest_batch(session)
         notes.append(note)
-    size = size or session.batches.batch_size
+    batch_size = batch_size or session.batches.batch_size
     cases = session.data.splits["train"]
     rank = accelerator.process_index
-    batches = plan_batches(session.config, cases, session.items, size, rank, accelerator.num_processes)
+    batches = plan_batches(session.config, cases, session.items, batch_size, rank, accelerator.num_processes)
     if batches.processes == 1 or batches.micro_batch_size > 1:
         return batches, notes
     # The context manager is entered only for what it yields: the batch norms that are in training mode.
@@ -64,30 +64,33 @@ def find_largest_batch(session: Session) -> tuple[int, str]:
     if config.train.shard and accelerator.num_processes > 1:  # trial steps need the whole network on one device
         raise ConfigError("train.batch_size=auto cannot measure a sharded network. Give the batch size.")
     micro_batches_per_step = accelerator.num_processes * config.train.accumulate
-    max_size = session.batches.items // (MIN_STEPS_PER_EPOCH * micro_batches_per_step)
+    max_micro_batch_size = session.batches.items // (MIN_STEPS_PER_EPOCH * micro_batches_per_step)
     session.progress.say("trying batch sizes", "once")
-    sample = session.build_dataset()[ClipKey(0, 0, 0)]  # the first clip; trial batches consist of copies of it
+    # Trial batches consist of copies of the first clip.
+    sample = session.build_dataset()[ClipKey(0, 0, 0)]
     session.network.to(accelerator.device).train()
     step = TrialStep(session).copy()
     step.enter_last_phase()
     available_bytes = min(accelerator.gather_objects(get_usable_bytes(accelerator.device) - step.held_bytes))
-    size = 1  # of a micro-batch
-    while 2 * size <= max_size:
-        needed_bytes = max(accelerator.gather_objects(measure_step_bytes(step.session, sample, 2 * size)))
+    micro_batch_size = 1  # of a micro-batch
+    while 2 * micro_batch_size <= max_micro_batch_size:
+        needed_bytes = max(accelerator.gather_objects(measure_step_bytes(step.session, sample, 2 * micro_batch_size)))
         if needed_bytes > available_bytes:
             break
-        size *= 2
+        micro_batch_size *= 2
         if 2 * needed_bytes > available_bytes:  # do not try it: on a CPU, the system would kill the process
             break
     modules = session.network.modules()
     has_batch_norm = any(isinstance(module, torch.nn.modules.batchnorm._BatchNorm) for module in modules)
     # Batch normalisation needs two clips. Take two unless they have failed to fit on a CPU. If a GPU cannot hold them,
     # the run recovers: it divides the batch, and freezes the statistics.
-    if has_batch_norm and (max_size < 2 or accelerator.device.type != "cpu"):
-        size = max(size, 2)
-    batch_size: int = micro_batches_per_step * size
+    if has_batch_norm and (max_micro_batch_size < 2 or accelerator.device.type != "cpu"):
+        micro_batch_size = max(micro_batch_size, 2)
+    batch_size: int = micro_batches_per_step * micro_batch_size
     reason = (
-        "not fit into memory" if 2 * size <= max_size else f"leave fewer than {MIN_STEPS_PER_EPOCH} steps in an epoch"
+        "not fit into memory"
+        if 2 * micro_batch_size <= max_micro_batch_size
+        else f"leave fewer than {MIN_STEPS_PER_EPOCH} steps in an epoch"
     )
     session.optimizer.zero_grad()  # the trial steps leave gradients in a loss that cannot be copied
     return batch_size, f"train.batch_size=auto chose {batch_size}: twice as much would {reason}"

@@ -107,10 +107,17 @@ def _prepare_videos(setup: RunSetup, cohort: Cohort, preparation: Preparation) -
 def _describe_model(setup: RunSetup, data: SplitData) -> ModelInfo:
     """Return the model's description. A resumed run keeps the outputs and the input format that it began with."""
     info = plan_model(setup.resolved, data)
-    # Unless `clip.adapt` is off, `form` records how the training videos are stored: whether their contrast needs
-    # stretching, and their orientation. That of a fine-tuned medvid model is loaded first, to keep its orientation.
     if setup.resolved.config.clip.adapt is not False:
-        if setup.weights and setup.source is None and (header := checkpoint.read_header(setup.weights)).get("model"):
-            info = dataclasses.replace(info, form=ModelInfo.from_header(header).form)
-        info = dataclasses.replace(info, form=fit_reading(info, data.index.cases))
+        info = _add_appearance_statistics(setup, info, data)
     return info if setup.resume_state is None else setup.resume_state.restore_model_info(info)
+
+
+def _add_appearance_statistics(setup: RunSetup, info: ModelInfo, data: SplitData) -> ModelInfo:
+    """Store in ``info.form`` the orientation of the training videos, and whether their contrast needs stretching.
+
+    A medvid model that is fine-tuned keeps the orientation in which it was trained.
+    """
+    header = checkpoint.read_header(setup.weights) if setup.weights and setup.source is None else {}
+    if header.get("model"):
+        info = dataclasses.replace(info, form=ModelInfo.from_header(header).form)
+    return dataclasses.replace(info, form=fit_reading(info, data.index.cases))

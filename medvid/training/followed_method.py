@@ -53,12 +53,9 @@ def record_scoring_of_method(session: Session) -> None:
         return
     method = dict(record["method"])
     for key in method.keys() & {"differences", "without_origins"}:
-        training_differences = [
-            difference for difference in method[key] if not difference.startswith(_SCORING_PREFIXES)
-        ]
-        method[key] = training_differences + [
-            difference for difference in current[key] if difference.startswith(_SCORING_PREFIXES)
-        ]
+        training_differences = [text for text in method[key] if not text.startswith(_SCORING_PREFIXES)]
+        scoring_differences = [text for text in current[key] if text.startswith(_SCORING_PREFIXES)]
+        method[key] = training_differences + scoring_differences
     session.run.update(method=method, model=record["model"] | {"variant": summarise_method(method)})
 
 

@@ -80,14 +80,17 @@ class PaceWatcher:
         expected = self.expected
         run_s = self.clock.seconds() + expected["around_s"]
         min_run_s = (1 - _TOLERANCE) * expected["budget_s"]
-        # The plan meant to use the budget, and nearly all its steps were taken, yet the run ends clearly earlier.
-        if final and run_s < min_run_s <= expected["run_s"] and step >= _MIN_COMPLETED_FRACTION * expected["steps"]:
-            # The steps are the reason if they account for more than half of the time saved.
-            is_quicker = -self.delay_s > (expected["run_s"] - run_s) / 2
+        was_budget_needed = expected["run_s"] >= min_run_s
+        took_all_steps = step >= _MIN_COMPLETED_FRACTION * expected["steps"]
+        if not (final and run_s < min_run_s and was_budget_needed and took_all_steps):
+            return
+        saved_s = expected["run_s"] - run_s
+        saved_by_steps_s = -self.delay_s
+        if saved_by_steps_s > saved_s / 2:
             reason = "its steps were quicker than was measured for the plan"
-            if not is_quicker:
-                reason = "reading and scoring were quicker than planned, perhaps thanks to the cache"
-            self.note(f"the run ends before train.minutes={expected['budget_s'] / 60:g} is over, because {reason}")
+        else:
+            reason = "reading and scoring were quicker than planned, perhaps thanks to the cache"
+        self.note(f"the run ends before train.minutes={expected['budget_s'] / 60:g} is over, because {reason}")
 
 
 def watch_pace(session: Session) -> PaceWatcher | None:

@@ -81,27 +81,23 @@ class DiskCache:
             stamps = _compute_stamps(case, sorted(set(frame_indices)), by_frame)
         except OSError, IndexError, ConfigError:  # a missing file, which the reader reports; or unhashable options
             return plan.decode(case, indices, real)
-        frames = chunks.ClipAssembler(stamps, plan.config.size)
-        frames.read(video_path)
-        if frames.missing and by_frame and self._decode_ahead(plan, case, video_path, list(frames.missing)):
-            frames.read(video_path)
-        if frames.missing and not by_frame:
+        assembler = chunks.ClipAssembler(stamps, plan.config.size)
+        assembler.read(video_path)
+        if assembler.missing and not by_frame:
             return self._decode_and_store(plan, case, indices, real, video_path, stamps)
-        if missing := {index: stamps[index] for index in frames.missing}:
-            missing_indices = np.array(list(missing), np.int64)
+        if assembler.missing and self._decode_ahead(plan, case, video_path, list(assembler.missing)):
+            assembler.read(video_path)
+        if assembler.missing:
+            missing_stamps = {index: stamps[index] for index in assembler.missing}
             try:
-                frames.complete(
-                    self._decode_and_store(
-                        plan, case, missing_indices, np.ones(len(missing_indices), bool), video_path, missing
-                    )
-                )
+                assembler.complete(self._decode_and_store_frames(plan, case, video_path, missing_stamps))
             except DataError:
-                if list(missing) == frame_indices:
+                if list(missing_stamps) == frame_indices:
                     raise
                 return plan.decode(case, indices, real)  # to raise the same error as without a cache
-        if len(frames.geometries) > 1:  # the frames differ in size, which the reader handles in its own way
+        if len(assembler.geometries) > 1:  # the frames differ in size, which the reader handles in its own way
             return plan.decode(case, indices, real)
-        clip = frames.clip(frame_indices)
+        clip = assembler.clip(frame_indices)
         return clip._replace(real=real) if by_frame else clip
 
     def _is_worth_caching(self, plan: ClipPlan, case: Case, by_frame: bool) -> bool:
@@ -112,12 +108,18 @@ class DiskCache:
             return False
         # A whole clip is reused only if it is sampled again: if the clips are fixed, or if the run samples at least as
         # many as the video has start positions.
-        span = plan.config.frames * plan.config.stride
-        return (
-            by_frame
-            or not self.clips_per_video
-            or self.clips_per_video >= len(_list_reachable_frames(plan, case)) - span
-        )
+        has_fixed_clips = not self.clips_per_video
+        if by_frame or has_fixed_clips:
+            return True
+        num_starts = len(_list_reachable_frames(plan, case)) - plan.config.frames * plan.config.stride
+        return self.clips_per_video >= num_starts
+
+    def _decode_and_store_frames(
+        self, plan: ClipPlan, case: Case, video_path: Path, stamps: dict[int, int]
+    ) -> DecodedClip:
+        """Decode and cache the frames whose indices are the keys of ``stamps``. None of them is padding."""
+        indices = np.array(list(stamps), np.int64)
+        return self._decode_and_store(plan, case, indices, np.ones(len(indices), bool), video_path, stamps)
 
     def _decode_and_store(
         self, plan: ClipPlan, case: Case, indices: Integers, real: Bools, video_path: Path, stamps: dict[int, int]
@@ -156,7 +158,7 @@ class DiskCache:
                         has_cached = True
                         indices = segment_indices[first : first + frames_per_call]
                         stamps = _compute_stamps(case, indices.tolist(), by_frame=True)
-                        self._decode_and_store(plan, case, indices, np.ones(len(indices), bool), video_path, stamps)
+                        self._decode_and_store_frames(plan, case, video_path, stamps)
         return has_cached
 
 

@@ -34,7 +34,7 @@ _HEADER = struct.Struct("q?6q")
 """A frame's stamp, whether it is real and not padding, the source's height and width, and the crop box."""
 
 
-class _Layout(NamedTuple):
+class _ChunkLayout(NamedTuple):
     """What a chunk holds. Its file name consists of these numbers; ``frames`` has a bit for each frame of the block."""
 
     block: int
@@ -69,7 +69,7 @@ def write(video_path: Path, stamps: Mapping[int, int], decoded: DecodedClip, bud
         positions = {index: position for position, index in enumerate(stamps) if index // BLOCK_FRAMES == block}
         if not budget.take(len(positions) * frame_bytes):
             return
-        layout = _Layout(block, sum(1 << index % BLOCK_FRAMES for index in positions), colour_planes, mask_planes)
+        layout = _ChunkLayout(block, sum(1 << index % BLOCK_FRAMES for index in positions), colour_planes, mask_planes)
         folder = get_segment_folder(video_path, block * BLOCK_FRAMES)
         folder.mkdir(exist_ok=True)
         temporary_path = folder / f"new-{secrets.token_hex(8)}"
@@ -117,17 +117,21 @@ class ClipAssembler:
                         self._read_chunk(folder, name)
 
     def _read_chunk(self, folder: Path, name: str) -> None:
-        block, frames, colour_planes, mask_planes = _Layout(*map(int, name.split("-")))
+        block, frame_bits, colour_planes, mask_planes = _ChunkLayout(*map(int, name.split("-")))
         indices = [
-            index for index in self.missing if index // BLOCK_FRAMES == block and (frames >> (index % BLOCK_FRAMES)) & 1
+            index
+            for index in self.missing
+            if index // BLOCK_FRAMES == block and (frame_bits >> (index % BLOCK_FRAMES)) & 1
         ]
         if not indices:
             return
         pixel_bytes = (colour_planes + mask_planes) * self.mask[0].size
         with suppress(OSError, struct.error), open(folder / name, "rb", buffering=0) as file:
             for index in indices:
-                earlier_frames = frames % (1 << (index % BLOCK_FRAMES))  # the bits of the frames before it in the file
-                file.seek(earlier_frames.bit_count() * (_HEADER.size + pixel_bytes))
+                earlier_bits = frame_bits % (
+                    1 << (index % BLOCK_FRAMES)
+                )  # the bits of the frames before it in the file
+                file.seek(earlier_bits.bit_count() * (_HEADER.size + pixel_bytes))
                 stamp, is_real, *geometry = _HEADER.unpack(file.read(_HEADER.size))
                 position = self.missing[index]
                 if stamp == self.stamps[index] and self._read_planes(file, position, colour_planes, mask_planes):

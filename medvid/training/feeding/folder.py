@@ -116,36 +116,36 @@ def _make_folder(config: RunConfig, exit_stack: ExitStack) -> tuple[Path, int]:
     # An exit stack unwinds in reverse, so whatever is added to this inner one is closed after the folder's removal.
     closed_last = exit_stack.enter_context(ExitStack())
     # Open it before measuring the free space, because this removes the caches that killed runs have left.
-    outer = exit_stack.enter_context(open_private_folder(parent))
-    free_bytes = shutil.disk_usage(outer).free
+    private_folder = exit_stack.enter_context(open_private_folder(parent))
+    free_bytes = shutil.disk_usage(private_folder).free
     if config.train.cache_gb is None:
-        requested_bytes = min(free_bytes / 2, _measure_wsl_free_bytes(outer) / 2, MAX_DEFAULT_BYTES)
+        requested_bytes = min(free_bytes / 2, _measure_wsl_free_bytes(private_folder) / 2, MAX_DEFAULT_BYTES)
     else:
         requested_bytes = config.train.cache_gb * GB
-    size = int(min(free_bytes - RESERVED_BYTES, requested_bytes))
+    budget_bytes = int(min(free_bytes - RESERVED_BYTES, requested_bytes))
     if free_bytes <= RESERVED_BYTES:
         raise OSError(f"{parent} has only {free_bytes / GB:.1f} GB free")
-    closed_last.enter_context(remove_after_exit(outer))
-    folder = outer / "frames"
+    closed_last.enter_context(remove_after_exit(private_folder))
+    folder = private_folder / "frames"
     folder.mkdir(0o700)
     exit_stack.callback(_rename_for_removal, folder)
-    return folder, size
+    return folder, budget_bytes
 
 
 def _create_frame_caches(
     config: RunConfig, validation: Sequence[Case], epochs: float, exit_stack: ExitStack, display: Display
 ) -> Caches:
     """Create the frame caches of training and of validation. Raises an OSError as `_make_folder` does."""
-    folder, size = _make_folder(config, exit_stack)
+    folder, budget_bytes = _make_folder(config, exit_stack)
     requested_gb = config.train.cache_gb
-    validation_bytes = _estimate_validation_bytes(validation, config.clip.size, size // 2)
-    training_budget = Budget(folder / "train", size - validation_bytes)
+    validation_bytes = _estimate_validation_bytes(validation, config.clip.size, budget_bytes // 2)
+    training_budget = Budget(folder / "train", budget_bytes - validation_bytes)
     validation_budget = Budget(folder / "val", validation_bytes)
     training_budget.create()
     validation_budget.create()
-    is_reduced = requested_gb is not None and size < int(requested_gb * GB)
+    is_reduced = requested_gb is not None and budget_bytes < int(requested_gb * GB)
     reason = f"the disk has no room for train.cache_gb={requested_gb:g}" if is_reduced else "train.cache_gb"
-    line = f"frames   are kept in {folder.parents[1]} until training ends, up to {size / GB:.3g} GB ({reason})"
+    line = f"frames   are kept in {folder.parents[1]} until training ends, up to {budget_bytes / GB:.3g} GB ({reason})"
     display.say(line, "message" if is_reduced else "detail")
     clips_per_video = epochs * config.clip.per_case if config.clip.sampling == "random" else 0
     return DiskCache(training_budget, clips_per_video), DiskCache(validation_budget)
@@ -159,14 +159,16 @@ def _measure_wsl_free_bytes(folder: Path) -> float:
     return math.inf
 
 
-def _estimate_validation_bytes(cases: Sequence[Case], size: Sequence[int], max_bytes: int) -> int:
+def _estimate_validation_bytes(cases: Sequence[Case], frame_size: Sequence[int], max_bytes: int) -> int:
     """Return the bytes to reserve for validation, which reads each of its frames again and again."""
-    needed = 0
+    needed_bytes = 0
     for case in cases:
-        needed += case.frames * (4 * math.prod(size) + 8192)  # three colours, a mask, and two disk blocks of overhead
-        if needed >= max_bytes:
+        needed_bytes += case.frames * (
+            4 * math.prod(frame_size) + 8192
+        )  # three colours, a mask, and two disk blocks of overhead
+        if needed_bytes >= max_bytes:
             return max_bytes
-    return needed
+    return needed_bytes
 
 
 def _rename_for_removal(folder: Path) -> None:
@@ -188,4 +190,4 @@ def _find_temporary_disk() -> Path:
         file_system = next((file_systems[path] for path in (folder, *folder.parents) if path in file_systems), "")
         if folder.is_dir() and file_system not in ("tmpfs", "ramfs"):
             return folder
-    raise OSError("the temporary folder lies in memory")
+    raise OSError("the temporary folder is in memory, not on a disk")

@@ -12,7 +12,7 @@ import secrets
 import weakref
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -34,23 +34,30 @@ _PACKERS = weakref.WeakValueDictionary[str, "BatchPacker"]()
 """The packers that this process has created, by name."""
 
 
+class _Slot(NamedTuple):
+    """A slot in the shared memory of a `BatchPacker`."""
+
+    packer_name: str
+    slot_index: int
+
+
 @dataclass(frozen=True)
 class PackedBatch:
     """The pixels and augmentation parameters of a batch, packed into one buffer of bytes.
 
     Attributes:
         layout: what the buffer holds.
-        buffer: the bytes, or the name of a `BatchPacker` and the index of the slot that holds them.
+        buffer: the bytes, or the slot that holds them.
     """
 
     layout: Layout
-    buffer: Tensor | Array | tuple[str, int]
+    buffer: Tensor | Array | _Slot
 
     def open(self) -> Tensor:
         """Return the bytes."""
-        if isinstance(self.buffer, tuple):
-            name, slot = self.buffer
-            return torch.from_numpy(_PACKERS[name].view_slot(slot)[: self.layout.size])
+        if isinstance(self.buffer, _Slot):
+            packer = _PACKERS[self.buffer.packer_name]
+            return torch.from_numpy(packer.view_slot(self.buffer.slot_index)[: self.layout.size])
         return torch.as_tensor(self.buffer)
 
     def pin_memory(self) -> PackedBatch:
@@ -83,7 +90,7 @@ class BatchPacker:
     def __call__(self, samples: Sequence[Sample]) -> dict[str, Any]:
         """Stack samples of `DeferredClips` into a batch with a `PackedBatch`."""
         worker = get_worker_info() if self._memory is not None else None
-        buffer: Array | tuple[str, int] = np.empty(0, np.uint8)
+        buffer: Array | _Slot = np.empty(0, np.uint8)
 
         def allocate(size: int) -> Array:
             nonlocal buffer
@@ -92,7 +99,7 @@ class BatchPacker:
                 return buffer
             slot = worker.id * self._slots_per_worker + self._packed_count % self._slots_per_worker
             self._packed_count += 1
-            buffer = self._name, slot
+            buffer = _Slot(self._name, slot)
             return self.view_slot(slot)
 
         videos = [sample.pop("video") for sample in samples]

@@ -60,11 +60,11 @@ def join_processes(arguments: Namespace) -> None:
     argument_values = {name: str(value) for name, value in vars(arguments).items() if name != "run"}
     versions = {"torch": str(torch.__version__), **registry().distributions}
     this_process = ProcessInfo(f"{socket.gethostname()} ({address})", versions | argument_values)
-    members: list[ProcessInfo] = accelerator.gather_objects(this_process)
+    processes: list[ProcessInfo] = accelerator.gather_objects(this_process)
     if accelerator.is_main_process:
-        Progress().say(f"runs on  {_describe_hosts(members)}")
+        Progress().say(f"runs on  {_describe_hosts(processes)}")
     if is_multi_host():
-        _require_matching_hosts(members)
+        _require_matching_hosts(processes)
         if folder := _find_output_folder(arguments):
             require_shared(accelerator, folder, "--out DIR")
 
@@ -93,17 +93,17 @@ def _choose_network_interface() -> str:
     return address
 
 
-def _describe_hosts(members: Sequence[ProcessInfo]) -> str:
+def _describe_hosts(processes: Sequence[ProcessInfo]) -> str:
     """Return how many processes run on which hosts."""
     if not is_multi_host():
-        return f"{len(members)} processes on 1 host"
-    host_counts = [f"{count} on {host}" for host, count in Counter(member.host for member in members).items()]
-    return f"{len(members)} processes on {counted(len(host_counts), 'host')}: {join_truncated(host_counts)}"
+        return f"{len(processes)} processes on 1 host"
+    host_counts = [f"{count} on {host}" for host, count in Counter(member.host for member in processes).items()]
+    return f"{len(processes)} processes on {counted(len(host_counts), 'host')}: {join_truncated(host_counts)}"
 
 
-def _require_matching_hosts(members: Sequence[ProcessInfo]) -> None:
+def _require_matching_hosts(processes: Sequence[ProcessInfo]) -> None:
     """Raise a ConfigError if the processes differ in a version or an argument."""
-    main, *others = members
+    main, *others = processes
     for other in others:
         for name in main.must_match | other.must_match:
             main_value = main.must_match.get(name, "absent")

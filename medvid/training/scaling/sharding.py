@@ -42,15 +42,13 @@ class Sharded(DataParallel):
         blocks = find_blocks(session, "train.shard")
         self.block_class_names = sorted({type(block).__name__ for block in blocks})
         if session.config.optimizer.is_custom:
-            raise ConfigError("train.shard cannot divide the state of your own optimiser. Leave one of them out.")
+            raise ConfigError("train.shard cannot shard the state of your own optimiser. Leave one of them out.")
         if self.train.precision == "fp16":
             raise ConfigError("train.shard does not scale gradients, as fp16 needs. Use train.precision=bf16.")
         if self.accelerator.device.type == "cpu" and torch.accelerator.is_available():  # FSDP would use the GPU anyway
             raise ConfigError("train.shard cannot run on the CPU of a machine with a GPU. Leave it out.")
         if scalars := [name for name, weight in session.network.named_parameters() if not weight.ndim]:
-            raise ConfigError(
-                f"train.shard cannot divide weights without any axis: {join_truncated(scalars)}. Leave it out."
-            )
+            raise ConfigError(f"train.shard cannot shard scalar weights: {join_truncated(scalars)}. Leave it out.")
         if self.unused and not hasattr(FSDPModule, "set_reduce_scatter_unused_params"):
             raise ConfigError("This model leaves some weights unused. To shard it, install PyTorch 2.15 or later.")
         self.hooked_names: set[str] = set()

@@ -52,13 +52,7 @@ class MeanTeacher(TrainingMethod):
     """
 
     def __init__(self, session: Session) -> None:
-        plan = session.training_clip_plan
-        if plan.spec.streams != ("video",) or plan.steps or session.config.prepares_videos:
-            raise ConfigError(_explain_refusal("reads more than the plain frames"))
-        if plan.features is not None and not (plan.augmented_features and session.config.augment.skip_encoder):
-            raise ConfigError(_explain_refusal("trains on the cached features of a frozen encoder"))
-        if session.abilities.is_tracker:
-            raise ConfigError(_explain_refusal("needs a prompt for each video"))
+        _require_plain_video_input(session)
         output = find_mask_output(session.info.outputs)
         assert output is not None
         self.session = session
@@ -83,9 +77,9 @@ class MeanTeacher(TrainingMethod):
         """
         if step < self.first_step:
             return {}
-        size = self.session.batches.batch_size
+        batch_size = self.session.batches.batch_size
         rng = self._create_generator(_STEP_KEY, step)
-        positions = range((step * size + 1) % 2, size, 2)
+        positions = range((step * batch_size + 1) % 2, batch_size, 2)
         return {position: self._cut_clip(int(rng.integers(self.clip_count))) for position in positions}
 
     def _cut_clip(self, clip_index: int) -> ChosenClip:
@@ -113,10 +107,13 @@ class MeanTeacher(TrainingMethod):
                 self._run_teacher(select_clips(batch, [0]))
             return batch
         unlabelled = select_clips(batch, positions)
-        video, masks = self._augment(unlabelled["video"], make_pseudo_labels(self._run_teacher(unlabelled)))
-        if labelled := [position for position, case_id in readable.items() if case_id in self.fully_labelled]:
-            sources = [labelled[index] for index in torch.randint(len(labelled), [len(positions)]).tolist()]
-            video, masks = _paste_boxes(video, masks, select_clips(batch, sources))
+        pseudo_labels = make_pseudo_labels(self._run_teacher(unlabelled))
+        video, masks = self._augment(unlabelled["video"], pseudo_labels)
+        labelled_positions = [position for position, case_id in readable.items() if case_id in self.fully_labelled]
+        if labelled_positions:
+            choices = torch.randint(len(labelled_positions), [len(positions)]).tolist()
+            sources = select_clips(batch, [labelled_positions[choice] for choice in choices])
+            video, masks = _paste_boxes(video, masks, sources)
         masks = masks.masked_fill(~unlabelled["frame_real"][..., None, None], UNLABELLED)
         changed = {"video": video, "mask": masks, "mask_labelled": unlabelled["frame_real"]}
         indices = send(positions, video.device)
@@ -157,6 +154,19 @@ def _paste_boxes(video: Tensor, masks: Tensor, sources: Batch) -> tuple[Tensor, 
     has_mask = sources["mask_labelled"][..., None, None]  # padding repeats a mask, which must not be pasted
     pasted_masks = sources["mask"].masked_fill(~has_mask, UNLABELLED)
     return torch.where(boxes[:, None], sources["video"], video), torch.where(boxes, pasted_masks, masks)
+
+
+def _require_plain_video_input(session: Session) -> None:
+    """Reject a network with inputs that cannot be augmented along with the frames."""
+    clip_plan = session.training_clip_plan
+    has_other_inputs = clip_plan.spec.streams != ("video",) or clip_plan.steps or session.config.prepares_videos
+    if has_other_inputs:
+        raise ConfigError(_explain_refusal("reads more than the plain frames"))
+    encodes_augmented_frames = clip_plan.augmented_features and session.config.augment.skip_encoder
+    if clip_plan.features is not None and not encodes_augmented_frames:
+        raise ConfigError(_explain_refusal("trains on the cached features of a frozen encoder"))
+    if session.abilities.is_tracker:
+        raise ConfigError(_explain_refusal("needs a prompt for each video"))
 
 
 def _explain_refusal(reason: str) -> str:
