@@ -34,17 +34,17 @@ def _describe_initial_weights(weights: Mapping[str, str]) -> list[str]:
 def describe_training(members: Sequence[ModelInfo]) -> list[str]:
     """Return sentences on the training data and test score of a model, or of the members of an ensemble."""
     summaries = [summary for info in members if (summary := TrainingSummary.from_dict(info.training_summary))]
-    subject = "The model" if len(members) == 1 else f"The answers are the mean of {len(members)} models. Each"
+    subject = "The model" if len(members) == 1 else f"The predictions are the mean of {len(members)} models. Each"
     origin = _describe_initial_weights(members[0].weights)
     if len(summaries) < len(members):
-        return ["The model's file does not say what it has learnt from, nor how well it scored.", *origin]
-    videos = _format_count_range(
-        [summary.videos for summary in summaries], "synthetic video" if members[0].synthetic else "video"
-    )
+        return ["The model's file does not say what it was trained on, nor how well it scored.", *origin]
+    is_synthetic = members[0].synthetic
+    video_noun = "synthetic video" if is_synthetic else "video"
+    videos = _format_count_range([summary.videos for summary in summaries], video_noun)
     patients = _format_count_range([summary.patients for summary in summaries], "patient")
     if all(summary.patients == summary.videos for summary in summaries):  # as when the data name no patients
         patients = f"at most {patients}"
-    training_data = f"{subject} has learnt from {videos}" + ("." if members[0].synthetic else f" of {patients}.")
+    training_data = f"{subject} was trained on {videos}" + ("." if is_synthetic else f" of {patients}.")
     return [training_data, *origin, *_describe_scores(summaries)]
 
 
@@ -65,9 +65,9 @@ def _describe_scores(summaries: Sequence[TrainingSummary]) -> list[str]:
     if not any(score.beats_baseline for score in scores):
         sentences.append("So the test does not show that it has learnt anything.")
     if any(summary.split == "val" for summary in summaries):
-        sentences.append("These patients also chose its weights, so the score flatters it.")
+        sentences.append("These patients were also used to choose its weights, so the score is optimistic.")
     if any(score.may_flatter for score in scores):
-        sentences.append("This test has a weakness and may flatter it: see the report of its training.")
+        sentences.append("This test has a weakness, so the score may be optimistic: see the report of its training.")
     return [*sentences, "It may do worse on videos from another scanner or hospital."]
 
 

@@ -15,7 +15,7 @@ The input is the JSON file that `Assessment.display` names. Its entries are:
 """
 
 import itertools
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -58,47 +58,74 @@ def write_assessment(assessment: Assessment, folder: Path, video: bool = True) -
     Raises:
         DataError: the recording cannot be read.
     """
-    earlier_tables = read_json(folder / DISPLAYED).get("tables", ())  # those of an earlier video with this name
-    for name in (DISPLAYED, CURVES, *earlier_tables):
-        (folder / Path(name).name).unlink(missing_ok=True)
+    _remove_earlier_files(folder)
     folder.mkdir(parents=True, exist_ok=True)
     make_assessment_card(assessment).write(folder)
     for name, rows in assessment.tables.items():
         write_rows(folder / name, rows)
-    if not assessment.display:
-        return
+    if assessment.display:
+        _write_display(assessment, folder, video)
+
+
+def _remove_earlier_files(folder: Path) -> None:
+    """Remove the numbers, curves and tables of an earlier video with the same name."""
+    earlier_tables = read_json(folder / DISPLAYED).get("tables", ())
+    for name in (DISPLAYED, CURVES, *earlier_tables):
+        (folder / Path(name).name).unlink(missing_ok=True)
+
+
+def _write_display(assessment: Assessment, folder: Path, with_video: bool) -> None:
+    """Convert the file `Assessment.display` into a table of events, a legend, charts, a video and timelines."""
     display = read_json(Path(assessment.display))
     case = assessment.recording
     clock = FrameClock.from_case(case)
-    # The order of the names decides their colours. Take that of the lines from the frames that have the most.
-    frames_by_line_count = sorted(display["lines"], key=len, reverse=True)
-    line_names = dict.fromkeys(name for lines in frames_by_line_count for name, _ in lines)
-    events = sorted({label for label, *_ in display["events"]})
-    names = list(dict.fromkeys([*display.get("colours", ()), *line_names, *display["classes"], *events]))
-    # A colour has one meaning on the page. An event such as "left heel strike" takes that of the line "left".
-    colour_indices = {}
-    for name in names:
-        first_word = name.split()[0]
-        colour_indices[name] = names.index(first_word if first_word in line_names else name)
-    colours = {name: palette(index + 2)[-1] for name, index in colour_indices.items()}  # 0 is the background's
+    line_names = _list_line_names(display)
+    colour_indices = _assign_colour_indices(display, line_names)
+    colours = {name: palette(index + 2)[-1] for name, index in colour_indices.items()}  # entry 0 is the background's
+
     timelines = _make_timelines(display, clock, case.frames, colour_indices)
-    columns = ("label", "start_s", "end_s", "start_frame", "end_frame")
-    segments = [segment for timeline in timelines for segment in timeline.segments]
-    segments.sort(key=lambda segment: segment.span)
-    write_rows(folder / EVENTS, [{name: getattr(segment, name) for name in columns} for segment in segments], columns)
+    _write_event_table(folder / EVENTS, timelines)
+
     legend = {name: to_hex(colours[name]) for name in line_names}
-    positions = clock.positions[display["frames"]]
     summary = {"numbers": display["numbers"], "legend": legend, "curves": bool(display["curves"])}
     write_json(folder / DISPLAYED, summary | {"tables": list(assessment.tables)})
+
+    positions = clock.positions[display["frames"]]
     if display["curves"]:
         charts = _make_charts(display, positions, clock, colours)
         write_text(folder / CURVES, render_charts(charts, "The measurements over time", _CHART_WIDTH))
+
     video_info: dict[str, Any] = {}
-    if video:
+    if with_video:
         times_s = (positions if clock.seconds is not None else clock.assumed_seconds[display["frames"]]).tolist()
         played_s = _write_video(case, display, {name: colours[name] for name in line_names}, times_s, folder)
         video_info = {"file": _VIDEO, "times": (positions.round(3).tolist(), played_s), "is_time_lapse": False}
     write_playback(folder / _TIMELINE, case, timelines, video_info)
+
+
+def _list_line_names(display: Mapping[str, Any]) -> list[str]:
+    """Return the names of the polylines, in their order in the frames that have the most."""
+    frames_by_line_count = sorted(display["lines"], key=len, reverse=True)
+    return list(dict.fromkeys(name for lines in frames_by_line_count for name, _ in lines))
+
+
+def _assign_colour_indices(display: Mapping[str, Any], line_names: Sequence[str]) -> dict[str, int]:
+    """Return a colour for each line, activity and event. The event "left heel strike" takes that of the line "left"."""
+    event_labels = sorted({label for label, *_ in display["events"]})
+    names = list(dict.fromkeys([*display.get("colours", ()), *line_names, *display["classes"], *event_labels]))
+    colour_indices = {}
+    for name in names:
+        first_word = name.split()[0]
+        colour_indices[name] = names.index(first_word if first_word in line_names else name)
+    return colour_indices
+
+
+def _write_event_table(path: Path, timelines: Sequence[Timeline]) -> None:
+    """Write the segments of all timelines as CSV, in temporal order."""
+    columns = ("label", "start_s", "end_s", "start_frame", "end_frame")
+    segments = [segment for timeline in timelines for segment in timeline.segments]
+    segments.sort(key=lambda segment: segment.span)
+    write_rows(path, [{name: getattr(segment, name) for name in columns} for segment in segments], columns)
 
 
 def render_assessment(folder: Path, locate: Locate, is_loaded: bool) -> Markup:
@@ -185,7 +212,9 @@ def _write_video(
             image = resize_image(frame, size)
             for name, points in lines_by_frame[index]:
                 path = (np.multiply(points, scale) - 0.5).round().astype(np.int32)
-                cv2.polylines(image, [path], False, colours[name].tolist(), 2, cv2.LINE_AA)
+                cv2.polylines(
+                    image, [path], isClosed=False, color=colours[name].tolist(), thickness=2, lineType=cv2.LINE_AA
+                )
             writer.append(image)
             if index == poster_index:
                 Image.fromarray(image).save(folder / _POSTER, quality=85)

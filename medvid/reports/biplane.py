@@ -76,21 +76,22 @@ def write_view_measurements(prediction: Prediction, folder: Path) -> None:
     case = prediction.case
     volume = next((value for value in prediction.values if value.name == "edv"), None)
     study = case.study_id or case.study_uid
-    if volume and study and gate.get_view(case) in BIPLANE_VIEWS:
-        discs = list_discs(prediction)
-        biases = Withheld(find_biases(prediction.agreement, biplane=True))
-        reported_columns = [f"biplane/{name}" for name in _COLUMNS if name not in biases]
-        stage = case.metadata.get("stage") or read_stress_stage(case)  # views of different stages make no pair
-        view = _View(
-            study=hash_value([case.group_id, study, stage]),
-            view=gate.get_view(case),
-            discs=discs,
-            withheld="" if discs else volume.withheld,
-            biases=biases,
-            cautions=[*filter(None, [volume.caution]), *prediction.unused],
-            caveats=warn_of_measurements(prediction.agreement, reported_columns),
-        )
-        write_json(folder / _FILE, msgspec.structs.asdict(view))
+    if not (volume and study and gate.get_view(case) in BIPLANE_VIEWS):
+        return
+    discs = list_discs(prediction)
+    biases = Withheld(find_biases(prediction.agreement, biplane=True))
+    reported_columns = [f"biplane/{name}" for name in _COLUMNS if name not in biases]
+    stress_stage = case.metadata.get("stage") or read_stress_stage(case)  # views of different stages make no pair
+    view = _View(
+        study=hash_value([case.group_id, study, stress_stage]),
+        view=gate.get_view(case),
+        discs=discs,
+        withheld="" if discs else volume.withheld,
+        biases=biases,
+        cautions=[*filter(None, [volume.caution]), *prediction.unused],
+        caveats=warn_of_measurements(prediction.agreement, reported_columns),
+    )
+    write_json(folder / _FILE, msgspec.structs.asdict(view))
 
 
 def write_biplane(folder: Path, rows: Sequence[Mapping[str, str]]) -> Biplane:
@@ -100,13 +101,16 @@ def write_biplane(folder: Path, rows: Sequence[Mapping[str, str]]) -> Biplane:
         if stored := read_json(folder / row["folder"] / _FILE):
             view = _View(**stored)
             studies[view.study, row.get("model", "")].append((row["case_id"], view))
-    lines = list(filter(None, map(_combine_views, studies.values())))
-    if lines:
-        write_rows(folder / "biplane.csv", lines)
-    cells = [[line["a2c"], line["a4c"], *(line[name] and f"{line[name]:.0f}" for name in _COLUMNS)] for line in lines]
+    study_rows = list(filter(None, map(_combine_views, studies.values())))
+    if study_rows:
+        write_rows(folder / "biplane.csv", study_rows)
+    cells = [
+        [line["a2c"], line["a4c"], *(line[name] and f"{line[name]:.0f}" for name in _COLUMNS)] for line in study_rows
+    ]
     table = make_table(["two-chamber view", "four-chamber view", *_COLUMNS.values()], cells)
     remarks = merge_remarks(
-        (line["a4c"], make_remarks("caveat", [line["findings"], line["cautions"], line["caveats"]])) for line in lines
+        (line["a4c"], make_remarks("caveat", [line["findings"], line["cautions"], line["caveats"]]))
+        for line in study_rows
     )
     return Biplane(table, remarks)
 

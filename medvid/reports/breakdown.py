@@ -5,7 +5,7 @@ metric minus that of all other cases.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,7 +18,7 @@ from medvid.reports.render.tables import Table, as_plain_text
 from medvid.reports.result_tables import flatten_values, format_value, name_with_arrow
 from medvid.statistics.intervals import FEW_PATIENTS, MIN_RELIABLE_GROUPS
 from medvid.system.file_names import make_safe_names
-from medvid_core.errors import join_truncated as few_of
+from medvid_core.errors import join_truncated
 from medvid_core.io.tables import write_rows
 
 if TYPE_CHECKING:
@@ -100,7 +100,7 @@ def tabulate_breakdown(breakdown: Breakdown) -> Table:
     names = breakdown.main
     head = _make_header(breakdown, [name_with_arrow(breakdown, name) for name in names])
     lead = (
-        "In brackets the 95 % interval over patients; ↑ higher is better, ↓ lower is better. In the pictures a dot is "
+        "In brackets the 95 % interval over patients; ↑ higher is better, ↓ lower is better. In the plots a dot is "
         "a case, a line the interval, a diamond its value; dotted: all cases. The gap is the first metric of a "
         "group minus that of all other cases; the largest comes last."
     )
@@ -130,27 +130,27 @@ def _list_warnings(breakdown: Breakdown, names: Sequence[str]) -> list[str]:
     """Return the warnings about the intervals of these metrics, each once, with the subgroups that it concerns."""
     labels_by_warning: dict[str, dict[str, None]] = {}  # the inner dicts are ordered sets
     for subgroup in breakdown.rows:
-        warnings = []
-        if subgroup.values and subgroup.patients < MIN_RELIABLE_GROUPS:
-            warnings.append(
-                f"fewer than {MIN_RELIABLE_GROUPS} patients: intervals tend to be too narrow; "
-                "for one patient there is none"
-            )
-        for name in names:
-            if name in subgroup.values:
-                # The warning about few patients is skipped, since the one above stands for it.
-                warnings += [warning.text for warning in subgroup[name].doubts if warning.code != FEW_PATIENTS]
-        if subgroup.caution:
-            warnings.append(subgroup.caution)
-        if subgroup.unseen:
-            warnings.append(f"no case holds {few_of(subgroup.unseen)}: the values say nothing about it")
-        if any(name not in subgroup.values for name in names):
-            warnings.append(f"too few: {TOO_FEW if breakdown.rows[0].positive else TOO_FEW_PATIENTS}")
-        elif rare_findings := [name for name, count in subgroup.positive.items() if count is None]:
-            warnings.append(f"means over classes rest on too few patients for {few_of(rare_findings)}")
-        for text in warnings:
+        for text in _list_subgroup_problems(breakdown, subgroup, names):
             labels_by_warning.setdefault(text, {})[subgroup.label] = None
     return [f"{text} ({', '.join(labels)})" for text, labels in labels_by_warning.items()]
+
+
+def _list_subgroup_problems(breakdown: Breakdown, subgroup: Subgroup, names: Sequence[str]) -> Iterator[str]:
+    """Yield the reasons why these metrics of one subgroup are missing or unreliable."""
+    if subgroup.values and subgroup.patients < MIN_RELIABLE_GROUPS:
+        yield f"fewer than {MIN_RELIABLE_GROUPS} patients: intervals tend to be too narrow; for one patient there is none"
+    for name in names:
+        if name in subgroup.values:
+            # The warning about few patients is skipped, since the one above stands for it.
+            yield from (warning.text for warning in subgroup[name].doubts if warning.code != FEW_PATIENTS)
+    if subgroup.caution:
+        yield subgroup.caution
+    if subgroup.unseen:
+        yield f"no case holds {join_truncated(subgroup.unseen)}: the values say nothing about it"
+    if any(name not in subgroup.values for name in names):
+        yield f"too few: {TOO_FEW if breakdown.rows[0].positive else TOO_FEW_PATIENTS}"
+    elif rare_findings := [name for name, count in subgroup.positive.items() if count is None]:
+        yield f"means over classes rest on too few patients for {join_truncated(rare_findings)}"
 
 
 def describe_multiple_comparisons(breakdowns: Sequence[Breakdown]) -> list[str]:

@@ -27,7 +27,7 @@ _MEASURES = {
     "adaptive_ece": ("Adaptive ECE", "0; needs 200 cases"),
     "brier": ("Brier score", "0; guessing the prevalence gives {guess:.3f}"),
     "intercept": ("Intercept", "0; below: probabilities too high"),
-    "slope": ("Slope", "1; below: too sure"),
+    "slope": ("Slope", "1; below: overconfident"),
     "auroc": ("AUROC", "1; chance gives 0.5"),
 }
 """For each measure of calibration, its title and a format string that describes its ideal value."""
@@ -54,8 +54,8 @@ def render_probabilities(entries: Sequence[JsonDict], has_patient_overlap: bool)
         "medvid/reports/templates/probabilities.html",
         findings=[_build_finding(entry) for entry in entries if not entry["too_few"]],
         too_few=f"Too few to judge {join_truncated(rare)}: {TOO_FEW}." if rare else "",
-        knows_patients=has_patient_overlap,
-        NO_FIT=NOT_CALIBRATED,
+        has_patient_overlap=has_patient_overlap,
+        NOT_CALIBRATED=NOT_CALIBRATED,
     )
 
 
@@ -86,9 +86,8 @@ def _build_finding(entry: JsonDict) -> _Finding:
         Table("Thresholds", ["operating point", *(point["rule"] for point in points)], results),
     ]
     diagrams = [_plot_reliability(entry, state) for state in states]
-    return _Finding(
-        entry, _name_finding(entry), diagrams, tables, _plot_decision_curve(entry) if "decision_curve" in entry else ""
-    )
+    decision_curve = _plot_decision_curve(entry) if "decision_curve" in entry else ""
+    return _Finding(entry, _name_finding(entry), diagrams, tables, decision_curve)
 
 
 def _format_measure_title(name: str) -> str:
@@ -117,7 +116,7 @@ def _plot_reliability(entry: JsonDict, state: str) -> str:
         curve_axes.plot([0, 1], [0, 1], ":", color=INK, linewidth=1)
         curve_axes.vlines(predicted, low, high, color=ACCENT, linewidth=1, alpha=0.6)
         curve_axes.plot(predicted, observed, "o-", color=ACCENT, ms=5)
-        curve_axes.set(title=title, ylabel="share with the finding", xlim=(-0.02, 1.02), ylim=(-0.03, 1.03))
+        curve_axes.set(title=title, ylabel="fraction with the finding", xlim=(-0.02, 1.02), ylim=(-0.03, 1.03))
         bin_centres = [(bin_entry["bin"] + 0.5) / NUM_BINS for bin_entry in bins]
         bars = histogram_axes.bar(bin_centres, [bin_entry["cases"] for bin_entry in bins], 0.9 / NUM_BINS, color=ACCENT)
         histogram_axes.bar_label(bars, fontsize=8)

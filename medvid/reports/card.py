@@ -42,12 +42,12 @@ _BEAT_COLUMNS = (
 _OVERCONFIDENT = Remark(
     "note", "Probabilities are the model's own. Unless it was calibrated, they may be overconfident."
 )
-_MOMENTS = {"end_diastole_frame": "end diastole", "end_systole_frame": "end systole"}
+_KEY_FRAME_NAMES = {"end_diastole_frame": "end diastole", "end_systole_frame": "end systole"}
 
 
 @dataclass(frozen=True, kw_only=True)
 class Card:
-    """The content of a result card. It is stored as ``card.json``. Each reason appears once, in `remarks`.
+    """The content of a result card. The names of its fields are the keys of ``card.json``.
 
     Attributes:
         answers: the predictions for the whole video, as text, by title.
@@ -59,19 +59,23 @@ class Card:
         beats: the table of heartbeats, beginning with its header; empty unless there are several.
         classes: the class names of the masks.
         has_annotation: whether the overlay also shows masks that came with the video.
-        remarks: the warnings, findings and notes.
+        remarks: the warnings, findings and notes, each once.
         doubt: the reason, if any, for which all numbers of this video are withheld. One of the remarks states it too.
     """
 
+    # The main results.
     answers: Mapping[str, str] = field(default_factory=dict)
     withheld_answers: Sequence[str] = ()
     values: Sequence[Value] = ()
     probabilities: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
+    # The details below them.
     moments: Mapping[str, int] = field(default_factory=dict)
     facts: Mapping[str, str] = field(default_factory=dict)
     beats: Sequence[Sequence[Any]] = ()
+    # The legend of the overlay.
     classes: Sequence[str] = ()
     has_annotation: bool = False
+    # The warnings.
     remarks: Sequence[Remark] = ()
     doubt: str = ""
 
@@ -119,9 +123,8 @@ class Card:
         ]
         classes = read_json(folder / "masks.json").get("classes", ())
         facts = dict(read_json(folder / DISPLAYED).get("numbers", ()))
-        return Card(
-            answers=dict(_list_predictions(row, {})), values=values, facts=facts, classes=classes, remarks=remarks
-        )
+        predictions = dict(_list_predictions(row, units={}))
+        return Card(answers=predictions, values=values, facts=facts, classes=classes, remarks=remarks)
 
 
 def make_assessment_card(assessment: Assessment, model_remarks: Sequence[Remark] = ()) -> Card:
@@ -138,28 +141,32 @@ def make_assessment_card(assessment: Assessment, model_remarks: Sequence[Remark]
 def make_card(prediction: Prediction) -> Card:
     """Return the card of a prediction."""
     row = prediction.row
-    masks = find_mask_output(prediction.outputs)
-    beats = prediction.event_tables.get(Heartbeat.TABLE, [])
+    mask_output = find_mask_output(prediction.outputs)
     values = [value for value in prediction.values if value.title]
-    probabilities = {
-        name: _choose_likeliest(class_probabilities) for name, class_probabilities in prediction.probabilities.items()
-    }
-    moments = {name: int(row[column]) for column, name in _MOMENTS.items() if column in row}
-    facts = dict(
-        [*_list_moments(prediction.case, moments, len(beats)), *_list_facts(prediction, row), *_list_areas(prediction)]
-    )
-    remarks = _deduplicate_remarks(prediction.remarks, values, prediction.doubt)
+    probabilities = {name: _select_top_classes(by_class) for name, by_class in prediction.probabilities.items()}
+    key_frames = {name: int(row[column]) for column, name in _KEY_FRAME_NAMES.items() if column in row}
+    beats = prediction.event_tables.get(Heartbeat.TABLE, [])
+    beat_table = make_table(_BEAT_COLUMNS, map(_format_beat, beats)) if len(beats) > 1 else ()
+
+    facts = dict(_describe_key_frames(prediction.case, key_frames, len(beats)))
+    facts.update(_list_facts(prediction, row))
+    facts.update(_list_areas(prediction))
+    facts.update(_read_displayed_numbers(prediction.case.assessment))
+
+    remarks = _deduplicate_remarks(prediction.remarks, values, common_reason=prediction.doubt)
+    if any(probabilities.values()):
+        remarks.append(_OVERCONFIDENT)
     return Card(
         answers=dict(_list_predictions(row, find_units(prediction))),
         withheld_answers=list(map(_name_prediction, prediction.withheld)),
         values=values,
         probabilities=probabilities,
-        moments=moments,
-        facts=facts | _read_displayed_numbers(prediction.case.assessment),
-        beats=make_table(_BEAT_COLUMNS, map(_format_beat, beats)) if len(beats) > 1 else (),
-        classes=masks.classes if masks else (),
-        has_annotation=bool(masks) and "mask" in prediction.case.streams,
-        remarks=[*remarks, _OVERCONFIDENT] if any(probabilities.values()) else remarks,
+        moments=key_frames,
+        facts=facts,
+        beats=beat_table,
+        classes=mask_output.classes if mask_output else (),
+        has_annotation=bool(mask_output) and "mask" in prediction.case.streams,
+        remarks=remarks,
         doubt=prediction.doubt,
     )
 
@@ -182,9 +189,9 @@ def _read_displayed_numbers(assessment: Assessment | None) -> dict[str, str]:
 
 def make_table(header: Iterable[str], rows: Iterable[Iterable[Any]]) -> list[Sequence[Any]]:
     """Return the header and the rows without the columns that hold nothing, and with a dash in each empty cell."""
-    dashed = ([UNDEFINED if _is_empty(cell) else cell for cell in row] for row in rows)
+    filled_rows = ([UNDEFINED if _is_empty(cell) else cell for cell in row] for row in rows)
     # Transpose to columns, each beginning with its title, drop those with only dashes, and transpose back.
-    columns = [column for column in zip(header, *dashed, strict=True) if set(column[1:]) - {UNDEFINED}]
+    columns = [column for column in zip(header, *filled_rows, strict=True) if set(column[1:]) - {UNDEFINED}]
     return list(zip(*columns, strict=True))
 
 
@@ -210,16 +217,16 @@ def _name_prediction(name: str) -> str:
     return f"Predicted {name.replace('/', ', ')}"
 
 
-def _list_moments(case: Case, moments: Mapping[str, int], num_beats: int) -> Iterator[tuple[str, str]]:
+def _describe_key_frames(case: Case, key_frames: Mapping[str, int], num_beats: int) -> Iterator[tuple[str, str]]:
     """Yield the frames of end diastole and end systole with their origin, if the ventricle was measured."""
-    if not moments:
+    if not key_frames:
         return
     if get_annotated_ed_es_frames(case):
         origin = "named by the data (ed_frame and es_frame), and not found by the model"
     else:
         origin = "found where the model's outline of the ventricle is largest and smallest, and not in an ECG"
     beat_note = "; they are those of the beat nearest to the mean" if num_beats > 1 else ""
-    frames = " and ".join(map(str, moments.values()))
+    frames = " and ".join(map(str, key_frames.values()))
     yield "End diastole, end systole", f"frames {frames}, counted from 0; {origin}{beat_note}"
 
 
@@ -229,7 +236,7 @@ def _format_beat(beat: Mapping[str, Any]) -> list[Any]:
     return [number(cell, decimals[column]) if isinstance(cell, float) else cell for column, cell in beat.items()]
 
 
-def _choose_likeliest(probabilities: Mapping[str, float]) -> dict[str, float]:
+def _select_top_classes(probabilities: Mapping[str, float]) -> dict[str, float]:
     """Return the classes with the highest probabilities, in descending order."""
     labels = [label for label, probability in probabilities.items() if not math.isnan(probability)]
     labels.sort(key=lambda label: -probabilities[label])
@@ -238,13 +245,30 @@ def _choose_likeliest(probabilities: Mapping[str, float]) -> dict[str, float]:
 
 def _list_facts(prediction: Prediction, row: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield the title and text of the further details: withheld values, scores, intervals, decisions and quality."""
+    if withheld_titles := _list_withheld_together(prediction):
+        yield "Withheld because of the caution", ", ".join(withheld_titles)
+    yield from _list_scores_and_intervals(row)
+    for output in dict.fromkeys(decision.output for decision in prediction.decisions):
+        lines = [str(decision) for decision in prediction.decisions if decision.output == output]
+        yield f"Decision on {output}", "\n".join(lines)
+    if prediction.quality and row.get("lesion_count") != 0:  # the estimate cannot detect a missed lesion
+        dice = prediction.quality.dice
+        yield "Estimated Dice", f"{dice:.2f}, where 1 is a perfect outline; judged from the masks alone"
+    if unreliable_frames := prediction.doubtful_frames:
+        yield "Unreliable frames", f"{len(unreliable_frames)} of {prediction.case.frames}"
+
+
+def _list_withheld_together(prediction: Prediction) -> list[str]:
+    """Return the predictions and values that are withheld because the video as a whole is unreliable."""
     common_reason = prediction.doubt
-    withheld_titles = [name for name, reason in prediction.withheld.items() if reason == common_reason]
-    withheld_titles += [
-        value.title for value in prediction.values if common_reason and value.title and value.withheld == common_reason
-    ]
-    if withheld_titles:
-        yield "Withheld for the caution", ", ".join(withheld_titles)
+    titles = [name for name, reason in prediction.withheld.items() if reason == common_reason]
+    if common_reason:
+        titles += [value.title for value in prediction.values if value.title and value.withheld == common_reason]
+    return titles
+
+
+def _list_scores_and_intervals(row: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield the title and text of the anomaly scores, prediction intervals and forecast horizons in a CSV row."""
     for column, cell in row.items():
         kind, _, name = column.partition("/")
         if _is_empty(cell):
@@ -255,18 +279,6 @@ def _list_facts(prediction: Prediction, row: Mapping[str, Any]) -> Iterator[tupl
             yield f"90 % interval of {name}", f"{_format_cell(cell)} to {_format_cell(row[f'upper/{name}'])}"
         elif kind == "days_ahead":
             yield "Days after the last measurement", _format_cell(cell)
-    for output in dict.fromkeys(decision.output for decision in prediction.decisions):
-        yield (
-            f"Decision on {output}",
-            "\n".join(str(decision) for decision in prediction.decisions if decision.output == output),
-        )
-    if prediction.quality and row.get("lesion_count") != 0:  # the estimate cannot detect a missed lesion
-        yield (
-            "Estimated Dice",
-            f"{prediction.quality.dice:.2f}, where 1 is a perfect outline; judged from the masks alone",
-        )
-    if frames := prediction.doubtful_frames:
-        yield "Doubtful frames", f"{len(frames)} of {prediction.case.frames}"
 
 
 def _list_areas(prediction: Prediction) -> Iterator[tuple[str, str]]:
@@ -276,15 +288,13 @@ def _list_areas(prediction: Prediction) -> Iterator[tuple[str, str]]:
         if not len(visible_areas):
             yield f"Area of {name}", "not found"
             continue
-        frame_note = (
-            f", in {len(visible_areas)} of {counted(len(areas), 'frame')}" if len(visible_areas) < len(areas) else ""
-        )
-        extent = (
-            f"{visible_areas.min():,.0f} to {visible_areas.max():,.0f}"
-            if len(visible_areas) > 1
-            else f"{visible_areas[0]:,.0f}"
-        )
-        yield f"Area of {name}", f"{extent} {prediction.area_unit}{frame_note}"
+        text = f"{visible_areas.min():,.0f}"
+        if len(visible_areas) > 1:
+            text += f" to {visible_areas.max():,.0f}"
+        text += f" {prediction.area_unit}"
+        if len(visible_areas) < len(areas):
+            text += f", in {len(visible_areas)} of {counted(len(areas), 'frame')}"
+        yield f"Area of {name}", text
 
 
 def _deduplicate_remarks(remarks: Sequence[Remark], values: Sequence[Value], common_reason: str = "") -> list[Remark]:
@@ -300,15 +310,16 @@ def _deduplicate_remarks(remarks: Sequence[Remark], values: Sequence[Value], com
     """
     value_remarks = make_remarks("caution", (value.caution for value in values))
     value_remarks += make_remarks("caveat", (caveat for value in values for caveat in value.caveats))
-    reasons = [value.withheld for value in values if value.withheld]
+    value_remark_texts = {remark.text for remark in value_remarks}
+    withholding_reasons = [value.withheld for value in values if value.withheld]
     selected = []
     for remark in remarks:
-        if common_reason and common_reason in remark.text and not remark.withholds:
+        repeats_common_reason = common_reason and common_reason in remark.text and not remark.withholds
+        repeats_heart_values = remark.text.startswith(SUMMARY)
+        if repeats_common_reason or repeats_heart_values:
             continue
-        if remark.text.startswith(SUMMARY):  # the card already shows these values
-            continue
-        if remark.kind == "finding" and any(reason in remark.text for reason in reasons):
+        if remark.kind == "finding" and any(reason in remark.text for reason in withholding_reasons):
             selected.append(replace(remark, kind="caveat"))
-        elif all(remark.text != other.text for other in value_remarks):
+        elif remark.text not in value_remark_texts:
             selected.append(remark)
     return list(dict.fromkeys([*selected, *value_remarks]))

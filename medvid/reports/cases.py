@@ -84,15 +84,15 @@ def _list_metrics(run: RunData) -> list[str]:
 
     Metrics that are only 1 for right and 0 for wrong are omitted: ground truth and prediction already show that.
     """
-    name = run.headline
-    other_columns = [column for column in run.columns if not run.split_off_class(column)[1] and column != name]
+    headline = run.headline
+    other_columns = [column for column in run.columns if not run.split_off_class(column)[1] and column != headline]
     if run.has_masks and not run.others:  # their many further metrics would make the table unreadable
         other_columns = [column for column in other_columns if column.partition("/")[2] in ("true", "predicted")]
-    class_columns = [column for column in run.results.list_class_values(name).values() if run.values(column)]
+    class_columns = [column for column in run.results.list_class_values(headline).values() if run.values(column)]
     # The values of a single class would only repeat the headline's.
-    if len(class_columns) == 1 and run.values(class_columns[0]) == run.values(name):
+    if len(class_columns) == 1 and run.values(class_columns[0]) == run.values(headline):
         class_columns = []
-    columns = [name, *class_columns, *other_columns]
+    columns = [headline, *class_columns, *other_columns]
     informative = [column for column in columns if run.values(column) and not run.results.is_redundant(column)]
     return [column for column in informative if run.has_masks or set(run.values(column)) - {0.0, 1.0}]
 

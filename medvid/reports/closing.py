@@ -31,7 +31,7 @@ def log_final_summary(scored: Scored, page: Path, breakdowns: Sequence[Breakdown
         progress.say(f"\ncaution  {POSITION_WARNING}", "closing")
     if hasattr(sys.stdout, "isatty") and sys.stdout.isatty():
         # Only the first metric: all of them side by side would be too wide for a terminal.
-        tables = [format_breakdown(breakdown, 1) for breakdown in breakdowns]
+        tables = [format_breakdown(breakdown, max_metrics=1) for breakdown in breakdowns]
         for lines in (*tables, describe_multiple_comparisons(breakdowns)):
             if lines:
                 progress.say("\n".join(["", *lines]), "closing")
@@ -46,41 +46,57 @@ def log_final_summary(scored: Scored, page: Path, breakdowns: Sequence[Breakdown
 
 def _log_result(progress: Progress, run: RunData) -> None:
     """Log the report's overview table beside the strongest baseline, followed by the warnings and notes."""
-    name = run.headline
-    remarks = []
+    notes = []
     if absent := list_absent_classes(run):
-        overall_value = f"over all classes, {name} is {number(run.result(name))}"
-        remarks.append(f"note     the table leaves out {joined(absent)}, which no scored case shows; {overall_value}")
+        overall_value = f"over all classes, {run.headline} is {number(run.result(run.headline))}"
+        notes.append(f"note     the table excludes {joined(absent)}, which no scored case shows; {overall_value}")
         run = exclude_classes(run, absent)
-    results = run.results
-    strongest_baseline = results.strongest_baseline
-    patients = results.patients
+    progress.say(f"\n{_format_overview(run, progress.console.width)}\n", "closing")
+    for line in (*_list_comparison_lines(run), *notes, *_list_remark_lines(run)):
+        progress.say(line, "closing")
+
+
+def _format_overview(run: RunData, width: int) -> str:
+    """Return the overview table as plain text, for a console of this width."""
     titles = {column: title for column, title in list_titles(run).items() if column not in _VOLUMES}
-    noun = f"{run.record.get('split') or ''} case".removeprefix("all").strip()
-    table = tabulate_overview(results, titles, get_column_decimals(run), noun)
-    progress.say(f"\n{as_plain_text(table, progress.console.width)}\n", "closing")
+    case_noun = f"{run.record.get('split') or ''} case".removeprefix("all").strip()
+    return as_plain_text(tabulate_overview(run.results, titles, get_column_decimals(run), case_noun), width)
+
+
+def _list_comparison_lines(run: RunData) -> list[str]:
+    """Return the lines below the table: the causal (online) score, the weaker baselines, and the strongest one."""
+    name = run.headline
+    strongest_baseline = run.results.strongest_baseline
+    lines = []
     if run.live:
-        progress.say(f"live     {name} {number(run.live.get(name, math.nan))} without looking ahead", "closing")
-    others = [
+        lines.append(f"live     {name} {number(run.live.get(name, math.nan))} without looking ahead")
+    weaker_baselines = [
         row
-        for key, row in results.baselines.items()
+        for key, row in run.results.baselines.items()
         if key in ("position", "single-frames") and row is not strongest_baseline
     ]
-    if scores := [f"{row.label} {number(row[name].value)}" for row in others if row[name].is_defined]:
-        progress.say(f"weaker   {'; '.join(scores)}", "closing")
+    if scores := [f"{row.label} {number(row[name].value)}" for row in weaker_baselines if row[name].is_defined]:
+        lines.append(f"weaker   {'; '.join(scores)}")
     if strongest_baseline:
-        fitted = ", fitted to these very cases" if "baselines_fitted_to" in run.record else ""
-        progress.say(f"baseline {strongest_baseline.label}{fitted}", "closing")
-    if math.isnan(run.result(name)):
-        remarks.append(f"caution  {name} is undefined on these cases: the report says why")
+        fit_note = ", fitted to these very cases" if "baselines_fitted_to" in run.record else ""
+        lines.append(f"baseline {strongest_baseline.label}{fit_note}")
+    return lines
+
+
+def _list_remark_lines(run: RunData) -> list[str]:
+    """Return the warnings about the result, and then the notes."""
+    results = run.results
+    strongest_baseline = results.strongest_baseline
+    lines = []
+    if math.isnan(run.result(run.headline)):
+        lines.append(f"caution  {run.headline} is undefined on these cases: the report says why")
     elif strongest_baseline and (weak_lead := results.describe_weak_lead(results.rows[0], strongest_baseline)):
-        remarks.append(f"caution  the model {weak_lead} this baseline")
-    if 0 < patients < SMALL_SAMPLE_PATIENTS:
-        remarks.append(f"caution  a result on only {counted(patients, 'patient')} is a rough estimate at best")
+        lines.append(f"caution  the model {weak_lead} this baseline")
+    if 0 < results.patients < SMALL_SAMPLE_PATIENTS:
+        lines.append(f"caution  a result on only {counted(results.patients, 'patient')} is a rough estimate at best")
     already_logged = read_flaws(run.record).get(Flaw.MODEL_LABELLED, ())
-    remarks += [f"caution  {warning}" for warning in list_result_warnings(run) if warning not in already_logged]
+    lines += [f"caution  {warning}" for warning in list_result_warnings(run) if warning not in already_logged]
     if caveat := run.record.get("caveat"):
-        remarks.append(f"note     {caveat}")
-    remarks += [f"note     {sentence}" for sentence in describe_numbers(run)]
-    for remark in remarks:
-        progress.say(remark, "closing")
+        lines.append(f"note     {caveat}")
+    lines += [f"note     {sentence}" for sentence in describe_numbers(run)]
+    return lines

@@ -93,7 +93,7 @@ class _Embedder:
         return data_uri(content, media_type)
 
 
-def list_clips(run: RunData) -> list[ExampleCase]:
+def list_example_cases(run: RunData) -> list[ExampleCase]:
     """Return the best and the worst cases. The budget goes to timelines first, then to stills, and last to videos."""
     embedder = _Embedder(run)
     playbacks = [embedder.embed_playback(entry) for entry in run.overlays]
@@ -168,7 +168,7 @@ def _list_measurements(run: RunData, case_id: str) -> list[str]:
         if not math.isnan(true_value) and not column.startswith(BY_CAMUS):
             name = name_measured(run, column.removesuffix("/true"))
             prediction = "prediction withheld" if math.isnan(predicted) else f"{number(predicted, 1)} predicted"
-            lines.append(f"{name}: {prediction}, {number(true_value, 1)} drawn")
+            lines.append(f"{name}: {prediction}, {number(true_value, 1)} annotated")
     return lines
 
 

@@ -50,7 +50,7 @@ _LINKS = {
     "segments.csv": "table of segments",
     "frames.csv": "values of each frame",
     VIDEO: "video in full size",
-    FULL_IMAGE: "picture in full size",
+    FULL_IMAGE: "image in full size",
 }
 
 
@@ -137,19 +137,11 @@ def write_gallery(
         for position, index in enumerate(order)
     ]
     merged = _find_shared_remarks(cases)
-    notes = [f"No {kind} for {line}" for line in describe_failures(unread)]
-    if single_file and unread:  # the names and paths of files that cannot be read may be those of patients
-        notes = [f"No {kind} for {counted(len(unread), 'further case')}, which could not be used."]
-    if media.has_skipped_videos:
-        notes.append(f"Some cases have only their pictures here: a page holds {MAX_VIDEO_BYTES // 10**6} MB of video.")
-    subtitle = f"model {', '.join(models)}" if models else ""
-    if lesion_counts := [int(row["lesion_count"]) for row in rows if row.get("lesion_count")]:
-        subtitle += f" · lesions were found in {sum(map(bool, lesion_counts))} of {counted(len(lesion_counts), 'case')}"
     page = render(
         "medvid/reports/templates/predictions.html",
         kind=kind,
-        subtitle=subtitle,
-        notes=notes,
+        subtitle=_make_subtitle(models, rows),
+        notes=_list_omissions(kind, unread, media),
         about=about,
         merged=merged,
         shared=[replace(remark, cases=()) for remark in merged],
@@ -163,6 +155,26 @@ def write_gallery(
     path = folder / f"{kind}s.html"
     write_text(path, page)
     return path
+
+
+def _list_omissions(kind: str, errors_by_case: Mapping[str, str], media: _MediaLocator) -> list[str]:
+    """Return notes on what the page lacks: the cases that failed, and the videos that did not fit."""
+    if media.is_embedded and errors_by_case:  # such a page is passed on, and a file's name may identify a patient
+        notes = [f"No {kind} for {counted(len(errors_by_case), 'further case')}, which could not be used."]
+    else:
+        notes = [f"No {kind} for {line}" for line in describe_failures(errors_by_case)]
+    if media.has_skipped_videos:
+        notes.append(f"Some cases have only still images here: a page holds {MAX_VIDEO_BYTES // 10**6} MB of video.")
+    return notes
+
+
+def _make_subtitle(models: Sequence[str], rows: Sequence[Mapping[str, str]]) -> str:
+    """Name the models and, if they detect lesions, say in how many cases they found any."""
+    subtitle = f"model {', '.join(models)}" if models else ""
+    if lesion_counts := [int(row["lesion_count"]) for row in rows if row.get("lesion_count")]:
+        num_with_lesions = sum(map(bool, lesion_counts))
+        subtitle += f" · lesions were found in {num_with_lesions} of {counted(len(lesion_counts), 'case')}"
+    return subtitle
 
 
 def _list_titles(cards: Sequence[Card]) -> list[str]:
@@ -184,13 +196,13 @@ def _find_shared_remarks(cases: Sequence[_GalleryCase]) -> list[Remark]:
 
 
 def _gather_case(
-    number: int, out: Path, row: Mapping[str, str], card: Card, media: _MediaLocator, is_loaded: bool
+    number: int, output_folder: Path, row: Mapping[str, str], card: Card, media: _MediaLocator, is_loaded: bool
 ) -> _GalleryCase:
     """Collect the media and links of one case from its folder."""
-    folder = out / row["folder"]
+    folder = output_folder / row["folder"]
     locate = cache(partial(media.locate, folder))  # cached, so that a video is charged to the budget only once
     is_still = row.get("frames") == "1"
-    timelines = render_playback(folder / TIMELINE, locate, POSTER, is_loaded, card.doubt)
+    timelines = render_playback(folder / TIMELINE, locate, POSTER, is_loaded, page_warning=card.doubt)
     timelines += render_assessment(folder, locate, is_loaded)
     player = None
     shape = 1.0

@@ -81,8 +81,8 @@ def list_details(run: RunData) -> dict[str, Facts]:
         "Where each setting came from": _get_section(run, "origins"),
         "Versions": {**_get_section(run, "versions"), **_get_section(run, "plugins")},
         "Hardware": _get_section(run, "hardware"),
-        "Cases left out": _get_section(run, "dataset").get("skipped") or {},
-        "Which case is in which part": {split: ", ".join(ids) for split, ids in run.splits.items()},
+        "Excluded cases": _get_section(run, "dataset").get("skipped") or {},
+        "Which case is in which split": {split: ", ".join(ids) for split, ids in run.splits.items()},
     }
     return {title: [(name, _as_text(value)) for name, value in group.items()] for title, group in groups.items()}
 

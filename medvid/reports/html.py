@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 
 from medvid.reports import curves, history
 from medvid.reports.cases import tabulate_cases
-from medvid.reports.embed import list_clips, list_extremes
+from medvid.reports.embed import list_example_cases, list_extremes
 from medvid.reports.measurements import tabulate_measured
 from medvid.reports.names import list_colours
-from medvid.reports.predictions import show_predictions, write_confusions
+from medvid.reports.predictions import render_predictions, write_confusions
 from medvid.reports.render.pages import render
-from medvid.reports.robustness import show_changes
+from medvid.reports.robustness import summarise_robustness
 from medvid.reports.rundata import RunData, read_run
 from medvid.reports.studies import read_studies
 from medvid.reports.summary import list_notices, render_summary
@@ -60,7 +60,7 @@ def write_evaluation(run: RunData, breakdowns: Sequence[Breakdown]) -> Path:
 def _write_page(name: str, run: RunData, **values: object) -> Path:
     """Write the template of this name, given the values that runs and evaluations do not share."""
     write_confusions(run)
-    clips = list_clips(run)
+    clips = list_example_cases(run)
     page = render(
         f"medvid/reports/templates/{name}",
         run=run,
@@ -70,8 +70,8 @@ def _write_page(name: str, run: RunData, **values: object) -> Path:
         clips=clips,
         colours=list_colours(run.mask_classes),
         timelines=any(clip.playback for clip in clips),
-        predictions=show_predictions(run),
-        changes=show_changes(run),
+        predictions=render_predictions(run),
+        changes=summarise_robustness(run),
         measurements=tabulate_measured(run),
         metrics=tabulate_by_class(run),
         distribution=curves.plot_distribution(run),

@@ -103,23 +103,26 @@ class ShownFrame:
 
 def choose_report_frames(case: Case) -> range:
     """Return the frames of a case that the report shows: the first ones, or those around the first annotated one."""
-    first = min(case.annotated) if case.annotated else 0
-    # Centre the window on the first annotated frame only if a window at the start would miss it.
-    start = (
-        0 if first < MAX_REPORT_FRAMES else min(first - MAX_REPORT_FRAMES // 2, max(0, case.frames - MAX_REPORT_FRAMES))
-    )
+    first_annotated = min(case.annotated) if case.annotated else 0
+    start = 0
+    if first_annotated >= MAX_REPORT_FRAMES:  # a window at the start would miss it
+        centred_start = first_annotated - MAX_REPORT_FRAMES // 2
+        latest_start = max(0, case.frames - MAX_REPORT_FRAMES)
+        start = min(centred_start, latest_start)
     return range(start, min(start + MAX_REPORT_FRAMES, case.frames))
 
 
-def choose_still_frames(case: Case, shown: range) -> list[int]:
+def choose_still_frames(case: Case, shown_frames: range) -> list[int]:
     """Return the frames of the still strip: evenly spaced, with the nearest ones moved onto annotated frames."""
-    picks = [round(frame) for frame in np.linspace(shown.start, shown.stop - 1, min(NUM_STILLS, len(shown)))]
-    # In the loop, ``free`` holds the positions of the picks that are not yet on an annotated frame.
-    for annotated_frame in [frame for frame in shown if case.is_labelled(frame)][:NUM_STILLS]:
-        free = [i for i, frame in enumerate(picks) if not case.is_labelled(frame)]
-        if annotated_frame not in picks and free:
-            picks[min(free, key=lambda i: abs(picks[i] - annotated_frame))] = annotated_frame
-    return sorted(set(picks))
+    num_stills = min(NUM_STILLS, len(shown_frames))
+    chosen = [round(frame) for frame in np.linspace(shown_frames.start, shown_frames.stop - 1, num_stills)]
+    annotated_frames = [frame for frame in shown_frames if case.is_labelled(frame)]
+    for annotated_frame in annotated_frames[:NUM_STILLS]:
+        replaceable = [frame for frame in chosen if not case.is_labelled(frame)]
+        if annotated_frame not in chosen and replaceable:
+            nearest = min(replaceable, key=lambda frame: abs(frame - annotated_frame))
+            chosen[chosen.index(nearest)] = annotated_frame
+    return sorted(set(chosen))
 
 
 def iterate_shown_frames(blocks: Iterable[FrameBlock], case: Case, frame_range: range) -> Iterator[ShownFrame]:
@@ -131,32 +134,32 @@ def iterate_shown_frames(blocks: Iterable[FrameBlock], case: Case, frame_range: 
     for block in blocks:
         if block.frames[0] >= frame_range.stop:
             return
-        rows = {frame: row for row, frame in enumerate(block.frames) if frame in frame_range}  # within the block
-        yield from _join_frames(case, list(rows), map(block.classes, rows.values()), block.source_size)
+        row_by_frame = {frame: row for row, frame in enumerate(block.frames) if frame in frame_range}
+        predicted_masks = map(block.classes, row_by_frame.values())
+        yield from _read_frames_with_masks(case, list(row_by_frame), predicted_masks, block.source_size)
 
 
-def _join_frames(
-    case: Case, frame_indices: Sequence[int], masks: Iterable[Bytes], size: tuple[int, int]
+def _read_frames_with_masks(
+    case: Case, frame_indices: Sequence[int], predicted_masks: Iterable[Bytes], size: tuple[int, int]
 ) -> Iterator[ShownFrame]:
-    """Yield frames of this height and width, with these predicted masks and the annotated ones."""
-    truths = _read_truths(case, frame_indices, size)
-    for number, image, mask, truth in zip(
-        frame_indices, iterate_redacted_frames(case, frame_indices), masks, truths, strict=True
-    ):
+    """Read frames of a size (height, width), and yield each with its predicted and its annotated mask."""
+    true_masks = _read_true_masks(case, frame_indices, size)
+    images = iterate_redacted_frames(case, frame_indices)
+    for index, image, predicted_mask, true_mask in zip(frame_indices, images, predicted_masks, true_masks, strict=True):
         if image.shape[:2] != size:
             raise DataError(
-                f"{case.case_id}: frame {number} has {image.shape[1]} x {image.shape[0]} pixels, but its video has "
+                f"{case.case_id}: frame {index} has {image.shape[1]} x {image.shape[0]} pixels, but its video has "
                 f"{size[1]} x {size[0]}. Give all frames one size."
             )
-        yield ShownFrame(number, image, mask, truth)
+        yield ShownFrame(index, image, predicted_mask, true_mask)
 
 
-def _read_truths(case: Case, frame_indices: Sequence[int], size: tuple[int, int]) -> Iterator[Bytes | None]:
+def _read_true_masks(case: Case, frame_indices: Sequence[int], size: tuple[int, int]) -> Iterator[Bytes | None]:
     """Yield the annotated mask of each frame, or None. Masks are read in chunks, to limit memory."""
     for chunk in split_into_chunks(case.streams["video"], frame_indices, FRAMES_PER_READ):
-        labelled = [number for number in chunk if case.is_labelled(number)]
-        truths = dict(zip(labelled, read_case_masks(case, labelled, size)[0], strict=True))
-        yield from map(truths.get, chunk)
+        annotated = [frame for frame in chunk if case.is_labelled(frame)]
+        mask_by_frame = dict(zip(annotated, read_case_masks(case, annotated, size)[0], strict=True))
+        yield from map(mask_by_frame.get, chunk)
 
 
 def name_phases(case: Case, classes: Sequence[str]) -> dict[int, str]:
@@ -164,21 +167,31 @@ def name_phases(case: Case, classes: Sequence[str]) -> dict[int, str]:
 
     They come from the data set's metadata or, where possible, from the annotated area of the left ventricle.
     """
-    phase_frames = get_annotated_ed_es_frames(case)
-    cavities = [
-        value for value, label in name_foreground_classes(classes).items() if find_term(label) == find_term("lv")
-    ]
-    annotated = [frame for frame in phase_frames or range(case.frames) if case.is_labelled(frame)]
-    # Use the areas if there is one ventricle class, and either two annotated frames or a short, fully annotated clip.
-    if len(cavities) == 1 and (len(annotated) == 2 or len(annotated) == case.frames <= MAX_REPORT_FRAMES):
-        size = image_size(case.streams["video"])
-        areas = np.array([(read_case_masks(case, [frame], size)[0] == cavities[0]).sum() for frame in annotated])
-        # A whole clip must also look like a heartbeat. For that check, area to the power 1.5 approximates the volume.
-        if 0 < areas.min() < areas.max() and (
-            len(annotated) == 2 or not beat_obstacle(areas**1.5, get_duration_s(case))
-        ):
-            phase_frames = annotated[areas.argmax()], annotated[areas.argmin()]  # metadata sometimes swap the two
+    stated_frames = get_annotated_ed_es_frames(case)
+    annotated_frames = [frame for frame in stated_frames or range(case.frames) if case.is_labelled(frame)]
+    # The areas take precedence, since metadata sometimes swap the two phases.
+    phase_frames = _find_phases_by_area(case, classes, annotated_frames) or stated_frames
     return dict(zip(phase_frames, ("end diastole", "end systole"), strict=False))
+
+
+def _find_phases_by_area(case: Case, classes: Sequence[str], annotated_frames: Sequence[int]) -> tuple[int, int] | None:
+    """Return the frames with the largest and the smallest annotated ventricle; None if they need not be ED and ES."""
+    ventricle_classes = [
+        index for index, label in name_foreground_classes(classes).items() if find_term(label) == find_term("lv")
+    ]
+    is_frame_pair = len(annotated_frames) == 2
+    is_short_annotated_clip = len(annotated_frames) == case.frames <= MAX_REPORT_FRAMES
+    if len(ventricle_classes) != 1 or not (is_frame_pair or is_short_annotated_clip):
+        return None
+    size = image_size(case.streams["video"])
+    masks = (read_case_masks(case, [frame], size)[0] for frame in annotated_frames)
+    areas = np.array([(mask == ventricle_classes[0]).sum() for mask in masks])
+    if not 0 < areas.min() < areas.max():
+        return None
+    # A whole clip must also look like a heartbeat. For that check, area to the power 1.5 approximates the volume.
+    if not is_frame_pair and beat_obstacle(areas**1.5, get_duration_s(case)):
+        return None
+    return annotated_frames[areas.argmax()], annotated_frames[areas.argmin()]
 
 
 def draw_still(
@@ -192,75 +205,87 @@ def draw_still(
     return Still(label, image, overlay)
 
 
-def _write_overlay(blocks: Iterable[FrameBlock], case: Case, stem: Path, names: Sequence[str]) -> dict[str, Any]:
-    """Write video and still strip of one case; return their entry for the index."""
-    shown = choose_report_frames(case)
-    phases = {frame: phase for frame, phase in name_phases(case, names).items() if frame in shown}
-    # If the cardiac phases are known, pass them off as the only annotated frames, so that the strip includes them.
-    still_indices = choose_still_frames(replace(case, labelled=tuple(sorted(phases))) if phases else case, shown)
+def _write_mask_overlay(blocks: Iterable[FrameBlock], case: Case, stem: Path, classes: Sequence[str]) -> dict[str, Any]:
+    """Write the video and the still strip of one case with its masks; return their entry for ``index.json``."""
+    video_path = Path(f"{stem}.webm")
+    strip_path = Path(f"{stem}.png")
+    shown_frames = choose_report_frames(case)
+    phases = {frame: phase for frame, phase in name_phases(case, classes).items() if frame in shown_frames}
+    # If the cardiac phases are known, treat them as the only annotated frames, so that the strip includes them.
+    strip_case = replace(case, labelled=tuple(sorted(phases))) if phases else case
+    still_frames = choose_still_frames(strip_case, shown_frames)
+    size = compute_display_size(*image_size(case.streams["video"]), MIN_VIDEO_SIDE, MAX_REPORT_SIDE, case.shown_aspect)
+
     stills = []
     annotated_areas = {}
-    video = Path(f"{stem}.webm")
-    strip_path = Path(f"{stem}.png")
-    aspect = case.shown_aspect
-    size = compute_display_size(*image_size(case.streams["video"]), MIN_VIDEO_SIDE, MAX_REPORT_SIDE, aspect)
-    with _make_writer(video, case, shown) as writer:
-        for frame in iterate_shown_frames(blocks, case, shown):
-            writer.append(overlay_prediction(resize_image(frame.image, size), frame.predicted, len(names), frame.truth))
-            if frame.number in still_indices:
-                stills.append(draw_still(frame, len(names), aspect, phases.get(frame.number, "")))
+    with _make_writer(video_path, case, shown_frames) as writer:
+        for frame in iterate_shown_frames(blocks, case, shown_frames):
+            image = resize_image(frame.image, size)
+            writer.append(overlay_prediction(image, frame.predicted, len(classes), frame.truth))
+            if frame.number in still_frames:
+                stills.append(draw_still(frame, len(classes), case.shown_aspect, phases.get(frame.number, "")))
                 annotated_areas[frame.number] = -1 if frame.truth is None else int(np.count_nonzero(frame.truth))
     draw_strip(stills).save(strip_path, compress_level=_PNG_LEVEL)
+
     # The poster is the end-diastolic frame, or else the still with the largest annotated area.
-    poster = next(iter(phases), max(annotated_areas, key=annotated_areas.__getitem__))
-    entry = _make_index_entry(case, video, strip_path, shown, writer.fps)
-    return {**entry, "shows": "masks", "poster": poster - shown.start, "phase": phases.get(poster, "")}
+    poster_frame = next(iter(phases), max(annotated_areas, key=annotated_areas.__getitem__))
+    entry = _make_index_entry(case, video_path, strip_path, shown_frames, writer.fps)
+    return entry | {
+        "shows": "masks",
+        "poster": poster_frame - shown_frames.start,
+        "phase": phases.get(poster_frame, ""),
+    }
 
 
 @cache_frames()
-def _write_captions(
-    case: Case, scored: ScoredCase, stem: Path, outputs: Sequence[OutputSpec], timelines: Sequence[Timeline] = ()
+def _write_caption_overlay(
+    case: Case, prediction: ScoredCase, stem: Path, outputs: Sequence[OutputSpec], timelines: Sequence[Timeline] = ()
 ) -> dict[str, Any]:
-    """Write video and some frames of one case without masks; return their entry for the index.
+    """Write the video and the still strip of one case with captions; return their entry for ``index.json``.
 
     With timelines, these are written too, and the video is a small one that spans the whole case.
     """
-    case = choose_leading_video(case, scored)
-    shown = (
-        choose_preview_frames(case, timelines, _REPORT_TIME_LAPSE_FRAMES) if timelines else choose_report_frames(case)
-    )
-    video = stem.with_name(f"{stem.name}.webm")
+    video_path = stem.with_name(f"{stem.name}.webm")
     strip_path = stem.with_name(f"{stem.name}.png")
-    playback = stem.with_name(f"{stem.name}.json")
-    with _make_writer(video, case, shown) as writer:
-        for image in draw_captioned(
-            case, scored, outputs, shown, _TIMELINE_VIDEO_SIDE if timelines else MAX_REPORT_SIDE
-        ):
-            writer.append(image)
-    draw_captioned_strip(case, scored, outputs, shown).save(strip_path, compress_level=_PNG_LEVEL)
-    entry = {**_make_index_entry(case, video, strip_path, shown, writer.fps), "shows": "captions"}
+    case = choose_leading_video(case, prediction)
     if timelines:
-        write_playback(playback, case, timelines, describe_video(video, case, shown))
-        entry |= {"poster": len(shown) // 2, "timeline": playback.name}
+        shown_frames = choose_preview_frames(case, timelines, _REPORT_TIME_LAPSE_FRAMES)
+        max_side = _TIMELINE_VIDEO_SIDE
+    else:
+        shown_frames = choose_report_frames(case)
+        max_side = MAX_REPORT_SIDE
+
+    with _make_writer(video_path, case, shown_frames) as writer:
+        for image in draw_captioned(case, prediction, outputs, shown_frames, max_side):
+            writer.append(image)
+    draw_captioned_strip(case, prediction, outputs, shown_frames).save(strip_path, compress_level=_PNG_LEVEL)
+
+    entry = _make_index_entry(case, video_path, strip_path, shown_frames, writer.fps) | {"shows": "captions"}
+    if timelines:
+        timeline_path = stem.with_name(f"{stem.name}.json")
+        write_playback(timeline_path, case, timelines, describe_video(video_path, case, shown_frames))
+        entry |= {"poster": len(shown_frames) // 2, "timeline": timeline_path.name}
     return entry
 
 
-def _make_writer(path: Path, case: Case, shown: Sequence[int]) -> VideoWriter:
+def _make_writer(path: Path, case: Case, frames: Sequence[int]) -> VideoWriter:
     """Return a video writer for these frames: in real time if they are a range, otherwise as a time-lapse."""
-    if isinstance(shown, range):
-        return VideoWriter(path, case.fps, times_s=case.times_s[shown.start : shown.stop : shown.step])
+    if isinstance(frames, range):
+        return VideoWriter(path, case.fps, times_s=case.times_s[frames.start : frames.stop : frames.step])
     return VideoWriter(path, TIME_LAPSE_FPS)
 
 
-def _make_index_entry(case: Case, video: Path, strip_path: Path, shown: Sequence[int], fps: float) -> dict[str, Any]:
+def _make_index_entry(
+    case: Case, video_path: Path, strip_path: Path, shown_frames: Sequence[int], playback_fps: float
+) -> dict[str, Any]:
     return {
-        "video": video.name,
+        "video": video_path.name,
         "still": strip_path.name,
         "frames": case.frames,
-        "first_frame": shown[0],
-        "frames_shown": len(shown),
+        "first_frame": shown_frames[0],
+        "frames_shown": len(shown_frames),
         "fps": case.fps,
-        "fps_shown": fps,
+        "fps_shown": playback_fps,
     }
 
 
@@ -271,45 +296,59 @@ def write_overlays(scored: Scored) -> list[dict[str, Any]]:
     The videos show masks or, without any, ``captions`` of the predictions: see ``shows`` in the index. If an overlay
     cannot be written, only that one is skipped: this is logged, and the index lists the case with its ``problem``.
     """
-    rows = scored.rows
     scorer = scored.scorer
     metric = scorer.metrics[0].name
-    best, worst = select_best_and_worst(rows, metric, scored.metrics[metric], scorer.settings.overlays, scorer.others)
+    num_examples = scorer.settings.overlays
+    best, worst = select_best_and_worst(scored.rows, metric, scored.metrics[metric], num_examples, scorer.others)
+    case_ids = [*best, *worst]
+    ranks = ["best"] * len(best) + ["worst"] * len(worst)
+    examples = list(zip(case_ids, ranks, make_safe_names(case_ids), strict=True))
+
     cases_by_id = {case.case_id: case for case in scored.cases}
-    values = {row["case_id"]: row.get(metric) for row in rows}
-    # Masks are not kept after scoring, so they are predicted again below. ``row.scored`` has all other predictions.
-    predictions = {row["case_id"]: row.scored for row in rows if row.scored is not None}
+    rows_by_id = {row["case_id"]: row for row in scored.rows}
     directory = scored.folder / FOLDER
     directory.mkdir(parents=True, exist_ok=True)
     index: list[dict[str, Any]] = []
-    kinds = ["best"] * len(best) + ["worst"] * len(worst)
-    examples = list(zip([*best, *worst], kinds, make_safe_names([*best, *worst]), strict=True))
-    for case_id, kind, name in scored.progress.track(examples, "overlays"):
-        case = cases_by_id[case_id]
-        prediction = predictions.get(case_id)
+    for case_id, rank, file_name in scored.progress.track(examples, "overlays"):
+        row = rows_by_id[case_id]
+        prediction = row.scored  # all predictions other than masks
         caption = list_caption_lines(prediction, scorer.others) if prediction is not None else []
-        entry = {"case_id": case_id, "kind": kind, "metric": metric, "value": values[case_id], "words": caption}
-        has_alarms = prediction is not None and any("threshold" in alarm for alarm in prediction.alarms.values())
-        try:
-            # A model with both segments and masks gets two videos: one for the timeline, and one with the masks.
-            if prediction is not None and (has_alarms or any(map(has_segments, scorer.others))):
-                orders = read_orders(scored.model)
-                timelines = make_timelines(prediction, scorer.others, orders, case.source_frames)
-                stem = directory / f"{name}.timeline"
-                entry |= _write_captions(case, prediction, stem, scorer.others, timelines)
-            if scorer.masks is not None:
-                blocks = scorer.segment(scored.model, case)
-                entry |= _write_overlay(blocks, case, directory / name, scorer.masks.classes)
-            elif "timeline" not in entry:
-                entry |= _write_captions(case, predictions[case_id], directory / name, scorer.others)
-        except (MedvidError, OSError, FFmpegError) as error:
-            if describe_system_error(error):  # a fault of the system, such as a full disk, is not this case's problem
-                raise
-            scored.progress.say(f"overlay of {case_id} left out: {error}")
-            entry["problem"] = str(error)
-        index.append(entry)
+        entry = {"case_id": case_id, "kind": rank, "metric": metric, "value": row.get(metric), "words": caption}
+        index.append(entry | _write_example(scored, cases_by_id[case_id], prediction, directory / file_name))
     write_json(directory / "index.json", index)
     return index
+
+
+def _write_example(scored: Scored, case: Case, prediction: ScoredCase | None, stem: Path) -> dict[str, Any]:
+    """Write the overlays of one scored case; return their entry for ``index.json``, with any ``problem``.
+
+    A model with both segments and masks gets two videos: one for the timeline, and one with the masks.
+    """
+    scorer = scored.scorer
+    outputs = scorer.others
+    entry: dict[str, Any] = {}
+    try:
+        if prediction is not None and _needs_timeline(prediction, outputs):
+            timelines = make_timelines(prediction, outputs, read_orders(scored.model), case.source_frames)
+            entry |= _write_caption_overlay(case, prediction, Path(f"{stem}.timeline"), outputs, timelines)
+        if scorer.masks is not None:
+            blocks = scorer.segment(scored.model, case)  # masks are not kept after scoring, so predict them again
+            entry |= _write_mask_overlay(blocks, case, stem, scorer.masks.classes)
+        elif "timeline" not in entry:
+            assert prediction is not None
+            entry |= _write_caption_overlay(case, prediction, stem, outputs)
+    except (MedvidError, OSError, FFmpegError) as error:
+        if describe_system_error(error):  # a fault of the system, such as a full disk, is not this case's problem
+            raise
+        scored.progress.say(f"The overlay of {case.case_id} was skipped: {error}")
+        entry["problem"] = str(error)
+    return entry
+
+
+def _needs_timeline(prediction: ScoredCase, outputs: Sequence[OutputSpec]) -> bool:
+    """Return whether a prediction has segments over time: those of an output, or alarms from an anomaly threshold."""
+    has_alarms = any("threshold" in alarm for alarm in prediction.alarms.values())
+    return has_alarms or any(map(has_segments, outputs))
 
 
 def write_predicted(predicted: Predicted) -> None:
@@ -323,36 +362,49 @@ def write_predicted(predicted: Predicted) -> None:
     """
     folder = predicted.folder
     case = predicted.case
-    scored = predicted.scored
     timelines = predicted.prediction.shown_timelines
-    # Whether no output has to be drawn frame by frame: each is shown by a timeline, or has one value for the clip.
-    needs_no_drawing = all(has_segments(output) or task_of(output).belongs_to == "clip" for output in predicted.outputs)
-    if scored is not None and not find_mask_output(predicted.outputs):
-        case = choose_leading_video(case, scored)
-    is_long = needs_no_drawing and case.frames > _LONG_VIDEO_FRAMES
-    if is_long and scored and timelines:
-        # Prefer a copy of the recording, which needs no re-encoding. If none can be made, a time-lapse follows below.
-        video = copy_recording(folder / RECORDING, case)
-        if video:
-            (image,) = iterate_redacted_frames(case, [case.frames // 2])
-            _write_poster(image, folder / POSTER, case.shown_aspect)
-            write_playback(folder / TIMELINE, case, timelines, video)
+    mask_output = find_mask_output(predicted.outputs)
+    if predicted.scored is not None and not mask_output:
+        case = choose_leading_video(case, predicted.scored)
+    is_time_lapse = case.frames > _LONG_VIDEO_FRAMES and not any(map(_is_drawn_on_each_frame, predicted.outputs))
+
+    # A copy of the recording is better than a time-lapse, and needs no re-encoding. It is not always possible.
+    if is_time_lapse and predicted.scored and timelines:
+        recording_info = copy_recording(folder / RECORDING, case)
+        if recording_info:
+            (middle_image,) = iterate_redacted_frames(case, [case.frames // 2])
+            _write_poster(middle_image, folder / POSTER, case.shown_aspect)
+            write_playback(folder / TIMELINE, case, timelines, recording_info)
             return
-    shown = choose_preview_frames(case, timelines, _TIME_LAPSE_FRAMES) if is_long else range(case.frames)
-    if masks := find_mask_output(predicted.outputs):
-        _write_predicted_masks(predicted, masks)
+
+    shown_frames = choose_preview_frames(case, timelines, _TIME_LAPSE_FRAMES) if is_time_lapse else range(case.frames)
+    if mask_output:
+        _write_predicted_masks(predicted, mask_output)
     else:
-        assert scored is not None
-        extra_lines = [*_describe_decisions(predicted), *predicted.prediction.withheld.describe()]
-        if is_long:
-            extra_lines.append("time-lapse")
-        images = draw_captioned(
-            case, scored, predicted.outputs, shown, MAX_REPORT_SIDE if is_long else MAX_VIDEO_SIDE, extra_lines
-        )
-        _write_video_and_poster(folder, case, shown, images, poster=shown[0])
+        _write_predicted_captions(predicted, case, shown_frames, is_time_lapse)
     if timelines:
-        video = describe_video(folder / VIDEO, case, shown)
-        write_playback(folder / TIMELINE, case, timelines, video if case.frames > 1 else video | {"file": ""})
+        video_info = describe_video(folder / VIDEO, case, shown_frames)
+        if case.frames <= 1:  # a still image has no video file
+            video_info["file"] = ""
+        write_playback(folder / TIMELINE, case, timelines, video_info)
+
+
+def _is_drawn_on_each_frame(output: OutputSpec) -> bool:
+    """Return whether an output needs every frame: it has neither a timeline nor a single value for the clip."""
+    return not has_segments(output) and task_of(output).belongs_to != "clip"
+
+
+def _write_predicted_captions(
+    predicted: Predicted, case: Case, shown_frames: Sequence[int], is_time_lapse: bool
+) -> None:
+    """Write the video with the predictions as captions. Its first frame is the poster."""
+    assert predicted.scored is not None
+    extra_lines = [*_describe_decisions(predicted), *predicted.prediction.withheld.describe()]
+    if is_time_lapse:
+        extra_lines.append("time-lapse")
+    max_side = MAX_REPORT_SIDE if is_time_lapse else MAX_VIDEO_SIDE
+    images = draw_captioned(case, predicted.scored, predicted.outputs, shown_frames, max_side, extra_lines)
+    _write_video_and_poster(predicted.folder, case, shown_frames, images, poster_frame=shown_frames[0])
 
 
 def _describe_decisions(predicted: Predicted) -> list[str]:
@@ -365,50 +417,52 @@ def _describe_decisions(predicted: Predicted) -> list[str]:
     return [f"positive at {rule}: {', '.join(positive) or 'none'}"]
 
 
-def _write_predicted_masks(predicted: Predicted, masks: OutputSpec) -> None:
+def _write_predicted_masks(predicted: Predicted, mask_output: OutputSpec) -> None:
     """Write the video with and without its masks. The frame with the largest masks is the poster."""
     folder = predicted.folder
     case = predicted.case
-    shown = range(case.frames)
+    all_frames = range(case.frames)
     source_size = image_size(case.streams["video"])
-    size = compute_display_size(*source_size, MIN_VIDEO_SIDE, MAX_VIDEO_SIDE, case.shown_aspect)
-    plain_size = compute_display_size(*source_size, 1, MAX_REPORT_SIDE, case.shown_aspect)
-    counts = predicted.prediction.pixels  # pixels per frame and class, [T,K]; column 0 is the background
-    poster = 0 if counts is None else int(counts[:, 1:].sum(1).argmax())
+    overlay_size = compute_display_size(*source_size, MIN_VIDEO_SIDE, MAX_VIDEO_SIDE, case.shown_aspect)
+    plain_size = compute_display_size(*source_size, min_side=1, max_side=MAX_REPORT_SIDE, aspect=case.shown_aspect)
+    pixel_counts = predicted.prediction.pixels  # per frame and class, [T,K]; column 0 is the background
+    poster_frame = 0 if pixel_counts is None else int(pixel_counts[:, 1:].sum(1).argmax())
 
-    def read(frame: int) -> Bytes:
+    def read_predicted_mask(frame: int) -> Bytes:
         """Return a frame's predicted mask. The file is not read if the counts show that it is empty."""
-        is_empty = counts is not None and not counts[frame, 1:].any()
+        is_empty = pixel_counts is not None and not pixel_counts[frame, 1:].any()
         return np.zeros(source_size, np.uint8) if is_empty else read_mask(predicted.masks[frame])
 
-    def draw(frame: ShownFrame) -> Bytes:
-        """Return the overlay of a frame, and write its plain version meanwhile, so that it is decoded only once."""
-        plain = resize_image(frame.image, plain_size)
+    def write_plain_and_draw_overlay(frame: ShownFrame, plain_writer: VideoWriter) -> Bytes:
+        """Write a frame without masks, and return it with masks. Doing both at once decodes the video only once."""
+        plain_image = resize_image(frame.image, plain_size)
         if case.frames > 1:
-            plain_writer.append(plain)
-        if frame.number == poster:
-            _write_poster(plain, folder / PLAIN_POSTER)
-        return overlay_prediction(resize_image(frame.image, size), frame.predicted, len(masks.classes), frame.truth)
+            plain_writer.append(plain_image)
+        if frame.number == poster_frame:
+            _write_poster(plain_image, folder / PLAIN_POSTER)
+        image = resize_image(frame.image, overlay_size)
+        return overlay_prediction(image, frame.predicted, len(mask_output.classes), frame.truth)
 
-    with _make_writer(folder / PLAIN_VIDEO, case, shown) as plain_writer:
-        frames = _join_frames(case, shown, map(read, shown), source_size)
-        _write_video_and_poster(folder, case, shown, map(draw, frames), poster)
+    with _make_writer(folder / PLAIN_VIDEO, case, all_frames) as writer:
+        frames = _read_frames_with_masks(case, all_frames, map(read_predicted_mask, all_frames), source_size)
+        overlays = (write_plain_and_draw_overlay(frame, writer) for frame in frames)
+        _write_video_and_poster(folder, case, all_frames, overlays, poster_frame)
 
 
 def _write_video_and_poster(
-    folder: Path, case: Case, shown: Sequence[int], images: Iterable[Bytes], poster: int
+    folder: Path, case: Case, frames: Sequence[int], images: Iterable[Bytes], poster_frame: int
 ) -> None:
-    """Write rendered frames as `VIDEO`, or a still image as `FULL_IMAGE`, and the frame ``poster`` as `POSTER`."""
-    with _make_writer(folder / VIDEO, case, shown) as writer:
-        for number, image in zip(shown, images, strict=True):
+    """Write rendered frames as `VIDEO`, or a still image as `FULL_IMAGE`, and one of them as `POSTER`."""
+    with _make_writer(folder / VIDEO, case, frames) as writer:
+        for frame, image in zip(frames, images, strict=True):
             if case.frames > 1:
                 writer.append(image)
             elif max(image.shape[:2]) > MAX_REPORT_SIDE:
                 Image.fromarray(image).save(folder / FULL_IMAGE, quality=_JPEG_QUALITY)
-            if number == poster:
+            if frame == poster_frame:
                 _write_poster(image, folder / POSTER)
 
 
 def _write_poster(image: Bytes, path: Path, aspect: float = 1.0) -> None:
-    size = compute_display_size(image.shape[0], image.shape[1], 1, MAX_REPORT_SIDE, aspect)
+    size = compute_display_size(image.shape[0], image.shape[1], min_side=1, max_side=MAX_REPORT_SIDE, aspect=aspect)
     Image.fromarray(resize_image(image, size)).save(path, quality=_JPEG_QUALITY)

@@ -62,17 +62,7 @@ def list_titles(run: RunData) -> dict[str, str]:
 
     They are the headline, its classes, the first metric of other outputs, secondary metrics, and the measurements.
     """
-    class_prefix = f"{name_class(run, run.mask_classes[0])}: " if len(run.mask_classes) == 1 and not run.others else ""
-    titles = {run.headline: class_prefix + name_number(run, run.headline)}
-    metric = next(filter(run.results.list_class_values, (run.headline, *_PER_CLASS_METRICS)), "")
-    class_metric_title = "Sensitivity" if metric in ("recall", "balanced-accuracy") else name_number(run, metric)
-    labels = [label for label in run.results.list_class_values(metric) if label not in run.absent]
-    class_titles = {
-        f"{metric}/{label}": f"{name_class(run, label)}: {class_metric_title}" for label in labels[:MAX_CLASS_ROWS]
-    }
-    if len(labels) == 1 and math.isclose(run.result(f"{run.headline}/{labels[0]}"), run.result(run.headline)):
-        titles[run.headline] = class_titles.popitem()[1]  # the headline is that of the only class
-    titles |= class_titles
+    titles = _list_headline_and_class_titles(run)
     if run.mask_classes:  # the headline covers only the masks, so add the first metric of every other output
         for output in run.others:
             defined = [name for name in task_of(output).metrics if not math.isnan(run.result(name))]
@@ -87,6 +77,25 @@ def list_titles(run: RunData) -> dict[str, str]:
         title = name_mean_error(run, column)
         titles[column] = f"{title}, {counted(len(run.values(column)), 'case')}"
     return titles
+
+
+def _list_headline_and_class_titles(run: RunData) -> dict[str, str]:
+    """Return the first rows of the overview table: the headline metric, and a metric of each class."""
+    headline_title = name_number(run, run.headline)
+    is_binary_segmentation = len(run.mask_classes) == 1 and not run.others
+    if is_binary_segmentation:
+        headline_title = f"{name_class(run, run.mask_classes[0])}: {headline_title}"
+
+    class_metric = next(filter(run.results.list_class_values, (run.headline, *_PER_CLASS_METRICS)), "")
+    metric_title = "Sensitivity" if class_metric in ("recall", "balanced-accuracy") else name_number(run, class_metric)
+    labels = [label for label in run.results.list_class_values(class_metric) if label not in run.absent]
+    class_titles = {
+        f"{class_metric}/{label}": f"{name_class(run, label)}: {metric_title}" for label in labels[:MAX_CLASS_ROWS]
+    }
+    if len(labels) == 1 and math.isclose(run.result(f"{run.headline}/{labels[0]}"), run.result(run.headline)):
+        (only_class_title,) = class_titles.values()  # one row stands for both the headline and the class
+        return {run.headline: only_class_title}
+    return {run.headline: headline_title} | class_titles
 
 
 def get_column_decimals(run: RunData) -> dict[str, int]:

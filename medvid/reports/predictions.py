@@ -7,6 +7,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 from markupsafe import Markup
@@ -33,10 +34,11 @@ _OUTLINE_METRICS = {"dice": "Dice", "assd": "Mean distance", "hausdorff": "Hausd
 _LESIONS_FOUND = "lesions-found"
 _FALSE_ALARMS = "false-alarms-a-minute"
 _EMPTY_FRAMES_MARKED = "empty-frames-marked"
+_MAX_THRESHOLD_ROWS = 8
 
 
 @dataclass(frozen=True)
-class Predictions:
+class PredictionFigures:
     """The figures of predictions, as HTML or tables. Whatever does not apply to a run is empty.
 
     Attributes:
@@ -54,31 +56,31 @@ class Predictions:
     further: Sequence[Markup]
 
 
-def show_predictions(run: RunData) -> Predictions:
+def render_predictions(run: RunData) -> PredictionFigures:
     """Draw the figures of all predictions."""
-    measured = _list_measured(run)
+    measured = _list_measured_quantities(run)
     predicted_outputs = run.others if run.answers else ()
-    return Predictions(
-        lesions=_show_lesion_curves(run),
+    return PredictionFigures(
+        lesions=_render_lesion_curves(run),
         heart=_tabulate_heart(run),
         measured=_plot_agreement(run, measured[:1]),
         by_output={output.name: Markup(task_of(output).pictures(output, run.answers)) for output in predicted_outputs},
-        further=[*_plot_agreement(run, measured[1:]), *_plot_pixels(run)],
+        further=[*_plot_agreement(run, measured[1:]), *_plot_pixel_confusion(run)],
     )
 
 
-def _plot_pixels(run: RunData) -> list[Markup]:
+def _plot_pixel_confusion(run: RunData) -> list[Markup]:
     """Return the confusion matrix of the pixels of masks."""
     masks = find_mask_output(run.outputs)
     if masks is None or run.pixels is None:
         return []
     alt = f"Confusion matrix of the pixels of {masks.name}"
     plot = figures.confusion_plot(run.pixels, masks.mask_classes, f"Confusion of {masks.name}", alt)
-    caption = "Rows are true, columns predicted: annotated pixels of all cases, and their share of the true class."
+    caption = "Rows are true, columns predicted: annotated pixels of all cases, and their fraction of the true class."
     return [figures.render_figures([caption], plot)]
 
 
-def _list_measured(run: RunData) -> list[str]:
+def _list_measured_quantities(run: RunData) -> list[str]:
     """Return the quantities that a metric measures in both the annotated and the predicted masks."""
     names = (column.removesuffix("/true") for column in run.columns if column.endswith("/true"))
     return [name for name in names if f"{name}/predicted" in run.columns]
@@ -121,6 +123,11 @@ def _tabulate_heart(run: RunData) -> list[Table]:
     """Return the tables of outlines and of volumes; none unless the ventricle was scored at both ED and ES."""
     if math.isnan(run.result("dice-ed/epicardium")):
         return []
+    return [_tabulate_outlines(run), _tabulate_volumes(run)]
+
+
+def _tabulate_outlines(run: RunData) -> Table:
+    """Return the overlap and the contour distances of each cardiac structure."""
     names = {entry.name: name for name in run.mask_classes if (entry := find_term(name, "structure"))}
     structures = {"cavity": names["lv"], "epicardium": "epicardium", "atrium": names.get("la")}
     outlines = [
@@ -133,6 +140,11 @@ def _tabulate_heart(run: RunData) -> list[Table]:
         "end diastole; end systole",
         *(f"{name}, {unit}" if name != "Dice" else name for name in _OUTLINE_METRICS.values()),
     ]
+    return Table("Outlines", head, outlines)
+
+
+def _tabulate_volumes(run: RunData) -> Table:
+    """Return the agreement of the volumes and the ejection fraction with their reference values."""
     # Row title → (column, reference), see `_format_agreement`. The volumes are biplane if both views were measured.
     planes = "/biplane" if run.values("ejection-fraction/biplane") else ""
     pairs = {
@@ -145,10 +157,7 @@ def _tabulate_heart(run: RunData) -> list[Table]:
     rows = [[title, *cells] for title, pair in pairs.items() if (cells := _format_agreement(run, *pair))]
     measures = ["biplane" if planes else "single plane", "cases", "correlation", "bias", "SD", "mean absolute error"]
     camus_note = "CAMUS gives both phases the longest axis, so its ejection fraction is about 8 points lower."
-    return [
-        Table("Outlines", head, outlines),
-        Table("Volumes", measures, rows, after=camus_note if run.values(BY_CAMUS) else ""),
-    ]
+    return Table("Volumes", measures, rows, after=camus_note if run.values(BY_CAMUS) else "")
 
 
 def _format_ed_and_es(run: RunData, metric: str, structure: str) -> str:
@@ -174,50 +183,72 @@ def _format_agreement(run: RunData, column: str, reference: str) -> list[str]:
     return [str(count), number(statistics["error/correlation"]), *(number(error, 1) for error in errors)]
 
 
-def _show_lesion_curves(run: RunData) -> list[Markup]:
+def _render_lesion_curves(run: RunData) -> list[Markup]:
     """Return a FROC curve and a table for the videos, and others for the stills; none if no lesions were scored."""
-    if (
-        not run.metrics.keys() >= {_LESIONS_FOUND, _FALSE_ALARMS, _EMPTY_FRAMES_MARKED}
-        or not (run.directory / StoredRun.CURVES).is_file()
-    ):
+    has_lesion_metrics = run.metrics.keys() >= {_LESIONS_FOUND, _FALSE_ALARMS, _EMPTY_FRAMES_MARKED}
+    if not has_lesion_metrics or not (run.directory / StoredRun.CURVES).is_file():
         return []
     threshold = run.record.get("lesions", {}).get("threshold")
     if threshold is None:
         return []
     curves = {(line["case_id"], line["curve"]): line for line in run.stored.table(StoredRun.CURVES)}
-
-    def compute_rates(rows: list[Row], name: str, total: float | None = None) -> Floats:
-        """Return a rate over these cases at each of the `THRESHOLDS`, and as the last item at the model's threshold.
-
-        The cases' counts are summed, and divided by ``total`` or else by the sum of their totals; NaN if that is 0.
-        """
-        lines = [curves[row["case_id"], name + Metric.CURVE] for row in rows]
-        counts = [sum(float(line[str(index)]) for line in lines) for index in range(len(THRESHOLDS))]
-        counts.append(sum(row[f"{name}/count"] for row in rows))
-        return np.divide(counts, total or sum(row[f"{name}/total"] for row in rows) or np.nan)
-
     sections = []
     for divisor in ("minute", "video", "still"):
         rows = [row for row in run.scored if _choose_divisor(row) == divisor]
-        unit = f"false alarms a {divisor}"
-        sensitivity = compute_rates(rows, _LESIONS_FOUND)
-        marked_fraction = compute_rates(rows, _EMPTY_FRAMES_MARKED)
-        false_alarms = compute_rates(rows, _FALSE_ALARMS, None if divisor == "minute" else len(rows))
-        if sensitivity[0] > 0:  # false if there are no such cases, or if even the lowest threshold finds no lesion
-            operating_point = (false_alarms[-1], sensitivity[-1])
-            title = counted(len(rows), "still" if divisor == "still" else "video")
-            # The curve runs from the highest threshold to the lowest, without the operating point.
-            axis_labels = (unit, "share of lesions found")
-            plot = figures.plot_froc(false_alarms[-2::-1], sensitivity[-2::-1], operating_point, axis_labels, title)
-            indices = figures.subsample_indices(int(np.count_nonzero(sensitivity[:-1])), 8)
-            columns = (sensitivity, false_alarms, marked_fraction)
-            cells = [[f"{THRESHOLDS[index]:g}", *(number(rates[index], 2) for rates in columns)] for index in indices]
-            table = Table(title, ["threshold", "found", unit, "empty frames marked"], cells)
-            sections.append(figures.render_figures([], plot, table))
+        if section := _render_froc(curves, rows, divisor):
+            sections.append(section)
     if not sections:
         return []
+    rule = f"A lesion counts as found if its peak score reaches the threshold of {threshold:g}."
     advice = "To choose another, run medvid-run calibrate RUN --threshold SCORE, and test it on other cases."
-    return [figures.render_figures([f"A lesion needs a peak of {threshold:g}.", advice]), *sections]
+    return [figures.render_figures([rule, advice]), *sections]
+
+
+type _CurveLines = Mapping[tuple[str, str], Mapping[str, str]]
+"""The lines of `StoredRun.CURVES`, by case id and curve name. Each has a count for every one of the `THRESHOLDS`."""
+
+
+class _Rates(NamedTuple):
+    """A rate, such as the sensitivity, at each of the `THRESHOLDS` (lowest first) and at the model's threshold."""
+
+    by_threshold: Floats
+    at_model_threshold: float
+
+
+def _compute_rates(curves: _CurveLines, rows: Sequence[Row], metric: str, total: float | None = None) -> _Rates:
+    """Sum the counts of these cases, and divide them by ``total`` or else by their summed totals; NaN if that is 0."""
+    lines = [curves[row["case_id"], metric + Metric.CURVE] for row in rows]
+    counts = [sum(float(line[str(index)]) for line in lines) for index in range(len(THRESHOLDS))]
+    model_count = sum(row[f"{metric}/count"] for row in rows)
+    denominator = total or sum(row[f"{metric}/total"] for row in rows) or math.nan
+    return _Rates(np.divide(counts, denominator), model_count / denominator)
+
+
+def _render_froc(curves: _CurveLines, rows: Sequence[Row], divisor: str) -> Markup:
+    """Return the FROC curve and the table of thresholds for these cases; empty if no threshold finds a lesion."""
+    sensitivity = _compute_rates(curves, rows, _LESIONS_FOUND)
+    marked_fraction = _compute_rates(curves, rows, _EMPTY_FRAMES_MARKED)
+    false_alarms = _compute_rates(curves, rows, _FALSE_ALARMS, total=None if divisor == "minute" else len(rows))
+    finds_lesions = sensitivity.by_threshold[0] > 0
+    if not finds_lesions:
+        return Markup()
+
+    title = counted(len(rows), "still" if divisor == "still" else "video")
+    unit = f"false alarms a {divisor}"
+    plot = figures.plot_froc(
+        false_alarms.by_threshold[::-1],  # from the highest threshold to the lowest
+        sensitivity.by_threshold[::-1],
+        operating_point=(false_alarms.at_model_threshold, sensitivity.at_model_threshold),
+        axis_labels=(unit, "fraction of lesions found"),
+        title=title,
+    )
+    num_useful_thresholds = int(np.count_nonzero(sensitivity.by_threshold))
+    columns = (sensitivity.by_threshold, false_alarms.by_threshold, marked_fraction.by_threshold)
+    cells = [
+        [f"{THRESHOLDS[index]:g}", *(number(rates[index], 2) for rates in columns)]
+        for index in figures.subsample_indices(num_useful_thresholds, _MAX_THRESHOLD_ROWS)
+    ]
+    return figures.render_figures([], plot, Table(title, ["threshold", "found", unit, "empty frames marked"], cells))
 
 
 def _choose_divisor(row: Row) -> str:

@@ -67,13 +67,15 @@ def describe_changes(robustness: Mapping[str, Any]) -> str:
     else:
         values = [entry["changed"] for entry in changes.values()]
         worst = min(values) if robustness["higher_is_better"] else max(values)
-        clauses = [f"None of {len(changes)} changes does clear harm, with {reference} and {number(worst)} at worst"]
+        clauses = [
+            f"None of {len(changes)} image perturbations does clear harm, with {reference} and {number(worst)} at worst"
+        ]
     estimate = robustness["quality_estimate"]
     if estimate.get("bad"):
-        bad = counted(estimate["bad"], "changed video")
-        clauses.append(f"the caution found {estimate['bad_cautioned']} of {bad} below Dice {BAD_DICE}")
+        bad_videos = counted(estimate["bad"], "perturbed video")
+        clauses.append(f"the quality warning flagged {estimate['bad_cautioned']} of {bad_videos} below Dice {BAD_DICE}")
     if robustness["after_preparation"]:
-        clauses.append("the prepared clips were changed, so the preprocessor was not tested")
+        clauses.append("the clips were perturbed after preprocessing, so the preprocessor was not tested")
     basis = f"this rests on {counted(robustness['cases'], 'case')} of {counted(robustness['patients'], 'patient')}"
     if robustness["patients"] < _MIN_CONCLUSIVE_PATIENTS:
         basis += ", so it is only a hint"
@@ -87,7 +89,7 @@ def _format_change(entry: Mapping[str, Any]) -> str:
     if math.isfinite(value):
         phrases.append(number(value))
     if entry["unanswered"]:
-        phrases.append(f"no answer for {counted(entry['unanswered'], 'case')}")
+        phrases.append(f"no prediction for {counted(entry['unanswered'], 'case')}")
     return ", ".join(phrases) or "undefined"
 
 
@@ -100,7 +102,7 @@ class RobustnessSummary:
     caption: str
 
 
-def show_changes(run: RunData) -> RobustnessSummary | None:
+def summarise_robustness(run: RunData) -> RobustnessSummary | None:
     """Return what the page shows of the changed cases; None if none were scored."""
     robustness = run.record.get("changed_cases")
     if not robustness:
@@ -111,7 +113,7 @@ def show_changes(run: RunData) -> RobustnessSummary | None:
     bars = make_bars(values, robustness["higher_is_better"], {"unchanged": "own", **harm_styles})
     bars = [replace(bar, text=_format_change(entries[bar.label])) for bar in bars]
     direction = "higher" if robustness["higher_is_better"] else "lower"
-    caption = f"{metric_name(robustness['metric'])} under each change ({direction} is better)."
+    caption = f"{metric_name(robustness['metric'])} under each perturbation ({direction} is better)."
     if harm_styles:
         caption += " Orange marks a large loss."
     return RobustnessSummary(describe_changes(robustness), bars, caption)

@@ -1,7 +1,7 @@
 """The input of a report: the contents of a run's files, any of which may be missing or incomplete.
 
 The sections of a report take a `RunData`. It comes from `read_run` for a stored run, or from `collect_run_data` for a
-model that has just been scored. Both give the same form, so a report can be written again later from the files alone.
+model that has just been scored. Both give the same data, so a report can be written again later from the files alone.
 """
 
 import csv
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 Row = dict[str, Any]
 TEXT_COLUMNS = ("case_id", "group_id", "problem", "doubtful", "adapted")
 COUNT_COLUMNS = ("frames", "scored_frames")
-_KINDS = ("true", "predicted")  # prefixes of the columns that hold a class name, as in ``true/view``
+_CLASS_COLUMN_PREFIXES = ("true", "predicted")  # prefixes of the columns that hold a class name, as in ``true/view``
 _MIN_PATIENTS_FOR_INTERVAL = 3
 
 
@@ -81,7 +81,10 @@ class RunData:
     def with_rows(self, rows: Sequence[Mapping[Any, Any]]) -> RunData:
         """Return a copy with these rows: ids, names of classes and reasons as text, everything else as numbers."""
         class_columns = [
-            f"{kind}/{output.name}" for output in self.outputs if task_of(output).exclusive for kind in _KINDS
+            f"{kind}/{output.name}"
+            for output in self.outputs
+            if task_of(output).exclusive
+            for kind in _CLASS_COLUMN_PREFIXES
         ]
         reason_columns = {name for row in rows for name in row if name and name.startswith((WITHHELD, IMPLAUSIBLE))}
         return dataclasses.replace(
@@ -106,15 +109,15 @@ class RunData:
 
     @functools.cached_property
     def results(self) -> Results[ResultRow]:
-        """The results of the model and of its baselines. A mean over cases has their deviation, and an interval."""
-        patients = [_name_patient(row) for row in self.scored]
+        """The results of the model and of its baselines. Means over cases get a standard deviation and an interval."""
+        patients = [_get_patient_id(row) for row in self.scored]
         stored = read_results(self.record, self.metrics, self.outputs, patients)
-        model, *live = stored.rows  # the model's results, then those of its causal (online) mode, if it has one
-        values = {name: self._add_case_statistics(name, model[name]) for name in self.columns}
+        model_row, *causal_rows = stored.rows  # a model with a causal (online) mode has a second row for it
+        values = {name: self._add_case_statistics(name, model_row[name]) for name in self.columns}
         baselines = dict(stored.baselines)
         if "constant" in baselines and task_of(self.outputs[0]).belongs_to == "pixel":
             baselines["constant"] = dataclasses.replace(baselines["constant"], label="best constant map")
-        return dataclasses.replace(stored, rows=[ResultRow(model.label, values), *live], baselines=baselines)
+        return dataclasses.replace(stored, rows=[ResultRow(model_row.label, values), *causal_rows], baselines=baselines)
 
     def _add_case_statistics(self, name: str, stored: Value) -> Value:
         """Add the deviation and a confidence interval to a stored value, if it is the mean of per-case values."""
@@ -124,19 +127,21 @@ class RunData:
         mean = sum(case_values) / len(case_values)  # NaN for infinities of both signs, where fmean would raise
         value = stored if stored.is_defined else dataclasses.replace(stored, value=mean)
         is_binary = set(case_values) <= {0.0, 1.0}
-        # The spread of the cases says nothing useful about a single case, about values of only 0 and 1, or about a
-        # result that is not their mean, such as a metric that is pooled over all frames.
-        if len(case_values) < 2 or is_binary or not math.isclose(mean, value.value, rel_tol=1e-6, abs_tol=1e-9):
+        is_mean = math.isclose(mean, value.value, rel_tol=1e-6, abs_tol=1e-9)  # not so if pooled over all frames
+        if len(case_values) < 2 or is_binary or not is_mean:  # the spread of the cases would say nothing useful
             return value
         value = dataclasses.replace(value, deviation=sample_std(case_values))
         if has_width(value.low, value.high):  # keep an interval that was stored with the result
             return value
+        return self._add_interval(name, value)
+
+    def _add_interval(self, name: str, value: Value) -> Value:
+        """Add a confidence interval over patients to a mean over cases, unless there are too few patients."""
         values_by_patient: dict[str, list[float]] = {}
         for row in self.scored:
-            values_by_patient.setdefault(_name_patient(row), []).append(row.get(name, math.nan))
-        interval = clip_interval(
-            mean_interval(values_by_patient), find_value_range(case_values, self.higher_is_better(name))
-        )
+            values_by_patient.setdefault(_get_patient_id(row), []).append(row.get(name, math.nan))
+        value_range = find_value_range(self.values(name), self.higher_is_better(name))
+        interval = clip_interval(mean_interval(values_by_patient), value_range)
         if self._is_proportion(name):
             interval = fall_back_to_wilson(interval, interval.groups)
         if interval.groups < _MIN_PATIENTS_FOR_INTERVAL:
@@ -231,16 +236,18 @@ class RunData:
         Other components stay: ``bland-altman/edv/bias`` → ``bland-altman/bias``, ``edv``. Without a class, it is "".
         """
         metric, *components = column.split("/")
-        outputs = [output.name for output in self.outputs] if len(self.outputs) > 1 else []
+        output_names = [output.name for output in self.outputs] if len(self.outputs) > 1 else []
+        kept_components = [metric]
         # With several outputs, the first component may name one. It is set aside, so that it is not taken for a class.
-        kept_components = [components.pop(0)] if components and components[0] in outputs else []
-        rest = "/".join(components)
+        if components and components[0] in output_names:
+            kept_components.append(components.pop(0))
+        remainder = "/".join(components)
         # A class name may itself contain a slash, so search the text for it, and try longer names first.
         for label in sorted(self.results.classes, key=len, reverse=True):
-            before, separator, after = f"/{rest}/".partition(f"/{label}/")
+            before, separator, after = f"/{remainder}/".partition(f"/{label}/")
             if separator:
                 kept_components += [text for text in (before.strip("/"), after.strip("/")) if text]
-                return "/".join([metric, *kept_components]), label
+                return "/".join(kept_components), label
         return column, ""
 
     @property
@@ -263,7 +270,7 @@ class RunData:
         return {name: as_float(value) for name, value in (self.record.get("live") or {}).items()}
 
 
-def _name_patient(row: Row) -> str:
+def _get_patient_id(row: Row) -> str:
     return str(row.get("group_id") or row.get("case_id"))
 
 
@@ -295,9 +302,8 @@ def read_run(directory: Path) -> RunData:
         record = run.record
     except DataError as error:  # its advice to remove a damaged record does not help a report
         raise DataError(f"{run / run.RECORD} cannot be read: {error.__cause__ or error}") from error
-    return _read_predictions(
-        _read_files(run, record).with_rows(list(run.table()) if (run / run.CASES).exists() else [])
-    )
+    rows = list(run.table()) if (run / run.CASES).exists() else []
+    return _read_predictions(_read_files(run, record).with_rows(rows))
 
 
 def _read_predictions(run: RunData) -> RunData:

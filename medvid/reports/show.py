@@ -76,11 +76,16 @@ def show_scored(scored: Scored) -> None:
     overlays = write_overlays(scored)
     record_entries = _analyse_results(scored) | _assess_robustness(scored) | describe_next_round(scored)
     scored = replace(scored, record={**scored.record, **record_entries})
-    if scored.trained:  # the end of a training run; the rest of this function is for an evaluation
-        if scored.run:
-            scored.run.update(**record_entries)
-        log_final_summary(scored, write_report(collect_run_data(scored, overlays)))
+    if not scored.trained:
+        _show_evaluation(scored, overlays)
         return
+    if scored.run:
+        scored.run.update(**record_entries)
+    log_final_summary(scored, write_report(collect_run_data(scored, overlays)))
+
+
+def _show_evaluation(scored: Scored, overlays: Sequence[dict[str, Any]]) -> None:
+    """Analyse the subgroups and the calibration of an evaluation, write its files and page, and print the results."""
     metrics = scored.scorer.metrics
     breakdowns = [
         analyse_subgroups(
@@ -163,10 +168,9 @@ def _depends_on_position(scored: Scored) -> bool | None:
 def _assess_robustness(scored: Scored) -> dict[str, Any]:
     """Test the model on perturbed videos, check its Dice estimate, log both, and return new entries for the record."""
     entries = {"quality_estimate": evaluate_quality_estimate(scored.rows), **score_changed_cases(scored)}
-    if changed := entries.get("changed_cases"):
-        scored.progress.say(
-            f"changes  {describe_changes(changed)}", "message" if list_harmful_changes(changed) else "detail"
-        )
+    if robustness := entries.get("changed_cases"):
+        is_harmed = bool(list_harmful_changes(robustness))
+        scored.progress.say(f"changes  {describe_changes(robustness)}", "message" if is_harmed else "detail")
     if not scored.trained:
         entries["worst_cases"] = _list_worst_cases(scored)
         for label, sentence in describe_findings({**scored.record, **entries}).items():

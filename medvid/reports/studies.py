@@ -90,27 +90,41 @@ def write_study_tables(
     study_rows = []
     video_rows = []
     for study, prediction in studies:
-        readable = _list_readable_videos(prediction)
-        ids = {"study_id": study.case_id, "group_id": study.group_id}
-        study_row = {**ids, "clips_used": len(readable), "clips_found": study.metadata["clips"], "views": study.view}
-        study_row |= make_case_columns(prediction, outputs)
-        for output in outputs:
-            values = prediction.clips[output.name][readable]
-            spread = values.std(0, ddof=1) if len(readable) > 1 else values[0] * math.nan
-            study_row |= _make_columns("spread", output, spread)
-        study_rows.append(study_row)
-        for index, video in enumerate(study.clips):
-            video_row: dict[str, Any] = {**ids, "case_id": video.case_id, "view": video.view}
-            if index in readable:
-                video_row |= make_case_columns(_average_videos(prediction, [index]), outputs)
-            else:
-                video_row["problem"] = "unreadable"
-            for output in outputs:
-                video_row |= _make_columns("weight", output, prediction.weights[output.name][index])
-            video_rows.append(video_row)
+        study_rows.append(_make_study_row(study, prediction, outputs))
+        video_rows += _make_video_rows(study, prediction, outputs)
     reasons = {f"withheld/{name}": reason for name, reason in (withheld or {}).items()}
     write_rows(folder / "studies.csv", [row | reasons for row in study_rows])
     write_rows(folder / "clips.csv", [row | reasons for row in video_rows])
+
+
+def _make_study_row(study: Case, prediction: ScoredCase, outputs: Sequence[OutputSpec]) -> dict[str, Any]:
+    """Return the row of a study in ``studies.csv``."""
+    readable = _list_readable_videos(prediction)
+    row: dict[str, Any] = {"study_id": study.case_id, "group_id": study.group_id}
+    row |= {"clips_used": len(readable), "clips_found": study.metadata["clips"], "views": study.view}
+    row |= make_case_columns(prediction, outputs)
+    for output in outputs:
+        values = prediction.clips[output.name][readable]
+        deviation = values.std(0, ddof=1) if len(readable) > 1 else values[0] * math.nan
+        row |= _make_columns("spread", output, deviation)
+    return row
+
+
+def _make_video_rows(study: Case, prediction: ScoredCase, outputs: Sequence[OutputSpec]) -> list[dict[str, Any]]:
+    """Return the rows of a study's videos in ``clips.csv``."""
+    readable = _list_readable_videos(prediction)
+    rows = []
+    for index, video in enumerate(study.clips):
+        row: dict[str, Any] = {"study_id": study.case_id, "group_id": study.group_id}
+        row |= {"case_id": video.case_id, "view": video.view}
+        if index in readable:
+            row |= make_case_columns(_average_videos(prediction, [index]), outputs)
+        else:
+            row["problem"] = "unreadable"
+        for output in outputs:
+            row |= _make_columns("weight", output, prediction.weights[output.name][index])
+        rows.append(row)
+    return rows
 
 
 def write_studies(scored: Scored) -> None:
@@ -135,11 +149,8 @@ def write_studies(scored: Scored) -> None:
     write_json(scored.folder / "studies.json", summary)
 
 
-def _score_poolings(studies: Sequence[PredictedStudy], metric: CaseMetric, pool: str) -> Iterator[dict[str, Any]]:
-    """Yield the metric for the model's pooling and for simpler alternatives, with 95 % intervals over patients.
-
-    The alternatives are the mean of all videos, the mean of each view, and no pooling.
-    """
+def _predict_by_pooling(studies: Sequence[PredictedStudy], pool: str) -> dict[str, list[ScoredCase]]:
+    """Return the studies' predictions by pooling method: the model's, the mean of all videos, and that of each view."""
     by_pooling = {f"pooled: {pool}": [prediction for _, prediction in studies]}
     if pool != "mean":
         by_pooling["mean of all videos"] = [
@@ -153,28 +164,33 @@ def _score_poolings(studies: Sequence[PredictedStudy], metric: CaseMetric, pool:
                 if indices := [index for index in _list_readable_videos(prediction) if study.clips[index].view == view]:
                     view_predictions.append(_average_videos(prediction, indices))
             by_pooling[f"view {view} alone"] = view_predictions
+    return by_pooling
+
+
+def _score_poolings(studies: Sequence[PredictedStudy], metric: CaseMetric, pool: str) -> Iterator[dict[str, Any]]:
+    """Yield the metric for each pooling method, with 95 % intervals over patients, and last without any pooling."""
     column = metric.column(metric.outputs[0])
 
     def score(cases: Sequence[ScoredCase]) -> dict[str, float]:
         return {"value": metric.summarise(cases).get(column, math.nan)}
 
-    def make_row(name: str, cases: Sequence[ScoredCase], *value_and_interval: float) -> dict[str, Any]:
-        return {
-            "name": name,
-            "answers": len(cases),
-            "patients": len(group_by_patient(cases)),
-            "value": value_and_interval,
-        }
-
-    for name, cases in by_pooling.items():
+    for name, cases in _predict_by_pooling(studies, pool).items():
         if cases:
-            patients = count_patients(metric, group_by_patient(cases).values())[column]
-            interval = fall_back_to_wilson(bootstrap(group_by_patient(cases), score, resamples=1000)["value"], patients)
-            yield make_row(name, cases, interval.value, interval.low, interval.high)
+            cases_by_patient = group_by_patient(cases)
+            num_patients = count_patients(metric, cases_by_patient.values())[column]
+            interval = fall_back_to_wilson(bootstrap(cases_by_patient, score, resamples=1000)["value"], num_patients)
+            yield _make_score_entry(name, cases, interval.value, interval.low, interval.high)
     videos = [
         _average_videos(prediction, [index]) for _, prediction in studies for index in _list_readable_videos(prediction)
     ]
-    yield make_row("each video by itself", videos, score(videos)["value"], math.nan, math.nan)  # too many to resample
+    yield _make_score_entry("each video by itself", videos, score(videos)["value"])  # too many to resample
+
+
+def _make_score_entry(
+    name: str, cases: Sequence[ScoredCase], value: float, low: float = math.nan, high: float = math.nan
+) -> dict[str, Any]:
+    """Return the entry of one pooling method in ``studies.json``, whose key ``answers`` counts the predictions."""
+    return {"name": name, "answers": len(cases), "patients": len(group_by_patient(cases)), "value": (value, low, high)}
 
 
 def _describe_study(study: Case, prediction: ScoredCase, outputs: Sequence[OutputSpec]) -> dict[str, Any]:
@@ -191,9 +207,10 @@ def _describe_study(study: Case, prediction: ScoredCase, outputs: Sequence[Outpu
             image = Image.fromarray(read_redacted_frame(video, video.frames // 2))
         except DataError:  # damaged since it was predicted
             continue
-        image = image.resize(
-            compute_display_size(image.height, image.width, 1, _THUMBNAIL_SIDE, video.shown_aspect)[::-1]
+        height, width = compute_display_size(
+            image.height, image.width, min_side=1, max_side=_THUMBNAIL_SIDE, aspect=video.shown_aspect
         )
+        image = image.resize((width, height))
         videos.append(
             {
                 "id": video.case_id,
@@ -219,7 +236,8 @@ def read_studies(run: RunData) -> Studies | None:
     summary = read_json(run.directory / "studies.json")
     if not summary or not run.record.get("studies"):
         return None
-    head = ["answer from", f"{name_with_arrow(run.results, summary['metric'])} (95 % interval)", "answers", "patients"]
+    metric_title = name_with_arrow(run.results, summary["metric"])
+    head = ["predicted from", f"{metric_title} (95 % interval)", "predictions", "patients"]
     rows = [
         [
             score["name"],
@@ -230,8 +248,8 @@ def read_studies(run: RunData) -> Studies | None:
         for score in summary["scores"]
     ]
     lead = (
-        f"{summary['answered']} of {run.record['studies']['studies']} studies got an answer. Intervals resample "
-        "patients. Below are the best and the worst answers, with the videos that spoke for them; clips.csv has the "
-        "weights of all."
+        f"{summary['answered']} of {run.record['studies']['studies']} studies got a prediction. Intervals resample "
+        "patients. Below are the best and the worst predictions, with the videos that had the largest weights; "
+        "clips.csv has the weights of all."
     )
-    return Studies(Table("One answer per study", head, rows, lead), summary["shown"])
+    return Studies(Table("One prediction per study", head, rows, lead), summary["shown"])

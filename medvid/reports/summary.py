@@ -28,6 +28,9 @@ from medvid.statistics.intervals import MIN_SIGN_TEST_GROUPS, has_width
 from medvid.statistics.permutation import SIGNIFICANCE_LEVEL
 
 _MAX_NOTES = 20
+_MIN_FRACTION_FOUND = 0.5
+"""If a model finds a smaller fraction of the events or lesions, the result gets a warning."""
+_NEGLIGIBLE_RELATIVE_DIFFERENCE = 0.01
 _SPLIT_NAMES = {"test": "held-out test", "val": "validation", "train": "training"}
 
 
@@ -47,7 +50,8 @@ def list_notices(run: RunData) -> list[str]:
     if record.get("status") in ("failed", "stopped"):
         lines.insert(0, f"The run {record['status']} before its end: what follows is incomplete.")
     # The result warnings are shown beside the headline number, if there is one. They are then not repeated here.
-    beside_result = [] if math.isnan(run.result(run.headline)) else list_result_warnings(run)
+    has_result = not math.isnan(run.result(run.headline))
+    beside_result = list_result_warnings(run) if has_result else []
     notes = [str(note) for note in dict.fromkeys(record.get("notes") or ()) if note not in beside_result]
     lines += [note[:1].upper() + note[1:] for note in notes[:_MAX_NOTES]]
     if hidden_notes := notes[_MAX_NOTES:]:
@@ -71,14 +75,14 @@ def render_summary(run: RunData, extremes: Sequence[CaptionedImage] = ()) -> Mar
         bars=_list_bars(run),
         extremes=extremes,
         overview=tabulate_first_screen(run),
-        left_out=excluded_classes,
-        cautions=list_result_warnings(run),
+        excluded_classes=excluded_classes,
+        warnings=list_result_warnings(run),
         verdict=_compare_with_baselines(run),
         unscored_baselines=[f"the {row.label}" for row in run.results.baselines.values() if not row[name].is_defined],
         numbers=describe_numbers(run),
         findings=describe_findings(run.record).values(),
         frames_alone=describe_frames_alone(frames_alone) if frames_alone else "",
-        SMALL=SMALL_SAMPLE_PATIENTS,
+        SMALL_SAMPLE_PATIENTS=SMALL_SAMPLE_PATIENTS,
     )
 
 
@@ -89,16 +93,23 @@ def _describe_headline(run: RunData) -> str:
     if unit := find_unit(run, name):
         text += f" in {unit}"
     if run.scored:
-        cases = counted(len(run.scored), f"{_SPLIT_NAMES.get(str(run.record.get('split')), '')} case".strip())
-        may_omit_cases = name == "dice-present" or any(name in read_withheld_reasons(row) for row in run.scored)
-        num_counted = len(run.values(name))
-        text += f", {num_counted} of {cases}" if may_omit_cases and num_counted < len(run.scored) else f", {cases}"
+        text += f", {_describe_scored_cases(run)}"
     text += f" ({'higher' if run.higher_is_better(name) else 'lower'} is better)"
     if name in ("dice", "dice-present"):
-        text += ". Dice is the overlap with the drawn outline, from 0 to 1."
+        text += ". Dice is the overlap with the annotated outline, from 0 to 1."
     if name == "dice-present":
         text += " Frames without an outline do not count."
     return text
+
+
+def _describe_scored_cases(run: RunData) -> str:
+    """Return "6 held-out test cases", or "4 of 6 …" if the headline metric omits some."""
+    name = run.headline
+    split_name = _SPLIT_NAMES.get(str(run.record.get("split")), "")
+    cases = counted(len(run.scored), f"{split_name} case".strip())
+    may_omit_cases = name == "dice-present" or any(name in read_withheld_reasons(row) for row in run.scored)
+    num_included = len(run.values(name))
+    return f"{num_included} of {cases}" if may_omit_cases and num_included < len(run.scored) else cases
 
 
 def _list_bars(run: RunData) -> list[Bar]:
@@ -108,65 +119,103 @@ def _list_bars(run: RunData) -> list[Bar]:
     if name in run.live:
         values["this model, live"] = run.live[name]
     # An evaluation on other data also shows what the model scored on the test split of its own run.
-    if (pair := (run.record.get("own_test") or {}).get(name)) and not run.absent:
-        values["on the run's own test cases"] = pair["own"]
+    original_test = (run.record.get("own_test") or {}).get(name)
+    if original_test and not run.absent:
+        values["on the run's own test cases"] = original_test["own"]
     values |= {row.label: row[name].value for row in run.results.baselines.values()}
     return make_bars(values, run.higher_is_better(name), {"this model": "own"})
 
 
+@dataclass(frozen=True)
+class _BaselineOutcomes:
+    """How the model compares with the baselines that have a value. Each is described as "the LABEL (VALUE)".
+
+    Attributes:
+        clearly_beaten: those that the model beats significantly.
+        narrowly_beaten: those that it beats by a margin that may be chance.
+        unbeaten: those that it does not beat, by their key in the record.
+    """
+
+    clearly_beaten: list[str]
+    narrowly_beaten: list[str]
+    unbeaten: dict[str, str]
+
+
 def _compare_with_baselines(run: RunData) -> _Verdict:
     """Return whether the model beats the trivial baselines that have a value: clearly, perhaps by chance, or not."""
-    # With ``train.shrink``, ``video_shares`` holds the weight of the network in each predicted number.
-    if len(run.outputs) == 1 and set(run.record.get("video_shares", ())) == {0}:
-        return _Verdict("The answers do not use the videos, so this is the result of a baseline.", "bad")
-    results = run.results
-    if not results.baselines:
+    network_weights = run.record.get("video_shares", ())  # with ``train.shrink``: its weight in each predicted number
+    if len(run.outputs) == 1 and set(network_weights) == {0}:
+        return _Verdict("The predictions do not use the videos, so this is the result of a baseline.", style="bad")
+    if not run.results.baselines:
         return _Verdict(rest="No trivial baseline was scored, so there is nothing to compare the value with.")
+    outcomes = _group_baselines(run)
+    if outcomes.unbeaten:
+        return _describe_unbeaten(outcomes, are_fitted_to_scored_cases="baselines_fitted_to" in run.record)
+    if outcomes.narrowly_beaten:
+        return _Verdict(rest=f"The model {_describe_narrow_wins(outcomes)}{_describe_clear_wins(outcomes)}")
+    return _describe_success(outcomes.clearly_beaten, num_baselines=len(run.results.baselines))
+
+
+def _group_baselines(run: RunData) -> _BaselineOutcomes:
+    """Compare the model's headline metric with that of each baseline."""
+    results = run.results
     model = results.rows[0]
     baselines = {key: row for key, row in results.baselines.items() if row[run.headline].is_defined}
     descriptions = {key: f"the {row.label} ({number(row[run.headline].value)})" for key, row in baselines.items()}
-    # Each baseline is unbeaten, beaten clearly, or beaten by a margin that may be chance. ``unbeaten`` holds the keys
-    # of the baselines, and the other two lists hold their descriptions.
-    unbeaten = [key for key, row in baselines.items() if not results.beats(model, row)]
-    beaten = [descriptions[key] for key, row in baselines.items() if results.beats_clearly(model, row)]
-    narrowly_beaten = [name for key, name in descriptions.items() if key not in unbeaten and name not in beaten]
-    if len(beaten) == len(results.baselines):
-        all_baselines = {1: "the trivial baseline", 2: "both trivial baselines"}.get(
-            len(beaten), "all trivial baselines"
-        )
-        return _Verdict(f"The model beats {all_baselines}", "good", f": {joined(beaten)}.")
-    if not unbeaten and not narrowly_beaten:  # some baselines have no value, so "all" cannot be claimed
-        return _Verdict(f"The model beats {joined(beaten)}." if beaten else "", "good")
+    unbeaten = {key: descriptions[key] for key, row in baselines.items() if not results.beats(model, row)}
+    clearly_beaten = [descriptions[key] for key, row in baselines.items() if results.beats_clearly(model, row)]
+    narrowly_beaten = [text for key, text in descriptions.items() if key not in unbeaten and text not in clearly_beaten]
+    return _BaselineOutcomes(clearly_beaten, narrowly_beaten, unbeaten)
 
-    addition = f" It does beat {joined(beaten)}." if beaten else ""
-    by_chance = f"scores better than {joined(narrowly_beaten)}, but on these cases that may be chance."
-    if not unbeaten:
-        return _Verdict(rest=f"The model {by_chance}{addition}")
-    if narrowly_beaten:
-        addition += f" It {by_chance}"
-    verb = "does not beat" if len(unbeaten) == 1 else "beats neither"
-    claim = f"The model {verb} {' nor '.join(descriptions[key] for key in unbeaten)}."
-    # These baselines were fitted to the scored cases themselves. On a few cases, or on one class, nothing can beat
-    # them, so the claim is not highlighted as a failure.
-    if "baselines_fitted_to" in run.record:
-        return _Verdict(rest=claim + addition)
-    if unbeaten == ["single-frames"]:
-        return _Verdict(claim, "bad", f"{addition} Following the video through time has not helped on these cases.")
-    blind = "A predictor that never looks at the video does at least as well"
-    reason = "Training has not helped" if set(unbeaten) <= set(MODEL_DEPENDENT_BASELINES) else blind
-    return _Verdict(claim, "bad", f"{addition} {reason}: this result is of no use yet.")
+
+def _describe_success(beaten: Sequence[str], num_baselines: int) -> _Verdict:
+    """Return the verdict on a model that clearly beats every baseline that has a value."""
+    if len(beaten) < num_baselines:  # some baselines have no value, so "all" cannot be claimed
+        return _Verdict(f"The model beats {joined(beaten)}." if beaten else "", style="good")
+    phrase_by_count = {1: "the trivial baseline", 2: "both trivial baselines"}
+    all_baselines = phrase_by_count.get(num_baselines, "all trivial baselines")
+    return _Verdict(f"The model beats {all_baselines}", style="good", rest=f": {joined(beaten)}.")
+
+
+def _describe_unbeaten(outcomes: _BaselineOutcomes, are_fitted_to_scored_cases: bool) -> _Verdict:
+    """Return the verdict on a model that fails to beat at least one baseline."""
+    verb = "does not beat" if len(outcomes.unbeaten) == 1 else "beats neither"
+    claim = f"The model {verb} {' nor '.join(outcomes.unbeaten.values())}."
+    wins = _describe_clear_wins(outcomes)
+    if outcomes.narrowly_beaten:
+        wins += f" It {_describe_narrow_wins(outcomes)}"
+    # On a few cases, or on one class, nothing can beat such baselines, so the claim is not highlighted as a failure.
+    if are_fitted_to_scored_cases:
+        return _Verdict(rest=claim + wins)
+
+    unbeaten_keys = set(outcomes.unbeaten)
+    if unbeaten_keys == {"single-frames"}:
+        conclusion = "Following the video through time has not helped on these cases."
+    elif unbeaten_keys <= set(MODEL_DEPENDENT_BASELINES):
+        conclusion = "Training has not helped: this result is of no use yet."
+    else:
+        conclusion = "A predictor that never looks at the video does at least as well: this result is of no use yet."
+    return _Verdict(claim, style="bad", rest=f"{wins} {conclusion}")
+
+
+def _describe_clear_wins(outcomes: _BaselineOutcomes) -> str:
+    return f" It does beat {joined(outcomes.clearly_beaten)}." if outcomes.clearly_beaten else ""
+
+
+def _describe_narrow_wins(outcomes: _BaselineOutcomes) -> str:
+    return f"scores better than {joined(outcomes.narrowly_beaten)}, but on these cases that may be chance."
 
 
 def list_result_warnings(run: RunData) -> list[str]:
     """Return warnings on incomplete or model-made masks, missed events and lesions, and a lack of healthy frames."""
     flaws = read_flaws(run.record)
     warnings = [*flaws.get(Flaw.MODEL_LABELLED, ()), *flaws.get(Flaw.SCRIBBLES, ())]
-    if run.result("events-found") < 0.5:
+    if run.result("events-found") < _MIN_FRACTION_FOUND:
         warnings.append(
             "the threshold finds fewer than half of the events. The report shows what lower ones would find, and "
             "medvid-run calibrate RUN --threshold SCORE sets one"
         )
-    if run.result("lesions-found") < 0.5:
+    if run.result("lesions-found") < _MIN_FRACTION_FOUND:
         warnings.append("the model finds fewer than half of the lesions")
     if run.record.get("lesions", {}).get("had_empty_frames") == 0:
         warnings.append(NO_HEALTHY_FRAMES.removesuffix("."))
@@ -178,35 +227,46 @@ def describe_frames_alone(ablation: Mapping[str, Any]) -> str:
 
     That ablation scores the model on whole clips, and on each frame alone.
     """
-    with_context = as_float(ablation["whole"])
-    without_context = as_float(ablation["alone"])
-    difference = as_float(ablation["difference"])
+    return (
+        f"{_interpret_ablation(ablation)}: on {counted(ablation['cases'], 'case')}, {metric_name(ablation['metric'])} "
+        f"is {number(as_float(ablation['whole']))} with them and {number(as_float(ablation['alone']))} with each frame "
+        f"alone, a difference of {number(as_float(ablation['difference']))} ({_describe_uncertainty(ablation)})."
+    )
+
+
+def _interpret_ablation(ablation: Mapping[str, Any]) -> str:
+    """Return the conclusion of the single-frame ablation. An effect is claimed only if it is significant."""
     low = as_float(ablation["low"])
     high = as_float(ablation["high"])
-    interval = f"95 % interval {number(low)} to {number(high)}"
-    # Bounds of NaN make all comparisons below false, so that no effect is claimed.
     if not has_width(low, high):
-        interval = "too few patients for an interval" if ablation["patients"] < 2 else "the same in all patients"
         # With enough patients, the same difference in all of them is significant by a sign test.
-        low = high = difference if ablation["patients"] >= MIN_SIGN_TEST_GROUPS else math.nan
-    if ablation.get("p_value", 0) >= SIGNIFICANCE_LEVEL:
-        interval += f"; p = {format_p_value(ablation['p_value'])}"
-        low = high = math.nan
-    is_significant = low > 0 or high < 0
+        passes_sign_test = ablation["patients"] >= MIN_SIGN_TEST_GROUPS
+        low = high = as_float(ablation["difference"]) if passes_sign_test else math.nan
+    excludes_zero = low > 0 or high < 0
+    if not excludes_zero or _has_large_p_value(ablation):
+        return "These cases do not show that the model relies on other frames"
+    score_with_context = as_float(ablation["whole"])
+    if max(abs(low), abs(high)) < _NEGLIGIBLE_RELATIVE_DIFFERENCE * abs(score_with_context):
+        return "The other frames make hardly any difference"
     does_context_help = low > 0 if ablation["higher_is_better"] else high < 0
-    if not is_significant:
-        verdict = "These cases do not show that the model relies on other frames"
-    elif max(abs(low), abs(high)) < 0.01 * abs(with_context):  # significant, but less than 1 % of the score
-        verdict = "The other frames make hardly any difference"
-    elif does_context_help:
-        verdict = "The model relies on other frames"
+    return "The model relies on other frames" if does_context_help else "The model does better without the other frames"
+
+
+def _describe_uncertainty(ablation: Mapping[str, Any]) -> str:
+    """Describe the confidence interval of the ablation's difference, and add the p-value if it is not significant."""
+    low = as_float(ablation["low"])
+    high = as_float(ablation["high"])
+    if has_width(low, high):
+        text = f"95 % interval {number(low)} to {number(high)}"
+    elif ablation["patients"] < 2:
+        text = "too few patients for an interval"
     else:
-        verdict = "The model does better without the other frames"
-    return (
-        f"{verdict}: on {counted(ablation['cases'], 'case')}, {metric_name(ablation['metric'])} is "
-        f"{number(with_context)} with them and {number(without_context)} with each frame alone, a difference of "
-        f"{number(difference)} ({interval})."
-    )
+        text = "the same in all patients"
+    return f"{text}; p = {format_p_value(ablation['p_value'])}" if _has_large_p_value(ablation) else text
+
+
+def _has_large_p_value(ablation: Mapping[str, Any]) -> bool:
+    return bool(ablation.get("p_value", 0) >= SIGNIFICANCE_LEVEL)
 
 
 def describe_numbers(run: RunData) -> Iterator[str]:
@@ -215,7 +275,8 @@ def describe_numbers(run: RunData) -> Iterator[str]:
     for output in run.others:
         columns = [f"{kind}/{output.name}" for kind in ("lower", "true", "upper")]
         rows = ([as_float(row.get(column)) for column in columns] for row in run.scored)
-        if is_covered := [low <= true <= high for low, true, high in rows if math.isfinite(low + true)]:
+        is_covered = [low <= true <= high for low, true, high in rows if math.isfinite(low + true)]
+        if is_covered:
             cases = counted(len(is_covered), "case")
             yield f"The 90 % interval of {output.name} held the true value in {sum(is_covered)} of {cases}."
     for metric in ("c-index", "auroc-worsened"):

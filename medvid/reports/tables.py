@@ -26,16 +26,21 @@ def tabulate_by_class(run: RunData) -> Table:
     if len(labels) == 1 and all(_equals_overall_value(run, columns, labels[0]) for columns in lines.values()):
         labels = []
     shown_labels = labels[:MAX_CLASS_COLUMNS]
-    others = run.results.rows_and_baselines[1:]
+    reference_rows = run.results.rows_and_baselines[1:]
     rows = [
         [
             name_with_arrow(run.results, line, name_number(run, line)),
             *(_format_cell(run, columns[label]) if label in columns else "" for label in ["", *shown_labels]),
-            *(number(other[line].value) for other in others),
+            *(number(reference_row[line].value) for reference_row in reference_rows),
         ]
         for line, columns in lines.items()
     ]
-    head = ["metric", "all classes" if shown_labels else "model", *shown_labels, *(other.label for other in others)]
+    head = [
+        "metric",
+        "all classes" if shown_labels else "model",
+        *shown_labels,
+        *(reference_row.label for reference_row in reference_rows),
+    ]
     styles = [_choose_row_style(run, line) for line in lines]
     return Table("Metrics", head, rows, _format_legend(run, lines, len(labels)), styles=styles)
 
@@ -84,16 +89,14 @@ def _format_legend(run: RunData, lines: dict[str, dict[str, str]], num_classes: 
             "With ±: mean and standard deviation over cases; without: one value for all cases together. ↑ "
             "higher is better, ↓ lower is better."
         )
-    num_hidden = max(0, num_classes - MAX_CLASS_COLUMNS)
-    baseline_note = (
-        " The trivial baselines are given over all classes." if num_classes and run.results.baselines else ""
-    )
-    untrained = (run.record.get("baselines") or {}).get("untrained")
-    if untrained and any(name in run.columns and name not in untrained for name in run.metrics):
-        baseline_note += " Metrics that were added for these data are not computed for the baselines."
-    return (
-        legend + baseline_note + (f" {counted(num_hidden, 'more class')} in {StoredRun.RECORD}." if num_hidden else "")
-    )
+    if num_classes and run.results.baselines:
+        legend += " The trivial baselines are given over all classes."
+    untrained_results = (run.record.get("baselines") or {}).get("untrained")
+    if untrained_results and any(name in run.columns and name not in untrained_results for name in run.metrics):
+        legend += " Metrics that were added for these data are not computed for the baselines."
+    if num_classes > MAX_CLASS_COLUMNS:
+        legend += f" {counted(num_classes - MAX_CLASS_COLUMNS, 'more class')} in {StoredRun.RECORD}."
+    return legend
 
 
 def _format_cell(run: RunData, column: str) -> str:

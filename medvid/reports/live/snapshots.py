@@ -48,8 +48,8 @@ class TrainingSnapshots:
         if not self.is_due:
             return
         self.is_due = False
-        # Build a separate data set, and make it return pixels: no cached features or frames, and no further steps.
-        dataset = self.session.build_dataset()
+        dataset = self.session.build_dataset()  # a separate one, so that training's own is not changed
+        # Make it return pixels: no cached features or frames, and no further steps.
         plan = replace(dataset.clips, pixels=True, features=None, augmented_features=None, frame_cache=None, steps=())
         dataset.clips = replace(plan, config=replace(plan.config, black_out=True))
         dataset.skip_encoder = 0
@@ -60,16 +60,19 @@ class TrainingSnapshots:
                 case_index = dataset.items[item].case
                 # A model with its own ``framing`` may split up a video that a custom reader (``package:function``) has
                 # composed. That reader must stay in place, so `_draw_frame` hides the text in the finished clip.
-                is_composed = plan.framing is not None and ":" in cases[case_index].streams["video"].reader
-                if not is_composed:
+                has_custom_reader = ":" in cases[case_index].streams["video"].reader
+                if plan.framing is None or not has_custom_reader:
                     cases[case_index] = hide_text(cases[case_index])
                 sample = dataset.load(ClipKey(0, item, item))  # epoch 0, position and item
-                title = " · ".join([sample["case_id"], *self._name_labels(sample["targets"])])
-                case = cases[dataset.items[item].case]
-                masks = self.session.scorer.masks
-                # With ``source_frames``, the case has other frame indices than the recording, so no phase is named.
-                phases = name_phases(case, masks.classes) if masks and not case.source_frames else {}
-                self.clips[title] = [self._draw_frame(sample, frame, phases) for frame in _choose_frames(sample)]
+                self._draw_clip(sample, cases[case_index])
+
+    def _draw_clip(self, sample: Sample, case: Case) -> None:
+        """Add a few frames of one clip to `clips`, under a title with its case and its labels."""
+        title = " · ".join([sample["case_id"], *self._name_labels(sample["targets"])])
+        mask_output = self.session.scorer.masks
+        # With ``source_frames``, the case has other frame indices than the recording, so no phase is named.
+        phases = name_phases(case, mask_output.classes) if mask_output and not case.source_frames else {}
+        self.clips[title] = [self._draw_frame(sample, frame, phases) for frame in _choose_frames(sample)]
 
     def _draw_frame(self, sample: Sample, frame: int, phases: Mapping[int, str]) -> CaptionedImage:
         """Return one frame of a clip, with its normalisation undone and its labels drawn or added to its caption."""

@@ -158,8 +158,9 @@ class Captions:
         """Draw the prediction and, below it, the ground truth; return where that ends."""
         colours = choose_track_colours(track)
         if track.measured and track.curve is not None:
-            # The true curve is drawn first, so that the predicted one lies on top. The colours are swapped to match.
-            return self._draw_curves((track.truth, track.curve), colours[1::-1], top)
+            predicted_colour, true_colour = colours[:2]
+            # The true curve is drawn first, so that the predicted one lies on top.
+            return self._draw_curves((track.truth, track.curve), (true_colour, predicted_colour), top)
         if track.curve is not None:
             bottom = self._draw_curves((track.curve,), colours, top)
             # normal frames are left blank
@@ -197,17 +198,21 @@ class Captions:
         y_scale = (bottom - top - 2) / (high - low or 1.0)
         for curve, colour in zip(curves, colours, strict=False):
             points = [
-                (self._compute_x(i + 0.5, len(curve)), bottom - 1 - (value - low) * y_scale)
+                (self._compute_x(frame + 0.5, len(curve)), bottom - 1 - (value - low) * y_scale)
                 if math.isfinite(value)
                 else None
-                for i, value in enumerate(curve)
+                for frame, value in enumerate(curve)
             ]
-            for start, end in itertools.pairwise(points):
-                if start and end:
-                    self.pen.line((*start, *end), fill=colour, width=self._scale(2))
-            if len(points) == 1 and points[0]:
-                self.pen.circle(points[0], self._scale(2), fill=colour)
+            self._draw_polyline(points, colour)
         return bottom
+
+    def _draw_polyline(self, points: Sequence[tuple[float, float] | None], colour: Colour) -> None:
+        """Connect points (x, y), with a gap at each None. The only point of a one-frame video becomes a dot."""
+        for start, end in itertools.pairwise(points):
+            if start and end:
+                self.pen.line((*start, *end), fill=colour, width=self._scale(2))
+        if len(points) == 1 and points[0]:
+            self.pen.circle(points[0], self._scale(2), fill=colour)
 
     def _draw_gutter_label(self, text: str, middle: float) -> None:
         """Write a text into the gutter, right-aligned and vertically centred on ``middle``."""

@@ -4,6 +4,7 @@ In all of them, ``title`` is the heading of the plot, and ``alt`` its alternativ
 heights are in inches; see `medvid.reports.render.plots.plot`.
 """
 
+import itertools
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -28,6 +29,7 @@ MAX_CURVES = 10
 _MAX_ANNOTATED_CLASSES = 12  # with more classes, the cells of a confusion matrix have no numbers
 _MAX_NAME_LENGTH = 48
 _LINE_STYLES = ("-", "--", "-.", ":")
+_DOTTED = (0, (1, 3))  # the Matplotlib dash pattern of reference lines
 _MAX_CELL_OPACITY = 0.5  # opacity of a full cell: dark and light text both stay readable on it
 _NORMAL_COLOUR, _ABNORMAL_COLOUR = (to_hex(colour) for colour in palette(3)[1:])
 
@@ -70,7 +72,7 @@ def render_agreement(name: str, true: Floats, predicted: Floats) -> Markup:
         limits += " (bias ± 1.96 standard deviations)"
     caption = f"{name}: bias (mean of predicted − true) {number(bias, 2)}, {limits}, {counted(len(true), 'case')}."
     return render_figures(
-        [caption, f"{MAX_POINTS} of {len(true)} cases are drawn." if len(true) > MAX_POINTS else ""],
+        [caption, f"{MAX_POINTS} of {len(true)} cases are plotted." if len(true) > MAX_POINTS else ""],
         scatter_plot(true, predicted, "Predicted against true", f"Predicted against true {name}", name),
         bland_altman_plot(true, predicted, "Agreement (Bland–Altman)", f"Bland-Altman plot of {name}", name),
     )
@@ -111,16 +113,16 @@ def roc_plot(curves: Sequence[Curve], title: str, alt: str) -> str:
     def draw(axes: Axes) -> None:
         from matplotlib.transforms import ScaledTranslation
 
-        axes.plot([0, 1], [0, 1], color=INK, linewidth=0.8, linestyle=(0, (1, 3)), label="chance")
-        for i, curve in enumerate(plotted):
-            x, y = roc_points(curve.scores, curve.positive)
-            indices = subsample_indices(len(x))
+        axes.plot([0, 1], [0, 1], color=INK, linewidth=0.8, linestyle=_DOTTED, label="chance")
+        for curve, label, style in zip(plotted, labels, itertools.cycle(_LINE_STYLES), strict=False):
+            false_positive_rate, true_positive_rate = roc_points(curve.scores, curve.positive)
+            indices = subsample_indices(len(false_positive_rate))
             axes.plot(
-                x[indices],
-                y[indices],
+                false_positive_rate[indices],
+                true_positive_rate[indices],
                 color=curve.colour,
-                linestyle=_LINE_STYLES[i % 4],
-                label=escape_legend_label(labels[i]),
+                linestyle=style,
+                label=escape_legend_label(label),
             )
         axes.set(xlim=(-0.02, 1.02), ylim=(-0.02, 1.02), title=title)
         axes.set_xlabel("1 − specificity")
@@ -153,39 +155,53 @@ def plot_froc(
 def confusion_plot(counts: Integers, classes: Sequence[str], title: str, alt: str) -> str:
     """Return a plot of a confusion matrix [K,K], one row per true class, with counts and row-normalised shading."""
     fractions = normalise_rows(counts)
-    cells, unit = format_counts(counts)
-    size = len(classes)
-    has_cell_text = size <= _MAX_ANNOTATED_CLASSES
+    count_texts, unit_note = format_counts(counts)
+    num_classes = len(classes)
+    has_cell_text = num_classes <= _MAX_ANNOTATED_CLASSES
     names = [truncate_text(name, _MAX_NAME_LENGTH) for name in classes]
 
     def draw(axes: Axes) -> None:
-        from matplotlib.patches import Rectangle
-
-        for i in range(size):
-            for j in range(size):
-                fraction = 0.0 if math.isnan(fractions[i, j]) else fractions[i, j]
-                corner = (j - 0.5, i - 0.5)
-                axes.add_patch(
-                    Rectangle(corner, 1, 1, facecolor=ACCENT, alpha=_MAX_CELL_OPACITY * fraction, linewidth=0)
-                )
-                if has_cell_text:
-                    percentage = "–" if math.isnan(fractions[i, j]) else f"{fraction:.0%}"
-                    axes.text(j, i, f"{cells[i][j]}\n{percentage}", ha="center", va="center", fontsize=10.5)
-            axes.add_patch(Rectangle((i - 0.5, i - 0.5), 1, 1, fill=False, edgecolor=INK, linewidth=1))
-        is_tilted = size > 3 or max(map(len, names)) > 10
-        axes.set_xticks(range(size), names, rotation=45 if is_tilted else 0, ha="right" if is_tilted else "center")
-        axes.set_yticks(range(size), [wrap(name, 1.8) for name in names] if has_cell_text else names)
-        axes.set(xlim=(-0.5, size - 0.5), ylim=(size - 0.5, -0.5), title=title, ylabel="true")
-        axes.set_xlabel(f"predicted{unit if has_cell_text else ''}")
-        axes.set_xticks(np.arange(size + 1) - 0.5, minor=True)
-        axes.set_yticks(np.arange(size + 1) - 0.5, minor=True)
-        axes.grid(visible=False)
-        axes.grid(visible=True, which="minor")
-        axes.tick_params(which="both", length=0)
+        _draw_confusion_cells(axes, fractions, count_texts if has_cell_text else None)
+        _draw_confusion_axes(axes, names, wraps_row_names=has_cell_text)
+        axes.set(title=title, ylabel="true", xlabel=f"predicted{unit_note if has_cell_text else ''}")
 
     # The plot grows with the number of classes, and with names of more than 16 characters.
-    side = min(9.2, 1.9 + (0.72 if has_cell_text else 0.28) * size) + 0.06 * max(0, max(map(len, names)) - 16)
+    cell_inches = 0.72 if has_cell_text else 0.28
+    long_name_inches = 0.06 * max(0, max(map(len, names)) - 16)
+    side = min(9.2, 1.9 + cell_inches * num_classes) + long_name_inches
     return plot(draw, alt, width=max(4.6, side + 0.6), height=max(3.0, side))
+
+
+def _draw_confusion_cells(axes: Axes, fractions: Floats, count_texts: Sequence[Sequence[str]] | None) -> None:
+    """Shade each cell by its fraction, write its count if there are texts, and outline the diagonal."""
+    from matplotlib.patches import Rectangle
+
+    for row in range(len(fractions)):
+        for column in range(len(fractions)):
+            is_defined = not math.isnan(fractions[row, column])
+            fraction = fractions[row, column] if is_defined else 0.0
+            corner = (column - 0.5, row - 0.5)
+            axes.add_patch(Rectangle(corner, 1, 1, facecolor=ACCENT, alpha=_MAX_CELL_OPACITY * fraction, linewidth=0))
+            if count_texts is not None:
+                percentage = f"{fraction:.0%}" if is_defined else "–"
+                text = f"{count_texts[row][column]}\n{percentage}"
+                axes.text(column, row, text, ha="center", va="center", fontsize=10.5)
+        axes.add_patch(Rectangle((row - 0.5, row - 0.5), 1, 1, fill=False, edgecolor=INK, linewidth=1))
+
+
+def _draw_confusion_axes(axes: Axes, names: Sequence[str], wraps_row_names: bool) -> None:
+    """Label the rows and columns with the class names, and draw grid lines between the cells."""
+    num_classes = len(names)
+    is_tilted = num_classes > 3 or max(map(len, names)) > 10
+    axes.set_xticks(range(num_classes), names, rotation=45 if is_tilted else 0, ha="right" if is_tilted else "center")
+    axes.set_yticks(range(num_classes), [wrap(name, inches=1.8) for name in names] if wraps_row_names else names)
+    axes.set(xlim=(-0.5, num_classes - 0.5), ylim=(num_classes - 0.5, -0.5))
+    cell_borders = np.arange(num_classes + 1) - 0.5
+    axes.set_xticks(cell_borders, minor=True)
+    axes.set_yticks(cell_borders, minor=True)
+    axes.grid(visible=False)
+    axes.grid(visible=True, which="minor")
+    axes.tick_params(which="both", length=0)
 
 
 def format_counts(counts: Integers) -> tuple[list[list[str]], str]:
@@ -236,7 +252,7 @@ def bland_altman_plot(true: Floats, predicted: Floats, title: str, alt: str, qua
 
     def draw(axes: Axes) -> None:
         axes.plot(mean[indices], difference[indices], "o", ms=5.5, color=ACCENT, alpha=0.75, mec="none")
-        axes.axhline(0, color=INK, linewidth=0.8, linestyle=(0, (1, 3)))
+        axes.axhline(0, color=INK, linewidth=0.8, linestyle=_DOTTED)
         label_transform = axes.get_yaxis_transform()
         for value, name, style in (
             (bias + half_width, "+1.96 SD", "--"),
@@ -270,10 +286,10 @@ def distance_plot(distances_by_point: Mapping[str, tuple[Floats, str]], unit: st
                 sorted_distances[indices],
                 (indices + 1) / len(sorted_distances),
                 color=colour,
-                linestyle=_LINE_STYLES[i % 4],
+                linestyle=_LINE_STYLES[i % len(_LINE_STYLES)],
                 label=escape_legend_label(label),
             )
-        axes.set(ylim=(0, 1.02), title=title, xlabel=unit, ylabel="share of frames")
+        axes.set(ylim=(0, 1.02), title=title, xlabel=unit, ylabel="fraction of frames")
         axes.set_xlim(left=0)
         axes.legend(loc="upper left", bbox_to_anchor=(-0.1, -0.17))
 
@@ -308,7 +324,7 @@ def breakdown_plot(
             axes.plot(defined, heights, "o", ms=4.5, color=ACCENT, alpha=0.5, mec="none")
             axes.plot([low, high], [row, row], color=INK, linewidth=1.8)
             axes.plot([value], [row], "D", ms=5.5, color=INK)
-        axes.axvline(overall_value, color=INK, linewidth=0.8, linestyle=(0, (1, 3)))
+        axes.axvline(overall_value, color=INK, linewidth=0.8, linestyle=_DOTTED)
         labels = [f"{truncate_text(name, 24)} (n = {len(values)})" for name, values in zip(names, cases, strict=True)]
         axes.set_yticks(range(len(names)), labels)
         axes.set(ylim=(len(names) - 0.5, -0.5), title=title)
@@ -340,7 +356,7 @@ def score_histogram(scores: Floats, abnormal: Bools, title: str, alt: str) -> st
                 linewidth=1.8,
                 label=escape_legend_label(f"{name} (n = {len(group_scores)})"),
             )
-        axes.set(title=title, xlabel="score", ylabel="share of frames")
+        axes.set(title=title, xlabel="score", ylabel="fraction of frames")
         axes.set_ylim(bottom=0)
         axes.legend(loc="upper left", bbox_to_anchor=(-0.05, -0.2), ncols=2)
 
@@ -354,12 +370,12 @@ def score_points(scores: Floats, abnormal: Bools, title: str, alt: str) -> str:
 
     def draw(axes: Axes) -> None:
         jitter = np.random.default_rng(0)
-        kinds = ((False, "normal", _NORMAL_COLOUR), (True, "abnormal", _ABNORMAL_COLOUR))
-        for row, (positive, _, colour) in enumerate(kinds):
-            group_scores = scores[abnormal == positive]
+        groups = {"normal": (scores[~abnormal], _NORMAL_COLOUR), "abnormal": (scores[abnormal], _ABNORMAL_COLOUR)}
+        labels = []
+        for row, (name, (group_scores, colour)) in enumerate(groups.items()):
             draw_points(axes, row, group_scores[subsample_indices(len(group_scores))].tolist(), colour, jitter)
-        counts = [int((abnormal == positive).sum()) for positive in (False, True)]
-        axes.set_yticks([0, 1], [f"normal\n(n = {counts[0]})", f"abnormal\n(n = {counts[1]})"])
+            labels.append(f"{name}\n(n = {len(group_scores)})")
+        axes.set_yticks([0, 1], labels)
         axes.set(title=title, xlabel="score", ylim=(1.6, -0.6))
         axes.grid(axis="y", visible=False)
 

@@ -64,34 +64,42 @@ def draw_segment_thumbnails(case: Case, timeline: Timeline) -> tuple[bytes, floa
     Raises:
         DataError: a frame cannot be read.
     """
-    source = case.streams["video"]
     keyframes = _list_keyframes(case)
     side = _LESION_THUMBNAIL_SIDE if timeline.lesions else _THUMBNAIL_SIDE
-    size = compute_display_size(*image_size(source), side, side, case.shown_aspect)
+    source_size = image_size(case.streams["video"])
+    height, width = compute_display_size(*source_size, side, side, case.shown_aspect)
+    source_xy = source_size[::-1]
     thumbnails = []
     for segment in choose_cards(timeline):
-        # Show the middle frame, or the keyframe before it unless that lies before the segment's second quarter.
-        frames = _find_frames(case, segment)
-        middle = frames[len(frames) // 2]
-        keyframe = keyframes[bisect.bisect_right(keyframes, middle) - 1]
-        frame = keyframe if keyframe in frames[len(frames) // 4 :] else middle
-        if segment.peak:  # the frame, x and y of the highest anomaly score
-            # That frame is counted in the recording. Find it among the case's frames, which may be a subset.
-            frame = bisect.bisect_left(case.source_frames or range(case.frames), segment.peak[0])
-        if lesion := timeline.lesions.get(segment.label):
-            frame = bisect.bisect_left(case.source_frames or range(case.frames), lesion.best_frame)
-        image = Image.fromarray(resize_image(read_redacted_frame(case, frame), size))
+        frame = _choose_thumbnail_frame(case, timeline, segment, keyframes)
+        image = Image.fromarray(resize_image(read_redacted_frame(case, frame), (height, width)))
         if segment.peak:
-            centre = np.multiply(segment.peak[1:], image.size) / image_size(source)[::-1]
-            radius = min(size) / 6
+            peak_xy = segment.peak[1:]
+            centre = np.multiply(peak_xy, image.size) / source_xy
+            radius = min(height, width) / 6
             ImageDraw.Draw(image).ellipse([*(centre - radius), *(centre + radius)], outline="orange", width=2)
-        if lesion:
+        if lesion := timeline.lesions.get(segment.label):
             # Scale the end points from source pixels to the thumbnail. The halves refer them to pixel centres.
-            _draw_calipers(image, np.add(lesion.calipers, 0.5) * image.size / image_size(source)[::-1] - 0.5)
+            _draw_calipers(image, np.add(lesion.calipers, 0.5) * image.size / source_xy - 0.5)
         thumbnails.append(np.asarray(image))
     buffer = io.BytesIO()
     Image.fromarray(np.concatenate(thumbnails)).save(buffer, "JPEG", quality=70)
-    return buffer.getvalue(), size[1] / size[0]
+    return buffer.getvalue(), width / height
+
+
+def _choose_thumbnail_frame(case: Case, timeline: Timeline, segment: Segment, keyframes: Sequence[int]) -> int:
+    """Return the frame in which a lesion was measured or an anomaly peaks, or else one near the segment's middle."""
+    # Lesions and peaks name a frame of the recording. The case's frames may be a subset of those.
+    source_indices = case.source_frames or range(case.frames)
+    if lesion := timeline.lesions.get(segment.label):
+        return bisect.bisect_left(source_indices, lesion.best_frame)
+    if segment.peak:  # the frame, x and y of the highest anomaly score
+        return bisect.bisect_left(source_indices, segment.peak[0])
+    frames = _find_frames(case, segment)
+    middle = frames[len(frames) // 2]
+    keyframe = keyframes[bisect.bisect_right(keyframes, middle) - 1]
+    is_near_middle = keyframe in frames[len(frames) // 4 :]
+    return keyframe if is_near_middle else middle
 
 
 def _draw_calipers(image: Image.Image, diameters: Floats) -> None:

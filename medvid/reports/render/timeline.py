@@ -4,7 +4,7 @@
 
     labelled    AAAAAABBBBBBBBCCCC     ribbons: all classes in one row, for the ground truth and for the prediction
     predicted   AAAAABBBBBBBBBBCCC
-    doubtful        ###                warnings: where the prediction is unreliable
+    unreliable      ###                warnings: where the prediction is unreliable
                 0    10 s   20 s       the clock
     A           #####                  lanes: one row for each class
     B                ##########
@@ -34,6 +34,7 @@ _MAX_LANES = 12
 _LANE_RESOLUTION = 1000
 """The resolution of a lane, which limits the size of a page however many segments there are."""
 _BACKGROUND_COLOUR = "#8886"
+_MAX_TICKS = 9
 _CLOCK_STEPS_S = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200)
 
 
@@ -54,6 +55,15 @@ class _Lane(NamedTuple):
     total: str
     labelled: str = ""
     colour: str = ""
+
+
+class _SegmentCard(NamedTuple):
+    """The button of one segment, with the lines of text below its label."""
+
+    segment: Segment
+    colour: str
+    details: Sequence[str]
+    warnings: Sequence[str]
 
 
 def choose_cards(timeline: Timeline) -> list[Segment]:
@@ -91,21 +101,21 @@ def render_legend(timeline: Timeline) -> Markup:
     return render("medvid/reports/templates/legend.html", colours=colours)
 
 
-def render_cards(timeline: Timeline, sheet: str = "", shape: float = 1.0, page_warning: str = "") -> Markup:
+def render_cards(timeline: Timeline, sheet: str = "", aspect_ratio: float = 1.0, page_warning: str = "") -> Markup:
     """Return a button for each segment of `choose_cards`; nothing if there is none.
     Args:
     Args:
         timeline: the segments.
         sheet: the URL of a sprite sheet with their thumbnails, one below the other; empty if there is none.
-        shape: the aspect ratio (width over height) of one thumbnail.
+        aspect_ratio: the aspect ratio (width over height) of one thumbnail.
         page_warning: a warning that the page already shows, and that no lesion need repeat.
     """
     buttons = [
-        (
-            segment,
-            _get_colour(timeline, segment.label),
-            _describe_segment(timeline, segment),
-            _list_warnings(timeline, segment, page_warning),
+        _SegmentCard(
+            segment=segment,
+            colour=_get_colour(timeline, segment.label),
+            details=_describe_segment(timeline, segment),
+            warnings=_list_warnings(timeline, segment, page_warning),
         )
         for segment in choose_cards(timeline)
     ]
@@ -117,17 +127,13 @@ def render_cards(timeline: Timeline, sheet: str = "", shape: float = 1.0, page_w
         buttons=buttons,
         is_selection=len(buttons) == MAX_CARDS < len(timeline.segments),
         sheet=sheet,
-        shape=shape,
+        shape=aspect_ratio,
     )
 
 
 def _describe_segment(timeline: Timeline, segment: Segment) -> list[str]:
     """Return the lines on the card of a segment."""
-    start, end = (_format_position(timeline, position) for position in segment.span)
-    if timeline.is_instant:
-        when = start if timeline.is_timed else f"frame {segment.start_frame}"
-    else:
-        when = f"{start} to {end}" if timeline.is_timed else f"frames {segment.start_frame} to {segment.end_frame}"
+    when = _describe_time(timeline, segment)
     if lesion := timeline.lesions.get(segment.label):
         area = f"{lesion.area:,.1f} mm²" if lesion.unit == "mm" else f"{lesion.area:,.0f} pixels"
         composition = [f"{fraction:.0%} {name}" for name, fraction in lesion.shares.items() if 0 < fraction < 1]
@@ -145,12 +151,30 @@ def _describe_segment(timeline: Timeline, segment: Segment) -> list[str]:
     return [when, " · ".join(facts)]
 
 
+def _describe_time(timeline: Timeline, segment: Segment) -> str:
+    """Return when a segment or an instant occurs: in seconds, or in frames if the video has no frame rate."""
+    if not timeline.is_timed:
+        if timeline.is_instant:
+            return f"frame {segment.start_frame}"
+        return f"frames {segment.start_frame} to {segment.end_frame}"
+    start, end = (_format_position(timeline, position) for position in segment.span)
+    return start if timeline.is_instant else f"{start} to {end}"
+
+
 def _list_warnings(timeline: Timeline, segment: Segment, page_warning: str) -> list[str]:
-    warnings = {"doubtful": segment.doubtful, "unusual order": segment.unusual_order}
+    """Return the warnings on the card of a segment or a lesion."""
+    warnings = []
     if lesion := timeline.lesions.get(segment.label):
-        reason = "doubtful" if lesion.doubt == page_warning else lesion.doubt  # the page states that reason in full
-        warnings = {"cut off by the edge": lesion.cut_off, reason: bool(lesion.doubt)}
-    return [warning for warning, applies in warnings.items() if applies]
+        if lesion.cut_off:
+            warnings.append("cut off by the edge")
+        if reason := lesion.doubt:
+            warnings.append("unreliable" if reason == page_warning else reason)  # the page states that one in full
+        return warnings
+    if segment.doubtful:
+        warnings.append("unreliable")
+    if segment.unusual_order:
+        warnings.append("unusual order")
+    return warnings
 
 
 def _format_position(timeline: Timeline, position: float) -> str:
@@ -204,17 +228,18 @@ def _format_length(timeline: Timeline, length: float) -> str:
 
 def _make_ribbons(timeline: Timeline) -> Iterator[_Lane]:
     """Yield one lane with all labelled segments, one with all predicted ones, and lanes with their warnings."""
-    ribbons = {"labelled": timeline.truth, "found" if timeline.is_measured else "predicted": timeline.segments}
+    prediction_title = "found" if timeline.is_measured else "predicted"
+    ribbons = {"labelled": timeline.truth, prediction_title: timeline.segments}
     for name, segments in ribbons.items():
         if segments:
             yield _Lane("ribbon", name, _draw_ribbon(timeline, segments), _count_events(timeline, segments))
-    if timeline.doubts:
-        bars = _Bars(_draw_spans(timeline, timeline.doubts))
-        yield _Lane("warning", "doubtful", [bars], _format_total(timeline, timeline.doubts))
+    if unreliable_spans := timeline.doubts:
+        bars = _Bars(_draw_spans(timeline, unreliable_spans))
+        yield _Lane("warning", "unreliable", [bars], _format_total(timeline, unreliable_spans))
     # A change of class in an unusual order is marked at the start of its segment, as a span of length 0.
-    if unusual := [(segment.span[0],) * 2 for segment in timeline.segments if segment.unusual_order]:
-        bars = _Bars(_draw_spans(timeline, unusual, min_width=5))
-        yield _Lane("warning", "unusual order", [bars], counted(len(unusual), "change"))
+    if change_positions := [segment.span[0] for segment in timeline.segments if segment.unusual_order]:
+        bars = _Bars(_draw_spans(timeline, [(position, position) for position in change_positions], min_width=5))
+        yield _Lane("warning", "unusual order", [bars], counted(len(change_positions), "change"))
 
 
 def _make_lanes(timeline: Timeline) -> Iterator[_Lane]:
@@ -247,8 +272,10 @@ def _list_ticks(timeline: Timeline) -> list[tuple[str, str]]:
     start, end = timeline.span
     round_numbers = [digit * 10**power for power in range(12) for digit in (1, 2, 5)]
     candidate_steps = [*_CLOCK_STEPS_S, *round_numbers] if timeline.is_timed else round_numbers
-    step = next(step for step in candidate_steps if 9 * step > end - start)  # at most nine ticks
-    ticks = step * np.arange(math.ceil(start / step), (end - (end - start) / 12) / step)  # the last label needs room
+    duration = end - start
+    step = next(step for step in candidate_steps if _MAX_TICKS * step > duration)
+    tick_limit = end - duration / 12  # the last label needs room
+    ticks = step * np.arange(math.ceil(start / step), tick_limit / step)
     return [(_format_position(timeline, tick), f"{(tick - start) / (end - start):.2%}") for tick in ticks]
 
 
