@@ -138,7 +138,9 @@ def _list_warnings(breakdown: Breakdown, names: Sequence[str]) -> list[str]:
 def _list_subgroup_problems(breakdown: Breakdown, subgroup: Subgroup, names: Sequence[str]) -> Iterator[str]:
     """Yield the reasons why these metrics of one subgroup are missing or unreliable."""
     if subgroup.values and subgroup.patients < MIN_RELIABLE_GROUPS:
-        yield f"fewer than {MIN_RELIABLE_GROUPS} patients: intervals tend to be too narrow; for one patient there is none"
+        yield (
+            f"fewer than {MIN_RELIABLE_GROUPS} patients: intervals tend to be too narrow; for one patient there is none"
+        )
     for name in names:
         if name in subgroup.values:
             # The warning about few patients is skipped, since the one above stands for it.

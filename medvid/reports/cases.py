@@ -43,11 +43,13 @@ def tabulate_cases(run: RunData) -> Table:
 
 def _sort_worst_first(run: RunData) -> list[Row]:
     """Return the rows by their `score_for_ranking`, the worst first; those without a score come last."""
-    predictions = {} if run.has_masks else {prediction.case_id: prediction for prediction in run.answers}
+    predictions = {} if run.has_masks else {prediction.case_id: prediction for prediction in run.predictions}
 
     def rank(row: Row) -> float:
         prediction = predictions.get(row.get("case_id", ""))
-        value = score_for_ranking(row, prediction, run.headline, run.higher_is_better(run.headline), run.others)
+        value = score_for_ranking(
+            row, prediction, run.headline, run.higher_is_better(run.headline), run.non_mask_outputs
+        )
         return value if row.get("scored_frames", 1) and not math.isnan(value) else math.inf
 
     return sorted(run.rows, key=rank)
@@ -62,11 +64,11 @@ def _list_columns(run: RunData, rows: Sequence[Row]) -> Iterator[_Column]:
         yield _Column("frames scored", [f"{row.get('scored_frames', '')} of {row.get('frames', '')}" for row in rows])
     elif any(task_of(output).belongs_to == "frame" for output in run.outputs):
         yield _Column("frames", [str(row.get("frames", "")) for row in rows])
-    for output in run.others:
+    for output in run.non_mask_outputs:
         task = task_of(output)
         cells_by_row = [task.cells(output, row) for row in rows]
         style = "text" if task.classes(output) and task.belongs_to == "clip" else ""
-        suffix = f" {output.name}" if len(run.others) > 1 else ""
+        suffix = f" {output.name}" if len(run.non_mask_outputs) > 1 else ""
         for index, title in enumerate(task.heads(output, suffix)):
             yield _Column(title, [row_cells[index] for row_cells in cells_by_row], style)
     for name in _list_metrics(run):
@@ -86,7 +88,7 @@ def _list_metrics(run: RunData) -> list[str]:
     """
     headline = run.headline
     other_columns = [column for column in run.columns if not run.split_off_class(column)[1] and column != headline]
-    if run.has_masks and not run.others:  # their many further metrics would make the table unreadable
+    if run.has_masks and not run.non_mask_outputs:  # their many further metrics would make the table unreadable
         other_columns = [column for column in other_columns if column.partition("/")[2] in ("true", "predicted")]
     class_columns = [column for column in run.results.list_class_values(headline).values() if run.values(column)]
     # The values of a single class would only repeat the headline's.
@@ -98,17 +100,17 @@ def _list_metrics(run: RunData) -> list[str]:
 
 
 def _format_introduction(run: RunData) -> str:
-    lead = f"Worst first, by {run.order}." if run.others else "Worst first."
+    lead = f"Worst first, by {run.ranking_criterion}." if run.non_mask_outputs else "Worst first."
     lead += f" All values of all cases are in {StoredRun.CASES} next to this report."
     if len(run.rows) > MAX_ROWS:
         lead += f" The {MAX_ROWS} worst of {len(run.rows)} are listed."
-    if num_poor := sum(_is_poor(run, row) for row in run.scored):
+    if num_poor := sum(_is_poor(run, row) for row in run.scored_rows):
         lead += f" {counted(num_poor, 'case')} marked ▾ {'is' if num_poor == 1 else 'are'} "
         if _is_single_label(run.outputs[0]):
             lead += "wrong."
         else:
             lead += f"no better than the average of the {run.results.baselines['constant'].label}."
-    if num_unscored := len(run.rows) - len(run.scored):
+    if num_unscored := len(run.rows) - len(run.scored_rows):
         ground_truth = "any annotated frame" if run.has_masks else "a known target"
         lead += f" {counted(num_unscored, 'case')} without {ground_truth}: not scored."
     return lead

@@ -68,8 +68,8 @@ def _list_comparison_lines(run: RunData) -> list[str]:
     name = run.headline
     strongest_baseline = run.results.strongest_baseline
     lines = []
-    if run.live:
-        lines.append(f"live     {name} {number(run.live.get(name, math.nan))} without looking ahead")
+    if run.live_results:
+        lines.append(f"live     {name} {number(run.live_results.get(name, math.nan))} without looking ahead")
     weaker_baselines = [
         row
         for key, row in run.results.baselines.items()

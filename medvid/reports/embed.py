@@ -109,7 +109,7 @@ def list_example_cases(run: RunData) -> list[ExampleCase]:
         first_frame = None if is_still else _read_frame(run, case_files, 0)
         clip = ExampleCase(
             case_id=entry.get("case_id", ""),
-            rank=entry.get("kind", "") if len(run.scored) > 1 else "",
+            rank=entry.get("kind", "") if len(run.scored_rows) > 1 else "",
             result=_describe_result(entry),
             measurements=_list_measurements(run, entry.get("case_id", "")),
             has_masks=_has_masks(entry),
@@ -131,7 +131,7 @@ def list_extremes(run: RunData) -> list[CaptionedImage]:
         entry = next((entry for entry in run.overlays if entry.get("kind") == rank), {})
         if frame := _read_frame(run, entry, entry.get("poster", 0)):
             caption_phrases = [
-                rank.capitalize() if len(run.scored) > 1 else "",
+                rank.capitalize() if len(run.scored_rows) > 1 else "",
                 entry.get("phase"),
                 _describe_result(entry),
             ]

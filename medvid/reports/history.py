@@ -19,7 +19,7 @@ def describe_training(run: RunData) -> list[str]:
     """Return short phrases on the tasks, initial weights, model size, data and training time."""
     model = _get_section(run, "model")
     data = _get_section(run, "dataset")
-    phrases = [f"{output.name}: {output.task.replace('_', ' ')}" for output in run.outputs if run.others]
+    phrases = [f"{output.name}: {output.task.replace('_', ' ')}" for output in run.outputs if run.non_mask_outputs]
     if preset := run.record.get("preset"):
         phrases.append(f"preset {preset}")
     phrases.append(f"weights: {read_initial_weights(run.record.get('weights'), run.record)['name']}")

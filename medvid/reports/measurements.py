@@ -131,7 +131,7 @@ def tabulate_measured(run: RunData) -> list[Table]:
     def with_unit(measurement: Measurement) -> str:
         return name_measured(run, measurement.name, " from masks") if measurement.from_masks else measurement.name
 
-    return measurement_tables(analyse_measurements(run.scored, run.outputs), with_unit)
+    return measurement_tables(analyse_measurements(run.scored_rows, run.outputs), with_unit)
 
 
 def write_measurements(folder: Path, measurements: Sequence[Measurement]) -> None:

@@ -89,13 +89,13 @@ class ShownFrame:
     """One frame with its masks.
 
     Attributes:
-        number: its index in the source.
+        index: its index in the source.
         image: uint8 [H,W,3].
         predicted: class of each pixel, uint8 [H,W].
         truth: annotated class of each pixel, uint8 [H,W], 255 = unlabelled; None: not annotated.
     """
 
-    number: int
+    index: int
     image: Bytes
     predicted: Bytes
     truth: Bytes | None
@@ -201,7 +201,7 @@ def draw_still(
     height, width = frame.image.shape[:2]
     image = resize_image(frame.image, compute_display_size(height, width, MIN_STILL_SIDE, side, aspect))
     overlay = overlay_prediction(image, frame.predicted, num_classes, frame.truth)
-    label = (phase or f"frame {frame.number}") + ("" if frame.truth is not None else ", not annotated")
+    label = (phase or f"frame {frame.index}") + ("" if frame.truth is not None else ", not annotated")
     return Still(label, image, overlay)
 
 
@@ -222,9 +222,9 @@ def _write_mask_overlay(blocks: Iterable[FrameBlock], case: Case, stem: Path, cl
         for frame in iterate_shown_frames(blocks, case, shown_frames):
             image = resize_image(frame.image, size)
             writer.append(overlay_prediction(image, frame.predicted, len(classes), frame.truth))
-            if frame.number in still_frames:
-                stills.append(draw_still(frame, len(classes), case.shown_aspect, phases.get(frame.number, "")))
-                annotated_areas[frame.number] = -1 if frame.truth is None else int(np.count_nonzero(frame.truth))
+            if frame.index in still_frames:
+                stills.append(draw_still(frame, len(classes), case.shown_aspect, phases.get(frame.index, "")))
+                annotated_areas[frame.index] = -1 if frame.truth is None else int(np.count_nonzero(frame.truth))
     draw_strip(stills).save(strip_path, compress_level=_PNG_LEVEL)
 
     # The poster is the end-diastolic frame, or else the still with the largest annotated area.
@@ -438,7 +438,7 @@ def _write_predicted_masks(predicted: Predicted, mask_output: OutputSpec) -> Non
         plain_image = resize_image(frame.image, plain_size)
         if case.frames > 1:
             plain_writer.append(plain_image)
-        if frame.number == poster_frame:
+        if frame.index == poster_frame:
             _write_poster(plain_image, folder / PLAIN_POSTER)
         image = resize_image(frame.image, overlay_size)
         return overlay_prediction(image, frame.predicted, len(mask_output.classes), frame.truth)

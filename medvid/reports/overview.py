@@ -31,7 +31,7 @@ _MEASUREMENT_COLUMNS = (
 def list_absent_classes(run: RunData) -> list[str]:
     """Return the classes of the headline metric that occur in no scored case; none if that is true of all classes."""
     classes = list(run.results.list_class_values(run.headline))
-    absent = [label for label in classes if label in run.absent]
+    absent = [label for label in classes if label in run.absent_classes]
     return absent if absent != classes else []
 
 
@@ -52,8 +52,8 @@ def exclude_classes(run: RunData, absent: Sequence[str]) -> RunData:
     # The stored interval of the headline is that of the mean over all classes, so it no longer applies.
     intervals = {key: bounds for key, bounds in (run.record.get("intervals") or {}).items() if key != name}
     record = {**run.record, "results": average(run.record["results"]), "baselines": baselines, "intervals": intervals}
-    if run.live:
-        record["live"] = average(run.live)
+    if run.live_results:
+        record["live"] = average(run.live_results)
     return replace(run, record=record, rows=[average(row) for row in run.rows])
 
 
@@ -64,7 +64,7 @@ def list_titles(run: RunData) -> dict[str, str]:
     """
     titles = _list_headline_and_class_titles(run)
     if run.mask_classes:  # the headline covers only the masks, so add the first metric of every other output
-        for output in run.others:
+        for output in run.non_mask_outputs:
             defined = [name for name in task_of(output).metrics if not math.isnan(run.result(name))]
             titles |= {name: name_number(run, name) for name in defined[:1] if name not in titles}
     secondary_columns = (
@@ -82,13 +82,13 @@ def list_titles(run: RunData) -> dict[str, str]:
 def _list_headline_and_class_titles(run: RunData) -> dict[str, str]:
     """Return the first rows of the overview table: the headline metric, and a metric of each class."""
     headline_title = name_number(run, run.headline)
-    is_binary_segmentation = len(run.mask_classes) == 1 and not run.others
+    is_binary_segmentation = len(run.mask_classes) == 1 and not run.non_mask_outputs
     if is_binary_segmentation:
         headline_title = f"{name_class(run, run.mask_classes[0])}: {headline_title}"
 
     class_metric = next(filter(run.results.list_class_values, (run.headline, *_PER_CLASS_METRICS)), "")
     metric_title = "Sensitivity" if class_metric in ("recall", "balanced-accuracy") else name_number(run, class_metric)
-    labels = [label for label in run.results.list_class_values(class_metric) if label not in run.absent]
+    labels = [label for label in run.results.list_class_values(class_metric) if label not in run.absent_classes]
     class_titles = {
         f"{class_metric}/{label}": f"{name_class(run, label)}: {metric_title}" for label in labels[:MAX_CLASS_ROWS]
     }

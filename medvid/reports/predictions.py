@@ -59,12 +59,14 @@ class PredictionFigures:
 def render_predictions(run: RunData) -> PredictionFigures:
     """Draw the figures of all predictions."""
     measured = _list_measured_quantities(run)
-    predicted_outputs = run.others if run.answers else ()
+    predicted_outputs = run.non_mask_outputs if run.predictions else ()
     return PredictionFigures(
         lesions=_render_lesion_curves(run),
         heart=_tabulate_heart(run),
         measured=_plot_agreement(run, measured[:1]),
-        by_output={output.name: Markup(task_of(output).pictures(output, run.answers)) for output in predicted_outputs},
+        by_output={
+            output.name: Markup(task_of(output).pictures(output, run.predictions)) for output in predicted_outputs
+        },
         further=[*_plot_agreement(run, measured[1:]), *_plot_pixel_confusion(run)],
     )
 
@@ -72,10 +74,10 @@ def render_predictions(run: RunData) -> PredictionFigures:
 def _plot_pixel_confusion(run: RunData) -> list[Markup]:
     """Return the confusion matrix of the pixels of masks."""
     masks = find_mask_output(run.outputs)
-    if masks is None or run.pixels is None:
+    if masks is None or run.pixel_confusion is None:
         return []
     alt = f"Confusion matrix of the pixels of {masks.name}"
-    plot = figures.confusion_plot(run.pixels, masks.mask_classes, f"Confusion of {masks.name}", alt)
+    plot = figures.confusion_plot(run.pixel_confusion, masks.mask_classes, f"Confusion of {masks.name}", alt)
     caption = "Rows are true, columns predicted: annotated pixels of all cases, and their fraction of the true class."
     return [figures.render_figures([caption], plot)]
 
@@ -90,7 +92,7 @@ def _plot_agreement(run: RunData, names: Sequence[str]) -> list[Markup]:
     """Return a scatter plot and a Bland-Altman plot for each of these quantities."""
     plots = []
     for name in names:
-        pairs = list_pairs(name, run.scored)
+        pairs = list_pairs(name, run.scored_rows)
         finite_pairs = pairs[np.isfinite(pairs).all(1)]
         if len(finite_pairs):
             plots.append(figures.render_agreement(name_measured(run, name, " from masks"), *finite_pairs.T))
@@ -100,12 +102,12 @@ def _plot_agreement(run: RunData, names: Sequence[str]) -> list[Markup]:
 def write_confusions(run: RunData) -> None:
     """Write the confusion matrix of each output; if there are several, the files have the names of their outputs."""
     matrices = {
-        output: count_class_confusions(output, run.answers)
-        for output in run.others
-        if task_of(output).exclusive and run.answers
+        output: count_class_confusions(output, run.predictions)
+        for output in run.non_mask_outputs
+        if task_of(output).exclusive and run.predictions
     }
-    if (masks := find_mask_output(run.outputs)) and run.pixels is not None:
-        matrices = {replace(masks, classes=masks.mask_classes): run.pixels, **matrices}
+    if (masks := find_mask_output(run.outputs)) and run.pixel_confusion is not None:
+        matrices = {replace(masks, classes=masks.mask_classes): run.pixel_confusion, **matrices}
     names = make_safe_names([output.name for output in matrices])
     for name, (output, counts) in zip(names, matrices.items(), strict=True):
         write_confusion(run.directory, f"-{name}" if len(matrices) > 1 else "", counts, output.classes)
@@ -172,7 +174,7 @@ def _format_agreement(run: RunData, column: str, reference: str) -> list[str]:
     They are compared with the column ``reference`` or, if that is empty, with the true values.
     """
     columns = (reference or f"{column}/true", f"{column}/predicted")
-    pairs = np.array([[as_float(row.get(name)) for name in columns] for row in run.scored])
+    pairs = np.array([[as_float(row.get(name)) for name in columns] for row in run.scored_rows])
     count = np.isfinite(pairs).all(1).sum()
     statistics = compute_agreement("error", pairs)
     if not count:
@@ -194,7 +196,7 @@ def _render_lesion_curves(run: RunData) -> list[Markup]:
     curves = {(line["case_id"], line["curve"]): line for line in run.stored.table(StoredRun.CURVES)}
     sections = []
     for divisor in ("minute", "video", "still"):
-        rows = [row for row in run.scored if _choose_divisor(row) == divisor]
+        rows = [row for row in run.scored_rows if _choose_divisor(row) == divisor]
         if section := _render_froc(curves, rows, divisor):
             sections.append(section)
     if not sections:

@@ -62,8 +62,8 @@ class RunData:
         splits: the case ids of each split.
         config: its settings, as YAML.
         overlays: ``overlays/index.json``.
-        answers: the predictions other than masks, with their ground truth.
-        pixels: confusion matrix of the masks' pixels, [K,K], one row per true class; None if unknown.
+        predictions: the predictions other than masks, with their ground truth.
+        pixel_confusion: confusion matrix of the masks' pixels, [K,K], one row per true class; None if unknown.
         problem: why the predictions and the pixel counts could not be read.
     """
 
@@ -74,8 +74,8 @@ class RunData:
     splits: Mapping[str, Sequence[str]] = field(default_factory=dict)
     config: str = ""
     overlays: Sequence[Mapping[str, Any]] = ()
-    answers: Sequence[ScoredCase] = ()
-    pixels: Integers | None = None
+    predictions: Sequence[ScoredCase] = ()
+    pixel_confusion: Integers | None = None
     problem: str = ""
 
     def with_rows(self, rows: Sequence[Mapping[Any, Any]]) -> RunData:
@@ -96,9 +96,11 @@ class RunData:
         complete = [
             prediction
             for prediction in predictions
-            if all(prediction.predicted[output.name].size for output in self.others)
+            if all(prediction.predicted[output.name].size for output in self.non_mask_outputs)
         ]
-        return dataclasses.replace(self, answers=complete, pixels=np.sum(pixels, axis=0) if pixels else None)
+        return dataclasses.replace(
+            self, predictions=complete, pixel_confusion=np.sum(pixels, axis=0) if pixels else None
+        )
 
     @functools.cached_property
     def stored(self) -> StoredRun:
@@ -110,7 +112,7 @@ class RunData:
     @functools.cached_property
     def results(self) -> Results[ResultRow]:
         """The results of the model and of its baselines. Means over cases get a standard deviation and an interval."""
-        patients = [_get_patient_id(row) for row in self.scored]
+        patients = [_get_patient_id(row) for row in self.scored_rows]
         stored = read_results(self.record, self.metrics, self.outputs, patients)
         model_row, *causal_rows = stored.rows  # a model with a causal (online) mode has a second row for it
         values = {name: self._add_case_statistics(name, model_row[name]) for name in self.columns}
@@ -138,7 +140,7 @@ class RunData:
     def _add_interval(self, name: str, value: Value) -> Value:
         """Add a confidence interval over patients to a mean over cases, unless there are too few patients."""
         values_by_patient: dict[str, list[float]] = {}
-        for row in self.scored:
+        for row in self.scored_rows:
             values_by_patient.setdefault(_get_patient_id(row), []).append(row.get(name, math.nan))
         value_range = find_value_range(self.values(name), self.higher_is_better(name))
         interval = clip_interval(mean_interval(values_by_patient), value_range)
@@ -170,7 +172,7 @@ class RunData:
         return next((column for column in (name, *output_columns) if column in self.columns), name)
 
     @functools.cached_property
-    def scored(self) -> list[Row]:
+    def scored_rows(self) -> list[Row]:
         """The rows of cases with an annotated frame. In a table without ``scored_frames``, all rows count."""
         return [row for row in self.rows if row.get("scored_frames", 1)]
 
@@ -184,7 +186,7 @@ class RunData:
         return known_outputs or [OutputSpec(name="mask", task="segmentation", classes=classes)]
 
     @property
-    def others(self) -> list[OutputSpec]:
+    def non_mask_outputs(self) -> list[OutputSpec]:
         """All outputs other than masks."""
         return list(list_non_mask_outputs(self.outputs))
 
@@ -195,16 +197,16 @@ class RunData:
         return [] if masks is None else list(masks.classes)
 
     @property
-    def absent(self) -> list[str]:
+    def absent_classes(self) -> list[str]:
         """The mask classes that are annotated in no scored case."""
-        if self.pixels is None or len(self.mask_classes) < 2:
+        if self.pixel_confusion is None or len(self.mask_classes) < 2:
             return []
-        return [label for label, count in zip(self.mask_classes, self.pixels.sum(1), strict=True) if not count]
+        return [label for label, count in zip(self.mask_classes, self.pixel_confusion.sum(1), strict=True) if not count]
 
     @property
     def has_masks(self) -> bool:
         """Whether masks are predicted."""
-        return len(self.others) < len(self.outputs)
+        return len(self.non_mask_outputs) < len(self.outputs)
 
     @functools.cached_property
     def columns(self) -> dict[str, None]:
@@ -227,7 +229,7 @@ class RunData:
 
     def values(self, name: str) -> list[float]:
         """Return the defined values of a metric over the scored cases."""
-        values = [row.get(name, math.nan) for row in self.scored]
+        values = [row.get(name, math.nan) for row in self.scored_rows]
         return [value for value in values if isinstance(value, float) and not math.isnan(value)]
 
     def split_off_class(self, column: str) -> tuple[str, str]:
@@ -251,12 +253,12 @@ class RunData:
         return column, ""
 
     @property
-    def order(self) -> str:
+    def ranking_criterion(self) -> str:
         """A description of the criterion that sorts cases from best to worst."""
-        by_metric = bool(self.values(self.headline)) or not self.others
-        return metric_name(self.headline) if by_metric else task_of(self.others[0]).fit_meaning
+        by_metric = bool(self.values(self.headline)) or not self.non_mask_outputs
+        return metric_name(self.headline) if by_metric else task_of(self.non_mask_outputs[0]).fit_meaning
 
-    def of_cases(self, name: str) -> bool:
+    def is_mean_over_cases(self, name: str) -> bool:
         """Return whether a value is the mean of per-case values that are not merely 0 or 1."""
         return not math.isnan(self.results.rows[0][name].deviation)
 
@@ -265,7 +267,7 @@ class RunData:
         return self.results.rows[0][name].value
 
     @property
-    def live(self) -> dict[str, float]:
+    def live_results(self) -> dict[str, float]:
         """The results of causal (online) prediction, without later frames; empty if the model has no such mode."""
         return {name: as_float(value) for name, value in (self.record.get("live") or {}).items()}
 
@@ -311,7 +313,11 @@ def _read_predictions(run: RunData) -> RunData:
     masks = find_mask_output(run.outputs)
     try:
         pixels = read_pixels(run.directory, masks) if masks and (run.directory / StoredRun.PIXELS).is_file() else {}
-        predictions = read_with_alarms(run.directory, run.others, run.record) if run.others and run.rows else []
+        predictions = (
+            read_with_alarms(run.directory, run.non_mask_outputs, run.record)
+            if run.non_mask_outputs and run.rows
+            else []
+        )
         return run.with_predictions(predictions, list(pixels.values()))
     except (DataError, KeyError, IndexError, TypeError, ValueError, csv.Error) as error:
         return dataclasses.replace(run, problem=str(error) or type(error).__name__)

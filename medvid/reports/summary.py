@@ -63,7 +63,7 @@ def render_summary(run: RunData, extremes: Sequence[CaptionedImage] = ()) -> Mar
     """Return the HTML of the headline number, bars against the baselines, the best and worst case, and the verdict."""
     name = run.headline
     if math.isnan(run.result(name)):
-        is_withheld = any(name in read_withheld_reasons(row) for row in run.scored)
+        is_withheld = any(name in read_withheld_reasons(row) for row in run.scored_rows)
         return render("medvid/reports/templates/no_result.html", run=run, is_withheld=is_withheld)
     if excluded_classes := list_absent_classes(run):
         run = exclude_classes(run, excluded_classes)
@@ -89,10 +89,10 @@ def render_summary(run: RunData, extremes: Sequence[CaptionedImage] = ()) -> Mar
 def _describe_headline(run: RunData) -> str:
     """Return the caption of the headline number: the metric, its unit, the cases, and the better direction."""
     name = run.headline
-    text = ("mean " if run.of_cases(name) else "") + spell_out(metric_name(name))
+    text = ("mean " if run.is_mean_over_cases(name) else "") + spell_out(metric_name(name))
     if unit := find_unit(run, name):
         text += f" in {unit}"
-    if run.scored:
+    if run.scored_rows:
         text += f", {_describe_scored_cases(run)}"
     text += f" ({'higher' if run.higher_is_better(name) else 'lower'} is better)"
     if name in ("dice", "dice-present"):
@@ -106,21 +106,21 @@ def _describe_scored_cases(run: RunData) -> str:
     """Return "6 held-out test cases", or "4 of 6 …" if the headline metric omits some."""
     name = run.headline
     split_name = _SPLIT_NAMES.get(str(run.record.get("split")), "")
-    cases = counted(len(run.scored), f"{split_name} case".strip())
-    may_omit_cases = name == "dice-present" or any(name in read_withheld_reasons(row) for row in run.scored)
+    cases = counted(len(run.scored_rows), f"{split_name} case".strip())
+    may_omit_cases = name == "dice-present" or any(name in read_withheld_reasons(row) for row in run.scored_rows)
     num_included = len(run.values(name))
-    return f"{num_included} of {cases}" if may_omit_cases and num_included < len(run.scored) else cases
+    return f"{num_included} of {cases}" if may_omit_cases and num_included < len(run.scored_rows) else cases
 
 
 def _list_bars(run: RunData) -> list[Bar]:
     """Return a bar for the model and one for each baseline."""
     name = run.headline
     values = {"this model": run.result(name)}
-    if name in run.live:
-        values["this model, live"] = run.live[name]
+    if name in run.live_results:
+        values["this model, live"] = run.live_results[name]
     # An evaluation on other data also shows what the model scored on the test split of its own run.
     original_test = (run.record.get("own_test") or {}).get(name)
-    if original_test and not run.absent:
+    if original_test and not run.absent_classes:
         values["on the run's own test cases"] = original_test["own"]
     values |= {row.label: row[name].value for row in run.results.baselines.values()}
     return make_bars(values, run.higher_is_better(name), {"this model": "own"})
@@ -272,9 +272,9 @@ def _has_large_p_value(ablation: Mapping[str, Any]) -> bool:
 def describe_numbers(run: RunData) -> Iterator[str]:
     """Yield sentences on numeric outputs: what the videos add, the coverage of intervals, and forecast baselines."""
     yield from run.record.get("shrinkage", ())
-    for output in run.others:
+    for output in run.non_mask_outputs:
         columns = [f"{kind}/{output.name}" for kind in ("lower", "true", "upper")]
-        rows = ([as_float(row.get(column)) for column in columns] for row in run.scored)
+        rows = ([as_float(row.get(column)) for column in columns] for row in run.scored_rows)
         is_covered = [low <= true <= high for low, true, high in rows if math.isfinite(low + true)]
         if is_covered:
             cases = counted(len(is_covered), "case")

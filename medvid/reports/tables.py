@@ -79,8 +79,8 @@ def group_metric_columns(run: RunData) -> dict[str, dict[str, str]]:
 def _format_legend(run: RunData, lines: dict[str, dict[str, str]], num_classes: int) -> str:
     """Return the text above the table, which explains its notation."""
     overall = [columns[""] for columns in lines.values() if "" in columns]
-    means = [column for column in overall if run.of_cases(column)]
-    if len(run.scored) < 2 or not means:
+    means = [column for column in overall if run.is_mean_over_cases(column)]
+    if len(run.scored_rows) < 2 or not means:
         legend = "↑ higher is better, ↓ lower is better."
     elif len(means) == len(overall):
         legend = "Mean ± standard deviation over cases; ↑ higher is better, ↓ lower is better."

@@ -98,7 +98,7 @@ class Captions:
         self.width = width
         self.tracks = tracks
         self.scale = scale
-        self.spans: list[tuple[int, int]] = []  # the top and bottom of each track
+        self.track_extents: list[tuple[int, int]] = []  # the top and bottom of each track
         size = self._scale(_TEXT_SIZE)
         rows = [row for line in text_lines for row in wrap_text(line, width - 2 * self._scale(_MARGIN), size)]
         legends = [make_legend(track) for track in tracks]
@@ -114,7 +114,7 @@ class Captions:
         for track, legend in zip(tracks, legends, strict=True):
             top = self._draw_legend(legend, top)
             bottom = self._draw_track(track, top)
-            self.spans.append((top, bottom))
+            self.track_extents.append((top, bottom))
             top = bottom + 2 * self._scale(_GAP)
         self.image = canvas.crop((0, 0, width, top + self._scale(_MARGIN)))
 
@@ -122,7 +122,7 @@ class Captions:
         """Return the panel with a cursor at a frame."""
         image = self.image.copy()
         pen = ImageDraw.Draw(image)
-        for track, (top, bottom) in zip(self.tracks, self.spans, strict=True):
+        for track, (top, bottom) in zip(self.tracks, self.track_extents, strict=True):
             x = self._compute_x(frame + 0.5, len(track.truth))
             pen.line((x, top - 1, x, bottom + 1), fill=_CURSOR_COLOUR)
         return image
