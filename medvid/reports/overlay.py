@@ -191,7 +191,7 @@ def _find_phases_by_area(case: Case, classes: Sequence[str], annotated_frames: S
     # A whole clip must also look like a heartbeat. For that check, area to the power 1.5 approximates the volume.
     if not is_frame_pair and beat_obstacle(areas**1.5, get_duration_s(case)):
         return None
-    return annotated_frames[areas.argmax()], annotated_frames[areas.argmin()]
+    return annotated_frames[int(areas.argmax())], annotated_frames[int(areas.argmin())]
 
 
 def draw_still(

@@ -158,9 +158,9 @@ class Captions:
         """Draw the prediction and, below it, the ground truth; return where that ends."""
         colours = choose_track_colours(track)
         if track.measured and track.curve is not None:
-            predicted_colour, true_colour = colours[:2]
             # The true curve is drawn first, so that the predicted one lies on top.
-            return self._draw_curves((track.truth, track.curve), (true_colour, predicted_colour), top)
+            true_colour_first = colours[:2][::-1]
+            return self._draw_curves((track.truth, track.curve), true_colour_first, top)
         if track.curve is not None:
             bottom = self._draw_curves((track.curve,), colours, top)
             # normal frames are left blank

@@ -59,7 +59,7 @@ def compute_frame_times(
 def draw_segment_thumbnails(case: Case, timeline: Timeline) -> tuple[bytes, float]:
     """Return a JPEG sprite sheet with one thumbnail per segment card, and the aspect ratio of a thumbnail.
 
-    These are the ``sheet`` and the ``shape`` of `render_cards`.
+    These are the ``sheet`` and the ``aspect_ratio`` of `render_cards`.
 
     Raises:
         DataError: a frame cannot be read.

@@ -103,7 +103,7 @@ def render_legend(timeline: Timeline) -> Markup:
 
 def render_cards(timeline: Timeline, sheet: str = "", aspect_ratio: float = 1.0, page_warning: str = "") -> Markup:
     """Return a button for each segment of `choose_cards`; nothing if there is none.
-    Args:
+
     Args:
         timeline: the segments.
         sheet: the URL of a sprite sheet with their thumbnails, one below the other; empty if there is none.
