@@ -10,9 +10,9 @@ steps are needed. `fit_memory` works in three steps:
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from medvid.fitting.layers.normal_memory.cues import CUES, MemoryBank
 from medvid.fitting.layers.normal_memory.network import NormalMemory
-from medvid.fitting.memory_weights import fit_weighting
+from medvid.fitting.memory_weights import Weighting, fit_weighting
 from medvid.fitting.patients import HeldOutPredictions, collect_from_cases, list_patient_ids, split_patients_into_folds
 from medvid.fitting.session import Session
 from medvid.formatting import counted
@@ -29,7 +29,9 @@ from medvid_core.arrays import Array, Floats
 from medvid_core.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.inference.scored_cases import make_scored_case
+from medvid_core.metrics import ScoredCase
 from medvid_core.tasks import task_of
+from medvid_core.specs import OutputSpec
 
 _NUM_FOLDS = 5
 
@@ -51,6 +53,18 @@ class _Reservoir:
         self.features = torch.cat([self.features, features])[chosen]
 
 
+class _FilledBank(NamedTuple):
+    """A memory bank, and the patient of each of its entries. Any entries beyond these are unused."""
+
+    bank: MemoryBank
+    entry_patients: Array
+
+    def hide(self, patient: str) -> None:
+        """Hide a patient's entries, and the unused ones, from the nearest-neighbour search."""
+        self.bank.is_hidden.fill_(1)
+        self.bank.is_hidden[: len(self.entry_patients)].copy_(torch.from_numpy(self.entry_patients == patient))
+
+
 @torch.no_grad()
 def fit_memory(network: NormalMemory, session: Session) -> HeldOutPredictions:
     """Fit a ``NormalMemory``, and return each normal video's scores with its patient held out.
@@ -58,77 +72,115 @@ def fit_memory(network: NormalMemory, session: Session) -> HeldOutPredictions:
     Raises:
         DataError: fewer than two normal videos can be read.
     """
-    info = session.info
-    outputs = info.outputs
-    # The seconds between two frames that the network sees.
-    network.set_tick(torch.tensor(info.stride / min(info.rate or math.inf, max(info.fps, default=info.assumed_fps))))
+    outputs = session.info.outputs
+    network.set_tick(torch.tensor(_compute_frame_interval_s(session)))
+    normal_cases, abnormal_cases = _split_normal_and_abnormal(session)
+
+    # 1. Fill the banks.
     banks = [bank for bank in (network.frames.bank, network.motions) if bank]
-    task = task_of(outputs[0])
-    training = session.data.list_used("train")
-    normal = [case for case in training if task.stratum(case, outputs[0]) == "normal"]
-    abnormal = [case for case in training if task.stratum(case, outputs[0]) == "abnormal"]
-
-    def predict(case: Case) -> dict[str, Tensor]:
-        return predict_case(session.abilities, outputs, case, session.scorer.windows)
-
-    def sample_entries(case: Case) -> list[Tensor]:
-        seed = (session.config.seed, *case.case_id.encode())
-        reservoirs = [_Reservoir(math.ceil(len(bank.entries) / len(normal)), seed) for bank in banks]
-        with ExitStack() as hooks:
-            for bank, reservoir in zip(banks, reservoirs, strict=True):
-                hooks.enter_context(bank.register_forward_pre_hook(reservoir))
-            predict(case)
-        return [reservoir.features for reservoir in reservoirs]
-
-    samples = list(collect_from_cases(session, normal, outputs, sample_entries, "normal videos"))
+    samples = _sample_features(banks, normal_cases, session)
     if len(samples) < 2:
-        remedy = "Add some, or set model.anomaly=head" if abnormal else "Add some"
+        remedy = "Add some, or set model.anomaly=head" if abnormal_cases else "Add some"
         raise DataError(f"A memory needs two normal training videos or more, and has {len(samples)}. {remedy}.")
     stored_cases = [case for case, _ in samples]
     patients = list_patient_ids(stored_cases)
-    owners = [
-        _fill_bank(bank, [entries[index] for _, entries in samples], patients) for index, bank in enumerate(banks)
+    filled_banks = [
+        _fill_bank(bank, [features[index] for _, features in samples], patients) for index, bank in enumerate(banks)
     ]
-    patient_of = {case.case_id: patient for case, patient in zip(stored_cases, patients, strict=True)}
 
-    def hide(patient: str) -> None:
-        """Hide a patient's entries, and the unused ones, from the nearest-neighbour search."""
-        for bank, entry_owners in zip(banks, owners, strict=True):
-            bank.is_hidden.fill_(1)
-            bank.is_hidden[: len(entry_owners)].copy_(torch.from_numpy(entry_owners == patient))
+    # 2. Measure the cues of each video, without its own patient's entries.
+    patient_by_case = {case.case_id: patient for case, patient in zip(stored_cases, patients, strict=True)}
 
-    def measure_held_out(case: Case) -> Floats:
-        hide(patient_of.get(case.case_id, case.group_id))
-        return predict(case)[network.output + CUES].double().numpy()
+    def measure_cues(case: Case) -> Floats:
+        for bank in filled_banks:
+            bank.hide(patient_by_case.get(case.case_id, case.group_id))
+        return _predict(session, case)[network.output + CUES].double().numpy()
 
-    held_out_cues = list(collect_from_cases(session, stored_cases, outputs, measure_held_out, "left out"))
-    abnormal_cues = [
-        cues for _, cues in collect_from_cases(session, abnormal, outputs, measure_held_out, "abnormal videos")
-    ]
-    hide("")  # no patient has this id, so only the unused entries stay hidden
-    weighting = fit_weighting([cues for _, cues in held_out_cues], abnormal_cues)
+    normal_videos = list(collect_from_cases(session, stored_cases, outputs, measure_cues, "normal videos, held out"))
+    abnormal_videos = collect_from_cases(session, abnormal_cases, outputs, measure_cues, "abnormal videos")
+    abnormal_cues = [cues for _, cues in abnormal_videos]
+    for bank in filled_banks:
+        bank.hide("")  # no patient has this id, so only the unused entries stay hidden
+
+    # 3. Fit the weights of the cues.
+    weighting = fit_weighting([cues for _, cues in normal_videos], abnormal_cues)
     network.usual.copy_(torch.from_numpy(weighting.usual))
     network.gains.copy_(torch.from_numpy(weighting.gains))
     network.is_fitted.fill_(1)
-    num_patients = len({case.group_id for case in stored_cases})
-    source = f"{counted(len(samples), 'normal video')} of {counted(num_patients, 'patient')}"
-    session.note(f"the model file holds features of {source}: treat it as patient data")
-
-    # Cross-validate the weighting too, so that the returned scores are those of unseen patients.
-    scored = []
-    for fold in split_patients_into_folds(patients, _NUM_FOLDS):
-        training_cues = [cues for case, cues in held_out_cues if patient_of[case.case_id] not in fold]
-        fold_weighting = fit_weighting(training_cues, abnormal_cues) if training_cues and abnormal_cues else weighting
-        for case, cues in held_out_cues:
-            if patient_of[case.case_id] in fold:
-                scored.append(
-                    make_scored_case(case, outputs, {network.output: torch.from_numpy(fold_weighting.score(cues))})
-                )
-    return {network.output: scored}
+    session.note(f"the model file holds features of {_describe_videos(stored_cases)}: treat it as patient data")
+    return {network.output: _cross_validate(normal_videos, abnormal_cues, patient_by_case, weighting, outputs)}
 
 
-def _fill_bank(bank: MemoryBank, samples: Sequence[Tensor], patients: Sequence[str]) -> Array:
-    """Store the videos' samples, taking from each in turn. Return the patient of each entry that is used."""
-    order = torch.cat([torch.arange(len(sample)) for sample in samples]).argsort(stable=True)[: len(bank.entries)]
-    bank.entries.zero_()[: len(order)].copy_(torch.cat(list(samples))[order])
-    return np.repeat(patients, [len(sample) for sample in samples]).take(order.numpy())
+def _compute_frame_interval_s(session: Session) -> float:
+    """Return the seconds between two frames that the network sees."""
+    info = session.info
+    highest_fps = max(info.fps, default=info.assumed_fps)
+    return info.stride / min(info.rate or math.inf, highest_fps)
+
+
+def _split_normal_and_abnormal(session: Session) -> tuple[list[Case], list[Case]]:
+    """Return the normal and the abnormal training videos."""
+    output = session.info.outputs[0]
+    task = task_of(output)
+    cases = session.data.list_used("train")
+    normal_cases = [case for case in cases if task.stratum(case, output) == "normal"]
+    abnormal_cases = [case for case in cases if task.stratum(case, output) == "abnormal"]
+    return normal_cases, abnormal_cases
+
+
+def _predict(session: Session, case: Case) -> dict[str, Tensor]:
+    return predict_case(session.abilities, session.info.outputs, case, session.scorer.windows)
+
+
+def _sample_features(
+    banks: Sequence[MemoryBank], cases: Sequence[Case], session: Session
+) -> list[tuple[Case, list[Tensor]]]:
+    """Return each readable video with a random sample [N,D] of its features for each bank."""
+
+    def sample_video(case: Case) -> list[Tensor]:
+        seed = (session.config.seed, *case.case_id.encode())
+        reservoirs = [_Reservoir(math.ceil(len(bank.entries) / len(cases)), seed) for bank in banks]
+        with ExitStack() as hooks:
+            for bank, reservoir in zip(banks, reservoirs, strict=True):
+                hooks.enter_context(bank.register_forward_pre_hook(reservoir))
+            _predict(session, case)
+        return [reservoir.features for reservoir in reservoirs]
+
+    return list(collect_from_cases(session, cases, session.info.outputs, sample_video, "normal videos"))
+
+
+def _fill_bank(bank: MemoryBank, samples: Sequence[Tensor], patients: Sequence[str]) -> _FilledBank:
+    """Store the videos' samples until the bank is full, taking one feature vector from each video in turn."""
+    positions_in_sample = torch.cat([torch.arange(len(sample)) for sample in samples])
+    order = positions_in_sample.argsort(stable=True)[: len(bank.entries)]
+    bank.entries.zero_()
+    bank.entries[: len(order)].copy_(torch.cat(list(samples))[order])
+    feature_patients = np.repeat(patients, [len(sample) for sample in samples])
+    return _FilledBank(bank, feature_patients.take(order.numpy()))
+
+
+def _describe_videos(cases: Sequence[Case]) -> str:
+    num_patients = len({case.group_id for case in cases})
+    return f"{counted(len(cases), 'normal video')} of {counted(num_patients, 'patient')}"
+
+
+def _cross_validate(
+    normal_videos: Sequence[tuple[Case, Floats]],
+    abnormal_cues: Sequence[Floats],
+    patient_by_case: Mapping[str, str],
+    full_weighting: Weighting,
+    outputs: Sequence[OutputSpec],
+) -> list[ScoredCase]:
+    """Score the cues of each normal video with weights that were fitted without its patient.
+
+    The ``full_weighting``, which was fitted to all videos, is used if a fold lacks normal or abnormal training videos.
+    """
+    scored_cases = []
+    for held_out_patients in split_patients_into_folds(patient_by_case.values(), _NUM_FOLDS):
+        training_cues = [cues for case, cues in normal_videos if patient_by_case[case.case_id] not in held_out_patients]
+        weighting = fit_weighting(training_cues, abnormal_cues) if training_cues and abnormal_cues else full_weighting
+        for case, cues in normal_videos:
+            if patient_by_case[case.case_id] in held_out_patients:
+                scores = torch.from_numpy(weighting.score(cues))
+                scored_cases.append(make_scored_case(case, outputs, {outputs[0].name: scores}))
+    return scored_cases

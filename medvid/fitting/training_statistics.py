@@ -5,13 +5,15 @@
 - ``pictures``, a summary of the images and lengths of the videos, for out-of-distribution warnings;
 - ``form``, the appearance statistics to which test-time normalisation matches a new video.
 
-For segmentation, ``form`` also holds the estimator with which a model judges its own masks, without any annotation::
+For segmentation, the appearance statistics also hold the quality estimator (`QualityFit`), with which a model judges
+its own masks without any annotation::
 
     estimated Dice = dice * exp(-weights @ (symptoms - usual))
 
-*Symptoms* are signs of error in the predicted masks, of which the first is their uncertainty. To fit this, `ClipTester`
-segments annotated clips, both as they are and perturbed so that the network fails on some. It also segments rotated and
-mirrored clips ("turns"), to find the orientations that are worth trying at test time.
+*Symptoms* are signs of error in the predicted masks, of which the first is their uncertainty. ``dice`` and ``usual``
+are the median Dice and the median symptoms of ordinary clips. To fit the weights, `ClipTester` segments annotated
+clips, both as they are and perturbed so that the network fails on some. It also segments rotated and mirrored clips
+(`TURNS`), to find the orientations that are worth trying at test time.
 """
 
 import itertools
@@ -44,7 +46,7 @@ from medvid.prediction.pipeline import measure_loads, segment_case
 from medvid.prediction.windows import Windows
 from medvid.system.gpu_errors import explain_gpu_error
 from medvid.system.helper_threads import measure_readable
-from medvid_core.arrays import Floats
+from medvid_core.arrays import Array, Floats
 from medvid_core.cases import UNLABELLED, Case
 from medvid_core.data.readers import read_case_masks
 from medvid_core.errors import DataError, describe_system_error
@@ -54,12 +56,19 @@ from medvid_core.models.training_videos import AppearanceStatistics, OodStatisti
 from medvid_core.specs import OutputSpec
 
 MAX_VIDEOS = 96
-"""The number of training videos whose appearance is measured."""
+_MAX_SYNTHETIC_VIDEOS = 16
+"""The number of training videos whose appearance is measured. Synthetic videos are slow to render, so fewer are."""
+
+_FRAMES_PER_VIDEO = 3
+"""The number of frames in which the appearance of a video is measured."""
 
 MAX_UNCHANGED_CLIPS = 32
 MAX_PERTURBED_CLIPS = 48
 MAX_REORIENTED_CLIPS = 6
 """Limits on the clips that the network segments: unchanged, perturbed, and in each other orientation."""
+
+_TRAINING_CLIPS_PER_TEST_CLIP = 20
+"""A short run tests fewer clips: one for this many clips that its training has seen."""
 
 _MIN_PATIENTS = 3
 """With fewer validation patients, the estimate keeps its default weights."""
@@ -79,6 +88,18 @@ _PRIOR_STRENGTH = 0.1
 _WEIGHT_BOUNDS = (0.5, 1.5)
 """Bounds of a fitted weight, as factors on its default: a few failures without symptoms would otherwise inflate it."""
 
+_MIN_DICE = 0.1
+"""Dice is clipped to at least this before its logarithm is taken."""
+
+_GROSS_LOG_DICE_DROP = 0.2
+"""A clip whose log Dice is expected to drop by more than this is a gross failure, and counts less in the fit."""
+
+_LOW_QUANTILE = 0.05
+"""A Dice estimate below this quantile of those of unchanged clips is unusually low."""
+
+_SIDED_DICE_DROP = 0.3
+"""If mirroring lowers the true Dice by more than this, the network may tell structures apart by their side."""
+
 
 class ClipResult(NamedTuple):
     """The symptoms of the masks of one clip, and their true Dice."""
@@ -92,21 +113,34 @@ def describe_training(session: Session, held_out: HeldOutPredictions) -> dict[st
 
     Both are published with the model, so no patient may be recognisable in them.
     """
-    cases = session.training_cases
     info = get_model_info(session.network)
-    if info.pictures:  # inherited from the initial weights
+    inherited_summary = info.pictures
+    if inherited_summary:
         return {}
-    unread_ids = {*session.data.missing_clip_counts, *session.state.damaged}
-    used_cases = [cases[index] for index in sorted({item.case for item in session.items})]
-    videos = [case for case in used_cases if case.case_id not in unread_ids]
-    if info.synthetic:  # rendering is slow, so a short run renders no more videos than its training did
-        videos = videos[: max(1, session.state.step * session.batches.batch_size)]
+    videos = _list_training_videos(session, is_synthetic=bool(info.synthetic))
     image_summary = summarise_videos(info, videos)
-    if session.config.clip.adapt is False:
+    if session.config.clip.adapt is False:  # test-time normalisation is off
         return {"pictures": image_summary}
     with session.stop.waiting():
-        scanner = session.accelerator.gather_objects(compute_scanner_statistics(session, videos))[0]
-    return {"pictures": image_summary, "form": replace(info.form, scanner=scanner or info.form.scanner)}
+        # All processes use the result of the main one.
+        appearance = session.accelerator.gather_objects(compute_scanner_statistics(session, videos))[0]
+    training_statistics = replace(info.form, scanner=appearance or info.form.scanner)
+    return {"pictures": image_summary, "form": training_statistics}
+
+
+def _list_training_videos(session: Session, is_synthetic: bool) -> list[Case]:
+    """Return the readable videos from which training takes its clips."""
+    cases = session.training_cases
+    unreadable_ids = {*session.data.missing_clip_counts, *session.state.damaged}
+    used_cases = [cases[index] for index in sorted({item.case for item in session.items})]
+    videos = [case for case in used_cases if case.case_id not in unreadable_ids]
+    if is_synthetic:  # rendering is slow, so a short run renders no more videos than its training did
+        return videos[: max(1, _count_training_clips(session))]
+    return videos
+
+
+def _count_training_clips(session: Session) -> int:
+    return session.state.step * session.batches.batch_size
 
 
 def summarise_videos(info: ModelInfo, videos: Sequence[Case]) -> OodStatistics:
@@ -116,44 +150,62 @@ def summarise_videos(info: ModelInfo, videos: Sequence[Case]) -> OodStatistics:
 
 
 def compute_scanner_statistics(session: Session, videos: Sequence[Case]) -> AppearanceStatistics | None:
-    """Return the appearance statistics of the videos. A short run uses few videos, to keep this step short."""
+    """Return the appearance statistics of the videos; None if none of them can be read."""
     info = session.info
-    scorer = session.scorer
-    max_videos = 16 if info.synthetic else MAX_VIDEOS  # rendering phantoms is slow
-    sampled_videos = interleave_patients(videos)[:max_videos]
-    measured = measure_readable(
-        lambda video: measure_video(video, choose_spread_frames(video, 3), info.clip_config()), sampled_videos
+    max_videos = _MAX_SYNTHETIC_VIDEOS if info.synthetic else MAX_VIDEOS
+    appearances = measure_readable(
+        lambda video: measure_video(video, choose_spread_frames(video, _FRAMES_PER_VIDEO), info.clip_config()),
+        interleave_patients(videos)[:max_videos],
     )
-    if not measured:
+    if not appearances:
         return None
-    form = summarise_appearances(measured, info.outputs)
-    # The estimator of quality needs masks that the network predicts without prompts (``pointing``) or tracking.
-    if scorer.masks is None or scorer.pointing or session.abilities.is_tracker:
-        return form
-    training = [video for video, _ in measured if video.mask_count]
+    statistics = summarise_appearances(appearances, info.outputs)
+
+    # The quality estimator needs masks that the network predicts from the video alone.
+    mask_output = session.scorer.masks
+    uses_prompts = session.scorer.pointing
+    if mask_output is None or uses_prompts or session.abilities.is_tracker:
+        return statistics
+    annotated_videos = [video for video, _ in appearances if video.mask_count]
+    return _add_mask_statistics(statistics, session, mask_output, annotated_videos)
+
+
+def _add_mask_statistics(
+    statistics: AppearanceStatistics, session: Session, output: OutputSpec, training: Sequence[Case]
+) -> AppearanceStatistics:
+    """Add the anatomy in the masks of the ``training`` videos to the statistics, and then the quality estimator."""
     validation = interleave_patients([video for video in session.list_cases_to_score("val") if video.mask_count])
-    # Segment at most a twentieth as many clips as training has seen.
-    max_clips = max(2, session.state.step * session.batches.batch_size // 20)
-    anatomy = measure_anatomy(training[:MAX_UNCHANGED_CLIPS], scorer.masks)
-    tester = ClipTester(session.abilities, scorer.masks, scorer.windows, QualityFit(always=anatomy.always))
-    form = replace(form, in_one_piece=anatomy.in_one_piece, is_sided=form.is_sided or anatomy.is_sided)
-    areas = {
-        f"area/{label}": compute_span(fractions) for label, fractions in enumerate(anatomy.areas, 1) if max(fractions)
-    }
-    form = replace(form, spans=form.spans | areas, quality=tester.default)
+    max_clips = max(2, _count_training_clips(session) // _TRAINING_CLIPS_PER_TEST_CLIP)
+    statistics = _add_anatomy(statistics, training[:MAX_UNCHANGED_CLIPS], output)
+    tester = ClipTester(session.abilities, output, session.scorer.windows, default=statistics.quality)
     try:
-        form = fit_quality_and_orientations(
-            form,
+        return fit_quality_and_orientations(
+            statistics,
             tester,
-            training[:max_clips],
-            harmonise_all(info, validation[:max_clips]),
-            min(max_clips, MAX_PERTURBED_CLIPS),
+            training=training[:max_clips],
+            validation=harmonise_all(session.info, validation[:max_clips]),
+            num_perturbed=min(max_clips, MAX_PERTURBED_CLIPS),
         )
     except Exception as error:  # a plugin may fail on perturbed videos, which must not cost the run its results
         if describe_system_error(error) or explain_gpu_error(error):
             raise
         session.note(f"the estimate of the masks' quality could not be fitted, and keeps its defaults: {error}")
-    return form
+        return statistics
+
+
+def _add_anatomy(statistics: AppearanceStatistics, videos: Sequence[Case], output: OutputSpec) -> AppearanceStatistics:
+    """Add what the annotated masks show: each class's range of areas, and whether it is connected or always present."""
+    anatomy = measure_anatomy(videos, output)
+    area_ranges = {
+        f"area/{label}": compute_span(fractions) for label, fractions in enumerate(anatomy.areas, 1) if max(fractions)
+    }
+    return replace(
+        statistics,
+        in_one_piece=anatomy.in_one_piece,
+        is_sided=statistics.is_sided or anatomy.is_sided,
+        spans=statistics.spans | area_ranges,
+        quality=QualityFit(always=anatomy.always),
+    )
 
 
 @dataclass(frozen=True)
@@ -183,50 +235,69 @@ class ClipTester:
             turn: the name of one of the `TURNS` in which the network sees the videos; empty for none.
         """
 
-        def run_changed(video: Case, names: Sequence[str], seed: int) -> list[ClipResult]:
+        def run_perturbed(video: Case, perturbations: Sequence[str], seed: int) -> list[ClipResult]:
             with suppress(DataError):
-                for name in names:
-                    video = perturb_case(video, name, seed)
-                return list(self._run_one(video, self._turn(video, turn) if turn else Adaptation()))
+                for perturbation in perturbations:
+                    video = perturb_case(video, perturbation, seed)
+                adaptation = self._turn(video, turn) if turn else Adaptation()
+                return list(self._run_one(video, adaptation))
             return []
 
-        seeded = enumerate(zip(videos, itertools.cycle(changes), strict=False))
-        tasks = [partial(run_changed, video, names, seed) for seed, (video, names) in seeded]
+        tasks = [
+            partial(run_perturbed, video, perturbations, seed)
+            for seed, (video, perturbations) in enumerate(zip(videos, itertools.cycle(changes), strict=False))
+        ]
+        # The estimated load of one window of each video decides how many of them run together.
         loads = measure_loads(self.abilities, [self.output], videos, replace(self.windows, only=(0,)))
-        for get_trials in run_in_groups(tasks, loads):
-            yield from get_trials()
+        for get_results in run_in_groups(tasks, loads):
+            yield from get_results()
 
     def _turn(self, video: Case, name: str) -> Adaptation:
         """Return an adaptation that only rotates or mirrors a video, since it matches it to empty statistics."""
-        info = replace(get_model_info(self.abilities.model), form=TrainingStatistics(scanner=AppearanceStatistics()))
-        return Match(info, video, measure_video(video, [0], self.windows.clip), TURNS[name]).adaptation
+        empty_statistics = TrainingStatistics(scanner=AppearanceStatistics())
+        info = replace(get_model_info(self.abilities.model), form=empty_statistics)
+        first_frame_appearance = measure_video(video, [0], self.windows.clip)
+        return Match(info, video, first_frame_appearance, TURNS[name]).adaptation
 
     def _run_one(self, video: Case, adaptation: Adaptation) -> Iterator[ClipResult]:
         """Yield the result of the window around a video's middle annotated frame; nothing if it cannot be scored."""
         windows = self.windows.with_adaptation(adaptation)
-        labelled_frames = video.labelled or range(video.frames)
-        middle_frame = labelled_frames[len(labelled_frames) // 2]
-        offsets = (windows.clip.stride * windows.weights.nonzero().flatten()).tolist()
-        start = next(first for first in windows.starts(video.frames) if middle_frame - first in offsets)
+        start = _find_middle_window(video, windows)
         blocks = list(segment_case(self.abilities, self.output, video, replace(windows, only=(start,))))
         labels = [label for label in range(1, len(self.output.mask_classes)) if label not in video.unknown_classes]
-        scores = []
-        for frame, predicted in (pair for block in blocks for pair in block.masks()):
-            true = read_case_masks(video, [frame], predicted.shape)[0][0]
-            is_labelled = true != UNLABELLED
-            if not is_labelled.any():
-                continue
-            for label in labels:
-                true_mask = true == label
-                predicted_mask = (predicted == label) & is_labelled
-                total_area = true_mask.sum() + predicted_mask.sum()
-                scores.append(2 * (true_mask & predicted_mask).sum() / total_area if total_area else 1.0)
-        if scores:
-            yield ClipResult(measure_symptoms(blocks, self.default), float(np.mean(scores)))
+        dice_scores = []
+        for block in blocks:
+            for frame, predicted in block.masks():
+                true = read_case_masks(video, [frame], predicted.shape)[0][0]
+                dice_scores += _compute_dice_scores(predicted, true, labels)
+        if dice_scores:
+            yield ClipResult(measure_symptoms(blocks, self.default), float(np.mean(dice_scores)))
+
+
+def _find_middle_window(video: Case, windows: Windows) -> int:
+    """Return the start of the first window that predicts the middle one of a video's annotated frames."""
+    annotated_frames = video.labelled or range(video.frames)
+    middle_frame = annotated_frames[len(annotated_frames) // 2]
+    predicted_offsets = (windows.clip.stride * windows.weights.nonzero().flatten()).tolist()
+    return next(start for start in windows.starts(video.frames) if middle_frame - start in predicted_offsets)
+
+
+def _compute_dice_scores(predicted: Array, true: Array, labels: Sequence[int]) -> list[float]:
+    """Return the Dice of each label in two class maps [H,W], over the annotated pixels; empty if there are none."""
+    is_labelled = true != UNLABELLED
+    if not is_labelled.any():
+        return []
+    scores = []
+    for label in labels:
+        true_mask = true == label
+        predicted_mask = (predicted == label) & is_labelled
+        total_area = true_mask.sum() + predicted_mask.sum()
+        scores.append(2 * (true_mask & predicted_mask).sum() / total_area if total_area else 1.0)
+    return scores
 
 
 def fit_quality_and_orientations(
-    form: AppearanceStatistics,
+    statistics: AppearanceStatistics,
     tester: ClipTester,
     training: Sequence[Case],
     validation: Sequence[Case],
@@ -235,58 +306,75 @@ def fit_quality_and_orientations(
     """Add the fitted quality estimator to the statistics, and the orientations that are worth trying at test time.
 
     Args:
-        form: the statistics of the training videos.
+        statistics: the appearance statistics of the training videos.
         tester: runs the network.
         training: annotated training videos. They give the typical symptoms only if there are too few others.
         validation: annotated validation videos.
         num_perturbed: the number of validation clips that are also tested under perturbations.
     """
     num_patients = len({video.group_id for video in validation[:MAX_UNCHANGED_CLIPS]})
-    videos = (validation if num_patients >= _MIN_PATIENTS else training)[:MAX_UNCHANGED_CLIPS]
-    if not (unchanged_results := list(tester.run(videos))):
-        return form
-    typical_symptoms = np.median(np.nan_to_num([trial.symptoms for trial in unchanged_results]), axis=0)
-    dice = float(np.median([trial.dice for trial in unchanged_results]))
-    uncertainty_weight = round(_LOG_DICE_DROP / max(float(typical_symptoms[0]), _MIN_UNCERTAINTY), 3)
-    weights = (uncertainty_weight, *tester.default.weights[1:])
-    fit = replace(
-        tester.default,
-        dice=round(dice * _GENERALISATION_FACTOR, 3),
-        usual=tuple(typical_symptoms.round(4).tolist()),
-        weights=weights,
-    )
-    if num_patients >= _MIN_PATIENTS:
-        # All pairs of perturbations. Flips (a negative zoom) are excluded, since a network can be confident about a
-        # mask on the wrong side.
-        perturbations = list(
-            itertools.combinations([name for name in PERTURBATIONS if min(PERTURBATIONS[name].zoom) > 0], 2)
-        )
-        perturbed_results = tester.run(list(itertools.islice(itertools.cycle(videos), num_perturbed)), perturbations)
-        fit = replace(fit, dice=round(dice, 3), patients=num_patients)
+    has_enough_patients = num_patients >= _MIN_PATIENTS
+    videos = (validation if has_enough_patients else training)[:MAX_UNCHANGED_CLIPS]
+    unchanged_results = list(tester.run(videos))
+    if not unchanged_results:
+        return statistics
+
+    median_dice = float(np.median([result.dice for result in unchanged_results]))
+    fit = _set_typical_symptoms(tester.default, unchanged_results)
+    if has_enough_patients:
+        repeated_videos = list(itertools.islice(itertools.cycle(videos), num_perturbed))
+        perturbed_results = tester.run(repeated_videos, _list_perturbation_pairs())
+        fit = replace(fit, dice=round(median_dice, 3), patients=num_patients)
         fit = _fit_weights(fit, [*unchanged_results, *perturbed_results])
-    low_estimate = np.quantile([estimate_dice(trial.symptoms, fit) for trial in unchanged_results], 0.05)
-    form = replace(form, quality=replace(fit, unsure=round(min(float(low_estimate), fit.dice - MIN_DICE_GAIN), 3)))
+    else:
+        fit = replace(fit, dice=round(median_dice * _GENERALISATION_FACTOR, 3))
+    fit = replace(fit, unsure=_choose_low_dice_threshold(fit, unchanged_results))
+
     return _find_useful_orientations(
-        form, tester, videos[:MAX_REORIENTED_CLIPS], unchanged_results[:MAX_REORIENTED_CLIPS]
+        replace(statistics, quality=fit),
+        tester,
+        videos[:MAX_REORIENTED_CLIPS],
+        upright=unchanged_results[:MAX_REORIENTED_CLIPS],
     )
 
 
-def _fit_weights(fit: QualityFit, trials: Sequence[ClipResult]) -> QualityFit:
+def _set_typical_symptoms(fit: QualityFit, results: Sequence[ClipResult]) -> QualityFit:
+    """Return the estimator with the clips' median symptoms, and the weight of uncertainty scaled to its median."""
+    typical_symptoms = np.median(np.nan_to_num([result.symptoms for result in results]), axis=0)
+    typical_uncertainty = max(float(typical_symptoms[0]), _MIN_UNCERTAINTY)
+    uncertainty_weight = round(_LOG_DICE_DROP / typical_uncertainty, 3)
+    return replace(fit, usual=tuple(typical_symptoms.round(4).tolist()), weights=(uncertainty_weight, *fit.weights[1:]))
+
+
+def _list_perturbation_pairs() -> list[tuple[str, str]]:
+    """Return all pairs of perturbations but flips, since a network can be confident about a mask on the wrong side."""
+    names = [name for name in PERTURBATIONS if min(PERTURBATIONS[name].zoom) > 0]  # a flip is a negative zoom
+    return list(itertools.combinations(names, 2))
+
+
+def _choose_low_dice_threshold(fit: QualityFit, results: Sequence[ClipResult]) -> float:
+    """Return a Dice that lies below almost all estimates for these clips, and clearly below the typical Dice."""
+    low_estimate = np.quantile([estimate_dice(result.symptoms, fit) for result in results], _LOW_QUANTILE)
+    return round(min(float(low_estimate), fit.dice - MIN_DICE_GAIN), 3)
+
+
+def _fit_weights(fit: QualityFit, results: Sequence[ClipResult]) -> QualityFit:
     """Fit the weights by least squares within `_WEIGHT_BOUNDS`, on the drop in log Dice of each clip.
 
     Gross failures count less, as any fit detects them. Extra rows pull the weights towards their defaults.
     """
-    excess_symptoms = np.nan_to_num([trial.symptoms - fit.usual for trial in trials])
-    log_dice_drops = np.log(max(fit.dice, 0.1) / np.maximum([trial.dice for trial in trials], 0.1))
-    sample_weights = 1 / np.maximum(1, excess_symptoms @ fit.weights / 0.2)
+    excess_symptoms = np.nan_to_num([result.symptoms - fit.usual for result in results])
+    dice_scores = np.maximum([result.dice for result in results], _MIN_DICE)
+    log_dice_drops = np.log(max(fit.dice, _MIN_DICE) / dice_scores)
+    sample_weights = 1 / np.maximum(1, excess_symptoms @ fit.weights / _GROSS_LOG_DICE_DROP)
     inputs = np.vstack([excess_symptoms * sample_weights[:, None], _PRIOR_STRENGTH * np.eye(len(fit.weights))])
     targets = np.concatenate([log_dice_drops * sample_weights, _PRIOR_STRENGTH * np.array(fit.weights)])
-    weights = lsq_linear(inputs, targets, np.outer(_WEIGHT_BOUNDS, fit.weights)).x
+    weights = lsq_linear(inputs, targets, bounds=np.outer(_WEIGHT_BOUNDS, fit.weights)).x
     return replace(fit, weights=tuple(weights.round(3).tolist()))
 
 
 def _find_useful_orientations(
-    form: AppearanceStatistics, tester: ClipTester, videos: Sequence[Case], upright: Sequence[ClipResult]
+    statistics: AppearanceStatistics, tester: ClipTester, videos: Sequence[Case], upright: Sequence[ClipResult]
 ) -> AppearanceStatistics:
     """Return the statistics with the orientations that are worth trying at test time, and with ``is_sided``.
 
@@ -295,20 +383,25 @@ def _find_useful_orientations(
     tells structures apart by their side (``is_sided``).
     """
 
-    def score(trial: ClipResult) -> Floats:
-        return np.array([estimate_dice(trial.symptoms, form.quality), trial.dice])
+    def get_estimated_and_true_dice(result: ClipResult) -> Floats:
+        return np.array([estimate_dice(result.symptoms, statistics.quality), result.dice])
 
-    turns = []
-    is_sided = form.is_sided
-    for name in TURNS:
-        if name != "mirror" and form.sector_deg is not None:  # a sector shows which way is up, so no test is needed
-            turns.append(name)
+    useful_orientations = []
+    is_sided = statistics.is_sided
+    has_sector = statistics.sector_deg is not None
+    for orientation in TURNS:
+        is_mirror = orientation == "mirror"
+        if has_sector and not is_mirror:  # an ultrasound sector shows which way is up, so no test is needed
+            useful_orientations.append(orientation)
             continue
-        pairs = zip(upright, tester.run(videos, turn=name), strict=False)
-        drops = [score(original) - score(reoriented) for original, reoriented in pairs]
+        drops = [
+            get_estimated_and_true_dice(original) - get_estimated_and_true_dice(reoriented)
+            for original, reoriented in zip(upright, tester.run(videos, turn=orientation), strict=False)
+        ]
         estimated_drop, true_drop = np.median(drops or [np.zeros(2)], axis=0)
         if min(estimated_drop, true_drop) > MIN_DICE_GAIN:
-            turns.append(name)
-        if name == "mirror" and true_drop > 0.3 and estimated_drop < true_drop / 10:
+            useful_orientations.append(orientation)
+        fails_undetected = true_drop > _SIDED_DICE_DROP and estimated_drop < true_drop / 10
+        if is_mirror and fails_undetected:
             is_sided = True
-    return replace(form, turns=tuple(turns), is_sided=is_sided)
+    return replace(statistics, turns=tuple(useful_orientations), is_sided=is_sided)

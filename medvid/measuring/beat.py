@@ -44,6 +44,8 @@ _MAX_VOLUMES_PER_S = 8.0
 _DENSE_INTERVAL_S = 0.05
 _MAX_ROUGHNESS = 0.6
 """At frame intervals up to this, steps of the curve have less than this fraction of the power that white noise has."""
+_MIN_FRAMES_FOR_ROUGHNESS = 15
+"""The roughness of a shorter curve is not judged."""
 MASK_NOISE_PERCENT = 5
 """The volumes from a still image can vary by this many percent. A smaller stroke counts only between named frames."""
 _VOLUME_TOLERANCE = 0.1
@@ -84,6 +86,9 @@ _EF_AREA_TOLERANCE = 6
 _COARSE_INTERVAL_S = 0.035
 _COARSE_STEPS = 5
 """With frames this far apart, a fast heart contracts in at most this many steps, and its curve can look like noise."""
+
+_MIN_PLAUSIBLE_FRACTION = 0.75
+"""At least this fraction of the falls of a curve must look like heartbeats."""
 
 # Clips that may hold only part of a beat.
 _PLATEAU_SLOPE_ED = 0.6
@@ -182,7 +187,9 @@ def find_beat(
 
     def measure(numbered: tuple[int, tuple[Bools, str]]) -> tuple[Floats, str]:
         frame, (mask, warning) = numbered
-        return (unmeasured, warning) if warning else measure_outline(mask, pixel, get_surroundings(frame))
+        if warning:
+            return unmeasured, warning
+        return measure_outline(mask, pixel, get_surroundings(frame))
 
     outlines = list(map_frames(measure, enumerate(itertools.zip_longest(masks, frame_warnings))))
     discs_by_frame = np.array([frame_discs for frame_discs, _ in outlines])
@@ -196,25 +203,37 @@ def find_beat(
     best_frames = max(segments, key=lambda frames: (len(segments[frames].beats), len(frames)))
     best_segment = segments[best_frames]
     if best_segment.failure_reason:
-        return Beat((), discs_by_frame[:0], best_segment.failure_reason)
-    ed_es_frames = np.add(best_segment.beats, best_frames.start)
+        return Beat(frames=(), discs=discs_by_frame[:0], failure_reason=best_segment.failure_reason)
+
+    # A beat is measured only if its masks at ED and at ES are sound.
+    ed_es_frames = np.add(best_segment.beats, best_frames.start)  # [beats,2], counted from the start of the video
     reasons = [
         problems[ed] or problems[es] or explain_area_mismatch(discs_by_frame[[ed, es]]) for ed, es in ed_es_frames
     ]
     if all(reasons):
-        return Beat((), discs_by_frame[:0], statistics.mode(reasons))
+        return Beat(frames=(), discs=discs_by_frame[:0], failure_reason=statistics.mode(reasons))
     is_measured = np.array([not reason for reason in reasons])
+
+    num_detected = sum(len(segment.beats) + len(segment.excluded) for segment in segments.values())
     interruptions = [best_frames.start + frame for frame in best_segment.excluded]
-    interruptions += [*ed_es_frames[~is_measured, 1].tolist(), *_list_gaps(problems, interval_s)]
-    ed_es_frames = ed_es_frames[is_measured]
-    ejection_fractions = compute_ejection_fraction(*volumes[ed_es_frames].T)
+    interruptions += [es for _, es in ed_es_frames[~is_measured].tolist()]
+    interruptions += _list_gaps(problems, interval_s)
+    return _average_beats(ed_es_frames[is_measured], discs_by_frame, volumes, num_detected, interruptions)
+
+
+def _average_beats(
+    ed_es_frames: Integers, discs_by_frame: Floats, volumes: Floats, num_detected: int, interruptions: Sequence[int]
+) -> Beat:
+    """Return the mean of the measured beats, given their frames [beats,2] and the discs and volumes of all frames."""
+    ed_volumes, es_volumes = volumes[ed_es_frames].T
+    ejection_fractions = compute_ejection_fraction(ed_volumes, es_volumes)
+    most_typical_beat = abs(ejection_fractions - ejection_fractions.mean()).argmin()
     return Beat(
-        frames=tuple(ed_es_frames[abs(ejection_fractions - ejection_fractions.mean()).argmin()].tolist()),
+        frames=tuple(ed_es_frames[most_typical_beat].tolist()),
         discs=average_discs(discs_by_frame[ed_es_frames]),
         fractions=tuple(ejection_fractions.tolist()),
         per_beat=list(zip(ed_es_frames.tolist(), discs_by_frame[ed_es_frames], strict=True)),
-        num_excluded=sum(len(segment.beats) + len(segment.excluded) for segment in segments.values())
-        - len(ed_es_frames),
+        num_excluded=num_detected - len(ed_es_frames),
         interruptions=tuple(sorted(interruptions)),
     )
 
@@ -232,11 +251,13 @@ def explain_area_mismatch(ends: Floats) -> str:
     The volume falls like the area if a ventricle only shortens, and like its square if it only narrows.
     """
     ed_area, es_area = ends[:, :NUM_DISCS].sum(1) * ends[:, NUM_DISCS]
-    fraction = compute_ejection_fraction(*(compute_volume_ml(frame_discs, frame_discs) for frame_discs in ends))
-    min_ef, max_ef = sorted(
-        [compute_ejection_fraction(ed_area, es_area), compute_ejection_fraction(ed_area**2, es_area**2)]
-    )
-    return Reason.AREAS if fraction < min_ef - _EF_AREA_TOLERANCE or fraction > max_ef + _EF_AREA_TOLERANCE else ""
+    ed_volume, es_volume = (compute_volume_ml(frame_discs, frame_discs) for frame_discs in ends)
+    ef = compute_ejection_fraction(ed_volume, es_volume)
+    ef_if_shortening = compute_ejection_fraction(ed_area, es_area)
+    ef_if_narrowing = compute_ejection_fraction(ed_area**2, es_area**2)
+    min_ef, max_ef = sorted([ef_if_shortening, ef_if_narrowing])
+    is_contradictory = ef < min_ef - _EF_AREA_TOLERANCE or ef > max_ef + _EF_AREA_TOLERANCE
+    return Reason.AREAS if is_contradictory else ""
 
 
 def _list_beats(volumes: Floats, problems: Sequence[str], interval_s: float) -> _SegmentBeats:
@@ -250,43 +271,67 @@ def _list_beats(volumes: Floats, problems: Sequence[str], interval_s: float) -> 
         interval_s: the time between frames; 0 if unknown.
     """
     # A mask that is cut off by the border does not count as failed here. `find_beat` rejects it only at ED or ES.
-    reasons = [problem for problem in problems if problem not in ("", Reason.CUT)]
-    failed = np.isin(problems, reasons)
-    commonest_reason = statistics.mode(reasons or [Reason.JUMPS])
-    if failed.mean() > _MAX_FAILED_FRACTION:
-        return _SegmentBeats(failure_reason=commonest_reason)
-    failed |= _find_spikes(_interpolate_failed(volumes, failed), interval_s)
-    valid = np.flatnonzero(~failed)
-    has_gaps = not _can_skip_frames(failed, interval_s)
-    curve = _interpolate_failed(volumes, failed)[valid[0] : valid[-1] + 1]
-    curve_problem = beat_obstacle(curve, interval_s * np.ptp(valid) or None)
-    if curve_problem not in ("", Reason.PARTIAL):
-        return _SegmentBeats(failure_reason=commonest_reason if has_gaps else curve_problem)
+    mask_failures = [problem for problem in problems if problem not in ("", Reason.CUT)]
+    commonest_failure = statistics.mode(mask_failures or [Reason.JUMPS])
+    is_failed = np.isin(problems, mask_failures)
+    if is_failed.mean() > _MAX_FAILED_FRACTION:
+        return _SegmentBeats(failure_reason=commonest_failure)
+    is_failed |= _find_spikes(_interpolate_failed(volumes, is_failed), interval_s)
+    has_gaps = not _can_skip_frames(is_failed, interval_s)
 
-    beats = [(int(valid[ed]), int(valid[es])) for ed, es in _find_contractions(volumes[valid], interval_s)]
-    if curve_problem:  # a partial clip: a beat that starts in its first two frames may have begun earlier
-        beats = [(ed, es) for ed, es in beats if ed > valid[1]]
-    beats_near_gaps = []
-    if has_gaps:
-        padded_failed = np.pad(failed, _GAP_MARGIN_FRAMES)
-        beats_near_gaps = [(ed, es) for ed, es in beats if padded_failed[ed : es + 2 * _GAP_MARGIN_FRAMES + 1].any()]
-        beats = [ends for ends in beats if ends not in beats_near_gaps]
-    elif len(beats) < 2 and not curve_problem:  # a single beat: take the extremes of the whole curve
-        beats = [(int(valid[volumes[valid].argmax()]), int(valid[volumes[valid].argmin()]))]
+    valid_frames = np.flatnonzero(~is_failed)
+    curve = _interpolate_failed(volumes, is_failed)[valid_frames[0] : valid_frames[-1] + 1]
+    duration_s = interval_s * np.ptp(valid_frames) or None
+    curve_problem = beat_obstacle(curve, duration_s)
+    is_partial = curve_problem == Reason.PARTIAL
+    if curve_problem and not is_partial:
+        return _SegmentBeats(failure_reason=commonest_failure if has_gaps else curve_problem)
+
+    beats = _find_candidate_beats(volumes, valid_frames, interval_s, is_partial=is_partial, has_gaps=has_gaps)
+    beats_near_gaps = [beat for beat in beats if has_gaps and _is_near_failed_frame(beat, is_failed)]
+    beats = [beat for beat in beats if beat not in beats_near_gaps]
     if not beats:
-        return _SegmentBeats(failure_reason=commonest_reason if has_gaps else Reason.PARTIAL)
+        return _SegmentBeats(failure_reason=commonest_failure if has_gaps else Reason.PARTIAL)
+    return _select_heartbeats(beats, beats_near_gaps, curve, valid_frames, interval_s)
 
-    # `curve` begins at the first valid frame, so the indices are shifted.
-    plausible = [(ed, es) for ed, es in beats if _is_heartbeat(curve, ed - valid[0], es - valid[0], interval_s)]
-    rejected = [ends for ends in beats if ends not in plausible]
-    # Three in four falls must look like beats, and there must be about as many as the slowest heart would make.
-    are_most_plausible = 4 * len(plausible) >= 3 * len(beats)
-    are_frequent_enough = (len(plausible) + 1) * _MAX_BEAT_S > interval_s * len(valid)
-    if not (are_most_plausible and are_frequent_enough):
-        return _SegmentBeats(
-            failure_reason=Reason.COARSE if _are_undersampled(rejected, interval_s) else Reason.NO_BEAT
-        )
-    return _SegmentBeats(plausible, excluded=[es for _, es in (*beats_near_gaps, *rejected)])
+
+def _find_candidate_beats(
+    volumes: Floats, valid_frames: Integers, interval_s: float, *, is_partial: bool, has_gaps: bool
+) -> list[_BeatFrames]:
+    """Return the frames of ED and ES of everything that may be a beat, using only the volumes of the valid frames."""
+    valid_volumes = volumes[valid_frames]
+    beats = [(int(valid_frames[ed]), int(valid_frames[es])) for ed, es in _find_contractions(valid_volumes, interval_s)]
+    if is_partial:  # a beat that starts in the first two frames may have begun earlier
+        return [(ed, es) for ed, es in beats if ed > valid_frames[1]]
+    if len(beats) < 2 and not has_gaps:  # a single beat: take the extremes of the whole curve
+        return [(int(valid_frames[valid_volumes.argmax()]), int(valid_frames[valid_volumes.argmin()]))]
+    return beats
+
+
+def _is_near_failed_frame(beat: _BeatFrames, is_failed: Bools) -> bool:
+    """Return whether a frame has failed between ED and ES, or within `_GAP_MARGIN_FRAMES` of them."""
+    ed, es = beat
+    padded = np.pad(is_failed, _GAP_MARGIN_FRAMES)
+    return bool(padded[ed : es + 2 * _GAP_MARGIN_FRAMES + 1].any())
+
+
+def _select_heartbeats(
+    candidates: Sequence[_BeatFrames],
+    already_excluded: Sequence[_BeatFrames],
+    curve: Floats,
+    valid_frames: Integers,
+    interval_s: float,
+) -> _SegmentBeats:
+    """Keep the candidates that look like heartbeats, or none if too few do. ``curve`` begins at the first valid frame."""
+    offset = valid_frames[0]
+    plausible = [(ed, es) for ed, es in candidates if _is_heartbeat(curve, ed - offset, es - offset, interval_s)]
+    rejected = [beat for beat in candidates if beat not in plausible]
+    are_most_plausible = len(plausible) >= _MIN_PLAUSIBLE_FRACTION * len(candidates)
+    # There must be about as many beats as the slowest heart would make.
+    are_frequent_enough = (len(plausible) + 1) * _MAX_BEAT_S > interval_s * len(valid_frames)
+    if are_most_plausible and are_frequent_enough:
+        return _SegmentBeats(plausible, excluded=[es for _, es in (*already_excluded, *rejected)])
+    return _SegmentBeats(failure_reason=Reason.COARSE if _are_undersampled(rejected, interval_s) else Reason.NO_BEAT)
 
 
 def _are_undersampled(contractions: Sequence[_BeatFrames], interval_s: float) -> bool:
@@ -299,13 +344,15 @@ def _is_heartbeat(curve: Floats, ed: int, es: int, interval_s: float) -> bool:
     """Whether the volume goes steadily from one of these frames to the other, in a time that a heart could take."""
     first, last = sorted((ed, es))
     stroke = curve[ed] - curve[es]
-    is_long_enough = last - first >= MIN_SYSTOLE_FRAMES and not 0 < (last - first) * interval_s < _SYSTOLE_LIMITS_S[0]
+    shortest_systole_s, longest_systole_s = _SYSTOLE_LIMITS_S
+    is_too_brief = last - first < MIN_SYSTOLE_FRAMES or 0 < (last - first) * interval_s < shortest_systole_s
     # A slow heart rests for long when it is full, so the limb starts where the volume leaves that plateau.
     limb = curve[first : last + 1] if ed < es else curve[first : last + 1][::-1]
-    limb = limb[np.flatnonzero(limb >= curve[ed] - _VOLUME_TOLERANCE * stroke).max(initial=0) :]
+    plateau_end = np.flatnonzero(limb >= curve[ed] - _VOLUME_TOLERANCE * stroke).max(initial=0)
+    limb = limb[plateau_end:]
     # If ES comes first, the limb is the filling of the ventricle, which may take the rest of the longest beat.
-    longest_s = _SYSTOLE_LIMITS_S[1] if ed < es else _MAX_BEAT_S - _SYSTOLE_LIMITS_S[1]
-    is_timely = is_long_enough and (len(limb) - 1) * interval_s <= longest_s
+    longest_s = longest_systole_s if ed < es else _MAX_BEAT_S - longest_systole_s
+    is_timely = not is_too_brief and (len(limb) - 1) * interval_s <= longest_s
     # Between distant frames, even a true beat has large second differences.
     max_noise = _MAX_NOISE + (interval_s / _MIN_SYSTOLE_S) ** 2 / 2
     steps = np.abs(np.diff(limb))
@@ -342,7 +389,9 @@ def _find_spikes(volumes: Floats, interval_s: float) -> Bools:
     if len(volumes) < 1 / _MAX_SKIPPED_FRACTION:
         return is_spike
     typical_step = np.quantile(np.sort(np.abs(steps))[:-2], 0.9)  # without the two steps that one spike would cause
-    threshold = max(1.5 * typical_step, max(0.1, 4 * interval_s) * np.quantile(volumes, 0.9))
+    min_relative_step = max(0.1, 4 * interval_s)  # 10 % of a full ventricle, or 4 volumes per second
+    full_volume = np.quantile(volumes, 0.9)
+    threshold = max(1.5 * typical_step, min_relative_step * full_volume)
     steep = np.sign(steps) * (np.abs(steps) > threshold)  # 1 for a steep rise, -1 for a steep fall, else 0
     for length in (1, 2):
         for start in np.flatnonzero(steep[:-length] * steep[length:] < 0):
@@ -359,8 +408,10 @@ def _find_contractions(volumes: Floats, interval_s: float) -> list[_BeatFrames]:
     A weaker fall than `_MIN_STROKE_FRACTION` could be noise in the masks. Such falls count if they recur between
     the strong ones, as in bigeminy, and each has the course and the duration of a heartbeat.
     """
-    smooth = ndimage.uniform_filter1d(volumes, 2 * round(_DENSE_INTERVAL_S / interval_s) + 1 if interval_s else 3)
-    min_prominence = np.clip(6 * _measure_noise(volumes), _MIN_STROKE_FRACTION * np.ptp(smooth), np.ptp(smooth) / 4)
+    smoothing_frames = 2 * round(_DENSE_INTERVAL_S / interval_s) + 1 if interval_s else 3
+    smooth = ndimage.uniform_filter1d(volumes, smoothing_frames)
+    volume_range = np.ptp(smooth)
+    min_prominence = np.clip(6 * _measure_noise(volumes), _MIN_STROKE_FRACTION * volume_range, volume_range / 4)
     strong = _find_falls(volumes, smooth, min_prominence)
     if not interval_s:
         return strong
@@ -369,8 +420,11 @@ def _find_contractions(volumes: Floats, interval_s: float) -> list[_BeatFrames]:
     falls = [
         (ed, es) for ed, es in candidates if compute_ejection_fraction(volumes[ed], volumes[es]) > MASK_NOISE_PERCENT
     ]
-    is_recurring = len(falls) - len(strong) >= max(2, len(strong) - 1)
-    return falls if is_recurring and all(_is_heartbeat(volumes, *ends, interval_s) for ends in falls) else strong
+    num_weak = len(falls) - len(strong)
+    do_weak_falls_recur = num_weak >= max(2, len(strong) - 1)
+    if do_weak_falls_recur and all(_is_heartbeat(volumes, ed, es, interval_s) for ed, es in falls):
+        return falls
+    return strong
 
 
 def _find_falls(volumes: Floats, smooth: Floats, min_prominence: float) -> list[_BeatFrames]:
@@ -378,13 +432,15 @@ def _find_falls(volumes: Floats, smooth: Floats, min_prominence: float) -> list[
     # A clip may begin at end diastole, but a first value is never a peak. So one value is put before the curve, a low
     # one if the ventricle starts full. That shifts the indices of the peaks by 1, which is undone below.
     is_full = volumes[:2].max() >= volumes.max() - _VOLUME_TOLERANCE * np.ptp(volumes)
-    peaks = find_peaks(np.insert(smooth, 0, smooth.min() if is_full else smooth[0]), min_prominence)
+    extended = np.insert(smooth, 0, smooth.min() if is_full else smooth[0])
+    peaks = find_peaks(extended, min_prominence) - 1
     troughs = find_peaks(-smooth, min_prominence)
-    return [
-        (_refine_peak(volumes, peak), _refine_peak(-volumes, trough))
-        for peak, following in itertools.pairwise([*peaks - 1, len(volumes)])
-        for trough in troughs[(peak < troughs) & (troughs < following)][:1]
-    ]
+    falls = []
+    for peak, next_peak in itertools.pairwise([*peaks, len(volumes)]):
+        troughs_between = troughs[(peak < troughs) & (troughs < next_peak)]
+        if len(troughs_between):
+            falls.append((_refine_peak(volumes, peak), _refine_peak(-volumes, troughs_between[0])))
+    return falls
 
 
 def find_peaks(curve: Floats, min_prominence: float) -> Integers:
@@ -420,25 +476,28 @@ def beat_obstacle(volumes: Floats, seconds: float | None) -> str:
         return Reason.JUMPS
     if volumes.min() == volumes.max():
         return Reason.STILL
+    is_densely_sampled = 0 < interval_s <= _DENSE_INTERVAL_S and len(volumes) >= _MIN_FRAMES_FOR_ROUGHNESS
     # The steps of white noise have a mean square of twice its variance. Those of a densely sampled beat have far less.
-    if (
-        0 < interval_s <= _DENSE_INTERVAL_S
-        and len(volumes) >= 15
-        and np.mean(steps**2) > _MAX_ROUGHNESS * 2 * volumes.var()
-    ):
+    if is_densely_sampled and np.mean(steps**2) > _MAX_ROUGHNESS * 2 * volumes.var():
         return Reason.JUMPS
-    normalised = (volumes - volumes.min()) / np.ptp(volumes)
-    margin = float(np.clip(MASK_NOISE_PERCENT / 100 * volumes.max() / np.ptp(volumes), _VOLUME_TOLERANCE, 0.5))
-    num_standard_errors = 0 if seconds is not None and seconds < _USUAL_SYSTOLE_S else _NUM_STANDARD_ERRORS
-    # ED or ES is seen if the curve turns there, or if the clip starts or ends on its plateau. Filling also pauses
-    # before the atrium contracts, so a plateau counts only before a contraction (ED) or after one (ES).
-    has_diastole = _has_inner_peak(normalised, margin) or _starts_on_plateau(
-        normalised, _PLATEAU_SLOPE_ED, num_standard_errors
-    )
-    has_systole = _has_inner_peak(1 - normalised, margin) or _starts_on_plateau(
-        1 - normalised[::-1], _PLATEAU_SLOPE_ES, num_standard_errors
-    )
-    return "" if has_diastole and has_systole else Reason.PARTIAL
+    return "" if _shows_ed_and_es(volumes, seconds) else Reason.PARTIAL
+
+
+def _shows_ed_and_es(volumes: Floats, seconds: float | None) -> bool:
+    """Return whether a volume curve [T] reaches both ends of a beat.
+
+    An end is seen if the curve turns there, or if the clip starts or ends on its plateau. Filling also pauses before the
+    atrium contracts, so a plateau counts only before a contraction (ED) or after one (ES).
+    """
+    filling = (volumes - volumes.min()) / np.ptp(volumes)  # 1 at ED
+    emptying = 1 - filling  # 1 at ES
+    relative_noise = MASK_NOISE_PERCENT / 100 * volumes.max() / np.ptp(volumes)
+    margin = float(np.clip(relative_noise, _VOLUME_TOLERANCE, 0.5))
+    is_shorter_than_systole = seconds is not None and seconds < _USUAL_SYSTOLE_S
+    num_errors = 0 if is_shorter_than_systole else _NUM_STANDARD_ERRORS
+    has_ed = _has_inner_peak(filling, margin) or _starts_on_plateau(filling, _PLATEAU_SLOPE_ED, num_errors)
+    has_es = _has_inner_peak(emptying, margin) or _starts_on_plateau(emptying[::-1], _PLATEAU_SLOPE_ES, num_errors)
+    return has_ed and has_es
 
 
 def _has_inner_peak(curve: Floats, margin: float) -> bool:
@@ -464,8 +523,9 @@ def _starts_on_plateau(curve: Floats, max_slope_fraction: float, errors: float) 
     noise = np.std(limb - np.polyval(cubic, frames), ddof=len(cubic))
     slopes = -np.polyval(np.polyder(cubic), frames)
     is_at_top = curve[:2].max() + errors * noise >= 1 - _VOLUME_TOLERANCE
-    # The slope at the first frame is the cubic's linear coefficient, whose variance is `covariance[2, 2]`.
-    return bool(is_at_top and slopes[0] - errors * covariance[2, 2] ** 0.5 < max_slope_fraction * slopes.max())
+    slope_error = covariance[2, 2] ** 0.5  # the slope at the first frame is the cubic's linear coefficient
+    is_flat = slopes[0] - errors * slope_error < max_slope_fraction * slopes.max()
+    return bool(is_at_top and is_flat)
 
 
 def get_duration_s(case: Case) -> float | None:

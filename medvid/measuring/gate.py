@@ -92,9 +92,8 @@ class VentricularFunction(NamedTuple):
     @property
     def caution(self) -> str:
         """A warning if the ejection fraction is unusual; else empty."""
-        return (
-            "" if self.ef.reason or QUANTITIES["ejection_fraction"].is_plausible(self.ef.value) else UNUSUAL_EF_WARNING
-        )
+        is_unusual = not self.ef.reason and not QUANTITIES["ejection_fraction"].is_plausible(self.ef.value)
+        return UNUSUAL_EF_WARNING if is_unusual else ""
 
 
 def validate_value(name: str, value: float, unit: str = "") -> Reading:
@@ -147,7 +146,7 @@ def view_obstacle(case: Case) -> str:
         return Reason.VIEW
     if case.has_changing_scale:
         return Reason.RESCALED
-    # `source_frames` is set if frames of the recording were left out, as by a preprocessor.
+    # `source_frames` is set if frames of the recording were dropped, as by a preprocessor.
     return Reason.PREPARED if case.source_frames else ""
 
 
@@ -207,7 +206,9 @@ class VentricleMeasurement:
             spread = lowest if lowest == highest else f"{lowest} to {highest}"
             sentences.append(f"This is the mean of {len(fractions)} beats, which give {spread} %.")
         if self.beat.num_excluded:
-            sentences.append(f"Left out, since they cannot be measured: {counted(self.beat.num_excluded, 'beat')}.")
+            sentences.append(
+                f"{counted(self.beat.num_excluded, 'beat')} could not be measured, and had to be excluded."
+            )
         if self.function.caution:
             sentences.append(self.function.caution)
         sentences.append(
@@ -217,7 +218,8 @@ class VentricleMeasurement:
             sentences.append("The file does not name its view.")
         if self.function.edv.reason:
             sentences.append(f"No volumes: {self.function.edv.reason}.")
-        if not (self.in_mm or case.spacing or case.shown_aspect != 1):
+        knows_pixel_shape = self.in_mm or case.spacing or case.shown_aspect != 1
+        if not knows_pixel_shape:
             sentences.append("Pixels are taken as square.")
         return sentences
 
@@ -242,18 +244,17 @@ def measure_lv_function(
     """
     frame_warnings = estimate.doubts if estimate else ()
     cuts = estimate.cuts if estimate else ()
-    view = get_view(case)
     annotated_frames = get_annotated_ed_es_frames(case)
-    reason = view_obstacle(case) or unreliable_reason
-    # A DICOM file may have several ultrasound regions with different spacings, so the ventricle's location matters.
-    ventricle_masks = (
-        [_find_usual_region(mask, annotated_frames or range(case.frames))] if case.regions and not reason else []
-    )
-    spacing, spacing_problem = find_pixel_spacing(case, ventricle_masks)
-    if reason or spacing_problem == Reason.REGIONS:
-        return _withhold_measurement(reason or spacing_problem)
+    if reason := view_obstacle(case) or unreliable_reason:
+        return _withhold_measurement(reason)
 
+    # A DICOM file may have several ultrasound regions with different spacings, so the ventricle's location matters.
+    ventricle_masks = [_find_usual_region(mask, annotated_frames or range(case.frames))] if case.regions else []
+    spacing, spacing_problem = find_pixel_spacing(case, ventricle_masks)
+    if spacing_problem == Reason.REGIONS:
+        return _withhold_measurement(spacing_problem)
     pixel = spacing or (1.0, case.shown_aspect)
+
     if annotated_frames:
         outlines = [measure_outline(mask(frame), pixel, get_surroundings(frame)) for frame in annotated_frames]
         beat = _check_named_beat(case, annotated_frames, outlines, frame_warnings, cuts)
@@ -261,27 +262,38 @@ def measure_lv_function(
         masks = map(mask, range(case.frames))
         beat = find_beat(masks, pixel, get_duration_s(case), frame_warnings, cuts, get_surroundings, map_frames)
     reason = beat.failure_reason
-    if not reason and not view:
+    if not reason and not get_view(case):
         reason = shape_obstacle(measure_elongation(mask(frame), pixel) for frame in beat.frames)
     if reason:
         return _withhold_measurement(reason)
 
-    # The file's pixel spacing holds only up to the first change of scale.
-    in_mm = spacing is not None and not (
-        estimate and any(cut <= beat.frames[0] for cut in list_scale_changes(estimate))
-    )
-    function = validate_discs(beat.discs, beat.discs, in_mm)
+    in_mm = spacing is not None and not _follows_scale_change(beat, estimate)
+    function = _compute_function(beat, in_mm, is_annotated=bool(annotated_frames))
     if function.ef.reason:
         return _withhold_measurement(function.ef.reason)
-    # Between detected frames, so small a change could be noise in the masks. Annotated frames are trusted.
-    if not annotated_frames and function.ef.value < MASK_NOISE_PERCENT:
-        return _withhold_measurement(Reason.NO_BEAT)
-    # Report the mean of the beats' ejection fractions, and not the ejection fraction of their mean volumes.
-    if beat.fractions:
-        function = function._replace(ef=Reading(float(np.mean(beat.fractions)), "%"))
     if spacing and not in_mm:
         function = withhold_function(Reason.CHANGED)._replace(ef=function.ef)
     return VentricleMeasurement(function, beat, in_mm, pixel, get_surroundings)
+
+
+def _follows_scale_change(beat: Beat, estimate: Estimate | None) -> bool:
+    """Return whether the scale may have changed before a beat. The file's pixel spacing holds only until then."""
+    ed_frame = beat.frames[0]
+    return estimate is not None and any(cut <= ed_frame for cut in list_scale_changes(estimate))
+
+
+def _compute_function(beat: Beat, in_mm: bool, is_annotated: bool) -> VentricularFunction:
+    """Return the ejection fraction and the volumes of a beat, whose frames are either annotated or detected."""
+    function = validate_discs(beat.discs, beat.discs, in_mm)
+    if function.ef.reason:
+        return function
+    # Between detected frames, so small a change could be noise in the masks. Annotated frames are trusted.
+    if not is_annotated and function.ef.value < MASK_NOISE_PERCENT:
+        return withhold_function(Reason.NO_BEAT)
+    # Report the mean of the beats' ejection fractions, and not the ejection fraction of their mean volumes.
+    if beat.fractions:
+        return function._replace(ef=Reading(float(np.mean(beat.fractions)), "%"))
+    return function
 
 
 def _check_named_beat(
@@ -297,7 +309,8 @@ def _check_named_beat(
     """
     (ed_discs, ed_problem), (es_discs, es_problem) = outlines
     both_discs = np.stack([ed_discs, es_discs])
-    warning = next(filter(None, (frame_warnings[frame] for frame in key_frames if frame_warnings)), "")
+    key_frame_warnings = [frame_warnings[frame] for frame in key_frames] if frame_warnings else []
+    warning = next(filter(None, key_frame_warnings), "")
     if warning:
         reason = warning
     elif any(min(key_frames) < cut <= max(key_frames) for cut in cuts):
@@ -381,7 +394,8 @@ def validate_discs(first_view: Floats, second_view: Floats, in_mm: bool) -> Vent
 
 
 def _withhold_measurement(reason: str) -> VentricleMeasurement:
-    return VentricleMeasurement(withhold_function(reason), Beat((), np.empty(0), reason))
+    no_beat = Beat(frames=(), discs=np.empty(0), failure_reason=reason)
+    return VentricleMeasurement(withhold_function(reason), no_beat)
 
 
 def code_obstacle(case: Case) -> str:
@@ -390,7 +404,8 @@ def code_obstacle(case: Case) -> str:
         return Reason.MODALITY
     if obstacle := view_obstacle(case):
         return obstacle
-    return {"": Reason.NO_VIEW, "a3c": Reason.NO_CODE}.get(get_view(case), "")
+    reason_by_view = {"": Reason.NO_VIEW, "a3c": Reason.NO_CODE}
+    return reason_by_view.get(get_view(case), "")
 
 
 def validate_predicted_number(output: OutputSpec, index: int, value: float) -> Reading:
@@ -414,4 +429,5 @@ def validate_predicted_number(output: OutputSpec, index: int, value: float) -> R
     if len(readings) == 1:
         return readings[0]
     # The unit is ambiguous or unknown. The value is withheld only if it fails in each unit that it might have.
-    return readings[0] if readings and all(reading.reason for reading in readings) else Reading(value)
+    fails_in_every_unit = bool(readings) and all(reading.reason for reading in readings)
+    return readings[0] if fails_in_every_unit else Reading(value)

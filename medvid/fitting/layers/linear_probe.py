@@ -65,19 +65,23 @@ class LinearProbe(FittedLayer):
 
     def summary(self, sums: Tensor) -> Tensor:
         """Return mean, standard deviation, and covariance with standardised time, [B,3D]."""
-        count = sums[:, 0].clamp(min=1)
-        mean = sums[:, 1] / count
-        spread = ((sums[:, 2] / count - mean * mean).clamp(min=0) + 1e-4).sqrt()  # the root is steep near 0
-        trend = (sums[:, 3] / count - mean * (count + 1) / 2) / ((count * count - 1) / 12).clamp(min=0.25).sqrt()
+        count, sum_x, sum_x2, sum_tx = sums.unbind(1)
+        count = count.clamp(min=1)
+        mean = sum_x / count
+        spread = ((sum_x2 / count - mean * mean).clamp(min=0) + 1e-4).sqrt()  # the root is steep near 0
+        time_std = ((count * count - 1) / 12).clamp(min=0.25).sqrt()  # of the times 1, 2, ..., count
+        trend = (sum_tx / count - mean * (count + 1) / 2) / time_std
         return torch.cat([mean, spread, trend], 1)
 
-    def forward(self, found: Mapping[str, Tensor], sums: Tensor) -> dict[str, Tensor]:
-        """Return the network's outputs ``found``, blended with the probe's predictions from the `sums` of a clip."""
+    def forward(self, predictions: Mapping[str, Tensor], sums: Tensor) -> dict[str, Tensor]:
+        """Return the network's predictions, blended with those of the probe from the `sums` of a clip."""
+        blended = dict(predictions)
         if self.training:
-            return dict(found)
+            return blended
         summary = self.summary(sums)
-        lines = zip(self.outputs, self.lines, strict=True)
-        return {**found, **{output.name: line(found[output.name], summary) for output, line in lines}}
+        for output, line in zip(self.outputs, self.lines, strict=True):
+            blended[output.name] = line(predictions[output.name], summary)
+        return blended
 
     @property
     def fitted(self) -> bool:

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from medvid.statistics.segments import measure_segments
+from medvid_core.arrays import Floats
 
 STATES_PER_CLASS = 2
 """The states that a segment passes through. With a single state, its likeliest length would be one frame."""
@@ -20,6 +21,9 @@ _TRANSITION_SMOOTHING = 0.01
 
 _ENDPOINT_SMOOTHING = 0.1
 """The fraction of recordings that may begin, or end, in any class."""
+
+_MAX_ADVANCE_RATE = 0.9
+"""The highest probability of leaving a state in one frame."""
 
 _EPSILON = 1e-12
 
@@ -76,30 +80,36 @@ class MarkovChain(nn.Module):
 
     def fit(self, recordings: Sequence[Tensor]) -> None:
         """Estimate the probabilities by counting transitions and frames in labels [T], which are -1 where unknown."""
-        changes = np.zeros((self.classes, self.classes))
-        visits, frames, first, last = np.zeros((4, self.classes))
+        class_changes = np.zeros((self.classes, self.classes))  # from the row's class to the column's
+        num_segments = np.zeros(self.classes)
+        num_frames = np.zeros(self.classes)
+        num_starts = np.zeros(self.classes)
+        num_ends = np.zeros(self.classes)
         for labels in recordings:
             order, lengths = list_segments(labels)
-            np.add.at(changes, (order[:-1], order[1:]), 1)
-            np.add.at(visits, order, 1)
-            np.add.at(frames, order, lengths)
-            first[order[0]] += 1
-            last[order[-1]] += 1
-        visits = visits.clip(1)
-        frames = frames.clip(1)
-        advance_rates = np.minimum(0.9, STATES_PER_CLASS * visits / frames)
+            np.add.at(class_changes, (order[:-1], order[1:]), 1)
+            np.add.at(num_segments, order, 1)
+            np.add.at(num_frames, order, lengths)
+            num_starts[order[0]] += 1
+            num_ends[order[-1]] += 1
+        transitions = self._estimate_transitions(class_changes, num_segments.clip(min=1), num_frames.clip(min=1))
+        self.transitions.copy_(torch.from_numpy(transitions))
+        for buffer, counts in ((self.first, num_starts), (self.last, num_ends)):
+            buffer.copy_(torch.from_numpy(counts.repeat(STATES_PER_CLASS) / (STATES_PER_CLASS * counts.sum())))
+
+    def _estimate_transitions(self, class_changes: Floats, num_segments: Floats, num_frames: Floats) -> Floats:
+        """Return the transition matrix [S,S], given the counts of changes [K,K], segments [K] and frames [K]."""
+        advance_rates = np.minimum(_MAX_ADVANCE_RATE, STATES_PER_CLASS * num_segments / num_frames)
         transitions = np.zeros((self.states, self.states))
         for state, row in enumerate(transitions):
-            class_index, position = divmod(state, STATES_PER_CLASS)
-            if position + 1 < STATES_PER_CLASS:
-                row[state + 1] = advance_rates[class_index]
-            else:
-                row[::STATES_PER_CLASS] = advance_rates[class_index] * changes[class_index] / visits[class_index]
-            row += _TRANSITION_SMOOTHING * visits[class_index] / frames[class_index] / self.states
-            row[state] += 1 - row.sum()
-        self.transitions.copy_(torch.from_numpy(transitions))
-        for buffer, counts in ((self.first, first), (self.last, last)):
-            buffer.copy_(torch.from_numpy(counts.repeat(STATES_PER_CLASS) / (STATES_PER_CLASS * counts.sum())))
+            label, position = divmod(state, STATES_PER_CLASS)
+            if position + 1 < STATES_PER_CLASS:  # advance to the next state of the same class
+                row[state + 1] = advance_rates[label]
+            else:  # advance to the first state of another class
+                row[::STATES_PER_CLASS] = advance_rates[label] * class_changes[label] / num_segments[label]
+            row += _TRANSITION_SMOOTHING * num_segments[label] / num_frames[label] / self.states
+            row[state] += 1 - row.sum()  # otherwise, stay
+        return transitions
 
     def begin(self, batch: int, anywhere: float = _ENDPOINT_SMOOTHING) -> Tensor:
         """Return the initial state probabilities [B,S]. The fraction ``anywhere`` of them is spread uniformly."""
@@ -115,11 +125,10 @@ class MarkovChain(nn.Module):
         joint = likelihoods * predict_states(likelihoods.detach(), state.detach(), self.transitions)
         total = joint.sum(2, keepdim=True)
         posterior = joint / total
-        return (
-            self._sum_over_states(posterior),
-            total[..., 0].log(),
-            (posterior[:, -1, :, None] * self.transitions).sum(1),
-        )
+        logits = self._sum_over_states(posterior)
+        log_likelihood = total[..., 0].log()
+        next_state = (posterior[:, -1, :, None] * self.transitions).sum(1)
+        return logits, log_likelihood, next_state
 
     def smooth(self, evidence: Tensor) -> Tensor:
         """Classify each frame from all frames (forward-backward smoothing), and return logits [B,T,K]."""

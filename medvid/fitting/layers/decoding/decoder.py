@@ -114,15 +114,15 @@ class Decoder(nn.Module):
         network_weight, probe_weight, relative_weight, _, strength = self.blend.unbind()
         _, normal_start_likelihood, from_start = self.chain.filter(strength * scores.plain, state.from_start)
         _, late_start_likelihood, from_anywhere = self.chain.filter(strength * scores.plain, state.from_anywhere)
-        usual_start = state.usual_start + (normal_start_likelihood - late_start_likelihood).cumsum(1)
-        probe_logits = scores.plain + relative_weight * usual_start.sigmoid()[..., None] * (
-            scores.relative - scores.plain
-        )
+        usual_start = state.usual_start + (normal_start_likelihood - late_start_likelihood).cumsum(1)  # log-odds
+        relative_fraction = relative_weight * usual_start.sigmoid()[..., None]
+        probe_logits = scores.plain + relative_fraction * (scores.relative - scores.plain)
         state = state._replace(from_start=from_start, from_anywhere=from_anywhere, usual_start=usual_start[:, -1:])
         return network_weight * scores.network + probe_weight * probe_logits, state
 
     def recall(self, evidence: Tensor, state: DecoderState) -> tuple[Tensor, DecoderState]:
         """Blend in Mamba's output, and scale the evidence for the chain."""
         *_, memory_weight, strength = self.blend.unbind()
-        recalled, memory = self.memory(evidence, state.memory)
-        return strength * (evidence + memory_weight * (recalled - evidence)), state._replace(memory=memory)
+        mamba_logits, mamba_state = self.memory(evidence, state.memory)
+        blended = evidence + memory_weight * (mamba_logits - evidence)
+        return strength * blended, state._replace(memory=mamba_state)

@@ -30,6 +30,9 @@ _LATE_START_PROBABILITY = 0.3
 _REORDER_PROBABILITY = 0.2
 """The probabilities that a training sequence begins in the middle, and that it skips or repeats segments."""
 
+_MAX_LOG2_STRETCH = 0.7
+"""A segment of a training sequence is stretched or compressed in time by at most 2 to this power."""
+
 
 class Memory(nn.Module):
     """Causal Mamba layers from evidence [B,T,K] to logits [B,T,K]. Only `fit` trains them."""
@@ -64,24 +67,32 @@ class Memory(nn.Module):
             np.random.default_rng(seed),
         )
         optimizer = torch.optim.AdamW(self.requires_grad_().parameters(), _LEARNING_RATE)
-        schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, steps)
+        schedule = torch.optim.lr_scheduler.LinearLR(optimizer, start_factor=1.0, end_factor=0.0, total_iters=steps)
         known_labels = torch.cat([recording_labels[recording_labels >= 0] for recording_labels in labels])
         # The classes are balanced, because the chain already models how common each one is.
-        weights = 1 / known_labels.bincount(minlength=self.leave.out_features).clamp(min=1)
+        class_weights = 1 / known_labels.bincount(minlength=self.leave.out_features).clamp(min=1)
         for _ in range(steps):
-            batch = [next(sequences)]
-            while len(batch) * max(len(classes) for _, classes in batch) < FRAMES_PER_STEP:
-                batch.append(next(sequences))
-            inputs = pad_sequence([values for values, _ in batch], batch_first=True)
-            targets = pad_sequence([classes for _, classes in batch], batch_first=True, padding_value=-1)
+            inputs, targets = _take_batch(sequences)
             with torch.enable_grad():
                 logits = self(send(inputs, device))[0]
-                loss = F.cross_entropy(logits.flatten(0, 1), send(targets.flatten(), device), weights, ignore_index=-1)
+                loss = F.cross_entropy(
+                    logits.flatten(0, 1), send(targets.flatten(), device), class_weights, ignore_index=-1
+                )
                 torch.autograd.backward(loss)
             optimizer.step()
             optimizer.zero_grad()
             schedule.step()
         self.requires_grad_(False)
+
+
+def _take_batch(sequences: Iterator[tuple[Tensor, Tensor]]) -> tuple[Tensor, Tensor]:
+    """Return padded evidence [B,T,K] and labels [B,T] of the next sequences, with at least `FRAMES_PER_STEP` frames."""
+    batch = [next(sequences)]
+    while len(batch) * max(len(labels) for _, labels in batch) < FRAMES_PER_STEP:
+        batch.append(next(sequences))
+    inputs = pad_sequence([evidence for evidence, _ in batch], batch_first=True)
+    targets = pad_sequence([labels for _, labels in batch], batch_first=True, padding_value=-1)
+    return inputs, targets
 
 
 def _splice_recordings(
@@ -97,7 +108,7 @@ def _splice_recordings(
         order, lengths = list_segments(recording_labels)
         timelines.append(list(zip(order, lengths, strict=True)))
         is_known = recording_labels >= 0
-        known_lengths = list_segments(recording_labels[is_known])[1]
+        _, known_lengths = list_segments(recording_labels[is_known])
         for label, segment in zip(order, torch.split(recording_evidence[is_known], known_lengths), strict=True):
             segments_by_class[label].append(segment)
     while True:
@@ -109,7 +120,7 @@ def _splice_recordings(
         targets = []
         for label, length in timeline:
             example = segments_by_class[label][rng.integers(len(segments_by_class[label]))]
-            new_length = max(1, round(length * 2 ** rng.uniform(-0.7, 0.7)))
+            new_length = max(1, round(length * 2 ** rng.uniform(-_MAX_LOG2_STRETCH, _MAX_LOG2_STRETCH)))
             segments.append(example[torch.linspace(0, len(example) - 1, new_length).round().long()])
             targets += [label] * new_length
         start = int(rng.integers(len(targets))) if rng.random() < _LATE_START_PROBABILITY else 0

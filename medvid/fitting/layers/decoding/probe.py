@@ -15,6 +15,9 @@ _SHRINKAGE = 1.5
 _RUNNING_MEAN_FRACTION = 2 / 3
 """The fraction of a recording's running mean that is attributed to the patient and camera, and not to the classes."""
 
+_UNSEEN_CLASS_LOGIT = -2.0
+"""The logit of a class that no training frame has."""
+
 
 def subtract_running_mean(features: Tensor, total: Tensor | float = 0.0, count: Tensor | float = 0.0) -> Tensor:
     """Return features [...,T,D] relative to their mean so far; ``total`` and ``count`` are those of earlier frames."""
@@ -46,26 +49,32 @@ class FrameProbe(nn.Module):
         """Fit the features [T,D] of some recordings to their labels [T], which are -1 where unknown."""
         classes, width = self.weight.shape
         device = features[0].device if features[0].is_cuda else torch.device("cpu")
-        x = torch.cat([values[frame_labels >= 0] for values, frame_labels in zip(features, labels, strict=True)]).to(
-            device
-        )
-        y, weights = (tensor.to(device) for tensor in weigh_frames(labels))
-        centre = weights @ x
-        x -= centre  # in place, since the frames may take much of a GPU's memory
-        spread = (weights @ x.square()).sqrt()
-        spread = spread.clamp(min=0.1 * float(spread.mean()) + 1e-6)  # what is constant here may vary in new patients
-        x /= spread
-        class_weights = F.one_hot(y, classes).T * weights
-        is_seen = class_weights.sum(1) > 0
-        means = F.normalize(class_weights, p=1) @ x
-        residuals = x.sub_(means[y]).mul_(weights[:, None].sqrt())
+        x = torch.cat([values[frame_labels >= 0] for values, frame_labels in zip(features, labels, strict=True)])
+        x = x.to(device)
+        y, frame_weights = (tensor.to(device) for tensor in weigh_frames(labels))
+
+        # Standardise the features in place, since the frames may take much of a GPU's memory.
+        mean = frame_weights @ x
+        x -= mean
+        std = (frame_weights @ x.square()).sqrt()
+        std = std.clamp(min=0.1 * float(std.mean()) + 1e-6)  # what is constant here may vary in new patients
+        x /= std
+
+        # Estimate the mean of each class, and the covariance within the classes.
+        weights_by_class = F.one_hot(y, classes).T * frame_weights  # [K,N]
+        is_seen = weights_by_class.sum(1) > 0
+        class_means = F.normalize(weights_by_class, p=1) @ x
+        residuals = x.sub_(class_means[y]).mul_(frame_weights[:, None].sqrt())
         covariance = (residuals.T @ residuals).cpu() + _SHRINKAGE * torch.eye(width)
-        directions = torch.linalg.solve(covariance, means.T.cpu()).T.to(device)  # quicker than loading a GPU's solver
-        distances = (directions * means).sum(1)
-        unit = distances[is_seen].mean().clamp(min=1e-6)  # so that fits to different patients have one scale
-        weight = directions / spread / unit
+
+        # Solve for the discriminants on the CPU, which is quicker than loading a GPU's solver.
+        directions = torch.linalg.solve(covariance, class_means.T.cpu()).T.to(device)
+        squared_distances = (directions * class_means).sum(1)  # Mahalanobis, from the overall mean
+        scale = squared_distances[is_seen].mean().clamp(min=1e-6)  # so that fits to different patients are comparable
+        weight = directions / std / scale
+        bias = -squared_distances / 2 / scale - weight @ mean
         self.weight.copy_(weight)
-        self.bias.copy_(torch.where(is_seen, -distances / 2 / unit - weight @ centre, -2.0))
+        self.bias.copy_(torch.where(is_seen, bias, _UNSEEN_CLASS_LOGIT))
 
 
 def weigh_frames(labels: Sequence[Tensor]) -> tuple[Tensor, Tensor]:

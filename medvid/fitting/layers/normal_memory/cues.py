@@ -22,6 +22,9 @@ _GREY_SIDE = 8 * GRID + 3  # smoothing and gradients use up three pixels
 _FLOW_REGULARISATION = 0.003
 """Added to the squared gradients of normalised frames, which damps the flow of patches with less texture than this."""
 
+_HIDDEN_DISTANCE = 1e9
+"""Added to the squared distance of a hidden entry, so that it is never among the nearest."""
+
 
 class MemoryBank(nn.Module):
     """A fixed number of normal feature vectors, each with a flag that hides it from the search."""
@@ -38,10 +41,12 @@ class MemoryBank(nn.Module):
     def forward(self, features: Tensor, weights: Tensor | None = None) -> Tensor:
         """Return the mean distance [...] of features [...,D] from their nearest entries, with any weights [...,D]."""
         weights = features.new_ones(1, features.shape[-1]) if weights is None else weights
-        lengths = weights @ self.entries.square().T + 1e9 * self.is_hidden
-        closeness = 2 * (weights * features) @ self.entries.T - lengths
+        # -|f - e|² = 2 f·e - |e|² - |f|², of which the last term is the same for all entries e.
+        squared_norms = weights @ self.entries.square().T + _HIDDEN_DISTANCE * self.is_hidden
+        closeness = 2 * (weights * features) @ self.entries.T - squared_norms
         nearest = self.entries[closeness.topk(self.neighbours).indices]
-        return (weights[..., None, :] * (nearest - features[..., None, :]).square()).sum(-1).sqrt().mean(-1)
+        squared_distances = (weights[..., None, :] * (nearest - features[..., None, :]).square()).sum(-1)
+        return squared_distances.sqrt().mean(-1)
 
 
 class PatchCues(nn.Module):
@@ -80,7 +85,8 @@ class PatchCues(nn.Module):
             frames, indices=[self.level], stop_early=True, intermediates_only=True
         )
         patches = resize_frames(maps, GRID).flatten(2).mT  # [B*T,P,C]
-        patches = F.normalize(torch.unflatten(patches, 2, (self.width, -1)).mean(3), dim=2)
+        channel_groups = torch.unflatten(patches, 2, (self.width, -1))  # averaged, to get `width` features
+        patches = F.normalize(channel_groups.mean(3), dim=2)
         return torch.cat([grey, torch.unflatten(patches.flatten(1), 0, video.shape[:2])], 2)
 
     def read(self, batch: Batch) -> tuple[Tensor, Tensor]:
@@ -96,11 +102,13 @@ class PatchCues(nn.Module):
         In a stream, ``before`` is the result of `remember` for the previous batch.
         """
         grey, patches = self.read(batch)
-        flow = estimate_flow(grey, before[0] if before else None)
+        previous_grey, previous_time_s = before or (None, None)
+        flow = estimate_flow(grey, previous_grey)
         ticks = torch.ones_like(flow[..., :1])
         if self.tick_s is not None:
             times_s = _read_times(batch)
-            previous_s = torch.cat([before[1] if before else times_s[:, :1], times_s], 1)[:, :-1]
+            first_s = times_s[:, :1] if previous_time_s is None else previous_time_s
+            previous_s = torch.cat([first_s, times_s], 1)[:, :-1]
             gaps_s = (times_s - previous_s).to(flow)[..., None]
             ticks = torch.where(gaps_s > 0, gaps_s / self.tick_s, ticks)  # an unknown gap counts as the usual one
         distances = self.bank(patches) if self.bank else torch.zeros_like(flow[..., : GRID**2])
@@ -136,6 +144,7 @@ def estimate_flow(grey: Tensor, before: Tensor | None = None) -> Tensor:
         dy * dt,
         dt * dt + 1e-6,
     ]
+    # Average the products over each patch, and solve its 2-by-2 system for the shift.
     xx, xy, yy, xt, yt, tt = F.avg_pool2d(torch.stack(products, 1), _GREY_SIDE // GRID).unbind(1)
     flow = torch.stack([xy * yt - yy * xt, xy * xt - xx * yt], 1) / (xx * yy - xy * xy)[:, None]
     explained = -(flow[:, 0] * xt + flow[:, 1] * yt) / tt

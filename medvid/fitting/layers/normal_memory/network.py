@@ -1,5 +1,6 @@
 """The network that scores frames by their distance to the memory bank of normal examples."""
 
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -24,7 +25,10 @@ _SPEED_FRAMES = 4
 
 _STATE_FRAMES = _HISTORY_TICKS + _SPEED_FRAMES
 
-_SUMMARY_INDICES = [0, 1, 2, 3, 3 + _HISTORY_TICKS]
+_NUM_SPEEDS = 4
+"""`describe_motion` begins with the speeds to the right, down, left and up."""
+
+_SUMMARY_INDICES = [*range(_NUM_SPEEDS), _NUM_SPEEDS + _HISTORY_TICKS - 1]
 """Indices into the result of `describe_motion`: the four speeds, and the agreement with the longest heading."""
 
 _SMOOTHING_RADIUS = 5
@@ -47,6 +51,13 @@ class NormalMemory(FittedLayer):
     Args:
         encoder: a frozen module with a timm network ``net``, its ``name``, and a ``width``, which is 0 for no network.
         outputs: one anomaly score.
+
+    Attributes:
+        frames: measures each frame's optical flow, and the distance of its appearance to the bank of normal patches.
+        motions: the memory bank of normal motion.
+        usual: the median of each cue in normal frames, [7].
+        gains: the weight of each cue's deviation from that median, [7].
+        counts_time: whether motion is measured per tick. If not, as in weights of release 0.6.0, it is per frame.
     """
 
     scores_error = True
@@ -70,8 +81,8 @@ class NormalMemory(FittedLayer):
         """Set `PatchCues.tick_s`. This clears the memory bank of motion, whose speeds are measured per tick."""
         self.frames.tick_s = None if tick_s is None else tick_s.to(self.usual, copy=True)
         self.counts_time = tick_s is not None
-        headings = _HISTORY_TICKS if self.counts_time else 1
-        self.motions.entries = self.usual.new_zeros(len(self.motions.entries), 4 + headings)
+        num_headings = _HISTORY_TICKS if self.counts_time else 1
+        self.motions.entries = self.usual.new_zeros(len(self.motions.entries), _NUM_SPEEDS + num_headings)
 
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *args: Any, **kwargs: Any) -> None:
         if prefix + "motions.entries" in state_dict:
@@ -85,7 +96,7 @@ class NormalMemory(FittedLayer):
     def describe_frames(self, batch: Batch) -> Tensor:
         """Return the smoothed `CUES` [B,T,7]."""
         appearance, flow, ticks = self.frames(batch)
-        cues = self._measure_cues(appearance, flow, ticks, batch["frame_real"], slice(None))
+        cues = self._measure_cues(appearance, flow, ticks, batch["frame_real"], new_frames=slice(None))
         return _smooth(cues, batch["frame_real"])
 
     def _measure_cues(self, appearance: Tensor, flow: Tensor, ticks: Tensor, real: Tensor, new_frames: slice) -> Tensor:
@@ -96,15 +107,14 @@ class NormalMemory(FittedLayer):
         has_previous = F.pad(real.to(flow), (1, 0))[:, :-1]
         if not self.counts_time:
             motion = describe_motion(flow, ticks * real[..., None])[:, new_frames]
-            distance = self.motions(motion[..., _SUMMARY_INDICES])
+            motion_distance = self.motions(motion[..., _SUMMARY_INDICES])
         else:
             ticks = ticks * (real * has_previous)[..., None]
             motion = describe_motion(flow, ticks)[:, new_frames]
-            age = _stack_recent(ticks)[:, new_frames].sum(2).clamp(max=_HISTORY_TICKS)
-            heading_weights = (1 - (age - torch.arange(1, _HISTORY_TICKS + 1).to(age)).abs()).relu()
-            distance = self.motions(motion, F.pad(heading_weights, (4, 0), value=1))
-        distances = [appearance.topk(GRID).values.mean(2), distance * has_previous[:, new_frames]]
-        return torch.cat([torch.stack(distances, 2), motion[..., _SUMMARY_INDICES]], 2)
+            motion_distance = self.motions(motion, _weigh_motion_features(ticks, new_frames))
+        appearance_distance = appearance.topk(GRID).values.mean(2)  # over the most unusual patches
+        distances = torch.stack([appearance_distance, motion_distance * has_previous[:, new_frames]], 2)
+        return torch.cat([distances, motion[..., _SUMMARY_INDICES]], 2)
 
     def score(self, cues: Tensor) -> Tensor:
         """Return the scores [...] of cues [...,7]: the larger of appearance and motion, so neither hides the other."""
@@ -117,10 +127,8 @@ class NormalMemory(FittedLayer):
 
     def initial_state(self, batch: int) -> MemoryState:
         """Return the initial state of ``batch`` streams."""
-        flow, ticks, cues = (
-            self.usual.new_zeros(batch, _STATE_FRAMES, width) for width in (2 * GRID**2, 1, _CUE_COUNT)
-        )
-        return MemoryState(None, flow, ticks, cues, self.usual.new_zeros(batch, _STATE_FRAMES))
+        zeros = partial(self.usual.new_zeros, batch, _STATE_FRAMES)
+        return MemoryState(before=None, flow=zeros(2 * GRID**2), ticks=zeros(1), cues=zeros(_CUE_COUNT), real=zeros())
 
     def step(self, frames: Batch, state: MemoryState) -> tuple[dict[str, Tensor], MemoryState]:
         """Continue a stream by one or more frames."""
@@ -135,9 +143,14 @@ class NormalMemory(FittedLayer):
             outputs[self.output + LOCATION_SUFFIX] = self._locate(frames, appearance, flow[:, new_frames], cues)
         cues = torch.cat([state.cues, cues], 1)
         outputs[self.output] = self.score(_smooth(cues, real, ahead=0))[:, new_frames]
-        return outputs, MemoryState(
-            self.frames.remember(frames), *(tensor[:, -_STATE_FRAMES:] for tensor in (flow, ticks, cues, real))
+        next_state = MemoryState(
+            before=self.frames.remember(frames),
+            flow=flow[:, -_STATE_FRAMES:],
+            ticks=ticks[:, -_STATE_FRAMES:],
+            cues=cues[:, -_STATE_FRAMES:],
+            real=real[:, -_STATE_FRAMES:],
         )
+        return outputs, next_state
 
     def _locate(self, frames: Batch, appearance: Tensor, flow: Tensor, cues: Tensor) -> Tensor:
         """Return the position (`LOCATION_SUFFIX`) of the most unusual patch or, if motion scores higher, of the fastest
@@ -156,8 +169,19 @@ class NormalMemory(FittedLayer):
         """Score a recording again without the delay of a stream."""
         cues = values[self.output + CUES][None]
         cues = _smooth(cues, torch.ones_like(cues[..., 0]))[0]
-        revised = {"": self.score(cues).cpu(), CUES: cues, LIVE: values[self.output]}
-        return values | {self.output + suffix: value for suffix, value in revised.items()}
+        return values | {
+            self.output: self.score(cues).cpu(),
+            self.output + CUES: cues,
+            self.output + LIVE: values[self.output],
+        }
+
+
+def _weigh_motion_features(ticks: Tensor, new_frames: slice) -> Tensor:
+    """Return the weights [B,T,28] of `describe_motion` in a distance: all speeds, and the longest heading so far."""
+    elapsed_ticks = _stack_recent(ticks)[:, new_frames].sum(2).clamp(max=_HISTORY_TICKS)
+    heading_lengths = torch.arange(1, _HISTORY_TICKS + 1).to(elapsed_ticks)
+    heading_weights = (1 - (elapsed_ticks - heading_lengths).abs()).relu()  # interpolates between two lengths
+    return F.pad(heading_weights, (_NUM_SPEEDS, 0), value=1)
 
 
 def describe_motion(flow: Tensor, ticks: Tensor) -> Tensor:
@@ -168,13 +192,14 @@ def describe_motion(flow: Tensor, ticks: Tensor) -> Tensor:
     """
     velocities = _average_recent(flow / ticks.clamp(min=1e-3), ticks, longest=1, frames=_SPEED_FRAMES)
     velocities = torch.unflatten(velocities[:, :, 0], 2, (2, -1))
+    # A speed is the mean of the three fastest patches, [B,T,2]: along x and along y.
     forwards = velocities.topk(3).values.mean(3)
     backwards = (-velocities).topk(3).values.mean(3)
     velocity = forwards - backwards
-    agreement = (
-        velocity[:, :, None] * _average_recent(velocity, ticks, longest=_HISTORY_TICKS, frames=_HISTORY_TICKS)
-    ).sum(3)
-    return torch.cat([forwards, backwards, agreement / (agreement.abs() + 1e-4).sqrt()], 2)
+    headings = _average_recent(velocity, ticks, longest=_HISTORY_TICKS, frames=_HISTORY_TICKS)
+    agreement = (velocity[:, :, None] * headings).sum(3)
+    signed_root = agreement / (agreement.abs() + 1e-4).sqrt()  # which has the unit of a speed
+    return torch.cat([forwards, backwards, signed_root], 2)
 
 
 def _stack_recent(values: Tensor, frames: int = _HISTORY_TICKS) -> Tensor:
@@ -193,8 +218,8 @@ def _average_recent(values: Tensor, ticks: Tensor, longest: int, frames: int) ->
 
 def _smooth(cues: Tensor, real: Tensor, ahead: int = _SMOOTHING_RADIUS) -> Tensor:
     """Return the weighted moving mean of cues [B,T,D] over the frames that are ``real`` [B,T]."""
-    bell = (-2 * torch.linspace(-1, 1, 2 * _SMOOTHING_RADIUS + 1, device=real.device).square()).exp()
-    masked_cues = F.pad(cues, (0, 1), value=1) * real[..., None]
+    gaussian = (-2 * torch.linspace(-1, 1, 2 * _SMOOTHING_RADIUS + 1, device=real.device).square()).exp()
+    masked_cues = F.pad(cues, (0, 1), value=1) * real[..., None]  # the extra channel sums the weights
     padded = F.pad(masked_cues, (0, 0, 2 * _SMOOTHING_RADIUS - ahead, ahead))
-    sums = F.conv2d(padded[:, None], bell.view(1, 1, -1, 1))[:, 0]
+    sums = F.conv2d(padded[:, None], gaussian.view(1, 1, -1, 1))[:, 0]
     return sums[..., :-1] / sums[..., -1:].clamp(min=1e-6)

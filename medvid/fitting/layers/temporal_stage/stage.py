@@ -1,7 +1,9 @@
-"""The network of the temporal stage, which refines per-frame masks over time.
+"""The network of the temporal stage, which refines per-frame masks with the masks of neighbouring frames.
 
-Where neighbouring masks have a Dice below 0.88, it corrects only disturbed frames (such as blurred or covered ones),
-and below 0.8 none.
+Blending is safe only where the structures move little. So where consecutive masks have a Dice below 0.88, the stage
+corrects only *disturbed* frames (such as blurred or covered ones), and below 0.8 none.
+
+Axes are B clips, T frames, N = B*T frames, K classes, and D neighbours, of which the first is the frame itself.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -55,9 +57,12 @@ _ATTENTION_WIDTH = 12
 _MAX_VALUES_ON_DEVICE = 2**20
 """Frames with more logits than this wait on the CPU for their section. A section on the device takes up to 1 GB."""
 
+_MASKED_SCORE = -1e4
+"""The attention score of a neighbour that is padding, or lies outside the video."""
+
 _Batches = list[WindowBatch]
-_Frames = tuple[list[int], list[dict[str, Any]]]  # their indices and their samples
-_Segment = Callable[[Iterable[_Frames]], Iterator[WindowBatch]]
+_Frames = tuple[list[int], list[dict[str, Any]]]  # the indices of some frames, and their samples
+_Segment = Callable[[Iterable[_Frames]], Iterator[WindowBatch]]  # runs the segmentation network
 
 StageState = dict[str, Any]
 """The streaming state of a causal stage. A stream begins with an empty dict."""
@@ -105,22 +110,30 @@ class TemporalStage(FittedLayer):
         self.mixer = mixer
         self.causal = causal
         self.width = self.WIDTH
-        self.offsets = (0, *(-distance for distance in DISTANCES), *(() if causal else DISTANCES))
+        past_offsets = [-distance for distance in DISTANCES]
+        future_offsets = () if causal else DISTANCES
+        self.offsets = (0, *past_offsets, *future_offsets)
         width = self.WIDTH
-        count = len(self.offsets)
+        num_neighbours = len(self.offsets)
         self.register_buffer("normalisation", torch.tensor([0.45, 0.225]))  # the video's mean and std; fitting sets it
         self.register_buffer("revision", torch.ones(()))  # None with the weights of release 0.5.0, which lack it
         self.register_buffer("is_lesion", None)  # for each mask value; fitting sets it if lesions get a threshold
         self.register_buffer("times", torch.tensor(self.offsets).float().view(-1, 1, 1), persistent=False)
+
+        # The encoder of each frame and of its differences from its neighbours; see `_encode`.
         self.embed_picture = nn.Conv2d(2, 16, 4, stride=2, padding=1)
-        self.embed_changes = nn.Conv2d(4 * count, 16, 1)
+        self.embed_changes = nn.Conv2d(4 * num_neighbours, 16, 1)
         self.merge = nn.Conv2d(32, width, 3, padding=1)
         self.summarise = nn.Conv2d(width, width, 1)
+
+        # Before and after the mixer. `project` gives the attention's query and key, and the disturbance logit.
         self.norm = nn.LayerNorm(width)
         self.spread = nn.Conv2d(width, width, 3, padding=1)
         self.project = nn.Linear(width, 2 * _ATTENTION_WIDTH + 1)
+
+        # Additive attention over the neighbours. `nearness` is a bias in favour of the near ones.
         self.embed_pair = nn.Linear(6, _ATTENTION_WIDTH)
-        self.embed_offset = nn.Parameter(torch.zeros(count, 1, 1, _ATTENTION_WIDTH))
+        self.embed_offset = nn.Parameter(torch.zeros(num_neighbours, 1, 1, _ATTENTION_WIDTH))
         self.score = nn.Linear(_ATTENTION_WIDTH, 1, bias=False)
         self.nearness = nn.Parameter(-(self.times.abs() + 0.5 * (self.times != 0)) / 3)
         self.strength = nn.Parameter(torch.zeros(1))  # fitting sets it to 1
@@ -141,7 +154,8 @@ class TemporalStage(FittedLayer):
         clips, frames = batch["video"].shape[:2]
         if VIEW in batch:
             return Views(batch[VIEW].flatten())
-        if self.revision is not None or self.training or self.causal or frames == 1:
+        uses_views = self.revision is None and not self.training and not self.causal
+        if not uses_views or frames == 1:
             return Views()
         indices = torch.arange(frames, device=self.strength.device)
         has_neighbours = indices.float().amax(0).clamp(max=1)  # an exported graph also comes here for a single frame
@@ -193,78 +207,101 @@ class TemporalStage(FittedLayer):
             logits = torch.addcmul(logits, weight[:, None], neighbour)
         return logits
 
-    def _list_neighbours(self, real: Tensor, past: StageState, name: str, values: Tensor) -> list[Tensor]:
+    def _list_neighbours(self, is_real: Tensor, past: StageState, name: str, values: Tensor) -> list[Tensor]:
         """For values [B*T,...], return those at each offset, or zeros. The latest are kept in ``past[name]``."""
-        values = torch.unflatten(values, 0, real.shape)
+        values = torch.unflatten(values, 0, is_real.shape)
         zeros = values.new_zeros(values.shape[0], REACH, *values.shape[2:])
         padded = torch.cat([past.get(name, zeros), values, zeros], 1)
         past[name] = padded[:, -2 * REACH : -REACH]
-        return [padded.narrow(1, REACH + offset, real.shape[1]).flatten(0, 1) for offset in self.offsets]
+        return [padded.narrow(1, REACH + offset, is_real.shape[1]).flatten(0, 1) for offset in self.offsets]
+
+    def _stack_neighbours(self, is_real: Tensor, past: StageState, name: str, values: Tensor) -> Tensor:
+        """Return `_list_neighbours` as one tensor, [B*T,D,...]."""
+        return torch.stack(self._list_neighbours(is_real, past, name, values), 1)
 
     def _compute_blend_weights(
-        self, images: Tensor, logits: Tensor, real: Tensor, past: StageState
+        self, images: Tensor, logits: Tensor, is_real: Tensor, past: StageState
     ) -> tuple[Tensor, Tensor]:
         """Return the weights of each frame's D neighbours, [B*T,D,12,12], and its disturbance logits, [B*T,12,12]."""
+        stack_neighbours = partial(self._stack_neighbours, is_real, past)
 
-        def gather(name: str, values: Tensor) -> Tensor:
-            return torch.stack(self._list_neighbours(real, past, name, values), 1)
-
-        is_real = real.reshape(-1, 1, 1, 1).to(logits)
+        # Compare each frame with its neighbours.
+        padding_mask = is_real.reshape(-1, 1, 1, 1).to(logits)
         image_cues = cues.compute_image_cues(images)
-        exists = gather("real", is_real)
-        frame_cues = torch.cat([image_cues, cues.compute_mask_cues(logits)], 1) * is_real
-        neighbours = gather("cues", frame_cues)
-        differences, foreground = cues.compare_frames(neighbours)
+        neighbour_exists = stack_neighbours("real", padding_mask)
+        frame_cues = torch.cat([image_cues, cues.compute_mask_cues(logits)], 1) * padding_mask
+        neighbour_cues = stack_neighbours("cues", frame_cues)
+        differences, foreground = cues.compare_frames(neighbour_cues)
+
         # Disturbance is judged from the images only. A mask that changes fast may be right, as at end systole.
-        features = self._encode(image_cues, (differences[:, :, :4] * exists).flatten(1, 2), foreground)
-        features = features + self._mix_along_time(features, real, past)
+        image_differences = (differences[:, :, :4] * neighbour_exists).flatten(1, 2)
+        features = self._encode(image_cues, image_differences, foreground)
+        features = features + self._mix_along_time(features, is_real, past)
         features = self.project((features + self.spread(features).relu()).permute(0, 2, 3, 1))
         query = features[..., :_ATTENTION_WIDTH]
         key = features[..., _ATTENTION_WIDTH:-1]
         disturbance = 3 * features[..., -1] - 2
 
         # Additive attention over the neighbours, which prefers near and undisturbed ones.
-        pairs = query[:, None] + gather("keys", key) + self.embed_offset
+        pairs = query[:, None] + stack_neighbours("keys", key) + self.embed_offset
         affinity = self.score((pairs + self.embed_pair(differences.permute(0, 1, 3, 4, 2))).relu())[..., 0]
-        distrust = gather("distrust", F.softplus(disturbance))
-        # The factors let nearness and distrust reach their range within a few hundred steps.
-        scores = (affinity + 4.5 * self.nearness - 4 * distrust).masked_fill(exists[:, :, 0] == 0, -1e4)
+        penalty = stack_neighbours("distrust", F.softplus(disturbance))
+        # The factors let the nearness and the penalty reach their range within a few hundred training steps.
+        scores = affinity + 4.5 * self.nearness - 4 * penalty
+        attention = scores.masked_fill(neighbour_exists[:, :, 0] == 0, _MASKED_SCORE).softmax(1)
         overshoot = _OVERSHOOT * self.strength.detach()  # 0 during fitting, which would learn to undo it
-        blend_weights = fit_parabolas(scores.softmax(1), self.times, overshoot)
+        blend_weights = fit_parabolas(attention, self.times, overshoot)
 
-        # Fade the correction out where consecutive masks overlap too little. Disturbed frames hardly count for that.
-        trust, previous_trust = (-distrust.detach()[:, :2].mean((2, 3))).exp().unbind(1)
-        pair_weights = (trust * previous_trust + 1e-3) * (exists[:, 0] * exists[:, 1]).flatten()
-        mask_changes = cues.measure_mask_changes(neighbours[:, 0, 2:], neighbours[:, 1, 2:])
-        overlap = cues.pool_overlap(gather("steps", pair_weights[:, None] * mask_changes))
+        fade_out = self._compute_fade_out(neighbour_cues, neighbour_exists, penalty, stack_neighbours)
+        return blend_weights * (1 - fade_out).view(-1, 1, 1, 1), disturbance
+
+    def _compute_fade_out(
+        self,
+        neighbour_cues: Tensor,
+        neighbour_exists: Tensor,
+        penalty: Tensor,
+        stack_neighbours: Callable[[str, Tensor], Tensor],
+    ) -> Tensor:
+        """Return how far each frame's correction is switched off, [N] from 0 to 1, because the masks move too much.
+
+        The measure is the Dice of consecutive masks around the frame, in which disturbed frames hardly count.
+        """
+        # Neighbour 0 is the frame itself, and neighbour 1 is the previous frame.
+        reliability, previous_reliability = (-penalty.detach()[:, :2].mean((2, 3))).exp().unbind(1)
+        pair_exists = (neighbour_exists[:, 0] * neighbour_exists[:, 1]).flatten()
+        pair_weights = (reliability * previous_reliability + 1e-3) * pair_exists
+        masks = neighbour_cues[:, :, 2:]  # the first two channels are those of the image
+        mask_changes = cues.measure_mask_changes(masks[:, 0], masks[:, 1])
+        overlap = cues.pool_overlap(stack_neighbours("steps", pair_weights[:, None] * mask_changes))
         # The warped frames of release 0.5.0 must always be blended, so they get the lower threshold.
         steady_overlap = MIN_OVERLAP if self.revision is None else _STEADY_OVERLAP
-        required_overlap = MIN_OVERLAP + (steady_overlap - MIN_OVERLAP) * trust
-        fade_out = (0.5 + (required_overlap - overlap) / _FADE_RANGE).clamp(0, 1) * self.strength.detach()
-        return blend_weights * (1 - fade_out).view(-1, 1, 1, 1), disturbance
+        required_overlap = MIN_OVERLAP + (steady_overlap - MIN_OVERLAP) * reliability
+        return (0.5 + (required_overlap - overlap) / _FADE_RANGE).clamp(0, 1) * self.strength.detach()
 
     def _encode(self, image_cues: Tensor, changes: Tensor, foreground: Tensor) -> Tensor:
         """Return the features [N,WIDTH,12,12] of each position, plus a summary of their mean over the structures."""
         features = self.merge(torch.cat([self.embed_picture(image_cues), self.embed_changes(changes)], 1).relu()).relu()
         return cast(Tensor, features + self.summarise(cues.average_over(features, foreground)))
 
-    def _mix_along_time(self, features: Tensor, real: Tensor, past: StageState) -> Tensor:
+    def _mix_along_time(self, features: Tensor, is_real: Tensor, past: StageState) -> Tensor:
         """Run the mixer along time at each position, [B*T,WIDTH,12,12] -> [B*T,WIDTH,12,12]."""
         num_positions = cues.GRID_SIDE**2
-        tokens = self.norm(torch.unflatten(features.flatten(2), 0, real.shape).permute(0, 3, 1, 2).flatten(0, 1))
+        features_by_clip = torch.unflatten(features.flatten(2), 0, is_real.shape)  # [B,T,WIDTH,positions]
+        tokens = self.norm(features_by_clip.permute(0, 3, 1, 2).flatten(0, 1))  # [B*positions,T,WIDTH]
         if not self.causal:
-            tokens = self.mix(tokens, real[:, None].expand(-1, num_positions, -1).flatten(0, 1))
+            tokens = self.mix(tokens, is_real[:, None].expand(-1, num_positions, -1).flatten(0, 1))
         elif hasattr(self.mixer, "step"):
             mixer: Any = self.mixer
             tokens, past["mixer"] = mixer.step(tokens, past.get("mixer") or mixer.initial_state(tokens.shape[0]))
-        else:
-            recent = torch.cat([past.get("mixer", tokens.new_zeros(tokens.shape[0], MARGIN, self.width)), tokens], 1)
+        else:  # a causal mixer without a state is given the latest frames again
+            earlier_tokens = past.get("mixer", tokens.new_zeros(tokens.shape[0], MARGIN, self.width))
+            recent = torch.cat([earlier_tokens, tokens], 1)
             past["mixer"] = recent[:, -MARGIN:]
-            tokens = self.mix(recent, real.new_ones(recent.shape[:2]))[:, MARGIN:]
+            tokens = self.mix(recent, is_real.new_ones(recent.shape[:2]))[:, MARGIN:]
         return torch.unflatten(tokens, 0, (-1, num_positions)).permute(0, 2, 3, 1).reshape(features.shape)
 
     def mix(self, tokens: Tensor, real: Tensor) -> Tensor:
-        """Call the mixer with tokens [B,T,`WIDTH`], and which of them are no padding [B,T]."""
+        """Call the mixer with tokens [B,T,`WIDTH`], and a mask ``real`` [B,T] that is false for padding."""
         return cast(Tensor, self.mixer(tokens, real))
 
     @torch.no_grad()
@@ -274,10 +311,10 @@ class TemporalStage(FittedLayer):
         This is tested on the mixer's features, because the stage's masks would hide a difference wherever they jump.
         """
         features = torch.randn(2 * MARGIN, self.width, cues.GRID_SIDE, cues.GRID_SIDE).to(self.times)
-        real = features.new_ones(1, len(features), dtype=torch.bool)
+        is_real = features.new_ones(1, len(features), dtype=torch.bool)
         past: StageState = {}
-        stepped = torch.cat([self._mix_along_time(frame[None], real[:, :1], past) for frame in features])
-        return torch.allclose(stepped, self._mix_along_time(features, real, {}), atol=1e-3)
+        stepped = torch.cat([self._mix_along_time(frame[None], is_real[:, :1], past) for frame in features])
+        return torch.allclose(stepped, self._mix_along_time(features, is_real, {}), atol=1e-3)
 
     @torch.no_grad()
     def follow_video(self, frames: Iterable[_Frames], segment: _Segment, output: str) -> Iterator[WindowBatch]:
@@ -310,24 +347,29 @@ class TemporalStage(FittedLayer):
     def _prepare_for_section(self, batch: WindowBatch, output: str) -> WindowBatch:
         """Reduce a batch to what its section needs: small copies and the logits. Very large logits move to the CPU."""
         video, logits = self._unpack(batch, output)
-        outputs = {"pictures": self.extract_pictures(video), "masks": cues.resize(logits, cues.MASK_SIDE)}
-        outputs["logits"] = logits if logits[0].numel() <= _MAX_VALUES_ON_DEVICE else logits.cpu()
+        is_small = logits[0].numel() <= _MAX_VALUES_ON_DEVICE
+        outputs = {
+            "images": self.extract_pictures(video),
+            "masks": cues.resize(logits, cues.MASK_SIDE),
+            "logits": logits if is_small else logits.cpu(),
+        }
         return replace(batch, outputs=outputs, video=None)
 
     def _correct_section(self, section: _Batches, with_margins: _Batches, output: str) -> Iterator[WindowBatch]:
         """Compute the weights of all frames at low resolution, then blend at full resolution, one batch at a time."""
-        images, masks = (torch.cat([batch.outputs[name] for batch in with_margins]) for name in ("pictures", "masks"))
-        real = images.new_ones(1, len(masks), dtype=torch.bool)
-        weights, _ = _call_layers(partial(self._compute_blend_weights, images, masks, real, {}))
+        images = torch.cat([batch.outputs["images"] for batch in with_margins])
+        masks = torch.cat([batch.outputs["masks"] for batch in with_margins])
+        is_real = images.new_ones(1, len(masks), dtype=torch.bool)
+        weights, _ = _call_layers(partial(self._compute_blend_weights, images, masks, is_real, {}))
         frames = [logits for batch in with_margins for logits in batch.outputs["logits"]]
         for batch in section:
             start = batch.starts[0] - with_margins[0].starts[0]
-            count = len(batch.starts)
-            indices = np.arange(start - REACH, start + count + REACH).clip(0, len(frames) - 1)
+            num_frames = len(batch.starts)
+            indices = np.arange(start - REACH, start + num_frames + REACH).clip(0, len(frames) - 1)
             logits = torch.stack([frames[index] for index in indices]).to(self.times)
-            limited = _clamp_logits(logits)
-            neighbours = [limited.narrow(0, REACH + offset, count) for offset in self.offsets]
-            blended = self._blend(logits[REACH:-REACH], neighbours, weights[start : start + count])
+            clamped = _clamp_logits(logits)
+            neighbours = [clamped.narrow(0, REACH + offset, num_frames) for offset in self.offsets]
+            blended = self._blend(logits[REACH:-REACH], neighbours, weights[start : start + num_frames])
             yield replace(batch, outputs={output: blended[:, None]})
 
 
@@ -346,16 +388,17 @@ def _assign_views(frames: _Frames) -> _Frames:
 def _cut_into_sections(batches: Iterable[WindowBatch]) -> Iterator[tuple[_Batches, _Batches]]:
     """Yield the batches of each section, without and with its margins."""
     pending: _Batches = []
-    finished = 0
+    section_start = 0  # the first frame that has not been corrected yet
     for batch in batches:
         pending.append(batch)
-        section = [candidate for candidate in pending if finished < candidate.next_start <= batch.next_start - MARGIN]
-        if section and section[-1].next_start >= finished + SECTION_FRAMES:
+        latest_end = batch.next_start - MARGIN  # later frames do not have their whole margin yet
+        section = [candidate for candidate in pending if section_start < candidate.next_start <= latest_end]
+        if section and section[-1].next_start >= section_start + SECTION_FRAMES:
             yield section, pending
-            finished = section[-1].next_start
+            section_start = section[-1].next_start
             section.clear()  # in place, since the caller still holds both lists
-            pending[:] = [candidate for candidate in pending if candidate.next_start > finished - MARGIN]
-    yield [candidate for candidate in pending if candidate.next_start > finished], pending
+            pending[:] = [candidate for candidate in pending if candidate.next_start > section_start - MARGIN]
+    yield [candidate for candidate in pending if candidate.next_start > section_start], pending
 
 
 def _centre(logits: Tensor) -> Tensor:
@@ -376,13 +419,14 @@ def fit_parabolas(weights: Tensor, times: Tensor, overshoot: Tensor | float = 0.
         overshoot: the fraction by which a peak is raised further above the weighted mean. It has no effect unless
             there are neighbours on both sides.
     """
-    first, second, third, fourth = ((weights * times**power).sum(1, keepdim=True) for power in (1, 2, 3, 4))
-    linear_variance = (1 + _RIDGE) * second - first**2 + 0.01
-    square_variance = (1 + _RIDGE) * fourth - second**2 + 0.01
-    covariance = third - first * second
-    determinant = linear_variance * square_variance - covariance**2
-    before, after = ((weights * offsets.relu() ** 2).sum(1, keepdim=True) for offsets in (-times, times))
-    target_second = second + 2 * overshoot * torch.minimum(before, after)
-    slope = (square_variance * first - covariance * target_second) / determinant
-    curvature = (linear_variance * target_second - covariance * first) / determinant
-    return weights * (1 - slope * (times - first) - curvature * (times**2 - second))
+    # The regressors are t and t². Their weighted moments give the normal equations, which Cramer's rule solves.
+    mean_t, mean_t2, mean_t3, mean_t4 = ((weights * times**power).sum(1, keepdim=True) for power in (1, 2, 3, 4))
+    variance_t = (1 + _RIDGE) * mean_t2 - mean_t**2 + 0.01
+    variance_t2 = (1 + _RIDGE) * mean_t4 - mean_t2**2 + 0.01
+    covariance = mean_t3 - mean_t * mean_t2
+    determinant = variance_t * variance_t2 - covariance**2
+    past_t2, future_t2 = ((weights * offsets.relu() ** 2).sum(1, keepdim=True) for offsets in (-times, times))
+    target_t2 = mean_t2 + 2 * overshoot * torch.minimum(past_t2, future_t2)
+    slope = (variance_t2 * mean_t - covariance * target_t2) / determinant
+    curvature = (variance_t * target_t2 - covariance * mean_t) / determinant
+    return weights * (1 - slope * (times - mean_t) - curvature * (times**2 - mean_t2))
