@@ -53,6 +53,8 @@ from medvid_core.tasks import task_of
 Coefficients = Sequence[tuple[float, float]]
 """Intercept and slope for each probability of an output; the slope is NaN where no fit is possible."""
 
+_UNFITTED: tuple[float, float] = (0, math.nan)
+
 DEFAULT_NAME = "calibrated"
 MIN_TEMPERATURE = 0.01
 MAX_TEMPERATURE = 1000.0
@@ -100,11 +102,10 @@ class CalibrationGoals:
                 )
             if not 0 < prevalence < 1:
                 raise ConfigError(f"--prevalence {name}={prevalence:g} must lie between 0 and 1: 0.05 for 5 %.")
-        for prevalences in map(self.get_prevalences, filter(is_distribution, outputs)):
-            if np.isnan(prevalences).any():
-                is_possible = bool(np.nansum(prevalences) < 1)
-            else:
-                is_possible = math.isclose(prevalences.sum(), 1)
+        for output in filter(is_distribution, outputs):
+            prevalences = self.get_prevalences(output)
+            has_unnamed_classes = np.isnan(prevalences).any()
+            is_possible = np.nansum(prevalences) < 1 if has_unnamed_classes else math.isclose(prevalences.sum(), 1)
             if not is_possible:
                 raise ConfigError("--prevalence: all classes must add up to 1. Those you leave out share the rest.")
 
@@ -122,11 +123,11 @@ def calibrate(
         run: a run directory, or a model file in it.
         data: where the run's data are now, if they have moved.
         settings: ``key=value`` overrides, as for ``evaluate``.
-        aims: sensitivity and prevalence; None for the defaults.
+        goals: the sensitivity, prevalences or threshold to calibrate for; None for the defaults.
         name: the name of the new file, without ``.safetensors``.
 
     Raises:
-        ConfigError: the model predicts no probabilities for whole cases, or is a cross-validation; impossible aims.
+        ConfigError: the model predicts no probabilities for whole cases, or is a cross-validation; impossible goals.
         DataError: the file exists; the data are not the run's; there are too few validation cases.
     """
     predictor = Predictor.load(run)
@@ -144,19 +145,7 @@ def calibrate(
     remove_abandoned(output_path.parent)
     if broadcast_from_main(accelerator, output_path.exists):
         raise DataError(f"{output_path} exists already. Remove it, or choose another --name.")
-    # Three things can be adjusted: class probabilities, or else the threshold of lesions, or else that of alarms.
-    if aims.threshold is None and aims.false_alarms is None:
-        info = _calibrate_classes(predictor, data, settings, aims)
-        lines = _describe_calibrations(info)
-    elif data or settings or aims.prevalence or aims.sensitivity != SENSITIVITY:
-        raise ConfigError("--threshold and --false-alarms need only the model. Leave out the data and other settings.")
-    elif predictor.info.lesions:
-        if aims.threshold is None or not 0 <= aims.threshold < 1:
-            raise ConfigError("For lesions, give a --threshold from 0 to below 1. The report shows what each finds.")
-        info = replace(predictor.info, lesions={**predictor.info.lesions, "threshold": aims.threshold})
-        lines = [f"A lesion needs a peak of {aims.threshold:g}."]
-    else:
-        info, lines = _adjust_alarms(predictor.info, aims)
+    info, lines = _apply_goals(predictor, data, settings, aims)
 
     def write() -> None:
         tensors, header = checkpoint.read(stored_model.file)
@@ -170,8 +159,32 @@ def calibrate(
     return output_path
 
 
+def _apply_goals(
+    predictor: Predictor, data: str | None, settings: Sequence[str], goals: CalibrationGoals
+) -> tuple[ModelInfo, list[str]]:
+    """Adjust the class probabilities, the lesion threshold or the alarms. Return the metadata, and lines to print."""
+    sets_threshold = goals.threshold is not None or goals.false_alarms is not None
+    if not sets_threshold:
+        info = _calibrate_classes(predictor, data, settings, goals)
+        return info, _describe_calibrations(info)
+    has_class_options = data or settings or goals.prevalence or goals.sensitivity != SENSITIVITY
+    if has_class_options:
+        raise ConfigError("--threshold and --false-alarms need only the model. Leave out the data and other settings.")
+    if predictor.info.lesions:
+        return _set_lesion_threshold(predictor.info, goals.threshold)
+    return _adjust_alarms(predictor.info, goals)
+
+
+def _set_lesion_threshold(info: ModelInfo, threshold: float | None) -> tuple[ModelInfo, list[str]]:
+    """Return the model's metadata with the peak probability that a lesion needs, and a line about it."""
+    if threshold is None or not 0 <= threshold < 1:
+        raise ConfigError("For lesions, give a --threshold from 0 to below 1. The report shows what each finds.")
+    lesions = {**info.lesions, "threshold": threshold}
+    return replace(info, lesions=lesions), [f"A lesion needs a peak probability of {threshold:g}."]
+
+
 def _calibrate_classes(
-    predictor: Predictor, data: str | None, settings: Sequence[str], aims: CalibrationGoals
+    predictor: Predictor, data: str | None, settings: Sequence[str], goals: CalibrationGoals
 ) -> ModelInfo:
     """Predict the validation cases without any earlier calibration, and return the metadata with a new one."""
     outputs = [output for output in predictor.info.outputs if has_findings(output)]
@@ -180,14 +193,14 @@ def _calibrate_classes(
         if predictor.info.alarms:
             remedy = "for its alarms, give --threshold or --false-alarms"
         raise ConfigError(f"{predictor.stored.home} predicts no classes, grades or labels of whole cases: {remedy}.")
-    aims = replace(
-        aims, prevalence={_respell_class(name, outputs): prevalence for name, prevalence in aims.prevalence.items()}
-    )
-    aims.check(outputs)
-    return add_calibration(predictor.info, *score_validation(predictor.uncalibrated().stored, data, settings), aims)
+    prevalences = {_respell_class(name, outputs): prevalence for name, prevalence in goals.prevalence.items()}
+    goals = replace(goals, prevalence=prevalences)
+    goals.check(outputs)
+    cases, dataset_name = score_validation(predictor.uncalibrated().stored, data, settings)
+    return add_calibration(predictor.info, cases, dataset_name, goals)
 
 
-def _adjust_alarms(info: ModelInfo, aims: CalibrationGoals) -> tuple[ModelInfo, list[str]]:
+def _adjust_alarms(info: ModelInfo, goals: CalibrationGoals) -> tuple[ModelInfo, list[str]]:
     """Return the model's metadata with a new operating point on each alarm curve, and a line about each new rule."""
     curves = {name: curve for name in info.alarms if (curve := AlarmCurve.find(info, name))}
     if not curves:
@@ -195,15 +208,17 @@ def _adjust_alarms(info: ModelInfo, aims: CalibrationGoals) -> tuple[ModelInfo, 
     alarms = dict(info.alarms)
     lines = []
     for name, curve in curves.items():
-        if aims.threshold is None:
-            rule = curve.choose_by_rate(aims.false_alarms or 0)
-            if not rule.false_alarms_per_hour <= (aims.false_alarms or 0) or name not in info.alarm_curves:
+        if goals.threshold is None:
+            max_rate = goals.false_alarms or 0
+            rule = curve.choose_by_rate(max_rate)
+            is_supported = rule.false_alarms_per_hour <= max_rate and name in info.alarm_curves
+            if not is_supported:
                 raise ConfigError(
-                    f"The normal video that was left out in training cannot support --false-alarms "
-                    f"{aims.false_alarms:g}. It supports {rule.false_alarms_per_hour:g}. Give a --threshold instead."
+                    f"The normal video that was held out from training cannot support --false-alarms "
+                    f"{goals.false_alarms:g}. It supports {rule.false_alarms_per_hour:g}. Give a --threshold instead."
                 )
-        elif math.isfinite(aims.threshold) and len(curves) == 1:
-            rule = curve.choose_by_threshold(aims.threshold)
+        elif math.isfinite(goals.threshold) and len(curves) == 1:
+            rule = curve.choose_by_threshold(goals.threshold)
         else:
             raise ConfigError("--threshold takes a finite score of a single output. Otherwise, give --false-alarms.")
         alarms[name] = {**alarms[name], **asdict(rule)}
@@ -221,7 +236,7 @@ def _respell_class(name: str, outputs: Sequence[OutputSpec]) -> str:
     return f"{output_name}/{respell(label, classes[output_name])}" if label and output_name in classes else name
 
 
-def add_calibration(info: ModelInfo, cases: Sequence[ScoredCase], source: str, aims: CalibrationGoals) -> ModelInfo:
+def add_calibration(info: ModelInfo, cases: Sequence[ScoredCase], source: str, goals: CalibrationGoals) -> ModelInfo:
     """Return a model's metadata with a calibration fitted to its validation cases. ``source`` names their data set.
 
     Raises:
@@ -232,7 +247,7 @@ def add_calibration(info: ModelInfo, cases: Sequence[ScoredCase], source: str, a
         labelled_cases = [case for case in cases if output.name in case.true]
         if any(finding.has_enough_patients for finding in list_findings(output, labelled_cases)):
             coefficients = _fit_maximum_likelihood(output, labelled_cases, _find_offset(info, output))
-            fits.append(_build_calibration(info, output, labelled_cases, source, aims, coefficients))
+            fits.append(_build_calibration(info, output, labelled_cases, source, goals, coefficients))
     if not fits:
         raise DataError(
             f"Too few validation cases to calibrate ({len(cases)}): {TOO_FEW}. Train again with a larger split.val."
@@ -258,7 +273,7 @@ def fit_calibration(session: Session, held_out: HeldOutPredictions) -> dict[str,
             fits.append(fit)
         else:
             session.note(
-                f"{output.name} is not calibrated, and may be too sure: that takes validation cases (split.val)"
+                f"{output.name} is not calibrated, and may be overconfident: that takes validation cases (split.val)"
             )
     return {"calibration": tuple(fits)} if fits else {}
 
@@ -271,28 +286,31 @@ def _find_offset(info: ModelInfo, output: OutputSpec) -> Floats:
 def _fit_maximum_likelihood(output: OutputSpec, cases: Sequence[ScoredCase], offset: Floats) -> Coefficients:
     """Return the coefficients that minimise the log loss."""
     predicted, true = stack_predictions(cases, output)
-    if task_of(output).several:
-        coefficients = [
-            fit_logistic_regression(_compute_logits(output, finding.p), finding.y)
-            if finding.has_enough_patients
-            else (0, math.nan)
-            for finding in list_findings(output, cases)
-        ]
+    has_independent_labels = task_of(output).several
+    if not has_independent_labels:  # one temperature for all classes, and no intercept
+        temperature = fit_temperature(output, predicted, true, offset)
+        return [(0, 1 / temperature)] * predicted.shape[1]
+    coefficients: list[tuple[float, float]] = []
+    for finding, label_offset in zip(list_findings(output, cases), offset.tolist(), strict=True):
+        if finding.has_enough_patients:
+            intercept, slope = fit_logistic_regression(_compute_logits(output, finding.p), finding.y)
+        else:
+            intercept, slope = _UNFITTED
         # The regression has fitted the whole intercept. The offset will be added later, so it is subtracted here.
-        return [
-            (intercept - shift, slope) for (intercept, slope), shift in zip(coefficients, offset.tolist(), strict=True)
-        ]
-    # One temperature for all classes, and no intercept.
-    return [(0, 1 / fit_temperature(output, predicted, true, offset))] * predicted.shape[1]
+        coefficients.append((intercept - label_offset, slope))
+    return coefficients
 
 
 def _fit_with_label_smoothing(output: OutputSpec, cases: Sequence[ScoredCase], offset: Floats) -> Coefficients:
     """Return the coefficients that minimise the log loss with label smoothing, which is stronger for few patients."""
     predicted, true = stack_predictions(cases, output)
     logits = _compute_logits(output, predicted)[..., None]
-    truth = FitTargets.from_output(output, true, np.array([case.group_id for case in cases]))
-    if not task_of(output).several:
-        return [(0, float(fit_scales(logits, truth, offset=offset).factors[0]))] * logits.shape[1]
+    patients = np.array([case.group_id for case in cases])
+    truth = FitTargets.from_output(output, true, patients)
+    has_independent_labels = task_of(output).several
+    if not has_independent_labels:  # one slope for all classes, and no intercept
+        slope = float(fit_scales(logits, truth, offset=offset).factors[0])
+        return [(0, slope)] * logits.shape[1]
     coefficients: list[tuple[float, float]] = []
     for column, finding in zip(range(len(offset)), list_findings(output, cases), strict=True):
         scales = fit_scales(logits[:, [column]], truth.column(column), intercept=True, offset=offset[column])
@@ -300,7 +318,7 @@ def _fit_with_label_smoothing(output: OutputSpec, cases: Sequence[ScoredCase], o
         if has_both_outcomes:
             coefficients.append((float(scales.intercept[0]), float(scales.factors[0])))
         else:
-            coefficients.append((0, math.nan))
+            coefficients.append(_UNFITTED)
     return coefficients
 
 
@@ -309,20 +327,23 @@ def _build_calibration(
     output: OutputSpec,
     cases: Sequence[ScoredCase],
     source: str,
-    aims: CalibrationGoals,
+    goals: CalibrationGoals,
     coefficients: Coefficients,
 ) -> Calibration:
-    """Return the calibration with these coefficients, shifted to the prevalences in ``aims``, and its thresholds."""
-    predicted = stack_predictions(cases, output)[0]
+    """Return the calibration with these coefficients, shifted to the prevalences in ``goals``, and its thresholds."""
+    predicted, _ = stack_predictions(cases, output)
     labels = task_of(output).labels(output)
     patients = counted(len({case.group_id for case in cases}), "patient")
     reuse_warning = ", which also fitted the pooling: it may remain too sure" if "fitted" in info.pooling else ""
+    # A negative slope would reverse the ranking, so such a label stays uncalibrated, as does one without a fit.
+    slopes = tuple(slope if slope > 0 else 1.0 for _, slope in coefficients)
+    intercepts = tuple(intercept if slope > 0 else 0.0 for intercept, slope in coefficients)
+    unfitted_labels = tuple(label for label, (_, slope) in zip(labels, coefficients, strict=True) if not slope > 0)
     fit = Calibration(
         output=output.name,
-        # A negative slope would reverse the ranking, so such a label stays uncalibrated.
-        slope=tuple(slope if slope > 0 else 1.0 for _, slope in coefficients),
-        intercept=tuple(intercept if slope > 0 else 0.0 for intercept, slope in coefficients),
-        unfitted=tuple(label for label, (_, slope) in zip(labels, coefficients, strict=True) if not slope > 0),
+        slope=slopes,
+        intercept=intercepts,
+        unfitted=unfitted_labels,
         prior=(),
         cases=f"{len(cases)} validation cases ({patients}) of {source}{reuse_warning}",
         answers=describe_prediction_unit(info.pooling),
@@ -335,21 +356,16 @@ def _build_calibration(
 
     # The prior is the mean calibrated probability of each class: the prevalence from which any shift starts.
     fit = replace(fit, prior=tuple(apply_fit(fit).mean(0).tolist()))
-    fit = _shift_prevalence(fit, output, aims.get_prevalences(output))
+    fit = _shift_prevalence(fit, output, goals.get_prevalences(output))
     calibrated_cases = [
         replace(case, predicted={output.name: p}) for case, p in zip(cases, apply_fit(fit), strict=True)
     ]
-    usable_findings = [
-        finding
+    thresholds = {
+        finding.name: choose_thresholds(finding.p, finding.y, goals.sensitivity)
         for finding in list_findings(output, calibrated_cases, keep_normal_class=True)
         if finding.has_enough_patients
-    ]
-    return replace(
-        fit,
-        thresholds={
-            finding.name: choose_thresholds(finding.p, finding.y, aims.sensitivity) for finding in usable_findings
-        },
-    )
+    }
+    return replace(fit, thresholds=thresholds)
 
 
 def _compute_logits(output: OutputSpec, p: Floats) -> Floats:
@@ -364,13 +380,14 @@ def fit_temperature(output: OutputSpec, predicted: Floats, true: Floats, offset:
     logits = _compute_logits(output, predicted)
     y = encode_binary_targets(output, true)
 
-    def gradient(inverse: float) -> float:
+    def gradient(inverse_temperature: float) -> float:
         """Return the loss's derivative by 1 / T, up to a factor. The loss is convex, so its root is the minimum."""
-        scaled = inverse * logits + offset
+        scaled = inverse_temperature * logits + offset
         p = special.softmax(scaled, 1) if is_distribution(output) else special.expit(scaled)
         return float(((p - y) * logits).mean())
 
-    if not (gradient(1 / MAX_TEMPERATURE) < 0 and gradient(1 / MIN_TEMPERATURE) > 1e-12):
+    has_minimum_in_range = gradient(1 / MAX_TEMPERATURE) < 0 and gradient(1 / MIN_TEMPERATURE) > 1e-12
+    if not has_minimum_in_range:
         return math.nan
     return 1 / float(optimize.brentq(gradient, 1 / MAX_TEMPERATURE, 1 / MIN_TEMPERATURE))
 

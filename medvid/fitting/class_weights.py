@@ -37,11 +37,10 @@ def find_class_weights(session: Session, held_out: HeldOutPredictions) -> dict[s
     weights_by_output = {
         output.name: _find_weights(session, output) for output in session.info.outputs if output.task in _TASKS
     }
-    return {
-        "class_weights": {
-            name: tuple(weights.tolist()) for name, weights in weights_by_output.items() if not np.allclose(weights, 1)
-        }
+    non_uniform = {
+        name: tuple(weights.tolist()) for name, weights in weights_by_output.items() if not np.allclose(weights, 1)
     }
+    return {"class_weights": non_uniform}
 
 
 def _find_weights(session: Session, output: OutputSpec) -> Floats:
@@ -55,10 +54,10 @@ def _find_weights(session: Session, output: OutputSpec) -> Floats:
     prior = _compute_class_fractions(output, task.known_values(session.data.splits["train"], output))
     training_prior = _compute_class_fractions(output, task.known_values(session.data.list_used("train"), output))
     clip = session.config.clip
-    if session.state.step and task.belongs_to == "frame" and clip.sampling == "random" and clip.rare_share:
-        training_prior = (1 - clip.rare_share) * training_prior + clip.rare_share * _compute_class_fractions(
-            output, _sample_rare_clips(session, output)
-        )
+    oversamples_rare_events = task.belongs_to == "frame" and clip.sampling == "random" and clip.rare_share
+    if session.state.step and oversamples_rare_events:
+        rare_prior = _compute_class_fractions(output, _sample_rare_clips(session, output))
+        training_prior = (1 - clip.rare_share) * training_prior + clip.rare_share * rare_prior
     # The blend multiplies the network's logits by its weight, and so raises its prior to that power. The probe assumes
     # a uniform prior, and adds nothing.
     implied_prior: Floats = (training_prior * weights) ** network_weight

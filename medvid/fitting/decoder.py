@@ -63,7 +63,8 @@ class _HeldOutRecording:
     def drop_first_half(self) -> _HeldOutRecording:
         """Return a copy that starts at the middle labelled frame, like a recording that began late."""
         recording = self.recording
-        second_half = slice(int((recording.labels.cpu() >= 0).nonzero().median()), None)
+        labelled_frames = (recording.labels.cpu() >= 0).nonzero()
+        second_half = slice(int(labelled_frames.median()), None)
         cropped = replace(
             recording,
             labels=recording.labels[second_half],
@@ -74,12 +75,15 @@ class _HeldOutRecording:
 
     def score(self) -> Scores:
         """Return the logits of the network and of both probes."""
-        return self.decoder.score(self.recording.logits[None], self.recording.features[None], self.decoder.begin(1))[0]
+        initial_state = self.decoder.begin(1)
+        scores, _ = self.decoder.score(self.recording.logits[None], self.recording.features[None], initial_state)
+        return scores
 
     def compute_evidence(self, blend: Blend) -> Tensor:
         """Return the blended logits [1,T,K]. This leaves the blend set in the trial's decoder."""
         self.decoder.set_blend(blend)
-        return self.decoder.join(self.score(), self.decoder.begin(1))[0]
+        evidence, _ = self.decoder.join(self.score(), self.decoder.begin(1))
+        return evidence
 
     def count_overlaps(self, blend: Blend) -> Tensor:
         """Return each class's intersection and union with the labels, [2,K].
@@ -90,10 +94,11 @@ class _HeldOutRecording:
         chain = self.decoder.chain
         evidence = self.compute_evidence(blend)
         if blend.memory:
-            evidence = self.decoder.recall(evidence, self.decoder.begin(1))[0]
+            evidence, _ = self.decoder.recall(evidence, self.decoder.begin(1))
         else:
             evidence = blend.strength * evidence
-        predictions = torch.cat([chain.filter(evidence, chain.begin(1))[0], chain.smooth(evidence)]).argmax(2).cpu()
+        causal_logits, _, _ = chain.filter(evidence, chain.begin(1))
+        predictions = torch.cat([causal_logits, chain.smooth(evidence)]).argmax(2).cpu()
         is_labelled = labels >= 0
         predicted = F.one_hot(predictions[..., is_labelled], chain.classes)
         true = F.one_hot(labels[..., is_labelled], chain.classes)
@@ -106,7 +111,7 @@ def fit_decoders(layer: Decoders, session: Session) -> None:
     Raises:
         DataError: no training video has a label among its analysed frames.
     """
-    train = session.config.train
+    train_config = session.config.train
     decoders = dict(layer.items())
     recordings = collect_recordings(decoders, layer.outputs, session)
     reports_validation = not session.data.splits["test"]
@@ -117,15 +122,15 @@ def fit_decoders(layer: Decoders, session: Session) -> None:
             decoder,
             recordings[name],
             has_network=session.state.step > 0 or not decoder.width,
-            learns_from_validation=train.refit_probe,
+            fits_on_validation=train_config.refit_probe,
             reports_validation=reports_validation,
-            steps=MEMORY_STEPS if train.temporal_steps is None else train.temporal_steps,
+            steps=MEMORY_STEPS if train_config.temporal_steps is None else train_config.temporal_steps,
             seed=session.config.seed,
         )
         session.note(f"{name}: {verdict}")
     layer.is_fitted.fill_(1)
     has_memory = any(Blend(*decoder.blend.tolist()).memory for decoder in decoders.values())
-    session.run.update(fitted_on_validation=train.refit_probe or (has_memory and not reports_validation))
+    session.run.update(fitted_on_validation=train_config.refit_probe or (has_memory and not reports_validation))
 
 
 @torch.no_grad()
@@ -134,7 +139,7 @@ def fit_decoder(
     recordings: Sequence[Recording],
     *,
     has_network: bool,
-    learns_from_validation: bool = False,
+    fits_on_validation: bool = False,
     reports_validation: bool = False,
     steps: int = MEMORY_STEPS,
     seed: int = 0,
@@ -145,46 +150,60 @@ def fit_decoder(
         decoder: the decoder, which is changed in place.
         recordings: the training and validation recordings.
         has_network: whether the network was trained. If so, only validation patients can evaluate the blend.
-        learns_from_validation: whether the probes and the chain are also fitted to the validation patients.
+        fits_on_validation: whether the probes and the chain are also fitted to the validation patients.
         reports_validation: whether the validation score is the run's result, so that Mamba must not train on it.
         steps: the number of steps of each training of Mamba; 0 disables it.
         seed: the seed of that training.
     """
-    training = [recording for recording in recordings if learns_from_validation or not recording.is_validation]
+    training = [recording for recording in recordings if fits_on_validation or not recording.is_validation]
     _fit_probes_and_chain(decoder, training)
     trials = list(_cross_validate(decoder, training, recordings))
     if decoder.width:
         _calibrate_probes(decoder, trials or [_HeldOutRecording(recording, decoder) for recording in training])
     # A trained network has seen the training patients, so only validation patients can judge a blend that includes it.
     trials = [trial for trial in trials if trial.recording.is_validation or not has_network]
-    if not _list_classes([trial.recording for trial in trials]) >= _list_classes(training):
-        trials = []  # if a class is missing, they cannot show whether a blend stops predicting it
+    has_all_classes = _list_classes([trial.recording for trial in trials]) >= _list_classes(training)
+    if not has_all_classes:
+        trials = []  # they cannot show whether a blend stops predicting the missing class
 
-    network_weight = 0.0
-    if has_network:
-        network_weight = 0.5 if decoder.width else 1.0  # unlike the probe, the network is not calibrated yet
-    blend = Blend(
-        network=network_weight,
-        probe=float(decoder.width > 0),
-        relative=1.0,
-        strength=min(1.0, (_INDEPENDENT_FRAMES / _measure_typical_length(training)) ** 0.5),
-    )
+    blend = _make_default_blend(decoder, training, has_network)
     if trials:
         blend = _choose_blend(blend, trials)
-    verdict = "Mamba over the whole recording is not used: it takes two patients left out, with all classes"
+    blend, mamba_outcome = _add_mamba_if_useful(decoder, blend, trials, reports_validation, steps, seed)
+    decoder.set_blend(blend)
+
+    sources = [name for name, factor in (("a linear probe", blend.probe), ("the network", blend.network)) if factor]
+    description = (
+        f"frames are scored by {' and '.join(sources)}, and a Markov chain follows their order. {mamba_outcome}"
+    )
+    if has_network and decoder.width and not trials:
+        description += ". No such patients have weighed the network against the probe either (split.val)"
+    return description
+
+
+def _make_default_blend(decoder: Decoder, training: Sequence[Recording], has_network: bool) -> Blend:
+    """Return the blend from which tuning starts, and which stays if no held-out patients can tune it."""
+    has_probe = decoder.width > 0
+    network_weight = 0.0
+    if has_network:
+        network_weight = 0.5 if has_probe else 1.0  # unlike the probe, the network is not calibrated yet
+    strength = min(1.0, (_INDEPENDENT_FRAMES / _measure_typical_length(training)) ** 0.5)
+    return Blend(network=network_weight, probe=float(has_probe), relative=1.0, strength=strength)
+
+
+def _add_mamba_if_useful(
+    decoder: Decoder, blend: Blend, trials: Sequence[_HeldOutRecording], reports_validation: bool, steps: int, seed: int
+) -> tuple[Blend, str]:
+    """Try Mamba, if there are enough patients to train it on. Return the blend, and a sentence on the outcome."""
+    if not steps:
+        return blend, "Mamba over the whole recording is not used, since train.temporal_steps=0"
     # Mamba is trained on the trials, whose evidence has the errors that new patients will have.
     examples = [trial for trial in trials if not (reports_validation and trial.recording.is_validation)]
-    if not steps:
-        verdict = "Mamba over the whole recording is not used, since train.temporal_steps=0"
-    elif len({trial.recording.patient for trial in examples}) > 1:
-        blend, verdict = _add_memory(decoder, blend, examples, steps, seed)
-    elif len(examples) < len(trials):
-        verdict = "Mamba over the whole recording is not used: the validation patients stand in for a test"
-    if has_network and decoder.width and not trials:
-        verdict += ". No such patients have weighed the network against the probe either (split.val)"
-    decoder.set_blend(blend)
-    sources = [name for name, factor in (("a linear probe", blend.probe), ("the network", blend.network)) if factor]
-    return f"frames are scored by {' and '.join(sources)}, and a Markov chain follows their order. {verdict}"
+    if len({trial.recording.patient for trial in examples}) > 1:
+        return _add_memory(decoder, blend, examples, steps, seed)
+    if len(examples) < len(trials):
+        return blend, "Mamba over the whole recording is not used: the validation patients stand in for a test"
+    return blend, "Mamba over the whole recording is not used: it takes two held-out patients, with all classes"
 
 
 def _measure_typical_length(recordings: Sequence[Recording]) -> float:
@@ -313,7 +332,7 @@ def _add_memory(
     }
     best_weight = max(scores, key=lambda weight: scores[weight].mean())
     comparison = (
-        f"on {counted(len(baseline), 'patient')} left out, the Jaccard index is {scores[best_weight].mean():.3f} with "
+        f"on {counted(len(baseline), 'held-out patient')}, the Jaccard index is {scores[best_weight].mean():.3f} with "
         f"it and {baseline.mean():.3f} without"
     )
     if not Gain.measure(scores[best_weight] - baseline).is_sufficient():

@@ -5,7 +5,7 @@ then fits the decoders to these tensors, without running the network again.
 """
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -66,8 +66,6 @@ def collect_recordings(
         return dict.fromkeys(decoders, [torch.empty(subsample_videos(session.info, [case])[0].frames, 0)] * 2)
 
     recordings = defaultdict(list)
-    device = session.accelerator.device
-    stride = session.info.stride
     has_probe = any(decoder.width for decoder in decoders.values())  # only a probe needs the training frames
     for split in ("train", "val"):
         reader = partial(read, split) if has_probe or split == "val" else create_empty_inputs
@@ -76,13 +74,27 @@ def collect_recordings(
             (subsampled,) = subsample_videos(session.info, [case])
             for name in case_inputs.keys() & subsampled.frame_targets.keys():
                 labels = torch.tensor(subsampled.frame_targets[name]).nan_to_num(-1).long()
-                # With stride 2, prediction covers frames 0, 2, 4, ... and then 1, 3, 5, ... The labels follow that.
-                passes = [labels[offset::stride].to(device) for offset in range(stride)]
-                lengths = [*map(len, passes)]
-                logits, features = (torch.split(tensor.to(device), lengths) for tensor in case_inputs[name])
-                for pass_labels, pass_logits, pass_features in zip(passes, logits, features, strict=True):
+                for pass_labels, logits, features in _split_into_passes(session, labels, *case_inputs[name]):
                     if (pass_labels >= 0).any():
-                        recordings[name].append(
-                            Recording(case.group_id, pass_labels, pass_logits, pass_features, split == "val")
+                        recording = Recording(
+                            case.group_id, pass_labels, logits, features, is_validation=split == "val"
                         )
+                        recordings[name].append(recording)
     return recordings
+
+
+def _split_into_passes(
+    session: Session, labels: Tensor, logits: Tensor, features: Tensor
+) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
+    """Yield the labels, logits and features of each pass over a video, on the session's device.
+
+    With stride 2, prediction covers frames 0, 2, 4, ... and then 1, 3, 5, ... The logits and features come in that
+    order, and the labels in the order of the video.
+    """
+    device = session.accelerator.device
+    stride = session.info.stride
+    labels_by_pass = [labels[offset::stride].to(device) for offset in range(stride)]
+    lengths = [len(pass_labels) for pass_labels in labels_by_pass]
+    logits_by_pass = torch.split(logits.to(device), lengths)
+    features_by_pass = torch.split(features.to(device), lengths)
+    yield from zip(labels_by_pass, logits_by_pass, features_by_pass, strict=True)

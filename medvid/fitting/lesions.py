@@ -87,12 +87,14 @@ def choose_level(dice: Floats, false_components: Floats) -> int:
 
 def _fit_on_validation(session: Session) -> dict[str, float]:
     metrics = build_metrics(("lesions-found", "false-alarms-a-minute"), session.scorer.outputs)
-    detected, false_alarms = _sum_curves(session, metrics, session.list_cases_to_score("val"), session.network, count=2)
+    detected, false_alarms = _sum_curves(
+        session, metrics, session.list_cases_to_score("val"), session.network, num_curves=2
+    )
     if detected[0] < _MIN_LESIONS:
         return _keep_inherited(session, detected)
     index = choose_threshold(detected, false_alarms)
     session.note(
-        f"a lesion needs a peak of {THRESHOLDS[index]:g}. In validation, that keeps {detected[index]:.0f} of "
+        f"a lesion needs a peak probability of {THRESHOLDS[index]:g}. In validation, that keeps {detected[index]:.0f} of "
         f"{detected[0]:.0f} found lesions, and {false_alarms[index]:.0f} of "
         f"{counted(int(false_alarms[0]), 'false alarm')}"
     )
@@ -104,8 +106,10 @@ def _keep_inherited(session: Session, detected: Floats) -> dict[str, float]:
     inherited = session.fitting.earlier_lesions
     reason = f"needs {_MIN_LESIONS} lesions found in validation patients, and there are {detected[0]:.0f}"
     remedy = "Raise split.val, or set train.lesion_threshold"
-    if inherited.get("threshold") and np.interp(inherited["threshold"], THRESHOLDS, detected) == detected[0]:
-        session.note(f"a lesion still needs a peak of {inherited['threshold']:g}: a new threshold {reason}. {remedy}")
+    threshold = inherited.get("threshold")
+    loses_no_lesion = threshold and np.interp(threshold, THRESHOLDS, detected) == detected[0]
+    if loses_no_lesion:
+        session.note(f"a lesion still needs a peak probability of {threshold:g}: a new threshold {reason}. {remedy}")
         return {key: inherited[key] for key in ("threshold", "level") if key in inherited}
     session.note(f"all lesions stay in the masks, however faint: a threshold {reason}. {remedy}")
     return {"threshold": 0.0}
@@ -120,34 +124,36 @@ def _fit_level(session: Session, threshold: float) -> dict[str, float]:
     network = copy.copy(session.network)
     update_model_info(network, lesions={"threshold": threshold})
     outputs = (session.scorer.masks,) if session.scorer.masks else ()
-    dice, false_components, with_lesions = _sum_curves(session, [LevelCurves(outputs)], videos, network, count=3)
-    if not with_lesions[0]:  # nothing shows what a level would cost
+    dice, false_components, num_lesion_videos = _sum_curves(
+        session, [LevelCurves(outputs)], videos, network, num_curves=3
+    )
+    if not num_lesion_videos[0]:  # nothing shows what a level would cost
         return {}
-    dice /= with_lesions
+    dice /= num_lesion_videos
     is_usable = threshold >= THRESHOLDS
     if not (index := choose_level(dice[is_usable], false_components[is_usable])):
         return {}
     session.note(
-        f"each piece of a lesion needs a peak of {THRESHOLDS[index]:g}. In {counted(len(videos), 'validation video')}"
-        f", that costs {dice[0] - dice[index]:.3f} of Dice, and keeps {false_components[index]:.0f} of "
-        f"{false_components[0]:.0f} false pieces"
+        f"each connected component of a lesion needs a peak probability of {THRESHOLDS[index]:g}. In "
+        f"{counted(len(videos), 'validation video')}, that costs {dice[0] - dice[index]:.3f} of Dice, and keeps "
+        f"{false_components[index]:.0f} of {false_components[0]:.0f} false components"
     )
     return {"level": float(THRESHOLDS[index])}
 
 
 def _sum_curves(
-    session: Session, metrics: Sequence[Metric | CaseMetric], cases: Sequence[Case], network: nn.Module, count: int
+    session: Session, metrics: Sequence[Metric | CaseMetric], cases: Sequence[Case], network: nn.Module, num_curves: int
 ) -> Floats:
     """Return the curves of some metrics at all `THRESHOLDS`, summed over the cases, [count,N]."""
     scorer = replace(session.scorer, metrics=tuple(metrics))
-    counts = np.zeros((count, len(THRESHOLDS)))
+    sums = np.zeros((num_curves, len(THRESHOLDS)))
     track = partial(session.progress.track, title="threshold of lesions")
     # A DataError means that no case can be scored, which validation has already reported.
     with suppress(DataError), session.stop.waiting():
         for row in score_cases(network, cases, scorer, session.accelerator, track):
             if row.curves:
-                counts += np.reshape([row.curves[metric.name + Metric.CURVE] for metric in metrics], counts.shape)
-    return counts
+                sums += np.reshape([row.curves[metric.name + Metric.CURVE] for metric in metrics], sums.shape)
+    return sums
 
 
 class LevelCurves(Metric):

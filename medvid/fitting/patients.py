@@ -45,13 +45,13 @@ def list_patient_ids(videos: Sequence[Case]) -> list[str]:
 
 
 def split_patients_into_folds(
-    patients: Iterable[str], folds: int, random: np.random.Generator | None = None
+    patients: Iterable[str], num_folds: int, random: np.random.Generator | None = None
 ) -> list[set[str]]:
-    """Return the held-out patients of each fold. There are fewer than ``folds`` folds if patients are too few."""
+    """Return the held-out patients of each fold. There are fewer than ``num_folds`` folds if patients are too few."""
     order = sorted(set(patients))
     if random is not None:
         order = random.permutation(order).tolist()
-    return [set(order[fold::folds]) for fold in range(min(folds, len(order)))]
+    return [set(order[fold::num_folds]) for fold in range(min(num_folds, len(order)))]
 
 
 def predict_validation(session: Session, model: nn.Module, title: str) -> list[ScoredCase]:

@@ -18,7 +18,7 @@ How the two weights are chosen depends on `LinearProbe.is_rival`:
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import compress
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -65,6 +65,14 @@ class VideoFeatures:
     network: Mapping[str, Floats]
 
 
+class _BlendWeights(NamedTuple):
+    """The weights of the probe and of the network in one output's score, and the reason for them as text."""
+
+    probe: float
+    network: float
+    reason: str
+
+
 def fit_probe(probe: LinearProbe, session: Session) -> HeldOutPredictions:
     """Fit every output of the probe and log the choices. Return held-out regression predictions, for shrinkage.
 
@@ -77,49 +85,54 @@ def fit_probe(probe: LinearProbe, session: Session) -> HeldOutPredictions:
     training = _extract_features(probe, session, "train")
     if not training:
         raise DataError("No training case can be read, so the linear probe cannot be fitted.")
-    refits_with_validation = session.config.train.refit_probe
-    shrinks = session.config.train.shrink
-    validation = (
-        _extract_features(probe, session, "val") if session.state.step or refits_with_validation or shrinks else []
-    )
+    config = session.config.train
+    is_trained = session.state.step > 0
+    needs_validation = is_trained or config.refit_probe or config.shrink
+    validation = _extract_features(probe, session, "val") if needs_validation else []
+    weighs_motion = probe.is_rival and is_trained
+
     motion_weights = []
     held_out = {}
     constant_names: list[str] = []
     for output, line in zip(probe.outputs, cast("Sequence[Line]", probe.lines), strict=True):
         train_videos = [video for video in training if output.name in video.case.targets]
         val_videos = [video for video in validation if output.name in video.case.targets]
-        fit, description, is_useful = _fit_output(output, train_videos, probe.width)
-        if probe.is_rival and session.state.step:
-            fixed_weight = session.config.train.motion_share
-            network_weight, verdict = _weigh_appearance_and_motion(output, fit, is_useful, val_videos, fixed_weight)
-            motion_weights.append(network_weight)
-            probe_weight = max(MIN_FACTOR, 1 - network_weight)  # above 0, or the probe would look unfitted
+        fit, description, beats_constant = _fit_output(output, train_videos, probe.width)
+        if weighs_motion:
+            weights = _weigh_appearance_and_motion(output, fit, beats_constant, val_videos, config.motion_share)
+            motion_weights.append(weights.network)
         else:
-            is_trained = session.state.step > 0
-            probe_weight, network_weight, verdict = _add_network(output, fit, val_videos, is_trained=is_trained)
-        if shrinks and task_of(output).numeric:
+            weights = _add_network(output, fit, val_videos, is_trained=is_trained)
+
+        if config.shrink and task_of(output).numeric:
             # The probe's cross-validated predictions of the training videos represent the blend only if it dominates.
-            probe_dominates = not network_weight or (is_useful and probe_weight >= network_weight)
-            held_out[output.name] = _predict_held_out(
-                output, fit, train_videos if probe_dominates else [], val_videos, (probe_weight, network_weight)
-            )
-        if refits_with_validation and val_videos:
-            fit = _fit_output(output, [*train_videos, *val_videos], probe.width)[0]
-            verdict += ". The probe was then fitted again, with the validation patients"
-        # The probe's weight in the blend is folded into its coefficients. `share` holds that of the network.
-        line.weight.copy_(torch.tensor(probe_weight * fit.weight))
-        line.bias.copy_(torch.tensor(probe_weight * fit.bias))
-        line.share.fill_(network_weight)
-        if not network_weight:
+            probe_dominates = not weights.network or (beats_constant and weights.probe >= weights.network)
+            cross_validated_videos = train_videos if probe_dominates else []
+            held_out[output.name] = _predict_held_out(output, fit, cross_validated_videos, val_videos, weights)
+
+        note = f"{output.name}: {description}; {weights.reason}"
+        if config.refit_probe and val_videos:
+            fit, _, _ = _fit_output(output, [*train_videos, *val_videos], probe.width)
+            note += ". The probe was then fitted again, with the validation patients"
+        _store_fit(line, fit, weights)
+        if not weights.network:
             constant_names += compress(Withheld.list_value_names(output), fit.are_constant)
-        session.note(f"{output.name}: {description}; {verdict}", "detail")
+        session.note(note, "detail")
+
     update_model_info(session.network, constants=tuple(constant_names))
     session.run.update(
         caveat="" if probe.uses_network else PROBE_ALONE,
-        fitted_on_validation=refits_with_validation,
+        fitted_on_validation=config.refit_probe,
         motion_shares=motion_weights,
     )
     return held_out
+
+
+def _store_fit(line: Line, fit: RidgeFit, weights: _BlendWeights) -> None:
+    """Write a fit into the layer. The probe's weight in the blend is folded into its coefficients."""
+    line.weight.copy_(torch.tensor(weights.probe * fit.weight))
+    line.bias.copy_(torch.tensor(weights.probe * fit.bias))
+    line.share.fill_(weights.network)
 
 
 def _predict_held_out(
@@ -127,16 +140,16 @@ def _predict_held_out(
     fit: RidgeFit,
     training: Sequence[VideoFeatures],
     validation: Sequence[VideoFeatures],
-    factors: tuple[float, float],
+    weights: _BlendWeights,
 ) -> list[ScoredCase]:
     """Return held-out predictions in the targets' unit.
 
     The network was trained on the ``training`` videos, so these get the probe's cross-validated predictions alone. The
-    ``validation`` videos get the blend, whose ``factors`` are the weights of the probe and of the network.
+    ``validation`` videos get the blend of the probe and the network.
     """
     standardised = list(fit.held_out) if training else []
     if validation:
-        standardised.extend(_stack_scores(output, fit, validation) @ np.array(factors))
+        standardised.extend(_stack_scores(output, fit, validation) @ np.array([weights.probe, weights.network]))
     predictions = (torch.from_numpy(np.array(output.center) + np.array(output.scale) * row) for row in standardised)
     pairs = zip([*training, *validation], predictions, strict=True)
     return [make_scored_case(video.case, [output], {output.name: prediction}) for video, prediction in pairs]
@@ -147,10 +160,11 @@ def _extract_features(probe: LinearProbe, session: Session, split: str) -> list[
     windows: list[list[Tensor]] = []
 
     def record_inputs(_: nn.Module, inputs: tuple[Any, ...]) -> None:
-        summary = probe.summary(inputs[1])
+        predictions, feature_sums = inputs
+        summary = probe.summary(feature_sums)
         if not probe.fits_trend:
             summary[:, 2 * probe.width :] = 0  # blank the trend: a constant feature gets no weight in the fit
-        windows.append([summary, *(inputs[0][output.name] for output in probe.outputs)])
+        windows.append([summary, *(predictions[output.name] for output in probe.outputs)])
 
     def read(case: Case) -> list[Floats]:
         windows.clear()
@@ -169,9 +183,8 @@ def _extract_features(probe: LinearProbe, session: Session, split: str) -> list[
 def _build_targets(output: OutputSpec, videos: Sequence[VideoFeatures]) -> FitTargets:
     """Return the targets of videos."""
     true = np.array([video.case.targets[output.name] for video in videos], np.float64)
-    return FitTargets.from_output(
-        output, true, np.array(list_patient_ids([video.case for video in videos])), balanced=True
-    )
+    patients = np.array(list_patient_ids([video.case for video in videos]))
+    return FitTargets.from_output(output, true, patients, balanced=True)
 
 
 def _fit_output(output: OutputSpec, videos: Sequence[VideoFeatures], width: int) -> tuple[RidgeFit, str, bool]:
@@ -189,13 +202,7 @@ def _fit_output(output: OutputSpec, videos: Sequence[VideoFeatures], width: int)
     truth = _build_targets(output, videos)
     if task_of(output).several:  # independent labels or numbers, each of which is fitted alone
         column_fits = [_fit_column(features, width, truth.column(column)) for column in range(truth.values.shape[1])]
-        fit = RidgeFit(
-            np.concatenate([column_fit.weight for column_fit in column_fits]),
-            np.concatenate([column_fit.bias for column_fit in column_fits]),
-            np.sum([column_fit.losses for column_fit in column_fits], 0),
-            np.hstack([column_fit.held_out for column_fit in column_fits]),
-            tuple(all(column_fit.are_constant) for column_fit in column_fits),
-        )
+        fit = _join_columns(column_fits)
     else:
         fit = fit_smallest_feature_set(features, width, truth, graded=truth.link == "sigmoid")
     inputs = "mean features and their changes" if fit.weight[:, width:].any() else "mean features"
@@ -206,8 +213,19 @@ def _fit_output(output: OutputSpec, videos: Sequence[VideoFeatures], width: int)
     constant = fit_scales(np.zeros((*truth.values.shape, 1)), truth, intercept=True)
     is_useful = truth.is_clearly_better(fit.losses, constant.losses)
     if not is_useful:
-        description += ", does no better than a constant on those left out in turn"
+        description += ", does no better than a constant in cross-validation"
     return fit, description, is_useful
+
+
+def _join_columns(fits: Sequence[RidgeFit]) -> RidgeFit:
+    """Combine the fits of single labels or numbers into that of their output."""
+    return RidgeFit(
+        weight=np.concatenate([fit.weight for fit in fits]),
+        bias=np.concatenate([fit.bias for fit in fits]),
+        losses=np.sum([fit.losses for fit in fits], 0),
+        held_out=np.hstack([fit.held_out for fit in fits]),
+        are_constant=tuple(all(fit.are_constant) for fit in fits),
+    )
 
 
 def _fit_column(x: Floats, width: int, truth: FitTargets) -> RidgeFit:
@@ -227,26 +245,28 @@ def _fit_column(x: Floats, width: int, truth: FitTargets) -> RidgeFit:
 
 def _add_network(
     output: OutputSpec, fit: RidgeFit, validation: Sequence[VideoFeatures], is_trained: bool
-) -> tuple[float, float, str]:
-    """Return the weights of probe and network, and the reason: 1 and 0, unless a blend beats the rescaled probe."""
+) -> _BlendWeights:
+    """Return the weights 1 for the probe and 0 for the network, unless a blend beats the rescaled probe."""
     if not (validation and is_trained):
         reason = "no validation patients can show a gain (split.val)" if is_trained else "they were not trained"
-        return 1.0, 0.0, f"the network's own layers are not used, as {reason}"
+        return _BlendWeights(probe=1.0, network=0.0, reason=f"the network's own layers are not used, as {reason}")
     truth = _build_targets(output, validation)
     scores = _stack_scores(output, fit, validation)
     probe_only = fit_scales(scores[..., :1], truth)
     blend = fit_scales(scores, truth)
     if not truth.is_clearly_better(blend.losses, probe_only.losses):
-        return 1.0, 0.0, "the network is no help on the validation patients, so it is not used"
+        reason = "the network is no help on the validation patients, so it is not used"
+        return _BlendWeights(probe=1.0, network=0.0, reason=reason)
     probe_weight, network_weight = blend.factors.tolist()
     fraction = network_weight / (probe_weight + network_weight)
-    return probe_weight, network_weight, f"the network helps on the validation patients, so it counts {fraction:.0%}"
+    reason = f"the network helps on the validation patients, so it counts {fraction:.0%}"
+    return _BlendWeights(probe_weight, network_weight, reason)
 
 
 def _weigh_appearance_and_motion(
     output: OutputSpec, fit: RidgeFit, is_useful: bool, validation: Sequence[VideoFeatures], fixed_weight: float | None
-) -> tuple[float, str]:
-    """Return the motion network's weight in the blend (the probe gets the rest), and a description of the evidence.
+) -> _BlendWeights:
+    """Return the weights of the probe (appearance) and of the network (motion), which sum to 1.
 
     By default the probe gets all the weight if it beats a constant, and otherwise the network does. Another weight must
     be better by more than a standard error over the validation patients. The measure is the squared error (for classes,
@@ -274,7 +294,11 @@ def _weigh_appearance_and_motion(
             f"on {patients}, its squared error is {errors[0.0].mean():.3f}, and that of the network for motion is "
             f"{errors[1.0].mean():.3f}"
         )
-    return motion_weight, f"{evidence}. Appearance counts {1 - motion_weight:.0%} and motion {motion_weight:.0%}"
+    return _BlendWeights(
+        probe=max(MIN_FACTOR, 1 - motion_weight),  # above 0, or the probe would look unfitted
+        network=motion_weight,
+        reason=f"{evidence}. Appearance counts {1 - motion_weight:.0%} and motion {motion_weight:.0%}",
+    )
 
 
 def _stack_scores(output: OutputSpec, fit: RidgeFit, videos: Sequence[VideoFeatures]) -> Floats:

@@ -57,10 +57,10 @@ def estimate_network_weight(corrections: Floats, residuals: Floats, patients: Ar
     It is their least-squares slope, reduced by its uncertainty (the non-negative garrote). The standard error comes
     from the jackknife over at least two patients.
     """
-    patient = np.unique(patients, return_inverse=True)[1]
+    patient_indices = np.unique(patients, return_inverse=True)[1]
     # The terms of the least-squares slope, summed for each patient.
-    products = np.bincount(patient, corrections * residuals)
-    squares = np.bincount(patient, corrections**2)
+    products = np.bincount(patient_indices, corrections * residuals)
+    squares = np.bincount(patient_indices, corrections**2)
     # There is no positive slope, or it rests on one patient, without whom the jackknife would divide by zero.
     if products.sum() <= 0 or squares.sum() <= squares.max():
         return 0.0
@@ -81,9 +81,7 @@ def _collect_predictions(
     predictions = {name: {case.case_id: case.predicted[name] for case in cases} for name, cases in held_out.items()}
     if missing_outputs := [output for output in outputs if output.name not in predictions]:
         read = partial(predict_case, session.abilities, missing_outputs, windows=session.scorer.windows)
-        results = list(
-            collect_from_cases(session, session.data.splits["val"], missing_outputs, read, "share of the videos")
-        )
+        results = list(collect_from_cases(session, session.data.splits["val"], missing_outputs, read, "shrinkage"))
         for output in missing_outputs:
             predictions[output.name] = {case.case_id: values[output.name].double().numpy() for case, values in results}
     return predictions
@@ -98,9 +96,9 @@ def _fit_output(
     cases = [*training, *validation]
     patients = np.array([case.group_id for case in cases])
     true = np.array([case.targets[output.name] for case in cases], np.float64).reshape(len(cases), -1)
-    network = np.array([predictions.get(case.case_id, np.full(true.shape[1], math.nan)) for case in cases])
-    # A single number with earlier values in every case is a forecast.
-    if true.shape[1] == 1 and all(case.history.get(output.name) for case in cases):
+    network_predictions = np.array([predictions.get(case.case_id, np.full(true.shape[1], math.nan)) for case in cases])
+    is_forecast = true.shape[1] == 1 and all(case.history.get(output.name) for case in cases)
+    if is_forecast:  # a single number, with earlier values in every case
         forecaster, baseline = choose_forecaster(training, validation, output.name)
         baseline_name = joined([METHODS[method] for method in forecaster.methods])
         if len(forecaster.methods) > 1:
@@ -109,7 +107,7 @@ def _fit_output(
         forecaster = None
         baseline = _average_other_patients(true, patients, len(training))
         baseline_name = "the mean of the training cases"
-    corrections = network - baseline
+    corrections = network_predictions - baseline
     residuals = true - baseline
     inputs = "the videos and the earlier values" if session.info.config.get("history") else "the videos"
     # Without enough patients to judge the network, a forecast keeps its baseline, and any other output the network.
@@ -135,13 +133,13 @@ def _fit_output(
 
 def _average_other_patients(true: Floats, patients: Array, num_training: int) -> Floats:
     """Return for each case [N,K] the mean of the first ``num_training`` cases, excluding those of its patient."""
-    patient = np.unique(patients, return_inverse=True)[1]
+    patient_indices = np.unique(patients, return_inverse=True)[1]
     sums = np.zeros_like(true)
     counts = np.zeros_like(true)
-    np.add.at(sums, patient[:num_training], np.nan_to_num(true[:num_training]))
-    np.add.at(counts, patient[:num_training], np.isfinite(true[:num_training]))
-    other_counts = counts.sum(0) - counts[patient]
-    means: Floats = (sums.sum(0) - sums[patient]) / np.where(other_counts > 0, other_counts, math.nan)
+    np.add.at(sums, patient_indices[:num_training], np.nan_to_num(true[:num_training]))
+    np.add.at(counts, patient_indices[:num_training], np.isfinite(true[:num_training]))
+    other_counts = counts.sum(0) - counts[patient_indices]
+    means: Floats = (sums.sum(0) - sums[patient_indices]) / np.where(other_counts > 0, other_counts, math.nan)
     return means
 
 
@@ -160,7 +158,7 @@ def _choose_weight(corrections: Floats, residuals: Floats, patients: Array, defa
         np.abs(residuals - factor * corrections).mean() for factor in (0, 1, weight)
     )
     errors = (
-        f"{baseline_mae:.3g} without the network, {network_mae:.3g} with it alone, and {blend_mae:.3g} with this share"
+        f"{baseline_mae:.3g} without the network, {network_mae:.3g} with it alone, and {blend_mae:.3g} with this weight"
     )
     hint = " More patients (split.val) might prove its gain." if not weight and network_mae < baseline_mae else ""
-    return weight, f"On the {num_patients} left-out patients who decided this, the mean error was {errors}.{hint}"
+    return weight, f"On the {num_patients} held-out patients who decided this, the mean error was {errors}.{hint}"

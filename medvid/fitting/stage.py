@@ -51,7 +51,13 @@ _DEFAULT_STEPS = 600
 _WARM_UP_STEPS = 20
 _LEARNING_RATE = 6e-3
 
+_MAX_GRADIENT_NORM = 1.0
+
+_NUM_FOLDS = 4
+"""Without validation patients, one of this many folds of the training patients is held out."""
+
 _AREA_WEIGHT = 0.3
+"""The weight of the area error in the loss."""
 
 _AREA_SMOOTHING = 5.0
 """This many pixels are added to each area, so that an absent or tiny class does not dominate the loss."""
@@ -74,7 +80,8 @@ def fit_temporal_stage(stage: TemporalStage, session: Session) -> None:
     with session.stop.waiting():
         stage.load_state_dict(session.accelerator.gather_objects(fitted.cpu().state_dict())[0])
     # An inherited threshold of lesions was chosen for the masks of the earlier stage.
-    if session.info.lesions and not earlier_weights.equal(nn.utils.parameters_to_vector(stage.parameters())):
+    has_changed = not earlier_weights.equal(nn.utils.parameters_to_vector(stage.parameters()))
+    if session.info.lesions and has_changed:
         update_model_info(session.network, lesions={})
         session.note(
             "the threshold of lesions in --weights was for the earlier stage: train.lesion_threshold applies, where "
@@ -102,11 +109,15 @@ def _fit_and_validate(stage: TemporalStage, session: Session, steps: int) -> str
             f"{overlap:.2f}. Each frame is segmented alone"
         )
     val_ranges = _choose_clips(val_videos, math.ceil(VALIDATION_CLIP_RATIO * num_clips), random)
-    model = session.composed.model
-    fit_stage(stage, clips, steps, random, session.progress, model.capturable and model.change is None)
-    if (output := session.scorer.masks) and output.lesions and session.config.train.lesion_threshold != 0:
+    model_spec = session.composed.model
+    is_capturable = model_spec.capturable and model_spec.change is None  # as CUDA graphs
+    fit_stage(stage, clips, steps, random, session.progress, is_capturable)
+    output = session.scorer.masks
+    filters_lesions = session.config.train.lesion_threshold != 0
+    if output and output.lesions and filters_lesions:
         stage.is_lesion = torch.tensor([float(name in output.lesions) for name in output.mask_classes]).to(device)
-    is_kept, evidence = validate_stage(stage, _segment_clips(session, val_ranges, "val", device), patient_noun)
+    val_clips = _segment_clips(session, val_ranges, "val", device)
+    is_kept, evidence = validate_stage(stage, val_clips, patient_noun)
     nn.init.constant_(stage.strength, is_kept)
     return f"is kept: {evidence}" if is_kept else f"is dropped, so each frame is segmented alone: {evidence}"
 
@@ -122,9 +133,10 @@ def _split_videos(session: Session, random: Random) -> tuple[list[Case], list[Ca
     if validation := _select_usable(video.drop_model_labels() for video in session.data.list_used("val")):
         return training, list(harmonise_all(session.info, validation)), "validation patient"
     annotated = _select_usable(video.drop_model_labels() for video in training)
-    held_out = split_patients_into_folds((video.group_id for video in annotated), 4, random)[0] if annotated else set()
+    patients = [video.group_id for video in annotated]
+    held_out = split_patients_into_folds(patients, _NUM_FOLDS, random)[0] if patients else set()
     if remaining := [video for video in training if video.group_id not in held_out]:
-        return remaining, [video for video in annotated if video.group_id in held_out], "left-out training patient"
+        return remaining, [video for video in annotated if video.group_id in held_out], "held-out training patient"
     return training, annotated, "training patient"
 
 
@@ -138,9 +150,11 @@ def _choose_clips(videos: Sequence[Case], count: int, random: Random) -> list[tu
     for video in (videos[index] for index in random.permutation(len(videos))[:count]):
         length = min(CLIP_FRAMES, video.frames)
         # Cut the video into consecutive clips, move the last one back to fit, and take those with a labelled frame.
-        starts = np.unique((list_labelled_frames(video)[0] // length * length).clip(max=video.frames - length))
+        labelled_frames = list_labelled_frames(video)[0]
+        starts = np.unique((labelled_frames // length * length).clip(max=video.frames - length))
         clips_by_video.append([(video, range(start, start + length)) for start in random.permutation(starts)[:count]])
-    return [clip for turn in itertools.zip_longest(*clips_by_video) for clip in turn if clip][:count]
+    interleaved = itertools.chain.from_iterable(itertools.zip_longest(*clips_by_video))
+    return [clip for clip in interleaved if clip][:count]
 
 
 @torch.no_grad()
@@ -151,7 +165,7 @@ def _segment_clips(
     network = session.network
     windows = choose_windows(session, split)
     output = session.scorer.masks
-    title = "clips for the temporal stage" if split == "train" else "judging the temporal stage"
+    title = "clips for the temporal stage" if split == "train" else "validating the temporal stage"
     assert output is not None
     single_frames = replace(windows.clips, config=replace(windows.clip, frames=1, overlap=0)).adapt_to(network)
     windows = replace(windows, clips=single_frames)
@@ -221,14 +235,14 @@ def fit_stage(
     if is_capturable and device.type == "cuda" and is_experimental_enabled():
         take_step = StepReplay(take_step, optimizer)
     for step in progress.track(range(steps), "temporal stage"):
-        rate = _LEARNING_RATE * min((step + 1) / _WARM_UP_STEPS, 1 - step / steps)
+        learning_rate = _LEARNING_RATE * min((step + 1) / _WARM_UP_STEPS, 1 - step / steps)
         clean, disturbed = sample_example(clips, random)
         example = [send(tensor, device) for tensor in (*clean, *disturbed)]
-        take_step(torch.full((), rate, device=device) if device.type == "cuda" else rate, *example)
+        take_step(torch.full((), learning_rate, device=device) if device.type == "cuda" else learning_rate, *example)
     nn.init.ones_(stage.strength)
 
 
-def _take_step(stage: TemporalStage, optimizer: Muon, rate: Tensor | float, *example: Tensor) -> None:
+def _take_step(stage: TemporalStage, optimizer: Muon, learning_rate: Tensor | float, *example: Tensor) -> None:
     """Take one training step. ``example`` holds the tensors of a clean clip, then those of its disturbed version."""
     clean = SegmentedClip(*example[:2])
     disturbed = SegmentedClip(*example[2:])
@@ -238,8 +252,8 @@ def _take_step(stage: TemporalStage, optimizer: Muon, rate: Tensor | float, *exa
     loss = _compute_mask_loss(logits, clean.logits.softmax(1))
     is_disturbed = _measure_disturbance(clean, disturbed).expand_as(disturbance_logits)
     torch.autograd.backward(loss + F.binary_cross_entropy_with_logits(disturbance_logits, is_disturbed))
-    nn.utils.clip_grad_norm_(stage.parameters(), 1.0)
-    optimizer.param_groups[0]["lr"] = rate
+    nn.utils.clip_grad_norm_(stage.parameters(), _MAX_GRADIENT_NORM)
+    optimizer.param_groups[0]["lr"] = learning_rate
     optimizer.step()
     optimizer.zero_grad()
 
@@ -247,7 +261,8 @@ def _take_step(stage: TemporalStage, optimizer: Muon, rate: Tensor | float, *exa
 def _measure_disturbance(clean: SegmentedClip, disturbed: SegmentedClip) -> Tensor:
     """Return how much the image of the structures has changed in each frame, [T,1,1] from 0 to 1."""
     change = (cues.compute_image_cues(disturbed.images) - cues.compute_image_cues(clean.images)).abs().sum(1)
-    return (4 * cues.average_over(change, 1 - cues.compute_mask_cues(clean.logits)[:, 0])).clamp(max=1)
+    foreground = 1 - cues.compute_mask_cues(clean.logits)[:, 0]
+    return (4 * cues.average_over(change, foreground)).clamp(max=1)
 
 
 def _compute_mask_loss(logits: Tensor, target: Tensor) -> Tensor:

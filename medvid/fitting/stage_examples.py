@@ -78,9 +78,8 @@ def _remove_structures(clip: SegmentedClip, start_frame: int, random: Random) ->
     """From ``start_frame`` on, cover the structures with tissue from elsewhere in the frame."""
     # The region that holds a structure in any frame, dilated and then feathered.
     outline = F.max_pool2d(1 - clip.logits.softmax(1)[:, :1].amin(0, keepdim=True), 7, stride=1, padding=3)
-    cover = F.avg_pool2d(outline, 3, stride=1, padding=1) * (torch.arange(len(clip.logits)) >= start_frame).view(
-        -1, 1, 1, 1
-    )
+    is_after_start = (torch.arange(len(clip.logits)) >= start_frame).view(-1, 1, 1, 1)
+    cover = F.avg_pool2d(outline, 3, stride=1, padding=1) * is_after_start
     shift = random.integers(MASK_SIDE // 3, 2 * MASK_SIDE // 3, 2)
 
     def paste(maps: Tensor) -> Tensor:
@@ -93,7 +92,8 @@ def _remove_structures(clip: SegmentedClip, start_frame: int, random: Random) ->
 def _jitter_masks(clip: SegmentedClip, random: Random) -> SegmentedClip:
     """Add independent noise to the mask of each frame, and leave the images as they are."""
     frames, classes = clip.logits.shape[:2]
-    noise = _sample_noise_field(frames, classes, int(random.integers(3, 10)), MASK_SIDE, random)
+    num_cells = int(random.integers(3, 10))
+    noise = _sample_noise_field(random, frames=frames, channels=classes, cells=num_cells, side=MASK_SIDE)
     return clip._replace(logits=random.uniform(0.5, 1) * (clip.logits + random.uniform(0.5, 3) * noise))
 
 
@@ -123,7 +123,8 @@ def _sample_occlusion(foreground: Tensor, frames: int, random: Random) -> Tensor
     centres = centre + random.normal(0, 0.03 + 0.4 * radius, 2) + np.arange(frames)[:, None] * drift
     rows, columns = (torch.linspace(0, 1, IMAGE_SIDE) - torch.from_numpy(centres).float()[..., None]).unbind(1)
     distance = torch.hypot(rows[:, None, :, None], columns[:, None, None]) / radius
-    return torch.sigmoid(sharpness * (1 - distance * (0.3 * _sample_noise_field(1, 1, 5, IMAGE_SIDE, random)).exp()))
+    irregularity = (0.3 * _sample_noise_field(random, cells=5, side=IMAGE_SIDE)).exp()
+    return torch.sigmoid(sharpness * (1 - distance * irregularity))
 
 
 def _corrupt_images(images: Tensor, random: Random) -> Tensor:
@@ -136,26 +137,28 @@ def _corrupt_images(images: Tensor, random: Random) -> Tensor:
         case "blurred":
             return resize(F.adaptive_avg_pool2d(images, int(random.integers(6, 32))), IMAGE_SIDE)
         case "covered":
-            texture = _sample_noise_field(1, 1, int(random.integers(3, 30)), IMAGE_SIDE, random)
+            texture = _sample_noise_field(random, cells=int(random.integers(3, 30)), side=IMAGE_SIDE)
             return random.uniform(0, 0.8) + random.uniform(0, 0.2) * texture
         case _:
-            noise = _sample_noise_field(len(images), 1, int(random.integers(20, IMAGE_SIDE)), IMAGE_SIDE, random)
+            num_cells = int(random.integers(20, IMAGE_SIDE))
+            noise = _sample_noise_field(random, frames=len(images), cells=num_cells, side=IMAGE_SIDE)
             return images + random.uniform(0.3, 1.5) * images.std() * noise
 
 
 def _damage_masks(logits: Tensor, area: float, random: Random) -> Tensor:
     """Warp, blur and erase masks, as a failing network does. ``area`` is the fraction of the frame that they cover."""
     # One random field for each frame, or one for all, since a network may repeat its mistake from frame to frame.
-    fields = len(logits) if random.random() < 0.5 else 1
-    bend = random.uniform(0, 0.7) * (math.sqrt(area) + 0.05) * _sample_noise_field(fields, 2, 6, MASK_SIDE, random)
+    num_fields = len(logits) if random.random() < 0.5 else 1
+    amplitude = random.uniform(0, 0.7) * (math.sqrt(area) + 0.05)
+    displacement = amplitude * _sample_noise_field(random, frames=num_fields, channels=2, cells=6, side=MASK_SIDE)
     grid = F.affine_grid(torch.eye(2, 3).expand(len(logits), 2, 3), list(logits.shape), align_corners=False)
-    bent = F.grid_sample(logits, grid + bend.permute(0, 2, 3, 1), padding_mode="border", align_corners=False)
-    noise = _sample_noise_field(fields, logits.shape[1], 8, MASK_SIDE, random)
-    damaged = random.uniform(0.5, 1) * bent + random.uniform(0, 3) * noise
+    warped = F.grid_sample(logits, grid + displacement.permute(0, 2, 3, 1), padding_mode="border", align_corners=False)
+    noise = _sample_noise_field(random, frames=num_fields, channels=logits.shape[1], cells=8, side=MASK_SIDE)
+    damaged = random.uniform(0.5, 1) * warped + random.uniform(0, 3) * noise
     damaged[:, 0] += max(0, random.uniform(-10, 12))  # raising the background's logit shrinks or erases the masks
     return damaged
 
 
-def _sample_noise_field(frames: int, channels: int, cells: int, side: int, random: Random) -> Tensor:
+def _sample_noise_field(random: Random, *, frames: int = 1, channels: int = 1, cells: int, side: int) -> Tensor:
     """Return standard normal values on a grid of cells, enlarged to [frames,channels,side,side]."""
     return resize(torch.from_numpy(random.standard_normal((frames, channels, cells, cells), np.float32)), side)

@@ -50,7 +50,7 @@ def validate_stage(stage: nn.Module, clips: Iterable[AnnotatedClip], patient_nou
             frame_scores += scores
             refined_scores += _score_structures(stage(clip.video[None], clip.logits[None])[0], clip.mask)
     if not patients:
-        return True, "it is unproven, since none of the clips that could judge it has a structure that people drew"
+        return True, "it is unproven, since none of its validation clips has a manually annotated structure"
     labels, dice, errors = np.transpose(refined_scores)
     _, frame_dice, frame_errors = np.transpose(frame_scores)
     # Smoothing over time may flatten a real change, such as a contraction. The class that suffers most counts.

@@ -62,7 +62,10 @@ class FittingStep(NamedTuple):
 def fit_pooling(session: Session, held_out: HeldOutPredictions) -> dict[str, Any]:
     """Fit the pooling of a study's videos, if ``study.pool`` needs it. Until this step, the run uses their mean."""
     pool = session.config.study.pool
-    if pool in ("auto", "none") or not (spec := session.registry.get(PoolingSpec, pool)).fit:
+    if pool in ("auto", "none"):
+        return {}
+    spec = session.registry.get(PoolingSpec, pool)
+    if not spec.fit:
         return {}
     name = session.registry.name_of("pooling", spec)
     pooling = {**session.info.pooling, "pool": name, "fitted": resolve(spec.fit)(session)}
@@ -98,31 +101,33 @@ def run_fitting_steps(session: Session, cache: OutputCache) -> None:
     for name in plugin_session.abilities.post_training_layers:
         layer = network.get_submodule(name)
         layer.after_training(plugin_session)
-        # The base class's method only requests a fit, so the network is unchanged.
-        if getattr(layer.after_training, "__func__", None) is not FittedLayer.after_training:
+        only_requested_fit = getattr(layer.after_training, "__func__", None) is FittedLayer.after_training
+        if not only_requested_fit:  # any other method may have changed the network
             cache.invalidate()
     held_out = session.abilities.collect_held_out_scores()
     for step in STEPS:
-        if step.layer:
-            for layer in network.modules():
-                if isinstance(layer, step.layer) and layer.asks_for_fit and not _keep_inherited(session, step, layer):
-                    is_stage = step.layer is TemporalStage
-                    held_out |= step.fit(layer, session if is_stage else uncached) or {}
-                    cache.invalidate(keeps_single_frames=is_stage)
-        # Held-out predictions come from a layer that has just been fitted, so inherited metadata no longer suit it.
-        elif held_out or not _keep_inherited(session, step, get_model_info(network)):
-            update_model_info(network, **step.fit(session, held_out))
+        if step.layer is None:
+            # Held-out predictions come from a layer that has just been fitted, so inherited metadata no longer suit it.
+            if held_out or not _keep_inherited(session, step, get_model_info(network)):
+                update_model_info(network, **step.fit(session, held_out))
+            continue
+        is_temporal_stage = step.layer is TemporalStage
+        for layer in network.modules():
+            requests_fit = isinstance(layer, step.layer) and layer.asks_for_fit
+            if requests_fit and not _keep_inherited(session, step, layer):
+                held_out |= step.fit(layer, session if is_temporal_stage else uncached) or {}
+                cache.invalidate(keeps_single_frames=is_temporal_stage)
 
 
-def _keep_inherited(session: Session, step: FittingStep, holder: object) -> bool:
+def _keep_inherited(session: Session, step: FittingStep, owner: object) -> bool:
     """Return whether to keep a component from the initial weights, and log it if so.
 
-    It is kept if it has been fitted, the network was not trained, and the user has not asked for a new fit. ``holder``
+    It is kept if it has been fitted, the network was not trained, and the user has not asked for a new fit. ``owner``
     is the layer or the `ModelInfo` that has the step's ``fitted_attribute``.
     """
     is_trained = session.state.step or session.fitting.must_refit
     is_refit_requested = step.setting and _is_set_by_user(session, step.setting)
-    if is_trained or is_refit_requested or not getattr(holder, step.fitted_attribute, False):
+    if is_trained or is_refit_requested or not getattr(owner, step.fitted_attribute, False):
         return False
     session.note(f"the {step.name} stays as in --weights")
     return True
@@ -144,5 +149,6 @@ def uses_validation_for_blending(network: nn.Module, train: TrainConfig, data: S
     """
     layers = network.modules()
     has_probe = any(isinstance(layer, LinearProbe | Decoders) and layer.outputs and layer.width for layer in layers)
-    has_rival = (has_probe and train.motion_share is None) or (train.shrink and not train.video_shares)
-    return has_rival and train.max_steps != 0 and bool(data.splits["val"])
+    weighs_probe = has_probe and train.motion_share is None
+    weighs_baseline = train.shrink and not train.video_shares
+    return (weighs_probe or weighs_baseline) and train.max_steps != 0 and bool(data.splits["val"])

@@ -23,7 +23,7 @@ from medvid.fitting.patients import HeldOutPredictions, predict_validation
 from medvid.fitting.session import Session
 from medvid.prediction.alarm_rule import AlarmRule
 from medvid.prediction.segments import FrameClock
-from medvid_core.arrays import Floats
+from medvid_core.arrays import Floats, Integers
 from medvid_core.metrics import ScoredCase
 from medvid_core.models.info import ModelInfo
 from medvid_core.tasks import task_of
@@ -64,8 +64,9 @@ class AlarmCurve:
 
     def choose_by_rate(self, wanted_per_hour: float) -> AlarmRule:
         """Return the lowest threshold that meets a false alarm rate; if none does, the highest one, disarmed."""
-        supported = [point for point in self.points if point[1] <= wanted_per_hour]
-        return AlarmRule(*min(supported, default=self.points[0]), self.patients, is_armed=bool(supported))
+        supported = [(threshold, rate) for threshold, rate in self.points if rate <= wanted_per_hour]
+        threshold, rate = min(supported, default=self.points[0])
+        return AlarmRule(threshold, rate, self.patients, is_armed=bool(supported))
 
     def choose_by_threshold(self, threshold: float) -> AlarmRule:
         """Return the rule of a threshold, with the rate of the next point that is no higher."""
@@ -96,7 +97,9 @@ def choose_thresholds(session: Session, model: nn.Module, held_out: HeldOutPredi
         # A curve from the initial weights is still valid if no layer was fitted again for this output.
         has_curve = model is session.network and name in session.info.alarm_curves and name not in held_out
         curve = AlarmCurve.find(session.info, name) if has_curve else None
-        if "frame" in task.alarms and (curve := curve or fit_alarm_curve(cases, name)):
+        if "frame" not in task.alarms:
+            continue
+        if curve := curve or fit_alarm_curve(cases, name):
             rule = curve.choose_by_rate(session.config.train.false_alarms_per_hour)
             alarms[name] = alarms.get(name, {}) | asdict(rule)
             curves[name] = curve.points
@@ -115,31 +118,45 @@ def fit_alarm_curve(cases: Sequence[ScoredCase], output: str) -> AlarmCurve | No
     peaks = list[float]()
     hours = 0.0
     for case in timed_cases or cases:
-        is_normal, borders_s = find_normal_time(case, output)
-        is_normal &= np.isfinite(case.predicted[output])
-        _, starts = np.unique(np.floor(borders_s[:-1][is_normal]), return_index=True)
-        second_scores = np.maximum.reduceat(case.predicted[output][is_normal], starts)  # the maximum of each second
+        second_scores, normal_hours = _score_normal_seconds(case, output)
         scores_by_patient[case.group_id].extend(second_scores)
         is_peak = second_scores == maximum_filter1d(second_scores, 2 * _PEAK_RADIUS_S + 1)
         peaks.extend(np.unique(second_scores[is_peak]))
-        hours += float(np.diff(borders_s)[is_normal].sum()) / 3600
+        hours += normal_hours
     if not hours:
         return None
+
     patient_scores = [np.array(scores) for scores in scores_by_patient.values() if scores]
-    descending = np.sort(np.concatenate(patient_scores))[::-1]
+    descending_scores = np.sort(np.concatenate(patient_scores))[::-1]
+    ranks = _choose_threshold_ranks(descending_scores, peaks)
+    rates = (_count_held_out_alarms(patient_scores, ranks / len(descending_scores)) + _UNSEEN_ALARMS) / hours
+    if not timed_cases:
+        rates = np.full(len(ranks), _MAX_RATE_PER_HOUR)
+    rounded_rates = [float(f"{rate:.2g}") for rate in rates.clip(max=_MAX_RATE_PER_HOUR)]
+    points = tuple(zip(descending_scores[ranks].tolist(), rounded_rates, strict=True))
+    return AlarmCurve(points, patients=len(patient_scores))
+
+
+def _score_normal_seconds(case: ScoredCase, output: str) -> tuple[Floats, float]:
+    """Return the highest score in each second of a case's normal video, and the duration of that video in hours."""
+    scores = case.predicted[output]
+    is_normal, frame_borders_s = find_normal_time(case, output)
+    is_normal &= np.isfinite(scores)
+    second_of_frame = np.floor(frame_borders_s[:-1][is_normal])
+    _, first_frames = np.unique(second_of_frame, return_index=True)
+    hours = float(np.diff(frame_borders_s)[is_normal].sum()) / 3600
+    return np.maximum.reduceat(scores[is_normal], first_frames), hours
+
+
+def _choose_threshold_ranks(descending_scores: Floats, peaks: Sequence[float]) -> Integers:
+    """Return the indices of the scores that serve as thresholds: spaced geometrically, so most lie at low rates."""
     # A new peak exceeds the k-th highest of n with probability k / (n + 1). That limits how many may be skipped.
     affordable_outliers = math.floor(_MAX_ALARMED_FRACTION * (len(peaks) + 1)) - 1
     num_outliers = min(max(1, affordable_outliers), _MAX_OUTLIER_PEAKS, len(peaks) - 1)
     highest_threshold = sorted(peaks, reverse=True)[num_outliers]
-    # The thresholds are observed scores, spaced geometrically by rank, so that most points lie at low rates.
-    first_rank = int(np.count_nonzero(descending > highest_threshold)) + 1
-    last_rank = max(first_rank, len(descending) // 2)
-    ranks = np.unique(np.geomspace(first_rank, last_rank, _NUM_CURVE_POINTS).round().astype(int)) - 1
-    rates = (_count_held_out_alarms(patient_scores, ranks / len(descending)) + _UNSEEN_ALARMS) / hours
-    if not timed_cases:
-        rates = np.full(len(ranks), _MAX_RATE_PER_HOUR)
-    rounded_rates = [float(f"{rate:.2g}") for rate in rates.clip(max=_MAX_RATE_PER_HOUR)]
-    return AlarmCurve(tuple(zip(descending[ranks].tolist(), rounded_rates, strict=True)), len(patient_scores))
+    first_rank = int(np.count_nonzero(descending_scores > highest_threshold)) + 1
+    last_rank = max(first_rank, len(descending_scores) // 2)
+    return np.unique(np.geomspace(first_rank, last_rank, _NUM_CURVE_POINTS).round().astype(int)) - 1
 
 
 def _count_held_out_alarms(patient_scores: list[Floats], fractions: Floats) -> Floats:

@@ -43,6 +43,13 @@ _WEAK_BEATS_WARNING = (
     "Some beats are far weaker than others. A wobbling outline can look the same: compare the rate with the ECG."
 )
 
+_SLOW_MOTION_BPM = 30
+_LOW_RATE_BPM = 50
+_MAX_INTERVAL_RATIO = 1.7
+_MIN_EF_RATIO = 0.25
+"""The limits of these warnings. The ratios compare the longest interval with the shortest, and the weakest beat with
+the strongest."""
+
 SUMMARY = "Left ventricle: ejection fraction"
 """The beginning of the sentence that summarises the values."""
 
@@ -121,24 +128,42 @@ def measure_ventricle(masks: PredictedMasks, map_frames: MapFrames = map) -> Mea
         ]
         return Measurements([ef, edv, esv, *others], findings=[f"No ejection fraction: {ef.withheld}."])
     beats = _list_beats(masks, cavity_label, ventricle)
-    frames = [int(frame) for frame in ventricle.beat.frames]
+    ed_frame, es_frame = map(int, ventricle.beat.frames)
     caveats = ventricle.list_caveats(case)
-    values = [
-        replace(value, frames=value_frames, caution=ventricle.function.caution, caveats=caveats)
-        for value, value_frames in ((ef, frames), (edv, frames[:1]), (esv, frames[1:]))
-    ]
-    values += [Value("end_diastole_frame", frames[0]), Value("end_systole_frame", frames[1])]
-    fractions = ventricle.beat.fractions
-    if len(fractions) > 1:
-        deviation = round(float(np.std(fractions, ddof=1)), 1)
-        values[0] = replace(values[0], remark=f"(SD {deviation:.0f}, {len(fractions)} beats)")
-        values += [Value("beats", len(beats)), Value("ejection_fraction_spread", round(float(np.ptp(fractions)), 1))]
-        values += [Value("ejection_fraction_sd", deviation, "%")]
-    strain = round(float(np.mean([beat.strain for beat in beats])), 1)
-    values += [_measure_rate(beats, ventricle.beat), replace(_STRAIN, value=strain)]
-    values += _measure_atrium(masks, ventricle)
+    ef, edv, esv = (
+        replace(value, frames=frames, caution=ventricle.function.caution, caveats=caveats)
+        for value, frames in ((ef, [ed_frame, es_frame]), (edv, [ed_frame]), (esv, [es_frame]))
+    )
     volumes = "" if edv.withheld else f", from {edv.describe()} at end diastole and {esv.describe()} at end systole"
-    return Measurements(values, beats, [f"{SUMMARY} {ef.describe()}{volumes}.", *caveats])
+    summary = f"{SUMMARY} {ef.describe()}{volumes}."
+    ef, variability = _add_beat_variability(ef, ventricle.beat.fractions)
+    strain = round(float(np.mean([beat.strain for beat in beats])), 1)
+    values = [
+        ef,
+        edv,
+        esv,
+        Value("end_diastole_frame", ed_frame),
+        Value("end_systole_frame", es_frame),
+        *variability,
+        _measure_rate(beats, ventricle.beat),
+        replace(_STRAIN, value=strain),
+        *_measure_atrium(masks, ventricle),
+    ]
+    return Measurements(values, beats, findings=[summary, *caveats])
+
+
+def _add_beat_variability(ef: Value, ef_per_beat: Sequence[float]) -> tuple[Value, list[Value]]:
+    """Return the ejection fraction with a remark on its spread between beats, and the values that state this spread."""
+    num_beats = len(ef_per_beat)
+    if num_beats < 2:
+        return ef, []
+    deviation = round(float(np.std(ef_per_beat, ddof=1)), 1)
+    variability = [
+        Value("beats", num_beats),
+        Value("ejection_fraction_spread", round(float(np.ptp(ef_per_beat)), 1)),
+        Value("ejection_fraction_sd", deviation, "%"),
+    ]
+    return replace(ef, remark=f"(SD {deviation:.0f}, {num_beats} beats)"), variability
 
 
 def _make_function_values(function: gate.VentricularFunction) -> list[Value]:
@@ -152,25 +177,25 @@ def _make_function_values(function: gate.VentricularFunction) -> list[Value]:
     return [replace(template, value=round(reading.value, 1), withheld=reading.reason) for template, reading in pairs]
 
 
-def _list_beats(masks: PredictedMasks, cavity: int, measured: gate.VentricleMeasurement) -> list[Heartbeat]:
+def _list_beats(masks: PredictedMasks, cavity_label: int, ventricle: gate.VentricleMeasurement) -> list[Heartbeat]:
     """Return an event for each measured beat, with its strain."""
     beats = []
     times_s = masks.case.times_of(np.arange(masks.case.frames))
-    for frames, discs in measured.beat.per_beat:
-        relaxed, contracted = (
-            measure_wall(masks.read(frame) == cavity, measured.pixel, measured.get_surroundings(frame))
-            for frame in frames
+    for (ed_frame, es_frame), discs in ventricle.beat.per_beat:
+        ed_length, es_length = (
+            measure_wall(masks.read(frame) == cavity_label, ventricle.pixel, ventricle.get_surroundings(frame))
+            for frame in (ed_frame, es_frame)
         )
-        end_s = round(float(times_s[frames[1]] - times_s[0]), 3)
+        end_s = round(float(times_s[es_frame] - times_s[0]), 3)
         beat = Heartbeat(
             label="beat",
-            start_frame=int(frames[0]),
-            end_frame=int(frames[1]),
+            start_frame=int(ed_frame),
+            end_frame=int(es_frame),
             discs=discs,
-            in_mm=not measured.function.edv.reason,
+            in_mm=not ventricle.function.edv.reason,
             view=gate.get_view(masks.case),
             end_s=end_s if masks.case.is_timed else None,
-            strain=100 * (contracted / relaxed - 1),
+            strain=100 * (es_length / ed_length - 1),
         )
         beats.append(beat)
     return beats
@@ -190,30 +215,32 @@ def _measure_rate(beats: Sequence[Heartbeat], detection: Beat) -> Value:
         return replace(_HEART_RATE, withheld="it needs two beats in a row")
     rate = 60 / float(intervals_s.mean())
     warnings = {
-        _SLOW_MOTION_WARNING: rate < 30,
-        _IRREGULAR_WARNING: intervals_s.max() > 1.7 * intervals_s.min(),
-        _WEAK_BEATS_WARNING: min(detection.fractions) < max(detection.fractions) / 4,
-        _LOW_RATE_WARNING: rate < 50,
+        _SLOW_MOTION_WARNING: rate < _SLOW_MOTION_BPM,
+        _IRREGULAR_WARNING: intervals_s.max() > _MAX_INTERVAL_RATIO * intervals_s.min(),
+        _WEAK_BEATS_WARNING: min(detection.fractions) < _MIN_EF_RATIO * max(detection.fractions),
+        _LOW_RATE_WARNING: rate < _LOW_RATE_BPM,
     }
     # Only the first warning that applies is shown.
     caution = next((sentence for sentence, applies in warnings.items() if applies), "")
     return replace(_HEART_RATE, value=round(rate, 1), caution=caution)
 
 
-def _measure_atrium(masks: PredictedMasks, measured: gate.VentricleMeasurement) -> list[Value]:
+def _measure_atrium(masks: PredictedMasks, ventricle: gate.VentricleMeasurement) -> list[Value]:
     """Return the atrium's mean volume at the ventricle's end systole, when it is largest; nothing without its class."""
-    atrium = find_class(masks.output, "la")
-    if atrium is None:
+    atrium_label = find_class(masks.output, "la")
+    if atrium_label is None:
         return []
-    frames = [int(ends[1]) for ends, _ in measured.beat.per_beat]
+    frames = [int(es_frame) for (_, es_frame), _ in ventricle.beat.per_beat]
     template = replace(_ATRIAL_VOLUME, frames=frames)
-    unreliable_reasons = masks.quality.classes[atrium - 1].doubts if masks.quality and masks.quality.classes else ()
+    unreliable_reasons = (
+        masks.quality.classes[atrium_label - 1].doubts if masks.quality and masks.quality.classes else ()
+    )
     measurements = [
-        measure_atrium(masks.read(frame), masks.output, measured.pixel, measured.get_surroundings(frame))
+        measure_atrium(masks.read(frame), masks.output, ventricle.pixel, ventricle.get_surroundings(frame))
         for frame in frames
     ]
     reading = gate.validate_value("la_volume", float(np.mean([volume for volume, _ in measurements])))
-    reasons = [measured.function.edv.reason, *(unreliable_reasons[frame] for frame in frames if unreliable_reasons)]
+    reasons = [ventricle.function.edv.reason, *(unreliable_reasons[frame] for frame in frames if unreliable_reasons)]
     reasons += [*(fault for _, fault in measurements), reading.reason]
     if reason := next(filter(None, reasons), ""):
         return [replace(template, withheld=reason)]

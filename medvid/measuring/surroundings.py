@@ -38,6 +38,16 @@ _MAX_VOTING_FRAMES = 15
 _CONTACT_DISTANCE = 3
 """The atrium counts as touching the cavity within this many pixels, and the wall within one less."""
 
+_END_DEPTH = 0.2
+_STRAIGHT_DEPTH = 0.04
+"""An outline point belongs to an end of the cavity, or to a straight end, if it lies at most this far behind it."""
+
+_MIN_ATRIUM_AREA = 0.1
+_MIN_SECTOR_AREA = 1.5
+"""The smallest areas of an atrium and of a sector, as multiples of the cavity's area."""
+
+_SECTOR_SEARCH_FRAMES = 8
+
 _ANGLES = np.radians(np.arange(0, 360, 5))
 _DIRECTIONS = np.column_stack([np.cos(_ANGLES), np.sin(_ANGLES)])
 """The candidates for the direction of the base, as rows and columns of square pixels."""
@@ -68,8 +78,8 @@ class _BaseEvidence:
         # For each direction and outline point [directions, N]: how far the point lies behind the cavity's end there.
         heights = _DIRECTIONS @ self.points.T
         depths = heights.max(1, keepdims=True) - heights
-        is_at_end = depths < 0.2
-        cues = np.array([is_at_end & self.at_atrium, depths < 0.04, is_at_end & self.is_open])
+        is_at_end = depths < _END_DEPTH
+        cues = np.array([is_at_end & self.at_atrium, depths < _STRAIGHT_DEPTH, is_at_end & self.is_open])
         atrium, straightness, gap = np.minimum(cues.sum(2) / self.side, 1)
         length = np.log(((_DIRECTIONS @ self.covariance) * _DIRECTIONS).sum(1)) / 2
         away_from_probe = _DIRECTIONS @ self.sector.direction if self.sector else 0
@@ -109,13 +119,12 @@ def find_sector(case: Case, shape: tuple[int, ...]) -> Sector | None:
         return None
     zoom = min(1.0, _SECTOR_SEARCH_SIDE / max(shape))
     size = max(1, round(shape[1] * zoom)), max(1, round(shape[0] * zoom))
-    indices = np.unique(np.linspace(0, case.frames - 1, 8).round().astype(int)).tolist()
-    brightest = (
-        functools.reduce(cv2.max, cv2.split(image)) for _, image in iterate_images(case.streams["video"], indices)
-    )
-    imaging_area = find_imaging_area(
-        np.stack([cv2.resize(grey, size, interpolation=cv2.INTER_AREA) for grey in brightest])
-    )
+    indices = np.unique(np.linspace(0, case.frames - 1, _SECTOR_SEARCH_FRAMES).round().astype(int)).tolist()
+    small_frames = []
+    for _, image in iterate_images(case.streams["video"], indices):
+        brightest_channel = functools.reduce(cv2.max, cv2.split(image))
+        small_frames.append(cv2.resize(brightest_channel, size, interpolation=cv2.INTER_AREA))
+    imaging_area = find_imaging_area(np.stack(small_frames))
     if imaging_area.direction_deg is None:
         return None
     outside = cv2.resize((~imaging_area.inside).view(np.uint8), shape[::-1], interpolation=cv2.INTER_NEAREST) > 0
@@ -162,7 +171,8 @@ def make_surroundings_finder(
             return NO_SURROUNDINGS
         axis = get_voted_axis() if voters else _choose_axis([evidence])
         # The mitral plane lies where the cavity meets the atrium or, without an atrium, where it has no wall.
-        plane = _fit_plane(evidence.points[evidence.at_atrium if evidence.at_atrium.any() else evidence.is_open], axis)
+        is_opening = evidence.at_atrium if evidence.at_atrium.any() else evidence.is_open
+        plane = _fit_plane(evidence.points[is_opening], axis)
         edge = evidence.sector.edge if evidence.sector else None
         return Surroundings(axis / pixel, None if plane is None else plane / pixel, edge)
 
@@ -192,15 +202,19 @@ def _collect_evidence(
     is_open = ~at_wall & at_wall.any()
     is_atrium = classes == atrium_label
     at_atrium = dilate_mask(box.cut(is_atrium), _CONTACT_DISTANCE)[rows, columns]
-    is_real_atrium = at_atrium.sum() > _MIN_VALVE_WIDTH * side and np.count_nonzero(is_atrium) > 0.1 * area
-    at_atrium &= is_real_atrium  # and not a mere speck
-    if sector and sector.area < 1.5 * area:  # a lone bright shape is no sector
+    has_wide_contact = at_atrium.sum() > _MIN_VALVE_WIDTH * side
+    is_large_atrium = np.count_nonzero(is_atrium) > _MIN_ATRIUM_AREA * area
+    at_atrium &= has_wide_contact and is_large_atrium  # a mere speck is no atrium
+    if sector and sector.area < _MIN_SECTOR_AREA * area:  # a lone bright shape is no sector
         sector = None
 
     centre, covariance = measure_moments(cavity, (pixel[0], pixel[1]))
     points = (rim * pixel - centre) / (side * math.sqrt(pixel.prod()))
     # A pixel's own variance, side² / 12, keeps the covariance of a thin mask from being singular.
-    return _BaseEvidence(points, at_atrium, is_open, side, covariance + np.diag(pixel**2) / 12, sector)
+    covariance = covariance + np.diag(pixel**2) / 12
+    return _BaseEvidence(
+        points=points, at_atrium=at_atrium, is_open=is_open, side=side, covariance=covariance, sector=sector
+    )
 
 
 def _fit_plane(opening: Floats, axis: Floats) -> Floats | None:
@@ -212,5 +226,7 @@ def _fit_plane(opening: Floats, axis: Floats) -> Floats | None:
     variances, axes = np.linalg.eigh(np.cov(basal.T, bias=True))
     # A uniform line of length L has the variance L² / 12.
     thickness, length = np.sqrt(12 * variances.clip(min=0))
-    is_plane = length > max(3 * thickness, _MIN_VALVE_WIDTH) and abs(axes[:, 1] @ axis) < math.sin(MAX_AXIS_DEVIATION)
-    return axes[:, 1] if is_plane else None
+    direction = axes[:, 1]  # of the larger variance
+    is_long_line = length > max(3 * thickness, _MIN_VALVE_WIDTH)
+    is_across_axis = abs(direction @ axis) < math.sin(MAX_AXIS_DEVIATION)
+    return direction if is_long_line and is_across_axis else None

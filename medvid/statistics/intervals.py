@@ -7,8 +7,10 @@ close the methods here come to 95 % coverage and 5 % false positives. A *group* 
 | metric | interval | is one model better? (`medvid.statistics.permutation`) |
 | --- | --- | --- |
 | mean over cases (Dice, accuracy, absolute error) | `mean_interval` | `sign_flip_test` |
-| defined only on all cases together (AUROC, F1, R²) | `bootstrap` of `group_by_patient` | `swap_test` of
-`pair_by_patient` | | difference of two models, any metric | the difference of the results of `resample` | |
+| defined only on all cases together (AUROC, F1, R²) | `bootstrap` | `swap_test` |
+| difference of two models, any metric | the difference of the results of `resample` | |
+
+`group_by_patient` prepares the input of `bootstrap`, and `pair_by_patient` that of `swap_test`.
 
 If all patients have the same score, there is no interval. For a proportion, `fall_back_to_wilson` then provides one.
 All results depend only on the arguments and the seed, not on the order of cases and groups.
@@ -38,6 +40,9 @@ MIN_RELIABLE_GROUPS = 20
 """With fewer patients, intervals are marked as rough: at 10, some contain the truth 80 % of the time, not 95 %."""
 MIN_SIGN_TEST_GROUPS = 6
 """A difference that is identical in this many patients has no interval, but passes the sign test at 5 %."""
+
+_MAX_UNDEFINED_FRACTION = 0.05
+"""An interval gets a warning if its metric is undefined in more than this fraction of the resamples."""
 
 FEW_PATIENTS = "few_patients"
 """The code of the warning that an interval or a test rests on too few patients."""
@@ -186,14 +191,13 @@ class BootstrapDistribution:
         if math.isnan(self.value) or not len(defined_replicates):
             return replace(point_estimate, doubts=(UNDEFINED_HERE,))
         jackknife_values = self.jackknife_values[~np.isnan(self.jackknife_values)]
-        low, high = np.quantile(
-            defined_replicates, _compute_bca_levels(self.value, defined_replicates, jackknife_values, num_groups)
-        )
+        levels = _compute_bca_levels(self.value, defined_replicates, jackknife_values, num_groups)
+        low, high = np.quantile(defined_replicates, levels)
         if not has_width(low, high):
             return point_estimate
         undefined_fraction = 1 - len(defined_replicates) / len(self.bootstrap_values)
         doubts = _warn_of_narrow_interval(num_groups)
-        if undefined_fraction > 0.05:
+        if undefined_fraction > _MAX_UNDEFINED_FRACTION:
             doubts += (Remark("doubt", f"undefined in {undefined_fraction:.0%} of the resamples"),)
         return replace(point_estimate, low=float(low), high=float(high), undefined=undefined_fraction, doubts=doubts)
 
@@ -278,7 +282,9 @@ def compute_wilson_interval(proportion: float, num_trials: int) -> tuple[float, 
 
 def fall_back_to_wilson(interval: Interval, patients: int) -> Interval:
     """Give Wilson's interval to a proportion that has no interval, because all of its ``patients`` score the same."""
-    if not patients or interval.groups < 2 or not 0 <= interval.value <= 1 or not math.isnan(interval.low):
+    lacks_interval = math.isnan(interval.low)
+    has_several_patients = patients > 0 and interval.groups >= 2
+    if not (lacks_interval and has_several_patients and 0 <= interval.value <= 1):
         return interval
     low, high = compute_wilson_interval(interval.value, patients)
     return replace(interval, low=low, high=high, groups=patients, method="Wilson's interval over patients")

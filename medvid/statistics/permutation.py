@@ -69,7 +69,7 @@ def sign_flip_test(
     """
     group_values = drop_nan_values(differences_by_group)
     if not group_values:
-        return summarise_permutations(math.nan, np.zeros(0), 0, 0, exact=False)
+        return summarise_permutations(math.nan, np.zeros(0), groups=0, discordant=0, exact=False)
     sums = np.array([math.fsum(values) for values in group_values]) / sum(map(len, group_values))
     nonzero_sums = sums[np.abs(sums) > ROUNDING_TOLERANCE * np.abs(sums).max()]
     signs, exact = make_sign_patterns(len(nonzero_sums), permutations, seed)
@@ -88,7 +88,7 @@ def swap_test[T](
     Otherwise like `sign_flip_test`, with which it agrees if the metric is a mean over cases.
 
     Args:
-        pairs_by_group: the result of `paired`.
+        pairs_by_group: the result of `medvid.statistics.intervals.pair_by_patient`.
         statistic: function of the cases of one model; called twice for each permutation and each patient.
         permutations: the number of permutations to sample.
         seed: the random seed.
@@ -117,15 +117,15 @@ def swap_test[T](
     single_swaps = [compute_differences(row) for row in single_swap_signs.tolist()]
     tests = {}
     for name, value in observed.items():
-        discordant = int(
-            np.sum(~np.isclose(extract_column(single_swaps, name), value, rtol=0, atol=ROUNDING_TOLERANCE))
-        )
-        tests[name] = summarise_permutations(value, extract_column(permuted, name), len(groups), discordant, exact)
+        # A patient is discordant if swapping that patient alone changes the difference.
+        is_discordant = ~np.isclose(extract_column(single_swaps, name), value, rtol=0, atol=ROUNDING_TOLERANCE)
+        num_discordant = int(is_discordant.sum())
+        tests[name] = summarise_permutations(value, extract_column(permuted, name), len(groups), num_discordant, exact)
     return tests
 
 
 def make_sign_patterns(num_groups: int, permutations: int, seed: int) -> tuple[npt.NDArray[np.int8], bool]:
-    """Return signs, 1 or -1, of ``num_groups`` groups, [P,count], and whether these are all combinations."""
+    """Return patterns of signs, 1 or -1, [P,num_groups], and whether these are all combinations."""
     if 2**num_groups <= permutations:
         bits = np.arange(2**num_groups)[:, None] >> np.arange(num_groups) & 1
         return (1 - 2 * bits).astype(np.int8), True
