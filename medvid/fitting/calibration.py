@@ -123,7 +123,7 @@ def calibrate(
         run: a run directory, or a model file in it.
         data: where the run's data are now, if they have moved.
         settings: ``key=value`` overrides, as for ``evaluate``.
-        goals: the sensitivity, prevalences or threshold to calibrate for; None for the defaults.
+        aims: the sensitivity, prevalences or threshold to calibrate for; None for the defaults.
         name: the name of the new file, without ``.safetensors``.
 
     Raises:

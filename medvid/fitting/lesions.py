@@ -94,8 +94,8 @@ def _fit_on_validation(session: Session) -> dict[str, float]:
         return _keep_inherited(session, detected)
     index = choose_threshold(detected, false_alarms)
     session.note(
-        f"a lesion needs a peak probability of {THRESHOLDS[index]:g}. In validation, that keeps {detected[index]:.0f} of "
-        f"{detected[0]:.0f} found lesions, and {false_alarms[index]:.0f} of "
+        f"a lesion needs a peak probability of {THRESHOLDS[index]:g}. In validation, that keeps "
+        f"{detected[index]:.0f} of {detected[0]:.0f} found lesions, and {false_alarms[index]:.0f} of "
         f"{counted(int(false_alarms[0]), 'false alarm')}"
     )
     return {"threshold": float(THRESHOLDS[index])} | _fit_level(session, float(THRESHOLDS[index]))
