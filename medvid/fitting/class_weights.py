@@ -13,7 +13,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from medvid.fitting.layers.linear_probe import Line, LinearProbe
+from medvid.fitting.layers.linear_probe import LinearProbe, OutputBlend
 from medvid.fitting.patients import HeldOutPredictions
 from medvid.fitting.session import Session
 from medvid.media.subsampling import subsample_videos
@@ -80,7 +80,7 @@ def _get_network_weight(session: Session, output: OutputSpec) -> float:
     """Return the network's weight in its blend with a linear probe; 1 without a probe."""
     for layer in session.network.modules():
         if isinstance(layer, LinearProbe) and output in layer.outputs:
-            return min(1.0, float(cast(Line, layer.lines[layer.outputs.index(output)]).share))
+            return min(1.0, float(cast(OutputBlend, layer.lines[layer.outputs.index(output)]).share))
     return 1.0
 
 

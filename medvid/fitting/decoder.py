@@ -30,7 +30,7 @@ from torch import Tensor
 
 from medvid.fitting.decoder_recordings import Recording, collect_recordings
 from medvid.fitting.layers.decoding.chain import list_segments
-from medvid.fitting.layers.decoding.decoder import Blend, Decoder, Scores
+from medvid.fitting.layers.decoding.decoder import Blend, FrameLogits, SequenceDecoder
 from medvid.fitting.layers.decoding.layer import Decoders
 from medvid.fitting.layers.decoding.probe import subtract_running_mean, weigh_frames
 from medvid.fitting.patients import Gain, split_patients_into_folds
@@ -58,7 +58,7 @@ class _HeldOutRecording:
     """A trial: a recording, and a decoder that was fitted without its patient."""
 
     recording: Recording
-    decoder: Decoder
+    decoder: SequenceDecoder
 
     def drop_first_half(self) -> _HeldOutRecording:
         """Return a copy that starts at the middle labelled frame, like a recording that began late."""
@@ -73,7 +73,7 @@ class _HeldOutRecording:
         )
         return replace(self, recording=cropped)
 
-    def score(self) -> Scores:
+    def score(self) -> FrameLogits:
         """Return the logits of the network and of both probes."""
         initial_state = self.decoder.begin(1)
         scores, _ = self.decoder.score(self.recording.logits[None], self.recording.features[None], initial_state)
@@ -135,7 +135,7 @@ def fit_decoders(layer: Decoders, session: Session) -> None:
 
 @torch.no_grad()
 def fit_decoder(
-    decoder: Decoder,
+    decoder: SequenceDecoder,
     recordings: Sequence[Recording],
     *,
     has_network: bool,
@@ -181,7 +181,7 @@ def fit_decoder(
     return description
 
 
-def _make_default_blend(decoder: Decoder, training: Sequence[Recording], has_network: bool) -> Blend:
+def _make_default_blend(decoder: SequenceDecoder, training: Sequence[Recording], has_network: bool) -> Blend:
     """Return the blend from which tuning starts, and which stays if no held-out patients can tune it."""
     has_probe = decoder.width > 0
     network_weight = 0.0
@@ -192,7 +192,12 @@ def _make_default_blend(decoder: Decoder, training: Sequence[Recording], has_net
 
 
 def _add_mamba_if_useful(
-    decoder: Decoder, blend: Blend, trials: Sequence[_HeldOutRecording], reports_validation: bool, steps: int, seed: int
+    decoder: SequenceDecoder,
+    blend: Blend,
+    trials: Sequence[_HeldOutRecording],
+    reports_validation: bool,
+    steps: int,
+    seed: int,
 ) -> tuple[Blend, str]:
     """Try Mamba, if there are enough patients to train it on. Return the blend, and a sentence on the outcome."""
     if not steps:
@@ -221,7 +226,7 @@ def _list_classes(recordings: Sequence[Recording]) -> set[int]:
     return {label for recording in recordings for label in list_segments(recording.labels)[0]}
 
 
-def _fit_probes_and_chain(decoder: Decoder, recordings: Sequence[Recording]) -> None:
+def _fit_probes_and_chain(decoder: SequenceDecoder, recordings: Sequence[Recording]) -> None:
     labels = [recording.labels for recording in recordings]
     decoder.chain.fit(labels)
     if decoder.width:
@@ -230,7 +235,7 @@ def _fit_probes_and_chain(decoder: Decoder, recordings: Sequence[Recording]) -> 
 
 
 def _cross_validate(
-    decoder: Decoder, training: Sequence[Recording], recordings: Sequence[Recording]
+    decoder: SequenceDecoder, training: Sequence[Recording], recordings: Sequence[Recording]
 ) -> Iterator[_HeldOutRecording]:
     """Yield each recording with a copy of the decoder that was fitted without its patient."""
     for patients in split_patients_into_folds((recording.patient for recording in recordings), _NUM_FOLDS):
@@ -242,7 +247,7 @@ def _cross_validate(
             )
 
 
-def _calibrate_probes(decoder: Decoder, trials: Sequence[_HeldOutRecording]) -> None:
+def _calibrate_probes(decoder: SequenceDecoder, trials: Sequence[_HeldOutRecording]) -> None:
     """Apply temperature scaling to the probes of the decoder, and to those of the trials."""
     scores = [trial.score() for trial in trials]
     plain_factor = _fit_temperature([score.plain[0] for score in scores], trials)
@@ -304,7 +309,7 @@ def _keep_best(best: Blend, candidates: Sequence[Blend], trials: Sequence[_HeldO
 
 
 def _add_memory(
-    decoder: Decoder, blend: Blend, trials: Sequence[_HeldOutRecording], steps: int, seed: int
+    decoder: SequenceDecoder, blend: Blend, trials: Sequence[_HeldOutRecording], steps: int, seed: int
 ) -> tuple[Blend, str]:
     """Return the blend with Mamba's weight, and a sentence on the result.
 
@@ -312,7 +317,7 @@ def _add_memory(
     it, the decoder's own Mamba is trained on all of them.
     """
 
-    def train(student: Decoder, examples: Sequence[_HeldOutRecording]) -> None:
+    def train(student: SequenceDecoder, examples: Sequence[_HeldOutRecording]) -> None:
         evidence = [example.compute_evidence(blend)[0] for example in examples]
         student.memory.fit(evidence, [example.recording.labels for example in examples], steps, seed)
 

@@ -13,7 +13,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from medvid.fitting.layers.decoding.decoder import Decoder
+from medvid.fitting.layers.decoding.decoder import SequenceDecoder
 from medvid.fitting.patients import choose_windows, collect_from_cases
 from medvid.fitting.session import Session
 from medvid.media.subsampling import subsample_videos
@@ -42,7 +42,7 @@ class Recording:
 
 
 def collect_recordings(
-    decoders: Mapping[str, Decoder], outputs: Sequence[OutputSpec], session: Session
+    decoders: Mapping[str, SequenceDecoder], outputs: Sequence[OutputSpec], session: Session
 ) -> dict[str, list[Recording]]:
     """Run the network over the training and validation videos, and return the inputs of each output's decoder."""
 
@@ -50,7 +50,7 @@ def collect_recordings(
         """Return by output the logits [T,K] and the features [T,D] that its decoder gets for a video."""
         inputs = defaultdict(list)
 
-        def record_inputs(decoder: Decoder, arguments: tuple[Tensor, ...]) -> None:
+        def record_inputs(decoder: SequenceDecoder, arguments: tuple[Tensor, ...]) -> None:
             logits = arguments[0][0].cpu()
             features = arguments[1][0, :, : decoder.width].cpu()
             inputs[decoder].append((logits, features))

@@ -30,8 +30,8 @@ from medvid_core.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.inference.scored_cases import make_scored_case
 from medvid_core.metrics import ScoredCase
-from medvid_core.tasks import task_of
 from medvid_core.specs import OutputSpec
+from medvid_core.tasks import task_of
 
 _NUM_FOLDS = 5
 
@@ -104,7 +104,7 @@ def fit_memory(network: NormalMemory, session: Session) -> HeldOutPredictions:
 
     # 3. Fit the weights of the cues.
     weighting = fit_weighting([cues for _, cues in normal_videos], abnormal_cues)
-    network.usual.copy_(torch.from_numpy(weighting.usual))
+    network.usual.copy_(torch.from_numpy(weighting.medians))
     network.gains.copy_(torch.from_numpy(weighting.gains))
     network.is_fitted.fill_(1)
     session.note(f"the model file holds features of {_describe_videos(stored_cases)}: treat it as patient data")

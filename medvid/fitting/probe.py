@@ -24,7 +24,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from medvid.fitting.layers.linear_probe import Line, LinearProbe
+from medvid.fitting.layers.linear_probe import LinearProbe, OutputBlend
 from medvid.fitting.patients import HeldOutPredictions, choose_windows, collect_from_cases, list_patient_ids
 from medvid.fitting.ridge import RidgeFit, fit_smallest_feature_set
 from medvid.fitting.scales import MIN_FACTOR, FitTargets, fit_scales
@@ -47,7 +47,7 @@ NETWORK_WEIGHTS = (0.0, 0.25, 0.5, 0.75, 1.0)
 MIN_PATIENTS_TO_OVERRULE = 8
 """With fewer validation patients, a probe that beats a constant keeps at least half of the weight."""
 
-PROBE_ALONE = "the answers come from a linear probe of the frames' features: the temporal layers are not used"
+PROBE_ALONE = "the predictions come from a linear probe of the frames' features: the temporal layers are not used"
 
 
 @dataclass(frozen=True)
@@ -57,12 +57,12 @@ class VideoFeatures:
     Attributes:
         case: the video.
         summary: the summary of its features, [3D]; see `LinearProbe.summary`.
-        network: by output, the network's logits or standardised numbers, [K].
+        network_outputs: by output, the network's logits or standardised numbers, [K].
     """
 
     case: Case
     summary: Floats
-    network: Mapping[str, Floats]
+    network_outputs: Mapping[str, Floats]
 
 
 class _BlendWeights(NamedTuple):
@@ -128,7 +128,7 @@ def fit_probe(probe: LinearProbe, session: Session) -> HeldOutPredictions:
     return held_out
 
 
-def _store_fit(line: Line, fit: RidgeFit, weights: _BlendWeights) -> None:
+def _store_fit(line: OutputBlend, fit: RidgeFit, weights: _BlendWeights) -> None:
     """Write a fit into the layer. The probe's weight in the blend is folded into its coefficients."""
     line.weight.copy_(torch.tensor(weights.probe * fit.weight))
     line.bias.copy_(torch.tensor(weights.probe * fit.bias))
@@ -211,10 +211,10 @@ def _fit_output(output: OutputSpec, videos: Sequence[VideoFeatures], width: int)
     if truth.link == "softmax":
         description += " as if all classes were equally common"
     constant = fit_scales(np.zeros((*truth.values.shape, 1)), truth, intercept=True)
-    is_useful = truth.is_clearly_better(fit.losses, constant.losses)
-    if not is_useful:
+    beats_constant = truth.is_clearly_better(fit.losses, constant.losses)
+    if not beats_constant:
         description += ", does no better than a constant in cross-validation"
-    return fit, description, is_useful
+    return fit, description, beats_constant
 
 
 def _join_columns(fits: Sequence[RidgeFit]) -> RidgeFit:
@@ -264,7 +264,11 @@ def _add_network(
 
 
 def _weigh_appearance_and_motion(
-    output: OutputSpec, fit: RidgeFit, is_useful: bool, validation: Sequence[VideoFeatures], fixed_weight: float | None
+    output: OutputSpec,
+    fit: RidgeFit,
+    beats_constant: bool,
+    validation: Sequence[VideoFeatures],
+    fixed_weight: float | None,
 ) -> _BlendWeights:
     """Return the weights of the probe (appearance) and of the network (motion), which sum to 1.
 
@@ -272,7 +276,7 @@ def _weigh_appearance_and_motion(
     be better by more than a standard error over the validation patients. The measure is the squared error (for classes,
     the Brier score), because among few patients a single confident mistake would dominate the likelihood.
     """
-    motion_weight = 0.0 if is_useful else 1.0
+    motion_weight = 0.0 if beats_constant else 1.0
     evidence = "no validation patients can weigh it against the network for motion (split.val)"
     if fixed_weight is not None:
         motion_weight = fixed_weight
@@ -284,7 +288,7 @@ def _weigh_appearance_and_motion(
             weight: truth.compute_squared_errors(scores @ np.array([1 - weight, weight])) for weight in NETWORK_WEIGHTS
         }
         num_patients = len({video.case.group_id for video in validation})
-        max_weight = 0.5 if is_useful and num_patients < MIN_PATIENTS_TO_OVERRULE else 1.0
+        max_weight = 0.5 if beats_constant and num_patients < MIN_PATIENTS_TO_OVERRULE else 1.0
         candidates = [weight for weight in NETWORK_WEIGHTS if weight <= max_weight]
         best_weight = min(candidates, key=lambda weight: errors[weight].sum())
         if truth.is_clearly_better(errors[best_weight], errors[motion_weight]):
@@ -304,4 +308,4 @@ def _weigh_appearance_and_motion(
 def _stack_scores(output: OutputSpec, fit: RidgeFit, videos: Sequence[VideoFeatures]) -> Floats:
     """Return the scores of the probe and of the network, [N,K,2]."""
     linear = np.stack([video.summary for video in videos]) @ fit.weight.T + fit.bias
-    return np.stack([linear, np.stack([video.network[output.name] for video in videos])], 2)
+    return np.stack([linear, np.stack([video.network_outputs[output.name] for video in videos])], 2)

@@ -75,14 +75,14 @@ def fit_ridge(x: Floats, truth: FitTargets, graded: bool = False) -> RidgeFit:
         truth: known for every case, of at least two patients.
         graded: whether the K values are "above grade k": they then share one direction.
     """
-    centre = x.mean(0)
-    spread = x.std(0)
-    spread = spread.clip(0.1 * spread.mean() + 1e-3)  # a feature that hardly varies here may do so in other patients
+    mean = x.mean(0)
+    std = x.std(0)
+    std = std.clip(0.1 * std.mean() + 1e-3)  # a feature that hardly varies here may do so in other patients
     y = truth.values.sum(1, keepdims=True) if graded else truth.values
     fits = []
-    for coefficients, intercept, held_out in compute_ridge_path(
-        (x - centre) / spread, y, truth.weights, truth.patients
-    ):
+    ridge_path = compute_ridge_path((x - mean) / std, y, truth.weights, truth.patients)
+    for coefficients, intercept, held_out in ridge_path:
+        # Scale the held-out scores to logits. Numbers stay as they are.
         factor = 1.0
         shift = np.zeros(truth.values.shape[1])
         if truth.link != "none":
@@ -90,10 +90,11 @@ def fit_ridge(x: Floats, truth: FitTargets, graded: bool = False) -> RidgeFit:
             scales = fit_scales(scores, truth, intercept=truth.link == "sigmoid")
             factor = float(scales.factors[0])
             shift = scales.intercept
-        weight = np.broadcast_to(factor * coefficients.T / spread, (len(shift), x.shape[1]))
-        losses = truth.compute_loss_and_gradient(factor * held_out + shift)[0]
-        bias = factor * intercept + shift - weight @ centre
-        fits.append(RidgeFit(weight, bias, losses, factor * held_out + shift, are_constant=(factor <= MIN_FACTOR,)))
+        weight = np.broadcast_to(factor * coefficients.T / std, (len(shift), x.shape[1]))
+        scaled_held_out = factor * held_out + shift
+        losses, _ = truth.compute_loss_and_gradient(scaled_held_out)
+        bias = factor * intercept + shift - weight @ mean
+        fits.append(RidgeFit(weight, bias, losses, scaled_held_out, are_constant=(factor <= MIN_FACTOR,)))
     return min(fits, key=lambda fit: float(fit.losses.sum()))
 
 

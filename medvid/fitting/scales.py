@@ -92,7 +92,8 @@ class FitTargets:
 
     def is_clearly_better(self, better: Floats, worse: Floats) -> bool:
         """Whether the losses [N] of one model are below another's by more than a standard error over patients."""
-        gains = np.bincount(np.unique(self.patients, return_inverse=True)[1], worse - better)
+        _, patient_indices = np.unique(self.patients, return_inverse=True)
+        gains = np.bincount(patient_indices, worse - better)
         return Gain.measure(gains).is_sufficient(standard_errors=1)
 
 
@@ -118,19 +119,19 @@ def fit_scales(scores: Floats, truth: FitTargets, intercept: bool = False, offse
     """
     num_cases, num_values, num_models = scores.shape
 
-    def objective(x: Floats) -> tuple[float, Floats]:
-        """Return the mean loss and its gradient. ``x`` holds the M factors, followed by the K intercepts."""
-        losses, gradient = truth.compute_loss_and_gradient(scores @ x[:num_models] + x[num_models:] + offset)
-        return float(losses.mean()), np.concatenate(
-            [np.einsum("nk,nkm->m", gradient, scores), gradient.sum(0)]
-        ) / num_cases
+    def compute_losses(parameters: Floats) -> tuple[Floats, Floats]:
+        """Return each case's loss, and its gradient. The parameters are the M factors, then the K intercepts."""
+        return truth.compute_loss_and_gradient(scores @ parameters[:num_models] + parameters[num_models:] + offset)
+
+    def objective(parameters: Floats) -> tuple[float, Floats]:
+        losses, gradient = compute_losses(parameters)
+        factor_gradient = np.einsum("nk,nkm->m", gradient, scores)
+        intercept_gradient = gradient.sum(0)
+        return float(losses.mean()), np.concatenate([factor_gradient, intercept_gradient]) / num_cases
 
     intercept_bounds = (-MAX_FACTOR, MAX_FACTOR) if intercept else (0.0, 0.0)
     bounds = [(MIN_FACTOR, MAX_FACTOR)] * num_models + [intercept_bounds] * num_values
     start = np.concatenate([np.full(num_models, 1 / num_models), np.zeros(num_values)])
-    x = optimize.minimize(objective, start, jac=True, method="L-BFGS-B", bounds=bounds, tol=1e-12).x
-    return Scales(
-        x[:num_models],
-        x[num_models:],
-        truth.compute_loss_and_gradient(scores @ x[:num_models] + x[num_models:] + offset)[0],
-    )
+    solution = optimize.minimize(objective, start, jac=True, method="L-BFGS-B", bounds=bounds, tol=1e-12).x
+    losses, _ = compute_losses(solution)
+    return Scales(factors=solution[:num_models], intercept=solution[num_models:], losses=losses)

@@ -29,17 +29,13 @@ def choose_forecaster(training: Sequence[Case], validation: Sequence[Case], name
     """Return the best model of the earlier values, and its held-out forecasts [N,1] for both lists of cases."""
     cases = [*training, *validation]
     folds = split_patients_into_folds((case.group_id for case in training), _NUM_FOLDS)
-    mixed_models = []
-    # One model for each fold, and a last one on all training patients, which serves validation and is returned.
-    for held_out in (*folds, set()):
-        courses = list_courses([case for case in training if case.group_id not in held_out], name)
-        mixed_models.append(
-            fit_mixed_parameters([[(time_s / DAY_S, value) for time_s, value in course] for course in courses])
-        )
-    model_by_patient = {patient: mixed_models[index] for index, fold in enumerate(folds) for patient in fold}
-    inputs = [(model_by_patient.get(case.group_id, mixed_models[-1]), _read_course(case, name)) for case in cases]
+    fold_models = [_fit_mixed_model([case for case in training if case.group_id not in fold], name) for fold in folds]
+    full_model = _fit_mixed_model(training, name)  # it forecasts the validation patients, and is returned
+    model_by_patient = {patient: model for fold, model in zip(folds, fold_models, strict=True) for patient in fold}
+    inputs = [(model_by_patient.get(case.group_id, full_model), _read_course(case, name)) for case in cases]
+
     methods = ["carry-forward"]
-    if all(mixed_models):  # the mixed model includes each patient's trend, as far as the data support one
+    if full_model and all(fold_models):  # the mixed model includes each patient's trend, as far as the data support one
         methods.append("mixed-model")
     elif any(len(course) > 1 for _, course in inputs):
         methods.append("trend")
@@ -55,7 +51,13 @@ def choose_forecaster(training: Sequence[Case], validation: Sequence[Case], name
     # Exact horizons could identify a patient, so they are rounded.
     median_days, max_days = (float(f"{days:.2g}") for days in (np.median(horizons), max(horizons)))
     held_out_forecasts = np.mean([forecasts[method] for method in best_methods], 0)[:, None]
-    return Forecaster(best_methods, mixed_models[-1], median_days, max_days), held_out_forecasts
+    return Forecaster(best_methods, full_model, median_days, max_days), held_out_forecasts
+
+
+def _fit_mixed_model(cases: Sequence[Case], name: str) -> tuple[float, ...]:
+    """Return the parameters of a mixed model with times in days; empty if it cannot be fitted."""
+    courses = list_courses(cases, name)
+    return fit_mixed_parameters([[(time_s / DAY_S, value) for time_s, value in course] for course in courses])
 
 
 def add_interval(

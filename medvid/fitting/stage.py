@@ -197,7 +197,7 @@ def _read_frames(single_frames: ClipPlan, clip: tuple[Case, range]) -> list[Samp
 def _reduce_clip(stage: TemporalStage, clip: AnnotatedClip) -> SegmentedClip:
     """Return a clip at the stage's low resolution, on the CPU, where the training examples are generated."""
     logits = cues.resize(cues.add_background(clip.logits), cues.MASK_SIDE)
-    return SegmentedClip(stage.extract_pictures(clip.video).cpu(), logits.cpu())
+    return SegmentedClip(stage.to_grey_images(clip.video).cpu(), logits.cpu())
 
 
 def _hide_masks(sample: Sample) -> Sample:

@@ -213,13 +213,13 @@ class ClipTester:
     """Runs a network on one annotated clip of a video, and compares its masks with the annotation.
 
     Attributes:
-        abilities: the network, with its capabilities.
+        capabilities: the network, with its capabilities.
         output: its segmentation output.
         windows: how videos are cut into clips and read.
         default: the estimator before fitting, with which the symptoms are measured.
     """
 
-    abilities: Capabilities
+    capabilities: Capabilities
     output: OutputSpec
     windows: Windows
     default: QualityFit
@@ -239,8 +239,8 @@ class ClipTester:
             with suppress(DataError):
                 for perturbation in perturbations:
                     video = perturb_case(video, perturbation, seed)
-                adaptation = self._turn(video, turn) if turn else Adaptation()
-                return list(self._run_one(video, adaptation))
+                adaptation = self._reorient(video, turn) if turn else Adaptation()
+                return list(self._score_middle_clip(video, adaptation))
             return []
 
         tasks = [
@@ -248,22 +248,22 @@ class ClipTester:
             for seed, (video, perturbations) in enumerate(zip(videos, itertools.cycle(changes), strict=False))
         ]
         # The estimated load of one window of each video decides how many of them run together.
-        loads = measure_loads(self.abilities, [self.output], videos, replace(self.windows, only=(0,)))
+        loads = measure_loads(self.capabilities, [self.output], videos, replace(self.windows, only=(0,)))
         for get_results in run_in_groups(tasks, loads):
             yield from get_results()
 
-    def _turn(self, video: Case, name: str) -> Adaptation:
+    def _reorient(self, video: Case, name: str) -> Adaptation:
         """Return an adaptation that only rotates or mirrors a video, since it matches it to empty statistics."""
         empty_statistics = TrainingStatistics(scanner=AppearanceStatistics())
-        info = replace(get_model_info(self.abilities.model), form=empty_statistics)
+        info = replace(get_model_info(self.capabilities.model), form=empty_statistics)
         first_frame_appearance = measure_video(video, [0], self.windows.clip)
         return Match(info, video, first_frame_appearance, TURNS[name]).adaptation
 
-    def _run_one(self, video: Case, adaptation: Adaptation) -> Iterator[ClipResult]:
+    def _score_middle_clip(self, video: Case, adaptation: Adaptation) -> Iterator[ClipResult]:
         """Yield the result of the window around a video's middle annotated frame; nothing if it cannot be scored."""
         windows = self.windows.with_adaptation(adaptation)
         start = _find_middle_window(video, windows)
-        blocks = list(segment_case(self.abilities, self.output, video, replace(windows, only=(start,))))
+        blocks = list(segment_case(self.capabilities, self.output, video, replace(windows, only=(start,))))
         labels = [label for label in range(1, len(self.output.mask_classes)) if label not in video.unknown_classes]
         dice_scores = []
         for block in blocks:

@@ -166,7 +166,7 @@ def is_cut_off(chamber: Bools, surroundings: Surroundings) -> bool:
 def find_beat(
     masks: Iterable[Bools],
     pixel: tuple[float, float],
-    seconds: float | None = None,
+    duration_s: float | None = None,
     frame_warnings: Sequence[str] = (),
     cuts: Sequence[int] = (),
     get_surroundings: Callable[[int], Surroundings] = lambda frame: NO_SURROUNDINGS,
@@ -177,7 +177,7 @@ def find_beat(
     Args:
         masks: the cavity [H,W] in every frame.
         pixel: a pixel's height and width.
-        seconds: from the first frame to the last; None if unknown.
+        duration_s: from the first frame to the last; None if unknown.
         frame_warnings: for each frame, why its mask is not trusted; empty if it is.
         cuts: the first frames of new segments, across which volumes cannot be compared.
         get_surroundings: returns what lies around the cavity in a frame.
@@ -195,7 +195,7 @@ def find_beat(
     discs_by_frame = np.array([frame_discs for frame_discs, _ in outlines])
     volumes = np.array([compute_volume_ml(frame_discs, frame_discs) for frame_discs in discs_by_frame])
     problems = [problem for _, problem in outlines]
-    interval_s = (seconds or 0) / max(1, len(volumes) - 1)
+    interval_s = (duration_s or 0) / max(1, len(volumes) - 1)
     segments = {
         range(start, stop): _list_beats(volumes[start:stop], problems[start:stop], interval_s)
         for start, stop in itertools.pairwise([0, *cuts, len(volumes)])
@@ -483,7 +483,7 @@ def beat_obstacle(volumes: Floats, seconds: float | None) -> str:
     return "" if _shows_ed_and_es(volumes, seconds) else Reason.PARTIAL
 
 
-def _shows_ed_and_es(volumes: Floats, seconds: float | None) -> bool:
+def _shows_ed_and_es(volumes: Floats, duration_s: float | None) -> bool:
     """Return whether a volume curve [T] reaches both ends of a beat.
 
     An end is seen if the curve turns there, or if the clip starts or ends on its plateau. Filling also pauses before the
@@ -493,7 +493,7 @@ def _shows_ed_and_es(volumes: Floats, seconds: float | None) -> bool:
     emptying = 1 - filling  # 1 at ES
     relative_noise = MASK_NOISE_PERCENT / 100 * volumes.max() / np.ptp(volumes)
     margin = float(np.clip(relative_noise, _VOLUME_TOLERANCE, 0.5))
-    is_shorter_than_systole = seconds is not None and seconds < _USUAL_SYSTOLE_S
+    is_shorter_than_systole = duration_s is not None and duration_s < _USUAL_SYSTOLE_S
     num_errors = 0 if is_shorter_than_systole else _NUM_STANDARD_ERRORS
     has_ed = _has_inner_peak(filling, margin) or _starts_on_plateau(filling, _PLATEAU_SLOPE_ED, num_errors)
     has_es = _has_inner_peak(emptying, margin) or _starts_on_plateau(emptying[::-1], _PLATEAU_SLOPE_ES, num_errors)
@@ -507,10 +507,10 @@ def _has_inner_peak(curve: Floats, margin: float) -> bool:
     return bool(((curve >= 1 - _VOLUME_TOLERANCE) & (curve - np.maximum(min_before, min_after) > margin)).any())
 
 
-def _starts_on_plateau(curve: Floats, max_slope_fraction: float, errors: float) -> bool:
+def _starts_on_plateau(curve: Floats, max_slope_fraction: float, num_standard_errors: float) -> bool:
     """Return whether a curve [T] from 0 to 1 may start at its top, with a slope below this fraction of its steepest.
 
-    Deviations within ``errors`` standard errors of a cubic fit are attributed to noise, not to a partial beat.
+    Deviations within ``num_standard_errors`` standard errors of a cubic fit are attributed to noise, not to a partial beat.
     """
     limb = curve[: np.argmax(curve <= _VOLUME_TOLERANCE) + 1]
     if len(limb) < MIN_SYSTOLE_FRAMES:
@@ -522,9 +522,9 @@ def _starts_on_plateau(curve: Floats, max_slope_fraction: float, errors: float) 
     cubic, covariance = np.polyfit(frames, limb, 3, cov=True)
     noise = np.std(limb - np.polyval(cubic, frames), ddof=len(cubic))
     slopes = -np.polyval(np.polyder(cubic), frames)
-    is_at_top = curve[:2].max() + errors * noise >= 1 - _VOLUME_TOLERANCE
+    is_at_top = curve[:2].max() + num_standard_errors * noise >= 1 - _VOLUME_TOLERANCE
     slope_error = covariance[2, 2] ** 0.5  # the slope at the first frame is the cubic's linear coefficient
-    is_flat = slopes[0] - errors * slope_error < max_slope_fraction * slopes.max()
+    is_flat = slopes[0] - num_standard_errors * slope_error < max_slope_fraction * slopes.max()
     return bool(is_at_top and is_flat)
 
 

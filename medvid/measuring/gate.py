@@ -5,7 +5,7 @@ is none. Metrics, reports, DICOM results and the web page all use these checks. 
 this order:
 
 1. The metadata allow an apical ultrasound view (`view_obstacle`), and the masks are trusted.
-2. The masks show a whole beat (`medvid.measuring.beat`), or the metadata name its frames (`_check_named_beat`).
+2. The masks show a whole beat (`medvid.measuring.beat`), or the metadata name its frames (`_check_annotated_beat`).
 3. If the view is unknown, the ventricle is elongated, as it is in an apical view (`shape_obstacle`).
 4. The values are physiologically possible (`medvid.measuring.quantities`).
 
@@ -226,7 +226,7 @@ class VentricleMeasurement:
 
 def measure_lv_function(
     case: Case,
-    mask: Callable[[int], Bools],
+    read_mask: Callable[[int], Bools],
     unreliable_reason: str = "",
     estimate: Estimate | None = None,
     get_surroundings: Callable[[int], Surroundings] = _get_no_surroundings,
@@ -236,7 +236,7 @@ def measure_lv_function(
 
     Args:
         case: the video. If its metadata name end diastole and end systole, only these frames count.
-        mask: returns the cavity [H,W] in a frame.
+        read_mask: returns the cavity [H,W] in a frame.
         unreliable_reason: why the masks are not trusted; empty if they are.
         estimate: the quality of the cavity's masks. With it, only the reliable frames of one segment are used.
         get_surroundings: returns what lies around the cavity in a frame.
@@ -249,21 +249,21 @@ def measure_lv_function(
         return _withhold_measurement(reason)
 
     # A DICOM file may have several ultrasound regions with different spacings, so the ventricle's location matters.
-    ventricle_masks = [_find_usual_region(mask, annotated_frames or range(case.frames))] if case.regions else []
+    ventricle_masks = [_find_usual_region(read_mask, annotated_frames or range(case.frames))] if case.regions else []
     spacing, spacing_problem = find_pixel_spacing(case, ventricle_masks)
     if spacing_problem == Reason.REGIONS:
         return _withhold_measurement(spacing_problem)
     pixel = spacing or (1.0, case.shown_aspect)
 
     if annotated_frames:
-        outlines = [measure_outline(mask(frame), pixel, get_surroundings(frame)) for frame in annotated_frames]
-        beat = _check_named_beat(case, annotated_frames, outlines, frame_warnings, cuts)
+        outlines = [measure_outline(read_mask(frame), pixel, get_surroundings(frame)) for frame in annotated_frames]
+        beat = _check_annotated_beat(case, annotated_frames, outlines, frame_warnings, cuts)
     else:
-        masks = map(mask, range(case.frames))
+        masks = map(read_mask, range(case.frames))
         beat = find_beat(masks, pixel, get_duration_s(case), frame_warnings, cuts, get_surroundings, map_frames)
     reason = beat.failure_reason
     if not reason and not get_view(case):
-        reason = shape_obstacle(measure_elongation(mask(frame), pixel) for frame in beat.frames)
+        reason = shape_obstacle(measure_elongation(read_mask(frame), pixel) for frame in beat.frames)
     if reason:
         return _withhold_measurement(reason)
 
@@ -296,7 +296,7 @@ def _compute_function(beat: Beat, in_mm: bool, is_annotated: bool) -> Ventricula
     return function
 
 
-def _check_named_beat(
+def _check_annotated_beat(
     case: Case,
     key_frames: tuple[int, ...],
     outlines: Sequence[tuple[Floats, str]],
@@ -378,11 +378,11 @@ def measure_cavity(
     )
 
 
-def _find_usual_region(mask: Callable[[int], Bools], frames: Sequence[int]) -> Bools:
+def _find_usual_region(read_mask: Callable[[int], Bools], frames: Sequence[int]) -> Bools:
     """Return where the ventricle lies [H,W], without stray islands and without what only a few frames show."""
     count = np.zeros((1, 1), np.int32)
     for frame in frames:
-        count = count + keep_largest_component(mask(frame))
+        count = count + keep_largest_component(read_mask(frame))
     return np.asarray(count > 0.1 * count.max())
 
 

@@ -43,6 +43,13 @@ _MIN_SIDE = 20
 _SECTOR_ANGLE_RANGE_DEG = (25, 115)
 """The narrowest and the widest angle between the flanks of a sector."""
 
+_MAX_UPRIGHT_DEG = 15
+"""A sector is upright if its axis is within this angle of straight down."""
+
+_MIN_FLANK_LENGTH = 0.4
+_MIN_SHARP_FLANK_LENGTH = 0.6
+"""The minimum length of a flank, and of a sharp one, relative to the square root of the hull's area."""
+
 
 @dataclass(frozen=True)
 class ImagingArea:
@@ -72,9 +79,8 @@ def find_imaging_area(frames: Array) -> ImagingArea:
     # A rectangle may be the whole screen, inside margins that a slide or a video editor has added. So look for a sector
     # within it. The top left pixel gives the colour of the margins.
     brightest = frames.max(0)
-    left, top, width, height = cv2.boundingRect(
-        (abs(brightest - float(brightest[0, 0])) > 2 * _MIN_ECHO_CONTRAST).view(np.uint8)
-    )
+    differs_from_margins = abs(brightest - float(brightest[0, 0])) > 2 * _MIN_ECHO_CONTRAST
+    left, top, width, height = cv2.boundingRect(differs_from_margins.view(np.uint8))
     rows = slice(top + 2, top + height - 2)
     columns = slice(left + 2, left + width - 2)
     if min(width, height) < _MIN_SIDE:
@@ -105,35 +111,51 @@ def _find_on_screen(frames: Array) -> ImagingArea:
     inside = cv2.fillConvexPoly(np.zeros_like(echoes), hull, (1,))
     outside = cv2.dilate(inside, _make_disc(_OPENING_SIZE, inside)) == 0
     lettering = float(np.mean(outside & (brightest > screen_level + _MIN_TEXT_CONTRAST)))
-    return ImagingArea(hull[:, 0].astype(float), inside > 0, lettering, *_find_axis(hull, echoes))
+    direction_deg, has_sharp_flanks = _find_axis(hull, echoes)
+    return ImagingArea(hull[:, 0].astype(float), inside > 0, lettering, direction_deg, has_sharp_flanks)
 
 
 def _find_echoes(frames: Array, screen_level: int, noise_level: int) -> Array:
     """Return a 0/1 mask of the solid regions that are brighter than the screen, without static panels and bars."""
     # Require brightness in over a quarter of the frames, since a moving ECG trace lights a pixel only briefly.
-    lit: Array = ((frames > screen_level + noise_level).sum(0, np.uint8) > len(frames) // 4).astype(np.uint8)
+    num_lit_frames = (frames > screen_level + noise_level).sum(0, np.uint8)
+    lit: Array = (num_lit_frames > len(frames) // 4).astype(np.uint8)
     changing: Array = (np.ptp(frames, axis=0) > noise_level).astype(np.uint8) & lit
     changing = cv2.morphologyEx(changing, cv2.MORPH_CLOSE, _make_disc(_CLOSING_SIZE, lit))
     changing = cv2.morphologyEx(changing, cv2.MORPH_OPEN, _make_disc(_OPENING_SIZE, lit))
     solid = cv2.morphologyEx(lit | changing, cv2.MORPH_OPEN, _make_disc(_OPENING_SIZE, lit))
-    components: Array = cv2.connectedComponents(solid)[1]
-    # Keep the large components. In a video, only their changing pixels count, which rules out static panels.
+
     has_motion = changing.mean() >= _MIN_AREA_FRACTION
-    areas = np.bincount(components[(changing if has_motion else solid) > 0], minlength=int(components.max()) + 1)
-    areas[0] = 0
-    min_area = max(1, (_MIN_FRAGMENT_FRACTION if has_motion else 0.3) * areas.max())
-    kept: Array = (areas >= min_area)[components].astype(np.uint8)
-    # A static panel may touch the imaging area and distort its shape. If enough of the area changes over time, keep
-    # only what lies near the changing pixels.
-    if has_motion and not _is_upright_sector(kept):
-        near_motion = kept & cv2.dilate(changing, _make_disc(_OPENING_SIZE, lit))
-        changing_fraction = changing[kept > 0].mean()
-        if changing_fraction > 0.6 or (changing_fraction > 0.3 and _is_upright_sector(near_motion)):
-            kept = near_motion
+    if has_motion:  # only the changing pixels of a component count, which rules out static panels
+        kept = _keep_large_components(solid, counted=changing, min_fraction=_MIN_FRAGMENT_FRACTION)
+        kept = _cut_off_static_panels(kept, changing)
+    else:
+        kept = _keep_large_components(solid, counted=solid, min_fraction=0.3)
+
     # The opening has rounded off the corners, such as the apex, so grow the mask back into the bright pixels.
     for _ in range(round(_OPENING_SIZE * max(lit.shape) / 2)):
         kept |= cv2.dilate(kept, np.ones((3, 3), np.uint8)) & lit
     return np.asarray(kept)
+
+
+def _keep_large_components(mask: Array, counted: Array, min_fraction: float) -> Array:
+    """Return the connected components of a 0/1 mask whose ``counted`` area is at least a fraction of the largest."""
+    components: Array = cv2.connectedComponents(mask)[1]
+    areas = np.bincount(components[counted > 0], minlength=int(components.max()) + 1)
+    areas[0] = 0  # the background
+    min_area = max(1, min_fraction * areas.max())
+    kept: Array = (areas >= min_area)[components].astype(np.uint8)
+    return kept
+
+
+def _cut_off_static_panels(echoes: Array, changing: Array) -> Array:
+    """Keep only the echoes near changing pixels, if a static panel seems to touch the area and distort its shape."""
+    if _is_upright_sector(echoes):
+        return echoes
+    near_motion: Array = echoes & cv2.dilate(changing, _make_disc(_OPENING_SIZE, changing))
+    changing_fraction = changing[echoes > 0].mean()
+    is_motion_reliable = changing_fraction > 0.6 or (changing_fraction > 0.3 and _is_upright_sector(near_motion))
+    return near_motion if is_motion_reliable else echoes
 
 
 def _find_hull(echoes: Array) -> Array:
@@ -142,7 +164,7 @@ def _find_hull(echoes: Array) -> Array:
 
 def _is_upright_sector(echoes: Array) -> bool:
     direction, _ = _find_axis(_find_hull(echoes), echoes)
-    return direction is not None and abs(direction) < 15
+    return direction is not None and abs(direction) < _MAX_UPRIGHT_DEG
 
 
 def _make_disc(side_fraction: float, frame: Array) -> Array:
@@ -156,12 +178,12 @@ def _find_axis(hull: Array, echoes: Array) -> tuple[float | None, bool]:
     The flanks are taken to be the two longest slanted edges of the hull.
     """
     side = math.sqrt(cv2.contourArea(hull))
-    starts = cv2.approxPolyDP(hull, max(1.5, 0.015 * side), True)[:, 0].astype(float)
+    starts = cv2.approxPolyDP(hull, epsilon=max(1.5, 0.015 * side), closed=True)[:, 0].astype(float)
     edges = np.roll(starts, -1, 0) - starts
     is_slanted = np.abs(edges).min(1) > 0.04 * np.abs(edges).max(1)  # other edges are where the screen crops it
     lengths = np.hypot(*edges.T) * is_slanted
     flanks = np.argsort(-lengths)[:2]
-    if side < _MIN_SIDE or len(flanks) < 2 or lengths[flanks[1]] < 0.4 * side:
+    if side < _MIN_SIDE or len(flanks) < 2 or lengths[flanks[1]] < _MIN_FLANK_LENGTH * side:
         return None, False
     # Unit vectors, of which one runs towards the apex, and the other away from it.
     first_flank, second_flank = edges[flanks] / lengths[flanks, None]
@@ -174,5 +196,5 @@ def _find_axis(hull: Array, echoes: Array) -> tuple[float | None, bool]:
     # The flanks are sharp if they are long, and echoes touch them at over 90 % of 32 points along each.
     flank_points = np.rint(starts[flanks] + np.linspace(0, 1, 32)[:, None, None] * edges[flanks]).astype(int)
     reached = cv2.dilate(echoes, np.ones((3, 3), np.uint8))[flank_points[..., 1], flank_points[..., 0]]
-    is_sharp = reached.mean(0).min() > 0.9 and lengths[flanks[1]] > 0.6 * side
+    is_sharp = reached.mean(0).min() > 0.9 and lengths[flanks[1]] > _MIN_SHARP_FLANK_LENGTH * side
     return math.degrees(math.atan2(*axis)), bool(is_sharp)

@@ -30,6 +30,7 @@ from medvid_core.specs import OutputSpec
 
 NUM_DISCS = 20
 _LATERAL_WEIGHT = 0.5
+"""How much a pixel's distance from the axis counts, beside its height, when the mitral plane's corners are sought."""
 MAX_AXIS_DEVIATION = math.radians(25)
 """The largest angle between the long axis in one frame and the known direction of the base."""
 
@@ -59,8 +60,8 @@ def find_left_ventricle_class(output: OutputSpec) -> int:
     """
     lv = find_term("lv")
     assert lv is not None
-    first = 0 if len(output.classes) == 1 else 1
-    labels = [label for label, name in enumerate(output.classes[first:], 1) if find_term(name) is lv]
+    first_foreground = 0 if len(output.classes) == 1 else 1
+    labels = [label for label, name in enumerate(output.classes[first_foreground:], 1) if find_term(name) is lv]
     if len(labels) != 1:
         problem = "more than one class has" if labels else "no class has"
         raise ConfigError(
@@ -147,14 +148,13 @@ def find_landmarks(cavity: Bools, spacing: tuple[float, float], surroundings: Su
     # `up` is a unit vector along the long axis. Which way it points is settled below, by flipping `height`.
     centre, covariance = measure_moments(cavity, spacing)
     if surroundings.along_base is None:
-        up = np.linalg.eigh(covariance)[1][:, 1]
+        _, principal_axes = np.linalg.eigh(covariance)
+        up = principal_axes[:, 1]  # that of the larger variance
     else:
         mitral_direction = surroundings.along_base * spacing
         up = np.array([-mitral_direction[1], mitral_direction[0]]) / np.hypot(*mitral_direction)
     base_direction = None if surroundings.towards_base is None else surroundings.towards_base * spacing
-    if base_direction is not None and abs(up @ base_direction) < math.cos(MAX_AXIS_DEVIATION) * np.hypot(
-        *base_direction
-    ):
+    if base_direction is not None and _deviates_from(up, base_direction):
         up = base_direction / np.hypot(*base_direction)  # the principal axis of a round cavity may point anywhere
     # Every landmark lies on the rim. The inner pixels are needed only if the shape must decide which end is the base.
     pixels = list_pixels(cavity) if base_direction is None else list_rim(cavity)
@@ -168,13 +168,21 @@ def find_landmarks(cavity: Bools, spacing: tuple[float, float], surroundings: Su
         is_upside_down = bool(up @ base_direction < 0)
     if is_upside_down:
         height = -height
-    corners = points[[(height + _LATERAL_WEIGHT * width).argmax(), (height - _LATERAL_WEIGHT * width).argmax()]]
-    apex = points[((points - corners.mean(0)) ** 2).sum(1).argmax()]
-    return corners, apex
+    corner_indices = [(height + _LATERAL_WEIGHT * width).argmax(), (height - _LATERAL_WEIGHT * width).argmax()]
+    corners = points[corner_indices]
+    squared_distances_from_base = ((points - corners.mean(0)) ** 2).sum(1)
+    return corners, points[squared_distances_from_base.argmax()]
+
+
+def _deviates_from(unit_axis: Floats, direction: Floats) -> bool:
+    """Return whether an axis, taken either way, differs from a direction by more than `MAX_AXIS_DEVIATION`."""
+    return bool(abs(unit_axis @ direction) < math.cos(MAX_AXIS_DEVIATION) * np.hypot(*direction))
 
 
 def _count_flat(height: Floats, width: Floats) -> int:
     """Return how many pixels lie in a thin slab at the upper end, at the tilt at which that end is straightest."""
-    tilts = np.linspace(-0.55, 0.55, 13)[:, None]
-    heights = height * np.cos(tilts) + width * np.sin(tilts)
-    return int((heights > heights.max(1, keepdims=True) - 0.04 * np.ptp(height)).sum(1).max())
+    tilts = np.linspace(-0.55, 0.55, 13)[:, None]  # in radians
+    tilted_heights = height * np.cos(tilts) + width * np.sin(tilts)
+    slab_thickness = 0.04 * np.ptp(height)
+    is_in_slab = tilted_heights > tilted_heights.max(1, keepdims=True) - slab_thickness
+    return int(is_in_slab.sum(1).max())

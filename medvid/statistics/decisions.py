@@ -13,6 +13,9 @@ from medvid_core.metrics import mean
 YOUDEN = "largest Youden index"
 SENSITIVITY = 0.9
 
+_MAX_EM_ITERATIONS = 5000
+_EM_TOLERANCE = 1e-7
+
 
 def _count_at_or_above(p: Floats, thresholds: Floats) -> Floats:
     """Count the probabilities that reach each threshold."""
@@ -88,9 +91,9 @@ def estimate_prevalence(p: Floats, prior: Floats) -> Floats:
         NaN if the estimate does not converge, as for probabilities that hardly differ.
     """
     estimate = prior
-    for _ in range(5000):
+    for _ in range(_MAX_EM_ITERATIONS):
         previous_estimate = estimate
         estimate = shift_prior(p, prior, estimate).mean(0)
-        if np.abs(estimate - previous_estimate).max() < 1e-7:
+        if np.abs(estimate - previous_estimate).max() < _EM_TOLERANCE:
             return np.asarray(estimate)
     return np.full(len(prior), math.nan)

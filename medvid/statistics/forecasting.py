@@ -47,20 +47,20 @@ class Forecaster:
 
     def forecast(self, course: Course) -> float:
         """Return the value at time 0, given measurements at negative times, the oldest first."""
+        first_time, _ = course[0]
+        last_time, last_value = course[-1]
         # The trend is extrapolated no further than the span of the course: a week's change says little about a year.
-        max_extrapolation_time = 2 * course[-1][0] - course[0][0]
-        values = {
-            "carry-forward": course[-1][1],
-            "trend": extrapolate_linearly(course, min(0.0, max_extrapolation_time)),
-        }
+        max_extrapolation_time = 2 * last_time - first_time
+        values = {"carry-forward": last_value, "trend": extrapolate_linearly(course, min(0.0, max_extrapolation_time))}
         if self.mixed:
             model = MixedModel(np.array(self.mixed[:2]), np.reshape(self.mixed[2:6], (2, 2)), self.mixed[6])
-            values["mixed-model"] = model.forecast(_start_at_time_zero(course), -course[0][0])
+            values["mixed-model"] = model.forecast(_start_at_time_zero(course), -first_time)
         return float(np.mean([values[method] for method in self.methods]))
 
     def estimate_widening(self, course: Course) -> float:
         """Return the factor for ``half_width``. Half of the usual variance counts as noise, and half as drift."""
-        return math.sqrt((1 + abs(course[-1][0]) / self.usual_days) / 2)
+        last_time, _ = course[-1]
+        return math.sqrt((1 + abs(last_time) / self.usual_days) / 2)
 
 
 def fit_mixed_parameters(courses: Sequence[Course]) -> tuple[float, ...]:

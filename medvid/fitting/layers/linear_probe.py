@@ -14,7 +14,7 @@ TASKS = ("classification", "multilabel", "regression", "ordinal")
 """The tasks that a linear probe predicts. Other outputs come from the network alone."""
 
 
-class Line(nn.Module):
+class OutputBlend(nn.Module):
     """The blend of one output: ``share * network + weight @ summary + bias``. Unfitted, it returns ``network``."""
 
     weight: Tensor
@@ -53,7 +53,9 @@ class LinearProbe(FittedLayer):
         self.width = width
         self.is_rival = is_rival
         self.outputs = tuple(output for output in outputs if output.task in TASKS)
-        self.lines = nn.ModuleList(Line(3 * width, len(task_of(output).labels(output))) for output in self.outputs)
+        self.lines = nn.ModuleList(
+            OutputBlend(3 * width, len(task_of(output).labels(output))) for output in self.outputs
+        )
 
     def sums(self, features: Tensor, real: Tensor, before: Tensor | None = None) -> Tensor:
         """Return the sums of 1, x, x² and t·x [B,4,D] over the ``real`` [B,T] frames [B,T,D] and those ``before``."""
@@ -86,12 +88,12 @@ class LinearProbe(FittedLayer):
     @property
     def fitted(self) -> bool:
         """Whether it has been fitted."""
-        return any(bool(cast(Line, line).weight.any()) for line in self.lines)
+        return any(bool(cast(OutputBlend, line).weight.any()) for line in self.lines)
 
     @property
     def uses_network(self) -> bool:
         """Whether the network contributes to any output."""
-        return not self.outputs or any(bool(cast(Line, line).share) for line in self.lines)
+        return not self.outputs or any(bool(cast(OutputBlend, line).share) for line in self.lines)
 
     def reset(self) -> None:
         """Discard the fit. A network calls this from ``after_step``, since the fit is for its earlier weights."""

@@ -6,7 +6,7 @@ import torch
 from torch import Tensor, nn
 
 from medvid.fitting.layers.decoding.chain import MarkovChain
-from medvid.fitting.layers.decoding.memory import Memory, StackBuilder, State
+from medvid.fitting.layers.decoding.memory import MambaRefiner, StackBuilder, State
 from medvid.fitting.layers.decoding.probe import FrameProbe, subtract_running_mean
 
 _NORMAL_START_LOG_ODDS = 7.0
@@ -31,7 +31,7 @@ class Blend(NamedTuple):
     strength: float = 1.0
 
 
-class Scores(NamedTuple):
+class FrameLogits(NamedTuple):
     """Logits [B,T,K] of the network, of the probe of single frames, and of the probe of relative features."""
 
     network: Tensor
@@ -61,7 +61,7 @@ class DecoderState(NamedTuple):
     memory: State | None = None
 
 
-class Decoder(nn.Module):
+class SequenceDecoder(nn.Module):
     """The decoder of one output. `score`, `join` and `recall` compute the evidence, which ``chain`` then decodes."""
 
     blend: Tensor
@@ -71,7 +71,7 @@ class Decoder(nn.Module):
         self.width = width
         self.plain = FrameProbe(width, classes)
         self.relative = FrameProbe(width, classes)
-        self.memory = Memory(classes, build_stack)
+        self.memory = MambaRefiner(classes, build_stack)
         self.chain = MarkovChain(classes)
         self.register_buffer("blend", torch.tensor(Blend()))
 
@@ -96,16 +96,16 @@ class Decoder(nn.Module):
         evidence, state = self.join(scores, state)
         return self.recall(evidence, state)
 
-    def score(self, logits: Tensor, features: Tensor, state: DecoderState) -> tuple[Scores, DecoderState]:
+    def score(self, logits: Tensor, features: Tensor, state: DecoderState) -> tuple[FrameLogits, DecoderState]:
         """Apply both probes."""
         if not self.width:
-            return Scores(logits, torch.zeros_like(logits), torch.zeros_like(logits)), state
+            return FrameLogits(logits, torch.zeros_like(logits), torch.zeros_like(logits)), state
         relative = self.relative(subtract_running_mean(features, state.total, state.frames))
         total = state.total + features.sum(1, keepdim=True)
         state = state._replace(total=total, frames=state.frames + features.shape[1])
-        return Scores(logits, self.plain(features), relative), state
+        return FrameLogits(logits, self.plain(features), relative), state
 
-    def join(self, scores: Scores, state: DecoderState) -> tuple[Tensor, DecoderState]:
+    def join(self, scores: FrameLogits, state: DecoderState) -> tuple[Tensor, DecoderState]:
         """Blend the scores into evidence [B,T,K].
 
         Relative features make any beginning look like the usual one. So they are weighted by the probability, judged

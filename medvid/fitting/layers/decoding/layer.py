@@ -7,7 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from medvid.fitting.layers.base import FittedLayer
-from medvid.fitting.layers.decoding.decoder import Blend, Decoder
+from medvid.fitting.layers.decoding.decoder import Blend, SequenceDecoder
 from medvid.fitting.layers.decoding.memory import StackBuilder, State
 from medvid.prediction.capabilities import LIVE, SINGLE_FRAMES
 from medvid_core.specs import OutputSpec
@@ -35,13 +35,13 @@ class Decoders(FittedLayer):
         self.outputs = tuple(outputs)
         self.width = width
         self.network_sees_time = network_sees_time
-        self.each = nn.ModuleList(Decoder(width, len(output.classes), build_stack) for output in outputs)
+        self.each = nn.ModuleList(SequenceDecoder(width, len(output.classes), build_stack) for output in outputs)
         self.register_buffer("is_fitted", torch.zeros(()))
 
-    def items(self) -> Iterator[tuple[str, Decoder]]:
+    def items(self) -> Iterator[tuple[str, SequenceDecoder]]:
         """Yield the name and the decoder of each output."""
         for output, decoder in zip(self.outputs, self.each, strict=True):
-            yield output.name, cast(Decoder, decoder)
+            yield output.name, cast(SequenceDecoder, decoder)
 
     def forward(self, logits: Mapping[str, Tensor], features: Tensor, real: Tensor) -> dict[str, Tensor]:
         """Return the logits [B,T,K] given all frames of a clip. Those that are not ``real`` [B,T] give no evidence."""

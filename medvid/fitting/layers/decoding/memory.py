@@ -34,7 +34,7 @@ _MAX_LOG2_STRETCH = 0.7
 """A segment of a training sequence is stretched or compressed in time by at most 2 to this power."""
 
 
-class Memory(nn.Module):
+class MambaRefiner(nn.Module):
     """Causal Mamba layers from evidence [B,T,K] to logits [B,T,K]. Only `fit` trains them."""
 
     def __init__(self, classes: int, build_stack: StackBuilder) -> None:
@@ -58,7 +58,7 @@ class Memory(nn.Module):
         # Weights from an earlier run may have been trained on the patients who are now used for evaluation.
         with torch.random.fork_rng(devices=[]):
             torch.default_generator.manual_seed(seed)
-            self.load_state_dict(Memory(self.leave.out_features, self.build_stack).state_dict())
+            self.load_state_dict(MambaRefiner(self.leave.out_features, self.build_stack).state_dict())
         device = self.leave.weight.device
         # Splicing takes many tiny copies, for each of which the host would wait for a GPU.
         sequences = _splice_recordings(

@@ -175,20 +175,20 @@ class TemporalStage(FittedLayer):
         if state is None and (self.training or video.shape[1] == 1):
             return logits
         real = torch.ones(video.shape[:2], dtype=torch.bool, device=video.device) if real is None else real
-        images = self.extract_pictures(video.flatten(0, 1))
+        images = self.to_grey_images(video.flatten(0, 1))
         frame_logits = logits.flatten(0, 1)
         change = self.correct(images, frame_logits, real, state).logits - frame_logits
         return logits + self.strength * change.reshape(logits.shape)
 
-    def extract_pictures(self, frames: Tensor) -> Tensor:
+    def to_grey_images(self, frames: Tensor) -> Tensor:
         """Return normalised frames [N,C,H,W] as grey images [N,1,96,96] from 0 to 1."""
         grey = cues.resize(frames.mean(1, keepdim=True), cues.IMAGE_SIDE)
         return (grey * self.normalisation[1] + self.normalisation[0]).clamp(0, 1)
 
-    def correct(self, pictures: Tensor, logits: Tensor, real: Tensor, state: StageState | None = None) -> Correction:
-        """Correct logits [B*T,K,H,W], given `extract_pictures`; see `forward`."""
+    def correct(self, images: Tensor, logits: Tensor, real: Tensor, state: StageState | None = None) -> Correction:
+        """Correct logits [B*T,K,H,W], given `to_grey_images`; see `forward`."""
         past = {} if state is None else state
-        weights, disturbance = self._compute_blend_weights(pictures, logits, real, past)
+        weights, disturbance = self._compute_blend_weights(images, logits, real, past)
         neighbours = self._list_neighbours(real, past, "logits", _clamp_logits(logits))
         return Correction(self._blend(logits, neighbours, weights), disturbance)
 
@@ -349,7 +349,7 @@ class TemporalStage(FittedLayer):
         video, logits = self._unpack(batch, output)
         is_small = logits[0].numel() <= _MAX_VALUES_ON_DEVICE
         outputs = {
-            "images": self.extract_pictures(video),
+            "images": self.to_grey_images(video),
             "masks": cues.resize(logits, cues.MASK_SIDE),
             "logits": logits if is_small else logits.cpu(),
         }
