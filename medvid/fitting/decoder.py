@@ -82,7 +82,7 @@ class _HeldOutRecording:
     def compute_evidence(self, blend: Blend) -> Tensor:
         """Return the blended logits [1,T,K]. This leaves the blend set in the trial's decoder."""
         self.decoder.set_blend(blend)
-        evidence, _ = self.decoder.join(self.score(), self.decoder.begin(1))
+        evidence, _ = self.decoder.blend_scores(self.score(), self.decoder.begin(1))
         return evidence
 
     def count_overlaps(self, blend: Blend) -> Tensor:
@@ -94,7 +94,7 @@ class _HeldOutRecording:
         chain = self.decoder.chain
         evidence = self.compute_evidence(blend)
         if blend.memory:
-            evidence, _ = self.decoder.recall(evidence, self.decoder.begin(1))
+            evidence, _ = self.decoder.apply_mamba(evidence, self.decoder.begin(1))
         else:
             evidence = blend.strength * evidence
         causal_logits, _, _ = chain.filter(evidence, chain.begin(1))

@@ -94,7 +94,7 @@ def fit_probe(probe: LinearProbe, session: Session) -> HeldOutPredictions:
     motion_weights = []
     held_out = {}
     constant_names: list[str] = []
-    for output, line in zip(probe.outputs, cast("Sequence[Line]", probe.lines), strict=True):
+    for output, line in zip(probe.outputs, cast("Sequence[OutputBlend]", probe.lines), strict=True):
         train_videos = [video for video in training if output.name in video.case.targets]
         val_videos = [video for video in validation if output.name in video.case.targets]
         fit, description, beats_constant = _fit_output(output, train_videos, probe.width)

@@ -113,7 +113,7 @@ def run_fitting_steps(session: Session, cache: OutputCache) -> None:
             continue
         is_temporal_stage = step.layer is TemporalStage
         for layer in network.modules():
-            requests_fit = isinstance(layer, step.layer) and layer.asks_for_fit
+            requests_fit = isinstance(layer, step.layer) and layer.is_fit_requested
             if requests_fit and not _keep_inherited(session, step, layer):
                 held_out |= step.fit(layer, session if is_temporal_stage else uncached) or {}
                 cache.invalidate(keeps_single_frames=is_temporal_stage)

@@ -322,7 +322,10 @@ def _select_heartbeats(
     valid_frames: Integers,
     interval_s: float,
 ) -> _SegmentBeats:
-    """Keep the candidates that look like heartbeats, or none if too few do. ``curve`` begins at the first valid frame."""
+    """Keep the candidates that look like heartbeats, or none if too few do.
+
+    The ``curve`` of the volume begins at the first of the ``valid_frames``.
+    """
     offset = valid_frames[0]
     plausible = [(ed, es) for ed, es in candidates if _is_heartbeat(curve, ed - offset, es - offset, interval_s)]
     rejected = [beat for beat in candidates if beat not in plausible]
@@ -486,8 +489,8 @@ def beat_obstacle(volumes: Floats, seconds: float | None) -> str:
 def _shows_ed_and_es(volumes: Floats, duration_s: float | None) -> bool:
     """Return whether a volume curve [T] reaches both ends of a beat.
 
-    An end is seen if the curve turns there, or if the clip starts or ends on its plateau. Filling also pauses before the
-    atrium contracts, so a plateau counts only before a contraction (ED) or after one (ES).
+    An end is seen if the curve turns there, or if the clip starts or ends on its plateau. Filling also pauses before
+    the atrium contracts, so a plateau counts only before a contraction (ED) or after one (ES).
     """
     filling = (volumes - volumes.min()) / np.ptp(volumes)  # 1 at ED
     emptying = 1 - filling  # 1 at ES
@@ -510,7 +513,7 @@ def _has_inner_peak(curve: Floats, margin: float) -> bool:
 def _starts_on_plateau(curve: Floats, max_slope_fraction: float, num_standard_errors: float) -> bool:
     """Return whether a curve [T] from 0 to 1 may start at its top, with a slope below this fraction of its steepest.
 
-    Deviations within ``num_standard_errors`` standard errors of a cubic fit are attributed to noise, not to a partial beat.
+    Deviations within ``num_standard_errors`` of a cubic fit are attributed to noise, not to a partial beat.
     """
     limb = curve[: np.argmax(curve <= _VOLUME_TOLERANCE) + 1]
     if len(limb) < MIN_SYSTOLE_FRAMES:

@@ -6,8 +6,8 @@ from torch import nn
 class FittedLayer(nn.Module):
     """A layer that is not trained by the training loop. A step of `medvid.fitting` sets its tensors afterwards."""
 
-    asks_for_fit = False
+    is_fit_requested = False
 
     def after_training(self, session: object) -> None:
         """Request the fitting step. A subclass that fits itself overrides this, as any layer of a plugin may."""
-        self.asks_for_fit = True
+        self.is_fit_requested = True

@@ -97,7 +97,7 @@ class LinearProbe(FittedLayer):
 
     def reset(self) -> None:
         """Discard the fit. A network calls this from ``after_step``, since the fit is for its earlier weights."""
-        for line in cast("Sequence[Line]", self.lines):
+        for line in cast("Sequence[OutputBlend]", self.lines):
             line.weight.zero_()
             line.bias.zero_()
             line.share.fill_(1)

@@ -62,7 +62,10 @@ class DecoderState(NamedTuple):
 
 
 class SequenceDecoder(nn.Module):
-    """The decoder of one output. `score`, `join` and `recall` compute the evidence, which ``chain`` then decodes."""
+    """The temporal decoder of one output.
+
+    `score`, `blend_scores` and `apply_mamba` compute the evidence, which ``chain`` then decodes.
+    """
 
     blend: Tensor
 
@@ -93,8 +96,8 @@ class SequenceDecoder(nn.Module):
     def forward(self, logits: Tensor, features: Tensor, state: DecoderState) -> tuple[Tensor, DecoderState]:
         """Return the evidence [B,T,K] for the network's logits [B,T,K] and the encoder's features [B,T,D]."""
         scores, state = self.score(logits.float(), features.float(), state)
-        evidence, state = self.join(scores, state)
-        return self.recall(evidence, state)
+        evidence, state = self.blend_scores(scores, state)
+        return self.apply_mamba(evidence, state)
 
     def score(self, logits: Tensor, features: Tensor, state: DecoderState) -> tuple[FrameLogits, DecoderState]:
         """Apply both probes."""
@@ -105,7 +108,7 @@ class SequenceDecoder(nn.Module):
         state = state._replace(total=total, frames=state.frames + features.shape[1])
         return FrameLogits(logits, self.plain(features), relative), state
 
-    def join(self, scores: FrameLogits, state: DecoderState) -> tuple[Tensor, DecoderState]:
+    def blend_scores(self, scores: FrameLogits, state: DecoderState) -> tuple[Tensor, DecoderState]:
         """Blend the scores into evidence [B,T,K].
 
         Relative features make any beginning look like the usual one. So they are weighted by the probability, judged
@@ -120,7 +123,7 @@ class SequenceDecoder(nn.Module):
         state = state._replace(from_start=from_start, from_anywhere=from_anywhere, usual_start=usual_start[:, -1:])
         return network_weight * scores.network + probe_weight * probe_logits, state
 
-    def recall(self, evidence: Tensor, state: DecoderState) -> tuple[Tensor, DecoderState]:
+    def apply_mamba(self, evidence: Tensor, state: DecoderState) -> tuple[Tensor, DecoderState]:
         """Blend in Mamba's output, and scale the evidence for the chain."""
         *_, memory_weight, strength = self.blend.unbind()
         mamba_logits, mamba_state = self.memory(evidence, state.memory)
