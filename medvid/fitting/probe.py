@@ -66,10 +66,10 @@ class VideoFeatures:
 
 
 class _BlendWeights(NamedTuple):
-    """The weights of the probe and of the network in one output's score, and the reason for them as text."""
+    """The weights of the network and of the probe in one output's score, and the reason for them as text."""
 
-    probe: float
     network: float
+    probe: float
     reason: str
 
 
@@ -260,7 +260,7 @@ def _add_network(
     probe_weight, network_weight = blend.factors.tolist()
     fraction = network_weight / (probe_weight + network_weight)
     reason = f"the network helps on the validation patients, so it counts {fraction:.0%}"
-    return _BlendWeights(probe_weight, network_weight, reason)
+    return _BlendWeights(probe=probe_weight, network=network_weight, reason=reason)
 
 
 def _weigh_appearance_and_motion(
