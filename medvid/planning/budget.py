@@ -68,6 +68,15 @@ SINGLE_FRAME_FRACTION = 0.1
 SINGLE_FRAMES_PER_VIDEO = 8
 """The number of frames that this ablation scores of a video with a single label."""
 
+_MAX_OVERHEAD_FRACTION = 0.95
+"""If the work besides training takes more than this fraction of the budget, the run cannot finish in time."""
+
+_TEST_PASSES = 2.5
+"""The test costs as much as this many passes over its videos, since they are also scored for two baselines."""
+
+_MAX_PREPROCESSING_CORES = 8
+"""The number of cores from which more are not assumed to speed up preprocessing on a CPU."""
+
 _SCORINGS_PER_PERTURBED_CASE = 11
 """How often a test case is scored in the robustness check, which perturbs it to imitate other scanners."""
 
@@ -80,19 +89,37 @@ _STAGE_SPEEDUPS = {"eager": 2, "replayed": 8}
 _DECODER_FRAME_S = 4e-5
 """The seconds that a core spends on one frame, to train a decoder's Mamba layer or to run its Markov chain."""
 
-_ALLOWANCES = {
-    "decoder": (0.04, 50, 400),
-    "validations": (0.03, 1, MAX_VALIDATIONS),
-    "augment.variants": (0.5, 0, 8),
-    "train.temporal_steps": (0.07, 300, 1500),
-    "train.temporal_clips": (0.035, 6, 96),
-    "evaluate.frames_alone": (SINGLE_FRAME_FRACTION, 0, 1_000_000),
-    "evaluate.changed_cases": (0.04, 0, 24),
-}
-"""For each kind of work besides training: (fraction of the budget, minimum count, maximum count).
+_DECODER_TRAININGS = 3
+"""A decoder's Mamba layer is trained up to this often: twice to validate it, and once for the final model."""
 
-The work is repeated as often as fits into its fraction, within these limits. A dotted key is the setting that holds the
-count, so a user can override it. ``decoder`` counts training steps, and ``validations`` passes over that split.
+_DECODER_COMPARISON_PASSES = 10
+"""The assumed number of passes over the videos that it takes to compare the decoder's alternatives."""
+
+_MIN_EPOCHS_TO_ROUND_DOWN = 10
+"""A smaller number of epochs is rounded up, and the last epoch is cut short, so that the budget is used."""
+
+
+class _Allowance(NamedTuple):
+    """The limits on one kind of work, which is repeated as often as fits into its fraction of the budget."""
+
+    budget_fraction: float
+    min_count: int
+    max_count: int
+
+
+_ALLOWANCES = {
+    "decoder": _Allowance(budget_fraction=0.04, min_count=50, max_count=400),
+    "validations": _Allowance(budget_fraction=0.03, min_count=1, max_count=MAX_VALIDATIONS),
+    "augment.variants": _Allowance(budget_fraction=0.5, min_count=0, max_count=8),
+    "train.temporal_steps": _Allowance(budget_fraction=0.07, min_count=300, max_count=1500),
+    "train.temporal_clips": _Allowance(budget_fraction=0.035, min_count=6, max_count=96),
+    "evaluate.frames_alone": _Allowance(budget_fraction=SINGLE_FRAME_FRACTION, min_count=0, max_count=1_000_000),
+    "evaluate.changed_cases": _Allowance(budget_fraction=0.04, min_count=0, max_count=24),
+}
+"""The allowance of each kind of work besides training.
+
+A dotted key is the setting that holds the count, so a user can override it. ``decoder`` counts training steps, and
+``validations`` counts passes over the validation split.
 """
 
 
@@ -165,17 +192,22 @@ class Schedule(Workload):
             unit_s: the seconds to do the work once.
             spent_s: the seconds of its allowance that other work has already used.
         """
-        fraction, min_count, max_count = _ALLOWANCES[name]
+        allowance = _ALLOWANCES[name]
         fixed_count = self.fixed.get(name)
-        affordable_count = int((fraction * self.budget_s - spent_s) / unit_s)
+        affordable_count = int((allowance.budget_fraction * self.budget_s - spent_s) / unit_s)
         if isinstance(fixed_count, int) and fixed_count >= 0:
             return fixed_count
-        return max(min_count, min(max_count, affordable_count))
+        return max(allowance.min_count, min(allowance.max_count, affordable_count))
+
+    # Reading: preprocessing, encoding and scoring the splits.
 
     @property
     def validations(self) -> int:
         """How often the validation cases are scored."""
-        return self._count_allowed("validations", self._estimate_pass_s(self.read_fractions["val"])) if self.val else 0
+        if not self.val:
+            return 0
+        validation_s = self._estimate_pass_s(self.read_fractions["val"])
+        return self._count_allowed("validations", validation_s)
 
     @property
     def windows_s(self) -> float:
@@ -186,14 +218,13 @@ class Schedule(Workload):
     def scorings(self) -> dict[str, float]:
         """For each split, the number of passes over its videos.
 
-        A linear probe needs one pass over the training videos, and one more over the validation videos. The test counts
-        as 2.5 passes, since its cases are also scored for two baselines.
+        A linear probe needs one pass over the training videos, and one more over the validation videos.
         """
         if self.has_decoder:  # training videos are read only to fit its linear probe; its baselines need no pass
             return {"train": 1 if self.candidate.encoder_cost else 0, "val": self.validations + 1, "test": 1}
         has_probe = self.candidate.encoder_cost > 0 and not self.frozen and self.data.level == "clip"
         probe_passes = 1 if has_probe else 0
-        return {"train": probe_passes, "val": self.validations + probe_passes, "test": 2.5}
+        return {"train": probe_passes, "val": self.validations + probe_passes, "test": _TEST_PASSES}
 
     def _estimate_scoring_s(self, split: str) -> float:
         fraction = self.read_fractions[split]
@@ -204,9 +235,11 @@ class Schedule(Workload):
         """Return the seconds to preprocess, encode and score a split: the work that grows with the data."""
         machine = self.machine
         frames = self.read_fractions[split] * self.data.videos * self.data.mean_length
-        # How many frames are preprocessed in parallel. On a CPU, the speed-up is less than the number of cores.
-        preparers = min(machine.cores, 8) ** CORE_SCALING_EXPONENT if machine.device == "cpu" else machine.processes
-        preparing_s = self._costs["preparing_s"] * frames / preparers
+        if machine.device == "cpu":
+            parallel_speedup = min(machine.cores, _MAX_PREPROCESSING_CORES) ** CORE_SCALING_EXPONENT
+        else:
+            parallel_speedup = machine.processes
+        preparing_s = self._costs["preparing_s"] * frames / parallel_speedup
         return preparing_s + self._estimate_encoding_s(split) + self._estimate_scoring_s(split)
 
     @property
@@ -223,9 +256,10 @@ class Schedule(Workload):
     def reads_too_much(self) -> bool:
         """Whether reading takes so much of the budget that training falls short."""
         wanted_s = self.fixed.get("train.max_steps", self.useful_steps) * self.step_s
-        return bool(
-            self.reading_s > _MAX_READING_FRACTION * self.budget_s and self.non_training_s + wanted_s > self.budget_s
-        )
+        exceeds_fraction = self.reading_s > _MAX_READING_FRACTION * self.budget_s
+        return bool(exceeds_fraction and self.non_training_s + wanted_s > self.budget_s)
+
+    # Cached augmentation, and the checks after training.
 
     @property
     def _variant_s(self) -> float:
@@ -250,9 +284,8 @@ class Schedule(Workload):
         # Seconds for each window, for preprocessing the video, and for the network and the metrics.
         window_s = self._encoder_s + 2 * self._costs["reading_s"]
         preparing_s = self._costs["preparing_s"] * self.data.mean_length
-        scoring_s = (
-            self._estimate_pass_s(1 / self.data.videos) * self.machine.processes
-        )  # the main process does it alone
+        # The main process scores these videos alone, so the time is not divided among the processes.
+        scoring_s = self._estimate_pass_s(1 / self.data.videos) * self.machine.processes
         return _SCORINGS_PER_PERTURBED_CASE * (scoring_s + self.windows * window_s + preparing_s)
 
     @property
@@ -262,7 +295,8 @@ class Schedule(Workload):
         Even if the allowance suffices for none, one case is checked, unless it would take over a tenth of the budget.
         """
         count = self._count_allowed("evaluate.changed_cases", self._perturbed_video_s)
-        if "evaluate.changed_cases" not in self.fixed and self._perturbed_video_s <= self.budget_s / 10:
+        is_one_case_tolerable = self._perturbed_video_s <= self.budget_s / 10
+        if is_one_case_tolerable and "evaluate.changed_cases" not in self.fixed:
             count = max(1, count)
         return min(count, self.test_videos)
 
@@ -284,11 +318,9 @@ class Schedule(Workload):
         """The number of test cases in the single-frame ablation: as many as its fraction of the budget allows."""
         if self.has_decoder and self.candidate.encoder_cost:  # its linear probe gives that score at no cost
             return 0
-        count = (
-            self._count_allowed("evaluate.frames_alone", self._single_frame_video_s)
-            if self.sees_other_frames and self.data.test
-            else 0
-        )
+        if not (self.sees_other_frames and self.data.test):
+            return 0
+        count = self._count_allowed("evaluate.frames_alone", self._single_frame_video_s)
         # The plan skips the ablation if it could afford only one case.
         return count if count > 1 or "evaluate.frames_alone" in self.fixed else 0
 
@@ -302,47 +334,66 @@ class Schedule(Workload):
             return 0.0
         clip_s = self._costs["forward_s"] + self._encoder_s
         # Ultrasound sectors show which way is up, so only their mirror image is tried.
-        num_rotated_clips = min(MAX_REORIENTED_CLIPS, self.training_videos) * (
-            1 if self.data.shows_sectors else len(TURNS)
-        )
-        return num_rotated_clips * clip_s + (min(MAX_PERTURBED_CLIPS * clip_s, self.budget_s / 20) if self.val else 0.0)
+        num_orientations = 1 if self.data.shows_sectors else len(TURNS)
+        num_rotated_clips = min(MAX_REORIENTED_CLIPS, self.training_videos) * num_orientations
+        # Perturbed clips come from the validation split, and may take up to a twentieth of the budget.
+        perturbed_s = min(MAX_PERTURBED_CLIPS * clip_s, self.budget_s / 20) if self.val else 0.0
+        return num_rotated_clips * clip_s + perturbed_s
+
+    # The components that are fitted after the network.
 
     @cached_property
     def stage(self) -> StageBudget:
         """The budget of the temporal refinement stage; all zero if the network has none."""
         if not self.has_temporal_stage:
-            return StageBudget(0, 0, 0.0)
-        # The network segments every frame of the stage's clips. A frozen encoder has cached only the labelled frames
-        # that training has used, and must encode the others.
-        cached_frames = min(
-            self.data.labelled, self._get_fixed_count("train.max_clips_per_case", math.ceil(self.data.labelled))
-        )
-        encoding_s = self._encoder_s / self.encoding_speedup * max(0.0, 1 - cached_frames / self.data.mean_length)
-        frame_s = (self._costs["forward_s"] + self._costs["reading_s"] + encoding_s) / self.frames
-        clip_s = (1 + VALIDATION_CLIP_RATIO) * CLIP_FRAMES * frame_s
-        step_s = _STAGE_STEP_S * self.machine.slowness
-        if self.machine.device == "cuda":
-            step_s /= _STAGE_SPEEDUPS["replayed" if self.machine.is_experimental else "eager"]
+            return StageBudget(steps=0, clips=0, seconds=0.0)
+        step_s = self._stage_step_s
+        clip_s = self._stage_clip_s
         steps = self._count_allowed("train.temporal_steps", step_s)
         clips = self._count_allowed("train.temporal_clips", clip_s)
         max_steps = self.fixed.get("train.max_steps")
         if isinstance(max_steps, int) and "train.temporal_steps" not in self.fixed:
             steps = min(steps, max_steps)
-        return StageBudget(steps, clips, steps * step_s + min(steps, clips) * clip_s)
+        return StageBudget(steps=steps, clips=clips, seconds=steps * step_s + min(steps, clips) * clip_s)
+
+    @property
+    def _stage_step_s(self) -> float:
+        """The seconds of one training step of the temporal stage."""
+        step_s = _STAGE_STEP_S * self.machine.slowness
+        if self.machine.device == "cuda":
+            step_s /= _STAGE_SPEEDUPS["replayed" if self.machine.is_experimental else "eager"]
+        return step_s
+
+    @property
+    def _stage_clip_s(self) -> float:
+        """The seconds to segment one training clip of the temporal stage, and its fraction of the validation clips.
+
+        A frozen encoder has cached only the labelled frames that training has used, and must encode the others.
+        """
+        max_clips = self._get_fixed_count("train.max_clips_per_case", math.ceil(self.data.labelled))
+        cached_frames = min(self.data.labelled, max_clips)
+        uncached_fraction = max(0.0, 1 - cached_frames / self.data.mean_length)
+        encoding_s = self._encoder_s / self.encoding_speedup * uncached_fraction
+        frame_s = (self._costs["forward_s"] + self._costs["reading_s"] + encoding_s) / self.frames
+        return (1 + VALIDATION_CLIP_RATIO) * CLIP_FRAMES * frame_s
 
     @cached_property
     def decoder(self) -> StageBudget:
-        """The fitting of the network's decoder, in which Mamba is trained up to three times; zero if it has none."""
+        """The budget of the network's temporal decoder; all zero if it has none."""
         if not self.has_decoder:
-            return StageBudget(0, 0, 0.0)
+            return StageBudget(steps=0, clips=0, seconds=0.0)
         frame_s = _DECODER_FRAME_S * self.machine.slowness
-        step_s = 3 * frame_s * max(FRAMES_PER_STEP, self.data.mean_length)  # twice to validate it, and once to keep it
-        steps = self.fixed.get("train.temporal_steps", self._count_allowed("decoder", step_s))
+        step_s = _DECODER_TRAININGS * frame_s * max(FRAMES_PER_STEP, self.data.mean_length)
+        steps = self.fixed.get("train.temporal_steps", self._count_allowed("decoder", step_s)) or 0
         fractions = self.read_fractions
-        # Alternative blends are compared on all videos, or only on the validation videos if the encoder is trained.
+        # The alternatives are compared on all videos, or only on the validation videos if the encoder is trained.
         evaluated_fraction = sum(fractions.values()) if self.frozen else fractions["val"]
-        comparing_s = 10 * frame_s * evaluated_fraction * self.data.videos * self.data.mean_length
-        return StageBudget(steps or 0, 0, (steps or 0) * step_s + comparing_s)
+        comparing_s = (
+            _DECODER_COMPARISON_PASSES * frame_s * evaluated_fraction * self.data.videos * self.data.mean_length
+        )
+        return StageBudget(steps=steps, clips=0, seconds=steps * step_s + comparing_s)
+
+    # The totals, and the training steps for which they leave time.
 
     @property
     def _device_start_s(self) -> float:
@@ -368,7 +419,7 @@ class Schedule(Workload):
     @property
     def can_keep_budget(self) -> bool:
         """Whether encoding and scoring leave any time for training."""
-        return self.non_training_s <= 0.95 * self.budget_s
+        return self.non_training_s <= _MAX_OVERHEAD_FRACTION * self.budget_s
 
     @property
     def affordable_steps(self) -> int:
@@ -383,7 +434,8 @@ class Schedule(Workload):
     @property
     def needed_minutes(self) -> float:
         """The budget that is needed to compute the candidate's features, and to train it for its minimum of steps."""
-        return max((self.encoding_s - self.overtime_s) / self.max_encoder_fraction / 60, self.training_minutes)
+        encoding_minutes = (self.encoding_s - self.overtime_s) / self.max_encoder_fraction / 60
+        return max(encoding_minutes, self.training_minutes)
 
     @property
     def max_encoder_fraction(self) -> float:
@@ -412,9 +464,8 @@ class Schedule(Workload):
         """The number of steps beyond which a plan does not train, even if the budget would allow more."""
         min_steps = self.candidate.least_steps * (_TEACHER_STEPS_FACTOR if self.has_teacher else 1)
         if self.suits_long_runs:
-            min_steps = max(
-                min_steps, min(_LONG_RUN_FACTOR * self.candidate.least_steps, _LONG_RUN_EPOCHS * self.epoch_steps)
-            )
+            long_run_steps = min(_LONG_RUN_FACTOR * self.candidate.least_steps, _LONG_RUN_EPOCHS * self.epoch_steps)
+            min_steps = max(min_steps, long_run_steps)
         return max(min_steps, MAX_EPOCHS[self.data.level] * self.epoch_steps)
 
     @property
@@ -424,9 +475,10 @@ class Schedule(Workload):
 
     @property
     def epochs(self) -> int:
-        """The number of epochs. Below ten it is rounded up and the last epoch cut short, so the budget is used."""
-        passes = min(self.affordable_steps, self.useful_steps) / self.epoch_steps
-        return self._get_fixed_count("train.epochs", max(1, math.ceil(passes) if passes < 10 else int(passes)))
+        """The number of epochs, of which the last may be cut short."""
+        exact_epochs = min(self.affordable_steps, self.useful_steps) / self.epoch_steps
+        epochs = math.ceil(exact_epochs) if exact_epochs < _MIN_EPOCHS_TO_ROUND_DOWN else int(exact_epochs)
+        return self._get_fixed_count("train.epochs", max(1, epochs))
 
     @property
     def steps(self) -> int:
@@ -435,9 +487,9 @@ class Schedule(Workload):
         max_steps = self.fixed.get("train.max_steps")
         if isinstance(max_steps, int):
             return min(full_epoch_steps, max_steps)
-        return (
-            full_epoch_steps if "train.epochs" in self.fixed else min(full_epoch_steps, max(1, self.affordable_steps))
-        )
+        if "train.epochs" in self.fixed:
+            return full_epoch_steps
+        return min(full_epoch_steps, max(1, self.affordable_steps))
 
     @property
     def minutes(self) -> float:

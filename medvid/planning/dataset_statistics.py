@@ -15,6 +15,7 @@ import statistics
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 import numpy as np
 
@@ -46,112 +47,134 @@ NUM_SAMPLED_VIDEOS = 32
 MAX_PREPARED_FRAMES = 150
 """A benchmark preprocesses at most this many frames of a video with one label."""
 
+_NUM_IMAGE_SAMPLES = 16
+"""The most cases from which the statistics of the images are measured, since these are slow to read."""
+
+_NUM_BENCHMARK_CASES = 4
+
 
 @dataclass(frozen=True, kw_only=True)
 class DatasetStatistics:
-    """Statistics of a data set. Lengths are in frames; lengths, rates and sizes are medians unless stated otherwise.
+    """Statistics of a data set. Lengths are in frames; lengths, rates and sizes are medians unless stated otherwise."""
 
-    Attributes:
-        outputs: what the model is to predict.
-        level: the finest level of the labels: ``pixel``, ``frame`` or ``clip``.
-        videos: the number of annotated videos, in all splits.
-        patients: the number of their patients, without those who have only model-labelled masks.
-        test: the fraction of them in the test split.
-        val: the fraction in the validation split, unless the plan changes it.
-        val_fixed: whether the data set or a file of folds predefines the validation cases.
-        length: the length of a video. Stills with masks do not count if the videos contain most of the frames.
-        video_length: the length of the videos that are not stills; 0 if there are none.
-        still_share: the fraction of stills, if there are masks and both stills and videos; otherwise 0.
-        mean_length: the mean length, which determines costs.
-        labelled: the mean number of labelled frames of a video; its length for video-level labels.
-        fps: frames per second; None if unknown.
-        even: whether frames are evenly spaced in time, unlike visits, so that some can be skipped.
-        size: height and width in pixels.
-        aspect: width over height, in millimetres where the spacing is known.
-        prepared: whether a preprocessor transforms the videos first. Lengths and rates then refer to its output.
-        compressed: whether they are video files, which must be decoded from a key frame on.
-        smallest: the fraction of the frame that the smallest mask class covers where it is present; None: no masks.
-        counts: the number of examples of each class, if there is one output with exclusive classes; else empty.
-        detail: statistics of the masks; None without masks.
-        longest: the length of the longest video; 0 if unknown.
-        long_length: the 90th percentile of the lengths; 0 if unknown.
-        lengths: evenly spaced quantiles of the lengths; empty if all videos have the mean length.
-        training: the cases that the planner may inspect; empty if it has no need to.
-        shows_sectors: whether the videos are ultrasound sectors.
-        has_colour: whether most videos are in colour.
-        has_sided_masks: whether the masks look like those of paired organs, or of one such organ.
-        has_other_streams: whether flow, points or other streams must be augmented together with the video.
-        typical: a few cases of about the median length, on which the machine is benchmarked.
-        unlabelled: the number of videos without annotation that are trained on, because the loss uses them.
-        unlabelled_videos: the number of videos without masks, which ``train.unlabelled`` could use.
-        unlabelled_patients: the number of their patients who have no labelled video.
-        model_labelled: how many of the ``labelled`` frames are model-labelled; 0 if nothing else is labelled.
-        segments_s: for per-frame classes, the seconds of a brief segment (the first decile), and of a median one.
-        rate: the analysis frame rate, to which lengths and ``fps`` then refer; 0 if they refer to the recordings.
-        interval: n if every n-th recorded frame is analysed.
-        rarest: for per-frame classes, the fraction of the labelled frames in the rarest class.
-        has_bouts: whether videos are labelled throughout, with a background class between the actions.
-        has_lesions: whether some class of the masks is a lesion.
-        anomaly_labels: the level at which anomalies are labelled in training: ``frames``, ``videos`` or ``none``. It is
-            empty unless an anomaly score is the only output.
-        lacks_normal_videos: whether fewer than two training videos are normal, which is too few for a memory bank.
-        visit_length: for forecasts, the number of frames of one visit; otherwise 0.
-        turning_deg: the range of orientations of the landmarks that covers 90 % of the frames.
-        is_cross_validated: whether each video is trained on in some runs, and tested in another.
-        point_gap: the distance between the two closest landmarks, in pixels of the recording.
-    """
-
+    # The task and the splits.
     outputs: tuple[OutputSpec, ...]
+    """What the model is to predict."""
     level: str
+    """The finest level of the labels: ``pixel``, ``frame`` or ``clip``."""
     videos: int
+    """The number of annotated videos, in all splits."""
     patients: int
+    """The number of their patients, without those who have only model-labelled masks."""
     test: float
+    """The fraction of the videos in the test split."""
     val: float
+    """The fraction in the validation split, unless the plan changes it."""
     val_fixed: bool
-    length: int
-    mean_length: float
-    labelled: float
-    fps: float | None
-    even: bool
-    size: tuple[int, int]
-    aspect: float
-    prepared: bool = False
-    compressed: bool = False
-    smallest: float | None = None
-    counts: tuple[int, ...] = ()
-    detail: Detail | None = None
-    video_length: int = 0
-    still_share: float = 0.0
-    longest: int = 0
-    long_length: int = 0
-    lengths: tuple[int, ...] = ()
-    training: Sequence[Case] = field(default=(), repr=False, compare=False)
-    shows_sectors: bool = False
-    has_colour: bool = False
-    has_sided_masks: bool = False
-    has_other_streams: bool = False
-    typical: Sequence[Case] = field(default=(), repr=False, compare=False)
-    unlabelled: int = 0
-    unlabelled_videos: int = 0
-    unlabelled_patients: int = 0
-    model_labelled: float = 0.0
-    segments_s: tuple[float, ...] = ()
-    rate: float = 0.0
-    interval: float = 1.0
-    rarest: float = 1.0
-    has_bouts: bool = False
-    visit_length: int = 0
-    point_gap: float = math.inf
-    turning_deg: float = 0.0
-    anomaly_labels: str = ""
-    has_lesions: bool = False
-    lacks_normal_videos: bool = False
+    """Whether the data set or a file of folds predefines the validation cases."""
     is_cross_validated: bool = False
+
+    # The lengths of the videos.
+    length: int
+    """The median length. Stills with masks do not count if the videos contain most of the frames."""
+    mean_length: float
+    """The mean length, which determines costs."""
+    video_length: int = 0
+    """The median length of the videos that are not stills; 0 if there are none."""
+    long_length: int = 0
+    """The 90th percentile of the lengths; 0 if unknown."""
+    longest: int = 0
+    """The length of the longest video; 0 if unknown."""
+    lengths: tuple[int, ...] = ()
+    """Evenly spaced quantiles of the lengths; empty if all videos have the mean length."""
+    still_share: float = 0.0
+    """The fraction of stills, if there are masks and both stills and videos; otherwise 0."""
+    visit_length: int = 0
+    """For forecasts, the number of frames of one visit; otherwise 0."""
+
+    # The frame rate.
+    fps: float | None
+    """Frames per second; None if unknown."""
+    even: bool
+    """Whether frames are evenly spaced in time, unlike a patient's visits, so that some can be skipped."""
+    rate: float = 0.0
+    """The analysis frame rate, to which lengths and ``fps`` then refer; 0 if they refer to the recordings."""
+    interval: float = 1.0
+    """n if every n-th recorded frame is analysed."""
+
+    # The images.
+    size: tuple[int, int]
+    """Height and width in pixels."""
+    aspect: float
+    """Width over height, in millimetres where the pixel spacing is known."""
+    prepared: bool = False
+    """Whether a preprocessor transforms the videos first. Lengths and rates then refer to its output."""
+    compressed: bool = False
+    """Whether they are video files, which must be decoded from a key frame on."""
+    shows_sectors: bool = False
+    """Whether the videos are ultrasound sectors."""
+    has_colour: bool = False
+    """Whether most videos are in colour."""
+    has_other_streams: bool = False
+    """Whether flow, points or other streams must be augmented together with the video."""
+
+    # How much is labelled.
+    labelled: float
+    """The mean number of labelled frames of a video; its length for video-level labels."""
+    model_labelled: float = 0.0
+    """How many of these frames are model-labelled; 0 if nothing else is labelled."""
+    unlabelled: int = 0
+    """The number of videos without annotation that are trained on, because the loss uses them."""
+    unlabelled_videos: int = 0
+    """The number of videos without masks, which ``train.unlabelled`` could use."""
+    unlabelled_patients: int = 0
+    """The number of their patients who have no labelled video."""
+
+    # Masks and landmarks.
+    detail: Detail | None = None
+    """Statistics of the masks; None without masks."""
+    smallest: float | None = None
+    """The fraction of the frame that the smallest class covers where it is present; None without masks."""
+    has_sided_masks: bool = False
+    """Whether the masks look like those of paired organs, or of one such organ."""
+    has_lesions: bool = False
+    point_gap: float = math.inf
+    """The distance between the two closest landmarks, in pixels of the recording."""
+    turning_deg: float = 0.0
+    """The range of orientations of the landmarks that covers 90 % of the frames."""
+
+    # Classes and anomalies.
+    counts: tuple[int, ...] = ()
+    """The number of examples of each class, if there is one output with exclusive classes; else empty."""
+    rarest: float = 1.0
+    """For per-frame classes, the fraction of the labelled frames in the rarest class."""
+    segments_s: tuple[float, ...] = ()
+    """For per-frame classes, the seconds of a brief segment (the first decile), and of a median one."""
+    has_bouts: bool = False
+    """Whether videos are labelled throughout, with a background class between the actions."""
+    anomaly_labels: str = ""
+    """What has anomaly labels: ``frames``, ``videos`` or ``none``. Empty unless an anomaly score is the only output."""
+    lacks_normal_videos: bool = False
+    """Whether fewer than two training videos are normal, which is too few for a memory bank."""
+
+    # Cases that later steps of the planner read.
+    training: Sequence[Case] = field(default=(), repr=False, compare=False)
+    """The cases that the planner may inspect; empty if it has no need to."""
+    typical: Sequence[Case] = field(default=(), repr=False, compare=False)
+    """A few cases of about the median length, on which the machine is benchmarked."""
 
     @property
     def drawn(self) -> float:
-        """How many of the ``labelled`` frames are labelled manually."""
+        """The mean number of manually labelled frames of a video."""
         return self.labelled - self.model_labelled
+
+
+class _SplitFractions(NamedTuple):
+    """The fractions of test and validation cases, and whether the data or a file predefine the latter."""
+
+    test: float
+    val: float
+    is_val_predefined: bool
 
 
 def compute_dataset_statistics(
@@ -172,97 +195,177 @@ def compute_dataset_statistics(
     outputs = draft.outputs(index.outputs)
     cases = [case for case in index.cases if has_target(case, *outputs)] or list(index.cases)
     cases.sort(key=lambda case: case.case_id)
-    output_levels = {task_of(output).belongs_to for output in outputs}
-    level = next(name for name in ("pixel", "frame", "clip") if name in output_levels)
-    if any(output.name in case.points for case in cases for output in outputs):
-        level = "pixel"
-    test, val, val_fixed = _compute_split_fractions(cases, draft, num_folds)
     non_test_cases = [case for case in cases if case.split != "test"] or cases
-    rates = [case.fps for case in non_test_cases if case.fps]
+    level = _find_label_level(cases, outputs)
+    splits = _compute_split_fractions(cases, draft, num_folds)
     size, aspect = _measure_frame_shape(non_test_cases) or (config.clip.size, 1.0)
-    inspects_videos = find_mask_output(outputs) is not None or any(
-        candidate.inspect for candidate in draft.model.candidates
-    )
-    training = (
-        _select_manual([case for case in non_test_cases if case.case_id not in test_ids]) if inspects_videos else ()
-    )
-    frame_step = getattr(config.preprocess.config, "stride", 1)  # a preprocessor may keep only every n-th frame
-    # Lengths count the frames that the network will get.
-    lengths = sorted(math.ceil(case.frames / frame_step) for case in non_test_cases)
-    video_lengths = [length for length in lengths if length > 1]
-    ignores_stills = find_mask_output(outputs) is not None and 2 * sum(video_lengths) > sum(lengths)
-    visit_lengths = [
-        case.frames / frame_step / len(past) for case in non_test_cases for past in case.history.values() if past
-    ]
-    # The statistics of the images, which are slow to read, come from an evenly spread sample of at most 16 cases.
-    mask_output = find_mask_output(outputs)
-    inspected = training or non_test_cases
-    sample = inspected[:: math.ceil(2 * len(inspected) / NUM_SAMPLED_VIDEOS)]
-    appearances = [] if config.prepares_videos else _measure_appearances(sample, config.clip)
+    frame_step = _get_frame_step(draft)
+    rates = [case.fps for case in non_test_cases if case.fps]
+    lengths = _list_lengths(non_test_cases, frame_step)
+    labelled_frames = _count_labelled_frames(non_test_cases, level, frame_step)
+    manual_frames = _count_labelled_frames(_select_manual(non_test_cases), level, frame_step)
 
-    def count_labels(cases: Sequence[Case]) -> float:
-        """Return the mean number of labelled frames of a case."""
-        return statistics.fmean(
-            len(case.annotated) if level == "pixel" and case.annotated else case.frames / frame_step for case in cases
-        )
-
-    may_use_unlabelled = mask_output is not None and config.train.unlabelled is not False and not draft.loss.unlabelled
-    unlabelled_videos, unlabelled_patients = _count_videos_without_masks(draft, index) if may_use_unlabelled else (0, 0)
-    fitted_cases = [case for case in inspected if num_folds > 1 or case.split != "val"]
-    anomaly_labels = classify_anomaly_labels(fitted_cases, outputs)
-    lesions = config.train.lesions
-    if mask_output and lesions is None:
-        lesions = find_lesion_classes(mask_output, index.cases)
-    return DatasetStatistics(
+    # The basic statistics. Each step below returns a copy with one further group of fields.
+    data = DatasetStatistics(
         outputs=outputs,
         level=level,
         videos=len(cases),
         patients=len(set(list_group_ids(_select_manual(cases), config.split))),
-        test=test,
-        val=val,
-        val_fixed=val_fixed,
-        length=max(1, statistics.median_low(video_lengths if ignores_stills else lengths)),
-        video_length=statistics.median_low(video_lengths or [0]),
-        still_share=1 - len(video_lengths) / len(lengths) if mask_output and video_lengths else 0.0,
+        test=splits.test,
+        val=splits.val,
+        val_fixed=splits.is_val_predefined,
+        is_cross_validated=num_folds > 1,
+        length=_compute_median_length(lengths, has_masks=find_mask_output(outputs) is not None),
         mean_length=statistics.fmean(case.frames for case in cases) / frame_step,
-        labelled=count_labels(non_test_cases),
         fps=statistics.median(rates) / frame_step if rates else None,
         even=not any(case.history for case in non_test_cases),
-        visit_length=math.ceil(statistics.median(visit_lengths or [0])),
         size=size,
         aspect=aspect,
         prepared=config.prepares_videos,
         compressed=non_test_cases[0].streams["video"].reader == "video",
-        smallest=_measure_smallest_class(inspected, outputs),
+        has_other_streams=config.prepares_videos or any(map(_has_other_streams, non_test_cases)),
+        labelled=labelled_frames,
+        model_labelled=labelled_frames - manual_frames,
         counts=_count_class_examples(non_test_cases, outputs),
-        detail=measure_detail(training, size) if find_mask_output(outputs) else None,
-        longest=lengths[-1],
-        long_length=lengths[math.ceil(0.9 * len(lengths)) - 1],
-        lengths=tuple(
-            lengths[len(lengths) * (2 * position + 1) // (2 * NUM_SAMPLED_VIDEOS)]
-            for position in range(NUM_SAMPLED_VIDEOS)
-        ),
-        training=training,
-        shows_sectors=find_sector_direction(appearances) is not None,
-        has_colour=sum(not appearance.is_grey for appearance in appearances) > len(appearances) / 2,
-        has_sided_masks=mask_output is not None and measure_anatomy(sample, mask_output).is_sided,
-        has_other_streams=config.prepares_videos
-        or any(case.points or case.streams.keys() - {"video", "mask", "fan"} for case in non_test_cases),
-        typical=_select_typical(inspected, draft, frame_step if config.prepares_videos and level == "clip" else 0),
-        unlabelled=_count_unlabelled(index, cases, 1 - test - val) if draft.loss.unlabelled else 0,
-        unlabelled_videos=unlabelled_videos,
-        unlabelled_patients=unlabelled_patients,
-        model_labelled=count_labels(non_test_cases) - count_labels(_select_manual(non_test_cases)),
-        segments_s=_summarise_segments(inspected, outputs) if level == "frame" else (),
-        rarest=min((_measure_rarest(inspected, output) for output in outputs if has_segments(output)), default=1.0),
-        anomaly_labels=anomaly_labels,
-        has_lesions=bool(lesions),
-        lacks_normal_videos=bool(anomaly_labels) and len(select_normal_cases(fitted_cases, outputs[0])) < 2,
-        is_cross_validated=num_folds > 1,
-        turning_deg=max(measure_turning(sample, output) for output in outputs),
-        point_gap=min(measure_point_gap(sample, output) for output in outputs),
-        has_bouts=any(_has_bouts(case, output) for output in filter(has_segments, outputs) for case in sample),
+        training=_select_inspectable(non_test_cases, draft, outputs, test_ids),
     )
+    inspected_cases = data.training or non_test_cases
+    data = _add_length_statistics(data, non_test_cases, frame_step)
+    data = _add_image_statistics(data, inspected_cases, draft)
+    data = _add_unlabelled_counts(data, cases, draft, index)
+    data = _add_class_statistics(data, inspected_cases)
+    data = _add_mask_statistics(data, inspected_cases, draft, index)
+    benchmark_step = frame_step if config.prepares_videos and level == "clip" else 0
+    return replace(data, typical=_select_typical(inspected_cases, draft, benchmark_step))
+
+
+def _add_length_statistics(data: DatasetStatistics, cases: Sequence[Case], frame_step: int) -> DatasetStatistics:
+    """Add the distribution of the lengths, the fraction of stills and the length of a visit."""
+    lengths = _list_lengths(cases, frame_step)
+    video_lengths = [length for length in lengths if length > 1]
+    has_videos_with_masks = find_mask_output(data.outputs) is not None and bool(video_lengths)
+    visit_lengths = [case.frames / frame_step / len(past) for case in cases for past in case.history.values() if past]
+    # The middle of each of `NUM_SAMPLED_VIDEOS` equal parts of the sorted lengths.
+    quantile_indices = [len(lengths) * (2 * part + 1) // (2 * NUM_SAMPLED_VIDEOS) for part in range(NUM_SAMPLED_VIDEOS)]
+    return replace(
+        data,
+        video_length=statistics.median_low(video_lengths or [0]),
+        long_length=lengths[math.ceil(0.9 * len(lengths)) - 1],
+        longest=lengths[-1],
+        lengths=tuple(lengths[index] for index in quantile_indices),
+        still_share=1 - len(video_lengths) / len(lengths) if has_videos_with_masks else 0.0,
+        visit_length=math.ceil(statistics.median(visit_lengths or [0])),
+    )
+
+
+def _add_image_statistics(data: DatasetStatistics, cases: Sequence[Case], draft: ResolvedConfig) -> DatasetStatistics:
+    """Add whether the videos are ultrasound sectors, and whether they are in colour."""
+    appearances = [] if data.prepared else _measure_appearances(_sample_evenly(cases), draft.config.clip)
+    num_in_colour = sum(not appearance.is_grey for appearance in appearances)
+    return replace(
+        data,
+        shows_sectors=find_sector_direction(appearances) is not None,
+        has_colour=num_in_colour > len(appearances) / 2,
+    )
+
+
+def _add_unlabelled_counts(
+    data: DatasetStatistics, labelled_cases: Sequence[Case], draft: ResolvedConfig, index: Index
+) -> DatasetStatistics:
+    """Add the number of unlabelled videos: those that the loss uses, or else those that self-training could use."""
+    if draft.loss.unlabelled:
+        training_fraction = 1 - data.test - data.val
+        return replace(data, unlabelled=_count_unlabelled(index, labelled_cases, training_fraction))
+    if find_mask_output(data.outputs) is None or draft.config.train.unlabelled is False:
+        return data
+    num_videos, num_patients = _count_videos_without_masks(draft, index)
+    return replace(data, unlabelled_videos=num_videos, unlabelled_patients=num_patients)
+
+
+def _add_class_statistics(data: DatasetStatistics, cases: Sequence[Case]) -> DatasetStatistics:
+    """Add the statistics of per-frame classes and of anomaly labels."""
+    outputs = data.outputs
+    segment_outputs = [output for output in outputs if has_segments(output)]
+    fitted_cases = [case for case in cases if data.is_cross_validated or case.split != "val"]
+    anomaly_labels = classify_anomaly_labels(fitted_cases, outputs)
+    return replace(
+        data,
+        segments_s=_summarise_segments(cases, outputs) if data.level == "frame" else (),
+        rarest=min((_measure_rarest(cases, output) for output in segment_outputs), default=1.0),
+        has_bouts=any(_has_bouts(case, output) for output in segment_outputs for case in _sample_evenly(cases)),
+        anomaly_labels=anomaly_labels,
+        lacks_normal_videos=bool(anomaly_labels) and len(select_normal_cases(fitted_cases, outputs[0])) < 2,
+    )
+
+
+def _add_mask_statistics(
+    data: DatasetStatistics, cases: Sequence[Case], draft: ResolvedConfig, index: Index
+) -> DatasetStatistics:
+    """Add the statistics of the masks and the landmarks."""
+    mask_output = find_mask_output(data.outputs)
+    sample = _sample_evenly(cases)
+    lesions = draft.config.train.lesions
+    if mask_output and lesions is None:
+        lesions = find_lesion_classes(mask_output, index.cases)
+    return replace(
+        data,
+        smallest=_measure_smallest_class(cases, data.outputs),
+        detail=measure_detail(data.training, data.size) if mask_output else None,
+        has_sided_masks=mask_output is not None and measure_anatomy(sample, mask_output).is_sided,
+        has_lesions=bool(lesions),
+        turning_deg=max(measure_turning(sample, output) for output in data.outputs),
+        point_gap=min(measure_point_gap(sample, output) for output in data.outputs),
+    )
+
+
+def _find_label_level(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> str:
+    """Return the finest level of the labels. Landmarks count as labels of pixels."""
+    if any(output.name in case.points for case in cases for output in outputs):
+        return "pixel"
+    output_levels = {task_of(output).belongs_to for output in outputs}
+    return next(level for level in ("pixel", "frame", "clip") if level in output_levels)
+
+
+def _get_frame_step(draft: ResolvedConfig) -> int:
+    """Return n if a preprocessor keeps only every n-th frame; otherwise 1."""
+    return getattr(draft.config.preprocess.config, "stride", 1)
+
+
+def _list_lengths(cases: Sequence[Case], frame_step: int) -> list[int]:
+    """Return the numbers of frames that the network will get of each case, in rising order."""
+    return sorted(math.ceil(case.frames / frame_step) for case in cases)
+
+
+def _compute_median_length(lengths: Sequence[int], has_masks: bool) -> int:
+    """Return the median length. With masks, stills are ignored if the videos contain most of the frames."""
+    video_lengths = [length for length in lengths if length > 1]
+    ignores_stills = has_masks and 2 * sum(video_lengths) > sum(lengths)
+    return max(1, statistics.median_low(video_lengths if ignores_stills else lengths))
+
+
+def _count_labelled_frames(cases: Sequence[Case], level: str, frame_step: int) -> float:
+    """Return the mean number of labelled frames of a case."""
+    return statistics.fmean(
+        len(case.annotated) if level == "pixel" and case.annotated else case.frames / frame_step for case in cases
+    )
+
+
+def _has_other_streams(case: Case) -> bool:
+    return bool(case.points or case.streams.keys() - {"video", "mask", "fan"})
+
+
+def _select_inspectable(
+    cases: Sequence[Case], draft: ResolvedConfig, outputs: Sequence[OutputSpec], test_ids: frozenset[str]
+) -> Sequence[Case]:
+    """Return the cases whose images and masks the planner may read; none if it has no need to."""
+    has_masks = find_mask_output(outputs) is not None
+    if has_masks or any(candidate.inspect for candidate in draft.model.candidates):
+        return _select_manual([case for case in cases if case.case_id not in test_ids])
+    return ()
+
+
+def _sample_evenly(cases: Sequence[Case]) -> Sequence[Case]:
+    return cases[:: math.ceil(len(cases) / _NUM_IMAGE_SAMPLES)]
 
 
 def _summarise_segments(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> tuple[float, ...]:
@@ -329,8 +432,8 @@ def _select_typical(cases: Sequence[Case], draft: ResolvedConfig, step: int) -> 
     """
     cases = [case for case in cases if draft.config.study.includes_view(case.view)] or cases
     median_length = statistics.median_low(case.frames for case in cases)
-    sample = cases[:: math.ceil(2 * len(cases) / NUM_SAMPLED_VIDEOS)]
-    typical = sorted(sample, key=lambda case: abs(case.frames - median_length))[:4]
+    by_distance_to_median = sorted(_sample_evenly(cases), key=lambda case: abs(case.frames - median_length))
+    typical = by_distance_to_median[:_NUM_BENCHMARK_CASES]
     max_frames = step * MAX_PREPARED_FRAMES
     return [
         replace(case, frames=max_frames, times_s=case.times_s[:max_frames]) if 0 < max_frames < case.frames else case
@@ -346,16 +449,19 @@ def _measure_appearances(cases: Sequence[Case], clip: ClipConfig) -> list[Appear
     return appearances
 
 
-def _compute_split_fractions(cases: Sequence[Case], draft: ResolvedConfig, num_folds: int) -> tuple[float, float, bool]:
-    """Return the fractions of test and validation cases, and whether the validation cases are predefined."""
+def _compute_split_fractions(cases: Sequence[Case], draft: ResolvedConfig, num_folds: int) -> _SplitFractions:
+    """Return the sizes of the splits: from the data if these predefine them, or else from the settings."""
     split = draft.config.split
+    has_split_file = bool(split.file)
     if not has_predefined_splits(cases):
-        return 1 / num_folds if num_folds > 1 else split.test, split.val, bool(split.file)
+        test = 1 / num_folds if num_folds > 1 else split.test
+        return _SplitFractions(test, split.val, is_val_predefined=has_split_file)
     test = sum(case.split == "test" for case in cases) / len(cases)
     val = sum(case.split == "val" for case in cases) / len(cases)
-    if num_folds > 1:
-        return test + (1 - test) / num_folds, split.val * (1 - test), bool(split.file)
-    return test, val or split.val * (1 - test), bool(val or split.file)
+    default_val = split.val * (1 - test)
+    if num_folds > 1:  # one fold of the other cases is held out too
+        return _SplitFractions(test + (1 - test) / num_folds, default_val, is_val_predefined=has_split_file)
+    return _SplitFractions(test, val or default_val, is_val_predefined=bool(val) or has_split_file)
 
 
 def _measure_frame_shape(cases: Sequence[Case]) -> tuple[tuple[int, int], float] | None:

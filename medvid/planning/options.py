@@ -56,6 +56,15 @@ LAST_RESORT_MIN_CASES = {"train": FEW_PATIENTS, "val": 2}
 _MIN_VALIDATION_SAVING = 1 / 3
 """A smaller saving is not worth an incomplete validation."""
 
+_MIN_READING_SPEEDUP = 1.2
+"""Limits on the data are set only if they make reading more than this many times as fast, or the network affordable."""
+
+_MIN_CASES_PER_CLASS = 4
+"""Limits on the data keep at least this many cases for each class, on average."""
+
+_TOLERATED_ENCODER_SLOWDOWN = 1.5
+"""If no option fits the budget for long recordings, a frozen encoder may take this many times the fastest's time."""
+
 _CLIPS_KEY = "train.max_clips_per_case"
 
 _MAX_PATIENTS_FOR_TEACHER = 20
@@ -123,9 +132,7 @@ def list_options(
         for option in fitted_options
         if not any(option.schedule.is_outdone_by(other.schedule) for other in fitted_options)
     ]
-    whole_frame_options = [
-        option for option in options if not rules.is_for_detail(option.schedule.candidate)
-    ] or options
+    whole_frame_options = [option for option in options if not is_for_detail(option.schedule.candidate)] or options
     best_schedule = rank_options(whole_frame_options)[0].schedule
     detail_options = [option for option in options if _prefers_detail(request, option.schedule, best_schedule)]
     return detail_options or whole_frame_options, best_schedule
@@ -187,7 +194,7 @@ def _limit_reading(unlimited: PlanOption, fit: Callable[[Settings], PlanOption])
     # the smallest factor.
     factor_index = bisect.bisect_left(factors, True, key=lambda factor: suffices(limit(factor)))
     best = limit(READING_FACTORS[factor_index])
-    saves_little = unlimited.schedule.reading_s <= 1.2 * best.schedule.reading_s
+    saves_little = unlimited.schedule.reading_s <= _MIN_READING_SPEEDUP * best.schedule.reading_s
     return unlimited if saves_little and unlimited.has_enough_time == best.has_enough_time else best
 
 
@@ -211,37 +218,58 @@ def _fit_candidate(
 
     A candidate makes such choices in the function that `Candidate.inspect` names, if that takes an `Outline`.
     """
-
-    def fit(fixed: Settings, validation: Choice) -> PlanOption:
-        clip = request.draft.config.clip
-        val = validation.settings.get("split.val", data.val)
-        # Unless the size is fixed, (1, 1) is a placeholder that `fit_frame_size` replaces.
-        size = clip.size if "clip.size" in request.user_settings else fixed.get("clip.size", (1, 1))
-        schedule_class = _find_schedule_class(candidate)
-        draft = schedule_class(
-            data=data, machine=machine, candidate=candidate, fixed=fixed, val=val, size=(size[0], size[1])
-        )
-        draft = replace(draft, patch=clip.patch)
-        return PlanOption(*fit_frame_size(draft, request.draft.model.clip.multiple), validation)
-
     needs_validation = data.val_fixed or _needs_validation(request, data, fixed)
-    shrinks = bool(fixed.get("train.shrink", rules.has_numbers(data))) and fixed.get("train.max_steps") != 0
-    # Alarm thresholds are fitted on validation videos. This is not part of `needs_validation`, because a candidate may
-    # set them in another way, and may then replace the choice of the validation split below.
-    sets_alarms = any(task_of(output).alarms for output in data.outputs)
-    calibrates = str(fixed.get("train.calibrate")).lower() == "true"
-    validation = rules.choose_validation(data, needs_validation or sets_alarms, calibrates, shrinks)
-    option = fit(fixed, validation)
+    validation = _choose_default_validation(data, fixed, needs_validation)
+    option = _fit_size(request, data, machine, candidate, fixed, validation)
+    if not candidate.inspect or inspects_videos(candidate):
+        return option
+
     candidate_choices = []
-    if candidate.inspect and not inspects_videos(candidate):
-        for choice in resolve(candidate.inspect)(_make_outline(request, option)):
-            if choice.topic != "validation":
-                candidate_choices.append(omit_fixed(choice, fixed, request.user_settings))
-            elif not needs_validation:
-                validation = choice
-        chosen_settings = {key: value for choice in candidate_choices for key, value in choice.settings.items()}
-        option = fit({**fixed, **chosen_settings}, validation)
+    for choice in resolve(candidate.inspect)(_make_outline(request, option)):
+        if choice.topic != "validation":
+            candidate_choices.append(omit_fixed(choice, fixed, request.user_settings))
+        elif not needs_validation:
+            validation = choice
+    chosen_settings = {key: value for choice in candidate_choices for key, value in choice.settings.items()}
+    option = _fit_size(request, data, machine, candidate, {**fixed, **chosen_settings}, validation)
     return replace(option, extra_choices=tuple(candidate_choices))
+
+
+def _choose_default_validation(data: DatasetStatistics, fixed: Settings, needs_validation: bool) -> Choice:
+    """Choose the validation split by the general rules. Unless it is needed, a candidate may replace this choice."""
+    shrinks = bool(fixed.get("train.shrink", rules.has_numbers(data))) and fixed.get("train.max_steps") != 0
+    calibrates = str(fixed.get("train.calibrate")).lower() == "true"
+    # Alarm thresholds are fitted on validation videos. This is not part of `needs_validation`, because a candidate may
+    # set them in another way.
+    sets_alarms = any(task_of(output).alarms for output in data.outputs)
+    return rules.choose_validation(data, needs_validation or sets_alarms, calibrates, shrinks)
+
+
+def _fit_size(
+    request: PlanRequest,
+    data: DatasetStatistics,
+    machine: Machine,
+    candidate: Candidate,
+    fixed: Settings,
+    validation: Choice,
+) -> PlanOption:
+    """Return the candidate's option at the best frame size, for the given validation split."""
+    clip = request.draft.config.clip
+    val_fraction = validation.settings.get("split.val", data.val)
+    # Unless the size is fixed, (1, 1) is a placeholder that `fit_frame_size` replaces.
+    size = clip.size if "clip.size" in request.user_settings else fixed.get("clip.size", (1, 1))
+    schedule_class = _find_schedule_class(candidate)
+    draft = schedule_class(
+        data=data,
+        machine=machine,
+        candidate=candidate,
+        fixed=fixed,
+        val=val_fraction,
+        size=(size[0], size[1]),
+        patch=clip.patch,
+    )
+    schedule, size_reason = fit_frame_size(draft, request.draft.model.clip.multiple)
+    return PlanOption(schedule, size_reason, validation)
 
 
 def inspects_videos(candidate: Candidate) -> bool:
@@ -292,10 +320,8 @@ def _needs_validation(request: PlanRequest, data: DatasetStatistics, fixed: Sett
     Without test cases, the validation score is the run's result. That counts only if there would be at least two
     validation patients, since a single one gives no usable score, and is worth more in training.
     """
-    config = request.draft.config
-    has_fitted_pooling = config.study.pool not in ("auto", "none") and bool(
-        registry().get(PoolingSpec, config.study.pool).fit
-    )
+    pooling = request.draft.config.study.pool
+    has_fitted_pooling = pooling not in ("auto", "none") and bool(registry().get(PoolingSpec, pooling).fit)
     is_requested = "split.val" in request.user_settings or stops_early(request, fixed) or request.is_search
     replaces_test = not data.test and round(data.val * data.patients) > 1
     return is_requested or has_fitted_pooling or replaces_test
@@ -312,12 +338,10 @@ def _prefers_detail(request: PlanRequest, schedule: Schedule, whole_frame_schedu
         return False
     if candidate.patches and not schedule.patch:  # the user has set clip.patch=[]
         return False
+    loses_detail = whole_frame_schedule.dice_ceiling < MIN_DICE_CEILING
     gain = schedule.dice_ceiling - whole_frame_schedule.dice_ceiling
-    return (
-        whole_frame_schedule.dice_ceiling < MIN_DICE_CEILING
-        and gain >= AMPLE_DICE_CEILING - MIN_DICE_CEILING
-        and schedule.has_context
-    )
+    recovers_detail = gain >= AMPLE_DICE_CEILING - MIN_DICE_CEILING
+    return loses_detail and recovers_detail and schedule.has_context
 
 
 def _replaces_network(request: PlanRequest, candidate: Candidate) -> bool:
@@ -340,40 +364,63 @@ def rank_options(options: Sequence[PlanOption]) -> list[PlanOption]:
     eligible = [option for option in options if option.has_enough_patients] or list(options[-1:])
     # An encoder that is both frozen and random cannot learn, so such options go last.
     frozen_random = [option for option in eligible if option.freezes_random_weights]
-    if frozen_random and len(frozen_random) < len(eligible):
-        return [*rank_options([option for option in eligible if not option.freezes_random_weights]), *frozen_random]
-    # Recordings count as long if they are subsampled so much that consecutive frames show no motion.
-    has_long_recordings = all(0 < option.schedule.data.rate < 1 / MAX_MOTION_GAP_S for option in eligible)
-    # If some option leaves time to train, drop the pretrained ones that spend the whole budget on other work.
-    if not has_long_recordings and any(option.schedule.can_keep_budget for option in eligible):
-        eligible = [
-            option for option in eligible if option.schedule.can_keep_budget or not option.schedule.candidate.weights
-        ]
+    able_to_learn = [option for option in eligible if not option.freezes_random_weights]
+    if frozen_random and able_to_learn:
+        return [*rank_options(able_to_learn), *frozen_random]
+
+    has_long_recordings = all(_is_sampled_sparsely(option.schedule.data) for option in eligible)
+    if not has_long_recordings:
+        eligible = _drop_without_training_time(eligible)
     pretrained = [option for option in eligible if option.schedule.candidate.weights]
     from_scratch = [option for option in eligible if not option.schedule.candidate.weights]
-    from_scratch_minutes = min((option.schedule.needed_minutes for option in from_scratch), default=0.0)
-    budget_minutes = options[0].schedule.machine.minutes
-    max_minutes = max(from_scratch_minutes, MAX_OVERRUN * budget_minutes)
     affordable = [option for option in pretrained if option.schedule.affordable]
     over_budget = [option for option in pretrained if option.schedule.fits_memory and not option.schedule.affordable]
-    frozen = [option for option in over_budget if option.schedule.frozen]
     if not has_long_recordings:
-        over_budget = [
-            option
-            for option in over_budget
-            if option.schedule.needed_minutes <= max_minutes and option.schedule.may_overrun
-        ]
-    elif not affordable and frozen:
-        # If decoding breaks the budget anyway, a better encoder adds little to the time.
-        tolerable_minutes = 1.5 * min(option.schedule.minutes for option in frozen)
-        # So every frozen encoder that takes at most 1.5 times as long as the fastest is treated as affordable.
-        affordable = [option for option in frozen if option.schedule.minutes <= tolerable_minutes]
+        over_budget = _keep_tolerable_overruns(over_budget, from_scratch, options[0].schedule.machine.minutes)
+    elif not affordable:
+        affordable = _keep_fast_frozen_encoders(over_budget)
+
     ranked = [
         *sorted(affordable, key=lambda option: option.schedule.is_reduced),
         *sorted(over_budget, key=lambda option: (option.schedule.needed_minutes, option.schedule.step_s)),
         *sorted(from_scratch, key=lambda option: 0 if option.schedule.affordable else option.schedule.needed_minutes),
     ]
     return ranked or [min(eligible, key=lambda option: option.schedule.needed_minutes)]
+
+
+def _is_sampled_sparsely(data: DatasetStatistics) -> bool:
+    """Whether the recordings are so long that they are subsampled until consecutive frames show no motion."""
+    return 0 < data.rate < 1 / MAX_MOTION_GAP_S
+
+
+def _drop_without_training_time(options: list[PlanOption]) -> list[PlanOption]:
+    """Drop the pretrained options that spend the whole budget on other work than training, unless all options do."""
+    if not any(option.schedule.can_keep_budget for option in options):
+        return options
+    return [option for option in options if option.schedule.can_keep_budget or not option.schedule.candidate.weights]
+
+
+def _keep_tolerable_overruns(
+    over_budget: Sequence[PlanOption], from_scratch: Sequence[PlanOption], budget_minutes: float
+) -> list[PlanOption]:
+    """Keep the options that need at most `MAX_OVERRUN` times the budget, or no longer than training from scratch."""
+    from_scratch_minutes = min((option.schedule.needed_minutes for option in from_scratch), default=0.0)
+    max_minutes = max(from_scratch_minutes, MAX_OVERRUN * budget_minutes)
+    return [
+        option
+        for option in over_budget
+        if option.schedule.needed_minutes <= max_minutes and option.schedule.may_overrun
+    ]
+
+
+def _keep_fast_frozen_encoders(over_budget: Sequence[PlanOption]) -> list[PlanOption]:
+    """Keep the options with a frozen encoder that are nearly as fast as the fastest of them.
+
+    If decoding long recordings exceeds the budget anyway, a better encoder adds little to the time.
+    """
+    frozen = [option for option in over_budget if option.schedule.frozen]
+    fastest_minutes = min((option.schedule.minutes for option in frozen), default=0.0)
+    return [option for option in frozen if option.schedule.minutes <= _TOLERATED_ENCODER_SLOWDOWN * fastest_minutes]
 
 
 def omit_fixed(choice: Choice, fixed: Settings, user_settings: Settings) -> Choice:
@@ -397,20 +444,24 @@ def choose_limits(schedule: Schedule, factor: float, min_cases: dict[str, int]) 
     limits = {}
     limited_splits = ("train", "val") if schedule.data.test else ("train",)
     for split in limited_splits:
-        cases = schedule.count_cases(split)
-        # The fraction of this split's data that can be read in the time that it is allowed.
-        fraction = factor * READING_FRACTIONS[split] * schedule.budget_s / max(schedule.estimate_reading_s(split), 1e-9)
-        if not cases or fraction >= (1 if split == "train" else 1 - _MIN_VALIDATION_SAVING):
+        num_cases = schedule.count_cases(split)
+        allowed_s = factor * READING_FRACTIONS[split] * schedule.budget_s
+        readable_fraction = allowed_s / max(schedule.estimate_reading_s(split), 1e-9)
+        sufficient_fraction = 1 if split == "train" else 1 - _MIN_VALIDATION_SAVING
+        if not num_cases or readable_fraction >= sufficient_fraction:
             continue
-        if split == "train" and schedule.reads_only_its_clips and _CLIPS_KEY not in schedule.fixed:
+        may_limit_clips = split == "train" and schedule.reads_only_its_clips and _CLIPS_KEY not in schedule.fixed
+        if may_limit_clips:
             all_clips = schedule.count_encoded_clips()
-            if (clips := max(round(fraction * all_clips), math.ceil(min_cases[split] / cases))) < all_clips:
-                limits[_CLIPS_KEY] = clips
-                fraction *= all_clips / schedule.count_encoded_clips(clips)
-        # Keep at least four cases for each class, on average.
-        max_cases = max(int(fraction * cases), min_cases[split], 4 * len(schedule.data.counts))
-        if max_cases < cases and f"train.max_{split}_cases" not in schedule.fixed:
-            limits[f"train.max_{split}_cases"] = max_cases
+            max_clips = max(round(readable_fraction * all_clips), math.ceil(min_cases[split] / num_cases))
+            if max_clips < all_clips:
+                limits[_CLIPS_KEY] = max_clips
+                readable_fraction *= all_clips / schedule.count_encoded_clips(max_clips)
+        cases_for_classes = _MIN_CASES_PER_CLASS * len(schedule.data.counts)
+        max_cases = max(int(readable_fraction * num_cases), min_cases[split], cases_for_classes)
+        cases_key = f"train.max_{split}_cases"
+        if max_cases < num_cases and cases_key not in schedule.fixed:
+            limits[cases_key] = max_cases
     return limits
 
 
@@ -423,7 +474,7 @@ def describe_limits(schedule: Schedule, limits: dict[str, int]) -> Choice:
     ]
     if _CLIPS_KEY in limits:
         phrases.append(f"{counted(limits[_CLIPS_KEY], 'clip')} of each training video")
-    reason = f"only {', '.join(phrases)}, to leave time for this network. A larger train.minutes reads more"
+    reason = f"the run reads only {', '.join(phrases)}, to leave time to train this network. A larger train.minutes reads more"
     return Choice("reading", reason, limits)
 
 
@@ -434,10 +485,10 @@ def choose_unlabelled(schedule: Schedule, patients: int, draft: ResolvedConfig) 
     videos = counted(data.unlabelled_videos, "unlabelled video")
     obstacle = _find_teacher_obstacle(schedule, draft)
     drawback = _find_teacher_drawback(schedule, patients)
-    # Use a teacher if the user has asked for one, or if nothing speaks against it. A mere drawback is ignored if the
-    # user has supplied videos for this purpose (``train.unlabelled_data``).
-    if train.unlabelled or not (obstacle or (drawback and not train.unlabelled_data)):
-        reason = f"a teacher draws masks for {videos}, and the network learns from these too"
+    # A drawback is ignored if the user has supplied videos for this purpose (``train.unlabelled_data``).
+    is_discouraged = bool(drawback) and not train.unlabelled_data
+    if train.unlabelled or not (obstacle or is_discouraged):
+        reason = f"a teacher network predicts pseudo-labels for {videos}, and the network is trained on these too"
         may_enable_ema = not (train.ema or "train.ema" in schedule.fixed or schedule.candidate.encoder_cost)
         averaging = {"train.ema": _TEACHER_EMA_DECAY} if may_enable_ema else {}
         return Choice("unlabelled", reason, {"train.unlabelled": True, **averaging})
@@ -465,5 +516,5 @@ def _find_teacher_drawback(schedule: Schedule, patients: int) -> str:
     if schedule.data.unlabelled_videos < schedule.training_videos:
         return "they are fewer than the labelled training videos"
     if schedule.steps < _MIN_TEACHER_STEPS:
-        return "the run is too short for the network to draw useful masks"
+        return "the run is too short for the network to predict useful pseudo-labels"
     return ""

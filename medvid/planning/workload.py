@@ -15,6 +15,7 @@ seconds. Times "of one core" refer to the reference core; see `Machine.slowness`
 import math
 from dataclasses import dataclass
 from functools import cached_property
+from typing import NamedTuple
 
 from medvid.planning.dataset_statistics import MAX_PREPARED_FRAMES
 from medvid.planning.layout import ClipLayout
@@ -83,6 +84,23 @@ TEACHER_WARM_UP_FRACTION = 0.25
 UNLABELLED_CLIP_REPEATS = 4
 """An unlabelled clip is sampled about this often. The number of clips to decode thus depends only on the steps."""
 
+_MAX_CLASSIFICATION_BATCH = 16
+_MIN_CLASSIFICATION_BATCH = 4
+"""The range of the default batch size for labels of whole videos, and for per-frame labels with a trained encoder."""
+
+_LONG_CLIP_FRAMES = 16
+"""On a CPU, clips with more frames than this get the smallest of those batch sizes, and shorter clips twice that."""
+
+_BF16_BENCHMARK_FACTOR = 1.5
+"""A CPU's benchmark computes for this many times as long if it also times bfloat16."""
+
+
+class _GpuOverhead(NamedTuple):
+    """A GPU's fixed time per micro-batch: in seconds, and as a fraction of the micro-batch that was benchmarked."""
+
+    seconds: float
+    fraction: float
+
 
 @dataclass(frozen=True, kw_only=True)
 class Workload(ClipLayout):
@@ -100,7 +118,8 @@ class Workload(ClipLayout):
         candidate = self.candidate
         machine = self.machine
         # The time that one process's device takes, relative to the reference core.
-        device_slowness = machine.processes / machine.speed * (machine.slowness if machine.device == "cpu" else 1)
+        core_slowness = machine.slowness if machine.device == "cpu" else 1
+        device_slowness = machine.processes / machine.speed * core_slowness
         frame_megapixels = math.prod(self.size) / 1e6
         training_megapixels = self.training_pixels / 1e6
         teacher_fraction = FORWARD_FRACTION / 2 if self.has_teacher else 0.0  # the teacher sees half of the clips
@@ -155,19 +174,19 @@ class Workload(ClipLayout):
         )
 
     @cached_property
-    def _overhead(self) -> tuple[float, float]:
-        """A GPU's fixed time per micro-batch: in seconds, and as a fraction of the micro-batch that was benchmarked."""
+    def _overhead(self) -> _GpuOverhead:
+        """The GPU's fixed time per micro-batch; zero if it was not measured."""
         timing = self._find_timing("training_s")
         if timing is None:
-            return 0.0, 0.0
+            return _GpuOverhead(seconds=0.0, fraction=0.0)
         timed_s = timing.clips * timing.measured["training_s"]
         fraction = min(_MAX_OVERHEAD_FRACTION, timing.measured.get("overhead_s", 0.0) / timed_s)
-        return fraction * timed_s, fraction
+        return _GpuOverhead(seconds=fraction * timed_s, fraction=fraction)
 
     @property
     def overhead_s(self) -> float:
         """The seconds that a GPU takes for a micro-batch however few its clips are; 0 if that was not measured."""
-        return self._overhead[0]
+        return self._overhead.seconds
 
     @cached_property
     def training_speedup(self) -> float:
@@ -197,7 +216,9 @@ class Workload(ClipLayout):
 
     @property
     def _frame_decoding_s(self) -> float:
-        return DECODE_S * math.prod(self.size if self.data.prepared else self.data.size) / 1e6
+        """The seconds to decode one frame: of the preprocessor's output if there is one, or else of the recording."""
+        stored_size = self.size if self.data.prepared else self.data.size
+        return DECODE_S * math.prod(stored_size) / 1e6
 
     @property
     def budget_s(self) -> float:
@@ -209,9 +230,8 @@ class Workload(ClipLayout):
         """The number of clips in a step. It can be divided evenly among the processes and their micro-batches."""
         micro_batches = self.machine.processes * self._get_fixed_count("train.accumulate", 1)
         # `batch_factor` may shrink a GPU's batch, but not below the size that a CPU would use.
-        target_size = max(
-            self._choose_default_batch("cpu"), self.batch_factor * self._choose_default_batch(self.machine.kind)
-        )
+        min_size = self._choose_default_batch("cpu")
+        target_size = max(min_size, self.batch_factor * self._choose_default_batch(self.machine.kind))
         clips_per_micro_batch = max(self._min_micro_batch, math.ceil(target_size / micro_batches))
         if not self._can_hold(clips_per_micro_batch):
             # `accumulate` will split it further, so make it a multiple of the smallest micro-batch.
@@ -226,16 +246,24 @@ class Workload(ClipLayout):
         if isinstance(candidate_size := self.candidate.settings.get("train.batch_size"), int):
             return candidate_size
         if self.reads_whole_videos:
-            return min(16, max(4, FRAMES_PER_BATCH // self.frames))
-        if self.data.level == "clip" or (self.data.level == "frame" and not self.frozen):
+            return min(_MAX_CLASSIFICATION_BATCH, max(_MIN_CLASSIFICATION_BATCH, FRAMES_PER_BATCH // self.frames))
+        trains_frame_classifier = self.data.level == "frame" and not self.frozen
+        if self.data.level == "clip" or trains_frame_classifier:
             if device == "gpu" or self.frozen:
-                return 16
-            return 4 if self.frames > 16 else 8
-        if not self.candidate.sides:  # a whole clip at full resolution is as much as a large batch of patches
+                return _MAX_CLASSIFICATION_BATCH
+            return _MIN_CLASSIFICATION_BATCH if self.frames > _LONG_CLIP_FRAMES else 2 * _MIN_CLASSIFICATION_BATCH
+        return self._choose_dense_batch(device)
+
+    def _choose_dense_batch(self, device: str) -> int:
+        """Return the default batch size for masks, landmarks, or per-frame labels on cached features."""
+        is_full_resolution = not self.candidate.sides
+        if is_full_resolution:  # one such clip has as many pixels as a large batch of patches
             return 1 if device == "cpu" else 4
         if self.patch and self.candidate.patches:
             return PATCHES_PER_BATCH[device]
-        frames = _LABELLED_FRAMES_PER_BATCH[device] * (2 if self.patch else 1)  # some patches miss the structures
+        frames = _LABELLED_FRAMES_PER_BATCH[device]
+        if self.patch:  # some patches miss the structures
+            frames *= 2
         return max(2, round(frames / self.frames))
 
     @property
@@ -263,11 +291,10 @@ class Workload(ClipLayout):
         """The gradient accumulation steps: the fewest that fit into memory, or else the most that are allowed."""
         # Only counts that divide the clips evenly, into micro-batches that are large enough, are possible.
         clips = self.batch_size / self.machine.processes
-        divisors = [
-            count for count in range(1, int(clips) // self._min_micro_batch + 1) if int(clips) % count == 0
-        ] or [1]
-        fitting = (count for count in divisors if self._can_hold(clips / count))
-        return self._get_fixed_count("train.accumulate", next(fitting, divisors[-1]))
+        max_count = int(clips) // self._min_micro_batch
+        divisors = [count for count in range(1, max_count + 1) if int(clips) % count == 0] or [1]
+        counts_that_fit = (count for count in divisors if self._can_hold(clips / count))
+        return self._get_fixed_count("train.accumulate", next(counts_that_fit, divisors[-1]))
 
     @property
     def micro_batch_size(self) -> int:
@@ -291,9 +318,8 @@ class Workload(ClipLayout):
             clips_per_video = self._count_random_clips()
         if max_per_patient := self._get_fixed_count("clip.max_numerosity", 0):
             clips_per_video = min(clips_per_video, max_per_patient * self.data.patients / self.data.videos)
-        clips_per_video = min(
-            clips_per_video, self._get_fixed_count("train.max_clips_per_case", math.ceil(clips_per_video))
-        )
+        if max_per_case := self._get_fixed_count("train.max_clips_per_case", 0):
+            clips_per_video = min(clips_per_video, max_per_case)
         return math.ceil(self.training_videos * clips_per_video / self.batch_size)
 
     @property
@@ -358,8 +384,8 @@ class Workload(ClipLayout):
         logging_s = _BOOKKEEPING_S * machine.slowness
         if machine.device == "cpu":
             return self.batch_size * (computing_s + loading_s) * slowdown + logging_s
-        overhead_s, overhead_fraction = self._overhead
-        device_s = self.batch_size * computing_s * (1 - overhead_fraction) + self.accumulate * overhead_s
+        overhead = self._overhead
+        device_s = self.batch_size * computing_s * (1 - overhead.fraction) + self.accumulate * overhead.seconds
         if self.frozen:
             return (device_s + self.batch_size * loading_s) * slowdown + logging_s
         return max(device_s, self.batch_size * loading_s, logging_s) * slowdown
@@ -371,9 +397,9 @@ class Workload(ClipLayout):
         preparing_s = len(self.data.typical) * length * self._costs["preparing_s"]
         building_s = self.machine.slowness * (2 if self.candidate.encoder_cost else 1)
         computing_s = 3 * self.step_s + 2 * self._costs["forward_s"] + 4 * self._costs["encoding_s"]
-        return (
-            building_s + preparing_s + computing_s * (1.5 if self.machine.bf16 and self.machine.device == "cpu" else 1)
-        )
+        if self.machine.bf16 and self.machine.device == "cpu":
+            computing_s *= _BF16_BENCHMARK_FACTOR
+        return building_s + preparing_s + computing_s
 
     def _estimate_pass_s(self, fraction: float, split: str = "test") -> float:
         """Return the seconds to score a fraction of all videos once, with the windows of a split."""
@@ -406,6 +432,7 @@ class Workload(ClipLayout):
         return sum(map(self._estimate_encoding_s, self.read_fractions))
 
     def _estimate_encoding_s(self, split: str) -> float:
+        """Return the seconds in which the frozen encoder caches the features of a split; 0 without such an encoder."""
         if not self.candidate.encoder_cost:
             return 0.0
         windows = self._mean_windows[split]
@@ -413,7 +440,5 @@ class Workload(ClipLayout):
         if split == "train":
             windows = self.count_encoded_clips(self._get_fixed_count("train.max_clips_per_case", 0))
             encoder_s /= self.encoding_speedup
-        reading_s = self.encoder_reading_s
-        return (
-            self.read_fractions[split] * self.data.videos * windows * (encoder_s + reading_s) / self.machine.processes
-        )
+        num_videos = self.read_fractions[split] * self.data.videos
+        return num_videos * windows * (encoder_s + self.encoder_reading_s) / self.machine.processes
