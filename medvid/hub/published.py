@@ -167,30 +167,38 @@ def _identify_checkpoint(
     key_matches = [
         weights for weights in listed_weights.values() if source in (None, weights.source) and _has_keys(state, weights)
     ]
-    key_matches = list(_index_by_attribute(key_matches, "file").values())  # several models may list one file
+    key_matches = _deduplicate_by_file(key_matches)
     digest = sha256(file) if any(weights.sha256 for weights in key_matches) else ""
     checksum_matches = [weights for weights in key_matches if weights.sha256 and digest.startswith(weights.sha256)]
     if not checksum_matches:  # no certain match, so the models' own `recognises` functions are asked first
         recognised = _recognise_weights(models, file)
         if recognised and source in (None, recognised.source):
             return WeightsFile(file, recognised.source, recognised)
-    name = re.sub(r"-[0-9a-f]{8}$", "", file.stem) + file.suffix  # some published names end in a hash
-    candidates = checksum_matches or key_matches
-    name_matches = [weights for weights in candidates if weights.file == name]
-    candidates = name_matches or candidates
-    if not _are_interchangeable(candidates):
-        raise ConfigError(
-            f"{file} may hold {' or '.join(weights.name for weights in candidates)}: their files have the same keys, "
-            f"but their settings or training data differ. Say which, for example: --source {candidates[0].name}"
-        )
-    if not candidates:  # an unknown file: its description holds only its name
+    if not key_matches:  # an unknown file: its description holds only its name
         return WeightsFile(file, source, Weights(name=file.name, source=source or "", file=""))
-    match = candidates[0]
-    # Only a single match with the right checksum, or the right file name if no checksum is known, is the published
-    # file. Another file with the same keys may have been fine-tuned, so it does not get the published terms.
-    is_verified = bool(checksum_matches) if match.sha256 else match.file == name
-    is_published = len(candidates) == 1 and is_verified
-    return WeightsFile(file, match.source, match if is_published else _describe_key_match(file, candidates))
+    description = _describe_best_match(file, checksum_matches or key_matches, has_known_checksum=bool(checksum_matches))
+    return WeightsFile(file, description.source, description)
+
+
+def _describe_best_match(file: Path, matches: Sequence[Weights], has_known_checksum: bool) -> Weights:
+    """Describe a file that has the keys of published weights, and prefer those with its file name.
+
+    It counts as the published file only if a single match has its checksum, or its name if no checksum is published.
+    Another file with the same keys may have been fine-tuned, so it does not get the published terms.
+
+    Raises:
+        ConfigError: the matches differ in their settings or their training data.
+    """
+    file_name = re.sub(r"-[0-9a-f]{8}$", "", file.stem) + file.suffix  # some published names end in a hash
+    matches = [weights for weights in matches if weights.file == file_name] or matches
+    first = matches[0]
+    if not _are_interchangeable(matches):
+        raise ConfigError(
+            f"{file} may hold {' or '.join(weights.name for weights in matches)}: their files have the same keys, "
+            f"but their settings or training data differ. Say which, for example: --source {first.name}"
+        )
+    is_verified = has_known_checksum if first.sha256 else first.file == file_name
+    return first if len(matches) == 1 and is_verified else _describe_key_match(file, matches)
 
 
 def find_backbone(model: ModelSpec, weights_file: WeightsFile, user_settings: Settings) -> WeightsFile:
@@ -202,33 +210,36 @@ def find_backbone(model: ModelSpec, weights_file: WeightsFile, user_settings: Se
     """
     importer = find_backbone_importer(model)
     source_name, _, submodule = (weights_file.source or importer).partition(":")
-    # Unknown: neither named weights, nor matched to published settings, nor a file that medvid wrote.
-    is_unknown = weights_file.description and not (
-        weights_file.is_named or weights_file.description.settings or checkpoint.read_header(weights_file.path)
-    )
-    if not (importer and source_name == importer and weights_file.description and is_unknown):
+    description = weights_file.description
+    if not importer or source_name != importer or description is None or _is_identified(weights_file):
         return weights_file
-    if backbone := next((user_settings[key] for key in list_backbone_settings(model) if user_settings.get(key)), None):
-        settings = _list_backbone_requirements(model, str(backbone))
-        return WeightsFile(
-            weights_file.path,
-            weights_file.source or importer,
-            replace(weights_file.description, source=importer, settings=settings),
-        )
-    state = read_state(weights_file.path, submodule)
-    # The backbone may be nested in a larger network, so try each submodule that is large enough, without its prefix.
+
+    user_backbones = [user_settings[key] for key in list_backbone_settings(model) if user_settings.get(key)]
+    if user_backbones:
+        settings = _list_backbone_requirements(model, str(user_backbones[0]))
+        description = replace(description, source=importer, settings=settings)
+        return WeightsFile(weights_file.path, weights_file.source or importer, description)
+
+    key_matches = _find_nested_backbones(model, read_state(weights_file.path, submodule))
+    if not key_matches or not _are_interchangeable(key_matches):
+        return weights_file
+    description = _describe_key_match(weights_file.path, key_matches)
+    return WeightsFile(weights_file.path, weights_file.source or description.source, description)
+
+
+def _is_identified(weights_file: WeightsFile) -> bool:
+    """Whether these are named weights, or have been matched to published settings, or were written by medvid."""
+    has_settings = weights_file.description is not None and weights_file.description.settings
+    return bool(weights_file.is_named or has_settings or checkpoint.read_header(weights_file.path))
+
+
+def _find_nested_backbones(model: ModelSpec, state: Mapping[str, Tensor]) -> list[Weights]:
+    """Return the card's weights whose keys occur in any large submodule of a state dict, without its prefix."""
     modules = [
         {key.removeprefix(prefix): tensor for key, tensor in state.items() if key.startswith(prefix)}
         for prefix in list_prefixes(state, MIN_BACKBONE_KEYS)
     ]
-    key_matches = [weights for weights in model.card.weights if any(_has_keys(module, weights) for module in modules)]
-    if not (key_matches and _are_interchangeable(key_matches)):
-        return weights_file
-    return WeightsFile(
-        weights_file.path,
-        weights_file.source or key_matches[0].source,
-        _describe_key_match(weights_file.path, key_matches),
-    )
+    return [weights for weights in model.card.weights if any(_has_keys(module, weights) for module in modules)]
 
 
 def _list_backbone_requirements(model: ModelSpec, backbone: str) -> Settings:
@@ -237,12 +248,10 @@ def _list_backbone_requirements(model: ModelSpec, backbone: str) -> Settings:
         default_weights = _recognise_weights([model], Path("timm", backbone))
     except CheckpointError:  # timm has no weights for it
         return {}
+    if default_weights is None:
+        return {}
     excluded_keys = (*list_backbone_settings(model), "clip.mean", "clip.std")
-    return {
-        key: value
-        for key, value in (default_weights.settings if default_weights else {}).items()
-        if key not in excluded_keys
-    }
+    return {key: value for key, value in default_weights.settings.items() if key not in excluded_keys}
 
 
 def _are_interchangeable(candidates: Sequence[Weights]) -> bool:
@@ -260,12 +269,12 @@ def _describe_key_match(file: Path, key_matches: Sequence[Weights]) -> Weights:
     return replace(key_matches[0], name=name, terms=f"unknown. {terms}", trained_on="")
 
 
-def _index_by_attribute(entries: Iterable[Weights], attribute: str) -> dict[str, Weights]:
-    """Return the first entry for each value of an attribute."""
-    index: dict[str, Weights] = {}
+def _deduplicate_by_file(entries: Iterable[Weights]) -> list[Weights]:
+    """Keep the first entry for each file, since the cards of several models may list the same one."""
+    weights_by_file: dict[str, Weights] = {}
     for weights in entries:
-        index.setdefault(getattr(weights, attribute), weights)
-    return index
+        weights_by_file.setdefault(weights.file, weights)
+    return list(weights_by_file.values())
 
 
 def find_by_name(models: Sequence[ModelSpec], name: Path) -> Weights | None:
@@ -291,10 +300,11 @@ def _require_named_weights(models: Sequence[ModelSpec], listed_weights: Mapping[
         )
     _reject_weights_of_other_models(models, name.as_posix())
     name_hint = ", or see the names in: medvid-run plugins weights" if listed_weights else ""
-    # "a/b" with no folder "a" looks like a repository id of the Hugging Face Hub.
-    if any(map(find_backbone_importer, models)) and len(name.parts) == 2 and not name.parent.exists():
-        name_hint += ". Of the Hugging Face Hub, medvid takes the ids listed there, and any timm/NAME"
-    remedy = advise_on_path(name, did_you_mean(str(name), listed_weights).strip() or f"Check the path{name_hint}.")
+    looks_like_hub_id = len(name.parts) == 2 and not name.parent.exists()  # "a/b", where "a" is no folder
+    if looks_like_hub_id and any(map(find_backbone_importer, models)):
+        name_hint += ". From the Hugging Face Hub, medvid accepts only the ids listed there, and any timm/NAME"
+    suggestion = did_you_mean(str(name), listed_weights).strip()
+    remedy = advise_on_path(name, suggestion or f"Check the path{name_hint}.")
     raise CheckpointError(f"The weights file {name} does not exist. {remedy}")
 
 
@@ -334,26 +344,32 @@ def _describe_medvid_file(
     target_spec = file_spec if file_spec in models or models[0].base == info.name else models[0]
     is_same_model = target_spec is file_spec
     # Models with an importer "encoder" can exchange their encoders. Only a file of the same model is loaded whole.
-    if "encoder" in target_spec.importers and "encoder" in file_spec.importers:
-        source = source or (None if is_same_model and header.get("kind") == "model" else "encoder")
-    elif not is_same_model:  # the file's settings are those of another model, and do not apply
+    can_exchange_encoders = "encoder" in target_spec.importers and "encoder" in file_spec.importers
+    if not (is_same_model or can_exchange_encoders):  # the settings of another model do not apply
         return WeightsFile(file, source, replace(weights, settings={}))
-    config_fields = fields(resolve(target_spec.config))
-    model_keys = {f"model.{field.name}" for field in config_fields}
-    model_keys.discard("model.scan_backend")  # it suited the machine that the file was trained on
-    inherits_clips = target_spec.card.weights and target_spec.inherits_clips
+    is_loaded_whole = is_same_model and header.get("kind") == "model"
+    if can_exchange_encoders and not source:
+        source = None if is_loaded_whole else "encoder"
+    settings = _select_inherited_settings(weights.settings, target_spec, is_same_model)
+    is_complete_model = is_same_model and source is None and "imported" not in header
+    trained_model = info if is_complete_model else None
+    return WeightsFile(file, source, replace(weights, settings=settings), trained_model=trained_model)
+
+
+def _select_inherited_settings(file_settings: Settings, model: ModelSpec, is_same_model: bool) -> Settings:
+    """Return the settings that a model takes over from a file: its architecture, and for some models its clips."""
+    defaults = {f"model.{field.name}": field.default for field in fields(resolve(model.config))}
+    defaults.pop("model.scan_backend", None)  # it suited the machine that the file was trained on
+    inherits_clips = model.card.weights and model.inherits_clips
     settings = {
         key: value
-        for key, value in weights.settings.items()
-        if key in model_keys or (inherits_clips and key.startswith("clip."))
+        for key, value in file_settings.items()
+        if key in defaults or (inherits_clips and key.startswith("clip."))
     }
     if is_same_model:  # a file of an earlier release lacks newer settings, which then take their defaults
-        defaults = {f"model.{field.name}": field.default for field in config_fields}
-        settings |= {key: defaults[key] for key in sorted(model_keys - settings.keys()) if defaults[key] is not MISSING}
-    is_complete_model = is_same_model and source is None and "imported" not in header
-    return WeightsFile(
-        file, source, replace(weights, settings=settings), trained_model=info if is_complete_model else None
-    )
+        missing_keys = sorted(defaults.keys() - settings.keys())
+        settings |= {key: defaults[key] for key in missing_keys if defaults[key] is not MISSING}
+    return settings
 
 
 def _has_keys(state: Mapping[str, Tensor], weights: Weights) -> bool:
@@ -365,13 +381,11 @@ def _has_keys(state: Mapping[str, Tensor], weights: Weights) -> bool:
 
     def has_matching_key(pattern: str, leading_shape: tuple[int, ...] | None) -> bool:
         shapes = [tensor.shape for key, tensor in state.items() if re.fullmatch(pattern, key)]
-        return (
-            not shapes
-            if leading_shape is None
-            else any(shape[: len(leading_shape)] == leading_shape for shape in shapes)
-        )
+        if leading_shape is None:
+            return not shapes
+        return any(shape[: len(leading_shape)] == leading_shape for shape in shapes)
 
-    return bool(weights.keys) and all(has_matching_key(*pair) for pair in weights.keys.items())
+    return bool(weights.keys) and all(has_matching_key(pattern, shape) for pattern, shape in weights.keys.items())
 
 
 def _confirm_download(weights: Weights, path: Path, agreed: bool) -> None:
@@ -386,10 +400,11 @@ def _confirm_download(weights: Weights, path: Path, agreed: bool) -> None:
     size = f"{weights.megabytes:,} MB" if weights.megabytes else "size unknown"
     terms = f"{weights.name}: {weights.address} ({size})\nterms: {weights.terms}"
     print(terms, file=sys.stderr)
-    if agreed or (0 < weights.megabytes <= MAX_SILENT_DOWNLOAD_MB and not weights.restricted):
+    needs_consent = weights.restricted or not 0 < weights.megabytes <= MAX_SILENT_DOWNLOAD_MB
+    if agreed or not needs_consent:
         return
-    # Ask only at a terminal, and not in a distributed job, whose launcher sets RANK.
-    if sys.stdin and sys.stdin.isatty() and "RANK" not in os.environ:
+    is_distributed = "RANK" in os.environ  # the launcher sets it
+    if sys.stdin and sys.stdin.isatty() and not is_distributed:
         print("Accept the terms and download? [y/N] ", end="", file=sys.stderr, flush=True)
         if sys.stdin.readline().strip().lower() in ("y", "yes"):
             return

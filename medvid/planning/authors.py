@@ -102,5 +102,5 @@ def choose_temporal_stage(outline: Outline, is_required: bool = False) -> Iterat
     is_free = not outline.fixed & {"clip.frames", "model.temporal_stage"} and settings["clip.blend"] == "mean"
     has_videos = data.even and max(data.length, data.video_length) >= MIN_VIDEO_FRAMES
     if is_required or settings["model.temporal_stage"] or (is_free and has_videos):
-        reason = "the network learns from single frames, and a temporal stage then follows each video frame by frame"
+        reason = "the network is trained on single frames, and a temporal stage then refines its masks frame by frame"
         yield Choice("motion", reason, {"model.temporal_stage": True, "clip.frames": 1})

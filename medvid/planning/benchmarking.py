@@ -18,8 +18,9 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from accelerate import Accelerator
@@ -48,6 +49,10 @@ _STEPS_FRACTION = {"cpu": 1 / 40, "gpu": 1 / 200}
 
 _MAX_STEPS_S = 3.0
 """The absolute limit on the steps of one benchmark, in seconds."""
+
+_CHOSEN_PLAN_DIVISOR = 5
+_OTHER_PLAN_DIVISOR = 14
+"""The time for all benchmarks is divided by these: for the plan that would be chosen now, and for any other."""
 
 _FIRST_CORE_MINUTES = {"cpu": 3.0, "gpu": 1000.0}
 """The first benchmark times the plan for this many minutes of one core. Smaller steps say little about a GPU."""
@@ -84,6 +89,25 @@ PlanChooser = Callable[[Machine], tuple[Schedule, Plan]]
 """Returns what would be planned for a machine."""
 
 
+MaxReducer = Callable[[Mapping[str, float]], Mapping[str, float]]
+"""Returns the maximum of each value over all processes, which call it together."""
+
+
+class _Benchmark(NamedTuple):
+    """A plan to be timed, and the schedule from which it was built."""
+
+    schedule: Schedule
+    plan: Plan
+
+
+class _Measurements(NamedTuple):
+    """The load probes of a machine, with the timings that were made at that load and the seconds that they took."""
+
+    load: dict[str, float]
+    planning_s: float
+    timings: tuple[Timing, ...]
+
+
 def measure_machine(
     request: PlanRequest, machine: Machine, choose: PlanChooser, time_step: Timer, accelerator: Accelerator
 ) -> Machine:
@@ -99,17 +123,14 @@ def measure_machine(
         }
 
     layers = _describe_editable_networks(request, lambda: choose(machine)[0].data.outputs)
+    get_cache_path = partial(_get_cache_path, request, machine, accelerator.device, layers)
     load = reduce_max(probe_load(accelerator.device))
-    cached = None
+    known = _Measurements(load, machine.planning_s, machine.timings)
     # A missing or damaged cache file is ignored, since it only saves time.
     with suppress(MedvidError, OSError, KeyError, TypeError, ValueError, AttributeError):
-        stored = read_json(_get_cache_path(request, machine, accelerator.device, layers))
-        if all(math.isclose(stored["load"][name], load[name], rel_tol=_LOAD_TOLERANCE) for name in load):
-            is_same_plan = machine.device == "cpu" or stored["minutes"] == machine.minutes
-            planning_s = float(stored["planning_s"]) if is_same_plan else machine.planning_s
-            cached = stored["load"], planning_s, tuple(map(_read_timing, stored["timings"]))
+        known = _read_cache(get_cache_path(), machine, load) or known
     # Every process adopts the main process's values, since the others may have found another cache file, or none.
-    load, planning_s, timings = accelerator.gather_objects(cached or (load, machine.planning_s, machine.timings))[0]
+    load, planning_s, timings = accelerator.gather_objects(tuple(known))[0]
     slowness = round_coarsely(load["host_s"] / _REFERENCE_PROBE_S)
     with_cached_timings = replace(machine, slowness=slowness, planning_s=planning_s, timings=timings)
     measured = run_benchmarks(time_step, with_cached_timings, choose, lambda: time.monotonic() - start_time, reduce_max)
@@ -117,11 +138,24 @@ def measure_machine(
     ran_out_of_memory = any("training_s" not in timing.measured for timing in measured.timings)
     if measured.timings != timings and not ran_out_of_memory and accelerator.is_main_process:
         with suppress(MedvidError, OSError):
-            path = _get_cache_path(request, machine, accelerator.device, layers)
-            path.parent.mkdir(parents=True, exist_ok=True)
-            record = {name: asdict(measured)[name] for name in ("minutes", "planning_s", "timings")}
-            write_json(path, {"load": load, **record})
+            _write_cache(get_cache_path(), measured, load)
     return measured
+
+
+def _read_cache(path: Path, machine: Machine, load: Mapping[str, float]) -> _Measurements | None:
+    """Return the cached measurements; None if the machine's load was different when they were made."""
+    stored = read_json(path)
+    if not all(math.isclose(stored["load"][name], load[name], rel_tol=_LOAD_TOLERANCE) for name in load):
+        return None
+    is_same_plan = machine.device == "cpu" or stored["minutes"] == machine.minutes
+    planning_s = float(stored["planning_s"]) if is_same_plan else machine.planning_s
+    return _Measurements(stored["load"], planning_s, tuple(map(_read_timing, stored["timings"])))
+
+
+def _write_cache(path: Path, machine: Machine, load: Mapping[str, float]) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    timings = tuple(map(asdict, machine.timings))
+    write_json(path, {"load": load, "minutes": machine.minutes, "planning_s": machine.planning_s, "timings": timings})
 
 
 def _read_timing(stored: Mapping[str, Any]) -> Timing:
@@ -138,7 +172,7 @@ def run_benchmarks(
     machine: Machine,
     choose: PlanChooser,
     read_clock: Callable[[], float],
-    reduce_max: Callable[[Mapping[str, float]], Mapping[str, float]] = dict,
+    reduce_max: MaxReducer = dict,
 ) -> Machine:
     """Benchmark the plan that the timings so far lead to, and repeat until it is already timed or time runs out.
 
@@ -152,67 +186,100 @@ def run_benchmarks(
     budget_s = 60 * machine.minutes
     allowed_s = max(_MIN_BENCHMARK_S, _BENCHMARK_FRACTION * budget_s)
     # The planning time before this call. A CPU's cached value is that of an earlier run, and is not counted again.
-    before_s = 0.0 if machine.timings and machine.device == "cpu" else machine.planning_s
-    max_steps_s = min(_MAX_STEPS_S, _STEPS_FRACTION[machine.kind] * budget_s)
+    earlier_planning_s = 0.0 if machine.timings and machine.device == "cpu" else machine.planning_s
     compiling_s = 0.0  # only the first run on a machine compiles, so a plan pays for little of that
     while True:
         benchmark = _find_next_benchmark(machine, choose)
         # All processes stop together, even if their hosts or their data lead them to different plans.
-        end_s = read_clock() - compiling_s + benchmark[0].benchmark_s if benchmark else math.inf
+        end_s = read_clock() - compiling_s + benchmark.schedule.benchmark_s if benchmark else math.inf
         spare_s = allowed_s - reduce_max({"end_s": end_s})["end_s"]
         if benchmark is None or spare_s < 0:
             return machine
-        schedule, plan = benchmark
-        is_chosen = _get_benchmark_key(schedule) == _get_benchmark_key(choose(machine)[0])
-        # The plan that would be chosen now is timed for longer than one that is only tried.
-        seconds = min(spare_s / 2, allowed_s / (5 if is_chosen else 14), max_steps_s)
-        try:
-            costs = time_step(plan, schedule.data.typical, seconds)
-            problem = "another process failed"
-        except Exception as error:  # the run will raise it too, and can explain it better
-            costs = {"failed": 1.0}
-            problem = str(error).partition("\n")[0].rstrip(".") or type(error).__name__
-        costs = dict(reduce_max(costs))
-        if "failed" in costs:
-            # In float32, or in a precision that the user has set, nothing is left to try.
-            if schedule.machine.precision == "no" or "train.precision" in schedule.fixed:
-                works_in_float32 = machine.half_problem and machine.valid_timings
-                return replace(machine, problem=problem, half_problem=machine.half_problem if works_in_float32 else "")
-            # Half precision has failed. Recording that makes the next plan use float32.
-            machine = replace(machine, half_problem=problem)
-            allowed_s += reduce_max({"spent_s": read_clock()})["spent_s"]  # float32 gets the full time again
+
+        seconds = min(spare_s / 2, _choose_duration_s(benchmark.schedule, machine, choose, allowed_s))
+        costs, error = _run_benchmark(time_step, benchmark, seconds, reduce_max)
+        if error and not _can_retry_in_float32(benchmark.schedule):
+            return _record_failure(machine, error)
+        elapsed_s = reduce_max({"spent_s": read_clock()})["spent_s"]
+        if error:  # recording it makes the next plan use float32, which gets the full time again
+            machine = replace(machine, half_problem=error)
+            allowed_s += elapsed_s
             continue
+
         compiling_s += costs.pop("compiling_s", 0.0)
-        if math.isinf(costs["clip_gb"]):
-            # The memory ran out, so all that is known is that this micro-batch needs at least all of it.
-            costs["clip_gb"] = machine.memory_gb / schedule.micro_batch_size
-            costs.pop("training_s", None)  # marks the timing as out of memory, so that it is not cached
-        network, batch = _get_benchmark_key(schedule)
-        measured = {name: round_coarsely(cost) for name, cost in sorted(costs.items())}
-        timing = Timing(
-            network=network,
-            batch=batch,
-            declared=schedule.declared_costs,
-            measured=measured,
-            clips=schedule.micro_batch_size,
-            precision=schedule.machine.precision,
-        )
-        spent_s = min(allowed_s, reduce_max({"spent_s": read_clock()})["spent_s"] - compiling_s)
-        planning_s = round_coarsely(
-            before_s + spent_s + min(compiling_s, _FIRST_STEPS_FRACTION[machine.kind] * budget_s)
-        )
+        timing = _make_timing(benchmark.schedule, costs, machine.memory_gb)
+        benchmarking_s = min(allowed_s, elapsed_s - compiling_s)
+        counted_compiling_s = min(compiling_s, _FIRST_STEPS_FRACTION[machine.kind] * budget_s)
+        planning_s = round_coarsely(earlier_planning_s + benchmarking_s + counted_compiling_s)
         machine = replace(machine, timings=(*machine.timings, timing), planning_s=planning_s)
 
 
-def _find_next_benchmark(machine: Machine, choose: PlanChooser) -> tuple[Schedule, Plan] | None:
+def _choose_duration_s(schedule: Schedule, machine: Machine, choose: PlanChooser, allowed_s: float) -> float:
+    """Return for how long a schedule's steps are timed: longer if it is the one that would be chosen now."""
+    chosen_schedule, _ = choose(machine)
+    is_chosen = _get_benchmark_key(schedule) == _get_benchmark_key(chosen_schedule)
+    divisor = _CHOSEN_PLAN_DIVISOR if is_chosen else _OTHER_PLAN_DIVISOR
+    budget_s = 60 * machine.minutes
+    return min(allowed_s / divisor, _MAX_STEPS_S, _STEPS_FRACTION[machine.kind] * budget_s)
+
+
+def _run_benchmark(
+    time_step: Timer, benchmark: _Benchmark, seconds: float, reduce_max: MaxReducer
+) -> tuple[dict[str, float], str]:
+    """Return the highest costs of all processes, and an error message, which is empty unless a process has failed."""
+    try:
+        local_costs = time_step(benchmark.plan, benchmark.schedule.data.typical, seconds)
+        message = "another process failed"
+    except Exception as error:  # the run will raise it too, and can explain it better
+        local_costs = {"failed": 1.0}
+        message = str(error).partition("\n")[0].rstrip(".") or type(error).__name__
+    costs = dict(reduce_max(local_costs))
+    return costs, message if "failed" in costs else ""
+
+
+def _can_retry_in_float32(schedule: Schedule) -> bool:
+    """Whether the benchmark used half precision by the plan's choice, and not by the user's."""
+    return schedule.machine.precision != "no" and "train.precision" not in schedule.fixed
+
+
+def _record_failure(machine: Machine, error: str) -> Machine:
+    """Record an error that ends benchmarking. An earlier one is blamed on half precision only if float32 has worked."""
+    works_in_float32 = bool(machine.valid_timings)
+    return replace(machine, problem=error, half_problem=machine.half_problem if works_in_float32 else "")
+
+
+def _make_timing(schedule: Schedule, costs: Mapping[str, float], memory_gb: float) -> Timing:
+    """Return the timing of a schedule. It lacks ``training_s`` if the device's ``memory_gb`` did not suffice."""
+    costs = dict(costs)
+    if math.isinf(costs["clip_gb"]):  # all that is known is that this micro-batch needs at least the whole memory
+        costs["clip_gb"] = memory_gb / schedule.micro_batch_size
+        costs.pop("training_s", None)
+    network, batch = _get_benchmark_key(schedule)
+    return Timing(
+        network=network,
+        batch=batch,
+        declared=schedule.declared_costs,
+        measured={name: round_coarsely(cost) for name, cost in sorted(costs.items())},
+        clips=schedule.micro_batch_size,
+        precision=schedule.machine.precision,
+    )
+
+
+def _find_next_benchmark(machine: Machine, choose: PlanChooser) -> _Benchmark | None:
     """Return the next plan to benchmark; None if everything that could change the choice has been timed."""
-    # Other declared costs show that the videos or the user's network have changed since a timing was stored.
-    timed = [(timing.network, timing.batch, timing.declared, timing.precision) for timing in machine.timings]
     for schedule, plan in _list_benchmarks(machine, choose):
-        is_new = (*_get_benchmark_key(schedule), schedule.declared_costs, schedule.machine.precision) not in timed
-        if is_new and schedule.fits_memory:
-            return schedule, plan
+        if not any(_is_timing_of(timing, schedule) for timing in machine.timings) and schedule.fits_memory:
+            return _Benchmark(schedule, plan)
     return None
+
+
+def _is_timing_of(timing: Timing, schedule: Schedule) -> bool:
+    """Whether a timing is valid for a schedule. Other declared costs show that the videos or the network differ."""
+    return (
+        (timing.network, timing.batch) == _get_benchmark_key(schedule)
+        and timing.declared == schedule.declared_costs
+        and timing.precision == schedule.machine.precision
+    )
 
 
 def _list_benchmarks(machine: Machine, choose: PlanChooser) -> Iterator[tuple[Schedule, Plan]]:

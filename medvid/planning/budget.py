@@ -68,7 +68,7 @@ SINGLE_FRAME_FRACTION = 0.1
 SINGLE_FRAMES_PER_VIDEO = 8
 """The number of frames that this ablation scores of a video with a single label."""
 
-_MAX_OVERHEAD_FRACTION = 0.95
+_MAX_NON_TRAINING_FRACTION = 0.95
 """If the work besides training takes more than this fraction of the budget, the run cannot finish in time."""
 
 _TEST_PASSES = 2.5
@@ -419,7 +419,7 @@ class Schedule(Workload):
     @property
     def can_keep_budget(self) -> bool:
         """Whether encoding and scoring leave any time for training."""
-        return self.non_training_s <= _MAX_OVERHEAD_FRACTION * self.budget_s
+        return self.non_training_s <= _MAX_NON_TRAINING_FRACTION * self.budget_s
 
     @property
     def affordable_steps(self) -> int:

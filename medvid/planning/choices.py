@@ -36,14 +36,14 @@ _MAX_LR_FACTOR = 2.5
 
 _LESION_CHOICE = Choice(
     "lesions",
-    "Dice counts only frames with one, and validation patients set a threshold",
+    "Dice is computed only on frames with a lesion, and the detection threshold is fitted on the validation split",
     {"metrics": ("dice-present", "auto"), "train.lesion_threshold": None},
 )
 
 _ANOMALY_LABEL_PHRASES = {
-    "none": ", from normal videos alone",
-    "videos": ", from labels of whole videos (multiple-instance learning)",
-    "frames": ", from labels of frames",
+    "none": ", trained on normal videos only",
+    "videos": ", trained on video-level labels (multiple-instance learning)",
+    "frames": ", trained on frame-level labels",
 }
 
 
@@ -54,40 +54,61 @@ def build_plan(request: PlanRequest, option: PlanOption, whole_frame_schedule: S
     is appended to the reason for the network.
     """
     schedule = option.schedule
+    choices = [
+        omit_fixed(choice, schedule.fixed, request.user_settings)
+        for choice in _list_choices(request, option, whole_frame_schedule)
+        if choice is not None
+    ]
+    if method := request.draft.method:
+        method_choice = Choice("method", f"the run follows {method.source}", {"train.method": method.name})
+        # Only the user's settings count as fixed here, so the plan names the method unless the user has.
+        method_choice = omit_fixed(method_choice, fixed=request.user_settings, user_settings=request.user_settings)
+        choices = [method_choice, *(choice for choice in choices if choice.topic not in _TOPICS_LEFT_TO_METHODS)]
+    explanation = _ANOMALY_LABEL_PHRASES.get(schedule.data.anomaly_labels, "") + outlook
+    network_choices = _raise_learning_rate(request, schedule, _describe_network(request, schedule, explanation))
+    weights = schedule.candidate.weights if request.chooses_weights else ""
+    return Plan((*network_choices, *option.extra_choices, *choices), weights)
+
+
+def _list_choices(request: PlanRequest, option: PlanOption, whole_frame_schedule: Schedule) -> Iterator[Choice | None]:
+    """Yield the choices that follow that of the network, in the order in which they are shown."""
+    schedule = option.schedule
     data = schedule.data
     candidate = schedule.candidate
+
+    # The network's input.
+    yield choose_from_videos(candidate, data.training, schedule.fixed, lacking=request.download_errors)
+    yield option.validation
+    yield from _describe_clips(schedule, option.size_reason)
+    if candidate.patches or (candidate.allows_patches and schedule.patch):
+        yield _describe_patches(schedule, whole_frame_schedule)
+    yield rules.exploit_stillness(data, candidate)
+    yield _describe_augmentation(option, request.user_settings)
+
+    # Training.
     is_closed_form = schedule.has_decoder and not schedule.steps  # no gradient steps, so no loss needs class weights
-    has_planned_patch = candidate.allows_patches and schedule.patch
-    method = request.draft.method
-    choices = [
-        choose_from_videos(candidate, data.training, schedule.fixed, lacking=request.download_errors),
-        option.validation,
-        *_describe_clips(schedule, option.size_reason),
-        _describe_patches(schedule, whole_frame_schedule) if candidate.patches or has_planned_patch else None,
-        rules.exploit_stillness(data, candidate),
-        _describe_augmentation(option, request.user_settings),
-        None if is_closed_form else _balance_classes(request, schedule),
-        _describe_steps(schedule, has_early_stopping=stops_early(request, schedule.fixed)),
-        _describe_batch(schedule),
-        _describe_stage(schedule) if schedule.has_temporal_stage else None,
-        _describe_decoder(schedule) if schedule.has_decoder else None,
-        _describe_shrinking(schedule) if rules.has_numbers(data) else None,
-        _LESION_CHOICE if data.has_lesions else None,
-        _describe_memory(schedule),
-        *(_describe_checks(schedule) if data.test else ()),
-        _describe_precision(schedule),
-        *(_describe_gpu(schedule) if schedule.steps else ()),
-    ]
-    planned = [omit_fixed(choice, schedule.fixed, request.user_settings) for choice in choices if choice is not None]
-    if method:
-        method_choice = Choice("method", f"that of {method.source}", {"train.method": method.name})
-        # Only the user's settings count as fixed here, so the plan names the method unless the user has.
-        method_choice = omit_fixed(method_choice, request.user_settings, request.user_settings)
-        planned = [method_choice, *(choice for choice in planned if choice.topic not in _TOPICS_LEFT_TO_METHODS)]
-    weights = candidate.weights if request.chooses_weights else ""
-    explanation = _ANOMALY_LABEL_PHRASES.get(data.anomaly_labels, "") + outlook
-    network = _describe_network(request, schedule, explanation)
-    return Plan((*_raise_learning_rate(request, schedule, network), *option.extra_choices, *planned), weights)
+    if not is_closed_form:
+        yield _balance_classes(request, schedule)
+    yield _describe_steps(schedule, has_early_stopping=stops_early(request, schedule.fixed))
+    yield _describe_batch(schedule)
+
+    # What is fitted after training.
+    if schedule.has_temporal_stage:
+        yield _describe_stage(schedule)
+    if schedule.has_decoder:
+        yield _describe_decoder(schedule)
+    if rules.has_numbers(data):
+        yield _describe_shrinking(schedule)
+    if data.has_lesions:
+        yield _LESION_CHOICE
+
+    # What depends on the machine.
+    yield _describe_memory(schedule)
+    if data.test:
+        yield from _describe_checks(schedule)
+    yield _describe_precision(schedule)
+    if schedule.steps:
+        yield from _describe_gpu(schedule)
 
 
 def _raise_learning_rate(request: PlanRequest, schedule: Schedule, network: Choice) -> list[Choice]:
@@ -101,59 +122,75 @@ def _raise_learning_rate(request: PlanRequest, schedule: Schedule, network: Choi
     candidate = schedule.candidate
     usual_minutes = candidate.lr_minutes if isinstance(candidate, SpecialCandidate) else 0.0
     factor = min(_MAX_LR_FACTOR, math.sqrt(usual_minutes / (schedule.machine.minutes * schedule.machine.speed)))
-    uses_candidate_weights = candidate.weights and (request.chooses_weights or request.draft.weights)
-    is_recipe_changed = request.user_settings.keys() & {"optimizer.name", *LENGTH_SETTINGS} or find_given_backbone(
-        request
-    )
     settings = dict(network.settings)
     default_lr = settings.pop("optimizer.lr", None)
-    if (
-        factor <= 1
-        or default_lr is None
-        or is_recipe_changed
-        or not uses_candidate_weights
-        or find_foreign_settings(request, candidate)
-    ):
+    if factor <= 1 or default_lr is None or not _keeps_recipe(request, candidate):
         return [network]
     raised_lr = float(f"{factor * default_lr:.2g}")
     reason = f"a learning rate of {raised_lr:g} instead of {default_lr:g}, since the run is short"
     return [replace(network, settings=settings), Choice("optimiser", reason, {"optimizer.lr": raised_lr})]
 
 
+def _keeps_recipe(request: PlanRequest, candidate: Candidate) -> bool:
+    """Whether the run has the candidate's pretrained weights, backbone and optimiser, and a planned length."""
+    starts_pretrained = candidate.weights and (request.chooses_weights or request.draft.weights)
+    changes_training = request.user_settings.keys() & {"optimizer.name", *LENGTH_SETTINGS}
+    if not starts_pretrained or changes_training:
+        return False
+    return not (find_given_backbone(request) or find_foreign_settings(request, candidate))
+
+
 def _describe_network(request: PlanRequest, schedule: Schedule, explanation: str) -> Choice:
     """Return the choice of the network, with the candidate's settings.
 
     The reason is normally the candidate's summary, followed by ``explanation``: what has led to this network, or would
-    lead to another. If the user's weights or backbone make that summary untrue, the reason names those instead.
+    lead to another.
     """
     candidate = schedule.candidate
-    implied_settings = find_foreign_settings(request, candidate)
     user_settings = request.user_settings
-    user_weights = request.draft.weights
-    candidate_settings = {
-        key: value for key, value in candidate.settings.items() if key not in (*implied_settings, "train.batch_size")
-    }
+    omitted_keys = {*find_foreign_settings(request, candidate), "train.batch_size"}
     if "schedule.warmup_steps" in user_settings:  # the two exclude each other
-        candidate_settings.pop("schedule.warmup", None)
-    reason = candidate.summary + explanation
+        omitted_keys.add("schedule.warmup")
+    settings: dict[str, object] = {} if request.draft.method else {"metrics": ("auto",)}
+    settings |= {key: value for key, value in candidate.settings.items() if key not in omitted_keys}
+    reason = _describe_changed_network(request, schedule) or candidate.summary + explanation
+    return omit_fixed(Choice("network", reason, settings), fixed=user_settings, user_settings=user_settings)
+
+
+def _describe_changed_network(request: PlanRequest, schedule: Schedule) -> str:
+    """Describe the network if the user's weights or backbone make the candidate's summary untrue; else return ""."""
+    candidate = schedule.candidate
+    user_weights = request.draft.weights
+    borrowed = "the recipe" if schedule.machine.timings else "the recipe and the time estimate"
+    recipe_phrase = f"with {borrowed} of: {candidate.summary}"
+    if name := _find_replacement_name(request, candidate):
+        return candidate.summary if candidate.summary.startswith(f"{name}, ") else f"{name}, {recipe_phrase}"
+    if user_weights is not None and find_foreign_settings(request, candidate):
+        return f"your trained model, {recipe_phrase}"
+    if _lacks_intended_weights(request, candidate):
+        return f"random weights, {recipe_phrase}"
+    return ""
+
+
+def _find_replacement_name(request: PlanRequest, candidate: Candidate) -> str:
+    """Return the name of the user's weights or backbone if they replace the candidate's; otherwise ""."""
+    user_weights = request.draft.weights
     settings_by_weights = {weights.name: weights.settings for weights in request.draft.model.card.weights}
     default_settings = {**settings_by_weights.get(candidate.weights, {}), **candidate.settings}
     other_backbones = [name for key, name in find_given_backbone(request).items() if name != default_settings.get(key)]
-    recipe_phrase = (
-        f"with the recipe{'' if schedule.machine.timings else ' and the time estimate'} of: {candidate.summary}"
-    )
+    if user_weights is not None and (user_weights.name != candidate.weights or other_backbones):
+        return user_weights.name
+    return str(other_backbones[0]) if other_backbones else ""
+
+
+def _lacks_intended_weights(request: PlanRequest, candidate: Candidate) -> bool:
+    """Whether the recipe is meant for pretrained weights, but the run starts from random ones."""
+    if request.draft.weights or request.draft.weights_file:
+        return False
+    if candidate.weights:
+        return not request.chooses_weights
     method = request.draft.method
-    # The recipe is meant for pretrained weights, but the run will not start from those.
-    lacks_usual_weights = not request.chooses_weights if candidate.weights else bool(method and method.network.weights)
-    if (user_weights is not None and user_weights.name != candidate.weights) or other_backbones:
-        name = user_weights.name if user_weights else other_backbones[0]
-        reason = candidate.summary if candidate.summary.startswith(f"{name}, ") else f"{name}, {recipe_phrase}"
-    elif user_weights is not None and implied_settings:  # more time or more patients would not change it
-        reason = f"your trained model, {recipe_phrase}"
-    elif lacks_usual_weights and not (user_weights or request.draft.weights_file):
-        reason = f"random weights, {recipe_phrase}"
-    metrics = {} if method else {"metrics": ("auto",)}
-    return omit_fixed(Choice("network", reason, {**metrics, **candidate_settings}), user_settings, user_settings)
+    return bool(method and method.network.weights)
 
 
 def _describe_clips(schedule: Schedule, size_reason: str) -> Iterator[Choice]:
@@ -162,16 +199,16 @@ def _describe_clips(schedule: Schedule, size_reason: str) -> Iterator[Choice]:
     frames = schedule.frames
     height, width = schedule.size
     yield Choice("size", f"{height} x {width} pixels: {size_reason}", {"clip.size": schedule.size})
-    reason = schedule.shape_clip(frames)[2]
+    _, _, reason = schedule.shape_clip(frames)
     if {"clip.frames", "clip.stride"} <= schedule.fixed.keys():
-        reason = "the network or your settings fix them"
+        reason = "the network or your settings fix both numbers"
     sampling: Settings = {"clip.sampling": "random", "clip.per_case": schedule.per_case}
     if schedule.has_fixed_clips:
         sampling = {"clip.sampling": "all"}
     elif data.still_share:  # the data mix videos with still images
         sampling = {**sampling, "clip.per_still": 1}
         if "clip.per_still" not in schedule.fixed:
-            reason += f". A video counts as much as {counted(schedule.per_case, 'still')}"
+            reason += f". In each epoch, a video counts as much as {counted(schedule.per_case, 'still image')}"
     settings = {"clip.frames": frames, "clip.stride": schedule.stride, **sampling}
     if schedule.overlap is not None:
         settings["clip.overlap"] = schedule.overlap
@@ -187,7 +224,7 @@ def _describe_windows(schedule: Schedule) -> Choice:
     settings = {"clip.windows": ALL_WINDOWS}
     reason = f"windows cover each video: the longest ({longest:,} frames) takes {num_windows}"
     if num_windows > 1:
-        reason += ". Their answers are averaged, so a finding in only one window has little weight"
+        reason += ". Their predictions are averaged, so a finding in only one window has little weight"
     if schedule.max_windows < num_windows:
         settings["train.max_windows"] = schedule.max_windows
         reason += f". Training has time for {counted(schedule.max_windows, 'window')} of each video"
@@ -200,9 +237,9 @@ def _describe_patches(schedule: Schedule, whole_frame_schedule: Schedule) -> Cho
         str(side // whole_frame_schedule.candidate.output_stride) for side in whole_frame_schedule.size
     )
     dice = whole_frame_schedule.dice_ceiling
-    reason = f"on whole frames, the output would be {output_size}, where the masks keep a Dice of {dice:.2f}"
+    reason = f"on whole frames, the output would be {output_size}, which limits the Dice to {dice:.2f}"
     if not schedule.candidate.patches:
-        reason = "the structures fill little of the picture"
+        reason = "the structures fill only a small part of the image"
     elif rules.is_for_detail(whole_frame_schedule.candidate):  # no network for whole frames was eligible
         reason = "this network is made for patches"
     size = " x ".join(map(str, schedule.patch))
@@ -243,45 +280,52 @@ def _weighs_classes(request: PlanRequest, candidate: Candidate) -> bool:
 
 def _describe_steps(schedule: Schedule, has_early_stopping: bool) -> Choice:
     """Choose the length of training. Early stopping counts evaluations, so with it there is one in each epoch."""
-    machine = schedule.machine
     epochs = schedule.epochs
     steps = schedule.steps
-    val_patients = min(schedule.val * schedule.data.patients, schedule.read_fractions["val"] * schedule.data.videos)
-    if has_early_stopping:
-        evaluate_every = 1
-    elif round(val_patients) < MIN_VALIDATION_PATIENTS:  # too few to select a checkpoint, so the last weights are kept
-        evaluate_every = epochs
-    else:
-        evaluate_every = math.ceil(epochs / max(1, schedule.validations))
     settings = {
         "train.batch_size": schedule.batch_size,
         "train.epochs": epochs,
-        "train.evaluate_every": evaluate_every,
+        "train.evaluate_every": 1 if has_early_stopping else _choose_validation_interval(schedule),
     }
     ends_at_fixed_step = steps == schedule.fixed.get("train.max_steps")
     if steps < epochs * schedule.epoch_steps and not ends_at_fixed_step:
         settings["train.max_steps"] = steps
+    return Choice("schedule", _explain_training_length(schedule, ends_at_fixed_step), settings)
+
+
+def _choose_validation_interval(schedule: Schedule) -> int:
+    """Return the number of epochs between two validations."""
+    data = schedule.data
+    num_val_patients = min(schedule.val * data.patients, schedule.read_fractions["val"] * data.videos)
+    if round(num_val_patients) < MIN_VALIDATION_PATIENTS:  # too few to select a checkpoint, so the last one is kept
+        return schedule.epochs
+    return math.ceil(schedule.epochs / max(1, schedule.validations))
+
+
+def _explain_training_length(schedule: Schedule, ends_at_fixed_step: bool) -> str:
+    machine = schedule.machine
+    steps = schedule.steps
     hardware = counted(machine.cores, "core") if machine.device == "cpu" else counted(machine.processes, "GPU")
-    limit = f"the budget is train.minutes={machine.minutes:g}"
+    batch = counted(schedule.batch_size, "clip")
+    budget = f"the budget is train.minutes={machine.minutes:g}"
     if not steps:
         length = "no training steps"
-        cause = limit
+        cause = budget
     elif ends_at_fixed_step:
-        length = f"{counted(steps, 'step')} of {counted(schedule.batch_size, 'clip')}"
+        length = f"{counted(steps, 'step')} of {batch}"
         cause = "train.max_steps is set"
     else:
-        length = f"{counted(epochs, 'epoch')}, about {steps:,} steps of {counted(schedule.batch_size, 'clip')}"
+        length = f"{counted(schedule.epochs, 'epoch')}, about {steps:,} steps of {batch}"
         is_limited_by_budget = schedule.affordable_steps < schedule.useful_steps
-        cause = limit if is_limited_by_budget else f"a plan sets no more epochs than these, although {limit}"
-    reason = f"{length}, about {max(1, schedule.minutes):.0f} min in all on {hardware}: {cause}"
-    return Choice("schedule", reason, settings)
+        cause = budget if is_limited_by_budget else f"this is the most that a plan chooses, although {budget}"
+    return f"{length}, about {max(1, schedule.minutes):.0f} min in all on {hardware}: {cause}"
 
 
 def _describe_stage(schedule: Schedule) -> Choice:
     stage = schedule.stage
     reason = (
-        f"the temporal stage learns last, in {counted(stage.steps, 'step')} on up to {counted(stage.clips, 'clip')} "
-        f"with random disturbances: that takes about {stage.seconds:.0f} s"
+        f"the temporal stage is trained after the network, for {counted(stage.steps, 'step')} on up to "
+        f"{counted(stage.clips, 'clip')} with random perturbations: that takes about {stage.seconds:.0f} s"
     )
     return Choice("stage", reason, {"train.temporal_steps": stage.steps, "train.temporal_clips": stage.clips})
 
@@ -289,8 +333,8 @@ def _describe_stage(schedule: Schedule) -> Choice:
 def _describe_decoder(schedule: Schedule) -> Choice:
     steps = schedule.decoder.steps
     reason = (
-        "a Markov chain learns the order and the length of the classes. Mamba learns from whole recordings in "
-        f"{counted(steps, 'step')}, and is kept if it is at least as good on patients who are left out"
+        "a Markov chain models the order and the duration of the classes. Mamba is trained on whole recordings for "
+        f"{counted(steps, 'step')}, and is kept if it is at least as good on held-out patients"
     )
     return Choice("decoder", reason, {"train.temporal_steps": steps})
 
@@ -298,7 +342,7 @@ def _describe_decoder(schedule: Schedule) -> Choice:
 def _describe_shrinking(schedule: Schedule) -> Choice:
     """Turn on the shrinkage of regression outputs towards a baseline; see `medvid.fitting.shrinkage`."""
     start = "the best model of the earlier values" if schedule.data.visit_length else "the mean of the training cases"
-    reason = f"answers start from {start}, and the videos add what they prove on patients who are left out"
+    reason = f"predictions are shrunk towards {start}, except as far as the videos improve them on held-out patients"
     return Choice("numbers", reason, {"train.shrink": True})
 
 
@@ -307,8 +351,8 @@ def _describe_memory(schedule: Schedule) -> Choice | None:
     if schedule.accumulate == 1 or not schedule.steps:
         return None
     reason = (
-        f"a batch is computed in {schedule.accumulate} parts: whole, it would take about "
-        f"{schedule.estimate_memory_gb(1):.1f} GB of the {schedule.machine.memory_gb:.1f} GB that the plan counts on"
+        f"each batch is split into {schedule.accumulate} micro-batches: at once, it would need about "
+        f"{schedule.estimate_memory_gb(accumulate=1):.1f} GB of the {schedule.machine.memory_gb:.1f} GB available"
     )
     return Choice("memory", reason, {"train.accumulate": schedule.accumulate})
 
@@ -318,11 +362,8 @@ def _describe_batch(schedule: Schedule) -> Choice | None:
     default_schedule = replace(schedule, batch_factor=1.0)
     if default_schedule.batch_size == schedule.batch_size:
         return None
-    gain = (
-        "leaves time for more steps"
-        if schedule.batch_size < default_schedule.batch_size
-        else "costs this GPU little more"
-    )
+    is_smaller = schedule.batch_size < default_schedule.batch_size
+    gain = "leaves time for more steps" if is_smaller else "costs this GPU little more"
     reason = (
         f"{counted(schedule.batch_size, 'clip')} instead of {default_schedule.batch_size}, which {gain}: a step takes "
         f"{1000 * schedule.step_s:.0f} ms instead of {1000 * default_schedule.step_s:.0f}"
@@ -349,31 +390,36 @@ def _describe_gpu(schedule: Schedule) -> Iterator[Choice]:
     """Choose the precision and the kernels of a GPU's training steps."""
     machine = schedule.machine
     if machine.precision == "bf16":
-        yield Choice("precision", "bf16 in training steps: this GPU has it", {"train.precision": "bf16"})
+        yield Choice("precision", "bf16 in training steps: this GPU supports it", {"train.precision": "bf16"})
     elif machine.precision == "fp16":
         yield Choice("precision", "fp16 in training steps: this GPU lacks bf16", {"train.precision": "fp16"})
     elif machine.half_problem:
-        yield Choice("precision", f"float32, since a trial has failed in half precision: {machine.half_problem}")
+        yield Choice("precision", f"float32, since a benchmark has failed in half precision: {machine.half_problem}")
     elif machine.fp16:
         yield Choice("precision", "float32: this GPU lacks bf16, and was slower in fp16")
-    is_set_short = schedule.fixed.keys() & LENGTH_SETTINGS and schedule.minutes < TUNING_MINUTES
-    if machine.tunes_cudnn and not is_set_short:
-        reason = "cuDNN times its kernels first: the run is long enough to repay that"
+    has_short_fixed_length = schedule.fixed.keys() & LENGTH_SETTINGS and schedule.minutes < TUNING_MINUTES
+    if machine.tunes_cudnn and not has_short_fixed_length:
+        reason = "cuDNN benchmarks its kernels first: the run is long enough for that to pay off"
         yield Choice("kernels", reason, {"train.cudnn_benchmark": True})
 
 
 def _describe_checks(schedule: Schedule) -> Iterator[Choice]:
     """Choose how many test cases get the single-frame ablation and the robustness check, within the budget."""
     too_slow = "that would take too much of the budget"
-    if schedule.sees_other_frames and not (schedule.has_decoder and schedule.candidate.encoder_cost):
-        count = schedule.single_frame_cases
-        cases_phrase = "the test cases" if count >= schedule.test_videos else f"{count} test cases"
+    has_linear_probe = schedule.has_decoder and schedule.candidate.encoder_cost  # it already scores single frames
+    if schedule.sees_other_frames and not has_linear_probe:
+        num_cases = schedule.single_frame_cases
+        if num_cases:
+            cases = "the test cases" if num_cases >= schedule.test_videos else f"{num_cases} test cases"
+            reason = f"{cases} are also scored with each frame alone, to show whether the model relies on other frames"
+        else:
+            reason = f"no case is scored with each frame alone: {too_slow}"
+        yield Choice("time", reason, {"evaluate.frames_alone": num_cases})
+    num_cases = schedule.changed_cases
+    if num_cases:
         reason = (
-            f"{cases_phrase} are also scored with each frame alone, to show whether the model relies on other frames"
+            f"robustness is tested on {counted(num_cases, 'test case')}, with perturbations that imitate other scanners"
         )
-        reason = reason if count else f"no case is scored with each frame alone: {too_slow}"
-        yield Choice("time", reason, {"evaluate.frames_alone": count})
-    count = schedule.changed_cases
-    reason = f"other scanners are imitated on {counted(count, 'test case')}, to show where the model breaks"
-    reason = reason if count else f"no case is scored as if from another scanner: {too_slow}"
-    yield Choice("changes", reason, {"evaluate.changed_cases": count})
+    else:
+        reason = f"robustness to image perturbations is not tested: {too_slow}"
+    yield Choice("changes", reason, {"evaluate.changed_cases": num_cases})

@@ -145,12 +145,14 @@ class ClipLayout:
     @cached_property
     def frames(self) -> int:
         """Length of a clip."""
-        return self._get_fixed_count("clip.frames", self.shape_clip(self.candidate.frames)[0])
+        frames, _, _ = self.shape_clip(self.candidate.frames)
+        return self._get_fixed_count("clip.frames", frames)
 
     @cached_property
     def stride(self) -> int:
         """Stride of a clip."""
-        return self._get_fixed_count("clip.stride", self.shape_clip(self.frames)[1])
+        _, stride, _ = self.shape_clip(self.frames)
+        return self._get_fixed_count("clip.stride", stride)
 
     @property
     def dice_ceiling(self) -> float:
@@ -216,14 +218,14 @@ class ClipLayout:
         if not (max_clips and self.reads_only_its_clips):
             return clips
         # Features are cached in whole blocks of frames, so one clip costs as many clips as fill a block.
-        return min(clips, max_clips * (math.ceil(FRAMES_PER_CACHE_BLOCK / self.frames) if self.frames > 1 else 1))
+        clips_per_block = math.ceil(FRAMES_PER_CACHE_BLOCK / self.frames) if self.frames > 1 else 1
+        return min(clips, max_clips * clips_per_block)
 
     def _count_random_clips(self) -> float:
         """Return the mean number of random clips per case. In data that also have videos, a still gives only one."""
         still_fraction = self.data.still_share
-        per_still = (
-            self.per_case if self.fixed.get("clip.per_still") == 0 else self._get_fixed_count("clip.per_still", 1)
-        )
+        treats_stills_as_videos = self.fixed.get("clip.per_still") == 0
+        per_still = self.per_case if treats_stills_as_videos else self._get_fixed_count("clip.per_still", 1)
         return still_fraction * per_still + (1 - still_fraction) * self.per_case
 
     def _count_fixed_clips(self) -> float:

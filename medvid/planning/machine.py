@@ -4,6 +4,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from typing import NamedTuple
 
 import torch
 from accelerate import Accelerator
@@ -101,6 +102,42 @@ def round_coarsely(value: float) -> float:
     return float(f"{2 ** (round(8 * math.log2(max(value, 1e-9))) / 8):.3g}")
 
 
+class _ProcessLimits(NamedTuple):
+    """What one process has and supports. A job is limited to the minimum of each field over its processes."""
+
+    threads: int
+    bf16: bool
+    fp16: bool
+    is_experimental: bool
+    device_memory_gb: float
+    host_cores: float
+    host_memory: float
+    shared_memory: float
+
+
+def _detect_limits(device: torch.device) -> _ProcessLimits:
+    host = HostResources.detect()
+    host_memory = host.memory + host.used_memory
+    bf16 = has_bfloat16(device)
+    device_memory_gb = min(MAX_SHARED_MEMORY_GB, host_memory / 1e9)
+    is_experimental = device.type != "cpu" and is_experimental_enabled()
+    fp16 = False
+    if device.type == "cuda":
+        properties = torch.cuda.get_device_properties(device)
+        device_memory_gb = properties.total_memory / 1e9
+        fp16 = properties.major >= _FP16_CAPABILITY
+    return _ProcessLimits(
+        threads=torch.get_num_threads(),
+        bf16=bf16,
+        fp16=fp16,
+        is_experimental=is_experimental,
+        device_memory_gb=device_memory_gb,
+        host_cores=host.cores,
+        host_memory=host_memory,
+        shared_memory=host.shared_memory,
+    )
+
+
 @dataclass(frozen=True, kw_only=True)
 class Machine:
     """The available hardware, the time budget, and the benchmark results so far.
@@ -162,9 +199,9 @@ class Machine:
     @property
     def speed(self) -> float:
         """The estimated speed-up over one CPU core, before any benchmark."""
-        return (
-            GPU_CORES[self.device] * self.processes if self.device in GPU_CORES else self.cores**CORE_SCALING_EXPONENT
-        )
+        if self.device in GPU_CORES:
+            return GPU_CORES[self.device] * self.processes
+        return float(self.cores**CORE_SCALING_EXPONENT)
 
     def count_loaders(self, batch_pixels: int = 0, workers: int | None = None) -> int:
         """Return how many clips are loaded at once, given the pixels of a micro-batch and ``train.workers``."""
@@ -179,30 +216,20 @@ class Machine:
     def detect(accelerator: Accelerator, minutes: float | None) -> Machine:
         """Describe the devices of this command. Processes wait for one another, so the weakest decides."""
         device = accelerator.device.type if accelerator.device.type in DEFAULT_MINUTES else "cuda"
-        share = HostResources.detect()
-        host_memory = share.memory + share.used_memory
-        bf16 = has_bfloat16(accelerator.device)
-        memory_gb = min(MAX_SHARED_MEMORY_GB, host_memory / 1e9)
-        is_experimental = device != "cpu" and is_experimental_enabled()
-        fp16 = False
-        if accelerator.device.type == "cuda":
-            properties = torch.cuda.get_device_properties(accelerator.device)
-            memory_gb = properties.total_memory / 1e9
-            fp16 = properties.major >= _FP16_CAPABILITY
-        device_limits = (bf16, is_experimental, fp16, memory_gb)
-        local_limits = (torch.get_num_threads(), *device_limits, share.cores, host_memory, share.shared_memory)
-        all_limits = [local_limits] if accelerator.num_processes == 1 else accelerator.gather_objects(local_limits)
-        threads, bf16, is_experimental, fp16, memory_gb, *host_limits = map(min, zip(*all_limits, strict=True))
+        limits = _detect_limits(accelerator.device)
+        if accelerator.num_processes > 1:
+            all_limits = accelerator.gather_objects(limits)
+            limits = _ProcessLimits(*map(min, zip(*all_limits, strict=True)))
         minutes = minutes or DEFAULT_MINUTES[device]
         return Machine(
             device=device,
             processes=accelerator.num_processes,
-            cores=threads * accelerator.num_processes,
+            cores=limits.threads * accelerator.num_processes,
             minutes=minutes,
-            bf16=bf16,
-            is_experimental=is_experimental,
-            fp16=is_experimental and fp16,
-            tunes_cudnn=is_experimental and accelerator.device.type == "cuda" and minutes >= TUNING_MINUTES,
-            memory_gb=memory_gb,
-            share=HostResources(*host_limits),
+            bf16=limits.bf16,
+            is_experimental=limits.is_experimental,
+            fp16=limits.is_experimental and limits.fp16,
+            tunes_cudnn=limits.is_experimental and accelerator.device.type == "cuda" and minutes >= TUNING_MINUTES,
+            memory_gb=limits.device_memory_gb,
+            share=HostResources(limits.host_cores, limits.host_memory, limits.shared_memory),
         )

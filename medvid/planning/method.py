@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
+from medvid.planning.budget import Schedule
 from medvid.planning.dataset_statistics import DatasetStatistics
 from medvid.planning.machine import Machine
 from medvid.planning.options import LENGTH_SETTINGS, PlanOption, fit_option
@@ -33,51 +34,71 @@ def fit_method(
 
     The candidates are the method's ``network`` and ``short``, and the request's draft has the paper's settings.
     """
-    fit = partial(fit_option, request, data, machine)
     method = request.draft.method
     assert method is not None
-    settings = request.draft.settings
-    train = request.draft.config.train
+    fit = partial(fit_option, request, data, machine)
     network, short = candidates
+    network = _add_paper_training(request, network, data)
     paper_settings = {
-        key: settings[key] for key in settings if key.startswith("clip.") or key in (*_SIZE_SETTINGS, "train.method")
+        key: value
+        for key, value in request.draft.settings.items()
+        if key.startswith("clip.") or key in (*_SIZE_SETTINGS, "train.method")
     }
-    frames = min(settings["clip.frames"], max(data.longest, data.length))
-    network = _add_settings(network, {"clip.frames": frames, "train.batch_size": train.batch_size})
-    if "train.evaluate_every" in method.settings:
-        network = _add_settings(network, {"train.evaluate_every": train.evaluate_every})
-    published = fit(network, paper_settings)
-    schedule = published.schedule
-    epochs = method.settings.get("train.epochs", train.epochs)
-    paper_steps = epochs * schedule.epoch_steps
-    is_length_fixed = bool(request.user_settings.keys() & LENGTH_SETTINGS)
-    possible_steps = schedule.affordable_steps if schedule.fits_memory else 0
-    steps = schedule.steps if is_length_fixed else possible_steps
-    # Too few steps: less than a quarter of the paper's, or less than the network needs (unless the paper has fewer).
-    is_short = steps < max(MIN_STEPS_FRACTION * paper_steps, min(network.least_steps, paper_steps))
-    if train.short_run is not None:
-        is_short = train.short_run
-    remedy = f"train.epochs={epochs}" + (
-        ", without train.max_steps" if "train.max_steps" in request.user_settings else ""
-    )
-    if is_short:
-        short = _drop_unsuited_rates(short, request.user_settings)
-        option = fit(short, {key: value for key, value in paper_settings.items() if key not in _SIZE_SETTINGS})
-        minutes = math.ceil((schedule.non_training_s + paper_steps * schedule.step_s) / 60)
-        duration = f"{minutes} min" if minutes < 120 else f"{minutes / 60:,.0f} hours"
+    option = fit(network, paper_settings)
+    paper_epochs = method.settings.get("train.epochs", request.draft.config.train.epochs)
+    paper_steps = paper_epochs * option.schedule.epoch_steps
+    remedy = f"train.epochs={paper_epochs}"
+    if "train.max_steps" in request.user_settings:
+        remedy += ", without train.max_steps"
+
+    if _needs_short_run(request, option.schedule, paper_steps):
         reason = (
-            f"a short run, with a recipe of its own. That of {method.source} would take about {duration} here. "
-            f"To follow it, set train.short_run=false {remedy}"
+            f"a short run with its own recipe, since that of {method.source} would take about "
+            f"{_format_duration(option.schedule, paper_steps)} here. To follow it, set train.short_run=false {remedy}"
         )
-        return replace(
-            option, extra_choices=(Choice("recipe", reason, {"train.short_run": True}), *option.extra_choices)
-        )
-    if not is_length_fixed:
-        affordable_epochs = max(1, min(epochs, schedule.affordable_steps // schedule.epoch_steps))
-        published = fit(_add_settings(network, {"train.epochs": affordable_epochs}), paper_settings)
-    shortened = f", but shorter. For all of it, set {remedy}" if published.schedule.steps < paper_steps else ""
-    recipe = Choice("recipe", f"that of {method.source}{shortened}", {"train.short_run": False})
-    return replace(published, extra_choices=(recipe, *published.extra_choices))
+        kept_settings = {key: value for key, value in paper_settings.items() if key not in _SIZE_SETTINGS}
+        option = fit(_drop_unsuited_rates(short, request.user_settings), kept_settings)
+        return _prepend_choice(option, Choice("recipe", reason, {"train.short_run": True}))
+
+    if not request.user_settings.keys() & LENGTH_SETTINGS:
+        affordable_epochs = max(1, min(paper_epochs, option.schedule.affordable_steps // option.schedule.epoch_steps))
+        option = fit(_add_settings(network, {"train.epochs": affordable_epochs}), paper_settings)
+    reason = f"that of {method.source}"
+    if option.schedule.steps < paper_steps:
+        reason += f", but shorter. For all of it, set {remedy}"
+    return _prepend_choice(option, Choice("recipe", reason, {"train.short_run": False}))
+
+
+def _add_paper_training(request: PlanRequest, network: Candidate, data: DatasetStatistics) -> Candidate:
+    """Give a candidate the paper's batch size, validation interval and clip length, as far as the videos allow."""
+    draft = request.draft
+    frames = min(draft.settings["clip.frames"], max(data.longest, data.length))
+    settings = {"clip.frames": frames, "train.batch_size": draft.config.train.batch_size}
+    if draft.method and "train.evaluate_every" in draft.method.settings:
+        settings["train.evaluate_every"] = draft.config.train.evaluate_every
+    return _add_settings(network, settings)
+
+
+def _needs_short_run(request: PlanRequest, schedule: Schedule, paper_steps: int) -> bool:
+    """Whether the paper's recipe would get too few steps, unless ``train.short_run`` decides."""
+    requested = request.draft.config.train.short_run
+    if requested is not None:
+        return requested
+    if request.user_settings.keys() & LENGTH_SETTINGS:
+        steps = schedule.steps
+    else:
+        steps = schedule.affordable_steps if schedule.fits_memory else 0
+    needed_by_network = min(schedule.candidate.least_steps, paper_steps)
+    return steps < max(MIN_STEPS_FRACTION * paper_steps, needed_by_network)
+
+
+def _format_duration(schedule: Schedule, steps: int) -> str:
+    minutes = math.ceil((schedule.non_training_s + steps * schedule.step_s) / 60)
+    return f"{minutes} min" if minutes < 120 else f"{minutes / 60:,.0f} hours"
+
+
+def _prepend_choice(option: PlanOption, choice: Choice) -> PlanOption:
+    return replace(option, extra_choices=(choice, *option.extra_choices))
 
 
 def _drop_unsuited_rates(short: Candidate, given: Settings) -> Candidate:
@@ -96,11 +117,8 @@ def list_method_files(request: PlanRequest, candidates: Sequence[Candidate]) -> 
     first = candidates[0]
     settings = {**request.draft.settings, **first.settings}
     files = {key: weights for key, weights in method.parts.items() if settings.get(key) == method.settings[key]}
-    if (
-        request.chooses_weights
-        and first.weights
-        and all(candidate.weights == first.weights for candidate in candidates)
-    ):
+    all_share_weights = first.weights and all(candidate.weights == first.weights for candidate in candidates)
+    if request.chooses_weights and all_share_weights:
         weights_by_name = {weights.name: weights for weights in request.draft.model.card.weights}
         return {"weights": weights_by_name[first.weights], **files}
     return files
@@ -123,7 +141,7 @@ def require_method_files(request: PlanRequest, candidates: Sequence[Candidate]) 
             substitute = RANDOM
         arguments.append(f"--weights {shell_quote(substitute)}" if key == "weights" else quote_setting(key, substitute))
     lines = [
-        f"train.method={method.name} lacks what it needs.",
+        f"train.method={method.name} needs files that could not be downloaded.",
         *(str(request.download_errors[name]) for name in missing.values()),
         f"To go on without, add: {' '.join(arguments)}",
         f"The run then lists that among its differences from {method.source}.",

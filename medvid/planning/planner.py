@@ -34,6 +34,9 @@ from medvid.system.progress import Progress
 from medvid_core.plan import Choice
 from medvid_core.specs import Candidate
 
+_MAX_UNREPORTED_OVERRUN = 1.2
+"""The plan warns if it expects the run to take more than this many times the budget."""
+
 
 def assess(request: PlanRequest, time_step: Timer) -> tuple[Sequence[Candidate], DatasetStatistics, Machine]:
     """Return the suitable candidates, the data set statistics and the benchmarked machine.
@@ -150,22 +153,20 @@ def _explain_estimates(request: PlanRequest, machine: Machine) -> str:
     train = request.draft.config.train
     if train.measure is False:
         return "train.measure=false"
-    if (
-        train.measure is None
-        and train.minutes is None
-        and machine.device == "cpu"
-        and request.user_settings.keys() & LENGTH_SETTINGS
-    ):
+    has_fixed_length = bool(request.user_settings.keys() & LENGTH_SETTINGS)
+    is_timing_requested = train.measure is not None or train.minutes is not None
+    if has_fixed_length and not is_timing_requested and machine.device == "cpu":
         return "you have set the length of training"
     if train.shard and machine.processes > 1:
         return "a sharded network cannot be timed on one device"
-    return "a run times this machine first, and may then choose otherwise" if request.is_preview else ""
+    return "a real run benchmarks this machine first, and may then choose other settings" if request.is_preview else ""
 
 
 def _describe_timing(request: PlanRequest, machine: Machine) -> Choice:
     if machine.timings:
-        return Choice("timing", f"the times follow from {counted(len(machine.timings), 'trial')} on this machine")
-    reason = _explain_estimates(request, machine) or "no trial could be made within the time and the memory"
+        benchmarks = counted(len(machine.timings), "benchmark")
+        return Choice("timing", f"the times follow from {benchmarks} on this machine")
+    reason = _explain_estimates(request, machine) or "no benchmark fitted into the time and the memory"
     return Choice("timing", f"the times are estimates: {reason}")
 
 
@@ -189,13 +190,15 @@ def _describe_outlook(
             other = better.schedule.candidate
             return f". With {other.least_patients} training patients it could be {other.summary}", ()
     # Plan again with 1.5, 2, 3, 4, 6, 8, ... times the budget, until another network comes first.
-    for doublings, factor in itertools.product(range(10 if lacks_weights else 4), (1.5, 2)):
+    num_doublings = 10 if lacks_weights else 4
+    for doublings, factor in itertools.product(range(num_doublings), (1.5, 2)):
         longer = replace(machine, minutes=math.ceil(machine.minutes * factor * 2**doublings))
         other = rank_options(list_options(request, candidates, data, longer)[0])[0].schedule.candidate
         if lacks_weights and other.weights:
             problem = f"train.minutes={machine.minutes:g} is too little for a pretrained network on these data"
             return "", (f"{problem}: it needs about train.minutes={longer.minutes}",)
-        if not lacks_weights and other.summary != current.summary and (other.weights or not current.weights):
+        loses_weights = current.weights and not other.weights
+        if not lacks_weights and other.summary != current.summary and not loses_weights:
             return f". With train.minutes={longer.minutes} it would be {other.summary}", ()
     return "", ()
 
@@ -210,11 +213,11 @@ def _warn_of_limits(request: PlanRequest, chosen: PlanOption, options: Sequence[
     if schedule.dice_ceiling < MIN_DICE_CEILING:
         yield (
             f"a class is too small or too thin for {schedule.size[0]} x {schedule.size[1]} pixels: at the resolution "
-            f"of this network's output, its masks keep a Dice of {schedule.dice_ceiling:.2f}. Crop the videos to the "
+            f"of this network's output, the Dice is limited to {schedule.dice_ceiling:.2f}. Crop the videos to the "
             "structure, or set a larger clip.size"
         )
     if schedule.machine.problem:
-        yield f"a trial of a network has failed, so the run may not keep to {budget}: {schedule.machine.problem}"
+        yield f"the benchmark of a network has failed, so the run may not keep to {budget}: {schedule.machine.problem}"
     if not schedule.candidate.weights and pretrained and not any(other.fits_memory for other in pretrained):
         yield f"no pretrained network fits into {schedule.machine.memory_gb:.1f} GB, so expect a worse model"
     if not schedule.fits_memory and schedule.steps:
@@ -224,16 +227,13 @@ def _warn_of_limits(request: PlanRequest, chosen: PlanOption, options: Sequence[
         )
     if request.user_settings.keys() & LENGTH_SETTINGS:
         return
-    if (
-        schedule.steps < schedule.candidate.least_steps
-        and "train.max_steps" not in schedule.fixed
-        and not schedule.affordable
-    ):
+    lacks_steps = schedule.steps < schedule.candidate.least_steps and not schedule.affordable
+    if lacks_steps and "train.max_steps" not in schedule.fixed:
         yield (
             f"the budget {budget} allows {counted(schedule.steps, 'step')}, and this network needs about "
             f"{schedule.candidate.least_steps}: give it more with train.minutes"
         )
-    if schedule.minutes > 1.2 * schedule.machine.minutes:
+    if schedule.minutes > _MAX_UNREPORTED_OVERRUN * schedule.machine.minutes:
         test_minutes = schedule.estimate_reading_s("test") / 60
         num_test_cases = len(request.test_ids) or schedule.test_videos  # the latter is only an estimate
         test_phrase = f". Scoring all {num_test_cases:,} test cases takes {max(1, test_minutes):.0f} min of that"

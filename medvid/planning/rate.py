@@ -38,10 +38,13 @@ def classify_segments(data: DatasetStatistics, fixed: Settings) -> str:
     if any(task_of(output).is_instant for output in data.outputs):
         return "instants"
     is_one_pass = fixed.get("clip.stride", 1) == 1 and fixed.get("clip.blend", "mean") == "mean"
-    if not (data.segments_s and data.even and is_one_pass) or data.prepared or fixed.get("clip.rate") == 0:
+    may_subsample = data.even and is_one_pass and not data.prepared and fixed.get("clip.rate") != 0
+    if not (data.segments_s and may_subsample):
         return ""
-    gap_s = (_get_fixed_interval(data, fixed) or 0) / (data.fps or DEFAULT_FPS) or _compute_target_gap_s(data)
-    return "long" if max(gap_s, 1 / (data.fps or DEFAULT_FPS)) > MAX_MOTION_GAP_S else "short"
+    fps = data.fps or DEFAULT_FPS
+    fixed_interval = _get_fixed_interval(data, fixed)
+    gap_s = fixed_interval / fps if fixed_interval else _compute_target_gap_s(data)
+    return "long" if max(gap_s, 1 / fps) > MAX_MOTION_GAP_S else "short"
 
 
 def choose_rate(data: DatasetStatistics, fixed: Settings, is_paced: bool) -> DatasetStatistics:
@@ -52,9 +55,10 @@ def choose_rate(data: DatasetStatistics, fixed: Settings, is_paced: bool) -> Dat
     longest = max(data.length, data.long_length)
     may_subsample = data.even and not data.prepared and fixed.get("clip.stride", 1) == 1
     is_labelled_whole = data.level == "clip" or data.anomaly_labels == "videos"
-    if classify_segments(data, fixed) == "instants":
+    segment_kind = classify_segments(data, fixed)
+    if segment_kind == "instants":
         return data
-    if classify_segments(data, fixed) == "long":
+    if segment_kind == "long":
         interval = fps * _compute_target_gap_s(data)
     elif is_paced and data.segments_s:
         interval = fps * min(_compute_target_gap_s(data), 1 / FRAMES_PER_S)
@@ -72,12 +76,12 @@ def describe_rate(data: DatasetStatistics) -> Choice:
     rate = data.rate
     rate_phrase = f"{rate:.3g} frames a second" if rate > 1 else f"one frame in {1 / rate:.3g} s"
     is_whole = data.level == "clip" or 1 / rate > MAX_MOTION_GAP_S
-    reason = "so the answer rests on the whole recording" if is_whole else "enough to show motion"
+    reason = "this lets the prediction use the whole recording" if is_whole else "this is enough to show motion"
     if data.segments_s:
         brief_s, median_s = data.segments_s
         reason = f"segments usually last {median_s:.3g} s, and nine in ten at least {brief_s:.3g} s"
     if 1 / rate > MAX_MOTION_GAP_S and data.interval > 1:
-        reason += ". If only motion shows the answer, set clip.rate=10"
+        reason += ". If the labels can only be told from motion, set clip.rate=10"
     return Choice("rate", f"{rate_phrase}: {reason}", {"clip.rate": rate})
 
 

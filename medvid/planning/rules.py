@@ -14,6 +14,7 @@ video). ``data.drawn`` is the mean number of manually labelled frames in a video
 
 import math
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from medvid.evaluation.findings import has_findings
 from medvid.formatting import counted
@@ -64,6 +65,11 @@ RARE_CLASS_FRACTION = 0.02
 FREE_TURNING_DEG = 90.0
 """Landmarks that rotate by more than this, as on an animal seen from above, may appear in any orientation."""
 
+_MAX_ASPECT_RATIO = 2.0
+"""Planned frames are at most this many times as wide as high, or as high as wide."""
+
+_MAX_SHOWN_WEIGHTS = 8
+
 _POSITION_AUGMENTATION = {"rotation_deg": 10.0, "translate": 0.05}
 _INTENSITY_AUGMENTATION = {"brightness": 0.2, "contrast": 0.2, "gamma": 0.2}
 _AUGMENTATION_NAMES = {
@@ -72,6 +78,21 @@ _AUGMENTATION_NAMES = {
     "deform": "shape",
     "scanner": "gain, smoothing and clutter",
 }
+
+
+class ClipShape(NamedTuple):
+    """The number of frames in a clip, the stride between them, and the reason that the plan gives for both."""
+
+    frames: int
+    stride: int
+    reason: str
+
+
+class _Augmentation(NamedTuple):
+    """A group of random transforms: the reason for them, and their settings without the prefix ``augment.``."""
+
+    reason: str
+    settings: Settings
 
 
 def choose_validation(data: DatasetStatistics, is_required: bool, calibrates: bool, shrinks: bool = False) -> Choice:
@@ -83,36 +104,34 @@ def choose_validation(data: DatasetStatistics, is_required: bool, calibrates: bo
         calibrates: whether the run calibrates its probabilities, for which even a few patients are better than none.
         shrinks: whether regression outputs are shrunk towards a baseline, for which a few patients help too.
     """
-    patients = round(data.val * data.patients)
-    patients_phrase = counted(patients, "validation patient")
+    num_patients = round(data.val * data.patients)
+    patients_phrase = f"about {counted(num_patients, 'validation patient')}"
     if data.val_fixed or is_required:
-        if patients:
-            amount = f"about {patients_phrase}"
-        else:
-            amount = f"{100 * data.val:.0f} % of the data" if data.val else "none"
-        return Choice("validation", f"{amount}, as the data or your settings ask")
-    if calibrates and 1 < patients < MIN_VALIDATION_PATIENTS and any(map(has_findings, data.outputs)):
+        fraction_phrase = f"{100 * data.val:.0f} % of the data" if data.val else "none"
+        amount = patients_phrase if num_patients else fraction_phrase
+        return Choice("validation", f"{amount}, as the data set or your settings require")
+    has_few_patients = 1 < num_patients < MIN_VALIDATION_PATIENTS
+    if calibrates and has_few_patients and any(map(has_findings, data.outputs)):
         return Choice(
-            "validation", f"about {patients_phrase} calibrate the last weights: too few to choose among others"
+            "validation", f"{patients_phrase} calibrate the last weights, but are too few to select a checkpoint"
         )
-    if shrinks and patients > 1:
-        return Choice("validation", f"about {patients_phrase} judge the last weights against the baseline")
-    if patients < MIN_VALIDATION_PATIENTS:
+    if shrinks and num_patients > 1:
+        return Choice("validation", f"{patients_phrase} are used to compare the last weights with the baseline")
+    if num_patients < MIN_VALIDATION_PATIENTS:
         reason = (
             "none, and the last weights are kept: "
             f"choosing a checkpoint would need {MIN_VALIDATION_PATIENTS} validation patients"
         )
         return Choice("validation", reason, {"split.val": 0.0})
     if data.has_lesions:
-        patients = min(patients, _MAX_LESION_VALIDATION_PATIENTS)
-        reason = f"about {patients} patients choose the checkpoint and the threshold of lesions"
-        return Choice("validation", reason, {"split.val": min(data.val, round(patients / data.patients, 4))})
-    if data.level == "pixel" and patients > MAX_PIXEL_VALIDATION_PATIENTS:
-        reason = (
-            f"about {MAX_PIXEL_VALIDATION_PATIENTS} patients choose the checkpoint: enough when every pixel has a label"
-        )
-        return Choice("validation", reason, {"split.val": round(MAX_PIXEL_VALIDATION_PATIENTS / data.patients, 4)})
-    return Choice("validation", f"about {patients_phrase} choose the checkpoint")
+        num_patients = min(num_patients, _MAX_LESION_VALIDATION_PATIENTS)
+        reason = f"about {num_patients} patients are used to select the checkpoint and the lesion threshold"
+        return Choice("validation", reason, {"split.val": min(data.val, round(num_patients / data.patients, 4))})
+    if data.level == "pixel" and num_patients > MAX_PIXEL_VALIDATION_PATIENTS:
+        num_patients = MAX_PIXEL_VALIDATION_PATIENTS
+        reason = f"about {num_patients} patients are used to select the checkpoint, which is enough with pixel labels"
+        return Choice("validation", reason, {"split.val": round(num_patients / data.patients, 4)})
+    return Choice("validation", f"{patients_phrase} are used to select the checkpoint")
 
 
 def is_for_detail(candidate: Candidate) -> bool:
@@ -130,30 +149,28 @@ def has_dense_masks(data: DatasetStatistics) -> bool:
 
 def has_long_videos(data: DatasetStatistics) -> bool:
     """Whether videos are labelled as a whole, and at least a tenth of them are long."""
-    return (
-        data.level == "clip"
-        and data.even
-        and max(data.length, data.long_length) > LONG_VIDEO_S * (data.fps or DEFAULT_FPS)
-    )
+    is_long = max(data.length, data.long_length) > LONG_VIDEO_S * (data.fps or DEFAULT_FPS)
+    return data.level == "clip" and data.even and is_long
 
 
-def fit_whole_videos(data: DatasetStatistics, max_frames: int) -> tuple[int, int, str]:
-    """Return length, stride and reason for a clip that spans 90 % of the videos, if ``max_frames`` are enough."""
+def fit_whole_videos(data: DatasetStatistics, max_frames: int) -> ClipShape:
+    """Return the shape of a clip that spans 90 % of the videos, if ``max_frames`` are enough."""
     length = max(data.length, data.long_length)
     fps = data.fps or DEFAULT_FPS
     # Skip frames down to about 15 a second. Skip more if the clip must span the video, up to `MAX_FRAME_GAP_S`.
-    stride = max(1, round(fps / FRAMES_PER_S), min(math.ceil(length / max_frames), int(MAX_FRAME_GAP_S * fps)))
+    spanning_stride = min(math.ceil(length / max_frames), int(MAX_FRAME_GAP_S * fps))
+    stride = max(1, round(fps / FRAMES_PER_S), spanning_stride)
     frames = min(max_frames, math.ceil(length / stride))
     span = "a whole video" if frames * stride >= length else f"{frames * stride / fps:.0f} s"
     reason = (
-        f"nine in ten videos have up to {length:,} frames, and a clip spans {span}. What lasts less than "
+        f"nine in ten videos have up to {length:,} frames, and a clip spans {span}. An event shorter than "
         f"{stride / fps:.2g} s may fall between its frames and is then never seen"
     )
-    return frames, stride, reason
+    return ClipShape(frames, stride, reason)
 
 
-def _fit_visits(data: DatasetStatistics, max_frames: int) -> tuple[int, int, str]:
-    """Return length, stride and reason of a clip for a forecast from a patient's visits, which are joined into a video.
+def _fit_visits(data: DatasetStatistics, max_frames: int) -> ClipShape:
+    """Return the shape of a clip for a forecast from a patient's visits, which are joined into a video.
 
     The clip spans the longest history and one more visit, since the model will later be given that one too.
     """
@@ -162,7 +179,7 @@ def _fit_visits(data: DatasetStatistics, max_frames: int) -> tuple[int, int, str
     stride = min(data.visit_length, max(round((data.fps or 0) / FRAMES_PER_S), math.ceil(length / max_frames)))
     frames = min(max_frames, math.ceil(length / stride))
     reason = f"a clip holds {counted(frames * stride // data.visit_length, 'visit')} of the usual length, in order"
-    return frames, stride, reason
+    return ClipShape(frames, stride, reason)
 
 
 def has_numbers(data: DatasetStatistics) -> bool:
@@ -170,7 +187,7 @@ def has_numbers(data: DatasetStatistics) -> bool:
     return any(output.task == "regression" for output in data.outputs)
 
 
-def choose_clip_shape(data: DatasetStatistics, candidate: Candidate) -> tuple[int, int, str]:
+def choose_clip_shape(data: DatasetStatistics, candidate: Candidate) -> ClipShape:
     """Return the length and stride of the clips, and the reason for them.
 
     A clip is longer than the median video only if it has to cover long videos.
@@ -183,39 +200,49 @@ def choose_clip_shape(data: DatasetStatistics, candidate: Candidate) -> tuple[in
         return fit_whole_videos(data, WHOLE_VIDEO_FRAMES)
     frames = min(candidate.frames, data.length)
     fps = data.fps or DEFAULT_FPS
-    videos_phrase = f"videos have {counted(data.length, 'frame')}" + (f" at {data.fps:.3g} fps" if data.fps else "")
-    if data.prepared:  # the plan may yet change its rate
-        videos_phrase = "the preprocessor chooses the frames"
-    stillness = (data.detail.stillness or 0.0) if data.detail else 0.0
-    # Choose the stride that would be ideal, by the kind of labels.
     if data.level == "clip" or (candidate.span_s and has_dense_masks(data)):
         span_s = candidate.span_s or SPAN_S
-        target_stride = round(span_s * fps / frames)
-        stride_reason = f"a clip should span {span_s:g} s"
-    elif candidate.if_still and stillness >= MIN_STILL_DICE and data.even and 1 < frames < data.length:
+        ideal = ClipShape(frames, round(span_s * fps / frames), f"a clip should span {span_s:g} s")
+        return _limit_stride(data, ideal)
+    if candidate.if_still and _has_static_masks(data) and data.even and 1 < frames < data.length:
         stride = math.ceil(data.length / frames)
-        return (
-            math.ceil(data.length / stride),
-            stride,
-            f"{videos_phrase}, and a clip spans them, since the masks stand still",
-        )
-    elif data.drawn < SPARSE_LABEL_FRACTION * data.mean_length:
-        frames = min(frames, 3)
-        target_stride = round(fps / FRAMES_PER_S)
-        stride_reason = f"only {data.drawn:.3g} of them are labelled"
+        reason = f"{_describe_videos(data)}, and a clip spans them, since the masks do not move"
+        return ClipShape(math.ceil(data.length / stride), stride, reason)
+    motion_stride = round(fps / FRAMES_PER_S)
+    if data.drawn < SPARSE_LABEL_FRACTION * data.mean_length:
+        ideal = ClipShape(min(frames, 3), motion_stride, f"only {data.drawn:.3g} of them are labelled")
     else:
-        target_stride = round(fps / FRAMES_PER_S)
-        stride_reason = f"about {FRAMES_PER_S} frames a second are enough to show motion"
-    # Use it only where frames can be skipped, and only as far as the clip still fits into the median video.
+        ideal = ClipShape(frames, motion_stride, f"about {FRAMES_PER_S} frames a second are enough to show motion")
+    return _limit_stride(data, ideal)
+
+
+def _limit_stride(data: DatasetStatistics, ideal: ClipShape) -> ClipShape:
+    """Use the ideal stride only if frames can be skipped, and only as far as a clip fits into the median video."""
+    frames = ideal.frames
+    stride = 1
     if frames == data.length:
-        return frames, 1, f"{videos_phrase}, so one clip holds a whole video"
-    if frames == 1:
-        return 1, 1, f"{videos_phrase}, and this network sees one at a time"
-    if data.rate and fps < FRAMES_PER_S:
-        return frames, 1, f"{videos_phrase}, and the rate of analysis sets the pace"
-    if data.prepared or not data.even or any(task_of(output).is_instant for output in data.outputs):
-        return frames, 1, f"{videos_phrase}, and no frame can be skipped"
-    return frames, max(1, min(target_stride, data.length // frames)), f"{videos_phrase}, and {stride_reason}"
+        reason = "so one clip holds a whole video"
+    elif frames == 1:
+        reason = "and this network sees one at a time"
+    elif data.rate and (data.fps or DEFAULT_FPS) < FRAMES_PER_S:
+        reason = "and they are already subsampled to the analysis rate"
+    elif data.prepared or not data.even or any(task_of(output).is_instant for output in data.outputs):
+        reason = "and no frame can be skipped"
+    else:
+        stride = max(1, min(ideal.stride, data.length // frames))
+        reason = f"and {ideal.reason}"
+    return ClipShape(frames, stride, f"{_describe_videos(data)}, {reason}")
+
+
+def _describe_videos(data: DatasetStatistics) -> str:
+    if data.prepared:  # the plan may yet change the preprocessor's rate
+        return "the preprocessor chooses the frames"
+    rate_phrase = f" at {data.fps:.3g} fps" if data.fps else ""
+    return f"videos have {counted(data.length, 'frame')}{rate_phrase}"
+
+
+def _has_static_masks(data: DatasetStatistics) -> bool:
+    return data.detail is not None and (data.detail.stillness or 0.0) >= MIN_STILL_DICE
 
 
 def choose_frame_shape(data: DatasetStatistics, candidate: Candidate, side: int, multiple: int) -> tuple[int, int]:
@@ -223,7 +250,7 @@ def choose_frame_shape(data: DatasetStatistics, candidate: Candidate, side: int,
     if len(candidate.sides) == 1 or data.prepared:
         return side, side
     step = math.lcm(16, multiple)
-    stretch = math.sqrt(min(2.0, max(0.5, data.aspect)))
+    stretch = math.sqrt(min(_MAX_ASPECT_RATIO, max(1 / _MAX_ASPECT_RATIO, data.aspect)))
     height = step * max(1, round(side / stretch / step))
     width = step * max(1, round(side * stretch / step))
     return height, width
@@ -240,42 +267,36 @@ def choose_augmentation(
     """
     if is_cached and not variants and not candidate.settings.get("augment.skip_encoder"):
         return Choice("augmentation", "none: the frozen encoder's features are computed once")
-    transforms = [*_choose_transforms(data, candidate, is_cached), _choose_mirroring(data, candidate, patients)]
+    groups = [*_choose_transforms(data, candidate, is_cached), _choose_mirroring(data, candidate, patients)]
     if variants:
         reason = f"the frozen encoder's features are cached for {counted(variants, 'variant')} of each clip"
-        transforms.append((reason, {"variants": variants}))
-    settings = {
-        f"augment.{key}": value for _, transform_settings in transforms for key, value in transform_settings.items()
-    }
-    return Choice("augmentation", "; ".join(reason for reason, _ in transforms), settings)
+        groups.append(_Augmentation(reason, {"variants": variants}))
+    settings = {f"augment.{key}": value for group in groups for key, value in group.settings.items()}
+    return Choice("augmentation", "; ".join(group.reason for group in groups), settings)
 
 
-def _choose_transforms(
-    data: DatasetStatistics, candidate: Candidate, is_cached: bool
-) -> Iterator[tuple[str, Settings]]:
-    """Yield (reason, settings): first for the basic augmentation, then for imitating other scanners and patients."""
+def _choose_transforms(data: DatasetStatistics, candidate: Candidate, is_cached: bool) -> Iterator[_Augmentation]:
+    """Yield the basic augmentation, and then the transforms that imitate other scanners and patients."""
     if is_for_detail(candidate):
-        yield "changes of brightness; no rotation or zoom, which would blur thin structures", _INTENSITY_AUGMENTATION
+        reason = "changes of brightness; no rotation or zoom, which would blur thin structures"
+        yield _Augmentation(reason, _INTENSITY_AUGMENTATION)
         return
+    basic = _POSITION_AUGMENTATION | _INTENSITY_AUGMENTATION
     if any(task_of(output).numeric for output in data.outputs):
-        yield (
-            "changes of position and brightness; no zoom, since a number may depend on size",
-            _POSITION_AUGMENTATION | _INTENSITY_AUGMENTATION,
-        )
+        yield _Augmentation("changes of position and brightness; no zoom, since the target may depend on size", basic)
     else:
-        yield (
-            "changes of position, size and brightness",
-            _POSITION_AUGMENTATION | _INTENSITY_AUGMENTATION | {"scale": 0.12},
-        )
+        yield _Augmentation("changes of position, size and brightness", basic | {"scale": 0.12})
     if data.turning_deg > FREE_TURNING_DEG:  # ``augment.wide`` triples the angle, so 60° covers the full circle
-        yield f"turned in all directions, since the landmarks turn by {data.turning_deg:.0f}°", {"rotation_deg": 60.0}
+        reason = f"rotations by any angle, since the landmarks rotate by {data.turning_deg:.0f}°"
+        yield _Augmentation(reason, {"rotation_deg": 60.0})
     factor = 2 if is_cached else 1  # cached variants alternate with unchanged clips, so the probabilities are doubled
     probabilities = _imitate_scanners(data, factor)
     if probabilities:
         names = ", ".join(_AUGMENTATION_NAMES[key] for key in probabilities)
-        yield f"some clips differ in {names}, as at other hospitals", probabilities
+        yield _Augmentation(f"some clips differ in {names}, as at other hospitals", probabilities)
     if "deform" in probabilities and _lacks_heartbeat(data) and not data.shows_sectors:  # echocardiograms gain nothing
-        yield "many contract, since one mask a video shows no heartbeat", {"deform": 0.6, "contraction": 0.65}
+        reason = "many clips get a simulated contraction, since one mask per video shows no heartbeat"
+        yield _Augmentation(reason, {"deform": 0.6, "contraction": 0.65})
 
 
 def _lacks_heartbeat(data: DatasetStatistics) -> bool:
@@ -302,29 +323,34 @@ def _imitate_scanners(data: DatasetStatistics, factor: int) -> dict[str, float]:
     return probabilities
 
 
-def _choose_mirroring(data: DatasetStatistics, candidate: Candidate, patients: int) -> tuple[str, Settings]:
-    """Return the reason and the ``augment`` settings for flips.
+def _choose_mirroring(data: DatasetStatistics, candidate: Candidate, patients: int) -> _Augmentation:
+    """Choose the random flips.
 
     Flips are used only if masks are the single output, and either show lesions in grey videos or come from few
     patients. They are avoided wherever left and right may matter: a class is named after a side, the masks look like
     paired organs, or there are other streams than the video.
     """
-    masks = find_mask_output(data.outputs) if len(data.outputs) == 1 else None
+    side_matters = _Augmentation("not mirrored, since a label may depend on left and right", {})
+    mirroring = {"horizontal_flip": 0.5}
+    mask_output = find_mask_output(data.outputs) if len(data.outputs) == 1 else None
+    if mask_output is None:
+        return side_matters
+    may_mirror = not (has_laterality(data.outputs) or data.has_other_streams)
     has_grey_lesions = data.has_lesions and not data.has_colour  # polyps, which are filmed in colour, gain nothing
-    if masks and has_grey_lesions and not (has_laterality(data.outputs) or data.has_other_streams):
-        return "mirrored, since a lesion may lie on either side", {"horizontal_flip": 0.5}
-    if masks and patients >= FEW_PATIENTS:
-        return f"not mirrored, since {counted(patients, 'patient')} show enough variety", {}
-    if masks and not (has_laterality(data.outputs) or data.has_sided_masks or data.has_other_streams):
-        if data.patients < MIN_VALIDATION_PATIENTS and not data.shows_sectors:
-            vertical_flip = {} if is_for_detail(candidate) else {"vertical_flip": 0.25}
-            description = "mirrored and sometimes upside down" if vertical_flip else "mirrored"
-            return f"{description}, since so few patients do not show how the anatomy may lie", {
-                "horizontal_flip": 0.5
-            } | vertical_flip
-        if len(task_of(masks).classes(masks)) == 1:
-            return "mirrored, since with a single class, left and right cannot be confused", {"horizontal_flip": 0.5}
-    return "not mirrored, since a label may depend on left and right", {}
+    if has_grey_lesions and may_mirror:
+        return _Augmentation("mirrored, since a lesion may lie on either side", mirroring)
+    if patients >= FEW_PATIENTS:
+        return _Augmentation(f"not mirrored, since {counted(patients, 'patient')} show enough variety", {})
+    if not may_mirror or data.has_sided_masks:
+        return side_matters
+    if data.patients < MIN_VALIDATION_PATIENTS and not data.shows_sectors:
+        cause = "since so few patients do not show every orientation of the anatomy"
+        if is_for_detail(candidate):
+            return _Augmentation(f"mirrored, {cause}", mirroring)
+        return _Augmentation(f"mirrored and sometimes upside down, {cause}", mirroring | {"vertical_flip": 0.25})
+    if len(task_of(mask_output).classes(mask_output)) == 1:
+        return _Augmentation("mirrored, since with a single class, left and right cannot be confused", mirroring)
+    return side_matters
 
 
 def exploit_stillness(data: DatasetStatistics, candidate: Candidate) -> Choice | None:
@@ -336,19 +362,18 @@ def exploit_stillness(data: DatasetStatistics, candidate: Candidate) -> Choice |
         return Choice(
             "stillness", f"{setting_names} stays off: no video has two masks that could show whether structures move"
         )
-    measured = f"later masks of a video have a Dice of {stillness:.2f} with its first"
+    evidence = f"later masks of a video have a Dice of {stillness:.2f} with its first"
     if stillness < MIN_STILL_DICE:
-        return Choice("stillness", f"{setting_names} stays off, since the structures move: {measured}")
-    return Choice(
-        "stillness", f"{setting_names} is on, since the structures stand still: {measured}", candidate.if_still
-    )
+        return Choice("stillness", f"{setting_names} stays off, since the structures move: {evidence}")
+    reason = f"{setting_names} is on, since the structures stand still: {evidence}"
+    return Choice("stillness", reason, candidate.if_still)
 
 
 def sample_rare_classes(data: DatasetStatistics) -> Choice | None:
     """Oversample rare events, which class weights alone cannot teach; None if no class is that rare."""
     if data.rarest >= RARE_CLASS_FRACTION:
         return None
-    reason = f"half of the clips are placed on rare events: one class has only {100 * data.rarest:.2g} % of the frames"
+    reason = f"half of the clips are sampled at rare events: one class has only {100 * data.rarest:.2g} % of the frames"
     return Choice("classes", reason, {"clip.rare_share": 0.5})
 
 
@@ -365,7 +390,8 @@ def choose_class_weights(data: DatasetStatistics) -> Choice | None:
     # Normalise the weights, so that their mean over all examples is 1 and the scale of the loss stays the same.
     mean = sum(weight * count for weight, count in zip(inverse, data.counts, strict=True)) / sum(data.counts)
     weights = tuple(round(weight / mean, 2) for weight in inverse)
-    weights_text = ", ".join(f"{weight:g}" for weight in weights[:8]) + (", …" if len(weights) > 8 else "")
-    return Choice(
-        "classes", f"weights {weights_text}, so that each counts alike: {examples}", {"loss.class_weights": weights}
-    )
+    weights_text = ", ".join(f"{weight:g}" for weight in weights[:_MAX_SHOWN_WEIGHTS])
+    if len(weights) > _MAX_SHOWN_WEIGHTS:
+        weights_text += ", …"
+    reason = f"weights {weights_text}, to balance the classes in the loss: {examples}"
+    return Choice("classes", reason, {"loss.class_weights": weights})

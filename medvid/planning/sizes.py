@@ -10,6 +10,7 @@ upscaled again; see `medvid.planning.detail`.
 """
 
 import math
+from collections.abc import Sequence
 from dataclasses import replace
 
 from medvid.measuring.vocabulary import has_laterality
@@ -50,6 +51,15 @@ MIN_POINT_GAP = 2
 MAX_CLIP_PIXELS = 2**21
 """The pixels of the whole frames of a clip. Scoring holds several such clips, and with more it takes over 4 GB."""
 
+_MAX_UPSCALING = 1.1
+"""A frame size is tried only if it has at most this many times the videos' pixels, or is the network's smallest."""
+
+_NOTABLE_UPSCALING = 1.2
+"""The plan explains a frame size that has more than this many times the videos' pixels."""
+
+_MIN_STEPS_FRACTION = 0.6
+"""If even the smallest frames get few steps, as when decoding dominates, a larger size needs this fraction of them."""
+
 _MAX_BATCH_CHANGES = 2
 """A GPU's default batch size is halved or doubled at most this many times."""
 
@@ -69,47 +79,79 @@ def fit_frame_size(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     """
     data = draft.data
     candidate = draft.candidate
-    size_phrase = f"the videos are {data.size[0]} x {data.size[1]}"
     if is_for_detail(candidate):
         return _fit_patches(draft, multiple)
-    # Skip the sizes that would upscale the videos by over 10 % in pixels. The sides are in rising order.
-    sides = [side for side in candidate.sides if side**2 <= 1.1 * math.prod(data.size)] or candidate.sides[:1]
-    sizes = (
-        [draft.size]
-        if "clip.size" in draft.fixed
-        else [choose_frame_shape(data, candidate, side, multiple) for side in sides]
-    )
-    schedules = [_focus_on_structures(replace(draft, size=size), multiple) for size in sizes]
-    schedules = [_limit_windows(_fit_batch(option)) for option in schedules]
+    sides = [side for side in candidate.sides if side**2 <= _MAX_UPSCALING * math.prod(data.size)] or candidate.sides[
+        :1
+    ]
+    schedules = _list_sized_schedules(draft, sides, multiple)
+    size_phrase = f"the videos are {_format_size(data.size)}"
     if len(candidate.sides) == 1:
         return schedules[0], f"the recipe is made for this size; {size_phrase}"
-    # If decoding takes most of the time, even the smallest frames get few steps. A larger size is then good enough with
-    # 60 % of their steps.
+
+    best = _find_largest_with_ample_steps(schedules)
+    larger = schedules[schedules.index(best) + 1 :]
+    if enlarged := _enlarge_for_detail(best, larger):
+        schedule, reason = enlarged
+        return schedule, f"{size_phrase}, {reason}"
+    is_limited_by_videos = len(sides) < len(candidate.sides)
+    return best, size_phrase + _explain_size_limit(best, schedules, is_limited_by_videos)
+
+
+def _format_size(size: tuple[int, int]) -> str:
+    height, width = size
+    return f"{height} x {width}"
+
+
+def _list_sized_schedules(draft: Schedule, sides: Sequence[int], multiple: int) -> list[Schedule]:
+    """Return a schedule for each of the rising ``sides``, or only the one for a fixed ``clip.size``."""
+    if "clip.size" in draft.fixed:
+        sizes = [draft.size]
+    else:
+        sizes = [choose_frame_shape(draft.data, draft.candidate, side, multiple) for side in sides]
+    schedules = [_focus_on_structures(replace(draft, size=size), multiple) for size in sizes]
+    return [_limit_windows(_fit_batch(schedule)) for schedule in schedules]
+
+
+def _find_largest_with_ample_steps(schedules: Sequence[Schedule]) -> Schedule:
+    """Return the last of the schedules, in rising frame size, that leaves ample steps; or else the first."""
+    smallest = schedules[0]
     enough_steps = min(
-        AMPLE_STEPS_FACTOR * candidate.least_steps, schedules[0].useful_steps, 0.6 * schedules[0].affordable_steps
+        AMPLE_STEPS_FACTOR * smallest.candidate.least_steps,
+        smallest.useful_steps,
+        _MIN_STEPS_FRACTION * smallest.affordable_steps,
     )
-    ample = [option for option in schedules if option.affordable and option.affordable_steps >= enough_steps]
+    ample = [schedule for schedule in schedules if schedule.affordable and schedule.affordable_steps >= enough_steps]
     # Covering the whole video matters more than resolution, so a size must not cost any training windows.
-    ample = [option for option in ample if option.training_windows == schedules[0].training_windows]
-    best = ample[-1] if ample else schedules[0]
-    larger_schedules = [option for option in schedules[schedules.index(best) + 1 :] if option.affordable]
-    if best.dice_ceiling < MIN_DICE_CEILING and larger_schedules:
-        finer = next(
-            (option for option in larger_schedules if option.dice_ceiling >= MIN_DICE_CEILING), larger_schedules[-1]
-        )
-        loss = f"the network's output would leave their masks a Dice of {best.dice_ceiling:.2f}"
-        return finer, f"{size_phrase}, and at {best.size[0]} x {best.size[1]} {loss}"
-    if not _separates_points(best) and larger_schedules:
-        finer = next(filter(_separates_points, larger_schedules), larger_schedules[-1])
-        return finer, f"{size_phrase}, where the closest points lie only {data.point_gap:.0f} pixels apart"
-    # The size is settled. What remains is to say why it is not another.
-    if math.prod(best.size) > 1.2 * math.prod(data.size):
-        return best, f"{size_phrase}, and this network works on nothing smaller"
-    if best is not schedules[-1] and not schedules[schedules.index(best) + 1].fits_memory:
-        return best, f"{size_phrase}, but a larger size would not fit into the memory"
-    if best is not schedules[-1]:
-        return best, f"{size_phrase}, but a larger size would leave too few steps in the time budget"
-    return best, size_phrase + ("" if len(sides) < len(candidate.sides) else ", and this network is not made for more")
+    ample = [schedule for schedule in ample if schedule.training_windows == smallest.training_windows]
+    return ample[-1] if ample else smallest
+
+
+def _enlarge_for_detail(current: Schedule, larger: Sequence[Schedule]) -> tuple[Schedule, str] | None:
+    """Return a larger size and its reason, if one is affordable and the current one blurs masks or merges landmarks."""
+    affordable = [schedule for schedule in larger if schedule.affordable]
+    if not affordable:
+        return None
+    if current.dice_ceiling < MIN_DICE_CEILING:
+        sufficient = (schedule for schedule in affordable if schedule.dice_ceiling >= MIN_DICE_CEILING)
+        reason = f"and a size of {_format_size(current.size)} would limit the Dice to {current.dice_ceiling:.2f}"
+        return next(sufficient, affordable[-1]), reason
+    if not _separates_points(current):
+        reason = f"where the closest points lie only {current.data.point_gap:.0f} pixels apart"
+        return next(filter(_separates_points, affordable), affordable[-1]), reason
+    return None
+
+
+def _explain_size_limit(best: Schedule, schedules: Sequence[Schedule], is_limited_by_videos: bool) -> str:
+    """Return the clause that says why the frames are not smaller or larger; empty if the videos' size explains it."""
+    if math.prod(best.size) > _NOTABLE_UPSCALING * math.prod(best.data.size):
+        return ", and this network does not accept smaller frames"
+    if best is schedules[-1]:
+        return "" if is_limited_by_videos else ", and this network is not made for larger frames"
+    next_larger = schedules[schedules.index(best) + 1]
+    if not next_larger.fits_memory:
+        return ", but a larger size would not fit into the memory"
+    return ", but a larger size would leave too few steps in the time budget"
 
 
 def _fit_batch(schedule: Schedule) -> Schedule:
@@ -131,9 +173,8 @@ def _fit_batch(schedule: Schedule) -> Schedule:
 
 def _gains_needed_steps(smaller: Schedule, current: Schedule) -> bool:
     """Whether training lacks steps, and the smaller batch makes each step clearly faster."""
-    lacks_steps = current.affordable_steps < min(
-        AMPLE_STEPS_FACTOR * current.candidate.least_steps, current.useful_steps
-    )
+    ample_steps = min(AMPLE_STEPS_FACTOR * current.candidate.least_steps, current.useful_steps)
+    lacks_steps = current.affordable_steps < ample_steps
     return lacks_steps and current.step_s >= _MIN_STEP_SPEEDUP * smaller.step_s
 
 
@@ -200,8 +241,8 @@ def _fit_patches(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
         options = [option for option in options if option.has_context] or options[-1:]
         ample = [option for option in options if option.affordable_steps >= AMPLE_STEPS_FACTOR * candidate.least_steps]
         best = ample[-1] if ample else options[0]
-    size_phrase = f"the videos are {data.size[0]} x {data.size[1]}"
-    return best, f"{size_phrase}, and at this size their masks keep a Dice of {best.dice_ceiling:.2f}"
+    size_phrase = f"the videos are {_format_size(data.size)}"
+    return best, f"{size_phrase}, and this size allows a Dice of up to {best.dice_ceiling:.2f}"
 
 
 def _limit_windows(schedule: Schedule) -> Schedule:

@@ -2,7 +2,7 @@
 
 A model lists several *candidates*: networks with their training recipes, in the order of its author's preference. Some
 start from pretrained weights, which they name, and which the model's card describes. `list_suitable` narrows that list
-in five numbered steps, without regard to time or memory; `options` then fits the remaining ones to the budget.
+in a few steps, without regard to time or memory; `options` then fits the remaining ones to the budget.
 
 The user's choices always win. Most of this module finds the candidate whose recipe goes best with them:
 
@@ -14,9 +14,8 @@ The user's choices always win. Most of this module finds the candidate whose rec
     another size of the backbone     pretrained ones, switched to the weights of that size (`_switch_variant`)
 """
 
-import dataclasses
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import fields, replace
 
 from medvid.planning import rules
@@ -40,100 +39,137 @@ def list_suitable(request: PlanRequest, data: DatasetStatistics, for_gpu: bool =
 
     Candidates that need a GPU are included only with ``for_gpu``. Most filters are skipped if they would leave nothing.
     """
-    model = request.draft.model
-    user_weights = request.draft.weights
-    user_settings = request.user_settings
     if request.draft.method:
         return list_method_candidates(request)
+    trained_settings = _get_trained_settings(request)
+    candidates = _list_for_tasks(request, data)
+    if not (for_gpu or trained_settings):
+        candidates = [candidate for candidate in candidates if not _needs_gpu(candidate)] or candidates
+    candidates = _apply_model_rules(request, data, candidates, is_trained=bool(trained_settings))
 
-    # 1. Filter by the task, the device and the model's own rules.
+    user_weights = request.draft.weights
+    user_settings = request.user_settings
+    if user_weights is not None and trained_settings:  # a complete trained model determines the network
+        network_settings = {key: user_settings.get(key, value) for key, value in trained_settings.items()}
+        candidates = _keep_trainable(candidates, user_settings)
+        return match_candidates(request.draft.model, candidates, network_settings, user_weights.name)
+
+    candidates = _keep_closest(request, candidates)
+    candidates = _keep_for_video_length(candidates, data)
+    candidates = _keep_trainable(candidates, user_settings)
+    if user_weights is not None:
+        return _find_with_similar_weights(request, candidates, user_weights) or _prefer_from_scratch(candidates)
+    if not request.chooses_weights:  # the user has asked for random weights
+        return _prefer_from_scratch(candidates)
+    return _keep_with_usable_weights(request, data, candidates)
+
+
+def _list_for_tasks(request: PlanRequest, data: DatasetStatistics) -> list[Candidate]:
+    """Return the model's candidates that support all tasks of the data. Raises `ConfigError` if there are none."""
+    model = request.draft.model
     tasks = {output.task for output in data.outputs}
     all_candidates = model.candidates or (_DEFAULT_CANDIDATE,)
-    eligible = [candidate for candidate in all_candidates if not candidate.tasks or tasks <= set(candidate.tasks)]
-    if not eligible:
+    candidates = [candidate for candidate in all_candidates if not candidate.tasks or tasks <= set(candidate.tasks)]
+    if not candidates:
         raise ConfigError(f"{model.name} has no plan for {' with '.join(sorted(tasks))}. Set preset=full or small.")
-    eligible = [
+    return [
         resolve(candidate.refine)(candidate, request.draft, data.outputs) if candidate.refine else candidate
-        for candidate in eligible
+        for candidate in candidates
     ]
-    trained_settings = _get_trained_settings(request)
-    if not (for_gpu or trained_settings):
-        eligible = [candidate for candidate in eligible if not _needs_gpu(candidate)] or eligible
+
+
+def _apply_model_rules(
+    request: PlanRequest, data: DatasetStatistics, candidates: list[Candidate], is_trained: bool
+) -> list[Candidate]:
+    """Filter the candidates with the functions that they name in `SpecialCandidate.select`."""
     demand = Demand(
         data=data,
-        segments=classify_segments(data, user_settings),
-        given=user_settings,
-        weights=user_weights,
-        is_trained=bool(trained_settings),
+        segments=classify_segments(data, request.user_settings),
+        given=request.user_settings,
+        weights=request.draft.weights,
+        is_trained=is_trained,
         chooses_weights=request.chooses_weights,
     )
     selectors = [
-        candidate.select for candidate in eligible if isinstance(candidate, SpecialCandidate) and candidate.select
+        candidate.select for candidate in candidates if isinstance(candidate, SpecialCandidate) and candidate.select
     ]
     for select in dict.fromkeys(selectors):
-        eligible = resolve(select)(eligible, demand)
+        candidates = resolve(select)(candidates, demand)
+    return candidates
 
-    # 2. A complete trained model determines the network.
-    if user_weights is not None and trained_settings:
-        changed = {key: user_settings[key] for key in trained_settings if key in user_settings}
-        return match_candidates(
-            model, _keep_trainable(eligible, user_settings), {**trained_settings, **changed}, user_weights.name
-        )
 
-    # 3. Filter by the user's settings and by the length of the videos.
-    eligible = _keep_closest(request, eligible)
+def _keep_for_video_length(candidates: list[Candidate], data: DatasetStatistics) -> list[Candidate]:
+    """Keep the candidates whose clips span a whole video if the videos are long, and the others if they are not."""
     has_long_videos = rules.has_long_videos(data)
-    eligible = [candidate for candidate in eligible if math.isinf(candidate.span_s) == has_long_videos] or eligible
-    eligible = _keep_trainable(eligible, user_settings)
+    return [candidate for candidate in candidates if math.isinf(candidate.span_s) == has_long_videos] or candidates
 
-    # 4. If the user has chosen the weights, take the candidates whose own weights are most like those.
-    weights_by_name = {weights.name: weights for weights in model.card.weights}
-    from_scratch = [candidate for candidate in eligible if not candidate.weights]
-    pretrained = [candidate for candidate in eligible if candidate.weights]
-    variants = [variant for candidate in pretrained if (variant := _switch_variant(request, candidate))]
-    if user_weights is not None:
-        pairs = [(candidate, weights_by_name[candidate.weights]) for candidate in pretrained]
-        same_name = [candidate for candidate in pretrained if candidate.weights == user_weights.name]
-        same_source = [candidate for candidate, weights in pairs if weights.source == user_weights.source]
-        same_network = [candidate for candidate, weights in pairs if _share_backbone(model, weights, user_weights)]
-        # Weights that imply the same keys are taken for the same network in another library's format.
-        converted = [
-            candidate for candidate, weights in pairs if weights.settings.keys() == user_weights.settings.keys()
-        ]
-        closest = same_network or same_source or converted
-        # They get the settings and the costs of the user's variant, but keep the name of their own weights.
-        similar = [
-            replace(_switch_variant(request, candidate) or candidate, weights=candidate.weights)
-            for candidate in closest
-        ]
-        return same_name or similar or from_scratch or eligible
-    if not request.chooses_weights:
-        return from_scratch or eligible
 
-    # 5. Otherwise, take those whose weights fit the user's architecture and frame size.
-    def fits_architecture(candidate: Candidate) -> bool:
-        needed = weights_by_name[candidate.weights].settings if candidate.weights else {}
-        needed = {key: candidate.settings.get(key, value) for key, value in needed.items()}
-        return all(user_settings.get(key, value) == value for key, value in needed.items() if key.startswith("model."))
+def _prefer_from_scratch(candidates: list[Candidate]) -> list[Candidate]:
+    return [candidate for candidate in candidates if not candidate.weights] or candidates
 
-    def fits_size(candidate: Candidate) -> bool:
-        size = weights_by_name[candidate.weights].settings.get("clip.size") if candidate.weights else None
-        if size and _is_specialised(candidate):  # it builds the encoder for a size of its own
-            size = candidate.sides * 2  # its one side, repeated as (height, width)
-        return not size or "clip.size" not in user_settings or tuple(size) == tuple(request.draft.config.clip.size)
 
-    patients = data.patients * (1 - data.test - data.val)
+def _index_card_weights(request: PlanRequest) -> dict[str, Weights]:
+    return {weights.name: weights for weights in request.draft.model.card.weights}
+
+
+def _find_with_similar_weights(
+    request: PlanRequest, candidates: Sequence[Candidate], user_weights: Weights
+) -> list[Candidate]:
+    """Return the pretrained candidates whose own weights are most like the user's; empty if none are similar."""
+    if same_name := [candidate for candidate in candidates if candidate.weights == user_weights.name]:
+        return same_name
+    model = request.draft.model
+    weights_by_name = _index_card_weights(request)
+    pairs = [(candidate, weights_by_name[candidate.weights]) for candidate in candidates if candidate.weights]
+    same_network = [candidate for candidate, weights in pairs if _share_backbone(model, weights, user_weights)]
+    same_source = [candidate for candidate, weights in pairs if weights.source == user_weights.source]
+    # Weights that imply the same keys are taken for the same network in another library's format.
+    same_keys = [candidate for candidate, weights in pairs if weights.settings.keys() == user_weights.settings.keys()]
+    # They get the settings and the costs of the user's variant, but keep the name of their own weights.
+    return [
+        replace(_switch_variant(request, candidate) or candidate, weights=candidate.weights)
+        for candidate in same_network or same_source or same_keys
+    ]
+
+
+def _keep_with_usable_weights(
+    request: PlanRequest, data: DatasetStatistics, candidates: list[Candidate]
+) -> list[Candidate]:
+    """Keep the candidates whose pretrained weights fit the architecture and the frame size that the user has set."""
+    pretrained = [candidate for candidate in candidates if candidate.weights]
+    num_training_patients = data.patients * (1 - data.test - data.val)
     has_usable_weights = any(
-        fits_architecture(candidate) and candidate.least_patients <= patients for candidate in pretrained
+        _fits_architecture(request, candidate) and candidate.least_patients <= num_training_patients
+        for candidate in pretrained
     )
-    # No candidate's weights fit, but the card has weights for the variant that the user has named.
-    if not has_usable_weights and any(variant not in pretrained for variant in variants):
+    variants = [variant for candidate in pretrained if (variant := _switch_variant(request, candidate))]
+    card_has_requested_variant = any(variant not in pretrained for variant in variants)
+    if not has_usable_weights and card_has_requested_variant:
         fallbacks = [replace(variant, weights="") for variant in variants]  # in case the download fails
         return [*variants, *fallbacks]
-    eligible = [candidate for candidate in eligible if fits_architecture(candidate)] or eligible
-    sized = [candidate for candidate in eligible if fits_size(candidate)]
-    # a frame size alone is no reason to give up pretrained weights
-    return sized if any(candidate.weights for candidate in sized) else eligible
+    candidates = [candidate for candidate in candidates if _fits_architecture(request, candidate)] or candidates
+    of_same_size = [candidate for candidate in candidates if _fits_frame_size(request, candidate)]
+    # A frame size alone is no reason to give up pretrained weights.
+    return of_same_size if any(candidate.weights for candidate in of_same_size) else candidates
+
+
+def _fits_architecture(request: PlanRequest, candidate: Candidate) -> bool:
+    """Whether the user's ``model.…`` settings agree with those that the candidate's weights require."""
+    if not candidate.weights:
+        return True
+    weights_settings = _get_model_settings(_index_card_weights(request)[candidate.weights].settings)
+    required = {key: candidate.settings.get(key, value) for key, value in weights_settings.items()}
+    return all(request.user_settings.get(key, value) == value for key, value in required.items())
+
+
+def _fits_frame_size(request: PlanRequest, candidate: Candidate) -> bool:
+    """Whether the user's ``clip.size``, if any, is the one that the candidate's weights require."""
+    if not candidate.weights or "clip.size" not in request.user_settings:
+        return True
+    size = _index_card_weights(request)[candidate.weights].settings.get("clip.size")
+    if size and _is_specialised(candidate):  # it builds the encoder for a size of its own
+        size = candidate.sides * 2  # its one side, repeated as (height, width)
+    return not size or tuple(size) == tuple(request.draft.config.clip.size)
 
 
 def _needs_gpu(candidate: Candidate) -> bool:
@@ -155,9 +191,9 @@ def _adapt_method_weights(request: PlanRequest, candidate: Candidate) -> Candida
     """Give a method's candidate the weights of the user's network variant, or random ones if there are none."""
     if not candidate.weights:
         return candidate
-    return _switch_variant(request, candidate) or (
-        replace(candidate, weights="") if request.chooses_weights else candidate
-    )
+    if variant := _switch_variant(request, candidate):
+        return variant
+    return replace(candidate, weights="") if request.chooses_weights else candidate
 
 
 def _switch_variant(request: PlanRequest, candidate: Candidate) -> Candidate | None:
@@ -166,35 +202,37 @@ def _switch_variant(request: PlanRequest, candidate: Candidate) -> Candidate | N
     The candidate gets that variant's weights from the same source, and a cost in proportion to their file size. Returns
     None if the model card has no such weights.
     """
-    weights_by_name = {weights.name: weights for weights in request.draft.model.card.weights}
+    weights_by_name = _index_card_weights(request)
     default_weights = weights_by_name[candidate.weights]
     user_choices = {**(request.draft.weights.settings if request.draft.weights else {}), **request.user_settings}
-    changed = {
-        key: user_choices[key] for key in default_weights.settings if key.startswith("model.") and key in user_choices
-    }
-    target_settings = _get_model_settings({**default_weights.settings, **changed})
-    same_source = (
-        variant
-        for variant in (default_weights, *weights_by_name.values())
-        if variant.source == default_weights.source and variant.address
-    )
-    weights = next(
-        (variant for variant in same_source if _get_model_settings(variant.settings) == target_settings), None
-    )
-    if weights is None or weights is default_weights:
-        return candidate if weights else None
-    needed = {**weights.settings, **changed}
-    is_known = bool(weights.megabytes and default_weights.megabytes)
-    growth = weights.megabytes / default_weights.megabytes if is_known else 1.0
-    recipe_phrase = "the recipe" if is_known else "the recipe and the time estimate"
+    changed = {key: user_choices[key] for key in _get_model_settings(default_weights.settings) if key in user_choices}
+    weights = _find_variant_weights(default_weights, changed, weights_by_name.values())
+    if weights is None:
+        return None
+    if weights is default_weights:
+        return candidate
+    required = {**weights.settings, **changed}
+    are_sizes_known = bool(weights.megabytes and default_weights.megabytes)
+    size_ratio = weights.megabytes / default_weights.megabytes if are_sizes_known else 1.0
+    recipe_phrase = "the recipe" if are_sizes_known else "the recipe and the time estimate"
     return replace(
         candidate,
         summary=f"{weights.name}, with {recipe_phrase} of: {candidate.summary}",
         weights=weights.name,
-        settings={key: needed.get(key, value) for key, value in candidate.settings.items()},
-        cost=candidate.cost * (1.0 if candidate.encoder_cost else growth),
-        encoder_cost=candidate.encoder_cost * growth,
+        settings={key: required.get(key, value) for key, value in candidate.settings.items()},
+        cost=candidate.cost * (1.0 if candidate.encoder_cost else size_ratio),
+        encoder_cost=candidate.encoder_cost * size_ratio,
     )
+
+
+def _find_variant_weights(default_weights: Weights, changed: Settings, listed: Iterable[Weights]) -> Weights | None:
+    """Return downloadable weights from the same source, for the architecture with the ``changed`` settings."""
+    target_settings = _get_model_settings({**default_weights.settings, **changed})
+    for weights in (default_weights, *listed):
+        is_available = weights.source == default_weights.source and weights.address
+        if is_available and _get_model_settings(weights.settings) == target_settings:
+            return weights
+    return None
 
 
 def _get_model_settings(settings: Settings) -> Settings:
@@ -242,7 +280,7 @@ def _get_trained_settings(request: PlanRequest) -> Settings:
     user_weights = request.draft.weights
     config = resolve(request.draft.model.config)
     optional = ("scan_backend", *request.draft.model.added_settings)  # the weights may be those of a base model
-    keys = [f"model.{field.name}" for field in dataclasses.fields(config) if field.name not in optional]
+    keys = [f"model.{field.name}" for field in fields(config) if field.name not in optional]
     if user_weights and user_weights.settings.keys() >= set(keys):
         return {key: user_weights.settings[key] for key in keys}
     return {}
@@ -259,7 +297,7 @@ def _keep_closest(request: PlanRequest, candidates: Sequence[Candidate]) -> list
     user_model_settings = {
         key: value for key, value in request.user_settings.items() if key.startswith("model.") and key != "model.name"
     }
-    defaults = {f"model.{field.name}": field.default for field in dataclasses.fields(resolve(model.config))}
+    defaults = {f"model.{field.name}": field.default for field in fields(resolve(model.config))}
     flags = {key: bool(value) for key, value in user_model_settings.items() if isinstance(value, int)}
 
     def can_be_built(candidate: Candidate) -> bool:
@@ -280,15 +318,14 @@ def _keep_closest(request: PlanRequest, candidates: Sequence[Candidate]) -> list
     def compete(candidate: Candidate, other: Candidate) -> bool:
         return candidate.weights == other.weights and rules.is_for_detail(candidate) == rules.is_for_detail(other)
 
-    buildable = [
-        candidate for candidate in candidates if not user_model_settings or can_be_built(candidate)
-    ] or candidates
-    return [
-        candidate
-        for candidate in buildable
-        if measure_distance(candidate)
-        == min(measure_distance(other) for other in buildable if compete(candidate, other))
-    ]
+    buildable = [candidate for candidate in candidates if not user_model_settings or can_be_built(candidate)]
+    remaining = buildable or candidates
+
+    def is_closest(candidate: Candidate) -> bool:
+        competitors = [other for other in remaining if compete(candidate, other)]
+        return measure_distance(candidate) == min(map(measure_distance, competitors))
+
+    return [candidate for candidate in remaining if is_closest(candidate)]
 
 
 def match_candidates(
@@ -323,10 +360,13 @@ def match_candidates(
     closest = min(candidates, key=measure_distance)
     if not count_differences(get_settings(closest)):
         return [candidate for candidate in candidates if measure_distance(candidate) == measure_distance(closest)]
+    return [_make_default_candidate(model, candidates)]
+
+
+def _make_default_candidate(model: ModelSpec, candidates: Sequence[Candidate]) -> Candidate:
+    """Return a candidate with the model's default recipe, and the highest costs of its general candidates."""
     candidates = [candidate for candidate in candidates if not _is_specialised(candidate)] or candidates
     max_costs = {name: max(getattr(candidate, name) for candidate in candidates) for name in ("cost", "memory")}
     most_expensive = max(candidates, key=lambda candidate: candidate.cost)
     summary = f"{model.name} at its full size"
-    return [
-        replace(most_expensive, summary=summary, settings={}, if_still={}, weights="", least_steps=100, **max_costs)
-    ]
+    return replace(most_expensive, summary=summary, settings={}, if_still={}, weights="", least_steps=100, **max_costs)
