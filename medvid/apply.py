@@ -351,7 +351,7 @@ class _PredictionJob:
     def _log_page(self, page_path: Path, single_file: bool) -> None:
         """Log the path of the overview page, if there is one, and its size if it is made for sending."""
         if page_path.is_file():
-            size = f" ({page_path.stat().st_size / 10**6:.1f} MB, with its pictures and videos)" if single_file else ""
+            size = f" ({page_path.stat().st_size / 10**6:.1f} MB, with its images and videos)" if single_file else ""
             self.predictor.progress.say(f"page     {page_path}{size}")
 
 

@@ -65,14 +65,21 @@ def create_model(
         overrides = [f"preset={preset}"] if preset else []
         request = TrainingRequest(model=model_name, settings=overrides, weights=path, source=source, yes=accept_terms)
         try:
-            located_weights = request.find_weights()
-            published_weights = request.describe_weights(located_weights).listed
-            # Validate the settings first, so that a mistake does not cost a download.
-            info = build.make_model_info(model_name, outputs, preset, config, published_weights)
-            initial_weights = request.fetch_located_weights(located_weights)
-            network, _ = build_from_weights(info, initial_weights.weights, initial_weights.source)
-            require_modified_network(network, info.spec)
-            return network
+            return _build_pretrained(request, outputs, preset, config)
         except MedvidError as error:
             error.args = (reword_for_python(str(error)),)
             raise
+
+
+def _build_pretrained(
+    request: TrainingRequest, outputs: Sequence[OutputSpec], preset: str, config: dict[str, Any]
+) -> nn.Module:
+    """Build the request's model, and load the request's weights into it, downloading them if necessary."""
+    located_weights = request.find_weights()
+    published_weights = request.describe_weights(located_weights).listed
+    # Validate the settings first, so that a mistake does not cost a download.
+    info = build.make_model_info(str(request.model), outputs, preset, config, published_weights)
+    initial_weights = request.fetch_located_weights(located_weights)
+    network, _ = build_from_weights(info, initial_weights.weights, initial_weights.source)
+    require_modified_network(network, info.spec)
+    return network

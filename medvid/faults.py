@@ -10,6 +10,10 @@ from medvid_core.errors import DataError, join_truncated
 MAX_LISTED_ERRORS = 20
 """Maximum number of errors that are listed; the rest are only counted."""
 
+_MAX_SUMMARY_LINES = 3
+_MAX_SUMMARY_LENGTH = 300
+"""A summary gives this many reasons if together they have fewer characters than this, and otherwise only the first."""
+
 _PATH_OR_NUMBER = re.compile(r"\S*[/\\]\S*|\S+\.[A-Za-z]\w{1,4}\b|\d+")
 
 
@@ -52,7 +56,8 @@ def collect_data_errors() -> Iterator[Callable[[], AbstractContextManager[None]]
     if len(errors) == 1:
         raise errors[0]
     needed_settings = set(map(_find_needed_setting, errors))
-    if len(errors) > 2 and len(needed_settings) == 1 and all(needed_settings):
+    has_common_remedy = len(needed_settings) == 1 and all(needed_settings)
+    if len(errors) > 2 and has_common_remedy:
         raise DataError(f"{errors[0]} The same setting applies to {len(errors) - 1} more cases.")
     if errors:
         lines = [f"There are {len(errors)} faults in the data:"]
@@ -81,7 +86,9 @@ def describe_failures(reasons: Mapping[str, str], max_cases: int | None = None) 
 def summarise_failures(reasons: Mapping[str, str]) -> str:
     """Return the first few lines of `describe_failures` as one sentence for an error; only one if they are long."""
     lines = [line.rstrip(".") for line in describe_failures(reasons, max_cases=5)]
-    shown_lines = lines[:3] if len("".join(lines[:3])) < 300 else lines[:1]
+    shown_lines = lines[:_MAX_SUMMARY_LINES]
+    if len("".join(shown_lines)) >= _MAX_SUMMARY_LENGTH:
+        shown_lines = lines[:1]
     more = f"; and {len(lines) - len(shown_lines)} more" if len(lines) > len(shown_lines) else ""
     return "; ".join(shown_lines) + more
 
@@ -94,4 +101,4 @@ def raise_if_cases_failed(reasons_by_case: Mapping[str, str]) -> None:
     """
     if reasons_by_case:
         reasons = "\n".join(f"  {line}" for line in describe_failures(reasons_by_case))
-        raise DataError(f"{len(reasons_by_case)} case(s) could not be read and are left out:\n{reasons}")
+        raise DataError(f"{len(reasons_by_case)} case(s) could not be read and are excluded:\n{reasons}")

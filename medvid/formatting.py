@@ -30,12 +30,12 @@ _METRIC_NAMES = {
     "segmental-f1-foreground": "F1 of bouts",
     "pck": "PCK",
     **{metric: f"{quantity} error" for metric, quantity in _MEASUREMENT_NAMES.items()},
-    "events-found": "Share of events found",
+    "events-found": "Fraction of events found",
     "false-alarms": "False alarms an hour",
-    "false-alarm-time": "Share of normal time under alarm",
+    "false-alarm-time": "Fraction of normal time under alarm",
     "dice-present": "Dice where present",
-    "lesions-found": "Share of lesions found",
-    "empty-frames-marked": "Share of empty frames marked",
+    "lesions-found": "Fraction of lesions found",
+    "empty-frames-marked": "Fraction of empty frames marked",
     "alarm-delay": "Delay of alarms in seconds",
     "phase-jaccard": "Phase Jaccard",
     "duration-error": "Duration error in seconds",
@@ -64,7 +64,7 @@ _SUBMETRIC_NAMES = {
         "video-specificity": "Specificity reached, videos",
     },
     "edit-score": {"segment-ratio": "Predicted segments for each true one"},
-    "detection-delay": {"seconds": "Detection delay, seconds", "missed": "Detection delay, share missed"},
+    "detection-delay": {"seconds": "Detection delay, seconds", "missed": "Detection delay, fraction missed"},
 }
 _EJECTION_FRACTION_FORMULAS = {
     "ejection-fraction": "",
@@ -77,7 +77,7 @@ _AGREEMENT_STATISTICS = {
     "rmse": "RMSE",
     "lower": "limits of agreement, lower",
     "upper": "limits of agreement, upper",
-    "undefined": "share undefined",
+    "undefined": "fraction undefined",
 }
 
 
@@ -89,7 +89,8 @@ def number(value: float, digits: int = 3) -> str:
     """Return a number as written in tables: fixed digits, fewer for large ones, ``–`` if undefined."""
     if math.isnan(value):
         return UNDEFINED
-    if value and (abs(value) < 0.5 * 10**-digits or abs(value) >= 1e5):
+    would_round_to_zero = value != 0 and abs(value) < 0.5 * 10**-digits
+    if would_round_to_zero or abs(value) >= 1e5:
         return f"{value:.2g}"
     decimals = digits if abs(value) < 100 else 1
     return f"{value:.{decimals}f}"

@@ -25,7 +25,9 @@ class _TermSums(dict[str, "Tensor"]):
     """The sum of each loss term. Calling ``backward`` on it, a likely mistake, raises a helpful error."""
 
     def backward(self) -> NoReturn:
-        raise ConfigError("loss(outputs, batch) returns the sum of each part. Call loss.mean(outputs, batch) instead.")
+        raise ConfigError(
+            "loss(outputs, batch) returns the sum of each loss term. Call loss.mean(outputs, batch) instead."
+        )
 
 
 class PlainLoss:
@@ -55,7 +57,8 @@ class PlainLoss:
         """
         sums = self(outputs, batch)
         counts = self.counts(batch)
-        term_sums = check_loss_terms(self._built_as[0], sums, counts)
+        name, _ = self._built_as
+        term_sums = check_loss_terms(name, sums, counts)
         term_means = (total / counts[term].where(counts[term] > 0, 1) for term, total in term_sums.items())
         return cast("Tensor", sum(term_means))
 

@@ -247,7 +247,7 @@ class _RowReader:
         if not isinstance(models, list | tuple | Mapping):
             raise ConfigError("The models are not a list. Give [run, other_run], or {'Vivim': 'vivim', 'Ours': build}.")
         if isinstance(models, Mapping) and not all(map(_is_row_name, models)):
-            raise ConfigError(f"The rows {list(models)} are not all named. Give each a text with a letter or a digit.")
+            raise ConfigError(f"The rows {list(models)} are not all named. Give each a name with a letter or a digit.")
         named_entries = list(models.items()) if isinstance(models, Mapping) else [("", model) for model in models]
 
         finished_runs: dict[str, list[Path]] = {}

@@ -4,7 +4,7 @@ import argparse
 import contextlib
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from medvid.cli.options import add_weights
 from medvid.formatting import escape_control_characters
@@ -14,6 +14,9 @@ from medvid_core.errors import ConfigError, MedvidError
 from medvid_core.specs import ModelSpec, OutputSpec
 
 if TYPE_CHECKING:
+    from torch import nn
+
+    from medvid.hub.published import WeightsFile
     from medvid_core.models.info import ModelInfo
 
 
@@ -26,7 +29,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="the model the weights are for (default: a model that lists them among its published weights)",
     )
     parser.add_argument(
-        "--classes", metavar="A,B,…", default="foreground", help="class names; of several, background first"
+        "--classes",
+        metavar="A,B,…",
+        default="foreground",
+        help="class names; if there are several, background comes first",
     )
     parser.add_argument("--task", metavar="NAME", help="the task of the weights (default: the model's first task)")
     parser.add_argument("--output", metavar="NAME", help="name of the output (default: mask, or label)")
@@ -44,46 +50,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Run the ``import`` command: find the model for the weights, load them strictly, and write a model file."""
-    from medvid.hub.published import find_weights
-    from medvid.own.fingerprints import fingerprint_trained_model
-    from medvid.runs.weights import describe_weights_by_name
-    from medvid.system.abandoned import remove_abandoned
-    from medvid.system.folder import hold_write_lock
     from medvid.system.header import format_weights_lines
-    from medvid_core.models.build import build_model, get_model_spec, import_weights, make_model_info, save_model
-    from medvid_core.tasks import get_task
+    from medvid_core.models.build import build_model, import_weights
     from medvid_core.weights import MisfitError
 
-    settings = parse_overrides(arguments.settings)
-    other_keys = [key for key in settings if not key.startswith("model.")]
-    if other_keys:
-        raise ConfigError(f"import takes the model's own settings only (model.…), not {other_keys[0]!r}.")
-    out: Path = arguments.out
-    _require_new_file(out)
-    registry = plugins.registry()
-    models = [get_model_spec(arguments.model)] if arguments.model else list(registry.specs(ModelSpec))
-    # If several models list the same encoder's weights, prefer the encoder's own model.
-    models.sort(key=lambda spec: (bool(spec.base), "encoder" not in spec.importers))
-    weights = find_weights(models, arguments.weights, arguments.source)
-    file = weights.description.file if weights.description else ""
-    listing_models = (
-        spec
-        for spec in models
-        if any((listed.file, listed.source) == (file, weights.source) for listed in spec.card.weights)
-    )
-    spec = models[0] if arguments.model else next(listing_models, None)
-    if spec is None:
-        raise ConfigError(f"No installed model lists weights with the keys of {weights.path}. Name one with --model.")
-    task = arguments.task or spec.tasks[0]
-    output_name = arguments.output or ("mask" if get_task(task).belongs_to == "pixel" else "label")
-    output = OutputSpec(name=output_name, task=task, classes=tuple(arguments.classes.split(",")))
-    model_settings = {key.removeprefix("model."): value for key, value in settings.items()}
-    info = make_model_info(
-        registry.name_of("model", spec), (output,), arguments.preset, model_settings, weights.description
-    )
-    info = replace(info, weights=info.weights or describe_weights_by_name(weights.path.name))
+    model_settings = _parse_model_settings(arguments.settings)
+    _require_new_file(arguments.out)
+    spec, weights = _find_model_and_weights(arguments)
+    info = _describe_model(arguments, spec, model_settings, weights)
     model = build_model(info)
-    path = weights.fetch(arguments.yes)
+    path = weights.fetch(agreed=arguments.yes)
     source = weights.source or _detect_source(path, spec, info)
     try:
         report = import_weights(model, path, source)
@@ -91,18 +67,67 @@ def run(arguments: argparse.Namespace) -> None:
         if arguments.all_keys:
             print(escape_control_characters(error.report.text()))
         raise
+    _save_imported_model(model, arguments.out, origin={"file": path.name, "source": source})
+    lines = [f"model    {info.name}", *format_weights_lines(info.weights), report.text()]
+    print(escape_control_characters("\n".join(lines)))
+    print(f"wrote {arguments.out}")
+
+
+def _parse_model_settings(overrides: list[str]) -> dict[str, Any]:
+    """Return the settings without their prefix ``model.``. Raises `ConfigError` for any other setting."""
+    settings = parse_overrides(overrides)
+    other_keys = [key for key in settings if not key.startswith("model.")]
+    if other_keys:
+        raise ConfigError(f"import takes the model's own settings only (model.…), not {other_keys[0]!r}.")
+    return {key.removeprefix("model."): value for key, value in settings.items()}
+
+
+def _find_model_and_weights(arguments: argparse.Namespace) -> tuple[ModelSpec, WeightsFile]:
+    """Return the model of ``--model``, or else the first whose card lists the weights, and those weights."""
+    from medvid.hub.published import find_weights
+    from medvid_core.models.build import get_model_spec
+
+    models = [get_model_spec(arguments.model)] if arguments.model else list(plugins.registry().specs(ModelSpec))
+    # If several models list the same encoder's weights, prefer the encoder's own model.
+    models.sort(key=lambda spec: (bool(spec.base), "encoder" not in spec.importers))
+    weights = find_weights(models, arguments.weights, arguments.source)
+    if arguments.model:
+        return models[0], weights
+    file_name = weights.description.file if weights.description else ""
+    for spec in models:
+        if any(listed.file == file_name and listed.source == weights.source for listed in spec.card.weights):
+            return spec, weights
+    raise ConfigError(f"No installed model lists weights with the keys of {weights.path}. Name one with --model.")
+
+
+def _describe_model(
+    arguments: argparse.Namespace, spec: ModelSpec, model_settings: dict[str, Any], weights: WeightsFile
+) -> ModelInfo:
+    """Return the description of the model to build, with the single output that the options define."""
+    from medvid.runs.weights import describe_weights_by_name
+    from medvid_core.models.build import make_model_info
+    from medvid_core.tasks import get_task
+
+    task = arguments.task or spec.tasks[0]
+    output_name = arguments.output or ("mask" if get_task(task).belongs_to == "pixel" else "label")
+    output = OutputSpec(name=output_name, task=task, classes=tuple(arguments.classes.split(",")))
+    model_name = plugins.registry().name_of("model", spec)
+    info = make_model_info(model_name, (output,), arguments.preset, model_settings, weights.description)
+    return replace(info, weights=info.weights or describe_weights_by_name(weights.path.name))
+
+
+def _save_imported_model(model: nn.Module, out: Path, origin: dict[str, str]) -> None:
+    from medvid.own.fingerprints import fingerprint_trained_model
+    from medvid.system.abandoned import remove_abandoned
+    from medvid.system.folder import hold_write_lock
+    from medvid_core.models.build import save_model
+
     fingerprints = fingerprint_trained_model(model)
     out.parent.mkdir(parents=True, exist_ok=True)
     remove_abandoned(out.parent)
     with hold_write_lock(out.with_name(f".{out.name}.lock")):
         _require_new_file(out)  # another import may have written it meanwhile
-        save_model(model, out, {"imported": {"file": path.name, "source": source}, **fingerprints})
-    print(
-        escape_control_characters(
-            "\n".join([f"model    {info.name}", *format_weights_lines(info.weights), report.text()])
-        )
-    )
-    print(f"wrote {out}")
+        save_model(model, out, {"imported": origin, **fingerprints})
 
 
 def _detect_source(path: Path, spec: ModelSpec, info: ModelInfo) -> str:

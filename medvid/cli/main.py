@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, redirect_stderr, suppress
 from keyword import iskeyword
-from typing import Any
+from typing import Any, NoReturn
 
 import medvid_core
 from medvid.formatting import escape_control_characters
@@ -130,7 +130,8 @@ def build_command_parser(name: str) -> argparse.ArgumentParser:
         PluginError: its module cannot be imported.
     """
     available_commands = find_commands()
-    command = load_module(available_commands[name][0])
+    module_name, _ = available_commands[name]
+    command = load_module(module_name)
     parser = argparse.ArgumentParser(
         prog=f"medvid-run {name}",
         description=command.__doc__,
@@ -185,16 +186,13 @@ def main(argv: Sequence[str] | None = None) -> None:
     if argv is None:  # started as a program, not called from Python
         return _run_as_process()
     command_line = list(argv)
-    for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, io.TextIOWrapper):
-            # Windows would give a pipe or file its code page, which lacks the letters of many paths
-            can_set_encoding = not stream.isatty() and not os.environ.get("PYTHONIOENCODING")
-            stream.reconfigure(encoding="utf-8" if can_set_encoding else None, errors="backslashreplace")
+    _use_utf8_output()
     out = None
     previous_program = StoredRun.program
     StoredRun.program = find_program(command_line)
     try:
         with report_error_once(is_command=True):
+            # Only one process of each host shows a usage error.
             with redirect_stderr(sys.stderr if is_first_on_host() else io.StringIO()):
                 arguments = parse(command_line)
             out = getattr(arguments, "out", None)
@@ -202,26 +200,38 @@ def main(argv: Sequence[str] | None = None) -> None:
         sys.stdout.flush()
     except MedvidError as error:
         prefix = "" if isinstance(error, StoppedError) else "error: "
-        print(escape_control_characters(f"medvid-run: {prefix}{error}"), file=sys.stderr)
-        sys.exit(_EXIT_USER_ERROR)
+        _exit_with_message(f"{prefix}{error}")
     except Exception as error:
-        if isinstance(error, OSError) and _is_closed_pipe(error):  # the reader of our output, such as head, has exited
-            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # else Python reports it again at exit
-            sys.exit(_EXIT_SIGPIPE)
-        if not describe_system_error(error):
-            raise
-        unfinished = f" {out} is unfinished." if out and not getattr(error, "filename", None) else ""
-        print(
-            escape_control_characters(
-                f"medvid-run: error: {describe_system_error(error)}, and repeat the command.{unfinished}"
-            ),
-            file=sys.stderr,
-        )
-        sys.exit(_EXIT_USER_ERROR)
+        _exit_if_system_error(error, out)
+        raise
     except KeyboardInterrupt:
         sys.exit(_EXIT_SIGINT)
     finally:
         StoredRun.program = previous_program
+
+
+def _use_utf8_output() -> None:
+    """Write UTF-8 to pipes and files. Windows would use its code page, which lacks the letters of many paths."""
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            can_set_encoding = not stream.isatty() and not os.environ.get("PYTHONIOENCODING")
+            stream.reconfigure(encoding="utf-8" if can_set_encoding else None, errors="backslashreplace")
+
+
+def _exit_if_system_error(error: Exception, out: object) -> None:
+    """Exit without a traceback after a closed pipe, a full disk or the like. ``out`` is the command's ``--out``."""
+    if isinstance(error, OSError) and _is_closed_pipe(error):  # the reader of our output, such as head, has exited
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # else Python reports it again at exit
+        sys.exit(_EXIT_SIGPIPE)
+    if description := describe_system_error(error):
+        names_file = getattr(error, "filename", None)
+        unfinished = f" {out} is unfinished." if out and not names_file else ""
+        _exit_with_message(f"error: {description}, and repeat the command.{unfinished}")
+
+
+def _exit_with_message(message: str) -> NoReturn:
+    print(escape_control_characters(f"medvid-run: {message}"), file=sys.stderr)
+    sys.exit(_EXIT_USER_ERROR)
 
 
 def _run_as_process() -> None:
@@ -257,7 +267,8 @@ def watch_command() -> Iterator[None]:
             yield
     finally:
         if watchdog.signals:  # at its exit, Python waits for threads
-            Watchdog().__enter__().take_over(watchdog.signals[0][0], watchdog.patience_s)
+            first_signal, _ = watchdog.signals[0]
+            Watchdog().__enter__().take_over(first_signal, watchdog.patience_s)
     if is_distributed_launch():  # only a command is certain to be finished here; a script could still fail later
         from medvid.system.groups import destroy_process_groups
 

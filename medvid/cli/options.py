@@ -60,8 +60,8 @@ def add_precision(parser: argparse.ArgumentParser) -> None:
         "--precision",
         choices=["float32", "bf16"],
         default="float32",
-        help="bf16 computes the large layers in bfloat16, which is faster on many processors and changes the answers "
-        "slightly (default: float32)",
+        help="bf16 computes the large layers in bfloat16, which is faster on many processors and changes the "
+        "predictions slightly (default: float32)",
     )
 
 
@@ -71,7 +71,9 @@ def add_weights(parser: argparse.ArgumentParser, option: str = "--weights") -> N
         option, metavar="NAME|FILE", type=Path, help="a run, a file or a name (see: medvid-run plugins weights)"
     )
     parser.add_argument(
-        "--source", metavar="KIND", help="origin of FILE if it is not recognised, e.g. timm; timm:NAME takes a part"
+        "--source",
+        metavar="KIND",
+        help="format of FILE if it is not recognised, e.g. timm; timm:NAME reads only the submodule NAME",
     )
     parser.add_argument("--yes", action="store_true", help="accept the terms of NAME and download it without asking")
 

@@ -1,6 +1,6 @@
 """List everything the installed plugins offer, and every plugin that failed to load with the reason.
 
-``new NAME`` writes a plugin of your own: a package that works as it is, to go on from. With ``--from MODEL``, it
+``new NAME`` writes a plugin of your own: a working package to start from. With ``--from MODEL``, it
 holds only a change to the network of an installed model.
 """
 
@@ -43,7 +43,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "name",
         metavar="NAME",
         nargs="?",
-        help="with new: the name of the plugin, e.g. aorta. With weights: those to show in full",
+        help="with new: the name of the plugin, e.g. aorta. With weights: the weights whose details are shown",
     )
     parser.add_argument("--from", dest="base", metavar="MODEL", help="with new: the model whose network it changes")
     parser.add_argument("--json", action="store_true", help="as JSON")
@@ -173,24 +173,37 @@ def write_plugin(name: str, folder: Path, base: str = "") -> Path:
     replacements = {"medvid_pulse": f"medvid_{short_name.replace('-', '_')}", "pulse": short_name}
     sources = {path: file for path, file in _list_files(TEMPLATE).items() if DERIVED_TEMPLATE not in file.parents}
     if base:
-        registry = plugins.registry()
-        if short_name in registry.names("model"):
-            raise ConfigError(
-                f"An installed model is called {short_name!r}. Choose another name, such as {short_name}-2."
-            )
-        derived_spec = derive(base, name=short_name, change="medvid_pulse.change:change")
-        base_entry = registry.find("model", derived_spec.base)
-        replacements["unet"] = registry.name_of("model", base_entry.spec)
-        replacements["medvid-standard>=0.10"] = f"{base_entry.distribution}>={base_entry.version.partition('+')[0]}"
+        replacements |= _name_base_model(base, short_name)
         shared_sources = {path: sources[path] for path in ("pyproject.toml", "medvid_pulse/__init__.py")}
         sources = shared_sources | _list_files(DERIVED_TEMPLATE)
+    _copy_with_replacements(sources, package_folder, replacements)
+    return package_folder
+
+
+def _name_base_model(base: str, derived_name: str) -> dict[str, str]:
+    """Return the replacements that turn the template's base model, and its requirement, into the given one."""
+    registry = plugins.registry()
+    if derived_name in registry.names("model"):
+        raise ConfigError(
+            f"An installed model is called {derived_name!r}. Choose another name, such as {derived_name}-2."
+        )
+    derived_spec = derive(base, name=derived_name, change="medvid_pulse.change:change")
+    base_entry = registry.find("model", derived_spec.base)
+    public_version = base_entry.version.partition("+")[0]
+    return {
+        "unet": registry.name_of("model", base_entry.spec),
+        "medvid-standard>=0.10": f"{base_entry.distribution}>={public_version}",
+    }
+
+
+def _copy_with_replacements(sources: dict[str, Path], folder: Path, replacements: dict[str, str]) -> None:
+    """Copy files to their relative paths in a folder, and replace texts in both the paths and the contents."""
     placeholders = re.compile("|".join(map(re.escape, replacements)))
     fill_in = partial(placeholders.sub, lambda match: replacements[match[0]])
     for path, source in sources.items():
-        target = package_folder / fill_in(path)
+        target = folder / fill_in(path)
         target.parent.mkdir(parents=True, exist_ok=True)
         target.write_text(fill_in(source.read_text("utf-8")), encoding="utf-8")
-    return package_folder
 
 
 def _list_files(template: Path) -> dict[str, Path]:

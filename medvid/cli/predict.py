@@ -22,7 +22,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--single-file",
         action="store_true",
-        help="put pictures and videos into predictions.html, so that it can be sent",
+        help="embed images and videos in predictions.html, so that it can be sent on its own",
     )
     parser.add_argument(
         "--overlap",

@@ -474,7 +474,7 @@ def describe_limits(schedule: Schedule, limits: dict[str, int]) -> Choice:
     ]
     if _CLIPS_KEY in limits:
         phrases.append(f"{counted(limits[_CLIPS_KEY], 'clip')} of each training video")
-    reason = f"the run reads only {', '.join(phrases)}, to leave time to train this network. A larger train.minutes reads more"
+    reason = f"the run reads only {', '.join(phrases)}, to leave time to train. A larger train.minutes reads more"
     return Choice("reading", reason, limits)
 
 

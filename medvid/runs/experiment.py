@@ -4,22 +4,29 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
+from typing import NamedTuple
 
-_current: ContextVar[tuple[Path, Mapping[Path, str]] | None] = ContextVar("experiment", default=None)
+
+class _Experiment(NamedTuple):
+    folder: Path
+    row_names: Mapping[Path, str]
+
+
+_current: ContextVar[_Experiment | None] = ContextVar("experiment", default=None)
 
 
 @contextmanager
 def group_runs(folder: Path, rows: Mapping[Path, str] | None = None) -> Iterator[None]:
     """Context manager in which new runs belong to the experiment in ``folder``. ``rows`` maps folders to row names."""
     row_names = {path.resolve(): name for path, name in (rows or {}).items()}
-    with _current.set((folder.resolve(), row_names)):
+    with _current.set(_Experiment(folder.resolve(), row_names)):
         yield
 
 
 def get_experiment_folder() -> Path | None:
     """Return the folder of the current experiment, or None outside `group_runs`."""
     current = _current.get()
-    return current and current[0]
+    return current.folder if current else None
 
 
 def describe_experiment(directory: Path) -> dict[str, str]:

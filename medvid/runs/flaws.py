@@ -41,7 +41,7 @@ MODEL_LABELLED_NOTE = Flaw.MODEL_LABELLED.make_warning(
 )
 SCRIBBLES_NOTE = Flaw.SCRIBBLES.make_warning(
     "most pixels of the masks are unlabelled, as with scribbles: the scores and the estimate of quality cover only "
-    "the labelled pixels, and say little about the outlines. Outline some patients fully, and evaluate on those"
+    "the labelled pixels, and say little about the outlines. Annotate some patients fully, and evaluate on those"
 )
 
 _LEGACY_NOTE_PATTERNS = {

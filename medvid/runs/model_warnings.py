@@ -10,14 +10,15 @@ from medvid_core.remarks import Remark
 SYNTHETIC_WARNING = "The model was trained on synthetic clips: expect it to fail on real ones."
 
 NO_HEALTHY_FRAMES = (
-    "No training frame is without a lesion, so false alarms on healthy tissue are neither learnt nor measured. Add "
-    "healthy videos, which need no drawing: in a manifest, write none in their column mask; otherwise, put them into "
+    "No training frame is without a lesion, so the model has not seen healthy tissue, and its false alarms there are "
+    "not measured. Add healthy videos, which need no annotation: in a manifest, write none in their column mask; "
+    "otherwise, put them into "
     "a folder called healthy directly inside the folder of the data, and pack any shards again."
 )
 
 _DEPENDS_ON_POSITION = (
-    "The model's answer for a frame changes when its window is shifted, so many frames may be wrong, whatever the "
-    "score on labelled ones."
+    "The model's prediction for a frame changes when its window is shifted, so many frames may be wrong, whatever "
+    "the score on labelled ones."
 )
 POSITION_WARNING = (
     f"{_DEPENDS_ON_POSITION} Train it again with clip.balance_positions=true clip.sampling=random, or clip.frames=1."
