@@ -29,7 +29,7 @@ import medvid_core
 from medvid.own.cost import describe_layers
 from medvid.own.fingerprints import is_editable
 from medvid.planning.budget import Schedule
-from medvid.planning.machine import Machine, Timing, round_coarsely
+from medvid.planning.machine import BenchmarkTiming, Machine, round_coarsely
 from medvid.planning.request import PlanRequest
 from medvid.settings.plan import Plan
 from medvid.system.cache_folder import find_cache_root
@@ -105,7 +105,7 @@ class _Measurements(NamedTuple):
 
     load: dict[str, float]
     planning_s: float
-    timings: tuple[Timing, ...]
+    timings: tuple[BenchmarkTiming, ...]
 
 
 def measure_machine(
@@ -158,9 +158,9 @@ def _write_cache(path: Path, machine: Machine, load: Mapping[str, float]) -> Non
     write_json(path, {"load": load, "minutes": machine.minutes, "planning_s": machine.planning_s, "timings": timings})
 
 
-def _read_timing(stored: Mapping[str, Any]) -> Timing:
+def _read_timing(stored: Mapping[str, Any]) -> BenchmarkTiming:
     """Return a timing from its cached record. A damaged record raises a KeyError, TypeError or ValueError."""
-    timing = Timing(**stored)
+    timing = BenchmarkTiming(**stored)
     declared = (timing.declared[name.replace("_bf16", "")] for name in timing.measured)
     if min(declared) < 0 or timing.clips < 1 or not all(0 < cost < math.inf for cost in timing.measured.values()):
         raise ValueError("a cost is out of range")
@@ -202,7 +202,7 @@ def run_benchmarks(
             return _record_failure(machine, error)
         elapsed_s = reduce_max({"spent_s": read_clock()})["spent_s"]
         if error:  # recording it makes the next plan use float32, which gets the full time again
-            machine = replace(machine, half_problem=error)
+            machine = replace(machine, half_precision_error=error)
             allowed_s += elapsed_s
             continue
 
@@ -245,17 +245,19 @@ def _can_retry_in_float32(schedule: Schedule) -> bool:
 def _record_failure(machine: Machine, error: str) -> Machine:
     """Record an error that ends benchmarking. An earlier one is blamed on half precision only if float32 has worked."""
     works_in_float32 = bool(machine.valid_timings)
-    return replace(machine, problem=error, half_problem=machine.half_problem if works_in_float32 else "")
+    return replace(
+        machine, problem=error, half_precision_error=machine.half_precision_error if works_in_float32 else ""
+    )
 
 
-def _make_timing(schedule: Schedule, costs: Mapping[str, float], memory_gb: float) -> Timing:
+def _make_timing(schedule: Schedule, costs: Mapping[str, float], memory_gb: float) -> BenchmarkTiming:
     """Return the timing of a schedule. It lacks ``training_s`` if the device's ``memory_gb`` did not suffice."""
     costs = dict(costs)
     if math.isinf(costs["clip_gb"]):  # all that is known is that this micro-batch needs at least the whole memory
         costs["clip_gb"] = memory_gb / schedule.micro_batch_size
         costs.pop("training_s", None)
     network, batch = _get_benchmark_key(schedule)
-    return Timing(
+    return BenchmarkTiming(
         network=network,
         batch=batch,
         declared=schedule.declared_costs,
@@ -273,7 +275,7 @@ def _find_next_benchmark(machine: Machine, choose: PlanChooser) -> _Benchmark | 
     return None
 
 
-def _is_timing_of(timing: Timing, schedule: Schedule) -> bool:
+def _is_timing_of(timing: BenchmarkTiming, schedule: Schedule) -> bool:
     """Whether a timing is valid for a schedule. Other declared costs show that the videos or the network differ."""
     return (
         (timing.network, timing.batch) == _get_benchmark_key(schedule)

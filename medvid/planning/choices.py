@@ -393,8 +393,10 @@ def _describe_gpu(schedule: Schedule) -> Iterator[Choice]:
         yield Choice("precision", "bf16 in training steps: this GPU supports it", {"train.precision": "bf16"})
     elif machine.precision == "fp16":
         yield Choice("precision", "fp16 in training steps: this GPU lacks bf16", {"train.precision": "fp16"})
-    elif machine.half_problem:
-        yield Choice("precision", f"float32, since a benchmark has failed in half precision: {machine.half_problem}")
+    elif machine.half_precision_error:
+        yield Choice(
+            "precision", f"float32, since a benchmark has failed in half precision: {machine.half_precision_error}"
+        )
     elif machine.fp16:
         yield Choice("precision", "float32: this GPU lacks bf16, and was slower in fp16")
     has_short_fixed_length = schedule.fixed.keys() & LENGTH_SETTINGS and schedule.minutes < TUNING_MINUTES

@@ -236,7 +236,7 @@ def compute_dataset_statistics(
     data = _add_class_statistics(data, inspected_cases)
     data = _add_mask_statistics(data, inspected_cases, draft, index)
     benchmark_step = frame_step if config.prepares_videos and level == "clip" else 0
-    return replace(data, typical=_select_typical(inspected_cases, draft, benchmark_step))
+    return replace(data, typical=_select_benchmark_cases(inspected_cases, draft, benchmark_step))
 
 
 def _add_length_statistics(data: DatasetStatistics, cases: Sequence[Case], frame_step: int) -> DatasetStatistics:
@@ -424,7 +424,7 @@ def _count_unlabelled(index: Index, labelled: Sequence[Case], training_fraction:
     return of_other_patients + round(training_fraction * num_to_split)
 
 
-def _select_typical(cases: Sequence[Case], draft: ResolvedConfig, step: int) -> list[Case]:
+def _select_benchmark_cases(cases: Sequence[Case], draft: ResolvedConfig, step: int) -> list[Case]:
     """Return up to four cases of about the median length, for the benchmark.
 
     If ``step`` is not 0, a preprocessor keeps every ``step``-th frame, and the cases are cut short so that it makes at

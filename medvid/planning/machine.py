@@ -36,7 +36,7 @@ TUNING_MINUTES = 20.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class Timing:
+class BenchmarkTiming:
     """The benchmark result of one network on one micro-batch shape. The costs are named as in `benchmarking.Timer`.
 
     Attributes:
@@ -56,7 +56,9 @@ class Timing:
     precision: str = "no"
 
 
-def find_nearest_timing(timings: Sequence[Timing], network: str, name: str, declared: float) -> Timing | None:
+def find_nearest_timing(
+    timings: Sequence[BenchmarkTiming], network: str, name: str, declared: float
+) -> BenchmarkTiming | None:
     """Return the most similar timing of a cost: of the same network if possible, and with a similar declared value."""
     measured = [timing for timing in reversed(timings) if name in timing.measured and timing.declared[name]]
     if not measured or not declared:
@@ -66,13 +68,13 @@ def find_nearest_timing(timings: Sequence[Timing], network: str, name: str, decl
     )
 
 
-def correct_cost(timings: Sequence[Timing], network: str, name: str, declared: float) -> float:
+def correct_cost(timings: Sequence[BenchmarkTiming], network: str, name: str, declared: float) -> float:
     """Scale a declared cost by the ratio of measured to declared cost in the most similar timing."""
     nearest = find_nearest_timing(timings, network, name, declared)
     return declared * nearest.measured[name] / nearest.declared[name] if nearest else declared
 
 
-def _is_fp16_slower(timings: Sequence[Timing]) -> bool:
+def _is_fp16_slower(timings: Sequence[BenchmarkTiming]) -> bool:
     """Whether the same step was clearly faster in float32. At a similar speed, fp16 is better: it saves memory."""
     seconds = {
         (timing.network, timing.batch, timing.precision): timing.measured.get("training_s", math.inf)
@@ -85,7 +87,7 @@ def _is_fp16_slower(timings: Sequence[Timing]) -> bool:
     )
 
 
-def find_bf16_speedup(timings: Sequence[Timing], network: str, work: str, declared: float) -> float:
+def find_bf16_speedup(timings: Sequence[BenchmarkTiming], network: str, work: str, declared: float) -> float:
     """Return the speed-up of bfloat16 at ``training`` or ``encoding``; 1 unless one was measured for this network."""
     measured = [
         timing for timing in reversed(timings) if timing.network == network and f"{work}_bf16_s" in timing.measured
@@ -158,7 +160,7 @@ class Machine:
         timings: the benchmark results; empty if the plan rests on declared costs alone.
         planning_s: the seconds that the data set statistics and the benchmarks have taken.
         problem: the error of a failed benchmark; empty if none has failed.
-        half_problem: the error of a GPU benchmark that failed in half precision, but not in float32.
+        half_precision_error: the error of a GPU benchmark that failed in half precision, but not in float32.
     """
 
     device: str
@@ -172,22 +174,22 @@ class Machine:
     memory_gb: float = math.inf
     share: HostResources | None = None
     slowness: float = 1.0
-    timings: tuple[Timing, ...] = ()
+    timings: tuple[BenchmarkTiming, ...] = ()
     planning_s: float = 0.0
     problem: str = ""
-    half_problem: str = ""
+    half_precision_error: str = ""
 
     @cached_property
     def precision(self) -> str:
         """The precision of a GPU's steps. It is ``no`` for a CPU, on which each network has its own."""
-        if self.device == "cpu" or self.half_problem:
+        if self.device == "cpu" or self.half_precision_error:
             return "no"
         if self.bf16:
             return "bf16"
         return "fp16" if self.fp16 and not _is_fp16_slower(self.timings) else "no"
 
     @cached_property
-    def valid_timings(self) -> tuple[Timing, ...]:
+    def valid_timings(self) -> tuple[BenchmarkTiming, ...]:
         """The timings that were measured in the current `precision`."""
         return tuple(timing for timing in self.timings if timing.precision == self.precision)
 

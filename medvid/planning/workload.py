@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from medvid.planning.dataset_statistics import MAX_PREPARED_FRAMES
 from medvid.planning.layout import ClipLayout
-from medvid.planning.machine import Timing, correct_cost, find_bf16_speedup, find_nearest_timing
+from medvid.planning.machine import BenchmarkTiming, correct_cost, find_bf16_speedup, find_nearest_timing
 
 FORWARD_FRACTION = 0.33
 """The forward pass's fraction of the cost of a training step."""
@@ -167,7 +167,7 @@ class Workload(ClipLayout):
         network = self.candidate.summary
         return {name: correct_cost(timings, network, name, cost) for name, cost in self.declared_costs.items()}
 
-    def _find_timing(self, name: str) -> Timing | None:
+    def _find_timing(self, name: str) -> BenchmarkTiming | None:
         """Return the timing that corrects a cost; None if that has not been measured."""
         return find_nearest_timing(
             self.machine.valid_timings, self.candidate.summary, name, self.declared_costs.get(name, 0)
