@@ -246,7 +246,7 @@ def _record_failure(machine: Machine, error: str) -> Machine:
     """Record an error that ends benchmarking. An earlier one is blamed on half precision only if float32 has worked."""
     works_in_float32 = bool(machine.valid_timings)
     return replace(
-        machine, problem=error, half_precision_error=machine.half_precision_error if works_in_float32 else ""
+        machine, benchmark_error=error, half_precision_error=machine.half_precision_error if works_in_float32 else ""
     )
 
 

@@ -267,7 +267,7 @@ class Schedule(Workload):
         return self.epoch_steps * self.batch_size * self._encoder_s / self.encoding_speedup / self.machine.processes
 
     @property
-    def variants(self) -> int:
+    def num_variants(self) -> int:
         """The number of augmented copies of each training clip whose features are cached (``augment.variants``).
 
         A frozen encoder runs only once on each clip, so these copies are the only augmentation that it sees.
@@ -411,7 +411,9 @@ class Schedule(Workload):
         single_frame_s = min(self.single_frame_cases, self.test_videos) * self._single_frame_video_s
         start_s = machine.planning_s + (START_S + self._device_start_s) * machine.slowness
         robustness_s = (
-            self.variants * self._variant_s + self._appearance_fitting_s + self.changed_cases * self._perturbed_video_s
+            self.num_variants * self._variant_s
+            + self._appearance_fitting_s
+            + self.changed_cases * self._perturbed_video_s
         )
         afterwards_s = single_frame_s + robustness_s + self.stage.seconds + self.decoder.seconds
         return start_s + self._decoding_s + self.reading_s + afterwards_s

@@ -77,7 +77,7 @@ def _list_choices(request: PlanRequest, option: PlanOption, whole_frame_schedule
     candidate = schedule.candidate
 
     # The network's input.
-    yield choose_from_videos(candidate, data.training, schedule.fixed, lacking=request.download_errors)
+    yield choose_from_videos(candidate, data.training_cases, schedule.fixed, lacking=request.download_errors)
     yield option.validation
     yield from _describe_clips(schedule, option.size_reason)
     if candidate.patches or (candidate.allows_patches and schedule.patch):
@@ -202,13 +202,13 @@ def _describe_clips(schedule: Schedule, size_reason: str) -> Iterator[Choice]:
     _, _, reason = schedule.shape_clip(frames)
     if {"clip.frames", "clip.stride"} <= schedule.fixed.keys():
         reason = "the network or your settings fix both numbers"
-    sampling: Settings = {"clip.sampling": "random", "clip.per_case": schedule.per_case}
+    sampling: Settings = {"clip.sampling": "random", "clip.per_case": schedule.clips_per_case}
     if schedule.has_fixed_clips:
         sampling = {"clip.sampling": "all"}
     elif data.still_share:  # the data mix videos with still images
         sampling = {**sampling, "clip.per_still": 1}
         if "clip.per_still" not in schedule.fixed:
-            reason += f". In each epoch, a video counts as much as {counted(schedule.per_case, 'still image')}"
+            reason += f". In each epoch, a video counts as much as {counted(schedule.clips_per_case, 'still image')}"
     settings = {"clip.frames": frames, "clip.stride": schedule.stride, **sampling}
     if schedule.overlap is not None:
         settings["clip.overlap"] = schedule.overlap
@@ -253,7 +253,9 @@ def _describe_augmentation(option: PlanOption, user_settings: Settings) -> Choic
         return Choice("augmentation", "augment.preset as set by you")
     schedule = option.schedule
     candidate = replace(schedule.candidate, settings=schedule.fixed)
-    return rules.choose_augmentation(schedule.data, candidate, option.patients, schedule.frozen, schedule.variants)
+    return rules.choose_augmentation(
+        schedule.data, candidate, option.num_training_patients, schedule.frozen, schedule.num_variants
+    )
 
 
 def _balance_classes(request: PlanRequest, schedule: Schedule) -> Choice | None:

@@ -121,7 +121,7 @@ class DatasetStatistics:
     # How much is labelled.
     labelled: float
     """The mean number of labelled frames of a video; its length for video-level labels."""
-    model_labelled: float = 0.0
+    model_labelled_frames: float = 0.0
     """How many of these frames are model-labelled; 0 if nothing else is labelled."""
     unlabelled: int = 0
     """The number of videos without annotation that are trained on, because the loss uses them."""
@@ -158,15 +158,15 @@ class DatasetStatistics:
     """Whether fewer than two training videos are normal, which is too few for a memory bank."""
 
     # Cases that later steps of the planner read.
-    training: Sequence[Case] = field(default=(), repr=False, compare=False)
+    training_cases: Sequence[Case] = field(default=(), repr=False, compare=False)
     """The cases that the planner may inspect; empty if it has no need to."""
     typical: Sequence[Case] = field(default=(), repr=False, compare=False)
     """A few cases of about the median length, on which the machine is benchmarked."""
 
     @property
-    def drawn(self) -> float:
+    def manually_labelled_frames(self) -> float:
         """The mean number of manually labelled frames of a video."""
-        return self.labelled - self.model_labelled
+        return self.labelled - self.model_labelled_frames
 
 
 class _SplitFractions(NamedTuple):
@@ -225,11 +225,11 @@ def compute_dataset_statistics(
         compressed=non_test_cases[0].streams["video"].reader == "video",
         has_other_streams=config.prepares_videos or any(map(_has_other_streams, non_test_cases)),
         labelled=labelled_frames,
-        model_labelled=labelled_frames - manual_frames,
+        model_labelled_frames=labelled_frames - manual_frames,
         counts=_count_class_examples(non_test_cases, outputs),
-        training=_select_inspectable(non_test_cases, draft, outputs, test_ids),
+        training_cases=_select_inspectable(non_test_cases, draft, outputs, test_ids),
     )
-    inspected_cases = data.training or non_test_cases
+    inspected_cases = data.training_cases or non_test_cases
     data = _add_length_statistics(data, non_test_cases, frame_step)
     data = _add_image_statistics(data, inspected_cases, draft)
     data = _add_unlabelled_counts(data, cases, draft, index)
@@ -310,7 +310,7 @@ def _add_mask_statistics(
     return replace(
         data,
         smallest=_measure_smallest_class(cases, data.outputs),
-        detail=measure_detail(data.training, data.size) if mask_output else None,
+        detail=measure_detail(data.training_cases, data.size) if mask_output else None,
         has_sided_masks=mask_output is not None and measure_anatomy(sample, mask_output).is_sided,
         has_lesions=bool(lesions),
         turning_deg=max(measure_turning(sample, output) for output in data.outputs),

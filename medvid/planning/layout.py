@@ -202,7 +202,7 @@ class ClipLayout:
         return min(covering, max_count, self._get_fixed_count("clip.windows", ALL_WINDOWS))
 
     @property
-    def per_case(self) -> int:
+    def clips_per_case(self) -> int:
         """The number of clips that an epoch takes from each video."""
         if self.has_fixed_clips:
             return min(self.training_windows, math.ceil(self.data.labelled))
@@ -225,8 +225,8 @@ class ClipLayout:
         """Return the mean number of random clips per case. In data that also have videos, a still gives only one."""
         still_fraction = self.data.still_share
         treats_stills_as_videos = self.fixed.get("clip.per_still") == 0
-        per_still = self.per_case if treats_stills_as_videos else self._get_fixed_count("clip.per_still", 1)
-        return still_fraction * per_still + (1 - still_fraction) * self.per_case
+        per_still = self.clips_per_case if treats_stills_as_videos else self._get_fixed_count("clip.per_still", 1)
+        return still_fraction * per_still + (1 - still_fraction) * self.clips_per_case
 
     def _count_fixed_clips(self) -> float:
         """Return the mean number of labelled windows of a video. Each video has as many as its own length needs."""

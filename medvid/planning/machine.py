@@ -159,7 +159,7 @@ class Machine:
         slowness: the time that a core takes, relative to the reference core for which costs are declared.
         timings: the benchmark results; empty if the plan rests on declared costs alone.
         planning_s: the seconds that the data set statistics and the benchmarks have taken.
-        problem: the error of a failed benchmark; empty if none has failed.
+        benchmark_error: the error of a failed benchmark; empty if none has failed.
         half_precision_error: the error of a GPU benchmark that failed in half precision, but not in float32.
     """
 
@@ -176,7 +176,7 @@ class Machine:
     slowness: float = 1.0
     timings: tuple[BenchmarkTiming, ...] = ()
     planning_s: float = 0.0
-    problem: str = ""
+    benchmark_error: str = ""
     half_precision_error: str = ""
 
     @cached_property

@@ -94,7 +94,7 @@ class PlanOption:
     extra_choices: tuple[Choice, ...] = ()
 
     @property
-    def patients(self) -> int:
+    def num_training_patients(self) -> int:
         """The number of training patients."""
         data = self.schedule.data
         return max(1, round(data.patients * (1 - data.test - self.schedule.val)))
@@ -102,7 +102,7 @@ class PlanOption:
     @property
     def has_enough_patients(self) -> bool:
         """Whether the candidate gets as many patients as it needs."""
-        return self.patients >= self.schedule.candidate.least_patients
+        return self.num_training_patients >= self.schedule.candidate.least_patients
 
     @property
     def has_enough_time(self) -> bool:
@@ -206,7 +206,7 @@ def _fit_teacher(
     if not data.unlabelled_videos:
         return fit(fixed)
     with_teacher = fit({**fixed, "train.unlabelled": True})
-    choice = choose_unlabelled(with_teacher.schedule, with_teacher.patients, request.draft)
+    choice = choose_unlabelled(with_teacher.schedule, with_teacher.num_training_patients, request.draft)
     option = with_teacher if choice.settings["train.unlabelled"] else fit(fixed)
     return replace(option, extra_choices=(*option.extra_choices, choice))
 
@@ -305,7 +305,9 @@ def _make_outline(request: PlanRequest, option: PlanOption) -> Outline:
     fixed = {key: value for key, value in schedule.fixed.items() if key not in request.user_settings}
     clips = {f"clip.{name}": getattr(schedule, name) for name in ("size", "frames", "stride", "patch")}
     settings = request.draft.settings | fixed | clips
-    return Outline(data=schedule.data, patients=option.patients, settings=settings, fixed=frozenset(schedule.fixed))
+    return Outline(
+        data=schedule.data, patients=option.num_training_patients, settings=settings, fixed=frozenset(schedule.fixed)
+    )
 
 
 def stops_early(request: PlanRequest, fixed: Settings) -> bool:

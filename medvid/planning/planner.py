@@ -114,7 +114,9 @@ def plan_benchmark(
         key: value for key, value in request.user_settings.items() if (key, value) != ("train.batch_size", "auto")
     }
     request = replace(request, user_settings=user_settings)
-    options, whole_frame_schedule = _fit_all(request, candidates, replace(data, training=data.typical[:1]), machine)
+    options, whole_frame_schedule = _fit_all(
+        request, candidates, replace(data, training_cases=data.typical[:1]), machine
+    )
     chosen = _find_available(request, rank_options(options))[0]
     if chosen.schedule.batch_factor < 1:  # a benchmark of the default batch also times the smaller ones
         chosen = replace(chosen, schedule=replace(chosen.schedule, batch_factor=1.0))
@@ -216,8 +218,9 @@ def _warn_of_limits(request: PlanRequest, chosen: PlanOption, options: Sequence[
             f"of this network's output, the Dice is limited to {schedule.dice_ceiling:.2f}. Crop the videos to the "
             "structure, or set a larger clip.size"
         )
-    if schedule.machine.problem:
-        yield f"the benchmark of a network has failed, so the run may not keep to {budget}: {schedule.machine.problem}"
+    if schedule.machine.benchmark_error:
+        error = schedule.machine.benchmark_error
+        yield f"the benchmark of a network has failed, so the run may not keep to {budget}: {error}"
     if not schedule.candidate.weights and pretrained and not any(other.fits_memory for other in pretrained):
         yield f"no pretrained network fits into {schedule.machine.memory_gb:.1f} GB, so expect a worse model"
     if not schedule.fits_memory and schedule.steps:

@@ -144,7 +144,9 @@ def is_for_detail(candidate: Candidate) -> bool:
 
 def has_dense_masks(data: DatasetStatistics) -> bool:
     """Whether videos have masks throughout, and not only at a few moments."""
-    return find_mask_output(data.outputs) is not None and data.drawn >= max(3, SPARSE_LABEL_FRACTION * data.mean_length)
+    return find_mask_output(data.outputs) is not None and data.manually_labelled_frames >= max(
+        3, SPARSE_LABEL_FRACTION * data.mean_length
+    )
 
 
 def has_long_videos(data: DatasetStatistics) -> bool:
@@ -209,8 +211,10 @@ def choose_clip_shape(data: DatasetStatistics, candidate: Candidate) -> ClipShap
         reason = f"{_describe_videos(data)}, and a clip spans them, since the masks do not move"
         return ClipShape(math.ceil(data.length / stride), stride, reason)
     motion_stride = round(fps / FRAMES_PER_S)
-    if data.drawn < SPARSE_LABEL_FRACTION * data.mean_length:
-        ideal = ClipShape(min(frames, 3), motion_stride, f"only {data.drawn:.3g} of them are labelled")
+    if data.manually_labelled_frames < SPARSE_LABEL_FRACTION * data.mean_length:
+        ideal = ClipShape(
+            min(frames, 3), motion_stride, f"only {data.manually_labelled_frames:.3g} of them are labelled"
+        )
     else:
         ideal = ClipShape(frames, motion_stride, f"about {FRAMES_PER_S} frames a second are enough to show motion")
     return _limit_stride(data, ideal)
