@@ -354,7 +354,7 @@ def _describe_memory(schedule: Schedule) -> Choice | None:
         return None
     reason = (
         f"each batch is split into {schedule.accumulate} micro-batches: at once, it would need about "
-        f"{schedule.estimate_memory_gb(accumulate=1):.1f} GB of the {schedule.machine.memory_gb:.1f} GB available"
+        f"{schedule.estimate_memory_gb(accumulate=1):.1f} GB of the {schedule.machine.memory_gb:.1f} GB that it may use"
     )
     return Choice("memory", reason, {"train.accumulate": schedule.accumulate})
 

@@ -9,7 +9,7 @@ Each rule is a pure function of the `DatasetStatistics`, and most also return th
     sample_rare_classes, choose_class_weights    the remedies for class imbalance
 
 ``data.level`` says what a label belongs to: a ``pixel`` (masks and landmarks), a ``frame``, or a ``clip`` (the whole
-video). ``data.drawn`` is the mean number of manually labelled frames in a video.
+video).
 """
 
 import math
