@@ -64,7 +64,7 @@ class DistributionShift:
     @property
     def caution(self) -> str:
         """The warning that the prediction may be wrong; empty if nothing differs."""
-        return f"{self._describe()}: the answer may be wrong." if self else ""
+        return f"{self._describe()}: the prediction may be wrong." if self else ""
 
     @property
     def note(self) -> str:
@@ -72,7 +72,7 @@ class DistributionShift:
         return f"{self._describe()}." if self else ""
 
     def _describe(self) -> str:
-        return f"{self.subject} is unlike the model's training pictures in {joined(self.aspects)}"
+        return f"{self.subject} is unlike the model's training images in {joined(self.aspects)}"
 
 
 def collect_video_remarks(
@@ -136,7 +136,7 @@ def warn_of_unused(info: ModelInfo, case: Case, clip: ClipConfig, adaptations: S
         if has_window_limit and 2 * covered_frames < subsample_videos(info, [video])[0].frames:
             advice = for_commands(" With clip.windows=0, it sees every frame.")
             cautions.append(
-                f"The model did not see most of the video: its answer rests on {counted(clip.windows, 'window')}, "
+                f"The model did not see most of the video: its prediction rests on {counted(clip.windows, 'window')}, "
                 f"{counted(covered_frames, 'frame')} in all.{advice}"
             )
         cautions += _warn_of_pace(info, video)
@@ -152,9 +152,8 @@ def warn_of_unused(info: ModelInfo, case: Case, clip: ClipConfig, adaptations: S
 
 def warn_of_points(predicted: Mapping[str, Floats]) -> str:
     """Return a warning if any predicted point has a low confidence; otherwise an empty string."""
-    if all(
-        (values >= MIN_POINT_CONFIDENCE).all() for name, values in predicted.items() if name.endswith(CONFIDENCE_SUFFIX)
-    ):
+    confidences = (values for name, values in predicted.items() if name.endswith(CONFIDENCE_SUFFIX))
+    if all((values >= MIN_POINT_CONFIDENCE).all() for values in confidences):
         return ""
     return "In some frames, a point has a low confidence: it may be out of view, or in the wrong place."
 
@@ -182,13 +181,13 @@ def group_remarks(remarks_by_case: Mapping[str, Sequence[str]]) -> list[str]:
     ]
 
 
-def describe_calibration(info: ModelInfo, answers: str = "") -> list[str]:
+def describe_calibration(info: ModelInfo, prediction_unit: str = "") -> list[str]:
     """Return a note on each calibrated output: what it was calibrated on, and where that may not hold.
 
-    ``answers`` describes the current predictions, if they are not pooled in the model's usual way.
+    ``prediction_unit`` says what one prediction covers, such as "single videos", if that is not the model's pooling.
     """
-    current_unit = answers or describe_prediction_unit(info.pooling)
-    is_pooled = info.pooling and not answers
+    current_unit = prediction_unit or describe_prediction_unit(info.pooling)
+    is_pooled = info.pooling and not prediction_unit
     notes = []
     for fit in info.calibration:
         note = f"{fit.output} was calibrated on {fit.cases}"
@@ -197,14 +196,14 @@ def describe_calibration(info: ModelInfo, answers: str = "") -> list[str]:
         if fit.answers != current_unit:
             note += f". These were {fit.answers}: for {current_unit}, the calibration may not hold"
         if is_pooled:
-            note += ". The answers shown for a study's videos and views are not calibrated"
+            note += ". The predictions shown for a study's videos and views are not calibrated"
         notes.append(note)
     return notes
 
 
-def note_inactive_temporal_stage(abilities: Capabilities) -> list[str]:
+def note_inactive_temporal_stage(capabilities: Capabilities) -> list[str]:
     """Return a note if the temporal stage of a model, or of one in an ensemble, has no effect."""
-    if not abilities.has_inactive_temporal_stage:
+    if not capabilities.has_inactive_temporal_stage:
         return []
     return [
         "the temporal stage is off, so each frame is segmented alone. Either its run has said why, or this is a "
@@ -240,7 +239,7 @@ def note_frame_rate_mismatch(info: ModelInfo, cases: Sequence[Case], adapt: bool
     )
     return [
         f"the model was trained at {trained_fps} fps, far from the rate of {join_truncated(mismatched)}: "
-        f"its answers may be wrong{advice}"
+        f"its predictions may be wrong{advice}"
     ]
 
 
@@ -252,16 +251,16 @@ def _warn_of_analysed_rates(info: ModelInfo, cases: Sequence[Case]) -> list[str]
     """For a model that resamples to ``clip.rate``, warn of videos whose frame rate is unknown or far too low."""
     notes = []
     required_fps = min((info.rate, *info.fps))
-    if unknown := [case.case_id for case in cases if info.fps and not (case.fps or case.times_s)]:
+    if unknown_rate_ids := [case.case_id for case in cases if info.fps and not (case.fps or case.times_s)]:
         advice = for_commands(". If it is another, give it: in the column fps of a manifest, or with fps=… in Python")
         notes.append(
-            f"the frame rate of {for_commands(join_truncated(unknown), 'this clip')} is unknown, and is taken to be "
+            f"the frame rate of {for_commands(join_truncated(unknown_rate_ids), 'this clip')} is unknown, and is taken to be "
             f"{info.assumed_fps:.3g} fps, as in training{advice}"
         )
-    if slow := [_format_case_with_rate(case) for case in cases if case.fps and 1.5 * case.fps < required_fps]:
+    if slow_cases := [_format_case_with_rate(case) for case in cases if case.fps and 1.5 * case.fps < required_fps]:
         notes.append(
-            f"the model analyses {required_fps:.3g} frames a second, far more than the rate of {join_truncated(slow)}: "
-            "everything seems faster to it, so its answers may be wrong"
+            f"the model analyses {required_fps:.3g} frames a second, far more than the rate of {join_truncated(slow_cases)}: "
+            "everything seems faster to it, so its predictions may be wrong"
         )
     return notes
 

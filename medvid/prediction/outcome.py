@@ -83,52 +83,61 @@ class Prediction:
     Attributes:
         case: the video, as the model saw it.
         outputs: what the model predicts.
+        adaptation: the test-time normalisation that made the video resemble the training videos; None for a study.
         masks: uint8 [T,H,W], the class of each pixel, at the frames' own size; None if the model predicts none.
         mask_probabilities: float32 [T,K,H,W], if they were requested.
         pixels: the number of pixels of each frame and class, [T,K]; None without masks.
-        scored: all other predictions, as arrays; None if there are none.
-        decisions: at the thresholds that ``calibrate`` chose.
-        cautions: warnings that the results may be wrong. Show them with every result.
-        notes: what else a reader should know.
         stills: a few small frames with their masks, as JPEG, by frame.
-        measurements: what was measured in the masks, such as ``ejection_fraction_percent``, ``edv_ml`` and ``esv_ml``;
-            or by the preprocessor, such as ``cadence_steps_min``.
-        findings: the same in sentences, with the reason for each value that is withheld. Show `caveats` beside them.
         quality: the estimated ``dice`` of the masks, and as ``doubt`` why they are unreliable, if they are; None if
             there is no estimate.
-        adaptation: the test-time normalisation that made the video resemble the training videos; None for a study.
-        unused: the warnings about input that the model did not see or could not use. They withhold no value.
+        scored: all other predictions, as arrays; None if there are none.
+        decisions: at the thresholds that ``calibrate`` chose.
         timelines: the `segments`, as reports plot them.
-        agreement: the bias of the model's measurements against manual masks; see `ModelInfo.agreement`.
-        lesions: each `Lesion` in the masks, the most confident first; none for a model of organs.
+        withheld: why a predicted value is NaN, by its name in `numbers`, or by that of its output or label.
+        measurements: what was measured in the masks, such as ``ejection_fraction_percent``, ``edv_ml`` and ``esv_ml``;
+            or by the preprocessor, such as ``cadence_steps_min``.
         values: each `Value` behind `measurements`, with its unit; also those that are withheld, with their reasons.
         events: each `Event` that was measured, such as a beat or a lesion.
+        lesions: each `Lesion` in the masks, the most confident first; none for a model of organs.
+        agreement: the bias of the model's measurements against manual masks; see `ModelInfo.agreement`.
         remarks: each `Remark` (a message with its kind) behind `findings`, `caveats`, `cautions` and `notes`.
-        withheld: why a predicted value is NaN, by its name in `numbers`, or by that of its output or label.
+        findings: the measurements in sentences, with the reason for each withheld value. Show `caveats` beside them.
+        cautions: warnings that the results may be wrong. Show them with every result.
+        notes: what else a reader should know.
+        unused: the warnings about input that the model did not see or could not use. They withhold no value.
     """
 
+    # The input.
     case: Case
     outputs: Sequence[OutputSpec]
+    adaptation: Adaptation | None = None
+
+    # The segmentation.
     masks: Array | None = None
     mask_probabilities: Array | None = None
     pixels: Integers | None = None
+    stills: Mapping[int, bytes] | None = None
+    quality: Quality | None = None
+
+    # The other outputs: classes, numbers and points.
     scored: ScoredCase | None = None
     decisions: tuple[Decision, ...] = ()
-    cautions: tuple[str, ...] = ()
-    notes: tuple[str, ...] = ()
-    stills: Mapping[int, bytes] | None = None
-    measurements: Mapping[str, Any] = field(default_factory=dict)
-    findings: tuple[str, ...] = ()
-    quality: Quality | None = None
-    adaptation: Adaptation | None = None
-    unused: tuple[str, ...] = ()
     timelines: Sequence[Timeline] = ()
-    agreement: Agreement = field(default_factory=dict)
-    lesions: tuple[Lesion, ...] = ()
+    withheld: Withheld = field(default_factory=Withheld)
+
+    # The measurements.
+    measurements: Mapping[str, Any] = field(default_factory=dict)
     values: tuple[Value, ...] = ()
     events: tuple[Event, ...] = ()
+    lesions: tuple[Lesion, ...] = ()
+    agreement: Agreement = field(default_factory=dict)
+
+    # The messages. The tuples of strings hold the texts of `remarks`, and `add_remarks` keeps them in step.
     remarks: tuple[Remark, ...] = ()
-    withheld: Withheld = field(default_factory=Withheld)
+    findings: tuple[str, ...] = ()
+    cautions: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+    unused: tuple[str, ...] = ()
 
     def add_remarks(self, remarks: Iterable[Remark]) -> Prediction:
         """Return a copy with more remarks. Their texts are also appended to `findings`, `cautions` or `notes`."""
@@ -137,10 +146,9 @@ class Prediction:
         def list_texts(kind: Kind) -> tuple[str, ...]:
             return tuple(remark.text for remark in added if remark.kind == kind)
 
-        # These go into `unused`: the warnings that neither apply to every video of the model nor withhold a value.
-        input_warnings = (
-            remark.text for remark in added if remark.kind == "caution" and not (remark.of_model or remark.withholds)
-        )
+        # A warning concerns the input if it neither applies to every video of the model nor withholds a value.
+        added_cautions = (remark for remark in added if remark.kind == "caution")
+        input_warnings = (remark.text for remark in added_cautions if not (remark.of_model or remark.withholds))
         return replace(
             self,
             remarks=(*self.remarks, *added),
@@ -151,7 +159,7 @@ class Prediction:
         )
 
     @property
-    def is_distrusted(self) -> bool:
+    def has_withholding_warning(self) -> bool:
         """Whether a warning withholds measurements: the masks are unreliable, or the video is out of distribution."""
         return any(remark.withholds for remark in self.remarks)
 
@@ -164,8 +172,10 @@ class Prediction:
     @property
     def shown_timelines(self) -> list[Timeline]:
         """The timeline of the lesions, if there are any, and those of the segments."""
-        masks = find_mask_output(self.outputs)
-        lesion_timelines = [make_lesion_timeline(self.case, masks, self.lesions)] if masks and self.lesions else []
+        mask_output = find_mask_output(self.outputs)
+        lesion_timelines = (
+            [make_lesion_timeline(self.case, mask_output, self.lesions)] if mask_output and self.lesions else []
+        )
         return [*lesion_timelines, *self.timelines]
 
     @property
@@ -181,7 +191,8 @@ class Prediction:
     @property
     def areas(self) -> dict[str, Floats]:
         """The area of each class but the background in every frame, [T], in `area_unit`."""
-        return {name: count * self.measurements.get("pixel_mm2", 1.0) for name, count in self._count_pixels().items()}
+        pixel_area = self.measurements.get("pixel_mm2", 1.0)
+        return {name: counts * pixel_area for name, counts in self._get_pixel_counts().items()}
 
     @property
     def area_unit(self) -> str:
@@ -191,14 +202,14 @@ class Prediction:
     @property
     def caveats(self) -> list[str]:
         """Warnings on `measurements` and `areas` that are clearly biased, or validated on too few held-out patients."""
-        areas = (f"area/{name}" for name, pixels in self._count_pixels().items() if pixels.any())
+        areas = (f"area/{name}" for name, pixels in self._get_pixel_counts().items() if pixels.any())
         return warn_of_measurements(self.agreement, [*self.measurements, *areas])
 
     @property
     def organ_areas(self) -> dict[str, Floats]:
         """The `areas` of the classes that are not lesions."""
-        masks = find_mask_output(self.outputs)
-        return {name: area for name, area in self.areas.items() if masks and name not in masks.lesions}
+        mask_output = find_mask_output(self.outputs)
+        return {name: area for name, area in self.areas.items() if mask_output and name not in mask_output.lesions}
 
     @property
     def doubt(self) -> str:
@@ -207,7 +218,7 @@ class Prediction:
             return f"the file shows {mode}"
         if self.quality and self.quality.doubt:
             return self.quality.doubt
-        return Reason.UNLIKE.value if self.is_distrusted else ""
+        return Reason.UNLIKE.value if self.has_withholding_warning else ""
 
     def withhold_answers(self, constants: Withheld) -> Prediction:
         """Return a copy with NaN for the model's constant outputs, and for other values that are known to be wrong."""
@@ -218,13 +229,8 @@ class Prediction:
         additional_reasons = Withheld({name: reason for name, reason in video_reasons.items() if name not in constants})
         withheld = Withheld(constants | additional_reasons)
         scored = withheld.erase_predictions(self.scored, self.outputs)
-        # The video's CSV row has a column ``implausible/<name>`` for each implausible value. Each gives a warning.
-        implausible = [
-            f"Check {column.partition('/')[2]}: {cell}."
-            for column, cell in make_case_columns(scored, list_non_mask_outputs(self.outputs)).items()
-            if column.startswith("implausible/")
-        ]
-        cautions = make_remarks("caution", [*additional_reasons.describe(), *implausible])
+        columns = make_case_columns(scored, list_non_mask_outputs(self.outputs))
+        cautions = make_remarks("caution", [*additional_reasons.describe(), *_describe_implausible_values(columns)])
         return replace(self, scored=scored, withheld=withheld).add_remarks(cautions)
 
     def add_measurements(self, read_mask: Callable[[int], Array], tracks: Sequence[Track] | None = None) -> Prediction:
@@ -245,14 +251,14 @@ class Prediction:
         results = [biases.erase_values(result) for result in (measure_builtin(masks), *measure_with_plugins(masks))]
         values = [value for result in results for value in result.values]
         events = tuple(event for result in results for event in result.events)
-        measured = replace(
+        findings = make_remarks("finding", (text for result in results for text in result.sentences))
+        return replace(
             self,
             values=(*self.values, *values),
             events=events,
             measurements={**self.measurements, **Measurements(values).columns},
             lesions=tuple(event for event in events if isinstance(event, Lesion)),
-        )
-        return measured.add_remarks(make_remarks("finding", (text for result in results for text in result.sentences)))
+        ).add_remarks(findings)
 
     def plot(self) -> Figure:
         """Plot some frames with their masks, the curves over time, and the results. Save it with ``savefig``."""
@@ -262,7 +268,7 @@ class Prediction:
 
     def plot_curves(self) -> Figure:
         """Plot only the curves over time, marking the unreliable frames and both ends of every beat."""
-        return self._plot((), {}, {})
+        return self._plot(lines=(), stills={}, probabilities={})
 
     def _plot(
         self, lines: Sequence[str], stills: Mapping[int, bytes], probabilities: Mapping[str, Mapping[str, float]]
@@ -299,8 +305,9 @@ class Prediction:
         if self.areas:
             curves[f"area ({self.area_unit})"] = self.areas
         for name, values in self.per_frame.items():
-            # The values, [T] or [T,K], become one curve [T] per class. Without classes, it has the output's name.
-            curves[name] = dict(zip(self.classes[name] or (name,), values.reshape(len(values), -1).T, strict=False))
+            curve_names = self.classes[name] or (name,)
+            values_by_class = values.reshape(len(values), -1).T  # [T] or [T,K] becomes [K,T]
+            curves[name] = dict(zip(curve_names, values_by_class, strict=False))
         for output, points in self._get_arrays("frame"):
             if not task_of(output).located:
                 continue
@@ -312,9 +319,9 @@ class Prediction:
     @property
     def classes(self) -> dict[str, tuple[str, ...]]:
         """The names of classes, numbers or points, in the order of the arrays; for masks, of the pixel values."""
-        masks = find_mask_output(self.outputs)
+        mask_output = find_mask_output(self.outputs)
         return {
-            output.name: output.mask_classes if output is masks else task_of(output).labels(output)
+            output.name: output.mask_classes if output is mask_output else task_of(output).labels(output)
             for output in self.outputs
         }
 
@@ -370,16 +377,7 @@ class Prediction:
     def row(self) -> dict[str, Any]:
         """The video's row of ``prediction.csv``."""
         row: dict[str, Any] = {"case_id": self.case.case_id, "frames": self.case.frames}
-        if self.quality:
-            row |= self.quality.columns
-            if self.quality.classes:
-                row["doubtful_frames"] = len(self.doubtful_frames)
-        for name, area in self._count_pixels().items():
-            visible_areas = area[area > 0]
-            row[f"frames/{name}"] = len(visible_areas)
-            row[f"pixels/{name}"] = round(float(visible_areas.mean()), 1) if len(visible_areas) else 0
-        for column, values in self._tabulate_areas().items():
-            row |= {f"largest_{column}": float(values.max()), f"smallest_{column}": float(values.min())}
+        row |= self._summarise_masks()
         row |= self.measurements
         for column, sentences in (("caveats", self.caveats), ("findings", self.findings)):
             if sentences:
@@ -398,6 +396,22 @@ class Prediction:
             row["cautions"] = " ".join(self.cautions)
         return row
 
+    def _summarise_masks(self) -> dict[str, Any]:
+        """Return the columns of `row` on the masks: their estimated quality, and each class's frames and areas."""
+        columns: dict[str, Any] = {}
+        if self.quality:
+            columns |= self.quality.columns
+            if self.quality.classes:
+                columns["doubtful_frames"] = len(self.doubtful_frames)
+        for name, pixel_counts in self._get_pixel_counts().items():
+            visible_counts = pixel_counts[pixel_counts > 0]
+            columns[f"frames/{name}"] = len(visible_counts)
+            columns[f"pixels/{name}"] = round(float(visible_counts.mean()), 1) if len(visible_counts) else 0
+        for column, areas in self._tabulate_areas().items():
+            columns[f"largest_{column}"] = float(areas.max())
+            columns[f"smallest_{column}"] = float(areas.min())
+        return columns
+
     @property
     def frame_rows(self) -> list[dict[str, Any]]:
         """The rows of ``frames.csv``; empty if frames have no values."""
@@ -415,7 +429,8 @@ class Prediction:
         case = self.case
         row: dict[str, Any] = {"case_id": case.case_id, "frame": frame}
         if case.is_timed:
-            row["time_s"] = round(case.times_s[frame] if len(case.times_s) else frame / (case.fps or np.nan), 6)
+            time_s = case.times_s[frame] if len(case.times_s) else frame / (case.fps or np.nan)
+            row["time_s"] = round(time_s, 6)
         return row
 
     def _tabulate_areas(self) -> dict[str, Floats]:
@@ -423,12 +438,12 @@ class Prediction:
         unit = self.area_unit.replace("²", "2")
         return {f"area_{unit}/{name}": area.round(4) for name, area in self.areas.items()}
 
-    def _count_pixels(self) -> dict[str, Integers]:
+    def _get_pixel_counts(self) -> dict[str, Integers]:
         """Return the pixels of every frame [T] for each class but the background."""
-        masks = find_mask_output(self.outputs)
-        if masks is None or self.pixels is None:
+        mask_output = find_mask_output(self.outputs)
+        if mask_output is None or self.pixels is None:
             return {}
-        return dict(zip(masks.mask_classes[1:], self.pixels.T[1:], strict=True))
+        return dict(zip(mask_output.mask_classes[1:], self.pixels.T[1:], strict=True))
 
     def _get_arrays(self, level: str) -> list[tuple[OutputSpec, Floats]]:
         """Return the outputs with one value per ``frame`` or per ``clip``, each with its predicted array."""
@@ -468,6 +483,7 @@ class Prediction:
     def _repr_html_(self) -> str:
         from jinja2 import Template
 
+        # Each row of the table is a title, a text, and the colour of a mask class or an empty string.
         rows = [(name, text, "") for name, text in self._summarise().items()]
         areas = self.areas
         for colour, (name, area) in zip(palette(len(areas) + 1)[1:], areas.items(), strict=False):
@@ -481,28 +497,39 @@ class Prediction:
         return template.render(rows=rows, stills=stills)
 
 
+def _describe_implausible_values(columns: Mapping[str, Any]) -> list[str]:
+    """Return a warning for each column ``implausible/<name>`` of a video's CSV row."""
+    prefix = "implausible/"
+    return [
+        f"Check {column.removeprefix(prefix)}: {cell}." for column, cell in columns.items() if column.startswith(prefix)
+    ]
+
+
 def gather_masks(
-    blocks: Iterator[FrameBlock], frames: int, classes: int, probabilities: bool
+    blocks: Iterator[FrameBlock], num_frames: int, num_classes: int, keeps_probabilities: bool
 ) -> tuple[Array, Integers, Array | None]:
     """Collect all blocks into ``masks``, ``pixels`` and, if requested, ``mask_probabilities`` of a `Prediction`."""
     # The first block gives the frame size. The arrays are allocated once, and each block fills its frames in them.
-    first = next(blocks)
-    masks = np.empty((frames, *first.source_size), np.uint8)
-    probability_maps = (
-        np.empty((frames, first.probabilities.shape[1], *first.source_size), np.float32) if probabilities else None
-    )
-    pixels = np.empty((frames, max(2, classes)), np.int64)  # a single foreground class also needs a background column
+    first_block = next(blocks)
+    masks = np.empty((num_frames, *first_block.source_size), np.uint8)
+    probability_maps = None
+    if keeps_probabilities:
+        num_channels = first_block.probabilities.shape[1]
+        probability_maps = np.empty((num_frames, num_channels, *first_block.source_size), np.float32)
+    pixel_counts = np.empty(
+        (num_frames, max(2, num_classes)), np.int64
+    )  # a single foreground class also needs a background column
 
     def fill(block: FrameBlock) -> None:
         for index, (frame, mask, counts) in enumerate(iterate_until_cancelled(block.count_masks())):
             masks[frame] = mask
-            pixels[frame] = counts
+            pixel_counts[frame] = counts
             if probability_maps is not None:
                 maps = resample_to_source(block.probabilities[index, None], block.affine, block.source_size)
                 torch.from_numpy(probability_maps[frame]).copy_(maps[0])
 
-    map_in_background(fill, itertools.chain([first], blocks))
-    return masks, pixels, probability_maps
+    map_in_background(fill, itertools.chain([first_block], blocks))
+    return masks, pixel_counts, probability_maps
 
 
 def read_stills(case: Case) -> dict[int, Array]:
@@ -521,21 +548,21 @@ def read_stills(case: Case) -> dict[int, Array]:
     return stills
 
 
-def draw_stills(images: Mapping[int, Array], masks: Array, classes: int) -> dict[int, bytes]:
+def draw_stills(images: Mapping[int, Array], masks: Array, num_classes: int) -> dict[int, bytes]:
     """Overlay the frames of `read_stills` with their masks, taken from all masks [T,H,W], and encode them as JPEG."""
     stills = {}
     for frame, image in images.items():
         buffer = io.BytesIO()
-        Image.fromarray(overlay_prediction(image, masks[frame], classes)).save(buffer, "JPEG", quality=85)
+        Image.fromarray(overlay_prediction(image, masks[frame], num_classes)).save(buffer, "JPEG", quality=85)
         stills[frame] = buffer.getvalue()
     return stills
 
 
-def tabulate_quality(quality: Quality | None, names: Sequence[str]) -> dict[str, list[Any]]:
+def tabulate_quality(quality: Quality | None, class_names: Sequence[str]) -> dict[str, list[Any]]:
     """Return the quality columns of ``frames.csv``, given the foreground class names; empty without estimates."""
     if quality is None or not quality.classes:
         return {}
-    estimates = dict(zip(names, quality.classes, strict=False))
+    estimates = dict(zip(class_names, quality.classes, strict=False))
     columns: dict[str, list[Any]] = {
         f"estimated_dice/{name}": ["" if math.isnan(dice) else dice for dice in estimate.dice]
         for name, estimate in estimates.items()

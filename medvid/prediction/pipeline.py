@@ -65,54 +65,94 @@ def build_pipeline(
         prompts: the user's points, boxes or masks.
         live: for a stream, the callback that reports its remarks as they arise; None for a recording.
     """
-    info = capabilities.info
-    mask_output = find_mask_output(outputs)
-    lesion_filter = None
-    # Lesions are tracked through consecutive frames, so not if only selected windows are computed (``windows.only``).
-    if info and mask_output and mask_output.lesions and task_of(mask_output).outlines_objects and not windows.only:
-        thresholds = {} if prompts else info.lesions  # a prompted lesion is never filtered out
-        lesion_filter = LesionFilter(mask_output, thresholds, None if live else video)
-
-    stages: list[Stage[Any] | None]
     if live:
-        assert info is not None
-        adapts = info.uses_test_time_normalisation(windows.clip.adapt)
-        stages = [
-            LiveSubsampler(capabilities, adapts, live),
-            LiveAdapter(info, adapts, live),
-            LiveRunner(capabilities, windows),
-            lesion_filter,
-            StreamMonitor(info, live),
-            SizeRestorer() if mask_output else None,
-            LiveLesionMeasurer(mask_output, lesion_filter.follower, video) if mask_output and lesion_filter else None,
-            LiveGate(capabilities),
-        ]
-    elif mask_output:  # masks are predicted for every frame, so there is no subsampling
-        runner = MaskRunner(capabilities, mask_output, prompts)
-        # Mask quality is estimated from the statistics of the training videos (``info.form``), or from defaults if
-        # ``clip.adapt`` is forced on. A model that is still in training has no complete statistics yet.
-        estimates_quality = info and (info.form or windows.clip.adapt) and not info.form.is_unfinished
-        # The runner starts the per-frame statistics early only if the estimator gets its blocks unchanged.
-        runner.is_judged = bool(estimates_quality) and lesion_filter is None
-        stages = [
-            RecordingAdapter(info, splits_segments=runner.is_local, runner=runner),
-            runner,
-            lesion_filter,
-            # Unless ``clip.adapt`` is off, the estimator also removes stray components.
-            QualityEstimator(info, video, windows.clip.adapt is not False)
-            if info and video and estimates_quality
-            else None,
-            SizeRestorer(),
-        ]
+        stages = _list_stream_stages(capabilities, outputs, windows, video, prompts, live)
+    elif mask_output := find_mask_output(outputs):
+        stages = _list_mask_stages(capabilities, mask_output, windows, video, prompts)
     else:
-        stages = [
-            Subsampler(info),
-            # Only points can be predicted for each temporal segment separately. Other outputs need the whole video.
-            RecordingAdapter(info, splits_segments=all(task_of(output).located for output in outputs)),
-            NonMaskRunner(capabilities, outputs),
-            RateRestorer(info, outputs),
-        ]
-    return Pipeline([stage for stage in stages if stage])
+        stages = _list_non_mask_stages(capabilities, outputs)
+    return Pipeline(stages)
+
+
+def _list_stream_stages(
+    capabilities: Capabilities,
+    outputs: Sequence[OutputSpec],
+    windows: Windows,
+    video: Case | None,
+    prompts: Prompts | None,
+    report: RemarkCallback,
+) -> list[Stage[Any]]:
+    """Return the steps that predict all outputs of a live stream."""
+    info = capabilities.info
+    assert info is not None
+    mask_output = find_mask_output(outputs)
+    lesion_filter = _create_lesion_filter(info, mask_output, windows, prompts, recording=None)
+    normalises = info.uses_test_time_normalisation(windows.clip.adapt)
+    stages: list[Stage[Any]] = [
+        LiveSubsampler(capabilities, normalises, report),
+        LiveAdapter(info, normalises, report),
+        LiveRunner(capabilities, windows),
+    ]
+    if lesion_filter:
+        stages.append(lesion_filter)
+    stages.append(StreamMonitor(info, report))
+    if mask_output:
+        stages.append(SizeRestorer())
+        if lesion_filter:
+            stages.append(LiveLesionMeasurer(mask_output, lesion_filter.follower, video))
+    stages.append(LiveGate(capabilities))
+    return stages
+
+
+def _list_mask_stages(
+    capabilities: Capabilities, output: OutputSpec, windows: Windows, video: Case | None, prompts: Prompts | None
+) -> list[Stage[Any]]:
+    """Return the steps that segment a recording. Every frame gets a mask, so there is no subsampling."""
+    info = capabilities.info
+    lesion_filter = _create_lesion_filter(info, output, windows, prompts, recording=video)
+    estimates_quality = info is not None and _can_estimate_quality(info, windows)
+    # The runner can begin the estimator's per-frame statistics early, unless a lesion filter changes the masks.
+    begins_summaries = estimates_quality and lesion_filter is None
+    runner = MaskRunner(capabilities, output, prompts, begins_summaries=begins_summaries)
+    stages: list[Stage[Any]] = [RecordingAdapter(info, splits_segments=runner.is_local, runner=runner), runner]
+    if lesion_filter:
+        stages.append(lesion_filter)
+    if info and video and estimates_quality:
+        removes_stray_components = windows.clip.adapt is not False
+        stages.append(QualityEstimator(info, video, removes_stray_components))
+    stages.append(SizeRestorer())
+    return stages
+
+
+def _list_non_mask_stages(capabilities: Capabilities, outputs: Sequence[OutputSpec]) -> list[Stage[Any]]:
+    """Return the steps that predict the classes, numbers and points of a recording."""
+    info = capabilities.info
+    # Only points can be predicted for each temporal segment separately. Other outputs need the whole video.
+    are_all_points = all(task_of(output).located for output in outputs)
+    return [
+        Subsampler(info),
+        RecordingAdapter(info, splits_segments=are_all_points),
+        NonMaskRunner(capabilities, outputs),
+        RateRestorer(info, outputs),
+    ]
+
+
+def _create_lesion_filter(
+    info: ModelInfo | None, output: OutputSpec | None, windows: Windows, prompts: Prompts | None, recording: Case | None
+) -> LesionFilter | None:
+    """Return the step that tracks lesions, and removes false detections; None if the masks hold no lesions."""
+    if not (info and output and output.lesions and task_of(output).outlines_objects):
+        return None
+    if windows.only:  # only selected windows are computed, but tracking needs consecutive frames
+        return None
+    thresholds = {} if prompts else info.lesions  # a prompted lesion is never filtered out
+    return LesionFilter(output, thresholds, recording)
+
+
+def _can_estimate_quality(info: ModelInfo, windows: Windows) -> bool:
+    """Return whether the model has finished training statistics, or ``clip.adapt=true`` permits default ones."""
+    statistics = info.form
+    return bool(statistics or windows.clip.adapt) and not statistics.is_unfinished
 
 
 def subsample_and_normalise(info: ModelInfo | None, video: Case, windows: Windows) -> Recording:
@@ -188,10 +228,8 @@ def measure_loads(
 
     frames_per_batch = choose_gpu_batch_size(windows.clip, windows.device) * windows.clip.frames
     has_safe_tasks = all(thread_safe(task_of(output)) for output in outputs)
-    # Every case runs alone if a batch holds only one window, or if a task or a network rules out sharing.
-    if frames_per_batch == windows.clip.frames or not (
-        has_safe_tasks and all(map(takes_plain_windows, capabilities.members))
-    ):
+    holds_one_window = frames_per_batch == windows.clip.frames
+    if holds_one_window or not has_safe_tasks or not all(map(takes_plain_windows, capabilities.members)):
         return [math.inf] * len(cases)
 
     def measure(case: Case) -> float:
@@ -210,9 +248,9 @@ def _run_recording(
     windows: Windows,
     prompts: Prompts | None = None,
 ) -> Iterator[Recording]:
-    pipeline = build_pipeline(capabilities, outputs, windows, video, prompts)
-    yield from pipeline.push(Recording(video, windows))
-    yield from pipeline.finish()
+    steps = build_pipeline(capabilities, outputs, windows, video, prompts)
+    yield from steps.push(Recording(video, windows))
+    yield from steps.finish()
 
 
 def _predict_study(member: Capabilities, outputs: Sequence[OutputSpec], study: Case, windows: Windows) -> Values:
@@ -220,5 +258,6 @@ def _predict_study(member: Capabilities, outputs: Sequence[OutputSpec], study: C
     info = member.info
     pool = resolve(get_pooling_spec(info.pooling["pool"] if info else DEFAULT_POOLING).predict)
     # The videos are predicted by a copy of the model that applies neither a calibration nor class weights.
-    network = without_calibration(member.model) if info and (info.calibration or info.class_weights) else member.model
+    is_calibrated = info and (info.calibration or info.class_weights)
+    network = without_calibration(member.model) if is_calibrated else member.model
     return add_calibrated(info, dict(pool(network, outputs, study, windows)))

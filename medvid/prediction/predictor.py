@@ -17,8 +17,6 @@ Terms in this file:
 - A *case* is one video, or a study whose videos are in ``case.clips``. It is *prepared* once it is preprocessed.
 - ``windows`` describes how a video is cut into the short clips that the network takes, and how these are read.
 - An *adaptation* is the test-time normalisation of one video, such as a crop or a flip.
-- *Answers* are the predictions for all outputs other than masks. As a string parameter, ``answers`` names the unit that
-  is predicted for, such as "single videos".
 - A *caution* is a warning that a result may be wrong, and a *note* is other information. Both are kinds of `Remark`.
 """
 
@@ -125,7 +123,7 @@ class CollectedMasks(NamedTuple):
 
 
 @contextmanager
-def _predict_in_evaluation(model: nn.Module) -> Iterator[None]:
+def _use_evaluation_mode(model: nn.Module) -> Iterator[None]:
     """Temporarily set evaluation mode, as the user may have trained further. Warn if that switches dropout off."""
     dropout = [layer for layer in model.modules() if isinstance(layer, nn.modules.dropout._DropoutNd)]
     active_dropout = [layer for layer in dropout if layer.training and layer.p > 0]
@@ -137,6 +135,50 @@ def _predict_in_evaluation(model: nn.Module) -> Iterator[None]:
                 stacklevel=5,
             )
         yield
+
+
+def _load_files(source: object, path: Path | None, network: Network | None) -> LoadedModel | None:
+    """Load the model file at ``path``, or the ensemble that ``source`` lists. Return None for a module in memory."""
+    if isinstance(source, list | tuple):
+        return load_ensemble([locate_model(member) for member in source], network)
+    if path is not None:
+        with register_trained_model(path, network):
+            return load(path)
+    return source if isinstance(source, LoadedModel) else None
+
+
+def _copy_in_bfloat16(model: nn.Module, device: torch.device) -> nn.Module:
+    """Return a copy of a model that computes its large layers in bfloat16."""
+    if not has_bfloat16(device):
+        raise ConfigError("This device has no bfloat16, and would only be slower. Leave --precision bf16 out.")
+    for member in list_members(model):
+        # This tests whether frame-by-frame steps reproduce the output for a whole clip, and caches the result.
+        # It must run now, in float32, because the rounding errors of bfloat16 would make it fail.
+        has_exact_steps(member)
+    model = copy_module(model)
+    enable_bfloat16(model, device)
+    return model
+
+
+def _override_headers(videos: Videos, fps: float | None, spacing: float | Sequence[float] | None) -> Videos:
+    """Return the videos with the caller's frame rate and pixel spacing, in place of those from the file headers."""
+    named_cases = [(override_fps_and_spacing(case, fps, spacing), name) for case, name in videos.opened.cases]
+    return Videos(videos.predictor, replace(videos.opened, cases=named_cases))
+
+
+def _prepend_input_notes(prediction: Prediction, videos: Videos, case: Case, prompts: Prompts | None) -> Prediction:
+    """Return a prediction whose notes begin with those on its input."""
+    prompt_notes = prompts.notes if prompts else ()
+    input_notes = (*videos.notes, *map(str, case.notes), *prompt_notes, *note_unreadable_clips(case, prediction.scored))
+    ordered_notes = (*input_notes, *prediction.notes)  # `add_remarks` alone would put them last
+    return replace(prediction.add_remarks(make_remarks("note", input_notes)), notes=ordered_notes)
+
+
+def _require_valid_overlap(overlap: int, window_frames: int) -> None:
+    """Require an integer from 0 to below the window length. A model of single frames has no upper limit."""
+    is_natural_number = hasattr(overlap, "__index__") and overlap >= 0
+    if not is_natural_number or (window_frames > 1 and overlap >= window_frames):
+        raise ConfigError(f"overlap={overlap} cannot be used: it must be from 0 to {window_frames - 1}.")
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
@@ -163,7 +205,7 @@ class Predictor:
     loaded: LoadedModel | None = None
     path: Path | None = None
     # Detected once, by `load`. `model` may since have been replaced by a shallow copy with another `ModelInfo`, so the
-    # property `abilities` binds these capabilities to the current one.
+    # property `capabilities` binds these to the current one.
     _loaded_capabilities: Capabilities
 
     def __new__(cls, *positional: object, **_: object) -> Self:
@@ -200,36 +242,27 @@ class Predictor:
             ConfigError: the device, the precision or the backend cannot be used.
         """
         if isinstance(progress, str | torch.device):
-            raise ConfigError(f"The device has no keyword. Write Predictor.load(run, device={str(progress)!r}).")
+            raise ConfigError(
+                f"The device must be given by keyword. Write Predictor.load(run, device={str(progress)!r})."
+            )
         require_choice("precision", precision, ("float32", "bf16"))
         accelerator = create_accelerator() if device is None or device == "auto" else create_local_accelerator(device)
         path = locate_model(source) if isinstance(source, os.PathLike | str) else None
-        # Anything on disk becomes a `LoadedModel`. A module or a `LoadedModel` that was passed in stays as it is.
-        resolved_source: object = source
-        if isinstance(source, list | tuple):
-            resolved_source = load_ensemble([locate_model(member) for member in source], model)
-        elif path is not None:
-            with register_trained_model(path, model):
-                resolved_source = load(path)
-        loaded = resolved_source if isinstance(resolved_source, LoadedModel) else None
-        model = loaded.model if loaded else wrap_plain_module(cast(nn.Module, resolved_source))
+        loaded = _load_files(source, path, model)
+        model = loaded.model if loaded else wrap_plain_module(cast(nn.Module, source))
         get_model_info(model)  # raises for a module that is not medvid's, before it is moved to the device
         if precision == "bf16":
-            if not has_bfloat16(accelerator.device):
-                raise ConfigError("This device has no bfloat16, and would only be slower. Leave --precision bf16 out.")
-            for member in list_members(model):
-                # This tests whether frame-by-frame steps reproduce the output for a whole clip, and caches the result.
-                # It must run now, in float32, because the rounding errors of bfloat16 would make it fail.
-                has_exact_steps(member)
-            model = copy_module(model)
-            loaded = loaded and replace(loaded, model=model)
-            enable_bfloat16(model, accelerator.device)
+            model = _copy_in_bfloat16(model, accelerator.device)
+            loaded = replace(loaded, model=model) if loaded else None
         set_to_prediction(model.to(accelerator.device))
+        if isinstance(progress, bool):
+            progress = Progress(progress and accelerator.is_main_process)
+        scan = choose_backends(model, accelerator.device, trained=trained or loaded is not None)
         return cls(
             model=model,
             accelerator=accelerator,
-            progress=Progress(progress and accelerator.is_main_process) if isinstance(progress, bool) else progress,
-            scan=choose_backends(model, accelerator.device, trained=trained or loaded is not None),
+            progress=progress,
+            scan=scan,
             loaded=loaded,
             path=path,
             _loaded_capabilities=detect_capabilities(model),
@@ -271,7 +304,7 @@ class Predictor:
         if self.accelerator.num_processes != 1:
             local_predictor = replace(self, accelerator=create_local_accelerator(self.device))
         with ExitStack() as stack:
-            stack.enter_context(_predict_in_evaluation(self.model))
+            stack.enter_context(_use_evaluation_mode(self.model))
             folder = stack.enter_context(open_private_folder(cache))
             stack.callback(release_files)
             source: os.PathLike[str] | str | list[Case]
@@ -280,14 +313,10 @@ class Predictor:
             else:
                 source = [stack.enter_context(as_case(frames, by_content=bool(cache)))]
             videos = local_predictor.open(source, settings=settings, overlap=overlap, cache=cache or folder / "cache")
-            # The caller's frame rate and pixel spacing replace those from the file's header.
-            overridden_cases = [
-                (override_fps_and_spacing(case, fps, spacing), name) for case, name in videos.opened.cases
-            ]
-            videos = Videos(videos.predictor, replace(videos.opened, cases=overridden_cases)).by_study()
-            count = len(videos.found) + len(videos.opened.failed)
-            if count > 1:
-                raise DataError(f"{frames} holds {count} videos. Name one, or use medvid.predict for all of them.")
+            videos = _override_headers(videos, fps, spacing).by_study()
+            num_videos = len(videos.found) + len(videos.opened.failed)
+            if num_videos > 1:
+                raise DataError(f"{frames} holds {num_videos} videos. Name one, or use medvid.predict for all of them.")
             prompts_by_case: Mapping[str, Prompts] = {}
             if prompts is not None:
                 prompts_by_case = read_prompt_input(prompts, folder / "prompts.json", videos.read_prompts)
@@ -296,16 +325,7 @@ class Predictor:
             prediction = videos.predictor.predict(
                 case, videos.windows, case_prompts, mask_probabilities=mask_probabilities
             )
-        prompt_notes = case_prompts.notes if case_prompts else ()
-        input_notes = (
-            *videos.notes,
-            *map(str, case.notes),
-            *prompt_notes,
-            *note_unreadable_clips(case, prediction.scored),
-        )
-        # `add_remarks` appends, but the notes on the input should come before those on the prediction.
-        ordered_notes = (*input_notes, *prediction.notes)
-        return replace(prediction.add_remarks(make_remarks("note", input_notes)), notes=ordered_notes)
+        return _prepend_input_notes(prediction, videos, case, case_prompts)
 
     def __repr__(self) -> str:
         outputs = ", ".join(f"{output.name} ({output.task})" for output in self.info.outputs)
@@ -363,18 +383,16 @@ class Predictor:
         """Return what a user should know about the calibration, the alarms and the temporal stage.
 
         Args:
-            answers: what is predicted for, such as ``single videos``; empty: as the model's pooling implies.
-            decides: whether decision thresholds are applied to the predictions.
+            prediction_unit: what one prediction covers, such as ``single videos``; empty: as the pooling implies.
+            uses_thresholds: whether decision thresholds are applied to the predictions.
         """
-        ensemble_notes = self.model.notes() if isinstance(self.model, Ensemble) else []
-        file_notes = [*ensemble_notes, *self.unused_calibrations()] if decides else self._note_unfinished_runs()
-        alarm_notes = list(describe_alarms(self.info)) if decides else []
-        return (
-            describe_calibration(self.info, answers)
-            + file_notes
-            + alarm_notes
-            + note_inactive_temporal_stage(self._loaded_capabilities)
-        )
+        if decides:
+            ensemble_notes = self.model.notes() if isinstance(self.model, Ensemble) else []
+            model_notes = [*ensemble_notes, *self.unused_calibrations(), *describe_alarms(self.info)]
+        else:
+            model_notes = self._note_unfinished_runs()
+        calibration_notes = describe_calibration(self.info, answers)
+        return [*calibration_notes, *model_notes, *note_inactive_temporal_stage(self._loaded_capabilities)]
 
     def unused_calibrations(self) -> list[str]:
         """Return notes on which model file of a run was loaded, if the run is unfinished or has calibrated ones too."""
@@ -401,11 +419,11 @@ class Predictor:
         """Return a warning if a video is out of distribution for the model; otherwise an empty string."""
         return detect_distribution_shift(self.info, case).caution
 
-    def announce(self, answers: str = "", *, decides: bool = True) -> None:
+    def announce(self, prediction_unit: str = "", *, uses_thresholds: bool = True) -> None:
         """Print the model's scan backend, its `notes` and its `cautions`."""
         show_scan_backend(self.progress, self.scan)
-        self.say("note", self.notes(answers, decides=decides))
-        self.say("caution", self.cautions(answers, decides=decides))
+        self.say("note", self.notes(prediction_unit, decides=uses_thresholds))
+        self.say("caution", self.cautions(prediction_unit, decides=uses_thresholds))
 
     def write_lineage(self, folder: Path) -> None:
         """Record beside predicted masks which patients the model was trained on.
@@ -417,7 +435,7 @@ class Predictor:
             try:
                 lineage = Lineage.join([Lineage.from_masks(str(folder)), *map(Lineage.from_weights, files)])
             except DataError as error:
-                self.say("note", [f"a model that learns from these masks cannot know this one's patients: {error}"])
+                self.say("note", [f"a model that is trained on these masks cannot know this one's patients: {error}"])
                 return
             if lineage.ancestors and not self.info.synthetic:
                 lineage.write(StoredRun(folder))
@@ -465,19 +483,21 @@ class Predictor:
         require_dataset_overrides(data_overrides)
         config_file = StoredRun.of_model(self.loaded.file).config_file if self.loaded else None
         info = predictor.info
-        # The overlap must be an integer below the window length. A model of single frames accepts any overlap from 0.
-        if not hasattr(overlap, "__index__") or overlap < 0 or overlap >= info.frames > 1:
-            raise ConfigError(f"overlap={overlap} cannot be used: it must be from 0 to {info.frames - 1}.")
+        _require_valid_overlap(overlap, info.frames)
         # The clip settings are validated first, since the search for videos may take long.
         config = info.clip_config(overlap=overlap or info.overlap, adapt=adapt_setting)
         index = index_videos(info, source, data_overrides, config_file)
-        clips, preparation = plan_clips(info, config, index.cases, str(cache))
-        named_cases = list(zip(index.cases, make_safe_names([case.case_id for case in index.cases]), strict=True))
-        windows = Windows(clips, batch_size, self.device)
-        opened = OpenedVideos(
-            named_cases, index.skipped, windows, preparation, index.paths, tuple(map(str, index.notes))
+        clip_plan, preparation = plan_clips(info, config, index.cases, str(cache))
+        folder_names = make_safe_names([case.case_id for case in index.cases])
+        listing = OpenedVideos(
+            cases=list(zip(index.cases, folder_names, strict=True)),
+            failed=index.skipped,
+            windows=Windows(clip_plan, batch_size, self.device),
+            preparation=preparation,
+            paths=index.paths,
+            notes=tuple(map(str, index.notes)),
         )
-        return Videos(predictor, opened)
+        return Videos(predictor, listing)
 
     def _with_clip_settings(self, changes: Mapping[str, Any]) -> Predictor:
         """Return a predictor with the same weights that crops its videos, or cuts them into windows, in another way."""
@@ -509,7 +529,7 @@ class Predictor:
         output = find_mask_output(self.info.outputs)
         if output is None:
             return self.conclude(case, windows)
-        classes = len(output.classes)
+        num_classes = len(output.classes)
         blocks = TrackedBlocks(self.masks(case, windows, prompts))
         with cache_frames(), Worker("medvid-stills") as worker:
             get_stills: Callable[[], dict[int, Array]] = partial(read_stills, case)
@@ -517,13 +537,15 @@ class Predictor:
             if self.device.type == "cuda" and has_safe_readers(case):
                 # The worker starts now, and `get_stills` becomes a call that waits for its result.
                 get_stills = worker.submit(get_stills).result
-            masks, pixels, probability_maps = gather_masks(iter(blocks), case.frames, classes, mask_probabilities)
-            prediction = self.conclude(case, windows, CollectedMasks(blocks, pixels, masks.__getitem__))
+            masks, pixel_counts, probability_maps = gather_masks(
+                iter(blocks), case.frames, num_classes, mask_probabilities
+            )
+            prediction = self.conclude(case, windows, CollectedMasks(blocks, pixel_counts, masks.__getitem__))
             return replace(
                 prediction,
                 masks=masks,
                 mask_probabilities=probability_maps,
-                stills=draw_stills(get_stills(), masks, classes),
+                stills=draw_stills(get_stills(), masks, num_classes),
             )
 
     def choose_adaptations(self, case: Case, windows: Windows) -> list[Adaptation]:
@@ -541,7 +563,7 @@ class Predictor:
         case: Case,
         windows: Windows,
         masks: CollectedMasks | None = None,
-        unlike: Callable[[], DistributionShift] | None = None,
+        get_shift: Callable[[], DistributionShift] | None = None,
     ) -> Prediction:
         """Predict the outputs other than masks, add warnings and measurements, and return the finished prediction.
 
@@ -549,19 +571,23 @@ class Predictor:
             case: the prepared video or study.
             windows: how it is read.
             masks: its masks, after all blocks have been consumed; None if the model predicts none.
-            unlike: returns the result of `detect_distribution_shift`, if the caller computes that in the background.
+            get_shift: returns the result of `detect_distribution_shift`, if the caller computes it in the background.
         """
         # Everything below uses the normalisation under which the masks were predicted. A study has one for each of its
         # videos, so no single one is passed on for it.
         adaptations = [masks.blocks.adaptation] if masks else self.choose_adaptations(case, windows)
-        prediction = self._predict_non_mask_outputs(case, windows, None if case.clips else adaptations[0])
-        is_changed = any(adaptation.streams for adaptation in adaptations)
-        # ``unlike`` has examined the original frames, so its result holds only if normalisation left them unchanged.
-        shift = unlike() if unlike and not is_changed else detect_distribution_shift(self.info, case, adaptations)
+        adaptation = None if case.clips else adaptations[0]
+        prediction = self._start_prediction(case, windows, adaptation)
+        is_normalised = any(video_adaptation.streams for video_adaptation in adaptations)
+        if get_shift and not is_normalised:  # it has examined the original frames
+            shift = get_shift()
+        else:
+            shift = detect_distribution_shift(self.info, case, adaptations)
         quality = masks.blocks.quality if masks else None
-        # Low mask quality, in an out-of-distribution video, from a model that also has outputs other than masks:
-        if quality and quality.doubt and shift and prediction.scored:
-            quality = replace(quality, classes=())  # drop the per-class estimates, so that no class is trusted
+        has_other_outputs = bool(prediction.scored)
+        if quality and quality.doubt and shift and has_other_outputs:
+            # Unreliable masks of an out-of-distribution video: drop the per-class estimates, so that none is trusted.
+            quality = replace(quality, classes=())
         prediction = replace(prediction, pixels=masks.pixels if masks else None, quality=quality)
 
         # The order matters. The remarks determine `Prediction.doubt`, which decides what is withheld (set to NaN).
@@ -576,7 +602,7 @@ class Predictor:
             prediction = prediction.add_measurements(masks.read, masks.blocks.tracks)
         return prediction.add_remarks(make_remarks("caveat", prediction.caveats))
 
-    def _predict_non_mask_outputs(self, case: Case, windows: Windows, adaptation: Adaptation | None) -> Prediction:
+    def _start_prediction(self, case: Case, windows: Windows, adaptation: Adaptation | None) -> Prediction:
         """Return a prediction with the outputs other than masks, and with the preprocessor's measurements."""
         prediction = Prediction(
             case=case, outputs=self.info.outputs, adaptation=adaptation, agreement=self.info.agreement
@@ -598,7 +624,7 @@ class Videos:
 
     Attributes:
         predictor: the predictor that opened them.
-        opened: the videos as they were found, before any preprocessing.
+        listing: the videos before any preprocessing, with the plan for reading them.
         study_notes: the notes from `by_study`.
     """
 
@@ -650,7 +676,9 @@ class Videos:
         )
         if not pooling:
             if trained_pooling and not any(case.study_id for case in videos):
-                notes += ("one answer per video: for one per study, give a table with the column study_id",)
+                notes += (
+                    "there is one prediction per video: for one per study, give a table with the column study_id",
+                )
             return Videos(predictor, self.opened, notes)
         studies = merge_into_studies([replace(case, recording=video_fingerprint(case)) for case in videos], pooling)
         named_studies = list(zip(studies, make_safe_names([study.case_id for study in studies]), strict=True))
@@ -690,10 +718,9 @@ class Videos:
         predictor = self.predictor
         folders = self.folders(out, what, settings)
         remaining = folders.find_remaining(predictor.accelerator)
-        # For studies, the empty string means the model's usual pooling. Otherwise, the notes refer to single videos.
-        predictor.announce(
-            "" if any(case.clips for case in self.found) else describe_prediction_unit({}), decides=False
-        )
+        has_studies = any(case.clips for case in self.found)
+        prediction_unit = "" if has_studies else describe_prediction_unit({})  # the model's pooling, or single videos
+        predictor.announce(prediction_unit, uses_thresholds=False)
         written, unreadable = folders.write(self.prepare(remaining), predictor.accelerator, predictor.progress, write)
         raise_if_cases_failed(unreadable)
         return written
@@ -706,7 +733,7 @@ class Videos:
         )
 
     def prepare(self, some: OpenedVideos) -> OpenedVideos:
-        """Run the model's preprocessor, if any, on ``some`` of the videos. Raises `DataError` if it rejects all."""
+        """Run the model's preprocessor, if any, on some of the videos. Raises `DataError` if it rejects all."""
         if not some.cases:
             return some
         predictor = self.predictor

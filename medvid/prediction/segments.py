@@ -9,8 +9,8 @@
 The segments of one output form a `Timeline`, which reports plot and ``segments.csv`` lists. A preprocessor may have
 dropped frames, so a `FrameClock` maps the frames that the model saw back to the recording.
 
-Anomaly detection has scores instead of classes. If its `AlarmRule` is *armed*, the segments are the periods in which
-the alarm is on or off. If it is not, no alarm is raised, and the segments are the *moments* around the highest scores.
+Anomaly detection has scores instead of classes. If its `AlarmRule` raises alarms (``is_armed``), the segments are the
+periods in which the alarm is on or off. Otherwise they are the *moments*: one second around each of the highest scores.
 """
 
 import itertools
@@ -43,6 +43,9 @@ _MAX_MOMENTS = 10
 
 _MIN_MOMENT_GAP_S = 5.0
 """The smallest time between the peaks of two listed moments."""
+
+_ALARM_ON = 1
+"""The index of the class ``abnormal``."""
 
 _ORDER_WARNING = "The classes follow each other in an order that no training video shows: check the marked segments."
 _ALWAYS_ABNORMAL_WARNING = (
@@ -105,18 +108,18 @@ class FrameClock:
         assumed_seconds: the seconds, or else those at 25 frames a second.
     """
 
-    def __init__(self, case: ScoredCase, count: int, source_frames: Sequence[int] = ()) -> None:
-        self.frames = np.append(source_frames, source_frames[-1] + 1) if source_frames else np.arange(count + 1)
+    def __init__(self, case: ScoredCase, num_frames: int, source_frames: Sequence[int] = ()) -> None:
+        self.frames = np.append(source_frames, source_frames[-1] + 1) if source_frames else np.arange(num_frames + 1)
         self.seconds: Floats | None = None
-        if case.times_s is not None and len(case.times_s) == count > 1:
+        if case.times_s is not None and len(case.times_s) == num_frames > 1:
             # Times count from the recording's first frame. If the case begins later, they are kept as they are.
             times = case.times_s - (0 if self.frames[0] else case.times_s[0])
             # The last frame is taken to last as long as the one before it.
             self.seconds = np.append(times, 2 * times[-1] - times[-2])
         elif case.fps > 0:
-            self.seconds = np.arange(count + 1) / case.fps
+            self.seconds = np.arange(num_frames + 1) / case.fps
         self.positions: Array = self.frames if self.seconds is None else self.seconds
-        self.assumed_seconds: Floats = np.arange(count + 1) / DEFAULT_FPS if self.seconds is None else self.seconds
+        self.assumed_seconds: Floats = np.arange(num_frames + 1) / DEFAULT_FPS if self.seconds is None else self.seconds
 
     @classmethod
     def from_case(cls, case: Case) -> FrameClock:
@@ -210,10 +213,14 @@ class Timeline:
         """Yield warnings: an unusual order, low confidence in over half of the video, or an alarm in over 90 %."""
         if any(segment.unusual_order for segment in self.segments):
             yield _ORDER_WARNING
-        if 2 * sum(end - start for start, end in self.doubts) > self.span[1] - self.span[0]:
+        video_start, video_end = self.span
+        video_length = video_end - video_start
+        low_confidence_length = sum(end - start for start, end in self.doubts)
+        if 2 * low_confidence_length > video_length:
             yield _LOW_CONFIDENCE_WARNING
-        alarmed = sum(segment.length for segment in self.segments if self.alarm_rule and segment.label == "abnormal")
-        if alarmed > 0.9 * (self.span[1] - self.span[0]):
+        alarms = [segment for segment in self.segments if self.alarm_rule and segment.label == "abnormal"]
+        alarm_length = sum(segment.length for segment in alarms)
+        if alarm_length > 0.9 * video_length:
             yield _ALWAYS_ABNORMAL_WARNING
 
     def list_rows(self) -> Iterator[dict[str, Any]]:
@@ -271,38 +278,23 @@ def make_lesion_timeline(case: Case, output: OutputSpec, lesions: Sequence[Lesio
 
 def _make_timeline(case: ScoredCase, output: OutputSpec, order: ClassOrder, source_frames: Sequence[int]) -> Timeline:
     """Run-length encode one output's predictions and labels. For anomalies, the classes are alarm off and alarm on."""
-    # The class of a frame is chosen from ``weighted``, and its confidence is read from ``probabilities``.
-    probabilities = case.predicted[output.name]
-    weighted = case.get_weighted(output.name)
-    clock = FrameClock(case, len(probabilities), source_frames)
-    if rule := AlarmRule.find(case.alarms, output.name):
-        scores = case.predicted[output.name]
-        is_on, _ = rule.apply(scores, clock.assumed_seconds[:-1])
-        # A frame without a score belongs to neither class, so it gets a confidence of 0.
-        probabilities = np.stack([~is_on & ~np.isnan(scores), is_on], axis=1)
+    clock = FrameClock(case, len(case.predicted[output.name]), source_frames)
+    rule = AlarmRule.find(case.alarms, output.name)
+    if rule:
         output = replace(output, classes=task_of(output).classes(output))
-    predicted_classes = (probabilities if rule else weighted).argmax(1)
-    confidence = np.nan_to_num(probabilities[np.arange(len(predicted_classes)), predicted_classes])
-    is_low_confidence = confidence < MIN_FRAME_PROBABILITY
-    # Frames may be unevenly spaced, so the means over a segment weight each frame by its duration.
-    weights = np.diff(clock.positions).clip(1e-9)
+    predicted_classes, confidence = _classify_frames(case, output.name, clock, rule)
     segments: list[Segment] = []
-    for index, frames in _list_runs(predicted_classes):
-        segment = replace(
-            clock.make_segment(output.classes[index], frames),
-            confidence=None if rule else round(float(np.average(confidence[frames], weights=weights[frames])), 2),
-            doubtful=bool(
-                np.average(is_low_confidence[frames], weights=weights[frames]) > _MAX_LOW_CONFIDENCE_FRACTION
-            ),
-            unusual_order=bool(segments) and order.is_unusual(segments[-1].label, output.classes[index]),
-        )
-        if rule and index:  # class 1: the alarm is on
-            frame = frames.start + int(np.nanargmax(case.predicted[output.name][frames]))
-            segment = replace(segment, peak=_locate_peak(case, output.name, clock, frame))
+    for class_index, frames in _list_runs(predicted_classes):
+        label = output.classes[class_index]
+        has_unusual_order = bool(segments) and order.is_unusual(segments[-1].label, label)
+        segment = replace(_make_scored_segment(label, frames, clock, confidence), unusual_order=has_unusual_order)
+        if rule:
+            segment = replace(segment, confidence=None)
+        if rule and class_index == _ALARM_ON:
+            peak_frame = frames.start + int(np.nanargmax(case.predicted[output.name][frames]))
+            segment = replace(segment, peak=_locate_peak(case, output.name, clock, peak_frame))
         segments.append(segment)
-    # Frames without a label get the class -1, and form no segment.
-    labels = np.nan_to_num(case.true_frames.get(output.name, np.full(1, np.nan)), nan=-1)
-    truth = [clock.make_segment(output.classes[index], frames) for index, frames in _list_runs(labels) if index >= 0]
+    truth = _list_true_segments(case, output, clock)
     # The first occurrence of a name sets its position: the order from training, then as they occur, then the rest.
     names = (*order.classes, *(segment.label for segment in (*truth, *segments)), *output.classes)
     is_instant = task_of(output).is_instant
@@ -316,12 +308,56 @@ def _make_timeline(case: ScoredCase, output: OutputSpec, order: ClassOrder, sour
         truth=[segment for segment in truth if segment.label in shown_classes],
         is_instant=is_instant,
         alarm_rule=rule,
-        doubts=[clock.make_segment("", frames).span for value, frames in _list_runs(is_low_confidence) if value],
+        doubts=_list_low_confidence_spans(confidence, clock),
     )
-    if not timeline.lists_moments:
-        return timeline
-    # No alarm is raised, so the predicted segments are replaced by the moments, which get a class of their own.
-    classes = {segment.label: timeline.classes[segment.label] for segment in truth} | {"unusual": len(output.classes)}
+    return _replace_segments_with_moments(timeline, case, output, clock) if timeline.lists_moments else timeline
+
+
+def _classify_frames(case: ScoredCase, output: str, clock: FrameClock, rule: AlarmRule | None) -> tuple[Array, Floats]:
+    """Return each frame's class and its probability, both [T]. With a rule, the classes are alarm off and alarm on."""
+    probabilities = case.predicted[output]
+    weighted_probabilities = case.get_weighted(output)
+    if rule:
+        scores = case.predicted[output]
+        is_on, _ = rule.apply(scores, clock.assumed_seconds[:-1])
+        is_off = ~is_on & ~np.isnan(scores)  # a frame without a score is in neither class, so its confidence is 0
+        probabilities = np.stack([is_off, is_on], axis=1)
+        classes = probabilities.argmax(1)
+    else:
+        classes = weighted_probabilities.argmax(1)
+    return classes, np.nan_to_num(probabilities[np.arange(len(classes)), classes])
+
+
+def _make_scored_segment(label: str, frames: slice, clock: FrameClock, confidence: Floats) -> Segment:
+    """Return some frames as a segment with their mean confidence, given that of every frame of the video."""
+    # Frames may be unevenly spaced, so the means weight each frame by its duration.
+    durations = np.diff(clock.positions[frames.start : frames.stop + 1]).clip(1e-9)
+    mean_confidence = np.average(confidence[frames], weights=durations)
+    low_confidence_fraction = np.average(confidence[frames] < MIN_FRAME_PROBABILITY, weights=durations)
+    return replace(
+        clock.make_segment(label, frames),
+        confidence=round(float(mean_confidence), 2),
+        doubtful=bool(low_confidence_fraction > _MAX_LOW_CONFIDENCE_FRACTION),
+    )
+
+
+def _list_true_segments(case: ScoredCase, output: OutputSpec, clock: FrameClock) -> list[Segment]:
+    """Run-length encode the labels. Frames without a label get the class -1, and form no segment."""
+    labels = np.nan_to_num(case.true_frames.get(output.name, np.full(1, np.nan)), nan=-1)
+    return [clock.make_segment(output.classes[index], frames) for index, frames in _list_runs(labels) if index >= 0]
+
+
+def _list_low_confidence_spans(confidence: Floats, clock: FrameClock) -> list[tuple[float, float]]:
+    runs = _list_runs(confidence < MIN_FRAME_PROBABILITY)
+    return [clock.make_segment("", frames).span for is_low, frames in runs if is_low]
+
+
+def _replace_segments_with_moments(
+    timeline: Timeline, case: ScoredCase, output: OutputSpec, clock: FrameClock
+) -> Timeline:
+    """Return a timeline whose predicted segments are the most unusual moments, in a class of their own."""
+    true_classes = {segment.label: timeline.classes[segment.label] for segment in timeline.truth}
+    classes = true_classes | {"unusual": len(output.classes)}
     return replace(timeline, classes=classes, segments=list(_find_moments(case, output.name, clock)))
 
 

@@ -10,7 +10,7 @@ they are *loose videos*: every video that is found there is a case.
 import functools
 import os
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import cast
@@ -35,7 +35,7 @@ from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import normalise_name, registry
-from medvid_core.specs import ModelSpec, NoSettings, PreprocessorSpec, resolve
+from medvid_core.specs import DatasetSpec, ModelSpec, NoSettings, PreprocessorSpec, resolve
 
 
 @dataclass(frozen=True)
@@ -59,10 +59,10 @@ class OpenedVideos:
     notes: Sequence[str] = ()
 
     def keep_refused(self) -> OpenedVideos:
-        """Return these videos with a preparation that keeps the ones it rejects. Studies always exclude those."""
-        keep = getattr(self.preparation, "keep_refused", None)
+        """Return these videos with a preprocessor that passes on those it would reject. Studies always exclude them."""
+        make_lenient = getattr(self.preparation, "keep_refused", None)  # not every `Preparation` has this method
         has_studies = any(case.clips for case, _ in self.cases)
-        return replace(self, preparation=keep()) if keep and not has_studies else self
+        return replace(self, preparation=make_lenient()) if make_lenient and not has_studies else self
 
 
 def index_videos(
@@ -79,7 +79,9 @@ def index_videos(
     if isinstance(path, Sequence) and all(isinstance(item, os.PathLike | str) for item in path):
         paths = [Path(os.path.abspath(item)) for item in cast("Sequence[str]", path)]
         if parse_loose_settings(settings) is None:
-            raise ConfigError("Several paths have no layout. Give one path, or no dataset setting but dataset.stills.")
+            raise ConfigError(
+                "Data set settings need a single input path. Give one path, or no dataset setting but dataset.stills."
+            )
         common_folder = Path(os.path.commonpath([video_path.parent for video_path in paths]))
         return find_loose_videos(common_folder, settings, chosen=paths)
     raise DataError("That is not the path of a video or folder. For frames in memory: Predictor.load(run)(frames).")
@@ -115,32 +117,43 @@ def find_videos(info: ModelInfo, location: Path | str, settings: Sequence[str], 
     data = path.as_posix() if is_generated else str(parse_location(location))
     inheritance = InheritedDatasetSettings(info, data, settings, config_file)
     # If no setting names a data set or configures one, the layout decides between a data set and loose videos.
-    if not is_generated and parse_loose_settings(settings) is not None:
-        new_data = NewData(outputs=(), streams=("video",), layout="", run_settings={}, mapped_names=frozenset())
-        # Some layouts are recognised only for training. So any folder but the run's own is examined as new data.
-        with NewData.read_as(new_data if inheritance.is_elsewhere else None):
+    is_chosen_by_layout = not is_generated and parse_loose_settings(settings) is not None
+    if is_chosen_by_layout:
+        with _examine_as_new_data(inheritance):
             candidates = find_matching_datasets(registry(), parse_location(location))
             if not candidates:  # try again, and accept a known layout whose annotations are missing
                 candidates = find_matching_datasets(registry(), parse_location(location), needs_labels=False)
                 if candidates:
-                    inheritance = InheritedDatasetSettings(
-                        info, data, [f"dataset={candidates[0].name}", *settings], config_file
-                    )
-        if not candidates:
-            return find_loose_videos(path, settings)
-        # These layouts are only annotation files beside loose videos. Prediction needs no annotations, so it takes
-        # all the videos.
-        if path.is_dir() and all(spec.sidecars for spec in candidates):
-            with suppress(DataError):  # the data set may still find videos
-                loose_videos = find_loose_videos(path, settings)
-                if loose_videos.cases:
-                    return loose_videos
+                    named_settings = [f"dataset={candidates[0].name}", *settings]
+                    inheritance = InheritedDatasetSettings(info, data, named_settings, config_file)
+        loose_videos = _find_loose_videos_instead(candidates, path, settings)
+        if loose_videos is not None:
+            return loose_videos
     resolve_overrides = functools.partial(resolve_config_for_model, info, data, config_file=config_file)
-    # A data set lists the videos. `read` returns the config that it used and the index.
-    return inheritance.read(resolve_overrides, functools.partial(list_videos, counts_unread=True))[1]
+    _, index = inheritance.read(resolve_overrides, functools.partial(list_videos, notes_unread_files=True))
+    return index
 
 
-def list_videos(resolved: ResolvedConfig, counts_unread: bool = False) -> Index:
+def _examine_as_new_data(inheritance: InheritedDatasetSettings) -> AbstractContextManager[object]:
+    """Return a context in which layouts that serve only for training are ignored, except in the run's own folder."""
+    new_data = NewData(outputs=(), streams=("video",), layout="", run_settings={}, mapped_names=frozenset())
+    return NewData.read_as(new_data if inheritance.is_elsewhere else None)
+
+
+def _find_loose_videos_instead(candidates: Sequence[DatasetSpec], path: Path, settings: Sequence[str]) -> Index | None:
+    """Return all videos at a path, or None if one of the data sets that recognise its layout should list them."""
+    if not candidates:
+        return find_loose_videos(path, settings)
+    # Some layouts are only annotation files beside loose videos. Prediction needs no annotations, so it takes them all.
+    if path.is_dir() and all(spec.sidecars for spec in candidates):
+        with suppress(DataError):  # the data set may still find videos
+            loose_videos = find_loose_videos(path, settings)
+            if loose_videos.cases:
+                return loose_videos
+    return None
+
+
+def list_videos(resolved: ResolvedConfig, notes_unread_files: bool = False) -> Index:
     """Return the videos of a data set, without its annotations, and with no notes but those on unread files."""
     spec = resolved.dataset
     settings = resolved.config.dataset.config
@@ -148,7 +161,7 @@ def list_videos(resolved: ResolvedConfig, counts_unread: bool = False) -> Index:
     # ``spec.unlabelled`` is the data set's function for listing videos that need not have labels, if it has one.
     index: Index = resolve(spec.unlabelled)(root, settings) if spec.unlabelled else index_data(resolved)
     notes = []
-    if counts_unread and isinstance(root, Path):
+    if notes_unread_files and isinstance(root, Path):
         notes = describe_unread_files(index, root, spec.name, resolved.given_data, counts_masks=False)
     cases = [replace(drop_masks(case), targets={}, frame_targets={}, points={}) for case in index.cases]
     index = replace(index, cases=tuple(cases), notes=tuple(notes))

@@ -11,6 +11,8 @@ There are two ways to read a video. With 8 frames, windows of 4 frames and a str
 Both yield *chunks*: pairs of the windows' start frames and their samples. The samples are *compact*: where possible,
 their frames stay uint8 until `Windows.upload` normalises them on the device. Each ``_plan_…_reads`` method yields one
 function per chunk instead of the chunk itself, so that a background thread can call it ahead of the network.
+
+``self.clip`` is the window settings (a `ClipConfig`), and ``self.clips`` is the `ClipPlan` that loads one window.
 """
 
 import itertools
@@ -71,9 +73,9 @@ class Windows(SlidingWindows):
         """Return windows that read one particular video with its normalisation. None changes nothing."""
         if adaptation is None:
             return self
-        # The adaptation may override the stride and the size. If it warps the frames, that replaces the sector crop.
-        clip = replace(self.clip, **adaptation.clip, fan_crop="none" if adaptation.matrix else self.clip.fan_crop)
-        return replace(self, clips=replace(self.clips, config=clip, adaptation=adaptation))
+        fan_crop = "none" if adaptation.matrix else self.clip.fan_crop  # a warp replaces the crop to the sector
+        config = replace(self.clip, **adaptation.clip, fan_crop=fan_crop)  # it may override the stride and the size
+        return replace(self, clips=replace(self.clips, config=config, adaptation=adaptation))
 
     @property
     def has_safe_code(self) -> bool:
@@ -82,17 +84,19 @@ class Windows(SlidingWindows):
         That code is the model's custom framing and the per-clip preprocessors. A plan with cached features is never
         safe, because a feature that is missing from the cache is computed by running the network.
         """
-        functions = filter(None, [self.clips.framing, *(getattr(step, "run", step) for step in self.clips.steps)])
-        return self.clips.features is None and all(map(thread_safe, functions))
+        clip_plan = self.clips
+        preprocessors = [getattr(step, "run", step) for step in clip_plan.steps]
+        functions = filter(None, [clip_plan.framing, *preprocessors])
+        return clip_plan.features is None and all(map(thread_safe, functions))
 
-    def group_starts(self, frames: int) -> list[list[int]]:
+    def group_starts(self, num_frames: int) -> list[list[int]]:
         """Split the window `starts` into batches. All batches after the first are large enough to fill a GPU.
 
         The first has the same size on every device, since its masks decide whether another normalisation is tried.
         """
-        starts = self.starts(frames)
-        size = max(self.batch_size, choose_gpu_batch_size(self.clip, self.device))
-        borders = [0, *range(self.batch_size, len(starts), size), len(starts)]
+        starts = self.starts(num_frames)
+        gpu_batch_size = max(self.batch_size, choose_gpu_batch_size(self.clip, self.device))
+        borders = [0, *range(self.batch_size, len(starts), gpu_batch_size), len(starts)]
         return [starts[first:end] for first, end in itertools.pairwise(borders)]
 
     def upload(self, samples: Sequence[Sample]) -> Batch:
@@ -110,54 +114,62 @@ class Windows(SlidingWindows):
         """
         return self._prefetch(case, self._plan_batch_reads)
 
-    def steps(self, case: Case, rising: bool = False) -> Iterator[Chunk]:
+    def steps(self, case: Case, sorted_by_start: bool = False) -> Iterator[Chunk]:
         """Yield single windows without overlap or padding, for a network that carries its state from one to the next.
 
         With a stride s, the video is covered by s interleaved passes. They come one after the other, which decodes
-        fastest. With ``rising``, the windows of all passes are sorted by their start frame instead.
+        fastest. With ``sorted_by_start``, the windows of all passes are sorted by their start frame instead.
         """
-        return self._prefetch(case, self._plan_sorted_step_reads if rising else self._plan_step_reads)
+        return self._prefetch(case, self._plan_sorted_step_reads if sorted_by_start else self._plan_step_reads)
 
-    def _prefetch(self, case: Case, reads: ChunkReads[Chunk]) -> Iterator[Chunk]:
+    def _prefetch(self, case: Case, plan_reads: ChunkReads[Chunk]) -> Iterator[Chunk]:
         """Execute the planned reads, in a background thread if that is safe, and report progress."""
         if self.adaptation:
-            # After a video's last chunk, the prefetcher starts on the next video of its list with the same ``reads``.
-            # That would be wrong here, since a normalisation belongs to one video. If `apply` changes the frames, it
-            # returns a new case, which is not in that list, so the prefetcher stops at the end of this video.
+            # The prefetcher reads on into the next video of its queue, which must not get this video's normalisation.
+            # `apply` returns a new case if it changes the frames. That is in no queue, so prefetching ends with it.
             case = self.adaptation.apply(case)
         chunks: Iterable[Chunk]
         if self.has_safe_code and has_safe_readers(case):
-            chunks = read_ahead(case, (self, reads.__name__), reads)
+            chunks = read_ahead(case, (self, plan_reads.__name__), plan_reads)
         else:
-            chunks = (read() for read in reads(case))
-        for chunk in chunks:
-            self.watch(max(0, chunk[0][0]), case.frames)  # the start of the first window, which padding makes negative
-            yield chunk
+            chunks = (read() for read in plan_reads(case))
+        for starts, samples in chunks:
+            self.watch(max(0, starts[0]), case.frames)  # padding can make the first start negative
+            yield starts, samples
 
     def _plan_batch_reads(self, case: Case) -> Iterator[Callable[[], Chunk]]:
         """Yield, for each batch of windows, a function that reads it."""
         # Frames are resized on several cores only if the network runs on a GPU. Otherwise it needs those cores itself.
         on_gpu = self.device.type == "cuda"
         reader = replace(self, clips=replace(self.clips, map_images=map_on_cores)) if on_gpu else self
-        shared_frames = _SharedFrames(case, reader.clips)
-        span = self.clip.stride * (self.clip.frames - 1)  # from the first frame of a window to its last
-        windows_per_read = max(self.batch_size, _MAX_FRAMES_PER_READ // self.clip.frames)
+        frame_cache = _FrameCache(case, reader.clips)
 
         def read(starts: list[int]) -> Chunk:
-            # The frame cache helps in two cases. Windows that overlap or interleave would decode frames twice. Short
-            # windows can be read in one call, if the reader's pixels do not depend on which frames it reads together.
-            gaps = (later - earlier for earlier, later in itertools.pairwise(starts))
-            windows_overlap = self.clip.blend == "centre" or any(gap <= span for gap in gaps)
-            are_short = self.clip.frames * len(starts[:windows_per_read]) <= _MAX_FRAMES_PER_READ and has_frame_readers(
-                case
-            )
-            if (windows_overlap or are_short) and _can_share_frames(self.clips):
-                groups = iterate_until_cancelled(itertools.batched(starts, windows_per_read, strict=False))
-                return starts, [sample for group in groups for sample in shared_frames.read_windows(group)]
+            if self._benefits_from_cache(case, starts) and _can_cache_frames(self.clips):
+                groups = iterate_until_cancelled(itertools.batched(starts, self._windows_per_read, strict=False))
+                return starts, [sample for group in groups for sample in frame_cache.read_windows(group)]
             return starts, [reader.read(case, start, compact=True) for start in iterate_until_cancelled(starts)]
 
         for starts in self.group_starts(case.frames):
             yield partial(read, starts)
+
+    @property
+    def _windows_per_read(self) -> int:
+        """The number of windows whose frames the cache loads in one call."""
+        return max(self.batch_size, _MAX_FRAMES_PER_READ // self.clip.frames)
+
+    def _benefits_from_cache(self, case: Case, starts: Sequence[int]) -> bool:
+        """Return whether a batch is read faster through a frame cache.
+
+        Windows that overlap or interleave would otherwise decode frames twice. Short windows can be read in one call,
+        if the reader's pixels do not depend on which frames it reads together.
+        """
+        window_span = self.clip.stride * (self.clip.frames - 1)  # from the first frame of a window to its last
+        gaps = (later - earlier for earlier, later in itertools.pairwise(starts))
+        share_frames = self.clip.blend == "centre" or any(gap <= window_span for gap in gaps)
+        frames_per_read = self.clip.frames * min(len(starts), self._windows_per_read)
+        fit_one_read = frames_per_read <= _MAX_FRAMES_PER_READ and has_frame_readers(case)
+        return share_frames or fit_one_read
 
     def _plan_sorted_step_reads(self, case: Case) -> Iterator[Callable[[], Chunk]]:
         """Return the reads of `_plan_step_reads`, sorted by their only argument, the start frame."""
@@ -174,13 +186,13 @@ class Windows(SlidingWindows):
                 yield partial(read, start)
 
 
-def _can_share_frames(clips: ClipPlan) -> bool:
+def _can_cache_frames(clip_plan: ClipPlan) -> bool:
     """Return whether windows can be assembled from cached frames. Derived streams depend on the window, and cannot."""
-    has_only_loaded_streams = all(name in LOADED_STREAMS for name in clips.spec.streams)
-    return has_only_loaded_streams and not (clips.steps or clips.framing or clips.features)
+    has_only_loaded_streams = all(name in LOADED_STREAMS for name in clip_plan.spec.streams)
+    return has_only_loaded_streams and not (clip_plan.steps or clip_plan.framing or clip_plan.features)
 
 
-class _SharedFrames:
+class _FrameCache:
     """A frame cache for overlapping or interleaved windows. Each frame is read once, as a decoder cannot go back.
 
     A frame's key is ``2 * index + is_real``, where ``is_real`` is 0 for padding. So a frame and the padding that
@@ -191,29 +203,36 @@ class _SharedFrames:
         _cached: one sample that holds these frames, in the same order.
     """
 
-    def __init__(self, case: Case, clips: ClipPlan) -> None:
+    def __init__(self, case: Case, clip_plan: ClipPlan) -> None:
         self._case = case
-        self._clips = clips
+        self._clip_plan = clip_plan
         self._keys = np.zeros(0, np.int64)
         self._cached: Sample = {}
 
     def read_windows(self, starts: Sequence[int]) -> list[Sample]:
         """Return windows without annotation, and evict the frames before them. Raises `DataError` if unreadable."""
-        clips = self._clips
-        windows = (clips.window(self._case, start) for start in starts)
-        window_keys = np.stack([2 * indices + is_real for indices, is_real in windows])
-        # Windows are requested in order, so the frames before the earliest of these are not needed again.
-        is_kept = self._keys >= window_keys.min()
-        self._keys = self._keys[is_kept]
-        self._cached = _select_frames(self._cached, is_kept)
+        windows = (self._clip_plan.window(self._case, start) for start in starts)
+        window_keys = np.stack([2 * indices + is_real for indices, is_real in windows])  # [windows, frames]
+        self._evict_before(window_keys.min())  # windows are requested in order
         missing_keys = np.setdiff1d(window_keys, self._keys)
         if len(missing_keys):
-            loaded = load_sample(self._case, missing_keys // 2, missing_keys % 2 == 1, clips, masks=False, compact=True)
-            self._cached = _concatenate_frames(self._cached, loaded) if len(self._keys) else loaded
-            self._keys = np.append(self._keys, missing_keys)
+            self._load(missing_keys)
         # For each frame of each window, find the position of its key in the cache.
         cache_indices = (window_keys[..., None] == self._keys).argmax(-1)
         return [_select_frames(self._cached, indices) for indices in cache_indices]
+
+    def _evict_before(self, first_key: int) -> None:
+        is_kept = self._keys >= first_key
+        self._keys = self._keys[is_kept]
+        self._cached = _select_frames(self._cached, is_kept)
+
+    def _load(self, keys: Array) -> None:
+        """Read the frames with these keys, and append them to the cache."""
+        frame_indices = keys // 2
+        is_real = keys % 2 == 1
+        loaded = load_sample(self._case, frame_indices, is_real, self._clip_plan, masks=False, compact=True)
+        self._cached = _concatenate_frames(self._cached, loaded) if len(self._keys) else loaded
+        self._keys = np.append(self._keys, keys)
 
 
 def _select_frames(sample: Sample, indices: Array) -> Sample:

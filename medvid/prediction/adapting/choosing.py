@@ -133,7 +133,7 @@ def _choose_best_match(match: Match, predict_masks: Callable[[Match], Sequence[F
     expects_anatomy = any(label in fit.always for label in match.form.in_one_piece)
     may_be_healthy = not (dice or expects_anatomy)
     candidates = [] if may_be_healthy else _list_orientations(match)
-    plain = replace(match, is_plain=True)
+    plain = replace(match, keeps_framing_and_brightness=True)
     if plain.adaptation != match.adaptation:
         candidates.append(plain)
     if candidates:

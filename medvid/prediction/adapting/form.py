@@ -1,8 +1,8 @@
 """The appearance statistics of a model's training videos, which are the target of test-time normalisation.
 
 `summarise_appearances` reduces the `Appearance` of each training video to one `AppearanceStatistics`, which the model
-file stores. `get_scanner_form` returns it at inference; *form* is the code's short name for these statistics. Most of
-them are *spans*: the low, usual and high value of a measurement, such as the left edge of the image area.
+file stores. `get_scanner_form` returns it at inference. Most of these statistics are *spans*: the low, usual and high
+value of a measurement, such as the left edge of the image area.
 """
 
 import math
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
     from medvid_core.specs import OutputSpec
 
 # Keys of `AppearanceStatistics.spans`.
-EDGES = ("left", "top", "right", "bottom")
+EDGE_KEYS = ("left", "top", "right", "bottom")
 """The edges of the image area, as fractions of the frame."""
 
-TONES = ("median", "bright")
+BRIGHTNESS_KEYS = ("median", "bright")
 """The median and the 99th percentile of the grey values."""
 
-FIELDS = ("width_mm", "height_mm")
+FIELD_OF_VIEW_KEYS = ("width_mm", "height_mm")
 """The field of view."""
 
 
@@ -40,17 +40,21 @@ def get_scanner_form(info: ModelInfo) -> AppearanceStatistics:
     colour = info.pictures.statistics.get("colour")
     # The last colour statistic is the mean distance of the pixels from grey.
     is_grey = colour is not None and colour.mean[-1] < 0.01
-    rates = {"fps": ValueRange(info.fps[0], math.sqrt(info.fps[0] * info.fps[-1]), info.fps[-1])} if info.fps else {}
+    rates = {}
+    if info.fps:
+        low = info.fps[0]
+        high = info.fps[-1]
+        rates["fps"] = ValueRange(low, math.sqrt(low * high), high)
     return AppearanceStatistics(is_grey=is_grey, is_sided=has_laterality(info.outputs), spans=rates)
 
 
-def assume_sectors(form: AppearanceStatistics) -> AppearanceStatistics:
+def assume_sectors(statistics: AppearanceStatistics) -> AppearanceStatistics:
     """Return statistics that assume upright sectors which fill their frames, as those of public data sets do."""
     spans = {
         name: ValueRange(value, value, value)
-        for name, value in zip((*EDGES, "lettering"), (0, 0, 1, 1, 0), strict=True)
+        for name, value in zip((*EDGE_KEYS, "lettering"), (0, 0, 1, 1, 0), strict=True)
     }
-    return replace(form, sector_deg=0.0, spans={**spans, "aspect": ValueRange(1.0, 1.2, 1.5), **form.spans})
+    return replace(statistics, sector_deg=0.0, spans={**spans, "aspect": ValueRange(1.0, 1.2, 1.5), **statistics.spans})
 
 
 def summarise_appearances(
@@ -105,14 +109,14 @@ def wrap_angle(degrees: float) -> float:
 
 def _list_measurements(video: Case, appearance: Appearance, sector_deg: float | None) -> dict[str, float]:
     """Return one video's value for each key of `AppearanceStatistics.spans` that applies to it."""
-    picture = appearance.picture
+    image_area = appearance.picture
     frame = appearance.frame
-    row = dict(zip((*EDGES, *TONES), (*appearance.edges, *appearance.tone), strict=True))
-    row |= {"lettering": picture.lettering, "aspect": frame.width * video.shown_aspect / frame.height}
-    if sector_deg is not None and picture.direction_deg is not None and picture.has_sharp_flanks:
-        row["tilt"] = wrap_angle(picture.direction_deg - sector_deg)
+    row = dict(zip((*EDGE_KEYS, *BRIGHTNESS_KEYS), (*appearance.edges, *appearance.tone), strict=True))
+    row |= {"lettering": image_area.lettering, "aspect": frame.width * video.shown_aspect / frame.height}
+    if sector_deg is not None and image_area.direction_deg is not None and image_area.has_sharp_flanks:
+        row["tilt"] = wrap_angle(image_area.direction_deg - sector_deg)
     if video.spacing:
-        row |= zip(FIELDS, (frame.width * video.spacing[1], frame.height * video.spacing[0]), strict=True)
+        row |= zip(FIELD_OF_VIEW_KEYS, (frame.width * video.spacing[1], frame.height * video.spacing[0]), strict=True)
     if video.fps:
         row["fps"] = video.fps
     return row

@@ -2,16 +2,15 @@
 
 The pipeline step `QualityEstimator` passes each block of masks to a `MaskJudge`, which concludes in four steps:
 
-1. Each mask gets a *penalty* from its *symptoms*: uncertain probabilities, and fragments. A mask that cannot be right,
-   such as one on a blank frame, gets a fixed high penalty.
-2. A penalty is subtracted from the log of the model's usual Dice, which gives the estimate. A frame has the mean
-   penalty of its masks. The video has the mean of all, plus a penalty for flicker.
+1. Each mask gets a *penalty* for two symptoms of failure: uncertain probabilities, and fragmentation. A mask that cannot
+   be right, such as one on a blank frame, gets a fixed high penalty.
+2. The estimate is ``usual Dice * exp(-penalty)``, where the usual Dice is the model's own, measured in training. A frame
+   has the mean penalty of its masks. The video has the mean of all, plus a penalty for flicker.
 3. A mask gets a warning if its estimate is low, or if it is below the usual Dice in a frame whose estimate is low.
 4. The video gets a warning if its estimate is low, if several consecutive frames fail, or if it is blank, frozen or
    shows colour flow.
 
-Arrays have the axes T for frames and K for the classes without the background. ``fit`` is the model's `QualityFit`, and
-``form`` its `AppearanceStatistics`.
+Arrays have the axes T for frames and K for the classes without the background. Areas are fractions of the frame.
 """
 
 import itertools
@@ -38,13 +37,13 @@ from medvid_core.tasks import find_mask_output
 if TYPE_CHECKING:
     from medvid_core.models.info import ModelInfo
 
-_UNSURE = "the model is unsure of the outlines"
-_POOR = "the model's masks are poor even in videos like those of its training"
-_BROKEN = "a structure is missing or falls into pieces"
-_JUMPING = "the outlines jump from frame to frame"
-_TOO_LARGE = "far more of the picture is marked than in any training frame"
-_BLANK = "the video shows nothing"
-_FROZEN = "the video is frozen"
+_REASON_UNCERTAIN = "the model is unsure of the outlines"
+_REASON_POOR_MODEL = "the model's masks are poor even in videos like those of its training"
+_REASON_FRAGMENTED = "a structure is missing or falls into pieces"
+_REASON_FLICKER = "the outlines jump from frame to frame"
+_REASON_TOO_LARGE = "far more of the image is marked than in any training frame"
+_REASON_BLANK = "the video shows nothing"
+_REASON_FROZEN = "the video is frozen"
 
 _FAILED_DICE = 0.7
 """A mask or a frame with a lower estimate has failed."""
@@ -52,7 +51,7 @@ _FAILED_DICE = 0.7
 _FAILED_FRAMES_FOR_WARNING = 3
 """This many consecutive failed frames give the whole video a warning."""
 
-_UNFITTED_LIMIT = 0.75
+_MAX_UNVALIDATED_DICE_LIMIT = 0.75
 """The highest Dice limit for a model without validation patients. Its usual symptoms then come from patients that the
 network has memorised, and even good masks of other patients exceed them."""
 
@@ -71,21 +70,27 @@ _IMPOSSIBLE_MASK_PENALTY = 2.0
 _UNKNOWN_AREA = ValueRange(0.0, 0.0, 0.8)
 """The fraction of the frame that a class is assumed to cover in training, if the model file does not record it."""
 
+_MIN_AREA_LIMIT = 1 / 3
+"""A mask that covers at most this fraction of the frame is never too large."""
+
+_NUM_INSPECTED_FRAMES = 8
+"""The number of frames on which a motionless video is tested for being blank or frozen."""
+
 
 @dataclass(frozen=True)
-class _Assessment:
+class _MaskPenalties:
     """The penalty of each mask of a video. All arrays are [T,K].
 
     Attributes:
         penalties: the sum of the mask's penalties.
         reasons: the message for the main cause of that sum.
-        is_judged: whether the mask can fail by itself. A speck beside larger masks cannot, nor can a mask that is
+        can_fail: whether the mask can fail by itself. A speck beside larger masks cannot, nor can a mask that is
             empty and probably rightly so.
     """
 
     penalties: Floats
     reasons: Array
-    is_judged: Bools
+    can_fail: Bools
 
 
 class MaskJudge:
@@ -98,122 +103,170 @@ class MaskJudge:
     def __init__(self, info: ModelInfo, video: Case) -> None:
         self._info = info
         self._video = video
-        self._form = get_scanner_form(info)
-        self._fit = self._form.quality
-        self._dice_limit = self._fit.limit if self._fit.patients else min(self._fit.limit, _UNFITTED_LIMIT)
-        # If even the model's usual Dice counts as failed, a warning blames the model (`_POOR`). It names a symptom only
-        # if that symptom's penalty exceeds the one that the usual Dice stands for.
-        self._min_named_penalty = -math.log(max(self._fit.dice, 0.1)) if self._fit.dice < _FAILED_DICE else -math.inf
+        self._training_statistics = get_scanner_form(info)
+        self._quality_fit = self._training_statistics.quality
+        # A frame or a video with a lower estimate is unreliable.
+        self._dice_limit = (
+            self._quality_fit.limit
+            if self._quality_fit.patients
+            else min(self._quality_fit.limit, _MAX_UNVALIDATED_DICE_LIMIT)
+        )
+        self._model_penalty = _compute_model_penalty(self._quality_fit.dice)
         self._symptoms = Symptoms()
         output = find_mask_output(info.outputs)
         self._class_names = output.mask_classes[1:] if output else ()
-        self._labels = np.arange(len(self._class_names)) + 1
+        self._class_ids = np.arange(len(self._class_names)) + 1
 
     def review(self, block: FrameBlock) -> FrameBlock:
         """Measure a block, and return it without stray components. The estimate is of the masks before that."""
         self._symptoms.add(block)
-        return remove_strays(block, self._form.in_one_piece) if self._form.in_one_piece else block
+        connected_classes = self._training_statistics.in_one_piece
+        return remove_strays(block, connected_classes) if connected_classes else block
 
     def conclude(self) -> Quality:
         """Return the estimates. Each warning names a fault of the video, or else the symptom with the most weight."""
         timeline = self._find_timeline()
         masks = self._assess_masks(timeline)
-        mask_dice = apply_penalties(masks.penalties, self._fit)
-        frame_dice = apply_penalties(masks.penalties.mean(1), self._fit)
-        has_estimate = masks.is_judged | (self._symptoms.areas > 0)
+        has_estimate = masks.can_fail | (self._symptoms.areas > 0)
+        mask_dice = np.where(has_estimate, apply_penalties(masks.penalties, self._quality_fit), np.nan)
+        frame_dice = apply_penalties(masks.penalties.mean(1), self._quality_fit)
+        video_dice, video_reason = self._judge_video(timeline, masks.penalties.mean())
 
-        has_failed = masks.is_judged & (mask_dice < _FAILED_DICE)
-        is_below_usual = has_estimate & (mask_dice < self._fit.dice - _DICE_TOLERANCE)
-        is_in_unreliable_frame = (frame_dice < self._dice_limit)[:, None]
-        warnings = np.where(has_failed | (is_below_usual & is_in_unreliable_frame), masks.reasons, "")
-        warnings[timeline.has_flow] = FLOW_REASON
+        # The reason for each unreliable mask, [T,K]; an empty string for the others.
+        reasons = np.where(self._find_unreliable_masks(masks, mask_dice, frame_dice), masks.reasons, "")
+        reasons[timeline.has_flow] = FLOW_REASON
+        if video_reason:
+            reasons[:] = video_reason
 
-        video_dice, video_warning = self._judge_video(timeline, masks.penalties.mean())
-        if video_warning:
-            warnings[:] = video_warning
-        is_failed_frame = (frame_dice < _FAILED_DICE) | np.isin(warnings, (_TOO_LARGE, _BLANK)).any(1)
-        needs_warning = (
-            video_warning
+        has_impossible_mask = np.isin(reasons, (_REASON_TOO_LARGE, _REASON_BLANK)).any(1)
+        is_failed_frame = (frame_dice < _FAILED_DICE) | has_impossible_mask
+        is_unreliable_video = (
+            video_reason
             or video_dice < self._dice_limit
             or timeline.has_flow.any()
             or _has_persistent_failure(is_failed_frame)
         )
+        summary = self._summarise_reasons(reasons) if is_unreliable_video else ""
+        return Quality(video_dice, summary, _list_estimates(mask_dice, reasons, timeline))
 
-        classes = _list_estimates(np.where(has_estimate, mask_dice, np.nan), warnings, timeline)
-        return Quality(video_dice, self._summarise(warnings) if needs_warning else "", classes)
+    def _find_unreliable_masks(self, masks: _MaskPenalties, mask_dice: Floats, frame_dice: Floats) -> Bools:
+        """Return which masks [T,K] have failed, or are below the usual Dice in an unreliable frame."""
+        has_failed = masks.can_fail & (mask_dice < _FAILED_DICE)
+        is_below_usual = mask_dice < self._quality_fit.dice - _DICE_TOLERANCE  # false for NaN, which means no estimate
+        is_in_unreliable_frame = (frame_dice < self._dice_limit)[:, None]
+        return has_failed | (is_below_usual & is_in_unreliable_frame)
 
     def _find_timeline(self) -> ShotTimeline:
         """Return the video's timeline, or a blank one if only some of its windows were computed."""
-        count = len(self._symptoms.areas)
-        if count == self._video.frames:
+        num_frames = len(self._symptoms.areas)
+        if num_frames == self._video.frames:
             return find_timeline(self._info, self._video)
-        return ShotTimeline([range(count)], np.zeros(count, bool), np.zeros(count, bool))
+        return ShotTimeline(
+            [range(num_frames)], is_empty=np.zeros(num_frames, bool), has_flow=np.zeros(num_frames, bool)
+        )
 
-    def _assess_masks(self, timeline: ShotTimeline) -> _Assessment:
+    def _assess_masks(self, timeline: ShotTimeline) -> _MaskPenalties:
         """Compute each mask's penalty from its symptoms. Masks that are far too large or on blank frames fail."""
         areas = self._symptoms.areas
-        marked_area = areas.sum(1, keepdims=True)
-        is_marked = marked_area > 0
         is_anatomy = np.array([find_term(name, "structure") is not None for name in self._class_names])
-        is_in_view = ~_find_out_of_view(~is_marked[:, 0], timeline)
-        # A class is expected if it is known anatomy that nearly all training frames show, unless it is out of view.
-        is_expected = is_in_view[:, None] & is_anatomy & np.isin(self._labels, self._fit.always)
+        is_expected = self._find_expected_masks(is_anatomy, timeline)
+        uncertainty, fragmentation = np.moveaxis(self._symptoms.tabulate(is_expected), -1, 0)
+        can_fail = is_expected | _find_substantial_masks(areas, uncertainty)
 
-        uncertainty, fragments = np.moveaxis(self._symptoms.tabulate(is_expected), -1, 0)
-        # For an empty mask, the value in `uncertainty` is the highest probability of its class.
-        is_nearly_predicted = uncertainty >= _MIN_PEAK_PROBABILITY
-        is_judged = is_expected | np.where(is_marked, areas >= _MIN_AREA_FRACTION * marked_area, is_nearly_predicted)
+        # Fragmentation counts only for anatomy, since there may be several lesions.
+        fragmentation = np.where(is_anatomy, fragmentation, np.nan)
+        uncertainty_penalty, fragmentation_penalty = self._weigh_mask_symptoms(uncertainty, fragmentation)
+        frame_has_mask = areas.sum(1, keepdims=True) > 0
+        penalties = np.where(can_fail | frame_has_mask, uncertainty_penalty + fragmentation_penalty, 0.0)
 
-        # The three symptoms are uncertainty, fragments and flicker, and NaN means that one does not apply. Flicker is
-        # judged for the whole video. Fragments count only for anatomy, since there may be several lesions.
-        no_symptom = np.full_like(areas, np.nan)
-        symptoms = np.stack([uncertainty, np.where(is_anatomy, fragments, no_symptom), no_symptom], axis=-1)
-        by_uncertainty, by_fragments, _ = np.moveaxis(weigh_symptoms(symptoms, self._fit), -1, 0)
-        penalties = np.where(is_judged | is_marked, by_uncertainty + by_fragments, 0.0)
-        is_broken = (is_expected & (areas == 0)) | (by_fragments > by_uncertainty)
-        reasons = np.where(is_broken, _BROKEN, _UNSURE).astype(object)
-        reasons[(penalties < self._min_named_penalty) & ~(is_expected & (areas == 0))] = _POOR
+        # Each later reason overrides the earlier ones.
+        reasons = np.where(fragmentation_penalty > uncertainty_penalty, _REASON_FRAGMENTED, _REASON_UNCERTAIN).astype(
+            object
+        )
+        reasons[penalties < self._model_penalty] = _REASON_POOR_MODEL
+        reasons[is_expected & (areas == 0)] = _REASON_FRAGMENTED
 
-        largest_areas = [self._form.spans.get(f"area/{label}", _UNKNOWN_AREA).high for label in self._labels]
-        # Areas are fractions of the frame, so the root widens the limit: at most 25 % in training allows 50 %.
-        is_too_large = areas > np.sqrt(largest_areas).clip(min=1 / 3)
+        is_too_large = areas > self._compute_area_limits()
         is_on_blank_frame = timeline.is_empty[:, None] & (areas > 0)
         penalties[is_too_large | is_on_blank_frame] = _IMPOSSIBLE_MASK_PENALTY
-        reasons[is_too_large] = _TOO_LARGE
-        reasons[is_on_blank_frame] = _BLANK
-        return _Assessment(penalties, reasons, is_judged)
+        reasons[is_too_large] = _REASON_TOO_LARGE
+        reasons[is_on_blank_frame] = _REASON_BLANK
+        return _MaskPenalties(penalties, reasons, can_fail)
+
+    def _find_expected_masks(self, is_anatomy: Bools, timeline: ShotTimeline) -> Bools:
+        """Return where a mask must exist, [T,K]: for anatomy that nearly all training frames show, while in view."""
+        frame_has_mask = self._symptoms.areas.sum(1) > 0
+        is_in_view = ~_find_out_of_view(~frame_has_mask, timeline)
+        is_always_visible = np.isin(self._class_ids, self._quality_fit.always)
+        return np.asarray(is_in_view[:, None] & is_anatomy & is_always_visible)
+
+    def _weigh_mask_symptoms(self, uncertainty: Floats, fragmentation: Floats) -> tuple[Floats, Floats]:
+        """Return the penalties [T,K] for these two symptoms. A symptom that is NaN gets none."""
+        flicker = np.full_like(uncertainty, np.nan)  # it is measured only for the whole video
+        penalties = weigh_symptoms(np.stack([uncertainty, fragmentation, flicker], axis=-1), self._quality_fit)
+        uncertainty_penalty, fragmentation_penalty, _ = np.moveaxis(penalties, -1, 0)
+        return uncertainty_penalty, fragmentation_penalty
+
+    def _compute_area_limits(self) -> Floats:
+        """Return the largest plausible area of each class, [K]: the root of its largest in training."""
+        largest_areas = [
+            self._training_statistics.spans.get(f"area/{class_id}", _UNKNOWN_AREA).high for class_id in self._class_ids
+        ]
+        return np.asarray(np.sqrt(largest_areas).clip(min=_MIN_AREA_LIMIT))  # so 25 % in training allows 50 %
 
     def _judge_video(self, timeline: ShotTimeline, mask_penalty: float) -> tuple[float, str]:
         """Return the video's estimated Dice, and a warning that applies to all its masks or else an empty string."""
         fault = self._find_fault(timeline)
-        if fault == _BLANK:
+        if fault == _REASON_BLANK:
             return 0.0, fault
-        _, _, flicker_penalty = weigh_symptoms(np.array([np.nan, np.nan, self._symptoms.flicker.fraction]), self._fit)
-        dice = float(apply_penalties(flicker_penalty + mask_penalty, self._fit))
-        if not fault and dice < self._dice_limit and flicker_penalty > mask_penalty:
-            return dice, _POOR if flicker_penalty < self._min_named_penalty else _JUMPING
-        return dice, fault
+        only_flicker = np.array([np.nan, np.nan, self._symptoms.flicker.fraction])  # no uncertainty or fragmentation
+        _, _, flicker_penalty = weigh_symptoms(only_flicker, self._quality_fit)
+        dice = float(apply_penalties(flicker_penalty + mask_penalty, self._quality_fit))
+        fails_by_flicker = dice < self._dice_limit and flicker_penalty > mask_penalty
+        if fault or not fails_by_flicker:
+            return dice, fault
+        return dice, _REASON_POOR_MODEL if flicker_penalty < self._model_penalty else _REASON_FLICKER
 
     def _find_fault(self, timeline: ShotTimeline) -> str:
         """Return a warning if the whole video is blank or frozen: a network can be confident of its masks for both."""
         if self._video.frames <= 2 or timeline.moves:
             return ""
         video = scale_video(self._video, stretches=False)
-        appearance = measure_video(video, choose_spread_frames(video, 8), self._info.clip_config())
+        frames = choose_spread_frames(video, _NUM_INSPECTED_FRAMES)
+        appearance = measure_video(video, frames, self._info.clip_config())
         if appearance.is_blank:
-            return _BLANK
-        return _FROZEN if self._form.moves and not appearance.moves else ""
+            return _REASON_BLANK
+        is_unexpectedly_still = self._training_statistics.moves and not appearance.moves
+        return _REASON_FROZEN if is_unexpectedly_still else ""
 
-    def _summarise(self, warnings: Array) -> str:
+    def _summarise_reasons(self, warnings: Array) -> str:
         """Return the most common of the warnings [T,K], noting if it concerns only some frames or some classes."""
         has_warning = warnings != ""
-        summary: str = statistics.mode(warnings[has_warning].tolist() or [_UNSURE])
-        if 0 < has_warning.any(1).mean() < 0.5:
+        summary: str = statistics.mode(warnings[has_warning].tolist() or [_REASON_UNCERTAIN])
+        fraction_of_frames = has_warning.any(1).mean()
+        if 0 < fraction_of_frames < 0.5:
             summary += " in some frames"
         names = list(itertools.compress(self._class_names, has_warning.any(0)))
         if 0 < len(names) < len(self._class_names):
             summary += f" ({', '.join(names)})"
         return summary
+
+
+def _compute_model_penalty(usual_dice: float) -> float:
+    """Return the penalty by which a poor model's usual Dice falls short of 1; minus infinity for any other model.
+
+    A warning blames the model rather than a symptom, unless the symptom's penalty is at least this.
+    """
+    return -math.log(max(usual_dice, 0.1)) if usual_dice < _FAILED_DICE else -math.inf
+
+
+def _find_substantial_masks(areas: Floats, uncertainty: Floats) -> Bools:
+    """Return which masks [T,K] are more than a speck or, in a frame without any mask, were nearly predicted."""
+    foreground_area = areas.sum(1, keepdims=True)
+    is_large_enough = areas >= _MIN_AREA_FRACTION * foreground_area
+    # For an empty mask, `uncertainty` holds the highest probability of its class.
+    is_nearly_predicted = uncertainty >= _MIN_PEAK_PROBABILITY
+    return np.where(foreground_area > 0, is_large_enough, is_nearly_predicted)
 
 
 def _list_estimates(dice: Floats, warnings: Array, timeline: ShotTimeline) -> tuple[Estimate, ...]:
@@ -223,15 +276,15 @@ def _list_estimates(dice: Floats, warnings: Array, timeline: ShotTimeline) -> tu
     return tuple(Estimate(tuple(class_dice), tuple(class_warnings), cuts) for class_dice, class_warnings in by_class)
 
 
-def _find_out_of_view(is_unmarked: Bools, timeline: ShotTimeline) -> Bools:
+def _find_out_of_view(has_no_mask: Bools, timeline: ShotTimeline) -> Bools:
     """Return which frames [T] have no mask and lie in a segment mostly without masks, unless every segment does."""
-    is_mostly_unmarked = [is_unmarked[segment.start : segment.stop].mean() > 0.5 for segment in timeline.stretches]
-    if all(is_mostly_unmarked):
-        return np.zeros_like(is_unmarked)
-    return np.asarray(is_unmarked & np.repeat(is_mostly_unmarked, [len(segment) for segment in timeline.stretches]))
+    is_mostly_empty = [has_no_mask[segment.start : segment.stop].mean() > 0.5 for segment in timeline.stretches]
+    if all(is_mostly_empty):
+        return np.zeros_like(has_no_mask)
+    return np.asarray(has_no_mask & np.repeat(is_mostly_empty, [len(segment) for segment in timeline.stretches]))
 
 
 def _has_persistent_failure(is_failed_frame: Bools) -> bool:
     """Return whether `_FAILED_FRAMES_FOR_WARNING` consecutive frames have failed, or all frames of a shorter video."""
-    count = min(_FAILED_FRAMES_FOR_WARNING, len(is_failed_frame))
-    return bool(np.lib.stride_tricks.sliding_window_view(is_failed_frame, count).all(1).any())
+    run_length = min(_FAILED_FRAMES_FOR_WARNING, len(is_failed_frame))
+    return bool(np.lib.stride_tricks.sliding_window_view(is_failed_frame, run_length).all(1).any())

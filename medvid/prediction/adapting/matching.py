@@ -1,32 +1,38 @@
 """Test-time normalisation of geometry, brightness and frame rate, to match the statistics of the training videos.
 
-`match_video` measures a video and returns a `Match`, whose ``adaptation`` is the result. Each property of the video is
-compared with its range in training (``form.spans``), and is left unchanged if it lies within that range:
+`match_video` measures a video and returns a `Match`, whose ``adaptation`` is the result. Each property is compared with
+its range in training (`AppearanceStatistics.spans`), and is left unchanged if it lies within that range:
 
     property                          correction                                     computed by
     direction of the sector           rotate or flip                                 _straightening
-    position of the image area        crop to it, with the margins of training       _needs_reframing, _box
-    field of view in mm               crop or pad, or change the input size          _zoom_out, _size
+    position of the image area        crop to it, with the margins of training       _needs_reframing, _crop_box
+    field of view in mm               crop or pad, or change the input size          _zoom_out, _input_size
     colour                            convert to grey                                warp
     brightness                        multiply by a gain                             _tone_correction
     frame rate                        change the stride                              stride
 
 The *image area* (``appearance.picture``) is the region of the screen that shows the patient, such as an ultrasound
-sector. A sector's *flanks* are its two straight edges. *Lettering* is burnt-in text around the image area. ``form`` is
-the model's `AppearanceStatistics`, and ``form.sector_deg`` is None if it was not trained on sectors.
+sector. A sector's *flanks* are its two straight edges. *Lettering* is burnt-in text around the image area.
 """
 
 import math
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 from medvid.measuring.quantities import find_quantity
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.adapting.appearance import Appearance, choose_spread_frames, measure_video
-from medvid.prediction.adapting.form import EDGES, FIELDS, TONES, assume_sectors, get_scanner_form, wrap_angle
+from medvid.prediction.adapting.form import (
+    BRIGHTNESS_KEYS,
+    EDGE_KEYS,
+    FIELD_OF_VIEW_KEYS,
+    assume_sectors,
+    get_scanner_form,
+    wrap_angle,
+)
 from medvid.prediction.adapting.warp import Warp, to_rows
 from medvid_core.arrays import Floats
 from medvid_core.cases import Case
@@ -64,18 +70,33 @@ _MAX_GAIN = 4.0
 _INPUT_OUTLINE_FACTOR = 1.02  # outside it, the network's input is black
 _MASK_OUTLINE_FACTOR = 1.04  # outside it, the masks are background
 
+_MIN_FLIP_TILT_DEG = 135
+"""A sector that is tilted by more than this is taken to be flipped."""
+
+_MAX_FIELD_RATIO = 4
+"""A field of view that is off by this factor or more is taken as a wrong spacing in the header, and is not corrected."""
+
+
+class _Box(NamedTuple):
+    """A rectangle in pixels: its top left corner (x, y), and its (width, height)."""
+
+    corner: Floats
+    extent: Floats
+
 
 def match_video(info: ModelInfo, video: Case, segment: range | None = None) -> Match:
     """Measure a video or a segment, and compare it with the training videos. Raises `DataError` if unreadable."""
     frames = segment or range(video.frames)
     first_frames = sorted({frames[min(offset, len(frames) - 1)] for offset in _QUICK_CHECK_FRAMES})
     match = Match(info, video, measure_video(video, first_frames, info.clip_config()))
-    # The quick check suffices if it saw all frames, or if the frames are not blank and need no change.
-    if len(first_frames) == len(frames) or not (match.adaptation.streams or match.appearance.is_blank):
+    has_seen_all_frames = len(first_frames) == len(frames)
+    if has_seen_all_frames:
         return match
-    return Match(
-        info, video, measure_video(video, choose_spread_frames(video, _NUM_SPREAD_FRAMES, frames), info.clip_config())
-    )
+    is_inconclusive = match.adaptation.streams or match.appearance.is_blank  # the frames need a change, or show nothing
+    if not is_inconclusive:
+        return match
+    spread_frames = choose_spread_frames(video, _NUM_SPREAD_FRAMES, frames)
+    return Match(info, video, measure_video(video, spread_frames, info.clip_config()))
 
 
 def match_stride(info: ModelInfo, fps: float) -> int:
@@ -97,7 +118,7 @@ class Match:
         appearance: its appearance statistics.
         turn: a flip or quarter turn [2,2] of (x, y), applied after the sector is set upright; None for none.
         padding: the factor by which the frame is padded, so that the network sees the structures smaller.
-        is_plain: whether the image keeps its brightness, and also its framing unless there is lettering around it.
+        keeps_framing_and_brightness: whether the image keeps its brightness, and also its framing unless there is lettering around it.
     """
 
     info: ModelInfo
@@ -105,27 +126,29 @@ class Match:
     appearance: Appearance
     turn: Floats | None = None
     padding: float = 1.0
-    is_plain: bool = False
+    keeps_framing_and_brightness: bool = False
 
     @cached_property
     def form(self) -> AppearanceStatistics:
         """The model's appearance statistics. If its file has none, a video with a sector is assumed to suit it."""
-        form = get_scanner_form(self.info)
-        return form if self.info.form.scanner or self.appearance.picture.direction_deg is None else assume_sectors(form)
+        statistics = get_scanner_form(self.info)
+        has_stored_statistics = bool(self.info.form.scanner)
+        shows_sector = self.appearance.picture.direction_deg is not None
+        return assume_sectors(statistics) if shows_sector and not has_stored_statistics else statistics
 
     @cached_property
     def adaptation(self) -> Adaptation:
         """The complete normalisation of the video."""
         warp = self.warp
-        steps = self._steps
+        steps = self._step_descriptions
         clip: dict[str, int | tuple[int, int]] = {}
         if self.stride != self.info.stride:
             clip["stride"] = self.stride
             steps = (*steps, STRIDE_STEP)
         if warp is None:
             return Adaptation(steps=steps, clip=clip)
-        if self._size != self.info.size:
-            clip["size"] = self._size
+        if self._input_size != self.info.size:
+            clip["size"] = self._input_size
         return Adaptation(
             steps=steps,
             streams=warp.wrap_streams(self.video, self.info.clip.streams),
@@ -138,19 +161,21 @@ class Match:
     @cached_property
     def warp(self) -> Warp | None:
         """The transform of its frames; None if they stay as they are."""
-        if not self._steps:
+        if not self._step_descriptions:
             return None
-        corner, extent = self._box
+        corner, extent = self._crop_box
         scaled = extent * self._zoom_out
         # A crop that is resized keeps its centre. For a sector that opens downwards, 80 % of the change in height is at
         # the bottom instead, since that is where a greater depth adds to the image.
-        corner = corner + (extent - scaled) * (0.5, 0.2 if self.form.sector_deg == 0 else 0.5)
+        opens_downwards = self.form.sector_deg == 0
+        anchor = (0.5, 0.2) if opens_downwards else (0.5, 0.5)
+        corner = corner + (extent - scaled) * anchor
         width, height = np.rint(scaled).clip(1).astype(int).tolist()
         return Warp(
             source_size=self.appearance.size,
             rows=to_rows(np.column_stack([self._rotation, -np.rint(corner + 0.5)])),
             canvas=(height, width),
-            size=(height, width) if self.info.spec.framing else self._size,
+            size=(height, width) if self.info.spec.framing else self._input_size,
             outline=self._widen_outline(_INPUT_OUTLINE_FACTOR),
             to_grey=self.form.is_grey and not self.appearance.is_grey,
             tone=self._tone_correction,
@@ -177,13 +202,13 @@ class Match:
         return wrap_angle(math.degrees(math.atan2(*axis)) - training_direction)
 
     @cached_property
-    def _steps(self) -> tuple[str, ...]:
+    def _step_descriptions(self) -> tuple[str, ...]:
         """The description of each operation on the frames, for `Adaptation.steps`."""
         if self.appearance.is_blank:
             return ()
         is_sector = self.form.sector_deg is not None
-        is_scaled = self._size != self.info.size or bool((self._zoom_out != 1).any())
-        has_other_spacing = is_scaled and bool((self._field_ratio != 1).any())
+        is_scaled = self._input_size != self.info.size or bool((self._zoom_out != 1).any())
+        has_other_spacing = is_scaled and bool((self._field_of_view_ratio != 1).any())
         steps = {
             "cut to its ultrasound sector" if is_sector else "cut to its picture": self._needs_reframing,
             "made grey": self.form.is_grey and not self.appearance.is_grey,
@@ -207,7 +232,7 @@ class Match:
         if abs(tilt) <= _TILT_MARGIN_DEG or (training_tilts and training_tilts.holds(tilt, margin=_TILT_MARGIN_DEG)):
             return UPRIGHT
         flip = UPRIGHT
-        if abs(tilt) > 135:  # a scanner's up/down switch flips the image, and does not rotate it
+        if abs(tilt) > _MIN_FLIP_TILT_DEG:  # a scanner's up/down switch flips the image, and does not rotate it
             flip = TURNS["mirror" if training_direction % 180 else "invert"]
             tilt = wrap_angle(180 - tilt)
         # A tilt close to a right angle is rounded to it, so that the frame is turned exactly.
@@ -224,25 +249,29 @@ class Match:
     def _needs_reframing(self) -> bool:
         """Whether to crop to the image area: it lies elsewhere than in training, or among more lettering."""
         spans = self.form.spans
-        edges = self.appearance.edges
-        if EDGES[0] not in spans or self.info.preprocess:  # a preprocessor chooses the crop itself
+        if EDGE_KEYS[0] not in spans or self.info.preprocess:  # a preprocessor chooses the crop itself
             return False
         has_lettering = self.appearance.picture.lettering > spans["lettering"].high + _LETTERING_MARGIN
-        if self.is_plain and not has_lettering:
+        if self.keeps_framing_and_brightness and not has_lettering:
             return False
-        left, top, right, bottom = (spans[name] for name in EDGES)
-        if self.form.sector_deg is None:  # crop only if the image area always filled most of the frame in training
-            min_training_area = max(0, right.low - left.high) * max(0, bottom.low - top.high)
-            # Crop if the training images covered over half of the frame, and this one is at least a fifth smaller.
-            is_smaller = min_training_area > 0.5 and np.prod(edges[2:] - edges[:2]) < 0.8 * min_training_area
-            return bool(is_smaller) and self._is_screen_capture
-        if self.appearance.picture.inside.all():  # the image area fills the frame, so there is nothing to crop
+        is_trained_on_sectors = self.form.sector_deg is not None
+        if not is_trained_on_sectors:
+            return self._is_smaller_than_in_training and self._is_screen_capture
+        fills_frame = self.appearance.picture.inside.all()
+        if fills_frame:
             return False
-        return bool(
-            not all(spans[name].holds(edge, margin=_EDGE_MARGIN) for name, edge in zip(EDGES, edges, strict=True))
-            or has_lettering
-            or np.count_nonzero(self._straightening) > 2  # a rotation by other than a right angle
-        )
+        named_edges = zip(EDGE_KEYS, self.appearance.edges, strict=True)
+        has_usual_edges = all(spans[name].holds(edge, margin=_EDGE_MARGIN) for name, edge in named_edges)
+        return bool(not has_usual_edges or has_lettering or _is_oblique(self._straightening))
+
+    @property
+    def _is_smaller_than_in_training(self) -> bool:
+        """Whether the training images all covered over half of the frame, and this one is at least a fifth smaller."""
+        left, top, right, bottom = (self.form.spans[name] for name in EDGE_KEYS)
+        min_training_area = max(0, right.low - left.high) * max(0, bottom.low - top.high)
+        top_left, bottom_right = np.reshape(self.appearance.edges, (2, 2))
+        area = np.prod(bottom_right - top_left)
+        return bool(min_training_area > 0.5 and area < 0.8 * min_training_area)
 
     @property
     def _is_screen_capture(self) -> bool:
@@ -250,54 +279,62 @@ class Match:
 
         Fluid, a shadow and a lifted probe also darken one side of an image, but leave the aspect ratio of its frame.
         """
+        top_left, bottom_right = np.reshape(self.appearance.edges, (2, 2))  # as fractions of the frame
+        margins = np.append(top_left, 1 - bottom_right)
+        is_surrounded = np.count_nonzero(margins > _EDGE_MARGIN / 2) >= 3
+
         frame = self.appearance.frame
-        edges = self.appearance.edges
-        aspects = self.form.spans["aspect"]
+        width, height = bottom_right - top_left
         frame_aspect = frame.width * self.video.shown_aspect / frame.height
-        width, height = edges[2:] - edges[:2]
-        # ``edges`` is (left, top, right, bottom) as fractions of the frame, so these are the four margins.
-        is_surrounded = np.count_nonzero(np.append(edges[:2], 1 - edges[2:]) > _EDGE_MARGIN / 2) >= 3
-        # The image area has the aspect ratio of training, but the whole frame does not.
-        is_widened = aspects.holds(frame_aspect * width / height, _SCALE_FACTOR) and not aspects.holds(
-            frame_aspect, _SCALE_FACTOR
-        )
+        image_aspect = frame_aspect * width / height
+        aspects = self.form.spans["aspect"]
+        is_widened = aspects.holds(image_aspect, _SCALE_FACTOR) and not aspects.holds(frame_aspect, _SCALE_FACTOR)
         return self.appearance.has_plain_background and bool(is_surrounded or is_widened)
 
     @cached_property
-    def _box(self) -> tuple[Floats, Floats]:
-        """The network's crop of the rotated video: its top left corner (x, y), and its width and height."""
+    def _crop_box(self) -> _Box:
+        """The network's crop of the rotated video."""
+        if self._needs_reframing:
+            return self._add_training_margins(self._find_bounding_box(self.appearance.outline))
         frame = self.appearance.frame
+        frame_corners = np.add([(0, 0), (frame.width, frame.height)], (frame.left - 0.5, frame.top - 0.5))
+        return self._find_bounding_box(frame_corners)
+
+    def _find_bounding_box(self, points: Floats) -> _Box:
+        """Return the bounding box of points [N,2] after the rotation."""
+        rotated = points @ self._rotation.T
+        return _Box(corner=rotated.min(0), extent=np.ptp(rotated, axis=0))
+
+    def _add_training_margins(self, image_area: _Box) -> _Box:
+        """Enlarge the box of the image area by its usual margins in training, and pad it to a usual aspect ratio."""
         spans = self.form.spans
-        corners = np.add([(0, 0), (frame.width, frame.height)], (frame.left - 0.5, frame.top - 0.5))
-        points = (self.appearance.outline if self._needs_reframing else corners) @ self._rotation.T
-        corner = points.min(0)
-        extent = np.ptp(points, axis=0)
-        if not self._needs_reframing:
-            return corner, extent
-        # Add the margins that the image area usually has in training.
-        start, end = np.reshape([spans[name].usual for name in EDGES], (2, 2))
-        extent = extent / np.maximum(end - start, 0.05)
+        usual_top_left, usual_bottom_right = np.reshape([spans[name].usual for name in EDGE_KEYS], (2, 2))
+        extent = image_area.extent / np.maximum(usual_bottom_right - usual_top_left, 0.05)
         # A narrow or partly dark sector is padded, because stretching it would distort the anatomy.
         pixel_shape = np.abs(self._rotation) @ (self.video.shown_aspect, 1)
+        shown_width, shown_height = extent * pixel_shape
+        aspect = shown_width / shown_height
         aspects = spans["aspect"]
-        aspect = extent[0] * pixel_shape[0] / (extent[1] * pixel_shape[1])
-        narrowest = aspects.low if self.appearance.picture.has_sharp_flanks else aspects.usual
-        padded = extent * np.maximum(1, (narrowest / aspect, aspect / aspects.high))
-        return corner - start * extent - (padded - extent) / 2, padded
+        min_aspect = aspects.low if self.appearance.picture.has_sharp_flanks else aspects.usual
+        padded = extent * np.maximum(1, (min_aspect / aspect, aspect / aspects.high))
+        return _Box(corner=image_area.corner - usual_top_left * extent - (padded - extent) / 2, extent=padded)
 
     @cached_property
-    def _field_ratio(self) -> Floats:
+    def _field_of_view_ratio(self) -> Floats:
         """The ratio of the crop's width and height in mm to those of training; 1 if they are within their range."""
         spacing = self.video.spacing
         spans = self.form.spans
-        if not spacing or FIELDS[0] not in spans:
+        if not spacing or FIELD_OF_VIEW_KEYS[0] not in spans:
             return np.ones(2)
-        millimetres = self._box[1] * np.linalg.norm(self._rotation * spacing[::-1], axis=1)
-        if all(spans[name].holds(length, _SCALE_FACTOR) for name, length in zip(FIELDS, millimetres, strict=True)):
+        millimetres = self._crop_box.extent * np.linalg.norm(self._rotation * spacing[::-1], axis=1)
+        if all(
+            spans[name].holds(length, _SCALE_FACTOR)
+            for name, length in zip(FIELD_OF_VIEW_KEYS, millimetres, strict=True)
+        ):
             return np.ones(2)
-        ratio: Floats = millimetres / [spans[name].usual for name in FIELDS]
-        # A factor of 4 or more is taken as a wrong spacing in the header, and is not corrected.
-        return ratio if np.abs(np.log(ratio)).max() < math.log(4) else np.ones(2)
+        ratio: Floats = millimetres / [spans[name].usual for name in FIELD_OF_VIEW_KEYS]
+        is_plausible = np.abs(np.log(ratio)).max() < math.log(_MAX_FIELD_RATIO)
+        return ratio if is_plausible else np.ones(2)
 
     @property
     def _zoom_out(self) -> Floats:
@@ -306,16 +343,19 @@ class Match:
         A model that predicts sizes, such as volumes, always gets the field of view in mm that it had in training.
         """
         if any(map(_depends_on_size, self.info.outputs)):
-            return 1 / self._field_ratio
+            return 1 / self._field_of_view_ratio
         return np.full(2, self.padding)
 
     @cached_property
-    def _size(self) -> tuple[int, int]:
+    def _input_size(self) -> tuple[int, int]:
         """The input size of the network. It is changed to keep a segmenter's pixel spacing without cropping."""
         info = self.info
         # An operator sets the depth of a sector so that the organ fills it, whatever its size in millimetres.
-        factors = self._field_ratio if self.form.sector_deg is None else np.ones(2)
-        if (factors == 1).all() or info.clip.fixed_size or info.spec.framing or list_non_mask_outputs(info.outputs):
+        factors = self._field_of_view_ratio if self.form.sector_deg is None else np.ones(2)
+        if (factors == 1).all():
+            return info.size
+        needs_fixed_size = info.clip.fixed_size or info.spec.framing or list_non_mask_outputs(info.outputs)
+        if needs_fixed_size:
             return info.size
         # Scale each side by 0.5 to 2.5, and round it to a multiple of ``step``, at least twice that.
         step = math.lcm(16, info.clip.multiple)
@@ -332,18 +372,18 @@ class Match:
         them. So the smaller of the two corrections is applied.
         """
         spans = self.form.spans
-        outputs = list_non_mask_outputs(self.info.outputs)
-        if TONES[0] not in spans or not self.form.is_grey or not all(task_of(output).located for output in outputs):
+        has_only_masks_and_points = all(task_of(output).located for output in list_non_mask_outputs(self.info.outputs))
+        if BRIGHTNESS_KEYS[0] not in spans or not self.form.is_grey or not has_only_masks_and_points:
             return ()
-        tones = [(spans[name], value) for name, value in zip(TONES, self.appearance.tone, strict=True)]
+        tones = [(spans[name], value) for name, value in zip(BRIGHTNESS_KEYS, self.appearance.tone, strict=True)]
         lower_gain, higher_gain = sorted(max(span.usual, 1 / 255) / max(value, 1 / 255) for span, value in tones)
         # Of the two gains, take the one nearer to 1. If one would brighten and the other darken, take 1.
         gain = lower_gain if lower_gain > 1 else min(higher_gain, 1)
-        is_usual = (
-            all(span.holds(value, _TONE_FACTOR, 0.01) for span, value in tones)
-            or 1 / _TONE_FACTOR < gain < _TONE_FACTOR
-        )
-        return () if is_usual or self.is_plain else (round(min(gain, _MAX_GAIN), 3), 1.0)
+        is_within_training_range = all(span.holds(value, _TONE_FACTOR, margin=0.01) for span, value in tones)
+        is_negligible = 1 / _TONE_FACTOR < gain < _TONE_FACTOR
+        if is_within_training_range or is_negligible or self.keeps_framing_and_brightness:
+            return ()
+        return round(min(gain, _MAX_GAIN), 3), 1.0
 
     def _widen_outline(self, factor: float) -> tuple[tuple[float, float], ...]:
         """Return the outline of the image area, enlarged about its centre; empty if the frame is not cropped to it."""
@@ -360,11 +400,16 @@ def _depends_on_size(output: OutputSpec) -> bool:
     return task_of(output).numeric and any(entry is None or entry.unit != "%" for entry in quantities)
 
 
+def _is_oblique(rotation: Floats) -> bool:
+    """Return whether a map [2,2] rotates by other than a multiple of 90 degrees."""
+    return bool(np.count_nonzero(rotation) > 2)
+
+
 def _describe_rotation(rotation: Floats) -> list[str]:
     """Describe a rotation or flip [2,2], for `Adaptation.steps`."""
     if abs(rotation[0, 1]) > abs(rotation[0, 0]):
         steps = {"turned by a quarter": True, "mirrored": np.linalg.det(rotation) < 0}
     else:
         steps = {"turned upside down": rotation[1, 1] < 0, "mirrored": rotation[0, 0] < 0}
-    steps["straightened"] = np.count_nonzero(rotation) > 2
+    steps["straightened"] = _is_oblique(rotation)
     return [step for step, is_taken in steps.items() if is_taken]

@@ -70,7 +70,7 @@ class RecordingAdapter(Stage[Recording]):
         # The video stays in one piece if only selected windows are computed, or if the outputs need all of it.
         if adaptation.stretches and (windows.only or not self.splits_segments):
             adaptation = replace(adaptation, stretches=())
-        thinning = frames.thinning
+        thinning = frames.subsampling
         for segment in adaptation.stretches or [adaptation]:
             # While the candidates were compared, the network may have begun these very masks. It then continues them.
             started_masks = preview.take_started(segment) if preview else None

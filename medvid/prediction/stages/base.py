@@ -55,13 +55,13 @@ class Recording(PipelineItem):
     Attributes:
         video: its frames.
         windows: how they are cut and read.
-        thinning: the temporal subsampling, which selects the analysed frames; None if all are analysed.
+        subsampling: the temporal subsampling, which selects the analysed frames; None if all are analysed.
         started_masks: the iterator of its masks, if the network began them while the normalisation was chosen.
     """
 
     video: Case
     windows: Windows
-    thinning: FrameSubsampling | None = None
+    subsampling: FrameSubsampling | None = None
     started_masks: Iterator[FrameBlock] | None = None
 
 

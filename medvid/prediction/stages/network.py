@@ -49,14 +49,16 @@ class MaskRunner(Stage[Recording]):
 
     Attributes:
         is_local: whether a mask depends only on the frames near it, unlike after a prompt or in a tracker.
-        is_judged: whether the next step estimates quality, and so reads the `FrameBlock.summary` of each block.
     """
 
-    def __init__(self, capabilities: Capabilities, output: OutputSpec, prompts: Prompts | None) -> None:
+    def __init__(
+        self, capabilities: Capabilities, output: OutputSpec, prompts: Prompts | None, *, begins_summaries: bool
+    ) -> None:
+        """Set ``begins_summaries`` if the next step estimates quality, and so reads each `FrameBlock.summary`."""
         self._members = capabilities.members
-        self._first = self._members[0]
+        self._first_member = self._members[0]
         self.is_local = prompts is None and not capabilities.is_tracker
-        self.is_judged = False
+        self._begins_summaries = begins_summaries
         self._output = output
         self._prompts = prompts
 
@@ -64,7 +66,7 @@ class MaskRunner(Stage[Recording]):
         """Yield the masks as they are finished."""
         # The choice of the normalisation may have started the network on these masks already.
         blocks = frames.started_masks or self._segment(frames.video, frames.windows)
-        if self.is_judged:
+        if self._begins_summaries:
             # Queue the GPU work for each block's statistics at once, before the next step waits for them.
             blocks = look_ahead(map(FrameBlock.begin_summary, blocks), frames.windows.device)
         for block in blocks:
@@ -72,9 +74,13 @@ class MaskRunner(Stage[Recording]):
 
     def fit_windows(self, windows: Windows) -> Windows:
         """Return windows of single frames if a tracker or a temporal stage links the frames."""
-        if not (self._first.is_tracker or (self._prompts is None and self._first.uses_temporal_stage(windows))):
+        links_frames = self._first_member.is_tracker or (
+            self._prompts is None and self._first_member.uses_temporal_stage(windows)
+        )
+        if not links_frames:
             return windows
-        return replace(windows, clips=replace(windows.clips, config=replace(windows.clip, frames=1, overlap=0)))
+        single_frame_config = replace(windows.clip, frames=1, overlap=0)
+        return replace(windows, clips=replace(windows.clips, config=single_frame_config))
 
     def make_preview(self, video: Case, windows: Windows) -> Preview | None:
         """Return a `Preview`, which predicts masks under candidate normalisations; None unless masks are local."""
@@ -110,18 +116,18 @@ class MaskRunner(Stage[Recording]):
         network = capabilities.network
         activate = partial(activate_masks, self._output, windows)
         if capabilities.is_tracker:
-            raw = track_frames(network, self._output, video, windows, self._prompts)
+            raw_batches = track_frames(network, self._output, video, windows, self._prompts)
         elif self._prompts is not None and self._prompts.frames:
-            raw = self._prompts.batches(network, self._output, video, windows)
+            raw_batches = self._prompts.batches(network, self._output, video, windows)
         elif capabilities.uses_temporal_stage(windows) and windows.clip.frames == 1 and video.frames > 1:
             # ``dict`` keeps all raw outputs of the network for the temporal stage. They are activated afterwards.
             segment = partial(run_windows, network, video, windows, dict)
-            raw = capabilities.temporal_stage.follow_video(chunks, segment, self._output.name)
+            raw_batches = capabilities.temporal_stage.follow_video(chunks, segment, self._output.name)
         elif capabilities.carries_state(windows):
-            raw = step_through(capabilities, video, windows, rising=True)
+            raw_batches = step_through(capabilities, video, windows, rising=True)
         else:
             return run_windows(network, video, windows, activate, chunks)
-        return (replace(batch, outputs=activate(batch.outputs)) for batch in raw)
+        return (replace(batch, outputs=activate(batch.outputs)) for batch in raw_batches)
 
     def _read(self, video: Case, windows: Windows) -> list[Iterator[Chunk]]:
         """Return a lazy iterator of windows for each network. If all take the same windows, they are read only once."""
@@ -139,9 +145,9 @@ class MaskRunner(Stage[Recording]):
         return list(map(read_alone, self._members))
 
 
-def _tee_chunks(chunks: Iterator[Chunk], count: int) -> list[Iterator[Chunk]]:
+def _tee_chunks(chunks: Iterator[Chunk], num_readers: int) -> list[Iterator[Chunk]]:
     """Return several iterators over the same chunks. ``itertools.tee`` would keep dozens of chunks in memory."""
-    queues = [deque[Chunk]() for _ in range(count)]
+    queues = [deque[Chunk]() for _ in range(num_readers)]
 
     def iterate(reader_queue: deque[Chunk]) -> Iterator[Chunk]:
         while True:
@@ -201,13 +207,7 @@ class LiveRunner(Stage[LiveFrame]):
         affine = make_resize_affine(frames.network_input.shape[:2], info.size)
         if frames.to_normalised is not None:
             affine = affine @ frames.to_normalised
-        time_s = torch.tensor([[math.nan if frames.time_s is None else frames.time_s]], dtype=torch.float64)
-        batch: Batch = {"video": pixels[None], "time_s": time_s, "frame_real": torch.ones(1, 1, dtype=torch.bool)}
-        if self._capabilities.is_causal:
-            raw = self.passes.step(batch, frames.pass_number)
-        else:
-            with torch.inference_mode():
-                raw = network(to_device(batch, self._device))
+        raw = self._run_network(pixels, frames)
 
         # Values per frame have a time axis of length 1, which is removed. Video-level values have none.
         video_output_names = {output.name for output in info.outputs if task_of(output).belongs_to == "clip"}
@@ -220,6 +220,16 @@ class LiveRunner(Stage[LiveFrame]):
             block = FrameBlock([frames.number], probabilities, affine, frames.image.shape[:2])
         calibrated_predictions = predictions | apply_calibration(info, predictions)
         yield replace(frames, masks=block, answers=correct_for_class_weights(info, calibrated_predictions))
+
+    def _run_network(self, pixels: Tensor, frame: LiveFrame) -> dict[str, Tensor]:
+        """Return the raw outputs for one normalised frame [1,C,H,W]. A causal network also advances its state."""
+        time_s = torch.tensor([[math.nan if frame.time_s is None else frame.time_s]], dtype=torch.float64)
+        batch: Batch = {"video": pixels[None], "time_s": time_s, "frame_real": torch.ones(1, 1, dtype=torch.bool)}
+        if self._capabilities.is_causal:
+            return self.passes.step(batch, frame.pass_number)
+        with torch.inference_mode():
+            outputs: dict[str, Tensor] = self._capabilities.network(to_device(batch, self._device))
+        return outputs
 
 
 def _normalise_on(device: torch.device, video: Tensor, spec: ClipSpec) -> Tensor:

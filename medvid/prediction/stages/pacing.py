@@ -37,9 +37,9 @@ class Subsampler(Stage[Recording]):
     info: ModelInfo | None
 
     def push(self, frames: Recording) -> Iterator[Recording]:
-        """Yield the recording with its `Recording.thinning`."""
+        """Yield the recording with its `Recording.subsampling`."""
         assumed_fps = self.info.assumed_fps if self.info else DEFAULT_FPS
-        yield replace(frames, thinning=FrameSubsampling.choose(frames.video, frames.windows.clip.rate, assumed_fps))
+        yield replace(frames, subsampling=FrameSubsampling.choose(frames.video, frames.windows.clip.rate, assumed_fps))
 
 
 class LiveSubsampler(Stage[LiveFrame]):

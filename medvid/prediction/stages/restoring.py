@@ -105,7 +105,7 @@ class RateRestorer(Stage[Recording]):
 
     def push(self, frames: Recording) -> Iterator[Recording]:
         """Yield the predictions, smoothed where the interleaved passes of a stride disagree."""
-        assert frames.thinning is not None
+        assert frames.subsampling is not None
         info = self.info
         stride = frames.windows.clip.stride if frames.windows.clip.frames > 1 else 1
         # How many times the video's frame rate exceeds that of training. Test-time normalisation has raised the stride
@@ -123,7 +123,7 @@ class RateRestorer(Stage[Recording]):
             for name in frames.answers:
                 if output.name in (name, name.rpartition(":")[0]):  # the output itself, or NAME:SUFFIX
                     # Causal (`LIVE`) values must not be interpolated from later frames.
-                    values[name] = frames.thinning.restore(values[name], looks_ahead=not name.endswith(LIVE))
+                    values[name] = frames.subsampling.restore(values[name], looks_ahead=not name.endswith(LIVE))
             if task.is_instant:
                 # Events on single frames. Each additional pass detects the whole event again, hence the division.
                 values[output.name] = torch.from_numpy(task.conclude(values[output.name].numpy() / rate_factor))
