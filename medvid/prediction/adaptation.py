@@ -45,7 +45,7 @@ class Adaptation:
         """The steps as one phrase, such as "a, b and c"; empty if there are none."""
         return joined(self.steps)
 
-    def shorten(self, video: Case) -> Case:
+    def slice_to_segment(self, video: Case) -> Case:
         """Return the video with the length, times and frame numbers of this segment. `apply` adds the images."""
         if not self.frames:
             return video

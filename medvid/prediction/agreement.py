@@ -20,7 +20,7 @@ import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from scipy.special import stdtrit
@@ -63,6 +63,15 @@ _CARDIAC_MEASUREMENTS = {
     "biplane/esv_ml": ("ejection-fraction/biplane/esv", "biplane end-systolic volume"),
 }
 """For each measurement, its column in ``cases.csv`` and its title. The area of a class is named ``area/CLASS``."""
+
+
+class _Pair(NamedTuple):
+    """The true and the predicted value of one measurement in one video of a patient."""
+
+    measurement: str
+    patient: str
+    true: float
+    predicted: float
 
 
 def find_biases(agreement: Agreement, *, biplane: bool = False) -> dict[str, str]:
@@ -117,8 +126,14 @@ def collect_agreement(model: nn.Module, runs: Sequence[StoredRun], home: Path) -
         home: the folder in which to look for evaluations of exactly these weights. An evaluation is ignored if it
             blended its windows differently, or turned off the temporal stage or test-time normalisation.
     """
+    stored_agreement = get_model_info(model).agreement
+    test_agreement = measure_agreement([run for run in runs if run.is_run])
+    return _select_checks([stored_agreement, test_agreement, *_read_evaluations(model, home)])
+
+
+def _read_evaluations(model: nn.Module, home: Path) -> list[Agreement]:
+    """Return the checks from each evaluation of exactly this model in a folder, the oldest first."""
     info = get_model_info(model)
-    agreements = [info.agreement, measure_agreement([run for run in runs if run.is_run])]
     dated_agreements = []
     model_hash = ""  # computed only if needed, since it reads all weights
     # Evaluations are subfolders of ``home``. One in ``stated`` compares with values that the data set reports.
@@ -126,15 +141,24 @@ def collect_agreement(model: nn.Module, runs: Sequence[StoredRun], home: Path) -
     for summary in summaries:
         folder = StoredRun(summary.parent)
         agreement = measure_agreement([folder])
-        if not agreement or (info.form and folder.record.get("adapt") is False):
+        if not agreement:
+            continue
+        skipped_normalisation = info.form and folder.record.get("adapt") is False
+        if skipped_normalisation:
             continue
         model_hash = model_hash or hash_weights(model)
-        if folder.record.get("weights_hash") == model_hash and folder.record.get("blend", info.blend) == info.blend:
+        has_same_weights = folder.record.get("weights_hash") == model_hash
+        if has_same_weights and folder.record.get("blend", info.blend) == info.blend:
             dated_agreements.append((str(folder.record.get("finished")), agreement))
-    agreements += [agreement for _, agreement in sorted(dated_agreements, key=lambda dated: dated[0])]
+    return [agreement for _, agreement in sorted(dated_agreements, key=lambda dated: dated[0])]
 
-    # From the oldest to the latest, a check replaces the selected one if it has enough patients, or at least as many.
-    # A smaller check replaces it only if it finds a bias, and ``most_patients`` then keeps the larger count.
+
+def _select_checks(agreements: Sequence[Agreement]) -> Agreement:
+    """Select one check per measurement, from agreements that are ordered from the oldest to the latest.
+
+    A check replaces the selected one if it has enough patients, or at least as many. A smaller check replaces it only
+    if it finds a bias, and ``most_patients`` then keeps the larger count.
+    """
     selected: dict[str, Mapping[str, float]] = {}
     for agreement in agreements:
         for name, check in agreement.items():
@@ -157,15 +181,17 @@ def measure_agreement(folders: Sequence[StoredRun]) -> Agreement:
                 pairs.setdefault(name, {}).setdefault(patient, []).append((true, predicted))
     agreement = {}
     for name, by_patient in pairs.items():
-        count = len(by_patient)
-        if count < MIN_SCORED_PATIENTS:
+        num_patients = len(by_patient)
+        if num_patients < MIN_SCORED_PATIENTS:
             continue
         truths, predictions = np.array([np.mean(patient_pairs, axis=0) for patient_pairs in by_patient.values()]).T
         # The errors of a percentage are in points. All others are in percent of the mean true value.
         errors = (predictions - truths) * (1 if _is_in_points(name) else 100 / truths.mean())
         bias = errors.mean()
-        margin = stdtrit(count - 1, 0.975) * errors.std(ddof=1) / math.sqrt(count)  # Student's t, 95 % two-sided
-        agreement[name] = {"patients": count, "bias": round(float(bias), 1), "margin": round(float(margin), 1)}
+        margin = (
+            stdtrit(num_patients - 1, 0.975) * errors.std(ddof=1) / math.sqrt(num_patients)
+        )  # Student's t, 95 % two-sided
+        agreement[name] = {"patients": num_patients, "bias": round(float(bias), 1), "margin": round(float(margin), 1)}
     return agreement
 
 
@@ -182,8 +208,8 @@ def _is_in_points(name: str) -> bool:
     return name.endswith("_percent")
 
 
-def _read_pairs(folder: StoredRun) -> Iterator[tuple[str, str, float, float]]:
-    """Yield the name, the patient, and the true and the predicted value of each measurement that counts as a check."""
+def _read_pairs(folder: StoredRun) -> Iterator[_Pair]:
+    """Yield the pairs of a run or an evaluation, if it counts as a check."""
     stated = folder.record.get("stated", {})
     if not (stated or (folder / StoredRun.PIXELS).is_file()) or not _is_valid_check(folder):
         return
@@ -196,27 +222,29 @@ def _read_pairs(folder: StoredRun) -> Iterator[tuple[str, str, float, float]]:
         for name, (column, _) in _CARDIAC_MEASUREMENTS.items():
             true, predicted = (float(row.get(f"{column}/{side}") or math.nan) for side in ("true", "predicted"))
             if math.isfinite(true + predicted):
-                yield name, row["group_id"], true, predicted
-    # The areas come from each case's pixel confusion matrix: a row per true class, and a column per predicted one.
+                yield _Pair(name, row["group_id"], true, predicted)
+    yield from _read_area_pairs(folder, rows)
+
+
+def _read_area_pairs(folder: StoredRun, rows: Mapping[str, Mapping[str, str]]) -> Iterator[_Pair]:
+    """Yield the area of each foreground class in the cases of ``rows``, from their pixel confusion matrices."""
+    # A case's matrix has a line per true class, and a column per predicted one.
     confusions: dict[str, list[dict[str, str]]] = {}
     for line in folder.table(StoredRun.PIXELS):
         confusions.setdefault(line["case_id"], []).append(line)
-    for case_id in (case_id for case_id in confusions if case_id in rows):
-        classes = [line["true"] for line in confusions[case_id]]
-        pixels = np.array([[int(line[f"pixels/{label}"]) for label in classes] for line in confusions[case_id]])
+    for case_id, lines in confusions.items():
+        if case_id not in rows:
+            continue
+        classes = [line["true"] for line in lines]
+        pixels = np.array([[int(line[f"pixels/{label}"]) for label in classes] for line in lines])
+        num_pixels = pixels.sum()
         for label, true_area, predicted_area in zip(classes[1:], pixels.sum(1)[1:], pixels.sum(0)[1:], strict=True):
             if true_area:  # as fractions of all pixels, so that long or large videos do not weigh more
-                yield (
-                    f"area/{label}",
-                    rows[case_id]["group_id"],
-                    true_area / pixels.sum(),
-                    predicted_area / pixels.sum(),
-                )
+                patient = rows[case_id]["group_id"]
+                yield _Pair(f"area/{label}", patient, true_area / num_pixels, predicted_area / num_pixels)
 
 
-def _read_reported_pairs(
-    folder: StoredRun, rows: Sequence[Mapping[str, str]]
-) -> Iterator[tuple[str, str, float, float]]:
+def _read_reported_pairs(folder: StoredRun, rows: Sequence[Mapping[str, str]]) -> Iterator[_Pair]:
     """Yield the pairs from a comparison with reference values that the data set reports (``stated``).
 
     Values from another method are skipped: CAMUS uses its own formula, and reported strain comes from speckle tracking.
@@ -224,16 +252,13 @@ def _read_reported_pairs(
     if folder.record["dataset"]["name"] == "camus":
         return
     for column, name in folder.record["stated"].items():
+        is_comparable = name in _CARDIAC_MEASUREMENTS and name != "longitudinal_strain_percent"
         for row in rows:
             true, predicted = (float(row.get(f"{side}/{column}") or math.nan) for side in ("true", "predicted"))
-            if (
-                name in _CARDIAC_MEASUREMENTS
-                and name != "longitudinal_strain_percent"
-                and math.isfinite(true + predicted)
-            ):
+            if is_comparable and math.isfinite(true + predicted):
                 is_biplane = row.get("biplane") and f"biplane/{name}" in _CARDIAC_MEASUREMENTS
                 measurement = f"biplane/{name}" if is_biplane else name
-                yield measurement, row["group_id"], true, predicted
+                yield _Pair(measurement, row["group_id"], true, predicted)
 
 
 def _is_valid_check(folder: StoredRun) -> bool:

@@ -56,7 +56,7 @@ class AlarmRule:
                 f" For alarms, run medvid-run calibrate RUN --threshold SCORE. Evaluations use {self.threshold:.4g}."
             )
         if self.false_alarms_per_hour >= 3600:  # alarms cannot follow each other faster
-            return f"{rule} Too little normal video of a known frame rate was left out to say how often it is false."
+            return f"{rule} Too little normal video of a known frame rate was held out to say how often it is false."
         rate = f"In normal video, expect false alarms at a rate of up to {self.false_alarms_per_hour:g} an hour."
         if self.patients < _MIN_RELIABLE_PATIENTS:
             rate += f" It may be far higher, since it was measured on fewer than {_MIN_RELIABLE_PATIENTS} patients."

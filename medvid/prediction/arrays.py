@@ -29,7 +29,7 @@ ImageLike = Array | Tensor | Image.Image
 Frames = ImageLike | Sequence[ImageLike]
 PromptInput = Sequence[Mapping[str, Any]] | Path | str
 
-_LAYOUT_ADVICE = "Give [T,H,W], [T,H,W,3], [T,3,H,W], or one picture"
+_LAYOUT_ADVICE = "Give [T,H,W], [T,H,W,3], [T,3,H,W], or one image"
 _CHANNEL_COUNTS = (1, 3)
 
 _frames_in_use: WeakValueDictionary[str, Array] = WeakValueDictionary()
@@ -97,7 +97,7 @@ def _to_uint8(image: object) -> Array:
     """Return an array, a tensor or an image as uint8."""
     if not isinstance(image, np.ndarray | Tensor | Image.Image):
         raise DataError(
-            f"Frames cannot be taken from a {type(image).__name__}. Give an array, a tensor, a list of pictures, or "
+            f"Frames cannot be taken from a {type(image).__name__}. Give an array, a tensor, a list of images, or "
             "the path of one video or folder."
         )
     # PIL's modes I and F have more than 8 bits, which a conversion to RGB would clip.
@@ -129,13 +129,12 @@ def _to_channels_last(video: Array) -> Array:
     if video.ndim == 3 and video.shape[-1] in _CHANNEL_COUNTS:
         return video[None]
     if video.ndim == 3 and len(video) == 3:
-        raise DataError(
-            f"{problem}. Give frames[None] for one colour picture, or frames[:, None] for three grey frames."
-        )
+        raise DataError(f"{problem}. Give frames[None] for one colour image, or frames[:, None] for three grey frames.")
     if video.ndim == 3:
-        count, height, width = video.shape
+        num_frames, height, width = video.shape
         # A last axis that is the shortest suggests [H,W,T], the order in which NIfTI and MATLAB keep videos.
-        if width < min(count, height) and (count == height or 2 * width < height):
+        seems_time_last = width < min(num_frames, height) and (num_frames == height or 2 * width < height)
+        if seems_time_last:
             raise DataError(
                 f"{problem}. If that is [H,W,T], move the last axis to the front; else give frames[:, None]."
             )

@@ -135,20 +135,20 @@ class CaseFolders:
 
     def write(
         self,
-        opened: OpenedVideos,
+        prepared: OpenedVideos,
         accelerator: Accelerator,
         progress: Progress,
-        write: Callable[[Case, Path], None],
+        fill_folder: Callable[[Case, Path], None],
         measure_loads: Callable[[Sequence[Case]], Sequence[float]] | None = None,
     ) -> tuple[list[Path], dict[str, str]]:
         """Write one folder per video, sharded over the processes. A folder gets its final name once it is complete.
 
         Args:
-            opened: the videos, after preprocessing.
+            prepared: the videos, after preprocessing.
             accelerator: the processes.
             progress: shows a bar.
-            write: fills the folder of a case. What it puts into ``made.json`` is kept.
-            measure_loads: returns the loads for `run_in_groups`, if ``write`` may run for several cases at once.
+            fill_folder: fills the folder of a case. What it puts into ``made.json`` is kept.
+            measure_loads: returns the loads for `run_in_groups`, if ``fill_folder`` may run for several cases at once.
 
         Returns:
             The folders that this process wrote, and the error message for each unreadable video of any process.
@@ -157,29 +157,27 @@ class CaseFolders:
             DataError: another command has written such a folder meanwhile.
             StoppedError: the user interrupts the command.
         """
-        failed = dict(opened.failed)
+        failed = dict(prepared.failed)
         folders: list[Path] = []
-        reasons: dict[str, str] = {}
+        errors_by_folder: dict[str, str] = {}
         original_cases = {name: case for case, name in self.opened.cases}
         make_folder(self.out)
-        if opened.paths and accelerator.is_main_process:
-            progress.say(write_paths(self.out, opened.paths))
+        if prepared.paths and accelerator.is_main_process:
+            progress.say(write_paths(self.out, prepared.paths))
         group = create_waiting_group(accelerator.num_processes)
-        shard = opened.cases[accelerator.process_index :: accelerator.num_processes]
+        shard = prepared.cases[accelerator.process_index :: accelerator.num_processes]
         cases = [case for case, _ in shard]
 
         def write_atomically(case: Case, name: str) -> None:
             with self._open_scratch_folder(name) as folder:
                 inputs = self._find_files(original_cases[name]).describe()
                 try:
-                    write(case, folder)
+                    fill_folder(case, folder)
                 except DataError as error:
-                    reasons[name] = str(error)
+                    errors_by_folder[name] = str(error)
                     return
-                write_json(
-                    folder / PROVENANCE_FILE,
-                    read_json(folder / PROVENANCE_FILE) | self._build_record(original_cases[name]) | inputs,
-                )
+                provenance = read_json(folder / PROVENANCE_FILE) | self._build_record(original_cases[name]) | inputs
+                write_json(folder / PROVENANCE_FILE, provenance)
                 self._publish(folder, name)
 
         tasks = [partial(write_atomically, case, name) for case, name in shard]
@@ -187,12 +185,11 @@ class CaseFolders:
         try:
             with progress, prefetch_in_order(cases):
                 pending_writes = run_in_groups(tasks, loads)
-                for (case, name), finish in zip(
-                    progress.track(shard, f"{self.result_kind}s"), pending_writes, strict=True
-                ):
+                tracked_shard = progress.track(shard, f"{self.result_kind}s")
+                for (case, name), finish in zip(tracked_shard, pending_writes, strict=True):
                     finish()
-                    if name in reasons:
-                        failed[case.case_id] = reasons[name]
+                    if name in errors_by_folder:
+                        failed[case.case_id] = errors_by_folder[name]
                     else:
                         folders.append(self.out / name)
         except KeyboardInterrupt as error:

@@ -251,16 +251,16 @@ def _warn_of_analysed_rates(info: ModelInfo, cases: Sequence[Case]) -> list[str]
     """For a model that resamples to ``clip.rate``, warn of videos whose frame rate is unknown or far too low."""
     notes = []
     required_fps = min((info.rate, *info.fps))
-    if unknown_rate_ids := [case.case_id for case in cases if info.fps and not (case.fps or case.times_s)]:
+    if untimed := [case.case_id for case in cases if info.fps and not (case.fps or case.times_s)]:
         advice = for_commands(". If it is another, give it: in the column fps of a manifest, or with fps=… in Python")
         notes.append(
-            f"the frame rate of {for_commands(join_truncated(unknown_rate_ids), 'this clip')} is unknown, and is taken to be "
+            f"the frame rate of {for_commands(join_truncated(untimed), 'this clip')} is unknown, and is taken to be "
             f"{info.assumed_fps:.3g} fps, as in training{advice}"
         )
-    if slow_cases := [_format_case_with_rate(case) for case in cases if case.fps and 1.5 * case.fps < required_fps]:
+    if too_slow := [_format_case_with_rate(case) for case in cases if case.fps and 1.5 * case.fps < required_fps]:
         notes.append(
-            f"the model analyses {required_fps:.3g} frames a second, far more than the rate of {join_truncated(slow_cases)}: "
-            "everything seems faster to it, so its predictions may be wrong"
+            f"the model analyses {required_fps:.3g} frames a second, far more than the rate of "
+            f"{join_truncated(too_slow)}: everything seems faster to it, so its predictions may be wrong"
         )
     return notes
 

@@ -60,9 +60,8 @@ class Ensemble(nn.ModuleList):
     def notes(self) -> list[str]:
         """Return a note if the members have decision thresholds, but the ensemble has none."""
         # The ensemble has a calibration, and so thresholds, only if it is the same in all members.
-        if self.medvid.calibration or not any(
-            fit.thresholds for model in self for fit in get_model_info(model).calibration
-        ):
+        has_member_thresholds = any(fit.thresholds for model in self for fit in get_model_info(model).calibration)
+        if self.medvid.calibration or not has_member_thresholds:
             return []
         return ["each model has its own thresholds, which do not hold for their mean: for decisions, name one run"]
 
@@ -73,7 +72,9 @@ def _merge_infos(infos: Sequence[ModelInfo]) -> ModelInfo:
     alarms = {name: _average_alarms([info.alarms.get(name, {}) for info in infos]) for name in first.alarms}
     return dataclasses.replace(
         first,
-        weights=functools.reduce(_fill_gaps, (info.weights for info in infos), {}),  # older files may not name them
+        weights=functools.reduce(
+            _fill_missing_entries, (info.weights for info in infos), {}
+        ),  # older files may not name them
         synthetic=any(info.synthetic for info in infos),
         pictures=next((info.pictures for info in infos if info.pictures), first.pictures),
         form=next((info.form for info in infos if info.form), first.form),
@@ -119,7 +120,7 @@ def _average_class_weights(fits: Sequence[Mapping[str, tuple[float, ...]]]) -> d
     }
 
 
-def _fill_gaps(entries: Mapping[str, str], others: Mapping[str, str]) -> dict[str, str]:
+def _fill_missing_entries(entries: Mapping[str, str], others: Mapping[str, str]) -> dict[str, str]:
     """Return entries, with those that are missing or empty taken from others."""
     return {key: entries.get(key) or others.get(key, "") for key in (*entries, *others)}
 
@@ -142,7 +143,7 @@ def _list_required_matches(info: ModelInfo, known_weights: Mapping[str, str]) ->
     }
     # Three fields are compared only in part: weights that an older file does not name count as the known ones, each
     # member may have its own fitted pooling, and unset preprocessing settings are ignored, as older files lack them.
-    fields["weights"] = _fill_gaps(info.weights, known_weights)
+    fields["weights"] = _fill_missing_entries(info.weights, known_weights)
     fields["pooling"] = {**info.pooling, "fitted": ""}
     fields["preprocess"] = {name: value for name, value in info.preprocess.items() if value}
     return {**fields, "outputs": [(output.name, output.task, output.classes) for output in info.outputs]}

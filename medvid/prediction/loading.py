@@ -156,11 +156,9 @@ def note_unused_calibrations(path: Path | None) -> list[str]:
     files = sorted(path.glob("*.safetensors")) if path else []
     models = {str(file): checkpoint.read_header(file).get("model") for file in files if file.name != MODEL_FILE}
     calibrated_files = [name for name, model in models.items() if isinstance(model, dict) and model.get("calibration")]
-    return (
-        [f"to apply the probabilities and thresholds of calibrate, name {' or '.join(calibrated_files)}"]
-        if calibrated_files
-        else []
-    )
+    if not calibrated_files:
+        return []
+    return [f"to apply the probabilities and thresholds of calibrate, name {' or '.join(calibrated_files)}"]
 
 
 def merge_fold_splits(loaded: LoadedModel) -> dict[str, list[str]]:

@@ -42,7 +42,7 @@ def measure_with_plugins(masks: PredictedMasks) -> list[Measurements]:
         if not isinstance(result, Measurements):
             plugins = " or ".join(implementation.plugin_name for implementation in hook.get_hookimpls())
             raise PluginError(
-                f"Plugin {plugins} answers medvid_measure with a {type(result).__name__}, not with Measurements. "
+                f"Plugin {plugins} returns a {type(result).__name__} from medvid_measure, not Measurements. "
                 + UPGRADE_ADVICE
             )
     return results

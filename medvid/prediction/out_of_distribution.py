@@ -111,10 +111,14 @@ def _read_frames(video: Case, frame_indices: set[int], fan_crop: str, black_out:
 def summarise_training_images(info: ModelInfo, videos: Sequence[Case]) -> OodStatistics:
     """Return the summary of a model's training videos. Unreadable videos are skipped."""
     videos = _sample_videos(info, videos)
-    measured = measure_readable(lambda video: compute_video_statistics(video, info.fan_crop, info.black_out), videos)
-    if not measured:
+    videos_with_statistics = measure_readable(
+        lambda video: compute_video_statistics(video, info.fan_crop, info.black_out), videos
+    )
+    if not videos_with_statistics:
         return OodStatistics()
-    summary = fit_summary([values for _, values in measured], [video.group_id for video, _ in measured])
+    summary = fit_summary(
+        [values for _, values in videos_with_statistics], [video.group_id for video, _ in videos_with_statistics]
+    )
     return replace(summary, frames=_summarise_frames(info, videos[:_NUM_VIDEOS_FOR_FRAMES]))
 
 
@@ -158,7 +162,7 @@ def _sample_videos(info: ModelInfo, videos: Sequence[Case]) -> list[Case]:
     return [video for *_, video in sorted(ranked)[:MAX_SUMMARY_VIDEOS]]
 
 
-def fit_summary(videos: Sequence[Statistics], patients: Sequence[str]) -> OodStatistics:
+def fit_summary(video_statistics: Sequence[Statistics], patients: Sequence[str]) -> OodStatistics:
     """Fit the distribution of each aspect to the statistics of at least one video, given the patient of each."""
     patient_ids = np.array(patients)
     patient_masks = [patient_ids == patient for patient in dict.fromkeys(patients)]
@@ -166,7 +170,7 @@ def fit_summary(videos: Sequence[Statistics], patients: Sequence[str]) -> OodSta
     aspects = list(NEGLIGIBLE_DIFFERENCE) if has_enough_patients else ["colour"]
     summary = {}
     for aspect in aspects:
-        values = np.array([video[aspect] for video in videos])
+        values = np.array([statistics[aspect] for statistics in video_statistics])
         negligible = NEGLIGIBLE_DIFFERENCE[aspect]
         limit = GROSS_COLOUR_DISTANCE
         if has_enough_patients:
@@ -182,16 +186,16 @@ def fit_summary(videos: Sequence[Statistics], patients: Sequence[str]) -> OodSta
     return OodStatistics(summary)
 
 
-def _fit_whitening(values: Floats, negligible: float) -> tuple[Floats, Floats]:
+def _fit_whitening(values: Floats, min_deviation: float) -> tuple[Floats, Floats]:
     """Return the mean [D] of values [N,D], and the whitening matrix [D,D] that makes their covariance the identity.
 
     The covariance is shrunk towards its diagonal, the more strongly the fewer values there are.
     """
-    count, size = values.shape
+    num_values, num_dimensions = values.shape
     centred = values - values.mean(0)
-    covariance = centred.T @ centred / max(1, count - 1)
-    shrinkage = size / (size + count)
-    covariance = (1 - shrinkage) * covariance + np.diag(shrinkage * covariance.diagonal() + negligible**2)
+    covariance = centred.T @ centred / max(1, num_values - 1)
+    shrinkage = num_dimensions / (num_dimensions + num_values)
+    covariance = (1 - shrinkage) * covariance + np.diag(shrinkage * covariance.diagonal() + min_deviation**2)
     return values.mean(0), np.asarray(np.linalg.inv(np.linalg.cholesky(covariance)), np.float64)
 
 
@@ -206,14 +210,16 @@ def _estimate_limit(distances: Sequence[Floats]) -> float:
     It is Student's prediction bound for their logarithms. It also lies at least 25 % above the second largest patient's
     distance, so that a minority, such as colour Doppler among grey clips, gives no warning.
     """
-    count = len(distances)
-    logs = np.log1p(np.concatenate(distances))
-    bound = logs.mean() + special.stdtrit(count - 1, 1 - FALSE_ALARM_RATE) * logs.std(ddof=1) * np.sqrt(1 + 1 / count)
+    num_patients = len(distances)
+    log_distances = np.log1p(np.concatenate(distances))
+    bound = log_distances.mean() + special.stdtrit(num_patients - 1, 1 - FALSE_ALARM_RATE) * log_distances.std(
+        ddof=1
+    ) * np.sqrt(1 + 1 / num_patients)
     second_largest = sorted(patient_distances.max() for patient_distances in distances)[-2]
     return float(max(np.expm1(bound), 1.25 * second_largest, MIN_DISTANCE_LIMIT))
 
 
-def find_differing_aspects(pictures: OodStatistics, video: Statistics) -> list[str]:
+def find_differing_aspects(summary: OodStatistics, video_statistics: Statistics) -> list[str]:
     """Return the aspects in which a video's statistics exceed the limits of a summary.
 
     Raises:
@@ -222,13 +228,15 @@ def find_differing_aspects(pictures: OodStatistics, video: Statistics) -> list[s
     try:
         return [
             aspect
-            for aspect, distribution in pictures.statistics.items()
-            if _compute_distances(video[aspect], np.array(distribution.mean), np.array(distribution.whitening))
+            for aspect, distribution in summary.statistics.items()
+            if _compute_distances(
+                video_statistics[aspect], np.array(distribution.mean), np.array(distribution.whitening)
+            )
             > distribution.limit
         ]
     except (KeyError, ValueError) as error:
         raise CheckpointError(
-            f"The model file's summary of its training pictures is damaged ({error!r}). Get the file again."
+            f"The model file's summary of its training images is damaged ({error!r}). Get the file again."
         ) from error
 
 
@@ -259,7 +267,8 @@ def warn_of_length(info: ModelInfo, video: Case) -> Iterator[str]:
     longest = info.pictures.longest
     length = _measure_length(video)
     unit = "seconds" if "seconds" in longest and "seconds" in length else "frames"
-    if unit in longest and video.frames > info.frames * info.stride and length[unit] > 2 * longest[unit]:
+    needs_several_windows = video.frames > info.frames * info.stride
+    if unit in longest and needs_several_windows and length[unit] > 2 * longest[unit]:
         yield (
             f"The video is more than twice as long as the training videos (up to about {longest[unit]:g} {unit}). "
             "Numbers are averaged over windows, so a count or a total comes out too low: for those, cut the video up."

@@ -11,7 +11,7 @@ out in blocks, which the caller writes or scores at once; `Predictor.conclude` m
 
 The entry points for a recording are `segment_case` (masks) and `predict_case` (all other outputs). Both get their
 steps from `build_pipeline`, which has three variants: for a stream, for the masks of a recording, and for its other
-outputs. A *temporal stage* is a layer that refines per-frame masks along the video; a `Stage` is a pipeline step.
+outputs. A *temporal stage* is a layer that refines per-frame masks along the video; a `PipelineStep` is a pipeline step.
 
 For several videos, detect the model's `Capabilities` once, and pass them in place of the model.
 """
@@ -31,8 +31,8 @@ from medvid.prediction.capabilities import Capabilities, detect_capabilities
 from medvid.prediction.ensemble import average_predictions
 from medvid.prediction.prompts import Prompts
 from medvid.prediction.stages.adapting import LiveAdapter, RecordingAdapter
-from medvid.prediction.stages.base import Pipeline, Recording, RemarkCallback, Stage
-from medvid.prediction.stages.judging import LiveGate, QualityEstimator, StreamMonitor
+from medvid.prediction.stages.base import Pipeline, PipelineStep, Recording, RemarkCallback
+from medvid.prediction.stages.judging import LiveOutputFilter, QualityEstimator, StreamMonitor
 from medvid.prediction.stages.lesions import LesionFilter, LiveLesionMeasurer
 from medvid.prediction.stages.network import LiveRunner, MaskRunner, NonMaskRunner
 from medvid.prediction.stages.pacing import LiveSubsampler, Subsampler
@@ -81,14 +81,14 @@ def _list_stream_stages(
     video: Case | None,
     prompts: Prompts | None,
     report: RemarkCallback,
-) -> list[Stage[Any]]:
+) -> list[PipelineStep[Any]]:
     """Return the steps that predict all outputs of a live stream."""
     info = capabilities.info
     assert info is not None
     mask_output = find_mask_output(outputs)
     lesion_filter = _create_lesion_filter(info, mask_output, windows, prompts, recording=None)
     normalises = info.uses_test_time_normalisation(windows.clip.adapt)
-    stages: list[Stage[Any]] = [
+    stages: list[PipelineStep[Any]] = [
         LiveSubsampler(capabilities, normalises, report),
         LiveAdapter(info, normalises, report),
         LiveRunner(capabilities, windows),
@@ -100,13 +100,13 @@ def _list_stream_stages(
         stages.append(SizeRestorer())
         if lesion_filter:
             stages.append(LiveLesionMeasurer(mask_output, lesion_filter.follower, video))
-    stages.append(LiveGate(capabilities))
+    stages.append(LiveOutputFilter(capabilities))
     return stages
 
 
 def _list_mask_stages(
     capabilities: Capabilities, output: OutputSpec, windows: Windows, video: Case | None, prompts: Prompts | None
-) -> list[Stage[Any]]:
+) -> list[PipelineStep[Any]]:
     """Return the steps that segment a recording. Every frame gets a mask, so there is no subsampling."""
     info = capabilities.info
     lesion_filter = _create_lesion_filter(info, output, windows, prompts, recording=video)
@@ -114,7 +114,7 @@ def _list_mask_stages(
     # The runner can begin the estimator's per-frame statistics early, unless a lesion filter changes the masks.
     begins_summaries = estimates_quality and lesion_filter is None
     runner = MaskRunner(capabilities, output, prompts, begins_summaries=begins_summaries)
-    stages: list[Stage[Any]] = [RecordingAdapter(info, splits_segments=runner.is_local, runner=runner), runner]
+    stages: list[PipelineStep[Any]] = [RecordingAdapter(info, splits_segments=runner.is_local, runner=runner), runner]
     if lesion_filter:
         stages.append(lesion_filter)
     if info and video and estimates_quality:
@@ -124,7 +124,7 @@ def _list_mask_stages(
     return stages
 
 
-def _list_non_mask_stages(capabilities: Capabilities, outputs: Sequence[OutputSpec]) -> list[Stage[Any]]:
+def _list_non_mask_stages(capabilities: Capabilities, outputs: Sequence[OutputSpec]) -> list[PipelineStep[Any]]:
     """Return the steps that predict the classes, numbers and points of a recording."""
     info = capabilities.info
     # Only points can be predicted for each temporal segment separately. Other outputs need the whole video.

@@ -118,7 +118,7 @@ class CollectedMasks(NamedTuple):
     """All masks of a video: the exhausted block iterator, the class pixel counts [T,K], and a reader of one frame."""
 
     blocks: TrackedBlocks
-    pixels: Integers
+    pixel_counts: Integers
     read: Callable[[int], Array]
 
 
@@ -383,8 +383,8 @@ class Predictor:
         """Return what a user should know about the calibration, the alarms and the temporal stage.
 
         Args:
-            prediction_unit: what one prediction covers, such as ``single videos``; empty: as the pooling implies.
-            uses_thresholds: whether decision thresholds are applied to the predictions.
+            answers: the unit that one prediction covers, such as ``single videos``; empty: as the pooling implies.
+            decides: whether decision thresholds are applied to the predictions.
         """
         if decides:
             ensemble_notes = self.model.notes() if isinstance(self.model, Ensemble) else []
@@ -588,7 +588,7 @@ class Predictor:
         if quality and quality.doubt and shift and has_other_outputs:
             # Unreliable masks of an out-of-distribution video: drop the per-class estimates, so that none is trusted.
             quality = replace(quality, classes=())
-        prediction = replace(prediction, pixels=masks.pixels if masks else None, quality=quality)
+        prediction = replace(prediction, pixels=masks.pixel_counts if masks else None, quality=quality)
 
         # The order matters. The remarks determine `Prediction.doubt`, which decides what is withheld (set to NaN).
         # Decisions use the values that remain, and the caveats refer to the measurements.
@@ -725,33 +725,35 @@ class Videos:
         raise_if_cases_failed(unreadable)
         return written
 
-    def folders(self, out: Path | str, what: str, settings: Mapping[str, Any]) -> CaseFolders:
+    def folders(self, out: Path | str, result_kind: str, settings: Mapping[str, Any]) -> CaseFolders:
         """Return the `CaseFolders` behind `write_folders`, for a command that needs control over each step."""
         model = self.predictor.model
         return CaseFolders(
-            Path(out), what, describe_provenance(model, **settings), self.opened, fingerprint_model(model)
+            Path(out), result_kind, describe_provenance(model, **settings), self.opened, fingerprint_model(model)
         )
 
-    def prepare(self, some: OpenedVideos) -> OpenedVideos:
+    def prepare(self, selection: OpenedVideos) -> OpenedVideos:
         """Run the model's preprocessor, if any, on some of the videos. Raises `DataError` if it rejects all."""
-        if not some.cases:
-            return some
+        if not selection.cases:
+            return selection
         predictor = self.predictor
-        videos = [video for case, _ in some.cases for video in case.videos]
+        videos = [video for case, _ in selection.cases for video in case.videos]
         predictor.say(
             "note",
-            [*some.notes, *collect_case_notes(videos), *collect_format_notes(videos, self.windows.clip.black_out)],
+            [*selection.notes, *collect_case_notes(videos), *collect_format_notes(videos, self.windows.clip.black_out)],
         )
-        if some.preparation is None:
-            return some
-        result = some.preparation.prepare(videos, self.windows.clips.cache, predictor.accelerator, predictor.progress)
+        if selection.preparation is None:
+            return selection
+        result = selection.preparation.prepare(
+            videos, self.windows.clips.cache, predictor.accelerator, predictor.progress
+        )
         for line in result.format_lines():
             predictor.progress.say(line, "once")
         # Put the preprocessed videos back into their cases. A case whose videos were all rejected is dropped.
         prepared_cases = []
-        for case, name in some.cases:
+        for case, name in selection.cases:
             prepared_videos = result.select(case.videos)
             if prepared_videos:
                 prepared_case = replace(case, clips=tuple(prepared_videos)) if case.clips else prepared_videos[0]
                 prepared_cases.append((prepared_case, name))
-        return replace(some, cases=prepared_cases, failed={**some.failed, **result.skipped})
+        return replace(selection, cases=prepared_cases, failed={**selection.failed, **result.skipped})

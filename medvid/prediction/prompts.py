@@ -4,7 +4,7 @@ Models that take prompts come from plugins, which implement these protocols:
 
 - `Pointing` is the module that a model's spec names. It reads a user's prompt file, or simulates prompts from masks.
 - `Prompts` is what that module returns for one video. It can run a network of windows with these prompts.
-- `Tracking` is a network that follows objects through a whole video by itself. `track_frames` runs it.
+- `TrackerNetwork` is a network that follows objects through a whole video by itself. `track_frames` runs it.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -42,7 +42,7 @@ class Prompts(Protocol):
         """Run the model over all windows of the video."""
 
     def for_video(self, sample: Sample) -> Sequence[Any]:
-        """Return all prompts for a `Tracking` network: in the pixels of a sample, with the video's frame numbers."""
+        """Return all prompts for a `TrackerNetwork` network: in the pixels of a sample, with the video's frame numbers."""
 
 
 class Pointing(Protocol):
@@ -62,7 +62,7 @@ class Pointing(Protocol):
         """
 
 
-class Tracking(Protocol):
+class TrackerNetwork(Protocol):
     """A tracker with an internal memory. It gets whole videos, regardless of the window settings in ``clip``."""
 
     def track_video(
@@ -80,7 +80,7 @@ class Tracking(Protocol):
 
 @torch.inference_mode()
 def track_frames(
-    network: Tracking, output: OutputSpec, case: Case, windows: Windows, prompts: Prompts | None
+    network: TrackerNetwork, output: OutputSpec, case: Case, windows: Windows, prompts: Prompts | None
 ) -> Iterator[WindowBatch]:
     """Run a tracker, and yield the logits of every frame as a window of one frame.
 

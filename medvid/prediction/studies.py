@@ -45,7 +45,7 @@ def choose_pooling(config: StudyConfig, cases: Sequence[Case], outputs: Sequence
         ConfigError: pooling was requested, but the outputs, the ground truth or the views do not allow it.
     """
     if config.pool == "none" and config.views:
-        raise ConfigError('study.views needs one answer per study. Set "study.views=[]", or study.pool=mean.')
+        raise ConfigError('study.views needs one prediction per study. Set "study.views=[]", or study.pool=mean.')
     # With the default, ``auto``, data that cannot be pooled get one prediction per video. A request raises instead.
     is_requested = config.pool != "auto" or bool(config.views)
     if not is_requested and not any(case.study_id for case in cases):
@@ -56,7 +56,7 @@ def choose_pooling(config: StudyConfig, cases: Sequence[Case], outputs: Sequence
     if obstacle := _explain_why_not_poolable(list(studies.values()), outputs):
         if is_requested:
             raise ConfigError(
-                f"There cannot be one answer per study: {obstacle}. For one per video, set study.pool=none."
+                f"There cannot be one prediction per study: {obstacle}. For one per video, set study.pool=none."
             )
         return {}
     if config.views and not any(config.includes_view(case.view) for case in cases):
@@ -92,7 +92,7 @@ def warn_of_pooling_choice(config: StudyConfig, cases: Sequence[Case], outputs: 
     if is_pooling_expected and all(task_of(output).belongs_to == "clip" for output in outputs):
         obstacle = _explain_why_not_poolable(studies, outputs)
         if obstacle:
-            notes.append(f"one answer per video, not per study: {obstacle}")
+            notes.append(f"there is one prediction per video, not per study: {obstacle}")
     available_views = {case.view for case in cases}
     for view in config.views:
         if view.casefold() not in map(str.casefold, available_views):
@@ -112,10 +112,12 @@ def warn_of_other_views(trained: Pooling, cases: Sequence[Case]) -> list[str]:
     ]
 
 
-def use_pooling(model: nn.Module, cases: Sequence[Case], settings: Sequence[str], otherwise: str = "none") -> Pooling:
+def use_pooling(
+    model: nn.Module, cases: Sequence[Case], settings: Sequence[str], default_pool: str = "none"
+) -> Pooling:
     """Set and return a trained model's pooling for some data: the stored one, with overrides ``study.KEY=VALUE``.
 
-    ``otherwise`` is the ``study.pool`` of a model that was not trained on studies.
+    ``default_pool`` is the ``study.pool`` of a model that was not trained on studies.
 
     Raises:
         ConfigError: as in `choose_pooling`; or the pooling has to be fitted, and the model was trained without it.
@@ -128,7 +130,7 @@ def use_pooling(model: nn.Module, cases: Sequence[Case], settings: Sequence[str]
         if key.startswith("study.")
     }
     # The fitted parameters are no setting. And turning pooling off also drops the stored selection of views.
-    values = {"pool": "auto" if overrides or stored else otherwise, **stored, **overrides}
+    values = {"pool": "auto" if overrides or stored else default_pool, **stored, **overrides}
     values.pop("fitted", None)
     if values["pool"] == "none" and "views" not in overrides:
         values.pop("views", None)
@@ -155,13 +157,13 @@ def describe_pooling(cases: Sequence[Case], pooling: Pooling) -> list[str]:
     studies = group_by_study(cases)
     config = StudyConfig(views=pooling["views"])
     setting = for_commands(f" (study.pool={pooling['pool']})")
-    notes = [f"one answer per study, pooled over its videos{setting}: a case is a study"]
+    notes = [f"there is one prediction per study, pooled over its videos{setting}: a case is a study"]
     skipped = [
         name for (_, name), videos in studies.items() if not any(config.includes_view(video.view) for video in videos)
     ]
     if skipped:
         notes.append(
-            f"{len(skipped)} of {len(studies)} studies have none of study.views and get no answer: "
+            f"{len(skipped)} of {len(studies)} studies have none of study.views and get no prediction: "
             f"{join_truncated(skipped)}"
         )
     return notes
@@ -178,7 +180,8 @@ def note_unreadable_clips(case: Case, scored: ScoredCase | None) -> list[str]:
     clip_weights = next(iter(scored.weights.values()), ()) if scored else ()
     skipped = [clip.case_id for clip, weight in zip(case.clips, clip_weights, strict=False) if np.isnan(weight).all()]
     return [
-        f"left out {name} of study {case.case_id}: it cannot be read (see medvid-run data check)" for name in skipped
+        f"{name} is excluded from study {case.case_id}: it cannot be read (see medvid-run data check)"
+        for name in skipped
     ]
 
 
@@ -195,7 +198,7 @@ def group_by_study(cases: Sequence[Case]) -> dict[tuple[str, str], list[Case]]:
     return studies
 
 
-def merge_into_studies(cases: Sequence[Case], pooling: Pooling, among: Sequence[Case] = ()) -> list[Case]:
+def merge_into_studies(cases: Sequence[Case], pooling: Pooling, all_cases: Sequence[Case] = ()) -> list[Case]:
     """Return one case per study, with its videos as `Case.clips`; without pooling, the cases as they are.
 
     Copies of a recording count once. A study without any of the selected views is excluded.
@@ -203,12 +206,12 @@ def merge_into_studies(cases: Sequence[Case], pooling: Pooling, among: Sequence[
     Args:
         cases: videos; one without a ``study_id`` is a study of its own.
         pooling: see `choose_pooling`.
-        among: the whole data set. If several of its patients share a ``study_id``, it is prefixed with the patient.
+        all_cases: the whole data set. If several of its patients share a ``study_id``, it is prefixed with the patient.
     """
     if not pooling:
         return list(cases)
     config = StudyConfig(views=pooling["views"])
-    name_counts = Counter(name for _, name in group_by_study(among or cases))
+    name_counts = Counter(name for _, name in group_by_study(all_cases or cases))
     studies = []
     for (patient, name), videos in group_by_study(cases).items():
         selected = sorted(

@@ -30,7 +30,7 @@ from medvid_core.tasks import list_column_suffixes, task_of
 from medvid_core.tasks.scored_case import WEIGHTED_SUFFIX, ScoredCase
 
 _TRAINING_MEAN = "the network has proved no gain, and every video would get the training mean"
-_PRIOR = "the model has learnt nothing about it, and every video would get the same answer"
+_PRIOR = "the model has learnt nothing about it, and every video would get the same prediction"
 _LAST_VALUE = "the forecast would only repeat the last measurement"
 
 
@@ -99,21 +99,21 @@ class Withheld(dict[str, str]):
             uncalibrated=erase(scored.uncalibrated),
         )
 
-    def erase_values(self, measured: Measurements) -> Measurements:
+    def erase_values(self, measurements: Measurements) -> Measurements:
         """Return measurements without the withheld values, and without the findings and cells that repeat them."""
-        to_withhold = [value for value in measured.values if value.column in self and not value.withheld]
+        to_withhold = [value for value in measurements.values if value.column in self and not value.withheld]
         if not to_withhold:
-            return measured
+            return measurements
         values = [
             replace(value, value=math.nan, withheld=self[value.column], remark="", caution="", caveats=())
             if value in to_withhold
             else value
-            for value in measured.values
+            for value in measurements.values
         ]
-        events = [event.withhold(self) if hasattr(event, "withhold") else event for event in measured.events]
+        events = [event.withhold(self) if hasattr(event, "withhold") else event for event in measurements.events]
         # A finding is a sentence. It is dropped if it contains the text of a withheld value.
         value_texts = [value.describe() for value in to_withhold if value.title]
-        findings = [text for text in measured.findings if not any(number in text for number in value_texts)]
+        findings = [text for text in measurements.findings if not any(number in text for number in value_texts)]
         return Measurements(values, events, findings)
 
 

@@ -9,9 +9,8 @@ these steps for each segment:
 4. If that is low, try other candidates: no normalisation, flips and quarter turns, and a smaller scale. One of them
    replaces the default only if it is clearly better.
 
-``form`` is the model's statistics of its training videos. ``fit`` is their `QualityFit`, with three levels of Dice:
-``fit.dice`` is the usual one, below ``fit.unsure`` other candidates are tried, and below ``fit.limit`` masks are
-unreliable.
+The model's `QualityFit`, here ``fit``, has three levels of Dice: ``fit.dice`` is the usual one, below ``fit.unsure``
+other candidates are tried, and below ``fit.limit`` masks are unreliable.
 """
 
 import itertools
@@ -46,7 +45,10 @@ _LARGE_DICE_GAIN = 0.1
 _PADDING = 1.4
 """A sector whose masks stay unreliable may be zoomed in. It is padded by this factor if that brings a large gain."""
 
-_DIVIDED_STEP = "divided into stretches"
+_DIVIDED_STEP = "divided into temporal segments"
+
+_MAX_ALIGNED_TILT_DEG = 45
+"""A sector points the way of the training videos if it is tilted by at most this."""
 
 _NUM_PREVIEW_WINDOWS = 3
 """The number of windows that represent a long video in a preview."""
@@ -83,95 +85,104 @@ def _adapt_segment(info: ModelInfo, video: Case, preview: Preview | None, segmen
     match = match_video(info, harmonised, segment)
     # If the sector points the wrong way after the turn that the header asks for, and the right way without it, the
     # header is wrong.
-    if turn and abs(_find_tilt(match)) > 45:
+    if turn and abs(_find_tilt(match)) > _MAX_ALIGNED_TILT_DEG:
         unturned = match_video(info, scale_video(video, get_reading(info).stretches), segment)
-        if abs(_find_tilt(unturned)) <= 45:
+        if abs(_find_tilt(unturned)) <= _MAX_ALIGNED_TILT_DEG:
             match = unturned
             turn = None
 
-    def complete(candidate: Match) -> Adaptation:
+    def to_adaptation(candidate: Match) -> Adaptation:
         """Return a candidate as an adaptation of the original video, restricted to the segment."""
         adaptation = compose_with_harmonisation(candidate.adaptation, video, match.video, turn)
         return restrict_to_segment(adaptation, video, segment) if segment else adaptation
 
-    default = complete(match)  # the preview recognises it by identity, so it must be built only once
+    default = to_adaptation(match)  # the preview recognises it by identity, so it must be built only once
     if preview is None or match.appearance.is_blank:
         return default
     # The common case costs nothing: if the first block of masks looks good, prediction simply continues from it.
-    if not segment and _estimate_match_dice([preview.segment_start(default)], match) >= match.form.quality.unsure:
+    if (
+        not segment
+        and _estimate_match_dice([preview.segment_start(default)], match) >= match.training_statistics.quality.unsure
+    ):
         return default
 
     def predict_masks(candidate: Match) -> list[FrameBlock]:
-        return preview.segment_spread(default if candidate is match else complete(candidate))
+        return preview.segment_spread(default if candidate is match else to_adaptation(candidate))
 
     best = _choose_best_match(match, predict_masks)
-    return default if best is match else complete(best)
+    return default if best is match else to_adaptation(best)
 
 
 def _find_tilt(match: Match) -> float:
     """Return the angle between a video's sector and those of the training videos; 0 if either has none."""
     direction = match.appearance.picture.direction_deg
-    training_direction = match.form.sector_deg
+    training_direction = match.training_statistics.sector_deg
     return 0.0 if direction is None or training_direction is None else wrap_angle(direction - training_direction)
 
 
 def _estimate_match_dice(blocks: Sequence[FrameBlock], match: Match) -> float:
     """Return the estimated Dice. Empty masks get 0, since otherwise any candidate that hides a lesion would win."""
-    fit = match.form.quality
+    fit = match.training_statistics.quality
     shows_something = any(frame.classes.any() for block in blocks for frame in block.summary)
     return estimate_dice(measure_symptoms(blocks, fit), fit) if shows_something else 0.0
 
 
 def _choose_best_match(match: Match, predict_masks: Callable[[Match], Sequence[FrameBlock]]) -> Match:
     """Return the default match, unless its estimated Dice is low and another candidate is clearly better."""
-    fit = match.form.quality
+    fit = match.training_statistics.quality
     dice = _estimate_match_dice(predict_masks(match), match)
     if dice >= fit.unsure:
         return match
     # An estimate of 0 means that the masks are empty. Unless some connected structure is always visible, the video may
     # just show no lesion, and searching the orientations would favour any that produces a false one.
-    expects_anatomy = any(label in fit.always for label in match.form.in_one_piece)
+    expects_anatomy = any(label in fit.always for label in match.training_statistics.in_one_piece)
     may_be_healthy = not (dice or expects_anatomy)
     candidates = [] if may_be_healthy else _list_orientations(match)
     plain = replace(match, keeps_framing_and_brightness=True)
     if plain.adaptation != match.adaptation:
         candidates.append(plain)
     if candidates:
-        scored = [(_estimate_match_dice(predict_masks(candidate), candidate), candidate) for candidate in candidates]
-        ranked = sorted(scored, key=lambda pair: -pair[0])
-        best_dice, best = ranked[0]
-        runner_up_dice = max([dice, *(other_dice for other_dice, _ in ranked[1:])])
-        # Among many candidates for a hard image, one looks good by chance. The right one reaches the usual Dice, or
-        # stands out from all others.
-        is_convincing = best_dice > fit.dice - _USUAL_DICE_TOLERANCE or best_dice > runner_up_dice + _LARGE_DICE_GAIN
-        if best_dice > max(dice + MIN_DICE_GAIN, fit.limit) and is_convincing:
-            return best
+        estimates = [_estimate_match_dice(predict_masks(candidate), candidate) for candidate in candidates]
+        if _has_clear_winner(estimates, dice, match):
+            return candidates[estimates.index(max(estimates))]
     # The last resort is to show a sector smaller. That needs a class that is always visible, since one that may be
     # absent could simply vanish.
-    may_be_zoomed = match.form.sector_deg is not None and fit.always
+    may_be_zoomed = match.training_statistics.sector_deg is not None and fit.always
     if dice >= fit.limit or may_be_healthy or not may_be_zoomed:
         return match
     smaller = replace(match, padding=_PADDING)
     return smaller if _estimate_match_dice(predict_masks(smaller), smaller) > dice + _LARGE_DICE_GAIN else match
 
 
+def _has_clear_winner(estimates: Sequence[float], default_dice: float, match: Match) -> bool:
+    """Return whether the best of the other candidates' Dice estimates justifies replacing the default match."""
+    fit = match.training_statistics.quality
+    best_dice, *other_estimates = sorted(estimates, reverse=True)
+    runner_up_dice = max([default_dice, *other_estimates])
+    # Among many candidates for a hard image, one looks good by chance. The right one reaches the usual Dice, or stands
+    # out from all others.
+    is_convincing = best_dice > fit.dice - _USUAL_DICE_TOLERANCE or best_dice > runner_up_dice + _LARGE_DICE_GAIN
+    return best_dice > max(default_dice + MIN_DICE_GAIN, fit.limit) and is_convincing
+
+
 def _list_orientations(match: Match) -> list[Match]:
     """Return the other orientations that the network can distinguish, and that the video's sector allows."""
-    form = match.form
+    statistics = match.training_statistics
     turns = [UPRIGHT]
     # Build all combinations of the flips that affect the network. If left and right matter, only up and down may swap.
-    for name in form.turns:
-        if name == "invert" or not form.is_sided:
+    for name in statistics.turns:
+        if name == "invert" or not statistics.is_sided:
             turns += [turn @ TURNS[name] for turn in turns]
     candidates = [replace(match, turn=turn) for turn in turns[1:]]
-    if form.sector_deg is None:
+    if statistics.sector_deg is None:
         return candidates
     if match.remaining_tilt_deg is None:
         # The video's sector was not found. Allow no quarter turn (``turn[0, 0] == 0``), since a parasternal view that
         # is turned so would pass for an apical one.
         return [candidate for candidate, turn in zip(candidates, turns[1:], strict=True) if turn[0, 0]]
     # If the sector's direction is reliable or already agrees with training, a candidate must not point it elsewhere.
-    max_tilt_deg = 45 if match.appearance.picture.has_sharp_flanks or abs(match.remaining_tilt_deg) < 15 else 180
+    has_known_direction = match.appearance.picture.has_sharp_flanks or abs(match.remaining_tilt_deg) < 15
+    max_tilt_deg = _MAX_ALIGNED_TILT_DEG if has_known_direction else 180
     return [candidate for candidate in candidates if abs(candidate.remaining_tilt_deg or 0) <= max_tilt_deg]
 
 

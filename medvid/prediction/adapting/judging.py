@@ -2,10 +2,10 @@
 
 The pipeline step `QualityEstimator` passes each block of masks to a `MaskJudge`, which concludes in four steps:
 
-1. Each mask gets a *penalty* for two symptoms of failure: uncertain probabilities, and fragmentation. A mask that cannot
-   be right, such as one on a blank frame, gets a fixed high penalty.
-2. The estimate is ``usual Dice * exp(-penalty)``, where the usual Dice is the model's own, measured in training. A frame
-   has the mean penalty of its masks. The video has the mean of all, plus a penalty for flicker.
+1. Each mask gets a *penalty* for two symptoms of failure: uncertain probabilities, and fragmentation. A mask that
+   cannot be right, such as one on a blank frame, gets a fixed high penalty.
+2. The estimate is ``usual Dice * exp(-penalty)``, where the usual Dice is the model's own, measured in training.
+   A frame has the mean penalty of its masks. The video has the mean of all, plus a penalty for flicker.
 3. A mask gets a warning if its estimate is low, or if it is below the usual Dice in a frame whose estimate is low.
 4. The video gets a warning if its estimate is low, if several consecutive frames fail, or if it is blank, frozen or
    shows colour flow.
@@ -26,7 +26,12 @@ from medvid.measuring.vocabulary import find_term
 from medvid.prediction.adapting.appearance import choose_spread_frames, measure_video
 from medvid.prediction.adapting.form import get_scanner_form
 from medvid.prediction.adapting.levels import scale_video
-from medvid.prediction.adapting.quality import Symptoms, apply_penalties, remove_strays, weigh_symptoms
+from medvid.prediction.adapting.quality import (
+    SymptomCollector,
+    apply_penalties,
+    remove_stray_components,
+    weigh_symptoms,
+)
 from medvid.prediction.adapting.timeline import FLOW_REASON, ShotTimeline, find_timeline
 from medvid.prediction.blocks import FrameBlock
 from medvid_core.arrays import Array, Bools, Floats
@@ -112,7 +117,7 @@ class MaskJudge:
             else min(self._quality_fit.limit, _MAX_UNVALIDATED_DICE_LIMIT)
         )
         self._model_penalty = _compute_model_penalty(self._quality_fit.dice)
-        self._symptoms = Symptoms()
+        self._symptoms = SymptomCollector()
         output = find_mask_output(info.outputs)
         self._class_names = output.mask_classes[1:] if output else ()
         self._class_ids = np.arange(len(self._class_names)) + 1
@@ -121,7 +126,7 @@ class MaskJudge:
         """Measure a block, and return it without stray components. The estimate is of the masks before that."""
         self._symptoms.add(block)
         connected_classes = self._training_statistics.in_one_piece
-        return remove_strays(block, connected_classes) if connected_classes else block
+        return remove_stray_components(block, connected_classes) if connected_classes else block
 
     def conclude(self) -> Quality:
         """Return the estimates. Each warning names a fault of the video, or else the symptom with the most weight."""

@@ -1,7 +1,7 @@
 """Robust intensity scaling to uint8: which values become black and white, whatever the dtype and the outliers.
 
-`scale_video` returns a video whose frames are scaled as they are read. Its `Levels` are measured once, on a few frames.
-*Deep* values are raw values that are not stored as bytes, and ``stretches`` means contrast stretching.
+`scale_video` returns a video whose frames are scaled as they are read. Its `IntensityRange` are measured once, on a few frames.
+*Deep* values are raw values that are not stored as bytes. `Scaling.stretches` turns on contrast stretching.
 
     values                              black                         white
     bytes, also in another dtype        0                             the value that stands for 255
@@ -41,7 +41,7 @@ _MAX_FRAMES = 64
 _MAX_PIXELS = 2**22
 
 
-class Levels(NamedTuple):
+class IntensityRange(NamedTuple):
     """The intensity range of one video.
 
     Attributes:
@@ -71,7 +71,7 @@ class Scaling:
     frames: int
     is_deep: bool
     stretches: bool = False
-    known: Levels | None = None
+    known: IntensityRange | None = None
 
     def read_values(self, frames: Sequence[int]) -> Floats:
         """Return some frames before they are scaled, [T,H,W,C]."""
@@ -83,10 +83,10 @@ class Scaling:
 
     def choose_frames(self) -> list[int]:
         """Return the frames on which the levels are measured."""
-        count = np.clip(_MAX_PIXELS // math.prod(image_size(self.source)), 3, _MAX_FRAMES)
-        return sorted(set(np.linspace(0, self.frames - 1, count).round().astype(int).tolist()))
+        num_frames = np.clip(_MAX_PIXELS // math.prod(image_size(self.source)), 3, _MAX_FRAMES)
+        return sorted(set(np.linspace(0, self.frames - 1, num_frames).round().astype(int).tolist()))
 
-    def measure(self) -> Levels:
+    def measure(self) -> IntensityRange:
         """Measure the levels. Raises `DataError` if the video cannot be read."""
         frames = self.choose_frames()
         values = self.read_values(frames)
@@ -95,21 +95,23 @@ class Scaling:
         values = values[np.isfinite(values)]
         if self.is_deep and (not values.size or values.min() == values.max()):
             read_images(self.source, [0])  # the reader raises for a blank file, but not for a blank slice of a stack
-            return Levels(0.0, 0.0, 255.0)
+            return IntensityRange(0.0, 0.0, 255.0)
         levels = measure_levels(values, len(frames))
         return levels if self.is_deep else levels._replace(white=255.0)
 
     def find_limits(self) -> tuple[float, float]:
         """Return the values that become black and white."""
         low, high, white = self.known or _get_cached_levels(self)
-        if white and (not self.stretches or high - low < white / 32):  # a black video must not be turned into noise
+        are_bytes = bool(white)
+        lacks_contrast = high - low < white / 32  # stretching would turn a black video into noise
+        if are_bytes and (not self.stretches or lacks_contrast):
             return 0.0, white
         starts_near_zero = 0 < low < high / 2
         black = 0.0 if starts_near_zero and not self.stretches else low  # as in bytes, 0 is black
         return black, high
 
 
-def measure_levels(values: Floats, frames: int = 1) -> Levels:
+def measure_levels(values: Floats, num_frames: int = 1) -> IntensityRange:
     """Return the levels of the finite values of some frames. Without outliers, these are the smallest and largest."""
     low, high = np.quantile(values, (_OUTLIER_FRACTION, 1 - _OUTLIER_FRACTION), method="nearest")
     # The 1e-4 keeps integer values off the fences, where rounding would decide on which side they lie. If the central
@@ -123,7 +125,18 @@ def measure_levels(values: Floats, frames: int = 1) -> Levels:
     low = float(values.min())
     high = float(values.max())
 
-    # Detect bytes that were saved as another type, with 255 scaled to 1, 255 or 65,535.
+    white = _detect_byte_scale(values, low, high)
+
+    # Many outliers may be a small lesion. The scale then reaches to the fence, so that they stand out from the rest.
+    if is_below.sum() > _MAX_IGNORED_OUTLIERS * num_frames:
+        low = lower_fence
+    if is_above.sum() > _MAX_IGNORED_OUTLIERS * num_frames:
+        high = upper_fence
+    return IntensityRange(low, high, white)
+
+
+def _detect_byte_scale(values: Floats, low: float, high: float) -> float:
+    """Return the value that stands for 255 (1, 255 or 65,535) if these are bytes saved as another type; else 0."""
     if high <= 1.001:
         white = 1.0
     elif high <= 255.1:
@@ -132,16 +145,10 @@ def measure_levels(values: Floats, frames: int = 1) -> Levels:
         white = 65535.0
     as_bytes = values[:: 1 + len(values) // 10_000] * (255 / white)
     are_bytes = low > -0.001 * white and np.allclose(as_bytes, np.rint(as_bytes).clip(0, 255), atol=0.1)
-
-    # Many outliers may be a small lesion. The scale then reaches to the fence, so that they stand out from the rest.
-    if is_below.sum() > _MAX_IGNORED_OUTLIERS * frames:
-        low = lower_fence
-    if is_above.sum() > _MAX_IGNORED_OUTLIERS * frames:
-        high = upper_fence
-    return Levels(low, high, white if are_bytes and as_bytes.max() > 0.5 else 0.0)
+    return white if are_bytes and as_bytes.max() > 0.5 else 0.0
 
 
-def _get_cached_levels(scaling: Scaling) -> Levels:
+def _get_cached_levels(scaling: Scaling) -> IntensityRange:
     paths = scaling.source.paths
     files = FileVersion.of_frames(paths, scaling.frames, scaling.choose_frames() if len(paths) > 1 else [0])
     with suppress(TypeError):  # a plugin's options may not be hashable
@@ -150,7 +157,7 @@ def _get_cached_levels(scaling: Scaling) -> Levels:
 
 
 @functools.lru_cache(maxsize=32768)
-def _measure_once(scaling: Scaling, files: tuple[FileVersion, ...]) -> Levels:
+def _measure_once(scaling: Scaling, files: tuple[FileVersion, ...]) -> IntensityRange:
     """Measure the levels. ``files`` is only a cache key, so that a changed file is measured again."""
     return scaling.measure()
 

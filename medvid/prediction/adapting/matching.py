@@ -18,7 +18,7 @@ sector. A sector's *flanks* are its two straight edges. *Lettering* is burnt-in 
 import math
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -74,10 +74,11 @@ _MIN_FLIP_TILT_DEG = 135
 """A sector that is tilted by more than this is taken to be flipped."""
 
 _MAX_FIELD_RATIO = 4
-"""A field of view that is off by this factor or more is taken as a wrong spacing in the header, and is not corrected."""
+"""A field of view that is off by this factor or more is taken as a wrong spacing in the header, and left as it is."""
 
 
-class _Box(NamedTuple):
+@dataclass(frozen=True)
+class _Box:
     """A rectangle in pixels: its top left corner (x, y), and its (width, height)."""
 
     corner: Floats
@@ -118,7 +119,7 @@ class Match:
         appearance: its appearance statistics.
         turn: a flip or quarter turn [2,2] of (x, y), applied after the sector is set upright; None for none.
         padding: the factor by which the frame is padded, so that the network sees the structures smaller.
-        keeps_framing_and_brightness: whether the image keeps its brightness, and also its framing unless there is lettering around it.
+        keeps_framing_and_brightness: whether to skip these two corrections. Lettering is still cropped off.
     """
 
     info: ModelInfo
@@ -129,7 +130,7 @@ class Match:
     keeps_framing_and_brightness: bool = False
 
     @cached_property
-    def form(self) -> AppearanceStatistics:
+    def training_statistics(self) -> AppearanceStatistics:
         """The model's appearance statistics. If its file has none, a video with a sector is assumed to suit it."""
         statistics = get_scanner_form(self.info)
         has_stored_statistics = bool(self.info.form.scanner)
@@ -163,11 +164,12 @@ class Match:
         """The transform of its frames; None if they stay as they are."""
         if not self._step_descriptions:
             return None
-        corner, extent = self._crop_box
+        corner = self._crop_box.corner
+        extent = self._crop_box.extent
         scaled = extent * self._zoom_out
         # A crop that is resized keeps its centre. For a sector that opens downwards, 80 % of the change in height is at
         # the bottom instead, since that is where a greater depth adds to the image.
-        opens_downwards = self.form.sector_deg == 0
+        opens_downwards = self.training_statistics.sector_deg == 0
         anchor = (0.5, 0.2) if opens_downwards else (0.5, 0.5)
         corner = corner + (extent - scaled) * anchor
         width, height = np.rint(scaled).clip(1).astype(int).tolist()
@@ -177,7 +179,7 @@ class Match:
             canvas=(height, width),
             size=(height, width) if self.info.spec.framing else self._input_size,
             outline=self._widen_outline(_INPUT_OUTLINE_FACTOR),
-            to_grey=self.form.is_grey and not self.appearance.is_grey,
+            to_grey=self.training_statistics.is_grey and not self.appearance.is_grey,
             tone=self._tone_correction,
         )
 
@@ -195,7 +197,7 @@ class Match:
     def remaining_tilt_deg(self) -> float | None:
         """The angle between the sector, after rotation, and those of the training videos; None if unknown."""
         direction = self.appearance.picture.direction_deg
-        training_direction = self.form.sector_deg
+        training_direction = self.training_statistics.sector_deg
         if direction is None or training_direction is None:
             return None
         axis = self._rotation @ (math.sin(math.radians(direction)), math.cos(math.radians(direction)))
@@ -206,12 +208,12 @@ class Match:
         """The description of each operation on the frames, for `Adaptation.steps`."""
         if self.appearance.is_blank:
             return ()
-        is_sector = self.form.sector_deg is not None
+        is_sector = self.training_statistics.sector_deg is not None
         is_scaled = self._input_size != self.info.size or bool((self._zoom_out != 1).any())
         has_other_spacing = is_scaled and bool((self._field_of_view_ratio != 1).any())
         steps = {
-            "cut to its ultrasound sector" if is_sector else "cut to its picture": self._needs_reframing,
-            "made grey": self.form.is_grey and not self.appearance.is_grey,
+            "cut to its ultrasound sector" if is_sector else "cut to its image area": self._needs_reframing,
+            "made grey": self.training_statistics.is_grey and not self.appearance.is_grey,
             "matched in brightness": bool(self._tone_correction),
             "cropped": bool((self._zoom_out < 1).any()),
             "matched in pixel spacing" if has_other_spacing else "matched in scale": is_scaled,
@@ -222,13 +224,13 @@ class Match:
     def _straightening(self) -> Floats:
         """The map [2,2] that points a sector with sharp edges in the direction of the training videos."""
         image_area = self.appearance.picture
-        training_direction = self.form.sector_deg
+        training_direction = self.training_statistics.sector_deg
         if training_direction is None or image_area.direction_deg is None:
             return UPRIGHT
         if not image_area.has_sharp_flanks or self.info.preprocess:
             return UPRIGHT
         tilt = wrap_angle(image_area.direction_deg - training_direction)
-        training_tilts = self.form.spans.get("tilt")
+        training_tilts = self.training_statistics.spans.get("tilt")
         if abs(tilt) <= _TILT_MARGIN_DEG or (training_tilts and training_tilts.holds(tilt, margin=_TILT_MARGIN_DEG)):
             return UPRIGHT
         flip = UPRIGHT
@@ -248,13 +250,13 @@ class Match:
     @cached_property
     def _needs_reframing(self) -> bool:
         """Whether to crop to the image area: it lies elsewhere than in training, or among more lettering."""
-        spans = self.form.spans
+        spans = self.training_statistics.spans
         if EDGE_KEYS[0] not in spans or self.info.preprocess:  # a preprocessor chooses the crop itself
             return False
         has_lettering = self.appearance.picture.lettering > spans["lettering"].high + _LETTERING_MARGIN
         if self.keeps_framing_and_brightness and not has_lettering:
             return False
-        is_trained_on_sectors = self.form.sector_deg is not None
+        is_trained_on_sectors = self.training_statistics.sector_deg is not None
         if not is_trained_on_sectors:
             return self._is_smaller_than_in_training and self._is_screen_capture
         fills_frame = self.appearance.picture.inside.all()
@@ -267,7 +269,7 @@ class Match:
     @property
     def _is_smaller_than_in_training(self) -> bool:
         """Whether the training images all covered over half of the frame, and this one is at least a fifth smaller."""
-        left, top, right, bottom = (self.form.spans[name] for name in EDGE_KEYS)
+        left, top, right, bottom = (self.training_statistics.spans[name] for name in EDGE_KEYS)
         min_training_area = max(0, right.low - left.high) * max(0, bottom.low - top.high)
         top_left, bottom_right = np.reshape(self.appearance.edges, (2, 2))
         area = np.prod(bottom_right - top_left)
@@ -287,7 +289,7 @@ class Match:
         width, height = bottom_right - top_left
         frame_aspect = frame.width * self.video.shown_aspect / frame.height
         image_aspect = frame_aspect * width / height
-        aspects = self.form.spans["aspect"]
+        aspects = self.training_statistics.spans["aspect"]
         is_widened = aspects.holds(image_aspect, _SCALE_FACTOR) and not aspects.holds(frame_aspect, _SCALE_FACTOR)
         return self.appearance.has_plain_background and bool(is_surrounded or is_widened)
 
@@ -307,7 +309,7 @@ class Match:
 
     def _add_training_margins(self, image_area: _Box) -> _Box:
         """Enlarge the box of the image area by its usual margins in training, and pad it to a usual aspect ratio."""
-        spans = self.form.spans
+        spans = self.training_statistics.spans
         usual_top_left, usual_bottom_right = np.reshape([spans[name].usual for name in EDGE_KEYS], (2, 2))
         extent = image_area.extent / np.maximum(usual_bottom_right - usual_top_left, 0.05)
         # A narrow or partly dark sector is padded, because stretching it would distort the anatomy.
@@ -323,7 +325,7 @@ class Match:
     def _field_of_view_ratio(self) -> Floats:
         """The ratio of the crop's width and height in mm to those of training; 1 if they are within their range."""
         spacing = self.video.spacing
-        spans = self.form.spans
+        spans = self.training_statistics.spans
         if not spacing or FIELD_OF_VIEW_KEYS[0] not in spans:
             return np.ones(2)
         millimetres = self._crop_box.extent * np.linalg.norm(self._rotation * spacing[::-1], axis=1)
@@ -351,7 +353,7 @@ class Match:
         """The input size of the network. It is changed to keep a segmenter's pixel spacing without cropping."""
         info = self.info
         # An operator sets the depth of a sector so that the organ fills it, whatever its size in millimetres.
-        factors = self._field_of_view_ratio if self.form.sector_deg is None else np.ones(2)
+        factors = self._field_of_view_ratio if self.training_statistics.sector_deg is None else np.ones(2)
         if (factors == 1).all():
             return info.size
         needs_fixed_size = info.clip.fixed_size or info.spec.framing or list_non_mask_outputs(info.outputs)
@@ -371,9 +373,9 @@ class Match:
         A scanner's gain moves both the median and the brightest values, whereas a lesion or fluid moves only one of
         them. So the smaller of the two corrections is applied.
         """
-        spans = self.form.spans
+        spans = self.training_statistics.spans
         has_only_masks_and_points = all(task_of(output).located for output in list_non_mask_outputs(self.info.outputs))
-        if BRIGHTNESS_KEYS[0] not in spans or not self.form.is_grey or not has_only_masks_and_points:
+        if BRIGHTNESS_KEYS[0] not in spans or not self.training_statistics.is_grey or not has_only_masks_and_points:
             return ()
         tones = [(spans[name], value) for name, value in zip(BRIGHTNESS_KEYS, self.appearance.tone, strict=True)]
         lower_gain, higher_gain = sorted(max(span.usual, 1 / 255) / max(value, 1 / 255) for span, value in tones)

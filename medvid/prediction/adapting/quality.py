@@ -31,57 +31,60 @@ _MAX_UNFITTED_WEIGHT = 2.5
 """The largest weight of a symptom without validation patients. A network is overconfident on its training patients."""
 
 
-class Symptoms:
+class SymptomCollector:
     """Measures the masks of a video, and keeps a few numbers for each frame and class."""
 
     def __init__(self) -> None:
-        self._rows: list[list[tuple[float, float, float]]] = []
+        # For each frame and class: its area, uncertainty and fragments.
+        self._measurements: list[list[tuple[float, float, float]]] = []
         self.flicker = FlickerMeter()
 
     def add(self, block: FrameBlock) -> None:
         """Add a block of frames, which must follow the earlier ones."""
         for frame, summary in zip(block.frames, block.summary, strict=True):
-            self._rows.append(summary.symptoms)
+            self._measurements.append(summary.symptoms)
             self.flicker.add(frame, summary.classes, summary.shrunk)
 
     @property
     def areas(self) -> Floats:
         """The fraction of each frame that each class covers, [T,K]."""
-        return np.array(self._rows)[..., 0]
+        return np.array(self._measurements)[..., 0]
 
     def tabulate(self, is_expected: Bools) -> Floats:
         """Return uncertainty and fragments [T,K,2], given where a class is expected."""
-        symptoms = np.array(self._rows)[..., 1:]
+        symptoms = np.array(self._measurements)[..., 1:]
         symptoms[is_expected & (self.areas == 0)] = 1
         return symptoms
 
 
-def remove_strays(block: FrameBlock, labels: Sequence[int]) -> FrameBlock:
+def remove_stray_components(block: FrameBlock, class_ids: Sequence[int]) -> FrameBlock:
     """Return a block without the stray components of these classes: those below a third of the largest one's area."""
-    classes = {index: frame.classes.copy() for index, frame in enumerate(block.summary) if frame.has_fragments}
-    if not classes:
+    fragmented_masks = {index: frame.classes.copy() for index, frame in enumerate(block.summary) if frame.has_fragments}
+    if not fragmented_masks:
         return block
     on_gpu = is_on_gpu(block.probabilities)
     maps = block.probabilities.clone() if on_gpu else copy.deepcopy(block.probabilities)
-    for label in labels:
-        masks = [mask == label for mask in classes.values()]
+    for class_id in class_ids:
+        masks = [mask == class_id for mask in fragmented_masks.values()]
         map_frames = map_on_cores if on_gpu else map
-        strays = dict(zip(classes, map_frames(_find_strays, masks), strict=True))
-        counts = [len(indices) for indices in strays.values()]
-        if not any(counts):
+        strays = dict(zip(fragmented_masks, map_frames(_find_strays, masks), strict=True))
+        num_strays = [len(indices) for indices in strays.values()]
+        if not any(num_strays):
             continue
-        frames = np.repeat(list(strays), counts)
+        frames = np.repeat(list(strays), num_strays)
         rows, columns = np.divmod(np.concatenate(list(strays.values())), maps.shape[-1])
         if on_gpu:
             from medvid.prediction.batching.masks import read_pixels, write_pixels  # it imports torch
 
-            values = _erase_class(read_pixels(maps, (frames, rows, columns)), label)
+            values = _erase_class(read_pixels(maps, (frames, rows, columns)), class_id)
             write_pixels(maps, (frames, rows, columns), values)
         else:
-            values = _erase_class(np.asarray(maps)[frames, :, rows, columns], label)
+            values = _erase_class(np.asarray(maps)[frames, :, rows, columns], class_id)
             np.asarray(maps)[frames, :, rows, columns] = values
-        for index, new_classes in zip(strays, np.split(argmax_classes(values.T), np.cumsum(counts)[:-1]), strict=True):
-            classes[index].flat[strays[index]] = new_classes
+        for index, new_classes in zip(
+            strays, np.split(argmax_classes(values.T), np.cumsum(num_strays)[:-1]), strict=True
+        ):
+            fragmented_masks[index].flat[strays[index]] = new_classes
     return replace(block, probabilities=maps)
 
 
@@ -97,10 +100,10 @@ def _find_strays(mask: Bools) -> Array:
     return strays
 
 
-def _erase_class(values: Array, label: int) -> Array:
+def _erase_class(values: Array, class_id: int) -> Array:
     """Remove a class from the probabilities [N,K] of some pixels and renormalise them, in place. Return them."""
     channels = values.shape[1]
-    values[:, min(label, channels - 1)] = 0
+    values[:, min(class_id, channels - 1)] = 0
     if channels > 1:
         values[:, 0] += 1e-3  # the background wins where no other class is likely
         values /= values.sum(1, keepdims=True)
@@ -112,7 +115,7 @@ def measure_symptoms(blocks: Iterable[FrameBlock], fit: QualityFit) -> Floats:
 
     Flicker is NaN without three frames in a row.
     """
-    symptoms = Symptoms()
+    symptoms = SymptomCollector()
     for block in blocks:
         symptoms.add(block)
     per_mask = symptoms.tabulate(np.isin(np.arange(symptoms.areas.shape[1]) + 1, fit.always))

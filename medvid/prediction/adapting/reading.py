@@ -4,10 +4,9 @@ The rules are stored in a model as its `StorageStatistics`. Unlike its other app
 before training, and also apply to the training videos. A *turn* is one of the eight flips and quarter rotations of a
 frame.
 
-`fit_reading` derives the rules from the training files, and `harmonise_video` applies them to a video. In this file,
-``reading`` is those rules, and ``reading.stretches`` means contrast stretching. A `Pose` is the orientation that a
-header states. Some programs write a *placeholder* there, since they know none; a pose is *made up* if it is a
-placeholder, or was derived from one.
+`fit_reading` derives the rules from the training files, and `harmonise_video` applies them to a video. A `Pose` is the
+orientation that a header states. Some programs write a *placeholder* there, since they know none; a pose is *made up*
+if it is a placeholder, or was derived from one.
 
 *Deep* values are those of NIfTI, NRRD and MR DICOM that are not bytes. Bytes that were saved as another type (from 0 to
 1, 255 or 65,535) still count as bytes. Scaling clips values that lie beyond the central 99 % by more than a quarter of
@@ -68,12 +67,12 @@ def get_reading(info: ModelInfo) -> StorageStatistics:
     return info.form.reading or StorageStatistics()
 
 
-def propose_turn(reading: StorageStatistics, pose: Pose) -> Floats | None:
+def propose_turn(storage: StorageStatistics, pose: Pose) -> Floats | None:
     """Return the turn [2,2] that best aligns a pose with the training orientation; None if aligned or unknown."""
-    if not reading.planes:
+    if not storage.planes:
         return None
     # Compare with the planes of training first, and with the standard planes if none of those is near.
-    for planes in map(np.array, (reading.planes, STANDARD_PLANES)):
+    for planes in map(np.array, (storage.planes, STANDARD_PLANES)):
         cosines = _compare_planes(planes, pose.directions)
         if cosines.max() > _NEAR_PLANE_COSINE:
             # For each turn, the sum of the dot products of the two turned directions with those of the nearest plane.
@@ -83,11 +82,11 @@ def propose_turn(reading: StorageStatistics, pose: Pose) -> Floats | None:
     return None
 
 
-def find_turn(reading: StorageStatistics, pose: Pose | None) -> Floats | None:
+def find_turn(storage: StorageStatistics, pose: Pose | None) -> Floats | None:
     """Return the proposed turn, unless the video's or the model's orientation is only a placeholder."""
-    if pose is None or pose.is_placeholder or (reading.is_made_up and not pose.is_made_up):
+    if pose is None or pose.is_placeholder or (storage.is_made_up and not pose.is_made_up):
         return None
-    return propose_turn(reading, pose)
+    return propose_turn(storage, pose)
 
 
 def fit_reading(info: ModelInfo, videos: Sequence[Case]) -> TrainingStatistics:
@@ -105,22 +104,28 @@ def fit_reading(info: ModelInfo, videos: Sequence[Case]) -> TrainingStatistics:
             if pose := find_pose(video):
                 poses.append(pose)
 
-    # Contrast is stretched if at least half of all videos are deep, and not merely bytes in another type.
+    stretch_contrast = _are_mostly_deep(deep_videos, num_videos=len(sampled))
+    is_made_up = any(pose.is_placeholder for pose in poses) and all(pose.is_made_up for pose in poses)
+    # Placeholders count only if there is nothing better.
+    directions = [_find_directions(info, pose) for pose in poses if pose.is_placeholder == is_made_up]
+    storage = StorageStatistics(stretch_contrast, _find_planes(np.array(directions)), is_made_up)
+    return TrainingStatistics(storage if deep_videos or poses else None)
+
+
+def _are_mostly_deep(deep_videos: Sequence[Case], num_videos: int) -> bool:
+    """Return whether at least half of all videos are deep, and not merely bytes in another type. A few are measured."""
     is_truly_deep = []
     for video in deep_videos[:: 1 + len(deep_videos) // _MAX_MEASURED_VIDEOS]:
         with suppress(DataError):
             is_truly_deep.append(not Scaling(video.streams["video"], video.frames, is_deep=True).measure().white)
-    # This is (deep / sampled) * (truly deep / measured) >= 1/2, without divisions.
-    stretches = bool(is_truly_deep) and 2 * len(deep_videos) * sum(is_truly_deep) >= len(sampled) * len(is_truly_deep)
+    # This is (deep / all) * (truly deep / measured) >= 1/2, without divisions.
+    return bool(is_truly_deep) and 2 * len(deep_videos) * sum(is_truly_deep) >= num_videos * len(is_truly_deep)
 
-    is_made_up = any(pose.is_placeholder for pose in poses) and all(pose.is_made_up for pose in poses)
-    directions = []
-    for pose in poses:
-        if pose.is_placeholder == is_made_up:  # placeholders count only if there is nothing better
-            turn = find_turn(get_reading(info), pose) if can_turn(info) else None  # fine-tuning keeps its orientation
-            directions.append(pose.directions if turn is None else turn @ pose.directions)
-    reading = StorageStatistics(stretches, _find_planes(np.array(directions)), is_made_up)
-    return TrainingStatistics(reading if deep_videos or poses else None)
+
+def _find_directions(info: ModelInfo, pose: Pose) -> Floats:
+    """Return the directions [2,3] of a training video's axes. Fine-tuning turns them as its initial weights need."""
+    turn = find_turn(get_reading(info), pose) if can_turn(info) else None
+    return pose.directions if turn is None else turn @ pose.directions
 
 
 def _find_planes(directions: Floats) -> tuple[Any, ...]:
@@ -154,9 +159,9 @@ def harmonise_video(info: ModelInfo, video: Case) -> tuple[Case, Warp | None]:
     """Return a video and its labels scaled and turned for a model, and the turn. Raises `DataError` if unreadable."""
     if info.preprocess:
         return video, None
-    reading = get_reading(info)
-    scaled = scale_video(video, reading.stretches)
-    turn = find_turn(reading, find_pose(video)) if can_turn(info) else None
+    storage = get_reading(info)
+    scaled = scale_video(video, storage.stretches)
+    turn = find_turn(storage, find_pose(video)) if can_turn(info) else None
     if turn is None:
         return scaled, None
     size = image_size(video.streams["video"])

@@ -1,4 +1,4 @@
-"""Shot boundary detection: cut a video into temporal segments (``stretches``), in one pass over small thumbnails.
+"""Shot boundary detection: cut a video into temporal segments, in one pass over small thumbnails.
 
 A segment ends where the image changes lastingly: where layout, depth or exposure are switched, where the brightness
 has drifted far, and where the image freezes or is empty. A disturbance of a few frames, such as a shadow, is no cut,
@@ -7,8 +7,6 @@ because the temporal stage can repair its masks from the neighbouring frames.
 `CutFinder` is the detector, which live streams use too. `find_timeline` runs it over a recording, and also records
 which frames are empty or show colour Doppler flow. Test-time normalisation treats each segment separately
 (`restrict_to_segment`), and the estimate of mask quality uses the same timeline.
-
-A frame's *level* is its mean grey value, and its *step* is its RMS difference from the frame before.
 
 In test-time normalisation, a segment whose first frames match the training statistics is not examined further. Its
 masks are not clipped to the sector, since some data sets annotate a wall beyond it.
@@ -37,8 +35,8 @@ from medvid_core.data.readers import read_images, read_stream
 if TYPE_CHECKING:
     from medvid_core.models.info import ModelInfo
 
-FLOW_REASON = "the picture shows colour, such as Doppler flow, and the model knows only grey videos"
-FLOW_WARNING = f"The answer may be wrong, because {FLOW_REASON}."
+FLOW_REASON = "the image shows colour, such as Doppler flow, and the model knows only grey videos"
+FLOW_WARNING = f"The prediction may be wrong, because {FLOW_REASON}."
 
 MIN_CUT_FRAMES = 7
 """A change is a cut if it lasts for this many frames. The temporal stage bridges anything shorter."""
@@ -75,7 +73,7 @@ _THUMBNAIL_SIDE = 32
 
 
 class _FrameStatistics(NamedTuple):
-    """A frame's mean grey value (``level``), its RMS difference from the frame before (``step``), and its emptiness."""
+    """A frame's mean grey value, its RMS difference from the frame before, and whether it is empty."""
 
     level: float
     step: float
@@ -91,7 +89,7 @@ class CutFinder:
         self._after = deque[_FrameStatistics]()  # the frames that are not decided yet
         self._previous: Array | None = None
         self._num_decided = 0
-        self._first_level = 0.0  # the brightness at the start of the current segment
+        self._first_brightness = 0.0  # the brightness at the start of the current segment
 
     def add(self, image: Array) -> int | None:
         """Add the next frame, uint8 [H,W,3]. Return the index of an earlier frame if a segment begins with it."""
@@ -99,8 +97,8 @@ class CutFinder:
 
     def add_thumbnail(self, thumbnail: Array, is_empty: bool) -> int | None:
         """Like `add`, but given the result of `_shrink_frame`."""
-        step = 0.0 if self._previous is None else cv2.norm(thumbnail, self._previous) / _THUMBNAIL_SIDE
-        self._after.append(_FrameStatistics(float(thumbnail.mean()), step, is_empty))
+        difference = 0.0 if self._previous is None else cv2.norm(thumbnail, self._previous) / _THUMBNAIL_SIDE
+        self._after.append(_FrameStatistics(float(thumbnail.mean()), difference, is_empty))
         self._previous = thumbnail
         return self._decide() if len(self._after) == MIN_CUT_FRAMES else None
 
@@ -116,12 +114,12 @@ class CutFinder:
 
     def _decide(self) -> int | None:
         """Decide whether a segment begins with the oldest undecided frame. If so, return its index."""
-        is_cut = bool(self._before) and _is_cut(list(self._before), list(self._after), self._first_level)
+        is_cut = bool(self._before) and _is_cut(list(self._before), list(self._after), self._first_brightness)
         if is_cut:
             self._before.clear()
         self._before.append(self._after.popleft())
         if len(self._before) < MIN_CUT_FRAMES:
-            self._first_level = float(np.median([frame.level for frame in self._before]))
+            self._first_brightness = float(np.median([frame.level for frame in self._before]))
         self._num_decided += 1
         return self._num_decided - 1 if is_cut else None
 
@@ -134,32 +132,29 @@ def _shrink_frame(image: Array) -> tuple[Array, bool]:
     return thumbnail, brightest <= _MAX_BLACK_LEVEL or brightest - darkest <= _MAX_EMPTY_RANGE
 
 
-def _is_cut(before: Sequence[_FrameStatistics], after: Sequence[_FrameStatistics], first_level: float) -> bool:
+def _is_cut(before: Sequence[_FrameStatistics], after: Sequence[_FrameStatistics], first_brightness: float) -> bool:
     """Return whether there is a cut between two runs of frames: a jump, a freeze or its end, or a brightness drift."""
     if before[-1].is_empty or after[0].is_empty:
         return before[-1].is_empty != after[0].is_empty
     if min(len(before), len(after)) < _MIN_FRAMES_PER_SIDE or len(before) + len(after) < _MIN_COMPARED_FRAMES:
         return False
     jump = after[0].step
-    earlier_steps = [frame.step for frame in before[1:]]
-    later_steps = [frame.step for frame in after[1:]]
-    levels = [frame.level for frame in after]
-    return (
-        # The image jumps.
-        jump > max(_MIN_JUMP, _JUMP_RATIO * max(earlier_steps + later_steps))
-        # It freezes.
-        or _is_frozen(later_steps, earlier_steps)
-        # It was frozen, and moves again from this very frame.
-        or (_is_frozen(earlier_steps, later_steps) and jump > _FREEZE_RATIO * max(earlier_steps))
-        # All later frames are much darker, or all much brighter, than the start of the segment.
-        or not max(levels) * _MAX_DRIFT_RATIO > first_level > min(levels) / _MAX_DRIFT_RATIO
-    )
+    earlier_differences = [frame.step for frame in before[1:]]
+    later_differences = [frame.step for frame in after[1:]]
+    later_brightness = [frame.level for frame in after]
+    jumps = jump > max(_MIN_JUMP, _JUMP_RATIO * max(earlier_differences + later_differences))
+    freezes = _is_frozen(later_differences, earlier_differences)
+    unfreezes = _is_frozen(earlier_differences, later_differences) and jump > _FREEZE_RATIO * max(earlier_differences)
+    has_darkened = max(later_brightness) * _MAX_DRIFT_RATIO <= first_brightness
+    has_brightened = min(later_brightness) / _MAX_DRIFT_RATIO >= first_brightness
+    return jumps or freezes or unfreezes or has_darkened or has_brightened
 
 
-def _is_frozen(steps: Sequence[float], others: Sequence[float]) -> bool:
-    """Return whether the frame differences ``steps`` are tiny, compared with the median of the others."""
-    median_step = sorted(others)[(len(others) - 1) // 2]
-    return len(steps) + 1 >= _MIN_FROZEN_FRAMES and median_step > _FREEZE_RATIO * max(*steps, _MIN_JUMP / 50)
+def _is_frozen(differences: Sequence[float], reference: Sequence[float]) -> bool:
+    """Return whether some frame differences are tiny, compared with the median of the reference differences."""
+    reference_median = sorted(reference)[(len(reference) - 1) // 2]
+    is_long_enough = len(differences) + 1 >= _MIN_FROZEN_FRAMES
+    return is_long_enough and reference_median > _FREEZE_RATIO * max(*differences, _MIN_JUMP / 50)
 
 
 def sample_pixels(image: Array, side: int) -> Array:
@@ -186,10 +181,8 @@ def shows_flow(image: Array) -> bool:
     for channel in cv2.split(middle):
         ratios = channel / np.maximum(value, 1)
         sorted_ratios = np.sort(ratios[value > 30])  # several times as fast as NumPy's median
-        is_foreign |= (
-            np.abs(ratios - (sorted_ratios[(len(sorted_ratios) - 1) // 2] + sorted_ratios[len(sorted_ratios) // 2]) / 2)
-            > 0.45
-        )
+        median = (sorted_ratios[(len(sorted_ratios) - 1) // 2] + sorted_ratios[len(sorted_ratios) // 2]) / 2
+        is_foreign |= np.abs(ratios - median) > 0.45
     # The erosion removes single pixels and thin lines. What remains must cover 0.3 % of the middle.
     return bool(cv2.erode((is_strong & is_foreign).view(np.uint8), np.ones((2, 2), np.uint8)).mean() > 0.003)
 
@@ -228,24 +221,24 @@ def find_timeline(info: ModelInfo, video: Case) -> ShotTimeline:
     return _timelines[key]
 
 
-def _scan_video(source: Source, count: int, finds_flow: bool) -> ShotTimeline:
-    """Read all ``count`` frames once, and return their timeline. Colour flow is looked for only with ``finds_flow``."""
+def _scan_video(source: Source, num_frames: int, finds_flow: bool) -> ShotTimeline:
+    """Read all ``num_frames`` frames once, and return their timeline. Colour flow is looked for only with ``finds_flow``."""
     finder = CutFinder()
     cuts = [0]
     moves = False
-    is_empty, has_flow = np.zeros((2, count), bool)
+    is_empty, has_flow = np.zeros((2, num_frames), bool)
 
     def examine(image: Array) -> tuple[Array, bool, bool]:
         return *_shrink_frame(image), finds_flow and shows_flow(image)
 
-    results = map_on_cores(examine, read_in_order(source, range(count)))
+    results = map_on_cores(examine, read_in_order(source, range(num_frames)))
     for frame, (thumbnail, is_blank, is_coloured) in enumerate(results):
         if cut := finder.add_thumbnail(thumbnail, is_blank):
             cuts.append(cut)
         moves |= finder.has_moved
         is_empty[frame] = is_blank
         has_flow[frame] = is_coloured
-    segments = [range(start, stop) for start, stop in itertools.pairwise([*cuts, *finder.finish(), count])]
+    segments = [range(start, stop) for start, stop in itertools.pairwise([*cuts, *finder.finish(), num_frames])]
     return ShotTimeline(segments, is_empty, has_flow, moves)
 
 

@@ -31,38 +31,37 @@ _MAX_SCALING_DIFFERENCE = 25
 """Two ways to scale a frame disagree if 1 % of its pixels differ by more than this many grey levels."""
 
 
-def list_input_warnings(info: ModelInfo, video: Case, adapts: bool) -> Iterator[str]:
+def list_input_warnings(info: ModelInfo, video: Case, is_normalised: bool) -> Iterator[str]:
     """Yield the warnings for a video, given whether it is normalised. Raises `DataError` if it cannot be read."""
-    reading = get_reading(info)
-    adapts = adapts and not info.preprocess
+    storage = get_reading(info)
+    is_normalised = is_normalised and not info.preprocess
     # For a model that predicts only masks, the estimate of their quality reports black and coloured frames already. The
     # frames are then checked here only if all are empty.
     has_quality_estimate = info.form and not list_non_mask_outputs(info.outputs)
     if not has_quality_estimate or find_timeline(info, video).is_empty.all():
-        yield from _check_frames(
-            scale_video(video, reading.stretches), bool(info.form) and get_scanner_form(info).is_grey
-        )
+        is_trained_on_grey = bool(info.form) and get_scanner_form(info).is_grey
+        yield from _check_frames(scale_video(video, storage.stretches), is_trained_on_grey)
     yield from _check_axes(info, video)
-    if not adapts and is_volume(video):
-        yield from _check_scaling(video, scale_video(video, reading.stretches))
-    yield from _check_orientation(info, video, reading, turns=adapts and can_turn(info))
+    if not is_normalised and is_volume(video):
+        yield from _check_scaling(video, scale_video(video, storage.stretches))
+    yield from _check_orientation(info, video, storage, is_turned=is_normalised and can_turn(info))
 
 
 def _check_frames(video: Case, is_grey: bool) -> Iterator[str]:
     """Warn of black frames, and of colour flow if the model was trained on grey videos."""
-    black = []
-    flow = []
+    is_black = []
+    has_flow = []
     for _, image in iterate_images(video.streams["video"], choose_spread_frames(video, _NUM_CHECKED_FRAMES)):
-        black.append(image.max() <= _MAX_BLACK_LEVEL)
-        flow.append(is_grey and shows_flow(image))
-    if any(flow):
+        is_black.append(image.max() <= _MAX_BLACK_LEVEL)
+        has_flow.append(is_grey and shows_flow(image))
+    if any(has_flow):
         yield FLOW_WARNING
-    if all(black):
+    if all(is_black):
         cause = for_commands(" They may have been divided by 255 twice.")
-        yield f"The frames are black, so the answer means nothing.{cause}"
-    elif any(black):
-        quantifier = "Most" if 2 * sum(black) > len(black) else "Some"
-        yield f"{quantifier} frames are black, and the model answers for them as for any other: cut them out."
+        yield f"The frames are black, so the prediction means nothing.{cause}"
+    elif any(is_black):
+        quantifier = "Most" if 2 * sum(is_black) > len(is_black) else "Some"
+        yield f"{quantifier} frames are black, and the model predicts for them as for any other: cut them out."
 
 
 def _check_axes(info: ModelInfo, video: Case) -> Iterator[str]:
@@ -75,14 +74,15 @@ def _check_axes(info: ModelInfo, video: Case) -> Iterator[str]:
     aspects = get_scanner_form(info).spans.get("aspect")
     if aspects and (aspects.holds(width * video.shown_aspect / height, 1.2) or aspects.holds(height / width, 1.05)):
         return
-    # Warn if the time axis and the height would make such a frame, or if the shape looks like [H,W,T]: the first two
-    # axes are equal, or the last is far shorter than both.
+    # The time axis and the height would make a frame with that aspect ratio.
     fits_otherwise = aspects and any(aspects.holds((height / video.frames) ** power, 1.02) for power in (1, -1))
-    if fits_otherwise or video.frames == height != width or 2 * width < min(height, video.frames):
+    # The shape looks like [H,W,T]: the first two axes are equal, or the last is far shorter than both.
+    seems_time_last = video.frames == height != width or 2 * width < min(height, video.frames)
+    if fits_otherwise or seems_time_last:
         order = "(x, y, time)" if source.paths else "[T,H,W]"
         yield (
             f"The video was read as {video.frames} frames of {width} x {height} pixels. Its axes may be in another "
-            f"order than {order}, and then the answer means nothing."
+            f"order than {order}, and then the prediction means nothing."
         )
 
 
@@ -99,24 +99,24 @@ def _check_scaling(video: Case, scaled: Case) -> Iterator[str]:
         advice = for_commands(" In predict and evaluate, clip.adapt=true scales it robustly.")
         yield (
             "The file is scaled from its minimum to its maximum, so an extreme value or its number type changes the "
-            f"brightness: the answer may be wrong.{advice}"
+            f"brightness: the prediction may be wrong.{advice}"
         )
 
 
-def _check_orientation(info: ModelInfo, video: Case, reading: StorageStatistics, turns: bool) -> Iterator[str]:
+def _check_orientation(info: ModelInfo, video: Case, storage: StorageStatistics, is_turned: bool) -> Iterator[str]:
     """Warn if left and right may be exchanged, because the file's orientation differs from training or is unknown."""
     pose = find_pose(video)
     if pose is None:
         return
     # If both orientations are known and differ, a warning is needed only if the video is not turned.
-    if find_turn(reading, pose) is not None:
-        if not turns:
+    if find_turn(storage, pose) is not None:
+        if not is_turned:
             yield "The file is read in another orientation than the training videos: left and right may be exchanged."
         return
     # Otherwise, one of them may be unknown or a placeholder. Warn if what is known suggests a flip anyway. A model
     # without orientations is compared with the standard ones.
-    if reading.planes:
-        may_be_flipped = propose_turn(reading, pose) is not None
+    if storage.planes:
+        may_be_flipped = propose_turn(storage, pose) is not None
     elif is_volume(video) and not pose.is_placeholder:
         is_unusual = propose_turn(StorageStatistics(planes=STANDARD_PLANES), pose) is not None
         may_be_flipped = is_unusual or (not info.form and has_laterality(info.outputs))

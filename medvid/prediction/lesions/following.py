@@ -5,7 +5,7 @@ A network's masks contain brief false detections. `LesionFollower` removes them,
 1. `Components` finds the connected components of the lesion classes.
 2. `TrackLinker` assigns each to a `Track`, which is one lesion over time. This updates the track's *peak*: the highest
    probability that it has reached in two consecutive frames. With 0.6, 0.9 and 0.8 in three frames, the peak is 0.8.
-3. `DELAY` frames later, the frame is *decided*: the components whose track has not reached the threshold are erased.
+3. `DELAY_FRAMES` frames later, the frame is *decided*: the components whose track has not reached the threshold are erased.
    The delay keeps the first, faint frames of a lesion that becomes clear later.
 
 This file may import only NumPy and SciPy, because a copy of it is shipped with exported models.
@@ -23,7 +23,7 @@ from scipy import ndimage, special
 
 Array = npt.NDArray[Any]
 
-DELAY = 50
+DELAY_FRAMES = 50
 """A recorded frame is delayed by this many later ones, in which its lesions may still reach the threshold."""
 
 THRESHOLDS = np.append(0, special.expit(np.arange(0.25, 10, 0.25)).round(5))
@@ -60,10 +60,10 @@ class Track:
 
     Attributes:
         distances: the distance from each cell of the grid to its latest components.
-        seen_s: the time of these components.
+        last_seen_s: the time of these components.
         latest_peak: their highest probability.
         peak: the highest probability that it has reached twice in a row. A single sighting counts half.
-        sightings: the number of frames in which it was kept in the masks.
+        num_frames: the number of frames in which it was kept in the masks.
         total: the sum of its mean probability in each of these frames.
         first: the first frame whose mask shows it; -1 if none does.
         last: the last such frame.
@@ -74,10 +74,10 @@ class Track:
     """
 
     distances: Array
-    seen_s: float
+    last_seen_s: float
     latest_peak: float = 0.0
     peak: float = 0.0
-    sightings: int = 0
+    num_frames: int = 0
     total: float = 0.0
     first: int = -1
     last: int = -1
@@ -89,7 +89,7 @@ class Track:
     @property
     def confidence(self) -> float:
         """Its mean probability. Unlike the peak, this does not reach 1 in every lesion."""
-        return self.total / max(1, self.sightings)
+        return self.total / max(1, self.num_frames)
 
 
 def find_components(mask: Array, bridges: Array | bool = False) -> tuple[Array, Array]:
@@ -100,9 +100,9 @@ def find_components(mask: Array, bridges: Array | bool = False) -> tuple[Array, 
     Returns:
         The id of each pixel's component [H,W], from 1; and the grid cells that each component covers [N,GRID²].
     """
-    regions, count = ndimage.label(mask | bridges, np.ones((3, 3)))
+    regions, num_regions = ndimage.label(mask | bridges, np.ones((3, 3)))
     # Keep the largest regions, and renumber them from 1. All other regions get the id 0, like the background.
-    areas = np.bincount(regions[mask], minlength=count + 1)
+    areas = np.bincount(regions[mask], minlength=num_regions + 1)
     areas[areas.argsort(kind="stable")[:-MAX_COMPONENTS]] = 0
     component_ids = np.cumsum(areas > 0) * (areas > 0)
     components = component_ids[regions] * mask
@@ -132,7 +132,7 @@ class Components:
         self.peaks = np.array(peaks, np.float64)
 
 
-def measure_gap(times_s: Array) -> float:
+def measure_frame_interval(times_s: Array) -> float:
     """Return the ``gap_s`` of a `LesionFollower` for a recording. One or two frames count as stills."""
     return float(np.median(np.diff(times_s))) if len(times_s) > 2 else np.inf
 
@@ -149,7 +149,7 @@ class TrackLinker:
 
         The fragments of a lesion that splits share one track, as long as they stay close to each other.
         """
-        recent = [track for track in self.tracks if abs(time_s - track.seen_s) <= _MAX_GAP_S + 1e-3]
+        recent = [track for track in self.tracks if abs(time_s - track.last_seen_s) <= _MAX_GAP_S + 1e-3]
         # The tracks of the previous frame stay whatever the time gap, since annotated frames may lie far apart.
         self.tracks = list(dict.fromkeys([*recent, *self._previous]))
         self._previous = []
@@ -170,7 +170,7 @@ class TrackLinker:
             linked.append(matched.get(component) or next(joinable_tracks, None) or Track(component_distances, time_s))
         for track in dict.fromkeys(linked):
             track.distances = distances[[other_track is track for other_track in linked]].min(0)
-            track.seen_s = time_s
+            track.last_seen_s = time_s
         self.tracks = list(dict.fromkeys([*self.tracks, *linked]))
         self._previous = linked
         return linked
@@ -182,7 +182,7 @@ class TrackLinker:
         earlier_cells = (earlier == 0).astype(np.float32)
         earlier_areas = earlier_cells.sum(1, keepdims=True)
         areas = cells.sum(1)
-        elapsed_s = np.reshape([min(abs(time_s - track.seen_s), _MAX_GAP_S) for track in self.tracks], (-1, 1))
+        elapsed_s = np.reshape([min(abs(time_s - track.last_seen_s), _MAX_GAP_S) for track in self.tracks], (-1, 1))
         area_similarity = np.minimum(earlier_areas, areas) / np.maximum(earlier_areas, areas)
         gaps = _measure_gaps(earlier, cells)
         is_touching = gaps < _TOUCH_DISTANCE
@@ -192,9 +192,8 @@ class TrackLinker:
         # The cost is the mean distance from each shape to the other. A forbidden pair costs 2, more than any distance.
         mean_distances = (earlier @ cells.T / areas + earlier_cells @ distances.T / earlier_areas) / 2
         pairs = zip(*scipy.optimize.linear_sum_assignment(np.where(is_allowed, mean_distances, 2)), strict=True)
-        return {
-            component: self.tracks[track] for track, component in pairs if is_allowed[track, component]
-        }, is_touching
+        matched = {component: self.tracks[track] for track, component in pairs if is_allowed[track, component]}
+        return matched, is_touching
 
 
 def _measure_gaps(distances: Array, cells: Array) -> Array:
@@ -229,11 +228,11 @@ class LesionFollower:
     """
 
     def __init__(
-        self, classes: Sequence[int], threshold: float, gap_s: float, level: float = 0.0, delay: int = DELAY
+        self, classes: Sequence[int], threshold: float, gap_s: float, level: float = 0.0, delay: int = DELAY_FRAMES
     ) -> None:
         self.classes = list(classes)
         self.threshold = threshold
-        self.gap_s = gap_s
+        self.frame_interval_s = gap_s
         self.level = level
         self.kept: list[Track] = []
         self._delay = delay
@@ -271,7 +270,9 @@ class LesionFollower:
             indices = [index for index, other_track in enumerate(tracks) if other_track is track]
             peak = float(components.peaks[indices].max())
             # Between close frames, a probability counts fully only as far as the previous sighting reached it too.
-            confirmed_peak = peak if self.gap_s > _NEIGHBOUR_S else max(peak / 2, min(peak, track.latest_peak))
+            confirmed_peak = peak
+            if self.frame_interval_s <= _NEIGHBOUR_S:
+                confirmed_peak = max(peak / 2, min(peak, track.latest_peak))
             track.peak = max(track.peak, confirmed_peak)
             track.latest_peak = peak
             is_alone = all((track.distances + other.distances).min() >= _TOUCH_DISTANCE for other in hidden_tracks)
@@ -307,7 +308,7 @@ class LesionFollower:
             track.first = frame.number
             self.kept.append(track)
         track.last = frame.number
-        track.sightings += 1
+        track.num_frames += 1
         track.total += float(frame.components.probability[pixels].mean())
         if rank > track.best_rank:
             track.best = frame.number
@@ -326,7 +327,7 @@ class LesionFollower:
         is_cleared = ~is_kept & ((score_map > 0) | ~ndimage.maximum_filter(is_kept, 5))
         if len(maps) == 1:
             return np.asarray(maps * ~is_cleared)
-        others = maps.copy()
-        others[self.classes] = 0
-        others[0] += np.finfo(np.float32).tiny  # a pixel in which all other classes are 0 becomes background
-        return np.where(is_cleared, others / others.sum(0), maps)
+        without_lesions = maps.copy()
+        without_lesions[self.classes] = 0
+        without_lesions[0] += np.finfo(np.float32).tiny  # a pixel in which all other classes are 0 becomes background
+        return np.where(is_cleared, without_lesions / without_lesions.sum(0), maps)

@@ -78,7 +78,7 @@ def make_frame_chart(
         diastoles, systoles = zip(*beats, strict=True)
         lines += [_mark_frames("end diastole", diastoles, "dashed"), _mark_frames("end systole", systoles, "dotted")]
     if cuts:
-        lines.append(Line("the picture changes", "grey", np.subtract(cuts, 0.5), width=2))
+        lines.append(Line("the image changes", "grey", np.subtract(cuts, 0.5), width=2))
     _, starts, ends = find_segments(np.bincount(np.array(unreliable_frames, int)), excluded_class=0)
     spans = list(zip(starts - 0.5, ends - 0.5, strict=True))
     return Chart("frame", label, lines, {"doubtful": spans} if spans else {})

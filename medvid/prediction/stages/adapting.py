@@ -20,7 +20,7 @@ import torch
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.adapting.choosing import Preview, adapt_video
 from medvid.prediction.adapting.timeline import MIN_CUT_FRAMES, CutFinder
-from medvid.prediction.stages.base import LiveFrame, Recording, RemarkCallback, Stage
+from medvid.prediction.stages.base import LiveFrame, PipelineStep, Recording, RemarkCallback
 from medvid.prediction.stages.network import MaskRunner
 from medvid.prediction.windows import Windows
 from medvid_core.arrays import Array
@@ -48,7 +48,7 @@ def choose_adaptation(
 
 
 @dataclass(frozen=True)
-class RecordingAdapter(Stage[Recording]):
+class RecordingAdapter(PipelineStep[Recording]):
     """Chooses the test-time normalisation of a recording.
 
     Attributes:
@@ -74,7 +74,7 @@ class RecordingAdapter(Stage[Recording]):
         for segment in adaptation.stretches or [adaptation]:
             # While the candidates were compared, the network may have begun these very masks. It then continues them.
             started_masks = preview.take_started(segment) if preview else None
-            segment_video = segment.shorten(video)
+            segment_video = segment.slice_to_segment(video)
             # The normalisation was chosen from all frames. Now keep only those at the model's frame rate.
             if thinning and not thinning.keeps_all:
                 segment_video = thinning.apply(segment_video)
@@ -88,7 +88,7 @@ class RecordingAdapter(Stage[Recording]):
             )
 
 
-class WarmupBuffer(Stage[LiveFrame]):
+class WarmupBuffer(PipelineStep[LiveFrame]):
     """Buffers the first frames of a stream, from which its normalisation is chosen.
 
     Blank frames at the start pass through. If the first other frame needs no normalisation, nothing is delayed.
@@ -103,13 +103,12 @@ class WarmupBuffer(Stage[LiveFrame]):
         """Yield frames with their `LiveFrame.first_images`."""
         self._buffer.append(frames)
         is_first = len(self._buffer) == 1
-        # A frame passes at once if the warm-up is over, or if it is blank and nothing is buffered. The warm-up ends
-        # when the buffer is full, or when its first frame needs no normalisation.
-        if self._first_images or (is_first and _is_blank(frames.image)):
+        is_warmup_over = bool(self._first_images)
+        if is_warmup_over or (is_first and _is_blank(frames.image)):
             yield replace(self._buffer.pop(), first_images=self._first_images)
-        elif len(self._buffer) == _NUM_WARMUP_FRAMES or (
-            is_first and not _FrameNormaliser(self._info, [frames.image]).changes_image
-        ):
+            return
+        needs_no_normalisation = is_first and not _FrameNormaliser(self._info, [frames.image]).changes_image
+        if len(self._buffer) == _NUM_WARMUP_FRAMES or needs_no_normalisation:
             yield from self.finish()
 
     def finish(self) -> Iterator[LiveFrame]:
@@ -119,7 +118,7 @@ class WarmupBuffer(Stage[LiveFrame]):
             yield replace(self._buffer.pop(0), first_images=self._first_images)
 
 
-class LiveAdapter(Stage[LiveFrame]):
+class LiveAdapter(PipelineStep[LiveFrame]):
     """Normalises a stream. The normalisation is chosen from the first frames, and again after each lasting cut.
 
     Args:
@@ -130,7 +129,7 @@ class LiveAdapter(Stage[LiveFrame]):
 
     def __init__(self, info: ModelInfo, adapts: bool, report: RemarkCallback) -> None:
         self._info = info
-        self._adapts = adapts
+        self._is_enabled = adapts
         self._report = report
         self._cut_finder = CutFinder()
         self._recent_images = deque[Array](maxlen=MIN_CUT_FRAMES)
@@ -138,7 +137,7 @@ class LiveAdapter(Stage[LiveFrame]):
 
     def push(self, frames: LiveFrame) -> Iterator[LiveFrame]:
         """Yield the frame with its normalised image."""
-        if not self._adapts:
+        if not self._is_enabled:
             yield frames
             return
         self._recent_images.append(frames.image.copy())  # the caller may use its array again

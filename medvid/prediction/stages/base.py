@@ -1,4 +1,4 @@
-"""The base class of a step of the inference pipeline (`Stage`), and the items that pass from one step to the next.
+"""The base class of a step of the inference pipeline (`PipelineStep`), and the items that pass from one step to the next.
 
 An item is a `Recording` (a video that can be read at will) or a `LiveFrame` (one frame of a stream). Items are
 immutable: a step yields a copy with its results added. It may yield several items for one input, as the network does
@@ -112,7 +112,7 @@ class LiveFrame(PipelineItem):
         return self.number / DEFAULT_FPS if self.time_s is None else self.time_s
 
 
-class Stage[P: PipelineItem]:
+class PipelineStep[P: PipelineItem]:
     """One step of the inference pipeline. It may buffer frames, but only a bounded number."""
 
     def push(self, frames: P) -> Iterator[P]:
@@ -124,10 +124,10 @@ class Stage[P: PipelineItem]:
         return iter(())
 
 
-class Pipeline[P: PipelineItem](Stage[P]):
+class Pipeline[P: PipelineItem](PipelineStep[P]):
     """A chain of steps, each of which takes what the one before yields."""
 
-    def __init__(self, stages: Sequence[Stage[Any]]) -> None:
+    def __init__(self, stages: Sequence[PipelineStep[Any]]) -> None:
         self.stages = stages
 
     def push(self, frames: P) -> Iterator[P]:
@@ -140,7 +140,7 @@ class Pipeline[P: PipelineItem](Stage[P]):
             yield from _pass_through(self.stages[next_index:], stage.finish())
 
 
-def _pass_through[P: PipelineItem](stages: Sequence[Stage[P]], items: Iterable[P]) -> Iterator[P]:
+def _pass_through[P: PipelineItem](stages: Sequence[PipelineStep[P]], items: Iterable[P]) -> Iterator[P]:
     """Lazily push items through a chain of steps. Each output reaches the last step before the next one is computed."""
     if not stages:
         yield from items

@@ -2,7 +2,7 @@
 
 - `QualityEstimator` (recordings) estimates the Dice of the masks without annotation.
 - `StreamMonitor` (streams) checks the input: colour Doppler flow for a grey model, and out-of-distribution frames.
-- `LiveGate` (streams) checks the output: it replaces wrong values by NaN, and turns anomaly scores into alarms.
+- `LiveOutputFilter` (streams) checks the output: it replaces wrong values by NaN, and turns anomaly scores into alarms.
 
 A recording gets the checks of the last two from `Predictor.conclude`, after the pipeline.
 """
@@ -24,7 +24,7 @@ from medvid.prediction.alarm_rule import AlarmRule
 from medvid.prediction.capabilities import Capabilities
 from medvid.prediction.cautions import DistributionShift
 from medvid.prediction.out_of_distribution import compute_image_statistics, find_differing_aspects, make_thumbnail
-from medvid.prediction.stages.base import LiveFrame, Recording, RemarkCallback, Stage
+from medvid.prediction.stages.base import LiveFrame, PipelineStep, Recording, RemarkCallback
 from medvid.prediction.withholding import Withheld
 from medvid.runs.model_warnings import list_model_remarks
 from medvid_core.arrays import Array
@@ -45,7 +45,7 @@ OOD_CHECK_INTERVAL = 10
 """Every n-th frame is checked for distribution shift, together with the two frames that were checked before."""
 
 
-class QualityEstimator(Stage[Recording]):
+class QualityEstimator(PipelineStep[Recording]):
     """Estimates the quality of a recording's masks with a `MaskJudge`, and optionally removes stray components."""
 
     def __init__(self, info: ModelInfo, video: Case, removes_strays: bool) -> None:
@@ -63,7 +63,7 @@ class QualityEstimator(Stage[Recording]):
         yield replace(frames, masks=block)
 
 
-class StreamMonitor(Stage[LiveFrame]):
+class StreamMonitor(PipelineStep[LiveFrame]):
     """Monitors a stream for colour flow and distribution shift, and reports each warning when it begins."""
 
     def __init__(self, info: ModelInfo, report: RemarkCallback) -> None:
@@ -114,13 +114,13 @@ class StreamMonitor(Stage[LiveFrame]):
         return []
 
 
-class LiveGate(Stage[LiveFrame]):
+class LiveOutputFilter(PipelineStep[LiveFrame]):
     """Withholds the predictions of a stream that are known to be wrong, and raises its alarms."""
 
     def __init__(self, capabilities: Capabilities) -> None:
         info = get_model_info(capabilities.model)
         self._video_outputs = [output for output in info.outputs if task_of(output).belongs_to == "clip"]
-        self._constants = Withheld.for_model(capabilities.model)
+        self._constant_outputs = Withheld.for_model(capabilities.model)
         self._rules = {name: rule for name in info.alarms if (rule := AlarmRule.find(info.alarms, name))}
         # For each anomaly output, the time at which its score was last high. An alarm stays on for a while after that.
         self._last_high_s = dict.fromkeys(self._rules, -math.inf)
@@ -130,7 +130,7 @@ class LiveGate(Stage[LiveFrame]):
         predicted = {output.name: frames.answers[output.name].numpy() for output in self._video_outputs}
         scored = ScoredCase(case_id="", group_id="", predicted=predicted, true={})
         unreliable_reason = Reason.UNLIKE if frames.is_out_of_distribution else ""
-        withheld = Withheld(Withheld.for_video(scored, self._video_outputs, unreliable_reason) | self._constants)
+        withheld = Withheld(Withheld.for_video(scored, self._video_outputs, unreliable_reason) | self._constant_outputs)
         remaining = withheld.erase_predictions(scored, self._video_outputs).predicted
         predictions = frames.answers | {name: torch.as_tensor(value) for name, value in remaining.items()}
         predictions |= {

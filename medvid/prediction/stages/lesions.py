@@ -18,9 +18,9 @@ from medvid.media.subsampling import get_frame_times_s
 from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.lesion_list import Lesion
 from medvid.prediction.lesions.classes import list_lesion_values
-from medvid.prediction.lesions.following import DELAY, LesionFollower, Track, measure_gap
+from medvid.prediction.lesions.following import DELAY_FRAMES, LesionFollower, Track, measure_frame_interval
 from medvid.prediction.lesions.sizes import measure_lesion
-from medvid.prediction.stages.base import LiveFrame, PipelineItem, Stage
+from medvid.prediction.stages.base import LiveFrame, PipelineItem, PipelineStep
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
 from medvid_core.models.info import DEFAULT_FPS
@@ -28,7 +28,7 @@ from medvid_core.runtime.transfers import send
 from medvid_core.specs import OutputSpec
 
 
-class LesionFilter(Stage[PipelineItem]):
+class LesionFilter(PipelineStep[PipelineItem]):
     """Tracks lesions with a `LesionFollower`, and removes those below the threshold from the masks.
 
     Args:
@@ -52,9 +52,9 @@ class LesionFilter(Stage[PipelineItem]):
         self.follower = LesionFollower(
             values,
             thresholds.get("threshold", 0.0),
-            measure_gap(self._times_s),
+            measure_frame_interval(self._times_s),
             thresholds.get("level", 0.0),
-            delay=DELAY if recording else 0,
+            delay=DELAY_FRAMES if recording else 0,
         )
 
     def push(self, frames: PipelineItem) -> Iterator[PipelineItem]:
@@ -80,7 +80,9 @@ class LesionFilter(Stage[PipelineItem]):
     def _update_frame_interval(self, frame: LiveFrame) -> float:
         """Return the time of a stream's frame, and set the tracker's frame interval to the median of recent ones."""
         self._recent_times_s.append(frame.assumed_time_s)
-        self.follower.gap_s = median_low(np.diff(self._recent_times_s).tolist() or [1 / (frame.fps or DEFAULT_FPS)])
+        self.follower.frame_interval_s = median_low(
+            np.diff(self._recent_times_s).tolist() or [1 / (frame.fps or DEFAULT_FPS)]
+        )
         return frame.assumed_time_s
 
     def _release(self) -> Iterator[PipelineItem]:
@@ -109,7 +111,7 @@ class LesionFilter(Stage[PipelineItem]):
         return replace(block, detections=detections)
 
 
-class LiveLesionMeasurer(Stage[LiveFrame]):
+class LiveLesionMeasurer(PipelineStep[LiveFrame]):
     """Measures the lesions of a stream, and drops those that are lost. ``video`` gives the pixel spacing."""
 
     def __init__(self, output: OutputSpec, follower: LesionFollower, video: Case | None) -> None:
@@ -147,7 +149,7 @@ class LiveLesionMeasurer(Stage[LiveFrame]):
             start_frame=earlier.start_frame if earlier else frame.number,
             start_s=earlier.start_s if earlier else start_s,
             end_frame=frame.number,
-            end_s=None if frame.time_s is None else round(frame.time_s + self._follower.gap_s, 3),
+            end_s=None if frame.time_s is None else round(frame.time_s + self._follower.frame_interval_s, 3),
             confidence=round(track.confidence, 4),
             peak=round(track.peak, 6),
         )

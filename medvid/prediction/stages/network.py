@@ -28,7 +28,7 @@ from medvid.prediction.calibration import add_calibrated, apply_calibration, cor
 from medvid.prediction.capabilities import Capabilities
 from medvid.prediction.ensemble import average_predictions
 from medvid.prediction.prompts import Prompts, track_frames
-from medvid.prediction.stages.base import LiveFrame, Recording, Stage
+from medvid.prediction.stages.base import LiveFrame, PipelineStep, Recording
 from medvid.prediction.stages.states import PassStates, predict_steps, read_step, step_through
 from medvid.prediction.windows import Windows
 from medvid_core.data.batches import normalise_uint8, to_device
@@ -44,7 +44,7 @@ from medvid_core.specs import ClipSpec, OutputSpec
 from medvid_core.tasks import find_mask_output, list_non_mask_outputs, task_of
 
 
-class MaskRunner(Stage[Recording]):
+class MaskRunner(PipelineStep[Recording]):
     """Segments a recording, in blocks of a few frames. The networks of an ensemble advance together.
 
     Attributes:
@@ -89,7 +89,7 @@ class MaskRunner(Stage[Recording]):
 
         def segment(candidate: Windows) -> Iterator[FrameBlock]:
             adaptation = candidate.adaptation or Adaptation()
-            return self._segment(adaptation.shorten(video), candidate)
+            return self._segment(adaptation.slice_to_segment(video), candidate)
 
         return Preview(segment, video, windows)
 
@@ -163,7 +163,7 @@ def _tee_chunks(chunks: Iterator[Chunk], num_readers: int) -> list[Iterator[Chun
 
 
 @dataclass(frozen=True)
-class NonMaskRunner(Stage[Recording]):
+class NonMaskRunner(PipelineStep[Recording]):
     """Predicts the outputs other than masks for a recording. They are small, so they are yielded all at once."""
 
     capabilities: Capabilities
@@ -187,7 +187,7 @@ class NonMaskRunner(Stage[Recording]):
         return video_values | predict_steps(capabilities, frame_outputs, video, windows)
 
 
-class LiveRunner(Stage[LiveFrame]):
+class LiveRunner(PipelineStep[LiveFrame]):
     """Computes all outputs for the next frame of a stream. A segmenter that is not causal sees each frame alone."""
 
     def __init__(self, capabilities: Capabilities, windows: Windows) -> None:

@@ -20,7 +20,7 @@ from medvid.media.subsampling import FrameSubsampling, count_ticks
 from medvid.prediction.adapting.matching import STRIDE_STEP, match_stride
 from medvid.prediction.capabilities import Capabilities
 from medvid.prediction.stages.adapting import note_adapted_stream
-from medvid.prediction.stages.base import LiveFrame, Recording, RemarkCallback, Stage
+from medvid.prediction.stages.base import LiveFrame, PipelineStep, Recording, RemarkCallback
 from medvid_core.models.build import get_model_info
 from medvid_core.models.info import DEFAULT_FPS, ModelInfo
 from medvid_core.remarks import Remark
@@ -31,7 +31,7 @@ _FPS_UPDATE_COUNTS = (1, 2, 4, 8, 16, 32, 64)
 
 
 @dataclass(frozen=True)
-class Subsampler(Stage[Recording]):
+class Subsampler(PipelineStep[Recording]):
     """Selects the analysed frames of a recording. The next step chooses its normalisation from all frames first."""
 
     info: ModelInfo | None
@@ -42,7 +42,7 @@ class Subsampler(Stage[Recording]):
         yield replace(frames, subsampling=FrameSubsampling.choose(frames.video, frames.windows.clip.rate, assumed_fps))
 
 
-class LiveSubsampler(Stage[LiveFrame]):
+class LiveSubsampler(PipelineStep[LiveFrame]):
     """Subsamples a stream, and assigns its frames to passes. With a stride s, pass p has the frames p, p + s, ….
 
     Attributes:

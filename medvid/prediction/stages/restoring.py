@@ -20,7 +20,7 @@ from medvid.media.subsampling import FrameSubsampling
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.capabilities import LIVE
-from medvid.prediction.stages.base import PipelineItem, Recording, Stage
+from medvid.prediction.stages.base import PipelineItem, PipelineStep, Recording
 from medvid_core.box import Box
 from medvid_core.data.cases import Point
 from medvid_core.data.geometry import make_crop_affine, make_grid
@@ -30,7 +30,7 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
 
-class SizeRestorer(Stage[PipelineItem]):
+class SizeRestorer(PipelineStep[PipelineItem]):
     """Undoes the normalisation's warp of masks. To save memory, they are upsampled only by `FrameBlock.masks`."""
 
     def push(self, frames: PipelineItem) -> Iterator[PipelineItem]:
@@ -97,7 +97,7 @@ def _fill_outline(outline: Sequence[Point], affine: Tensor, size: Sequence[int])
 
 
 @dataclass(frozen=True)
-class RateRestorer(Stage[Recording]):
+class RateRestorer(PipelineStep[Recording]):
     """Interpolates the values of the analysed frames to all frames of a recording."""
 
     info: ModelInfo | None
@@ -117,9 +117,8 @@ class RateRestorer(Stage[Recording]):
             if task.belongs_to != "frame":
                 continue
             if task.exclusive and info and info.blends_passes:  # ``exclusive``: each frame has exactly one class
-                values[output.name] = _blend_passes(
-                    values[output.name], stride, info.spec.streaming and rate_factor > 1
-                )
+                follows_stream = info.spec.streaming and rate_factor > 1
+                values[output.name] = _blend_passes(values[output.name], stride, follows_stream)
             for name in frames.answers:
                 if output.name in (name, name.rpartition(":")[0]):  # the output itself, or NAME:SUFFIX
                     # Causal (`LIVE`) values must not be interpolated from later frames.
@@ -137,16 +136,15 @@ def _blend_passes(probabilities: Tensor, stride: int, follows_stream: bool = Fal
     since the mean would move it towards the less certain class. With ``follows_stream``, for a video that is faster
     than a streaming model's training videos, the first pass replaces the mean, since a stream runs only that pass.
     """
-    frames = len(probabilities)
+    num_frames = len(probabilities)
     margin = stride // 2
-    padded = probabilities[torch.arange(-margin, frames + margin).clamp(0, frames - 1)]
+    padded = probabilities[torch.arange(-margin, num_frames + margin).clamp(0, num_frames - 1)]
     means = padded.unfold(0, stride, 1).mean(-1)
     # An even stride gives one mean too many, each centred between two frames. Averaging neighbours centres them.
     smoothed = means if stride % 2 else (means[:-1] + means[1:]) / 2
     if follows_stream:
-        smoothed = FrameSubsampling(np.arange(float(frames)), np.arange(0, frames, stride)).restore(
-            probabilities[::stride]
-        )
+        first_pass = FrameSubsampling(np.arange(float(num_frames)), np.arange(0, num_frames, stride))
+        smoothed = first_pass.restore(probabilities[::stride])
     # A frame flickers if the class changes more than once within one stride of it.
     class_changes = F.pad(probabilities.argmax(1).diff() != 0, (stride, stride))
     is_flickering = class_changes.unfold(0, 2 * stride, 1).sum(1, keepdim=True) > 1
