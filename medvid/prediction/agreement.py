@@ -188,9 +188,8 @@ def measure_agreement(folders: Sequence[StoredRun]) -> Agreement:
         # The errors of a percentage are in points. All others are in percent of the mean true value.
         errors = (predictions - truths) * (1 if _is_in_points(name) else 100 / truths.mean())
         bias = errors.mean()
-        margin = (
-            stdtrit(num_patients - 1, 0.975) * errors.std(ddof=1) / math.sqrt(num_patients)
-        )  # Student's t, 95 % two-sided
+        t_quantile = stdtrit(num_patients - 1, 0.975)  # Student's t, 95 % two-sided
+        margin = t_quantile * errors.std(ddof=1) / math.sqrt(num_patients)
         agreement[name] = {"patients": num_patients, "bias": round(float(bias), 1), "margin": round(float(margin), 1)}
     return agreement
 

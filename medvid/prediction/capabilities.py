@@ -70,7 +70,7 @@ class Capabilities:
         folds: the capabilities of each network of an ensemble; empty for a single network.
         temporal_stage: the temporal refinement layer, which corrects per-frame masks along a video; None if absent.
         streaming_probe: the lazy test behind `is_causal` and `has_state`.
-        is_tracker: whether it tracks objects through a whole video with an internal memory, see `Tracking`.
+        is_tracker: whether it tracks objects through a video with an internal memory, see `TrackerNetwork`.
         revises_predictions: whether it revises the predictions of all frames once a recording has ended.
         scores_error: whether its anomaly score is an error that training minimises on normal videos.
         is_pretrained: whether it loads published weights by itself.

@@ -11,7 +11,7 @@ out in blocks, which the caller writes or scores at once; `Predictor.conclude` m
 
 The entry points for a recording are `segment_case` (masks) and `predict_case` (all other outputs). Both get their
 steps from `build_pipeline`, which has three variants: for a stream, for the masks of a recording, and for its other
-outputs. A *temporal stage* is a layer that refines per-frame masks along the video; a `PipelineStep` is a pipeline step.
+outputs. A *temporal stage* is a layer that refines per-frame masks along the video.
 
 For several videos, detect the model's `Capabilities` once, and pass them in place of the model.
 """

@@ -42,7 +42,7 @@ class Prompts(Protocol):
         """Run the model over all windows of the video."""
 
     def for_video(self, sample: Sample) -> Sequence[Any]:
-        """Return all prompts for a `TrackerNetwork` network: in the pixels of a sample, with the video's frame numbers."""
+        """Return all prompts for a `TrackerNetwork`: in the pixels of a sample, with the video's frame numbers."""
 
 
 class Pointing(Protocol):

@@ -89,12 +89,12 @@ class Windows(SlidingWindows):
         functions = filter(None, [clip_plan.framing, *preprocessors])
         return clip_plan.features is None and all(map(thread_safe, functions))
 
-    def group_starts(self, num_frames: int) -> list[list[int]]:
+    def group_starts(self, frames: int) -> list[list[int]]:
         """Split the window `starts` into batches. All batches after the first are large enough to fill a GPU.
 
         The first has the same size on every device, since its masks decide whether another normalisation is tried.
         """
-        starts = self.starts(num_frames)
+        starts = self.starts(frames)
         gpu_batch_size = max(self.batch_size, choose_gpu_batch_size(self.clip, self.device))
         borders = [0, *range(self.batch_size, len(starts), gpu_batch_size), len(starts)]
         return [starts[first:end] for first, end in itertools.pairwise(borders)]
@@ -213,7 +213,7 @@ class _FrameCache:
         """Return windows without annotation, and evict the frames before them. Raises `DataError` if unreadable."""
         windows = (self._clip_plan.window(self._case, start) for start in starts)
         window_keys = np.stack([2 * indices + is_real for indices, is_real in windows])  # [windows, frames]
-        self._evict_before(window_keys.min())  # windows are requested in order
+        self._evict_before(int(window_keys.min()))  # windows are requested in order
         missing_keys = np.setdiff1d(window_keys, self._keys)
         if len(missing_keys):
             self._load(missing_keys)

@@ -67,7 +67,7 @@ def adapt_video(info: ModelInfo, video: Case, preview: Preview | None) -> Adapta
     is_divisible = preview is not None or all(task_of(output).located for output in info.outputs)
     if not is_divisible:
         return _adapt_segment(info, video, preview)
-    segments = find_timeline(info, video).stretches
+    segments = find_timeline(info, video).segments
     if len(segments) == 1:
         return _adapt_segment(info, video, preview)
     # Outputs that need the whole video use one normalisation for all of it. Its steps are reported only if the model
@@ -100,10 +100,8 @@ def _adapt_segment(info: ModelInfo, video: Case, preview: Preview | None, segmen
     if preview is None or match.appearance.is_blank:
         return default
     # The common case costs nothing: if the first block of masks looks good, prediction simply continues from it.
-    if (
-        not segment
-        and _estimate_match_dice([preview.segment_start(default)], match) >= match.training_statistics.quality.unsure
-    ):
+    fit = match.training_statistics.quality
+    if not segment and _estimate_match_dice([preview.segment_start(default)], match) >= fit.unsure:
         return default
 
     def predict_masks(candidate: Match) -> list[FrameBlock]:

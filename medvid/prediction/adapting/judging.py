@@ -276,17 +276,17 @@ def _find_substantial_masks(areas: Floats, uncertainty: Floats) -> Bools:
 
 def _list_estimates(dice: Floats, warnings: Array, timeline: ShotTimeline) -> tuple[Estimate, ...]:
     """Return an estimate for each class, given the Dice and the warnings of all masks, [T,K]."""
-    cuts = tuple(segment.start for segment in timeline.stretches[1:])
+    cuts = tuple(segment.start for segment in timeline.segments[1:])
     by_class = zip(dice.T.round(3).tolist(), warnings.T.tolist(), strict=True)
     return tuple(Estimate(tuple(class_dice), tuple(class_warnings), cuts) for class_dice, class_warnings in by_class)
 
 
 def _find_out_of_view(has_no_mask: Bools, timeline: ShotTimeline) -> Bools:
     """Return which frames [T] have no mask and lie in a segment mostly without masks, unless every segment does."""
-    is_mostly_empty = [has_no_mask[segment.start : segment.stop].mean() > 0.5 for segment in timeline.stretches]
+    is_mostly_empty = [has_no_mask[segment.start : segment.stop].mean() > 0.5 for segment in timeline.segments]
     if all(is_mostly_empty):
         return np.zeros_like(has_no_mask)
-    return np.asarray(has_no_mask & np.repeat(is_mostly_empty, [len(segment) for segment in timeline.stretches]))
+    return np.asarray(has_no_mask & np.repeat(is_mostly_empty, [len(segment) for segment in timeline.segments]))
 
 
 def _has_persistent_failure(is_failed_frame: Bools) -> bool:

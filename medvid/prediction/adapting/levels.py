@@ -1,6 +1,6 @@
 """Robust intensity scaling to uint8: which values become black and white, whatever the dtype and the outliers.
 
-`scale_video` returns a video whose frames are scaled as they are read. Its `IntensityRange` are measured once, on a few frames.
+`scale_video` returns a video whose frames are scaled as they are read. Its range is measured once, on a few frames.
 *Deep* values are raw values that are not stored as bytes. `Scaling.stretches` turns on contrast stretching.
 
     values                              black                         white

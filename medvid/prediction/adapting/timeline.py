@@ -75,8 +75,8 @@ _THUMBNAIL_SIDE = 32
 class _FrameStatistics(NamedTuple):
     """A frame's mean grey value, its RMS difference from the frame before, and whether it is empty."""
 
-    level: float
-    step: float
+    brightness: float
+    difference: float
     is_empty: bool
 
 
@@ -105,7 +105,7 @@ class CutFinder:
     @property
     def has_moved(self) -> bool:
         """Whether the latest frame clearly differs from the one before."""
-        return self._after[-1].step > _MIN_JUMP
+        return self._after[-1].difference > _MIN_JUMP
 
     def finish(self) -> list[int]:
         """Decide the remaining frames, and return the cuts among them."""
@@ -119,7 +119,7 @@ class CutFinder:
             self._before.clear()
         self._before.append(self._after.popleft())
         if len(self._before) < MIN_CUT_FRAMES:
-            self._first_brightness = float(np.median([frame.level for frame in self._before]))
+            self._first_brightness = float(np.median([frame.brightness for frame in self._before]))
         self._num_decided += 1
         return self._num_decided - 1 if is_cut else None
 
@@ -138,10 +138,10 @@ def _is_cut(before: Sequence[_FrameStatistics], after: Sequence[_FrameStatistics
         return before[-1].is_empty != after[0].is_empty
     if min(len(before), len(after)) < _MIN_FRAMES_PER_SIDE or len(before) + len(after) < _MIN_COMPARED_FRAMES:
         return False
-    jump = after[0].step
-    earlier_differences = [frame.step for frame in before[1:]]
-    later_differences = [frame.step for frame in after[1:]]
-    later_brightness = [frame.level for frame in after]
+    jump = after[0].difference
+    earlier_differences = [frame.difference for frame in before[1:]]
+    later_differences = [frame.difference for frame in after[1:]]
+    later_brightness = [frame.brightness for frame in after]
     jumps = jump > max(_MIN_JUMP, _JUMP_RATIO * max(earlier_differences + later_differences))
     freezes = _is_frozen(later_differences, earlier_differences)
     unfreezes = _is_frozen(earlier_differences, later_differences) and jump > _FREEZE_RATIO * max(earlier_differences)
@@ -192,13 +192,13 @@ class ShotTimeline:
     """The temporal segments of a video of T frames, and its empty and coloured frames.
 
     Attributes:
-        stretches: the frames of each segment.
+        segments: the frames of each segment.
         is_empty: which frames show nothing, [T].
         has_flow: for which frames `shows_flow` is true, [T]. All false unless the model was trained on grey videos.
         moves: whether any frame clearly differs from the one before.
     """
 
-    stretches: Sequence[range]
+    segments: Sequence[range]
     is_empty: Bools
     has_flow: Bools
     moves: bool = True
@@ -222,7 +222,7 @@ def find_timeline(info: ModelInfo, video: Case) -> ShotTimeline:
 
 
 def _scan_video(source: Source, num_frames: int, finds_flow: bool) -> ShotTimeline:
-    """Read all ``num_frames`` frames once, and return their timeline. Colour flow is looked for only with ``finds_flow``."""
+    """Read all frames once, and return their timeline. Colour flow is looked for only with ``finds_flow``."""
     finder = CutFinder()
     cuts = [0]
     moves = False

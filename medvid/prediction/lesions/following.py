@@ -5,7 +5,7 @@ A network's masks contain brief false detections. `LesionFollower` removes them,
 1. `Components` finds the connected components of the lesion classes.
 2. `TrackLinker` assigns each to a `Track`, which is one lesion over time. This updates the track's *peak*: the highest
    probability that it has reached in two consecutive frames. With 0.6, 0.9 and 0.8 in three frames, the peak is 0.8.
-3. `DELAY_FRAMES` frames later, the frame is *decided*: the components whose track has not reached the threshold are erased.
+3. `DELAY_FRAMES` frames later, the frame is *decided*: components whose track is still below the threshold are erased.
    The delay keeps the first, faint frames of a lesion that becomes clear later.
 
 This file may import only NumPy and SciPy, because a copy of it is shipped with exported models.
@@ -64,10 +64,10 @@ class Track:
         latest_peak: their highest probability.
         peak: the highest probability that it has reached twice in a row. A single sighting counts half.
         num_frames: the number of frames in which it was kept in the masks.
-        total: the sum of its mean probability in each of these frames.
+        probability_sum: the sum of its mean probability in each of these frames.
         first: the first frame whose mask shows it; -1 if none does.
         last: the last such frame.
-        best: the frame in which to measure it: it touches no other lesion, and its area above the threshold is largest.
+        best_frame: where to measure it: it touches no other lesion, and its area above the threshold is largest.
         best_rank: the sort key by which that frame was chosen.
         best_pixels: where it lies in that frame, [h,w] in the pixels of the network.
         best_affine: from the video's pixels to those, [3,3], as the caller has given it.
@@ -78,10 +78,10 @@ class Track:
     latest_peak: float = 0.0
     peak: float = 0.0
     num_frames: int = 0
-    total: float = 0.0
+    probability_sum: float = 0.0
     first: int = -1
     last: int = -1
-    best: int = -1
+    best_frame: int = -1
     best_rank: tuple[float, ...] = ()
     best_pixels: Array | None = None
     best_affine: Array | None = None
@@ -89,7 +89,7 @@ class Track:
     @property
     def confidence(self) -> float:
         """Its mean probability. Unlike the peak, this does not reach 1 in every lesion."""
-        return self.total / max(1, self.num_frames)
+        return self.probability_sum / max(1, self.num_frames)
 
 
 def find_components(mask: Array, bridges: Array | bool = False) -> tuple[Array, Array]:
@@ -132,7 +132,7 @@ class Components:
         self.peaks = np.array(peaks, np.float64)
 
 
-def measure_frame_interval(times_s: Array) -> float:
+def measure_gap(times_s: Array) -> float:
     """Return the ``gap_s`` of a `LesionFollower` for a recording. One or two frames count as stills."""
     return float(np.median(np.diff(times_s))) if len(times_s) > 2 else np.inf
 
@@ -233,7 +233,7 @@ class LesionFollower:
         self.classes = list(classes)
         self.threshold = threshold
         self.frame_interval_s = gap_s
-        self.level = level
+        self.component_threshold = level
         self.kept: list[Track] = []
         self._delay = delay
         self._linker = TrackLinker()
@@ -288,8 +288,8 @@ class LesionFollower:
         """
         components = frame.components
         scores = np.array([track.peak for track in frame.tracks])
-        # A component has the peak of its track. One that is below ``level`` itself has at most its own peak.
-        scores = np.where(components.peaks < self.level, np.minimum(scores, components.peaks), scores)
+        # A component has the peak of its track. One that is below `component_threshold` has at most its own peak.
+        scores = np.where(components.peaks < self.component_threshold, np.minimum(scores, components.peaks), scores)
         for track, rank in frame.ranks.items():
             is_kept = [
                 other_track is track and score >= self.threshold
@@ -309,9 +309,9 @@ class LesionFollower:
             self.kept.append(track)
         track.last = frame.number
         track.num_frames += 1
-        track.total += float(frame.components.probability[pixels].mean())
+        track.probability_sum += float(frame.components.probability[pixels].mean())
         if rank > track.best_rank:
-            track.best = frame.number
+            track.best_frame = frame.number
             track.best_rank = rank
             track.best_affine = frame.affine
             track.best_pixels = pixels

@@ -66,22 +66,22 @@ def _list_lesions(masks: PredictedMasks, tracks: Sequence[Track]) -> list[Lesion
     lesions: list[Lesion] = []
     for track in tracks:
         segment_adaptation = next(
-            (segment for segment in adaptation.stretches if track.best in segment.frames), adaptation
+            (segment for segment in adaptation.stretches if track.best_frame in segment.frames), adaptation
         )
-        mask = masks.read(track.best)
+        mask = masks.read(track.best_frame)
         # After a change of the image, such as a zoom, the pixel spacing from the header may no longer hold.
-        case = unscaled if any(cut <= track.best for cut in scale_change_frames) else masks.case
+        case = unscaled if any(cut <= track.best_frame for cut in scale_change_frames) else masks.case
         lesion = measure_lesion(len(lesions) + 1, track, mask, output, case, segment_adaptation.outline)
         if lesion is None:
             continue
         if quality and quality.classes:
             estimate = quality.classes[output.mask_classes.index(lesion.label) - 1]
-            lesion = replace(lesion, doubt=estimate.doubts[track.best])
+            lesion = replace(lesion, doubt=estimate.doubts[track.best_frame])
         elif quality:
             lesion = replace(lesion, doubt=quality.doubt)
         segment = clock.make_segment(lesion.label, slice(track.first, track.last + 1))
         borders = {name: getattr(segment, name) for name in ("start_frame", "end_frame", "start_s", "end_s")}
-        lesions.append(replace(lesion, best_frame=int(clock.frames[track.best]), **borders))
+        lesions.append(replace(lesion, best_frame=int(clock.frames[track.best_frame]), **borders))
     # Among equally confident lesions, the one that is visible for longer comes first.
     return sorted(lesions, key=lambda lesion: (-lesion.confidence, lesion.start_frame - lesion.end_frame))
 
@@ -119,7 +119,7 @@ def measure_lesion(
         end_frame=track.last,
         confidence=round(track.confidence, 4),
         peak=round(track.peak, 6),
-        best_frame=track.best,
+        best_frame=track.best_frame,
         box=cv2.boundingRect(contour),
         diameter=diameter,
         diameter_across=across,

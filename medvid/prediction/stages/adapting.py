@@ -70,15 +70,15 @@ class RecordingAdapter(PipelineStep[Recording]):
         # The video stays in one piece if only selected windows are computed, or if the outputs need all of it.
         if adaptation.stretches and (windows.only or not self.splits_segments):
             adaptation = replace(adaptation, stretches=())
-        thinning = frames.subsampling
+        subsampling = frames.subsampling
         for segment in adaptation.stretches or [adaptation]:
             # While the candidates were compared, the network may have begun these very masks. It then continues them.
             started_masks = preview.take_started(segment) if preview else None
             segment_video = segment.slice_to_segment(video)
             # The normalisation was chosen from all frames. Now keep only those at the model's frame rate.
-            if thinning and not thinning.keeps_all:
-                segment_video = thinning.apply(segment_video)
-                segment = replace(segment, streams=thinning.subsample_streams(segment.streams))
+            if subsampling and not subsampling.keeps_all:
+                segment_video = subsampling.apply(segment_video)
+                segment = replace(segment, streams=subsampling.subsample_streams(segment.streams))
             yield replace(
                 frames,
                 video=segment_video,

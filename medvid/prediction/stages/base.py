@@ -1,4 +1,4 @@
-"""The base class of a step of the inference pipeline (`PipelineStep`), and the items that pass from one step to the next.
+"""`PipelineStep`, the base class of the inference pipeline's steps, and the items that pass from one step to the next.
 
 An item is a `Recording` (a video that can be read at will) or a `LiveFrame` (one frame of a stream). Items are
 immutable: a step yields a copy with its results added. It may yield several items for one input, as the network does

@@ -18,7 +18,7 @@ from medvid.media.subsampling import get_frame_times_s
 from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.lesion_list import Lesion
 from medvid.prediction.lesions.classes import list_lesion_values
-from medvid.prediction.lesions.following import DELAY_FRAMES, LesionFollower, Track, measure_frame_interval
+from medvid.prediction.lesions.following import DELAY_FRAMES, LesionFollower, Track, measure_gap
 from medvid.prediction.lesions.sizes import measure_lesion
 from medvid.prediction.stages.base import LiveFrame, PipelineItem, PipelineStep
 from medvid_core.arrays import Array
@@ -52,7 +52,7 @@ class LesionFilter(PipelineStep[PipelineItem]):
         self.follower = LesionFollower(
             values,
             thresholds.get("threshold", 0.0),
-            measure_frame_interval(self._times_s),
+            measure_gap(self._times_s),
             thresholds.get("level", 0.0),
             delay=DELAY_FRAMES if recording else 0,
         )
@@ -135,7 +135,7 @@ class LiveLesionMeasurer(PipelineStep[LiveFrame]):
         assert frame.masks is not None
         earlier = self._present.get(track)
         lesion = earlier
-        if track.best == frame.number:
+        if track.best_frame == frame.number:
             number = earlier.number if earlier else self._lesion_count + 1
             mask = frame.masks.classes(0)
             lesion = measure_lesion(number, track, mask, self._output, self._video, frame.adaptation.outline) or earlier

@@ -124,7 +124,7 @@ class MaskRunner(PipelineStep[Recording]):
             segment = partial(run_windows, network, video, windows, dict)
             raw_batches = capabilities.temporal_stage.follow_video(chunks, segment, self._output.name)
         elif capabilities.carries_state(windows):
-            raw_batches = step_through(capabilities, video, windows, rising=True)
+            raw_batches = step_through(capabilities, video, windows, sorted_by_start=True)
         else:
             return run_windows(network, video, windows, activate, chunks)
         return (replace(batch, outputs=activate(batch.outputs)) for batch in raw_batches)

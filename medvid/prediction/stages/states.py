@@ -57,18 +57,18 @@ class PassStates:
 
 
 def step_through(
-    capabilities: Capabilities, video: Case, windows: Windows, rising: bool = False
+    capabilities: Capabilities, video: Case, windows: Windows, sorted_by_start: bool = False
 ) -> Iterator[WindowBatch]:
     """Run a causal network over the windows of `Windows.steps`, and yield the raw outputs of each.
 
-    With ``rising``, the windows come in the order of their start frames, as the blending of masks requires. Otherwise
+    With ``sorted_by_start``, the windows come in temporal order, as the blending of masks requires. Otherwise
     one pass is completed before the next begins.
     """
     clip = windows.clip
     plan = windows.clips.adapt_to(capabilities.network)
     windows = replace(windows, clips=plan if capabilities.revises_predictions else replace(plan, pixels=True))
     passes = PassStates(capabilities.network, windows.device)
-    for (start,), samples in windows.steps(video, rising):
+    for (start,), samples in windows.steps(video, sorted_by_start):
         pass_index = start % clip.stride
         raw = passes.step(windows.upload(samples), pass_index)
         # The start of the next window in rising order: one frame on, in the next pass; or, after the last pass, the
