@@ -47,6 +47,9 @@ ELEMENTARY_FORMATS = ("h264", "hevc", "m4v", "mpegvideo")
 MPEG_STREAM_FORMATS = ("mpeg", "mpegts", *ELEMENTARY_FORMATS)
 """Elementary, program and transport streams. Start codes delimit their frames; timestamps may repeat or be missing."""
 
+UNKNOWN_PACKET = -1
+"""The packet index of a decoded frame that cannot be traced to its packet."""
+
 _INDEXED_FORMATS = ("mov,mp4", "matroska", "avi", "gif")
 _LAYERED_FORMATS = ("gif", "apng")  # each frame is composited over the previous ones, so seeking is impossible
 _PIPED_AVI_FRAME_COUNT = 2**30  # the frame count that FFmpeg writes if it cannot seek back to the header, as in a pipe
@@ -220,9 +223,9 @@ def decode(
     """
     zero_run_limits = _ZERO_RUN_LIMITS_IN_STREAMS if container.format.name in MPEG_STREAM_FORMATS else _ZERO_RUN_LIMITS
     zeros = bytes(zero_run_limits.get(stream.codec_context.name, 0))  # empty for codecs that are not checked
-    for packet_index, packet in enumerate(
-        container.demux(stream) if packets is None else packets, first_packet_index or 0
-    ):
+    if packets is None:
+        packets = container.demux(stream)
+    for packet_index, packet in enumerate(packets, start=first_packet_index or 0):
         if first_packet_index is not None and packet.size:
             packet.pts = packet.dts = packet_index
         frames = stream.decode(packet)
@@ -233,8 +236,12 @@ def decode(
 
 def _has_hole(packet: Packet[VideoStream], zeros: bytes) -> bool:
     """Whether a long run of zeros interrupts the data of a frame. Padding comes last, or before a start code."""
-    rest = bytes(packet).partition(zeros)[2].lstrip(b"\0") if packet.size > len(zeros) else b""  # what follows the run
-    return len(rest) > 4 and rest[0] != 1  # a start code is 00 00 01, whose zeros were stripped with the run
+    if packet.size <= len(zeros):
+        return False
+    _, _, after_run = bytes(packet).partition(zeros)
+    after_run = after_run.lstrip(b"\0")
+    is_start_code = after_run.startswith(b"\1")  # 00 00 01, whose zeros were stripped with the run
+    return len(after_run) > 4 and not is_start_code
 
 
 def check_container_intact(container: InputContainer, path: str) -> None:
@@ -255,14 +262,28 @@ def inspect_container(container: InputContainer, path: str) -> Integrity:
     return check_integrity(FileVersion.require(path, "video"), container.format.name, stream.id if stream else 0)
 
 
-def _raise_if_damaged(condition: Integrity, path: str) -> None:
-    if condition is Integrity.TRUNCATED:
+def _raise_if_damaged(integrity: Integrity, path: str) -> None:
+    if integrity is Integrity.TRUNCATED:
         raise DataError(f"The {name_file('video', path)} has no end: it is truncated. {suggest_repair(path)}")
-    if condition is Integrity.HOLE:
+    if integrity is Integrity.HOLE:
         raise DataError(
             f"The {name_file('video', path)} is damaged: a part of it is missing or overwritten, so that frames would "
             f"be lost and later ones get wrong numbers. {suggest_repair(path)}"
         )
+
+
+class SeekPoint(NamedTuple):
+    """What is needed to find the packet of a keyframe in a file whose timestamps are unreliable.
+
+    Attributes:
+        block_offset: the byte offset of the container block in which the packet begins.
+        checksum: the packet's CRC-32, which tells it apart from other packets in that block.
+        decoding_stamp: its decoding timestamp.
+    """
+
+    block_offset: int
+    checksum: int
+    decoding_stamp: int
 
 
 @dataclass(frozen=True)
@@ -277,11 +298,9 @@ class FrameIndex:
         keyframes: indices of the frames at which decoding can start.
         clock: the timestamps as they are stored, even if some are `NO_TIMESTAMP` or do not increase.
         size: height and width as stored, according to the header or the first frame.
-        packets: the index of each frame's packet; empty unless the video was decoded.
-        entries: what is needed to seek in a video that has ``packets``. It is a flat sequence of three numbers for each
-            keyframe: the byte offset of the container block in which its packet begins, the packet's CRC-32, and its
-            decoding timestamp. A block may hold several packets, which the checksum tells apart.
-        reordered: for H.264 in MP4 and MOV, the number of frames that the decoder holds back to reorder B-frames; else
+        packet_indices: the index of each frame's packet; empty unless the video was decoded.
+        entries: the `SeekPoint` of each keyframe, concatenated to save memory; empty unless the video was decoded.
+        reorder_depth: for H.264 in MP4 and MOV, the number of frames that the decoder holds back to reorder B-frames; else
             None. Knowing it, a cursor can reopen the file without trial decoding (see `open_file`).
     """
 
@@ -290,9 +309,15 @@ class FrameIndex:
     keyframes: Sequence[int] = ()
     clock: Sequence[int] = ()
     size: tuple[int, int] = (0, 0)
-    packets: Sequence[int] = ()
+    packet_indices: Sequence[int] = ()
     entries: Sequence[int] = ()
-    reordered: int | None = None
+    reorder_depth: int | None = None
+
+    def get_seek_point(self, keyframe_position: int) -> SeekPoint:
+        """Return how to seek to ``keyframes[keyframe_position]`` in a video that was indexed by decoding."""
+        num_fields = len(SeekPoint._fields)
+        start = num_fields * keyframe_position
+        return SeekPoint(*self.entries[start : start + num_fields])
 
 
 class _PacketInfo(NamedTuple):
@@ -312,6 +337,11 @@ class _PacketInfo(NamedTuple):
         return cls(stamp, packet.is_keyframe, packet.is_discard, packet.size)
 
 
+def _is_mp4(container: InputContainer) -> bool:
+    """Return whether a file is MP4 or MOV, which are one format to FFmpeg."""
+    return container.format.name.startswith("mov,mp4")
+
+
 def _is_indexed(container: InputContainer, stream: VideoStream) -> bool:
     """Whether frames can be listed and reached without decoding all."""
     return container.format.name.startswith(_INDEXED_FORMATS) and stream.codec_context.name not in _HIDDEN_FRAME_CODECS
@@ -324,7 +354,7 @@ def has_guessed_timestamps(container: InputContainer, stream: VideoStream) -> bo
 
 def count_declared_frames(container: InputContainer, stream: VideoStream) -> int:
     """Return the frame count in the header; 0 if there is none. Some of these frames may never be displayed."""
-    if container.format.name.startswith("mov,mp4") and stream.frames:
+    if _is_mp4(container) and stream.frames:
         return sum(not entry.is_discard for entry in stream.index_entries)  # an edit list may cut frames away
     return 0 if stream.frames == _PIPED_AVI_FRAME_COUNT else stream.frames
 
@@ -335,18 +365,22 @@ def count_frames(container: InputContainer, stream: VideoStream, file: FileVersi
     Raises:
         DataError: the file is damaged or truncated.
     """
-    declared = count_declared_frames(container, stream)
-    has_frame_count = declared and _is_indexed(container, stream) and container.format.name != "gif"
-    if has_frame_count and _are_all_frames_shown(container, stream) and not _holds_fields(stream, file):
-        return declared
+    num_declared = count_declared_frames(container, stream)
+    has_frame_count = num_declared and _is_indexed(container, stream) and container.format.name != "gif"
+    if has_frame_count and _are_all_frames_shown(container, stream) and not _has_one_field_per_packet(stream, file):
+        return num_declared
     return list_frames(file).frames
 
 
-def read_timestamps(container: InputContainer, stream: VideoStream, file: FileVersion, frames: int) -> Sequence[int]:
+def read_timestamps(
+    container: InputContainer, stream: VideoStream, file: FileVersion, num_frames: int
+) -> Sequence[int]:
     """Return the time stamps of all frames. Of an AVI file, or a truncated one, only those of the index are known."""
     entries = stream.index_entries
-    if len(entries) == frames and (container.format.name == "avi" or entries[frames - 1].pos >= file.size):
-        return [entry.timestamp for entry in entries]
+    if len(entries) == num_frames:
+        last_entry = entries[num_frames - 1]
+        if container.format.name == "avi" or last_entry.pos >= file.size:  # the latter shows a truncated file
+            return [entry.timestamp for entry in entries]
     return list_frames(file).clock
 
 
@@ -382,7 +416,7 @@ def _has_placeholders(stream: VideoStream, sizes: Iterable[int]) -> bool:
 
 def read_frame_rate(stream: VideoStream, file: FileVersion) -> float | None:
     """Return the frame rate in the header, or None. If the header counts interlaced fields, the rate is measured."""
-    if _holds_fields(stream, file) and len(stamps := list_frames(file).stamps) > 1 and stream.time_base:
+    if _has_one_field_per_packet(stream, file) and len(stamps := list_frames(file).stamps) > 1 and stream.time_base:
         return (len(stamps) - 1) / float((stamps[-1] - stamps[0]) * stream.time_base)
     rate = stream.guessed_rate if stream.container.format.name in ELEMENTARY_FORMATS else stream.average_rate
     return float(rate) if rate else None
@@ -400,68 +434,124 @@ def list_frames(file: FileVersion) -> FrameIndex:
     """
     with open_video(file.path) as (container, stream):
         check_container_intact(container, file.path)
-        declared = count_declared_frames(container, stream)
-        frame_size = _frame_size(stream)
-        if container.format.name == "avi" and _is_riff_complete(file.path):
-            # The header also counts frames that were dropped in recording. As the file is complete, they are no loss.
-            declared = min(declared, len(stream.index_entries))
-        is_order_unknown = has_guessed_timestamps(container, stream) and stream.codec_context.has_b_frames
-        packets = _list_packets(container, stream, file.path)
-        frames = sorted(packet for packet in packets if not packet.is_hidden)  # by timestamp: presentation order
-        if len(frames) < declared and container.format.name.startswith(_INDEXED_FORMATS):
-            raise make_truncation_error(file.path, declared, len(frames))
-        if container.format.name == "avi" and len(frames) < stream.frames:
-            # Frames are missing. Only the block structure shows whether the recorder dropped them, or damage did.
-            _raise_if_damaged(inspect_container(container, file.path), file.path)
+        packets = _list_packets_checked(container, stream, file.path)
         needs_decoding = (
             not _is_indexed(container, stream)
             or _has_placeholders(stream, (packet.size for packet in packets))
             or _is_trimmed(stream, iter(packets))
-            or _holds_fields(stream, file)
+            or _has_one_field_per_packet(stream, file)
         )
-        is_seekable = container.format.name not in _LAYERED_FORMATS
-        is_h264_mp4 = container.format.name.startswith("mov,mp4") and stream.codec_context.name == "h264"
-        reordered = stream.codec_context.reorder_depth if is_h264_mp4 and len(container.streams.video) == 1 else None
-    if needs_decoding:
-        return list_frames_by_decoding(file)
-    clock = array("q", (frame.stamp for frame in frames))
+        if not needs_decoding:
+            return _index_packets(container, stream, packets)
+    return list_frames_by_decoding(file)
+
+
+def _list_packets_checked(container: InputContainer, stream: VideoStream, path: str) -> list[_PacketInfo]:
+    """Describe the packets of a file just opened, and raise a `DataError` if they show that frames were lost."""
+    is_avi = container.format.name == "avi"
+    num_declared = count_declared_frames(container, stream)
+    if is_avi and _is_riff_complete(path):
+        # The header also counts frames that were dropped in recording. As the file is complete, they are no loss.
+        num_declared = min(num_declared, len(stream.index_entries))
+    packets = _list_packets(container, stream, path)
+    num_frames = sum(not packet.is_hidden for packet in packets)
+    if num_frames < num_declared and container.format.name.startswith(_INDEXED_FORMATS):
+        raise make_truncation_error(path, num_declared, num_frames)
+    if is_avi and num_frames < stream.frames:
+        # Frames are missing. Only the block structure shows whether the recorder dropped them, or damage did.
+        _raise_if_damaged(inspect_container(container, path), path)
+    return packets
+
+
+def _index_packets(container: InputContainer, stream: VideoStream, packets: list[_PacketInfo]) -> FrameIndex:
+    """Build the index of a video in which each packet is one frame, unless it is hidden."""
+    frames = sorted(packet for packet in packets if not packet.is_hidden)  # by timestamp: presentation order
+    raw_stamps = array("q", (frame.stamp for frame in frames))
+    is_order_unknown = has_guessed_timestamps(container, stream) and stream.codec_context.has_b_frames
+    stamps = () if is_order_unknown else _keep_if_increasing(raw_stamps)
+    is_seekable = container.format.name not in _LAYERED_FORMATS
     keyframes = array("q", (index for index, frame in enumerate(frames) if frame.is_keyframe and is_seekable))
-    return FrameIndex(
-        len(frames),
-        () if is_order_unknown else _keep_if_increasing(clock),
-        keyframes,
-        clock,
-        frame_size,
-        reordered=reordered,
-    )
+    is_h264_mp4 = _is_mp4(container) and stream.codec_context.name == "h264"
+    reorder_depth = stream.codec_context.reorder_depth if is_h264_mp4 and len(container.streams.video) == 1 else None
+    return FrameIndex(len(frames), stamps, keyframes, raw_stamps, _frame_size(stream), reorder_depth=reorder_depth)
 
 
 def _list_packets(container: InputContainer, stream: VideoStream, path: str) -> list[_PacketInfo]:
     """Describe the packets of a file just opened. If its index agrees with the first packets, no others are read."""
-    entries = list(stream.index_entries)
-    file_size = os.path.getsize(path)
-    # The index is complete if it lists every declared frame, each at an offset of its own that lies within the file.
-    offsets_in_file = {entry.pos for entry in entries if entry.pos + entry.size <= file_size}
-    is_index_complete = 0 < stream.frames == len(offsets_in_file) == len(entries)
-    delays = None  # from decoding time to presentation time, for each frame
-    if is_index_complete:
-        if container.format.name.startswith("mov,mp4"):
-            delays = mp4.read_composition_offsets(path, stream.id, len(entries))
-        elif container.format.name == "avi" and not stream.codec_context.has_b_frames:
-            delays = [0] * len(entries) if inspect_container(container, path) is Integrity.WHOLE else None
-    from_index = [
-        _PacketInfo(entry.timestamp + delay, entry.is_keyframe, entry.is_discard, entry.size)
-        for entry, delay in zip(entries, delays or (), strict=False)
-    ]
-    demuxed = (
-        packet for packet in map(_PacketInfo.from_packet, _demux_with_limit(container, stream, path)) if packet.size
-    )
+    from_index = _list_indexed_packets(container, stream, path)
+    all_demuxed = map(_PacketInfo.from_packet, _demux_with_limit(container, stream, path))
+    demuxed = (packet for packet in all_demuxed if packet.size)
     first_demuxed = list(itertools.islice(demuxed, _NUM_VERIFIED_PACKETS))
     if first_demuxed and from_index:
         # The index may count time from another origin than the demuxer, so align the two at the first packet.
         shift = first_demuxed[0].stamp - from_index[0].stamp
         from_index = [_PacketInfo(packet.stamp + shift, *packet[1:]) for packet in from_index if packet.size]
-    return from_index if from_index[:_NUM_VERIFIED_PACKETS] == first_demuxed else [*first_demuxed, *demuxed]
+    index_agrees = from_index[:_NUM_VERIFIED_PACKETS] == first_demuxed
+    return from_index if index_agrees else [*first_demuxed, *demuxed]
+
+
+def _list_indexed_packets(container: InputContainer, stream: VideoStream, path: str) -> list[_PacketInfo]:
+    """Describe the packets from the container's own index; empty if it is incomplete, or their times are unknown."""
+    entries = list(stream.index_entries)
+    file_size = os.path.getsize(path)
+    # The index is complete if it lists every declared frame, each at an offset of its own that lies within the file.
+    offsets_in_file = {entry.pos for entry in entries if entry.pos + entry.size <= file_size}
+    is_index_complete = 0 < stream.frames == len(offsets_in_file) == len(entries)
+    if not is_index_complete:
+        return []
+    delays = _read_presentation_delays(container, stream, path, len(entries))
+    if delays is None:
+        return []
+    return [
+        _PacketInfo(entry.timestamp + delay, entry.is_keyframe, entry.is_discard, entry.size)
+        for entry, delay in zip(entries, delays, strict=False)
+    ]
+
+
+def _read_presentation_delays(
+    container: InputContainer, stream: VideoStream, path: str, num_frames: int
+) -> list[int] | None:
+    """Return the ticks from each frame's decoding time to its presentation time; None if they are unknown."""
+    if _is_mp4(container):
+        return mp4.read_composition_offsets(path, stream.id, num_frames)
+    is_avi_without_b_frames = container.format.name == "avi" and not stream.codec_context.has_b_frames
+    if is_avi_without_b_frames and inspect_container(container, path) is Integrity.WHOLE:
+        return [0] * num_frames
+    return None
+
+
+class _PacketRecorder:
+    """A record of the packets that pass on their way to the decoder.
+
+    Attributes:
+        stamps: the timestamp of each packet.
+        seek_points: the index of a keyframe's packet → how to seek to it.
+    """
+
+    def __init__(self) -> None:
+        self.stamps = array("q")
+        self.seek_points: dict[int, SeekPoint] = {}
+
+    def record(self, packets: Iterator[Packet[VideoStream]]) -> Iterator[Packet[VideoStream]]:
+        """Yield each packet after recording it."""
+        block_offset = -1
+        checksums_in_block = set[int]()
+        for packet_index, packet in enumerate(packets):
+            stamp = NO_TIMESTAMP if packet.pts is None else packet.pts
+            if packet.pos is not None and packet.pos > block_offset:
+                block_offset = packet.pos
+                checksums_in_block = set()
+            # A seek stops at the first packet of the block with this checksum, so a later duplicate cannot be reached.
+            if packet.is_keyframe and (checksum := zlib.crc32(bytes(packet))) not in checksums_in_block:
+                checksums_in_block.add(checksum)
+                decoding_stamp = stamp if packet.dts is None else packet.dts
+                self.seek_points[packet_index] = SeekPoint(block_offset, checksum, decoding_stamp)
+            self.stamps.append(stamp)
+            yield packet
+
+    def get_stamp(self, packet_index: int) -> int:
+        """Return the timestamp of a packet; `NO_TIMESTAMP` if there is no such packet."""
+        return self.stamps[packet_index] if 0 <= packet_index < len(self.stamps) else NO_TIMESTAMP
 
 
 @functools.lru_cache(maxsize=4096)
@@ -471,53 +561,33 @@ def list_frames_by_decoding(file: FileVersion) -> FrameIndex:
     Raises:
         DataError: if the file is damaged.
     """
-    stamps = array("q")  # of each packet
-    frame_packets = array("q")  # the packet index of each frame
+    recorder = _PacketRecorder()
+    packet_indices = array("q")  # of each frame
     keyframes = array("q")
-    entries = array("q")
-    # The packet index of a keyframe → its three numbers for `FrameIndex.entries`.
-    seek_entries: dict[int, tuple[int, int, int]] = {}
-
-    def record_packets(packets: Iterator[Packet[VideoStream]]) -> Iterator[Packet[VideoStream]]:
-        """Pass the packets on, and fill ``stamps`` and ``seek_entries`` meanwhile."""
-        position = -1
-        checksums_in_block = set[int]()
-        for packet in packets:
-            stamp = NO_TIMESTAMP if packet.pts is None else packet.pts
-            if packet.pos is not None and packet.pos > position:
-                position = packet.pos
-                checksums_in_block = set()
-            # A seek stops at the first packet of the block with this checksum, so a later duplicate cannot be reached.
-            if packet.is_keyframe and (checksum := zlib.crc32(bytes(packet))) not in checksums_in_block:
-                checksums_in_block.add(checksum)
-                seek_entries[len(stamps)] = position, checksum, stamp if packet.dts is None else packet.dts
-            stamps.append(stamp)
-            yield packet
-
+    flat_seek_points = array("q")
     with open_video(file.path) as (container, stream):
         frame_size = _frame_size(stream)
         is_seekable = container.format.name not in _LAYERED_FORMATS
-        packets = record_packets(_demux_with_limit(container, stream, file.path))
-        for frame in decode(container, stream, file.path, packets, first_packet_index=0):
-            if not frame_packets:
+        packets = recorder.record(_demux_with_limit(container, stream, file.path))
+        for frame_index, frame in enumerate(decode(container, stream, file.path, packets, first_packet_index=0)):
+            if frame_index == 0:
                 frame_size = (frame.height, frame.width)
-            # `decode` has replaced each timestamp by the index of the packet. -1 stands for an unknown packet.
-            packet_index = -1 if frame.pts is None else frame.pts
-            if frame.key_frame and packet_index in seek_entries and is_seekable:
-                keyframes.append(len(frame_packets))
-                entries.extend(seek_entries.pop(packet_index))
-            frame_packets.append(packet_index)
-    clock = array("q", (stamps[index] if 0 <= index < len(stamps) else NO_TIMESTAMP for index in frame_packets))
-    return FrameIndex(
-        len(frame_packets), _keep_if_increasing(clock), keyframes, clock, frame_size, frame_packets, entries
-    )
+            # `decode` has replaced each timestamp by the index of the packet.
+            packet_index = UNKNOWN_PACKET if frame.pts is None else frame.pts
+            if frame.key_frame and packet_index in recorder.seek_points and is_seekable:
+                keyframes.append(frame_index)
+                flat_seek_points.extend(recorder.seek_points.pop(packet_index))
+            packet_indices.append(packet_index)
+    raw_stamps = array("q", map(recorder.get_stamp, packet_indices))
+    stamps = _keep_if_increasing(raw_stamps)
+    return FrameIndex(len(packet_indices), stamps, keyframes, raw_stamps, frame_size, packet_indices, flat_seek_points)
 
 
 def _demux_with_limit(container: InputContainer, stream: VideoStream, path: str) -> Iterator[Packet[VideoStream]]:
     """Yield the packets of a stream; raise `DataError` once they are too many."""
     for packet_index, packet in enumerate(container.demux(stream)):
         if packet_index > limits.FRAMES:  # the last packet is empty
-            check_limits(f"The {name_file('video', path)}", 0, 0, packet_index)
+            check_limits(f"The {name_file('video', path)}", 0, 0, packet_index)  # 0 x 0: only the count is checked
         yield packet
 
 
@@ -526,7 +596,7 @@ def _keep_if_increasing(stamps: Sequence[int]) -> Sequence[int]:
     return stamps if NO_TIMESTAMP not in stamps and all(a < b for a, b in itertools.pairwise(stamps)) else ()
 
 
-def _holds_fields(stream: VideoStream, file: FileVersion) -> bool:
+def _has_one_field_per_packet(stream: VideoStream, file: FileVersion) -> bool:
     """Whether each packet is one of the two fields of a frame, as in copies of H.264 from interlaced camcorders."""
     context = stream.codec_context
     is_mp4 = stream.container.format.name.startswith("mov,mp4")

@@ -8,7 +8,7 @@ keyframe, which may be the file's first frame. No two threads use the same curso
 
 A decoder does not number its frames, so each decoded frame is identified by comparison with the file's `FrameIndex`:
 
-- by its timestamp, if the index was built without decoding (``listing.packets`` is empty);
+- by its timestamp, if the index was built without decoding;
 - by the index of its packet otherwise. `decode` then writes that index into the frame's ``pts``.
 
 If a frame is not the expected one, the cursor starts again with a slower method; see `Cursor._restart_with_fallback`.
@@ -16,12 +16,13 @@ If a frame is not the expected one, the cursor starts again with a slower method
 
 import bisect
 import itertools
+import math
 import os
 import threading
 import weakref
 import zlib
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 import av.error
@@ -32,6 +33,8 @@ from av.video.stream import VideoStream
 
 from medvid.media.containers import (
     MPEG_STREAM_FORMATS,
+    UNKNOWN_PACKET,
+    SeekPoint,
     decode,
     list_frames,
     list_frames_by_decoding,
@@ -50,12 +53,15 @@ _MAX_FRAMES_WITHOUT_SEEK = 8
 _NUM_VERIFIED_FRAMES = 8
 """No frame is skipped among this many before a requested one: their order shows whether timestamps can be trusted."""
 
+_MAX_LEADING_FRAMES = 32
+"""After a seek, the decoder may first output frames that precede the keyframe by up to this many."""
+
 MAX_CURSORS = 4
-"""Cursors that a thread keeps open."""
+"""The maximum number of cursors that a thread keeps open."""
 MAX_FILES = 2
-"""Different files among them."""
+"""The maximum number of different files among these cursors."""
 MAX_PIXELS = 2**25
-"""Sum of their frame sizes."""
+"""The maximum sum of their frame sizes, in pixels."""
 
 MAX_RECENT_BYTES = 2**26
 """Memory for a cursor's most recent frames, which it keeps once consecutive reads have overlapped."""
@@ -70,7 +76,7 @@ class Cursor:
 
     Attributes:
         file: the path and version of the file.
-        listing: the index of its frames.
+        frame_index: the index of its frames.
         next_index: the index of the frame that the decoder outputs next.
         recent: the decoded frames just before that one, oldest first. Normally only the last frame is kept.
 
@@ -82,19 +88,34 @@ class Cursor:
 
     def __init__(self, file: FileVersion, overlap: int = 0) -> None:
         self.file = file
-        self.listing = list_frames(file)
+        self.frame_index = list_frames(file)
         self.next_index = 0
         self.recent: deque[VideoFrame] = deque()
         self._overlap = overlap
         self._container: InputContainer | None = None
         self._decoder: Iterator[VideoFrame] = iter(())
+
+        # The method of reading, which `_restart_with_fallback` changes.
+        self._uses_fast_path = True  # open without trial decoding, skip unneeded frames, and decode with threads
         self._may_seek = True
         self._has_seeked = False
-        self._uses_fast_path = True  # open without trial decoding, skip unneeded frames, and decode with threads
+
+        # What `_advance` and `_skip_unneeded_frames` tell each other.
         self._first_needed_stamp = NO_TIMESTAMP  # the decoder may skip only frames that are earlier than this
         self._skippable_stamps = set[int]()  # the frames that it was allowed to skip, so that their absence is no error
-        if not self.listing.stamps and not self.listing.packets:  # the timestamps cannot identify the frames
+
+        if self._locates_by_timestamp and not self.frame_index.stamps:  # the timestamps cannot identify the frames
             self._reindex_by_decoding()
+
+    @property
+    def _locates_by_timestamp(self) -> bool:
+        """Whether frames are identified by their timestamps, rather than by the indices of their packets."""
+        return not self.frame_index.packet_indices
+
+    @property
+    def _frame_ids(self) -> Sequence[int]:
+        """The ``pts`` that each decoded frame must have."""
+        return self.frame_index.stamps if self._locates_by_timestamp else self.frame_index.packet_indices
 
     @property
     def earliest_index(self) -> int:
@@ -112,7 +133,7 @@ class Cursor:
                 self._advance(index)
             except (_FrameMismatchError, DataError, av.error.FFmpegError) as error:
                 self._restart_with_fallback(error)
-        if self.next_index == self.listing.frames:
+        if self.next_index == self.frame_index.frames:
             self.close()
         return self.recent[index - self.next_index]  # a negative position: -1 is the frame that was decoded last
 
@@ -130,14 +151,15 @@ class Cursor:
         some files have timestamps in another order than their frames, and in some, decoding cannot start at a keyframe.
         """
         self.close()
-        if self._uses_fast_path and not self.listing.packets:
+        is_mismatch = isinstance(error, _FrameMismatchError)
+        if self._locates_by_timestamp and self._uses_fast_path:
             self._uses_fast_path = False
-        elif isinstance(error, _FrameMismatchError) and not self.listing.packets:
+        elif self._locates_by_timestamp and is_mismatch:
             self._reindex_by_decoding()
-        elif self.listing.packets and self._has_seeked:
+        elif not self._locates_by_timestamp and self._has_seeked:
             self._may_seek = False
-        elif isinstance(error, _FrameMismatchError):
-            raise make_truncation_error(self.file.path, self.listing.frames, self.next_index) from None
+        elif is_mismatch:
+            raise make_truncation_error(self.file.path, self.frame_index.frames, self.next_index) from None
         else:
             raise error
         self.next_index = 0
@@ -147,66 +169,85 @@ class Cursor:
     def _reindex_by_decoding(self) -> None:
         """List the frames by decoding them. If the decoder loses some, no frame number can be trusted."""
         decoded = list_frames_by_decoding(self.file)
-        if decoded.frames < self.listing.frames:
-            raise make_truncation_error(self.file.path, self.listing.frames, decoded.frames)
-        self.listing = decoded
+        if decoded.frames < self.frame_index.frames:
+            raise make_truncation_error(self.file.path, self.frame_index.frames, decoded.frames)
+        self.frame_index = decoded
 
     def _advance(self, index: int) -> None:
-        """Decode up to a frame, seeking to the preceding keyframe if that saves work. Verify each decoded frame."""
-        listing = self.listing
+        """Decode up to a frame, seeking to the preceding keyframe if that saves work. Verify each decoded frame.
+
+        Raises:
+            _FrameMismatchError: an unexpected frame came, or the file ended before the requested one.
+        """
         container = self._container or self._open()
-        keyframe_position = bisect.bisect_right(listing.keyframes, index) - 1
-        is_after_seek = (
-            self._may_seek
-            and keyframe_position >= 0
-            and listing.keyframes[keyframe_position] - self.next_index > _MAX_FRAMES_WITHOUT_SEEK
-        )
-        if is_after_seek:
+        keyframe_position = self._choose_keyframe(index)
+        if keyframe_position is not None:
             self._seek(container, keyframe_position)
-        frame_ids = listing.packets or listing.stamps  # the ``pts`` that each decoded frame must have
-        self._first_needed_stamp = (
-            frame_ids[index - _NUM_VERIFIED_FRAMES] if index - _NUM_VERIFIED_FRAMES > self.next_index else NO_TIMESTAMP
-        )
-        self._skippable_stamps.clear()
+        self._allow_skipping_before(index - _NUM_VERIFIED_FRAMES)
+        is_just_after_seek = keyframe_position is not None
         for frame in self._decoder:
-            # Step over the frames that the decoder was allowed to skip, and has skipped: this frame is later than them.
-            while frame_ids[self.next_index] in self._skippable_stamps and frame_ids[self.next_index] < (
-                frame.pts or 0
-            ):
-                self.next_index += 1
-                self.recent.clear()
-            # In ``listing.packets``, -1 marks a frame whose packet is unknown.
-            frame_id = -1 if frame.pts is None and listing.packets else frame.pts
-            expected_id = frame_ids[self.next_index]
-            if frame_id == expected_id:
-                is_after_seek = False
+            self._step_over_skipped_frames(frame)
+            frame_id = self._identify(frame)
+            if frame_id == self._frame_ids[self.next_index]:
+                is_just_after_seek = False
                 self._append_frame(frame)
                 if self.next_index > index:
                     return
-            elif listing.packets:
-                # Right after a seek, the decoder may first output a few frames that precede the keyframe.
-                if not is_after_seek or frame_id not in frame_ids[max(0, self.next_index - 32) : self.next_index]:
-                    break
-            # Located by timestamps: an earlier frame precedes the keyframe and is ignored, but a later one shows a gap.
-            elif frame_id is None or frame_id > expected_id:
+            elif not self._is_leading_frame(frame_id, is_just_after_seek):
                 break
-        raise _FrameMismatchError  # an unexpected frame came, or the file ended before the requested one
+        raise _FrameMismatchError
+
+    def _choose_keyframe(self, index: int) -> int | None:
+        """Return the position, among the keyframes, of the last one up to a frame; None if seeking saves no work."""
+        position = bisect.bisect_right(self.frame_index.keyframes, index) - 1
+        if not self._may_seek or position < 0:
+            return None
+        num_saved_frames = self.frame_index.keyframes[position] - self.next_index
+        return position if num_saved_frames > _MAX_FRAMES_WITHOUT_SEEK else None
+
+    def _allow_skipping_before(self, index: int) -> None:
+        """Tell `_skip_unneeded_frames` that the frames before this one are not needed."""
+        self._first_needed_stamp = self._frame_ids[index] if index > self.next_index else NO_TIMESTAMP
+        self._skippable_stamps.clear()
+
+    def _step_over_skipped_frames(self, frame: VideoFrame) -> None:
+        """Advance ``next_index`` past the frames that the decoder was allowed to skip, and skipped before this one."""
+        while (expected_id := self._frame_ids[self.next_index]) in self._skippable_stamps:
+            if expected_id >= (frame.pts or 0):
+                return
+            self.next_index += 1
+            self.recent.clear()
+
+    def _identify(self, frame: VideoFrame) -> int | None:
+        """Return a decoded frame's timestamp or packet index, to be compared with `_frame_ids`."""
+        if frame.pts is None and not self._locates_by_timestamp:
+            return UNKNOWN_PACKET
+        return frame.pts
+
+    def _is_leading_frame(self, frame_id: int | None, is_just_after_seek: bool) -> bool:
+        """Return whether an unexpected frame merely precedes the keyframe, and can be ignored. Others show a gap."""
+        if self._locates_by_timestamp:
+            return frame_id is not None and frame_id < self._frame_ids[self.next_index]
+        earliest_index = max(0, self.next_index - _MAX_LEADING_FRAMES)
+        return is_just_after_seek and frame_id in self._frame_ids[earliest_index : self.next_index]
 
     def _open(self) -> InputContainer:
         """Open the file, to decode from its start."""
         path = self.file.path
-        reordered = self.listing.reordered if self._uses_fast_path else None
-        container = self._container = open_file(path, trial=reordered is None)
+        reorder_depth = self.frame_index.reorder_depth if self._uses_fast_path else None
+        container = open_file(path, trial=reorder_depth is None)
+        self._container = container
         self._stream = prepare_stream(container, path)
-        if reordered is not None:
-            self._stream.codec_context.reorder_depth = reordered
-        if not self._uses_fast_path and not self.listing.packets:
+        if reorder_depth is not None:
+            self._stream.codec_context.reorder_depth = reorder_depth
+        if self._locates_by_timestamp and not self._uses_fast_path:
             # Several threads would decode ahead, and fail on damage that lies after the requested frames.
             self._stream.codec_context.thread_count = 1
-        self._decode(container, container.demux(self._stream), 0)
+        self._start_decoding(container, container.demux(self._stream))
         return container
 
     def _append_frame(self, frame: VideoFrame) -> None:
+        """Accept the next frame, and drop the recent frames that no longer fit."""
         self.next_index += 1
         self.recent.append(frame)
         capacity = MAX_RECENT_BYTES // count_frame_bytes(frame) if self._overlap else 0
@@ -216,39 +257,43 @@ class Cursor:
             self.recent.popleft()
 
     def _seek(self, container: InputContainer, keyframe_position: int) -> None:
-        """Seek to the keyframe ``listing.keyframes[keyframe_position]``."""
-        listing = self.listing
+        """Seek to a keyframe, given by its position among the keyframes, and start decoding there."""
         self._has_seeked = True
-        self.next_index = listing.keyframes[keyframe_position]
+        self.next_index = self.frame_index.keyframes[keyframe_position]
         self.recent.clear()
-        if not listing.packets:
-            container.seek(listing.stamps[self.next_index], stream=self._stream)
-            self._decode(container, container.demux(self._stream), 0)
-            return
-        # Timestamps are unreliable here. Seek to the keyframe's block, and recognise its packet by offset and checksum.
-        position, checksum, stamp = listing.entries[3 * keyframe_position : 3 * keyframe_position + 3]
-        if container.format.name in MPEG_STREAM_FORMATS:
-            container.seek(position, unsupported_byte_offset=True)
+        if self._locates_by_timestamp:
+            container.seek(self.frame_index.stamps[self.next_index], stream=self._stream)
+            self._start_decoding(container, container.demux(self._stream))
         else:
-            container.seek(stamp, stream=self._stream)
+            packets = self._seek_to_packet(container, self.frame_index.get_seek_point(keyframe_position))
+            self._start_decoding(
+                container, packets, first_packet_index=self.frame_index.packet_indices[self.next_index]
+            )
+
+    def _seek_to_packet(self, container: InputContainer, point: SeekPoint) -> Iterator[Packet[VideoStream]]:
+        """Seek to a keyframe's block, recognise its packet by offset and checksum, and return the packets from it on."""
+        if container.format.name in MPEG_STREAM_FORMATS:
+            container.seek(point.block_offset, unsupported_byte_offset=True)
+        else:
+            container.seek(point.decoding_stamp, stream=self._stream)
         packets = container.demux(self._stream)
         for packet in packets:
-            if packet.pos in (position, None) and zlib.crc32(bytes(packet)) == checksum:
-                self._decode(container, itertools.chain([packet], packets), listing.packets[self.next_index])
-                return
-            if (packet.pos or 0) > position:
+            if packet.pos in (point.block_offset, None) and zlib.crc32(bytes(packet)) == point.checksum:
+                return itertools.chain([packet], packets)
+            if (packet.pos or 0) > point.block_offset:
                 break
         raise _FrameMismatchError
 
-    def _decode(
-        self, container: InputContainer, packets: Iterator[Packet[VideoStream]], first_packet_index: int
+    def _start_decoding(
+        self, container: InputContainer, packets: Iterator[Packet[VideoStream]], first_packet_index: int = 0
     ) -> None:
         """Start decoding these packets. ``first_packet_index`` matters only if frames are located by packet index."""
-        if self._uses_fast_path and not self.listing.packets and self._stream.codec_context.name == "h264":
+        if not self._locates_by_timestamp:
+            self._decoder = decode(container, self._stream, self.file.path, packets, first_packet_index)
+            return
+        if self._uses_fast_path and self._stream.codec_context.name == "h264":
             packets = self._skip_unneeded_frames(packets)
-        self._decoder = decode(
-            container, self._stream, self.file.path, packets, first_packet_index if self.listing.packets else None
-        )
+        self._decoder = decode(container, self._stream, self.file.path, packets)
 
     def _skip_unneeded_frames(self, packets: Iterator[Packet[VideoStream]]) -> Iterator[Packet[VideoStream]]:
         """Let the decoder skip B-frames that are not needed, if no other frame refers to them.
@@ -259,10 +304,11 @@ class Cursor:
         max_stamp = NO_TIMESTAMP
         for packet in packets:
             stamp = max_stamp if packet.pts is None else packet.pts
-            # A packet whose timestamp is below that of an earlier packet is a B-frame.
-            if skippable := stamp < min(max_stamp, self._first_needed_stamp):
+            is_b_frame = stamp < max_stamp  # it is shown before a frame that is decoded earlier
+            is_skippable = is_b_frame and stamp < self._first_needed_stamp
+            if is_skippable:
                 self._skippable_stamps.add(stamp)
-            context.skip_frame = "NONREF" if skippable else "DEFAULT"
+            context.skip_frame = "NONREF" if is_skippable else "DEFAULT"
             max_stamp = max(max_stamp, stamp)
             yield packet
 
@@ -312,8 +358,10 @@ def borrow_cursor(file: FileVersion, first_frame: int) -> Iterator[Cursor]:
 
 
 def _exceeds_limits(cursors: list[Cursor]) -> bool:
-    pixels = sum(cursor.listing.size[0] * cursor.listing.size[1] for cursor in cursors)
-    return len(cursors) > MAX_CURSORS or len({cursor.file for cursor in cursors}) > MAX_FILES or pixels > MAX_PIXELS
+    """Return whether one thread may not keep all of these cursors open."""
+    num_files = len({cursor.file for cursor in cursors})
+    num_pixels = sum(math.prod(cursor.frame_index.size) for cursor in cursors)
+    return len(cursors) > MAX_CURSORS or num_files > MAX_FILES or num_pixels > MAX_PIXELS
 
 
 def close_idle_cursors() -> None:

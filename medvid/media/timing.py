@@ -57,55 +57,84 @@ class Timing(NamedTuple):
     notes: tuple[str, ...] = ()
 
 
-def infer_timing(stamps: Sequence[int], tick_s: float, rates: Sequence[float], container: str) -> Timing:
+def infer_timing(stamps: Sequence[int], tick_s: float, rates: Sequence[float], format_name: str) -> Timing:
     """Return the frame rate, and the frame times if it is variable. Rounded timestamps do not make a rate variable.
 
     Args:
         stamps: the timestamps in presentation order; some or all may be `NO_TIMESTAMP`.
         tick_s: their unit, in seconds.
         rates: the frame rates in the header, the most trusted first. A rate is used only if the stamps agree with it.
-        container: FFmpeg's name of the container format.
+        format_name: FFmpeg's name of the container format.
     """
-    ticks, has_jumps = _repair_timestamps(stamps, tick_s, restarts=container in ("mpeg", "mpegts"))
+    ticks, has_jumps = _repair_timestamps(stamps, tick_s, clock_may_restart=format_name in ("mpeg", "mpegts"))
     notes = [_CLOCK_JUMPS_NOTE] if has_jumps else []
     if ticks is None:
-        rate = rates[0] if rates else None
-        return Timing(None, (), (_IMPOSSIBLE_RATE_NOTE,)) if rate and rate > _MAX_FPS else Timing(rate)
-    times = ticks * tick_s
-    intervals = np.diff(ticks)
-    indices = np.arange(len(times))
-    mean_interval_s = float(times[-1]) / len(intervals)
-    # A frame may deviate from a constant rate by the rounding of the timestamps, or by their usual jitter. The true
-    # resolution may be coarser than a tick, so it is measured as the greatest common divisor of the intervals.
-    resolution_s = max(0.001, int(np.gcd.reduce(intervals.round().astype(np.int64))) * tick_s)
-    rounding_s = resolution_s if resolution_s <= min(1.001 * _COARSEST_TICK_S, mean_interval_s / 2) else 0.0
-    jitter_s = (_MAX_MISPLACEMENT if container == "mpeg" else _MAX_JITTER) * mean_interval_s
-    tolerance_s = 0.999 * max(rounding_s, jitter_s)  # a deviation of a whole step of the resolution is not rounding
+        header_rate = rates[0] if rates else None
+        if header_rate and header_rate > _MAX_FPS:
+            return Timing(fps=None, notes=(_IMPOSSIBLE_RATE_NOTE,))
+        return Timing(header_rate)
+    rate, is_constant = _choose_rate(ticks, tick_s, rates, format_name)
+    if rate > _MAX_FPS:
+        return Timing(fps=None, notes=(_IMPOSSIBLE_RATE_NOTE,))
+    if is_constant:
+        is_one_frame_per_tick = ticks[-1] == len(ticks) - 1
+        is_clock_rate = round(rate) == 1000 if format_name == "avi" else rate >= 1000
+        if is_one_frame_per_tick and is_clock_rate:
+            notes.append(_CLOCK_RATE_NOTE)
+        return Timing(rate, notes=tuple(notes))
+    if _has_dropped_frames(np.diff(ticks)):
+        notes.append(_DROPPED_FRAMES_NOTE)
+    times_s = ticks * tick_s
+    return Timing(rate, tuple(times_s.tolist()), tuple(notes))
+
+
+def _choose_rate(
+    ticks: npt.NDArray[np.float64], tick_s: float, header_rates: Sequence[float], format_name: str
+) -> tuple[float, bool]:
+    """Return the frame rate for increasing timestamps from 0, and whether it is constant."""
+    times_s = ticks * tick_s
+    indices = np.arange(len(times_s))
+    mean_interval_s = float(times_s[-1]) / (len(times_s) - 1)
+    tolerance_s = _compute_tolerance_s(np.diff(ticks), tick_s, mean_interval_s, format_name)
 
     def fits(rate: float, max_error_s: float) -> bool:
         """Whether every frame lies within this error of where a constant rate would put it."""
-        return bool(np.abs(times - indices / rate).max() < max_error_s)
+        return bool(np.abs(times_s - indices / rate).max() < max_error_s)
 
     # Prefer a header's rate that explains every timestamp, then one within 0.2 % of the mean, then the mean itself.
-    exact_rates = [rate for rate in rates if fits(rate, max(tolerance_s, 0.999 * min(tick_s, 0.001)))]
-    close_rates = [rate for rate in rates if math.isclose(rate * mean_interval_s, 1, rel_tol=2e-3)]
-    measured_rate = float(f"{1 / mean_interval_s:.12g}")
-    rate = next(iter(exact_rates + close_rates), measured_rate)
-    if rate > _MAX_FPS:
-        return Timing(None, (), (_IMPOSSIBLE_RATE_NOTE,))
-    if exact_rates or fits(1 / mean_interval_s, tolerance_s):  # a constant rate
-        is_one_frame_per_tick = ticks[-1] == len(intervals)
-        is_clock_rate = round(rate) == 1000 if container == "avi" else rate >= 1000
-        if is_one_frame_per_tick and is_clock_rate:
-            notes.append(_CLOCK_RATE_NOTE)
-        return Timing(rate, (), tuple(notes))
-    # Dropped frames show as intervals that are whole multiples of the median one (within 10 %), while at least three
-    # quarters of all intervals are single ones.
+    header_tolerance_s = max(tolerance_s, 0.999 * min(tick_s, 0.001))
+    for rate in header_rates:
+        if fits(rate, header_tolerance_s):
+            return rate, True
+    close_rates = [rate for rate in header_rates if math.isclose(rate * mean_interval_s, 1, rel_tol=2e-3)]
+    mean_rate = float(f"{1 / mean_interval_s:.12g}")
+    is_constant = fits(1 / mean_interval_s, tolerance_s)
+    return close_rates[0] if close_rates else mean_rate, is_constant
+
+
+def _compute_tolerance_s(
+    intervals: npt.NDArray[np.float64], tick_s: float, mean_interval_s: float, format_name: str
+) -> float:
+    """Return how far a frame may deviate from a constant rate, by the rounding of timestamps or their usual jitter."""
+    # The true resolution may be coarser than a tick, so it is measured as the greatest common divisor of the intervals.
+    resolution_ticks = int(np.gcd.reduce(intervals.round().astype(np.int64)))
+    resolution_s = max(0.001, resolution_ticks * tick_s)
+    may_be_rounding = resolution_s <= min(1.001 * _COARSEST_TICK_S, mean_interval_s / 2)
+    rounding_s = resolution_s if may_be_rounding else 0.0
+    jitter_s = (_MAX_MISPLACEMENT if format_name == "mpeg" else _MAX_JITTER) * mean_interval_s
+    return 0.999 * max(rounding_s, jitter_s)  # a deviation of a whole step of the resolution is not rounding
+
+
+def _has_dropped_frames(intervals: npt.NDArray[np.float64]) -> bool:
+    """Return whether the intervals between frames are those of a constant rate from which some frames are missing."""
     multiples = intervals[:-_REORDER_DEPTH] / np.median(intervals)
     rounded = multiples.round()
-    if (rounded > 1).any() and np.mean(rounded == 1) >= 0.75 and (abs(multiples - rounded) < 0.1 * rounded).all():
-        notes.append(_DROPPED_FRAMES_NOTE)
-    return Timing(rate, tuple(times.tolist()), tuple(notes))
+    has_gaps = (rounded > 1).any()
+    if not has_gaps:
+        return False
+    is_mostly_regular = np.mean(rounded == 1) >= 0.75
+    are_whole_multiples = (abs(multiples - rounded) < 0.1 * rounded).all()
+    return bool(is_mostly_regular and are_whole_multiples)
 
 
 def attach_times(frames: Iterable[VideoFrame], tick_s: float, rate: float) -> Iterator[tuple[VideoFrame, float]]:
@@ -126,18 +155,18 @@ def attach_times(frames: Iterable[VideoFrame], tick_s: float, rate: float) -> It
 
 
 def _repair_timestamps(
-    stamps: Sequence[int], tick_s: float, restarts: bool
+    stamps: Sequence[int], tick_s: float, clock_may_restart: bool
 ) -> tuple[npt.NDArray[np.float64] | None, bool]:
     """Return increasing timestamps from 0 (None if too few are usable), and whether the clock jumps.
 
-    Missing and non-increasing timestamps are interpolated. If the format's clock ``restarts`` where files were joined,
+    Missing and non-increasing timestamps are interpolated. If the format's clock ``clock_may_restart`` where files were joined,
     each jump is replaced by the median interval.
     """
     all_stamps = np.asarray(stamps, np.int64)
     indices = np.flatnonzero(all_stamps != NO_TIMESTAMP)
     valid_stamps = all_stamps[indices].astype(np.float64)
     # Many decreasing steps mean that the stamps are in decoding order.
-    if not restarts or (np.diff(valid_stamps) < 0).sum() > max(2, len(valid_stamps) / 10):
+    if not clock_may_restart or (np.diff(valid_stamps) < 0).sum() > max(2, len(valid_stamps) / 10):
         valid_stamps = np.sort(valid_stamps)
     index_gaps = np.diff(indices)
     intervals = np.diff(valid_stamps) / index_gaps
@@ -146,7 +175,7 @@ def _repair_timestamps(
     median_interval = float(np.median(intervals[intervals > 0]))
     is_backward_jump = intervals < -_MAX_MISPLACEMENT * median_interval
     is_forward_jump = intervals > max(_MIN_JUMP_S / tick_s, 10 * median_interval)
-    is_jump = restarts & (is_backward_jump | is_forward_jump)
+    is_jump = clock_may_restart & (is_backward_jump | is_forward_jump)
     # The stamps near a jump are FFmpeg's guesses, so they are replaced too.
     is_near_jump = np.convolve(is_jump, np.ones(2 * _REORDER_DEPTH + 1))[_REORDER_DEPTH:-_REORDER_DEPTH] > 0
     steps = np.where(is_near_jump, median_interval * index_gaps, np.diff(valid_stamps))

@@ -16,12 +16,14 @@ import itertools
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import cast
+from typing import NamedTuple, cast
 
 import numpy as np
+from av.container import InputContainer
 from av.sidedata.sidedata import SideData, SideDataContainer
 from av.video.frame import VideoFrame
 from av.video.reformatter import Colorspace, VideoReformatter
+from av.video.stream import VideoStream
 
 from medvid.audience import for_commands, name_file
 from medvid.media.containers import (
@@ -84,12 +86,36 @@ class VideoInfo(CineInfo):
         lossy: whether the codec is lossy.
         exact: whether all 256 grey values survive, as class indices in a mask need. That takes a lossless codec with
             8-bit RGB or grey pixels: the conversion to YUV merges some values.
-        slowing: the factor by which the file plays slower than it was recorded. ``fps`` and times are corrected for it.
+        slow_motion_factor: the factor by which the file plays slower than it was recorded. ``fps`` and times are corrected for it.
     """
 
     lossy: bool = True
     exact: bool = False
-    slowing: float = 1.0
+    slow_motion_factor: float = 1.0
+
+
+class _Orientation(NamedTuple):
+    """How to turn a stored frame upright: transpose it or not, then step along rows and columns (-1 mirrors)."""
+
+    is_transposed: bool = False
+    row_step: int = 1
+    column_step: int = 1
+
+
+_QUARTER_TURNS = (
+    _Orientation(),
+    _Orientation(is_transposed=True, row_step=-1),
+    _Orientation(row_step=-1, column_step=-1),
+    _Orientation(is_transposed=True, column_step=-1),
+)
+"""The orientations for rotations by 0, 90, 180 and 270 degrees."""
+
+
+class _FirstFrame(NamedTuple):
+    """The height and width of a video's first frame as stored, and whether they are swapped when it is shown."""
+
+    size: tuple[int, int]
+    is_transposed: bool
 
 
 def probe(path: str) -> VideoInfo:
@@ -107,57 +133,66 @@ def _probe(file: FileVersion) -> VideoInfo:
         header_fps = read_frame_rate(stream, file)
         rates = [float(rate) for rate in (header_fps, stream.guessed_rate) if rate]
         lossy = bool(stream.codec_context.codec.lossy)
-        pixel_format = stream.codec_context.format  # unknown in raw files of some programs
-        exact = False
-        if not lossy and pixel_format is not None and (pixel_format.is_rgb or len(pixel_format.components) == 1):
-            exact = pixel_format.components[0].bits <= 8
+        exact = not lossy and _has_exact_pixel_format(stream)
         num_frames = count_frames(container, stream, file)
         if not num_frames:
             raise _make_empty_error(file.path)
-        format_name = container.format.name
+        stamps = read_timestamps(container, stream, file, num_frames)
         tick_s = float(stream.time_base or 0)
-        fps, times_s, timing_notes = infer_timing(
-            read_timestamps(container, stream, file, num_frames), tick_s, rates, format_name
-        )
+        fps, times_s, timing_notes = infer_timing(stamps, tick_s, rates, container.format.name)
         notes: list[Note] = list(timing_notes)
-        aspect = float(stream.sample_aspect_ratio or 1)
-        slowing = find_slow_motion_factor(container.metadata, fps, times_s)
-        if slowing != 1:
+        pixel_aspect = float(stream.sample_aspect_ratio or 1)
+        slow_motion_factor = find_slow_motion_factor(container.metadata, fps, times_s)
+        if slow_motion_factor != 1:
             advice = for_commands(". To overrule that, give the column fps in a manifest")
             notes.append(Remark("doubt", _SLOW_MOTION_NOTE + advice, code="slow_motion"))
-        if format_name in ELEMENTARY_FORMATS:
-            notes.append(_ELEMENTARY_STREAM_NOTE)
-        if has_several_videos(container):
-            notes.append(_SEVERAL_VIDEOS_NOTE + for_commands(". To use another: ffmpeg -i IN -map 0:v:1 -c copy OUT"))
-        if format_name != "avi" and inspect_container(container, file.path) is Integrity.UNFINISHED:
-            notes.append(_UNFINISHED_NOTE)
-    if not 1 / _MAX_PIXEL_ASPECT <= aspect <= _MAX_PIXEL_ASPECT:
+        notes += _list_container_notes(container, file.path)
+    if not 1 / _MAX_PIXEL_ASPECT <= pixel_aspect <= _MAX_PIXEL_ASPECT:
         notes.append(_BAD_ASPECT_NOTE)
-        aspect = 1.0
-    if aspect != 1:
-        # The aspect ratio refers to the stored frame. Frames are returned upright, so a quarter turn inverts it.
-        _, is_transposed = _inspect_first_frame(file)
-        if is_transposed:
-            aspect = 1 / aspect
+        pixel_aspect = 1.0
+    # The aspect ratio refers to the stored frame. Frames are returned upright, so a quarter turn inverts it.
+    if pixel_aspect != 1 and _inspect_first_frame(file).is_transposed:
+        pixel_aspect = 1 / pixel_aspect
     return VideoInfo(
         num_frames,
-        fps and fps * slowing,
-        times_s=TimeStamps((time_s / slowing for time_s in times_s), header_fps),
-        slowing=slowing,
+        fps and fps * slow_motion_factor,
+        times_s=TimeStamps((time_s / slow_motion_factor for time_s in times_s), header_fps),
+        slow_motion_factor=slow_motion_factor,
         lossy=lossy,
         exact=exact,
         notes=tuple(notes),
-        pixel_aspect=aspect,
+        pixel_aspect=pixel_aspect,
     )
 
 
+def _has_exact_pixel_format(stream: VideoStream) -> bool:
+    """Return whether a stream stores RGB or grey pixels of at most 8 bits, so that no conversion merges values."""
+    pixel_format = stream.codec_context.format
+    if pixel_format is None:  # as in the raw files of some programs
+        return False
+    is_grey = len(pixel_format.components) == 1
+    return (pixel_format.is_rgb or is_grey) and pixel_format.components[0].bits <= 8
+
+
+def _list_container_notes(container: InputContainer, path: str) -> list[str]:
+    """Return the notes for the user about the structure of a file."""
+    notes = []
+    if container.format.name in ELEMENTARY_FORMATS:
+        notes.append(_ELEMENTARY_STREAM_NOTE)
+    if has_several_videos(container):
+        notes.append(_SEVERAL_VIDEOS_NOTE + for_commands(". To use another: ffmpeg -i IN -map 0:v:1 -c copy OUT"))
+    if container.format.name != "avi" and inspect_container(container, path) is Integrity.UNFINISHED:
+        notes.append(_UNFINISHED_NOTE)
+    return notes
+
+
 @functools.lru_cache(maxsize=4096)
-def _inspect_first_frame(file: FileVersion) -> tuple[tuple[int, int], bool]:
-    """Return height and width of the first frame as stored, and whether they are swapped when it is shown."""
+def _inspect_first_frame(file: FileVersion) -> _FirstFrame:
+    """Decode the first frame, for its size and orientation."""
     with open_video(file.path) as (container, stream):
         stream.codec_context.thread_type = "NONE"
         for frame in decode(container, stream, file.path):
-            return (frame.height, frame.width), _read_orientation(frame)[0]
+            return _FirstFrame((frame.height, frame.width), _read_orientation(frame).is_transposed)
     raise _make_empty_error(file.path)
 
 
@@ -172,7 +207,7 @@ def frame_times(path: str) -> tuple[float, ...]:
             return ()
         if stamps and has_guessed_timestamps(container, stream):  # each stamp is the time of the next frame
             stamps = tuple(entry.timestamp for entry in stream.index_entries)
-        tick_s = float(stream.time_base) / info.slowing if stream.time_base else 0.0
+        tick_s = float(stream.time_base) / info.slow_motion_factor if stream.time_base else 0.0
     return tuple((stamp - stamps[0]) * tick_s for stamp in stamps) if tick_s else ()
 
 
@@ -192,8 +227,8 @@ def recording(path: str) -> bytes:
 
 def size(path: str) -> tuple[int, int]:
     """Return height and width of the first frame, upright."""
-    shape = read(path, [0]).shape
-    return shape[1], shape[2]
+    height, width = read(path, [0]).shape[1:3]
+    return height, width
 
 
 def read(path: str, frames: Sequence[int]) -> Array:
@@ -215,13 +250,13 @@ def read_each(path: str, frames: Sequence[int]) -> Iterator[tuple[list[int], Arr
     reformatter = VideoReformatter()
     shape: tuple[int, ...] | None = None
     frame_cache = get_frame_cache()
-    # Choose the cursor for the first frame that is not cached. If all are, only its listing is used, so any will do.
+    # Choose the cursor for the first frame that is not cached. If all are, only its index is used, so any will do.
     first_decoded = next((index for index in indices if frame_cache.get(file, index) is None), sys.maxsize)
     with translate_ffmpeg_errors(path), borrow_cursor(file, max(0, first_decoded)) as cursor:
-        if not cursor.listing.frames:
+        if not cursor.frame_index.frames:
             raise _make_empty_error(path)
-        check_range(path, indices, cursor.listing.frames)
-        header_size = cursor.listing.size
+        check_range(path, indices, cursor.frame_index.frames)
+        header_size = cursor.frame_index.size
         for index in indices:
             if (frame := frame_cache.get(file, index)) is None:
                 frame = cursor.frame(index)
@@ -230,7 +265,10 @@ def read_each(path: str, frames: Sequence[int]) -> Iterator[tuple[list[int], Arr
                 image = convert_to_upright_rgb(frame, reformatter, f"The {name_file('video', path)}")
             stored_size = (frame.height, frame.width)
             shape = shape or image.shape
-            if image.shape != shape or (stored_size != header_size and stored_size != _inspect_first_frame(file)[0]):
+            has_expected_size = image.shape == shape and (
+                stored_size == header_size or stored_size == _inspect_first_frame(file).size
+            )
+            if not has_expected_size:
                 raise _make_size_change_error(path, index)
             yield positions[index], image
 
@@ -323,9 +361,9 @@ def convert_to_upright_rgb(frame: VideoFrame, reformatter: VideoReformatter, sub
     if not is_transposed and column_step == 1:
         return image[::row_step]
     pixels = image.view("V3")  # one 3-byte item per pixel, so that pixels are copied whole, not channel by channel
-    return np.ascontiguousarray((pixels.swapaxes(0, 1) if is_transposed else pixels)[::row_step, ::column_step]).view(
-        np.uint8
-    )
+    if is_transposed:
+        pixels = pixels.swapaxes(0, 1)
+    return np.ascontiguousarray(pixels[::row_step, ::column_step]).view(np.uint8)
 
 
 def _convert_to_rgb(frame: VideoFrame, reformatter: VideoReformatter, subject: str) -> Array:
@@ -344,20 +382,20 @@ def _convert_to_rgb(frame: VideoFrame, reformatter: VideoReformatter, subject: s
     return image
 
 
-def _read_orientation(frame: VideoFrame) -> tuple[bool, int, int]:
-    """Return how to display a frame: whether to transpose it, and then the step (1 or -1) along rows and columns."""
+def _read_orientation(frame: VideoFrame) -> _Orientation:
+    """Return how to turn a frame upright, according to its display matrix."""
     try:  # not frame.side_data, whose cycle of references keeps the frame in memory
         side_data = cast("Mapping[str, SideData]", SideDataContainer(frame))  # type: ignore[call-arg]
         matrix = np.frombuffer(bytes(side_data["DISPLAYMATRIX"]), np.int32)
     except KeyError:
-        return False, 1, 1
+        return _Orientation()
     except ValueError:  # PyAV fails on some other side data of this frame; only the rotation is then available
-        by_quarter_turns = ((False, 1, 1), (True, -1, 1), (False, -1, -1), (True, 1, -1))
-        return by_quarter_turns[round(frame.rotation / 90) % 4]
+        return _QUARTER_TURNS[round(frame.rotation / 90) % 4]
     right_x, right_y, _, down_x, down_y = matrix[:5].tolist()  # where the stored image's x and y axes point
-    swapped = abs(right_y) > abs(right_x)
-    down, right = (right_y, down_x) if swapped else (down_y, right_x)
-    return swapped, -1 if down < 0 else 1, -1 if right < 0 else 1
+    is_transposed = abs(right_y) > abs(right_x)
+    down = right_y if is_transposed else down_y
+    right = down_x if is_transposed else right_x
+    return _Orientation(is_transposed, row_step=-1 if down < 0 else 1, column_step=-1 if right < 0 else 1)
 
 
 def _make_size_change_error(path: str, index: int) -> DataError:
