@@ -296,10 +296,10 @@ class FrameIndex:
         frames: the number of frames.
         stamps: the timestamp of each frame; empty if frames cannot be located by them.
         keyframes: indices of the frames at which decoding can start.
-        clock: the timestamps as they are stored, even if some are `NO_TIMESTAMP` or do not increase.
+        raw_stamps: the timestamps as they are stored, even if some are `NO_TIMESTAMP` or do not increase.
         size: height and width as stored, according to the header or the first frame.
         packet_indices: the index of each frame's packet; empty unless the video was decoded.
-        entries: the `SeekPoint` of each keyframe, concatenated to save memory; empty unless the video was decoded.
+        flat_seek_points: the `SeekPoint` of each keyframe, concatenated to save memory; empty unless the video was decoded.
         reorder_depth: for H.264 in MP4 and MOV, the number of frames that the decoder holds back to reorder B-frames; else
             None. Knowing it, a cursor can reopen the file without trial decoding (see `open_file`).
     """
@@ -307,17 +307,17 @@ class FrameIndex:
     frames: int
     stamps: Sequence[int] = ()
     keyframes: Sequence[int] = ()
-    clock: Sequence[int] = ()
+    raw_stamps: Sequence[int] = ()
     size: tuple[int, int] = (0, 0)
     packet_indices: Sequence[int] = ()
-    entries: Sequence[int] = ()
+    flat_seek_points: Sequence[int] = ()
     reorder_depth: int | None = None
 
     def get_seek_point(self, keyframe_position: int) -> SeekPoint:
         """Return how to seek to ``keyframes[keyframe_position]`` in a video that was indexed by decoding."""
         num_fields = len(SeekPoint._fields)
         start = num_fields * keyframe_position
-        return SeekPoint(*self.entries[start : start + num_fields])
+        return SeekPoint(*self.flat_seek_points[start : start + num_fields])
 
 
 class _PacketInfo(NamedTuple):
@@ -381,7 +381,7 @@ def read_timestamps(
         last_entry = entries[num_frames - 1]
         if container.format.name == "avi" or last_entry.pos >= file.size:  # the latter shows a truncated file
             return [entry.timestamp for entry in entries]
-    return list_frames(file).clock
+    return list_frames(file).raw_stamps
 
 
 def _are_all_frames_shown(container: InputContainer, stream: VideoStream) -> bool:

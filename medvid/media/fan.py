@@ -114,9 +114,11 @@ def _check_mask_size(path: str, video: Source) -> None:
     except DataError:
         return
     if mask_size != frame_size:
+        mask_height, mask_width = mask_size
+        frame_height, frame_width = frame_size
         raise DataError(
-            f"The fan mask {path} is {mask_size[1]}x{mask_size[0]} pixels while the frames are "
-            f"{frame_size[1]}x{frame_size[0]}. Draw it on a frame of the clip, or set clip.fan_crop=estimate."
+            f"The fan mask {path} is {mask_width}x{mask_height} pixels while the frames are "
+            f"{frame_width}x{frame_height}. Draw it on a frame of the clip, or set clip.fan_crop=estimate."
         )
 
 

@@ -62,9 +62,8 @@ def _estimate_video_box(video: Source, num_frames: int, files: tuple[FileVersion
 
 def choose_sample_frames(num_frames: int) -> list[int]:
     """Return the indices of the equally spaced frames from which the sector of a clip is estimated."""
-    return [
-        int(index) for index in np.unique(np.linspace(0, num_frames - 1, min(num_frames, NUM_SAMPLED_FRAMES)).round())
-    ]
+    positions = np.linspace(0, num_frames - 1, min(num_frames, NUM_SAMPLED_FRAMES))
+    return [int(index) for index in np.unique(positions.round())]
 
 
 def compute_bounding_box(mask: Bools) -> Box:
@@ -83,7 +82,7 @@ def estimate_sector_box(chunks: Iterable[Array]) -> Box:
     cells = []
     for images in chunks:
         height, width = images.shape[1:3]
-        cell_size = max(1, -(-max(height, width) // _MAX_GRID_SIDE))
+        cell_size = max(1, -(-max(height, width) // _MAX_GRID_SIDE))  # a division that rounds up
         cells.append(_downsample_to_grey(images, cell_size))
     sector = segment_sector(np.concatenate(cells))
     if sector is None:
@@ -111,19 +110,21 @@ def segment_sector(grey: npt.NDArray[np.float32]) -> Bools | None:
     """Return the sector's mask, bool [h,w], in downsampled grey frames [T,h,w]; None if it cannot be found."""
     size = grey.shape[1:]
     area = size[0] * size[1]
-    change = np.ptp(grey, axis=0)
+    temporal_range = np.ptp(grey, axis=0)
     background = _estimate_background(grey)
-    bright = keep_solid_regions(grey.max(0) > background + _MIN_BRIGHTNESS, size)
-    changing = keep_solid_regions(change > _MIN_CHANGE, size)
-    sector = _find_largest_component(changing)
+    is_bright = keep_solid_regions(grey.max(0) > background + _MIN_BRIGHTNESS, size)
+    is_changing = keep_solid_regions(temporal_range > _MIN_CHANGE, size)
+    sector = _find_largest_component(is_changing)
     if sector is None or sector.sum() < _MIN_SECTOR_FRACTION * area:  # a still image: only brightness is left as a cue
-        sector = _find_largest_component(bright)
+        sector = _find_largest_component(is_bright)
         if sector is None or sector.sum() < _MIN_SECTOR_FRACTION * area:
             return None
-        return _add_fragments(sector, bright, _MIN_FRAGMENT_FRACTION * area)
-    sector = _add_fragments(sector, changing, _MIN_FRAGMENT_FRACTION * area)
-    sector = _add_overlapping_components(sector, keep_solid_regions(change > _MIN_FAINT_CHANGE, size))  # dark regions
-    return _add_overlapping_components(sector, bright)  # static regions, such as the skin line
+        return _add_fragments(sector, is_bright, _MIN_FRAGMENT_FRACTION * area)
+    sector = _add_fragments(sector, is_changing, _MIN_FRAGMENT_FRACTION * area)
+    sector = _add_overlapping_components(
+        sector, keep_solid_regions(temporal_range > _MIN_FAINT_CHANGE, size)
+    )  # dark regions
+    return _add_overlapping_components(sector, is_bright)  # static regions, such as the skin line
 
 
 def _add_fragments(sector: Bools, candidates: Bools, min_cells: float) -> Bools:
@@ -131,7 +132,8 @@ def _add_fragments(sector: Bools, candidates: Bools, min_cells: float) -> Bools:
     extended = sector.copy()
     for component in iterate_components(candidates):
         columns = component.any(0)
-        if component.sum() >= min_cells and (columns & sector.any(0)).sum() >= 0.9 * columns.sum():
+        is_above_or_below = (columns & sector.any(0)).sum() >= 0.9 * columns.sum()
+        if component.sum() >= min_cells and is_above_or_below:
             extended |= component
     return extended
 

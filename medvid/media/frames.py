@@ -44,7 +44,9 @@ _EXIF_TRANSPOSES = {
     7: Image.Transpose.TRANSVERSE,
     8: Image.Transpose.ROTATE_90,
 }
-"""EXIF orientation → the operation that turns the image upright. From 5 on, height and width are swapped."""
+"""EXIF orientation → the operation that turns the image upright."""
+_UPRIGHT = 1
+_SIDEWAYS_ORIENTATIONS = (5, 6, 7, 8)  # these swap height and width
 
 # Some programs write colour TIFF files with the photometric interpretation of grey ones. Register these with Pillow.
 for _order in (TiffImagePlugin.II, TiffImagePlugin.MM):
@@ -77,15 +79,15 @@ def _open_image(path: str) -> Iterator[Image.Image]:
 
 
 def _get_orientation(image: Image.Image) -> int:
-    """Return the EXIF orientation of an opened image; 1, upright, if none can be read."""
+    """Return the EXIF orientation of an opened image; upright if none can be read."""
     if image.format == "TIFF":  # Pillow turns these by itself
-        return 1
+        return _UPRIGHT
     try:
         # Call the base class: the PNG override decodes the whole image to look for EXIF data after it.
         tag = Image.Image.getexif(image).get(ExifTags.Base.Orientation)
     except Exception:  # damaged EXIF data can raise nearly anything, while the pixels may be intact
-        return 1
-    return tag if tag in _EXIF_TRANSPOSES else 1
+        return _UPRIGHT
+    return tag if tag in _EXIF_TRANSPOSES else _UPRIGHT
 
 
 def read_exif_orientation(path: str) -> int:
@@ -97,7 +99,7 @@ def read_exif_orientation(path: str) -> int:
 def _apply_orientation(image: Image.Image) -> Image.Image:
     """Return the image turned upright according to its EXIF orientation."""
     orientation = _get_orientation(image)
-    return image if orientation == 1 else image.transpose(_EXIF_TRANSPOSES[orientation])
+    return image if orientation == _UPRIGHT else image.transpose(_EXIF_TRANSPOSES[orientation])
 
 
 def size(path: str) -> tuple[int, int]:
@@ -107,7 +109,8 @@ def size(path: str) -> tuple[int, int]:
         DataError: if the file is missing or no image.
     """
     with _open_image(path) as image:
-        return (image.width, image.height) if _get_orientation(image) >= 5 else (image.height, image.width)
+        is_sideways = _get_orientation(image) in _SIDEWAYS_ORIENTATIONS
+        return (image.width, image.height) if is_sideways else (image.height, image.width)
 
 
 def read_image(path: str) -> Array:
@@ -117,10 +120,9 @@ def read_image(path: str) -> Array:
         DataError: if the file is missing, damaged, or has more than 8 bits per channel.
     """
     with _open_image(path) as image:
-        # Pillow opens 16-bit colour images in an 8-bit mode. Only the raw mode in ``tile`` shows their true depth.
-        sixteen_bit_match = _SIXTEEN_BIT_RAW_MODE.search(str(getattr(image, "tile", "")))
-        if sixteen_bit_match or image.mode not in _EIGHT_BIT_MODES:
-            mode = sixteen_bit_match[0][1:] if sixteen_bit_match else image.mode
+        sixteen_bit_mode = _find_sixteen_bit_mode(image)
+        if sixteen_bit_mode or image.mode not in _EIGHT_BIT_MODES:
+            mode = sixteen_bit_mode or image.mode
             raise DataError(
                 f"The image {path} has more than 8 bits per pixel (mode {mode}), and does not say which value is "
                 "black and which white. Convert the images to 8 bits with the grey window you want."
@@ -129,6 +131,12 @@ def read_image(path: str) -> Array:
         if _has_transparency(image) and not _is_opaque(image):
             return _composite_on_black(np.asarray(image.convert("RGBA")))
         return np.asarray(_as_rgb(image))
+
+
+def _find_sixteen_bit_mode(image: Image.Image) -> str:
+    """Return the raw mode, such as ``RGB;16``, of a 16-bit file that Pillow opens in an 8-bit mode; else empty."""
+    match = _SIXTEEN_BIT_RAW_MODE.search(str(getattr(image, "tile", "")))
+    return match[0].removeprefix("'") if match else ""
 
 
 def probe(path: str) -> CineInfo:
@@ -164,16 +172,11 @@ def read_raw_mask(path: str) -> Array:
     with _open_image(path) as image:
         if image.mode == "F":
             raise DataError(f"The mask {path} holds floating point values. Store class numbers as an 8-bit PNG.")
-        if _SIXTEEN_BIT_RAW_MODE.search(str(getattr(image, "tile", ""))):
+        if _find_sixteen_bit_mode(image):
             raise DataError(f"The mask {path} has 16 bits per channel. Store class numbers as an 8-bit PNG.")
         image = _apply_orientation(image)
         if image.mode == "P":
-            colours = _get_palette_colours(image)
-            if _has_class_indices(image, colours):
-                return np.asarray(image)
-            pixels = reduce_to_grey(_composite_mask_on_black(image, path))
-            is_black_and_white = np.isin(colours, (0, 255)).all() and pixels.ndim == 2
-            return pixels > 0 if is_black_and_white else pixels
+            return _read_palette_mask(image, path)
         if _has_transparency(image):
             return reduce_to_grey(_composite_mask_on_black(image, path))
         if image.mode not in ("1", "L", "I", "I;16", "I;16B"):
@@ -181,7 +184,18 @@ def read_raw_mask(path: str) -> Array:
         if not is_lossy(path):
             return reduce_to_grey(np.asarray(image))
         pixels = reduce_to_grey(np.asarray(image), MAX_CHROMA_NOISE)
-        return np.where((pixels < MIN_WHITE) & (pixels.max() >= MIN_WHITE), np.uint8(0), pixels)
+        is_compression_noise = (pixels < MIN_WHITE) & (pixels.max() >= MIN_WHITE)
+        return np.where(is_compression_noise, np.uint8(0), pixels)
+
+
+def _read_palette_mask(image: Image.Image, path: str) -> Array:
+    """Return the indices of a palette image if they are class indices; else the colours that it displays."""
+    colours = _get_palette_colours(image)
+    if _has_class_indices(image, colours):
+        return np.asarray(image)
+    pixels = reduce_to_grey(_composite_mask_on_black(image, path))
+    is_black_and_white = np.isin(colours, (0, 255)).all() and pixels.ndim == 2
+    return pixels > 0 if is_black_and_white else pixels
 
 
 def is_lossy(path: str) -> bool:
@@ -205,10 +219,9 @@ def read_class_colours(path: str) -> dict[int, bytes]:
     with contextlib.suppress(DataError), _open_image(path) as image:
         colours = _get_palette_colours(image) if image.mode == "P" else np.empty((0, 3), np.uint8)
         if len(colours) and _has_class_indices(image, colours):
-            used = np.unique(np.asarray(image))
-            return {
-                int(class_index): colours[class_index].tobytes() for class_index in used[used < min(len(colours), 255)]
-            }
+            used_indices = np.unique(np.asarray(image))
+            class_indices = used_indices[used_indices < min(len(colours), 255)]  # 255 means unlabelled
+            return {int(class_index): colours[class_index].tobytes() for class_index in class_indices}
     return {}
 
 

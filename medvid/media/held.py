@@ -29,7 +29,7 @@ FRAMES_PER_READ = 8
 """The number of frames that are requested from a reader in one call."""
 
 
-class FrameCache:
+class DecodedFrameCache:
     """A cache of frames and images with a fixed capacity. Nothing is evicted: once it is full, it accepts no more.
 
     Attributes:
@@ -76,13 +76,13 @@ class FrameCache:
         self._images.clear()
 
 
-_current: ContextVar[FrameCache | None] = ContextVar("held_frames", default=None)
+_current: ContextVar[DecodedFrameCache | None] = ContextVar("held_frames", default=None)
 
 
 @contextmanager
 def cache_frames() -> Iterator[None]:
     """Cache the frames that the enclosed code and its background jobs read, and the masks that they write."""
-    cache = FrameCache(FRAME_CACHE_BYTES)
+    cache = DecodedFrameCache(FRAME_CACHE_BYTES)
     token = _current.set(cache)
     try:
         yield
@@ -91,9 +91,9 @@ def cache_frames() -> Iterator[None]:
         cache.release()
 
 
-def get_frame_cache() -> FrameCache:
+def get_frame_cache() -> DecodedFrameCache:
     """Return the cache of the enclosing `cache_frames`; outside of one, a cache of capacity 0."""
-    return _current.get() or FrameCache(0)
+    return _current.get() or DecodedFrameCache(0)
 
 
 def read_in_order(source: Source, frames: Sequence[int]) -> Iterator[Array]:

@@ -80,19 +80,20 @@ class FrameSubsampling:
         """Return the video that consists of the analysed frames, with their labels and times."""
         if self.keeps_all:
             return video
+        kept_frames = self.kept.tolist()
+        has_times = video.fps or video.times_s
+        times_s = tuple(self.times_s[self.kept].tolist()) if has_times else ()
+        source_frames = [video.source_frames[index] for index in kept_frames] if video.source_frames else kept_frames
+        frame_targets = {name: self._subsample_labels(np.array(labels)) for name, labels in video.frame_targets.items()}
         return replace_fields(
             video,
             frames=len(self.kept),
             streams=self.subsample_streams(video.streams),
             fps=video.fps and video.fps * len(self.kept) / video.frames,
-            times_s=tuple(self.times_s[self.kept].tolist()) if video.fps or video.times_s else (),
-            source_frames=tuple(
-                video.source_frames[index] if video.source_frames else index for index in self.kept.tolist()
-            ),
-            frame_targets={
-                name: self._subsample_labels(np.array(labels)) for name, labels in video.frame_targets.items()
-            },
-            labelled=None,
+            times_s=times_s,
+            source_frames=tuple(source_frames),
+            frame_targets=frame_targets,
+            labelled=None,  # masks and points are dropped
             model_labelled=(),
             points={},
         )

@@ -64,6 +64,15 @@ _MAX_CLUTTER = 0.2
 _MIN_TEMPLATE_MATCH = 0.4
 """Normalised correlation with its template from which a frame shows a transient text. It lets clock digits change."""
 
+_MIN_WORD_ASPECT = 1.5
+"""Minimum width of a word, relative to its height."""
+
+_MIN_VERTICAL_FRACTION = 0.05
+"""Minimum fraction of a word's columns that hold a vertical stroke. An ECG trace has fewer."""
+
+_SURROUNDING_ROWS = 3
+"""Rows above and below a word in which its clutter is measured."""
+
 
 @dataclass(frozen=True, eq=False)
 class _TextLine:
@@ -187,34 +196,44 @@ def _find_lines(darkest: Array, brightest: Array, max_clutter: float) -> Iterato
 
 def _find_bright_lines(image: Array, max_clutter: float) -> Iterator[Box]:
     """Yield a box around each bright word of a grey image, extended over nearby strokes in its row, like initials."""
-    # ``ink`` is each pixel's contrast with its surroundings. A stroke has over half of the highest contrast nearby.
-    ink = cv2.morphologyEx(image, cv2.MORPH_TOPHAT, np.ones((_MAX_STROKE_WIDTH, _MAX_STROKE_WIDTH), np.uint8))
-    peak = cv2.dilate(ink, np.ones((2 * _MAX_STROKE_WIDTH + 1, 2 * _MAX_STROKE_WIDTH + 1), np.uint8))
-    strokes = (ink > peak // 2) & (peak > _MIN_CONTRAST)
-    for start, first_row, width, height in _list_boxes(_close_row_gaps(strokes, _MAX_STROKE_WIDTH)):
-        if not _MIN_WORD_HEIGHT <= height <= _MAX_WORD_HEIGHT or width < 1.5 * height:
+    contrast = cv2.morphologyEx(image, cv2.MORPH_TOPHAT, np.ones((_MAX_STROKE_WIDTH, _MAX_STROKE_WIDTH), np.uint8))
+    peak_contrast = cv2.dilate(contrast, np.ones((2 * _MAX_STROKE_WIDTH + 1, 2 * _MAX_STROKE_WIDTH + 1), np.uint8))
+    strokes = (contrast > peak_contrast // 2) & (peak_contrast > _MIN_CONTRAST)
+    for left, top, width, height in _list_boxes(_close_row_gaps(strokes, _MAX_STROKE_WIDTH)):
+        has_word_shape = _MIN_WORD_HEIGHT <= height <= _MAX_WORD_HEIGHT and width >= _MIN_WORD_ASPECT * height
+        if not has_word_shape:
             continue
-        rows = slice(first_row, first_row + height)
-        columns = slice(start, start + width)
-        if _is_word(image, ink, strokes, rows, columns, max_clutter):
-            # Extend the word to a line: mark the columns with ink in a third of its rows, bridge gaps of up to twice
-            # its height, and take the run of columns that contains the word.
-            contrast = np.median(ink[rows, columns][strokes[rows, columns]])
-            is_inked = (ink[rows] > contrast / 2).sum(0, keepdims=True) >= height / 3
-            is_inked[:, columns] = True
-            runs = cv2.connectedComponents(_close_row_gaps(is_inked, 2 * height + 1).view(np.uint8))[1][0]
-            line = np.flatnonzero(runs == runs[columns.start])
-            margin = height // 3 + 1
-            top = max(0, rows.start - margin)
-            left = max(0, int(line[0]) - 2 * margin)
-            yield Box(top, left, rows.stop + margin - top, int(line[-1]) + 1 + 2 * margin - left)
+        rows = slice(top, top + height)
+        columns = slice(left, left + width)
+        if _is_word(image, contrast, strokes, rows, columns, max_clutter):
+            yield _extend_to_line(contrast, strokes, rows, columns)
+
+
+def _extend_to_line(contrast: Array, strokes: Bools, rows: slice, columns: slice) -> Box:
+    """Return the box, with a margin, of the line of text that contains the word at ``rows`` and ``columns``."""
+    height = rows.stop - rows.start
+    # Mark the columns in which a third of the rows have over half of the word's contrast.
+    word_contrast = np.median(contrast[rows, columns][strokes[rows, columns]])
+    has_stroke = (contrast[rows] > word_contrast / 2).sum(0, keepdims=True) >= height / 3
+    has_stroke[:, columns] = True
+    # Bridge gaps of up to twice the height, and take the run of columns that contains the word.
+    _, run_labels = cv2.connectedComponents(_close_row_gaps(has_stroke, 2 * height + 1).view(np.uint8))
+    line_columns = np.flatnonzero(run_labels[0] == run_labels[0, columns.start])
+    margin = height // 3 + 1
+    top = max(0, rows.start - margin)
+    bottom = rows.stop + margin
+    left = max(0, int(line_columns[0]) - 2 * margin)
+    right = int(line_columns[-1]) + 1 + 2 * margin
+    return Box(top, left, bottom - top, right - left)
 
 
 def _list_boxes(mask: Bools) -> list[Sequence[int]]:
     """Return left, top, width and height of each connected component, including those nested in another."""
     contours, hierarchy = cv2.findContours(mask.view(np.uint8), cv2.RETR_CCOMP, cv2.CHAIN_APPROX_SIMPLE)
-    outer = np.flatnonzero(hierarchy[0, :, 3] < 0).tolist() if contours else []  # the others surround holes
-    return [cv2.boundingRect(contours[index]) for index in outer]
+    if not contours:
+        return []
+    parent_indices = hierarchy[0, :, 3]  # a contour that has a parent surrounds a hole
+    return [cv2.boundingRect(contours[index]) for index in np.flatnonzero(parent_indices < 0).tolist()]
 
 
 def _close_row_gaps(mask: Bools, gap: int) -> Bools:
@@ -222,22 +241,27 @@ def _close_row_gaps(mask: Bools, gap: int) -> Bools:
     return cv2.morphologyEx(mask.view(np.uint8), cv2.MORPH_CLOSE, np.ones((1, gap), np.uint8)).view(bool)
 
 
-def _is_word(image: Array, ink: Array, strokes: Bools, rows: slice, columns: slice, max_clutter: float) -> bool:
-    """Return whether a group of strokes looks like letters. ``ink`` is the top-hat image: each pixel's contrast."""
+def _is_word(image: Array, contrast: Array, strokes: Bools, rows: slice, columns: slice, max_clutter: float) -> bool:
+    """Return whether a group of strokes looks like letters. ``contrast`` is the top-hat transform of the image."""
     word_strokes = strokes[rows, columns]
-    vertical_fraction = np.count_nonzero(2 * word_strokes.sum(0) >= len(word_strokes)) / word_strokes.shape[1]
-    if vertical_fraction < 0.05:  # as in an ECG trace
+    height, width = word_strokes.shape
+    is_vertical_stroke = 2 * word_strokes.sum(0) >= height
+    if np.count_nonzero(is_vertical_stroke) / width < _MIN_VERTICAL_FRACTION:
         return False
     # A row through a word crosses several strokes, and the more the wider the word is.
     strokes_per_row = (word_strokes[:, 1:] > word_strokes[:, :-1]).sum(1) + word_strokes[:, 0]
-    crossings = statistics.median(strokes_per_row.tolist())
-    if crossings < max(3, 0.7 * word_strokes.shape[1] / word_strokes.shape[0]):
+    num_crossings = statistics.median(strokes_per_row.tolist())
+    if num_crossings < max(3, 0.7 * width / height):
         return False
-    above = ink[max(0, rows.start - 3) : rows.start, columns]
-    below = ink[rows.stop : rows.stop + 3, columns]
+
+    above = contrast[max(0, rows.start - _SURROUNDING_ROWS) : rows.start, columns]
+    below = contrast[rows.stop : rows.stop + _SURROUNDING_ROWS, columns]
     surroundings = np.concatenate([above, below])
-    clutter = surroundings.sum() / max(1, surroundings.size) / np.percentile(ink[rows, columns][word_strokes], 75)
+    word_contrast = np.percentile(contrast[rows, columns][word_strokes], 75)
+    clutter = surroundings.sum() / max(1, surroundings.size) / word_contrast
     if clutter < _PLAIN_CLUTTER:
         return True
+    # On a busy background, the tests are stricter.
     is_sharp = np.abs(np.diff(image[rows, columns].astype(int))).mean() > _MIN_SHARPNESS
-    return bool(is_sharp and crossings >= 4 and clutter < max_clutter and above.size and below.size)
+    touches_border = not (above.size and below.size)
+    return bool(is_sharp and num_crossings >= 4 and clutter < max_clutter and not touches_border)

@@ -1,7 +1,14 @@
 """Keep very long lists, such as a million cases, cheap in memory and time.
 
-`SharedList` stores one copy of a list in shared memory for all DataLoader workers. `pause_gc` keeps Python's
-garbage collector from traversing the objects again and again while they are created.
+DataLoader workers normally each hold their own copy of a data set's list of cases. `SharedList` instead pickles the
+items once into shared memory (a `_PackedList`), from which each worker unpickles only the items that it needs:
+
+    list    worker     what the worker has
+    long    spawned    the `_PackedList`, in place of the list
+    long    forked     the inherited list, whose indexing is redirected to the `_PackedList`
+    short   either     an ordinary copy
+
+`pause_gc` keeps Python's garbage collector from traversing the objects again and again while they are created.
 """
 
 import contextlib
@@ -39,16 +46,16 @@ class SharedList[T](list[T]):
     def __init__(self, items: Iterable[T] = ()) -> None:
         super().__init__(items)
         self._owner_pid = os.getpid()
-        # Both are copies in shared memory. Workers read ``_packed`` (a long list) item by item. ``_copied`` (a short
-        # list) only carries the items to a spawned worker, which unpacks all of them into a list of its own.
-        self._packed: _PackedList[T] | None = None
-        self._copied: _PackedList[T] | None = None
+        self._packed: _PackedList[T] | None = None  # of a long list: what the workers read
+        self._packed_for_transfer: _PackedList[T] | None = (
+            None  # of a short list: what a spawned worker copies its items from
+        )
 
     def pack(self) -> None:
         """Copy the items to shared memory, unless they are there already or the list is short."""
         if self._packed is None and len(self) >= MIN_SHARED_ITEMS:
             with pause_gc():
-                self._packed = _PackedList(_copy_to_shared_memory(_serialise_blocks(list(self))), len(self))
+                self._packed = _pack_items(self)
             _freeze_gc_in_forks()
 
     @overload
@@ -61,27 +68,33 @@ class SharedList[T](list[T]):
         return self._packed[index]  # in a forked worker, which must not touch the inherited objects
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
-        if context.get_spawning_popen() is not None:  # shared memory can be passed on only while a process is spawned
-            self.pack()
-            if self._packed is not None:
-                return _PackedList, (self._packed.memory, self._packed.length)
-            # Sending a short list through the pipe would block until the child has imported its libraries.
-            if self._copied is None:
-                self._copied = _PackedList(_copy_to_shared_memory(_serialise_blocks(list(self))), len(self))
-            return SharedList, (self._copied,)
-        return SharedList, (list(self),)
+        """Tell pickle how to rebuild this list: from shared memory in a spawned worker, else from a copy."""
+        if not _is_spawning():
+            return SharedList, (list(self),)
+        self.pack()
+        if self._packed is not None:
+            return _PackedList, (self._packed.memory, self._packed.length)
+        # A short list is copied, but through shared memory: the pipe would block until the child has done its imports.
+        if self._packed_for_transfer is None:
+            self._packed_for_transfer = _pack_items(self)
+        return SharedList, (self._packed_for_transfer,)
 
 
 class _PackedList[T](Sequence[T]):
-    """A read-only view of items in shared memory. Layout: pickled blocks of items, then the int64 block offsets."""
+    """A read-only view of pickled items in shared memory, which is laid out as::
+
+    pickle of items 0-31 | pickle of items 32-63 | … | int64 offset of each pickle, and of the last one's end
+    """  # noqa: D415
 
     def __init__(self, memory: heap.Arena, length: int) -> None:
         self.memory = memory
         self.length = length
         self._bytes = np.frombuffer(memory.buffer, np.uint8)
         num_offsets = math.ceil(length / _ITEMS_PER_BLOCK) + 1
-        self._offsets = self._bytes[-8 * num_offsets :].view(np.int64)
-        self._cached_block: tuple[int, list[T]] = -1, []  # the index and the items of the block that was read last
+        offset_table_bytes = num_offsets * np.dtype(np.int64).itemsize
+        self._offsets = self._bytes[-offset_table_bytes:].view(np.int64)
+        # The index and the items of the block that was read last. As one tuple, they always change together.
+        self._cached_block: tuple[int, list[T]] = -1, []
 
     def __len__(self) -> int:
         return self.length
@@ -103,9 +116,20 @@ class _PackedList[T](Sequence[T]):
         return items[index_in_block]
 
     def __reduce__(self) -> tuple[Any, ...]:
-        if context.get_spawning_popen() is None:
-            return SharedList, (list(self),)
-        return _PackedList, (self.memory, self.length)
+        if _is_spawning():
+            return _PackedList, (self.memory, self.length)
+        return SharedList, (list(self),)
+
+
+def _is_spawning() -> bool:
+    """Return whether this thread is pickling the arguments of a new process. Only then can memory be passed on."""
+    return context.get_spawning_popen() is not None
+
+
+def _pack_items[T](items: Sequence[T]) -> _PackedList[T]:
+    """Pickle items into new shared memory, and return the view of it."""
+    memory = _copy_to_shared_memory(_serialise_blocks(list(items)))
+    return _PackedList(memory, len(items))
 
 
 def _serialise_blocks(items: Sequence[object]) -> Iterator[bytes]:
@@ -121,8 +145,9 @@ def _serialise_blocks(items: Sequence[object]) -> Iterator[bytes]:
 def _copy_to_shared_memory(blocks: Iterable[bytes]) -> heap.Arena:
     """Copy bytes to memory that a spawned process can map. The file is anonymous, so a killed run leaves nothing.
 
-    An arena is the storage behind ``multiprocessing.RawArray``, which cannot be created while a process is spawned.
-    Its default file would be in ``/dev/shm``, which is small in containers: if that fills up, SIGBUS kills the process.
+    The result is an ``Arena``: a memory-mapped file that ``multiprocessing`` can pass to a child. Its default file would
+    be in ``/dev/shm``, which is small in containers: if that fills up, SIGBUS kills the process. The public
+    ``multiprocessing.RawArray`` is no option, since it cannot be created while a process is spawned.
     """
     if sys.platform == "win32":
         blocks = list(blocks)
@@ -146,6 +171,7 @@ def allocate_shared(size: int) -> heap.Arena:
 
 
 def _map_file(file: IO[bytes], size: int) -> heap.Arena:
+    """Map a file into memory. The mapping has a descriptor of its own, so the file may be closed."""
     descriptor = os.dup(file.fileno())
     memory = heap.Arena(size, descriptor)
     weakref.finalize(memory, os.close, descriptor)
@@ -153,6 +179,7 @@ def _map_file(file: IO[bytes], size: int) -> heap.Arena:
 
 
 def _open_anonymous_file() -> IO[bytes]:
+    """Open a file that has no name: in memory on Linux, else in the temporary folder."""
     if hasattr(os, "memfd_create"):
         with contextlib.suppress(OSError):  # some kernels lack it
             return open(os.memfd_create("medvid"), "w+b")
@@ -167,7 +194,12 @@ def _freeze_gc_in_forks() -> None:
 
 
 class _GcState:
-    """Whether `pause_gc` has called ``gc.freeze``, and whether unfrozen objects still await a collection."""
+    """The process-wide state that `pause_gc` and `unfreeze_gc_afterwards` share.
+
+    Attributes:
+        is_frozen: whether `pause_gc` has called ``gc.freeze``, which exempts all existing objects from collection.
+        is_collection_due: whether they have been unfrozen since, so that the next `pause_gc` must first collect them.
+    """
 
     is_frozen = False
     is_collection_due = False
@@ -190,7 +222,8 @@ def pause_gc() -> Iterator[None]:
     try:
         yield
     finally:
-        if gc.get_count()[0] > _FREEZE_THRESHOLD:  # the net number of objects created since the last collection
+        num_new_objects = gc.get_count()[0]  # the net number created since the last collection
+        if num_new_objects > _FREEZE_THRESHOLD:
             _GcState.is_frozen = True
             gc.freeze()
         gc.enable()

@@ -17,8 +17,8 @@ The training loop tells a `StopRequest` what it is doing. That decides how long 
     `writing`      no                                `MAX_STOP_DELAY_S`
     anything else  no                                `STALLED_S` without CPU use, or `MAX_STOP_DELAY_S` in all
 
-A repeated signal shortens the first and last of these. A run is "hurried" if its launcher will kill it within seconds
-(`is_killed_soon`). It cannot finish its step, so `computing` is then treated like `waiting`, and the step is undone.
+A repeated signal shortens the first and last of these. If the launcher will kill the process within seconds
+(`is_killed_soon`), a step cannot be finished. `computing` is then treated like `waiting`, and the step is undone.
 """
 
 import multiprocessing
@@ -31,7 +31,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from types import FrameType
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, NamedTuple, Self
 
 from medvid.system.error_reporting import ExitReport, is_first_on_host
 from medvid_core.errors import DataError
@@ -47,17 +47,46 @@ MAX_STOP_DELAY_S = 300.0
 """Seconds that a step which still computes, or the writing of a checkpoint, may take after a signal."""
 
 _DUPLICATE_SIGNAL_S = 2.0  # SIGTERM often comes twice at once: from a scheduler and from torchrun
-_HURRIED_GRACE_S = 0.5  # replaces GRACE_S if the launcher is about to kill the process
+_GRACE_BEFORE_KILL_S = 0.5  # replaces GRACE_S if the launcher is about to kill the process
 _POLL_INTERVAL_S = 0.2
 # Fraction of one core above which the process counts as computing. A progress bar uses less.
 _MIN_BUSY_CPU_FRACTION = 0.05
 _SIGNALS = tuple(getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGBREAK") if hasattr(signal, name))
+_CTRL_C_EXIT_CODE = 130  # as in the shell
+_ERROR_EXIT_CODE = 2
+_STOP_WATCHING = b"\0"  # tells a watchdog's thread to end; no signal has this number
 _STOPPING_MESSAGE = "Stopping after this step; the run can be resumed from there. Ctrl-C again stops at once."
+
+
+class ReceivedSignal(NamedTuple):
+    """A signal's number, and the time of its arrival on the monotonic clock."""
+
+    number: int
+    arrival_time: float
 
 
 def is_killed_soon() -> bool:
     """Whether this is the only process of ``accelerate launch``, which follows Ctrl-C with SIGTERM and kills in 5 s."""
     return "ACCELERATE_DYNAMO_BACKEND" in os.environ and "WORLD_SIZE" not in os.environ
+
+
+class _CpuSampler:
+    """A measurement of this process's CPU use, in intervals of at least a second from the time ``now``."""
+
+    def __init__(self, now: float) -> None:
+        self._start_time = now
+        self._start_cpu_time = time.process_time()
+
+    def detect_activity(self, now: float) -> bool:
+        """If an interval has ended, begin the next, and return whether the process was computing. Else False."""
+        elapsed_s = now - self._start_time
+        if elapsed_s < 1:
+            return False
+        cpu_time = time.process_time()
+        was_busy = cpu_time - self._start_cpu_time > _MIN_BUSY_CPU_FRACTION * elapsed_s
+        self._start_time = now
+        self._start_cpu_time = cpu_time
+        return was_busy
 
 
 class Watchdog:
@@ -67,14 +96,14 @@ class Watchdog:
     Outside the main thread, it does nothing.
 
     Attributes:
-        signals: the signal number and arrival time of every signal received.
+        signals: every stop signal received, in order.
         patience_s: the seconds without CPU use, after a signal, until the process is ended.
     """
 
     _active: ClassVar[list[Watchdog]] = []  # the watchdogs that have been entered, outermost first
 
     def __init__(self) -> None:
-        self.signals: list[tuple[int, float]] = []
+        self.signals: list[ReceivedSignal] = []
         self.patience_s = GRACE_S
         self._last_busy_time = 0.0
         self._previous_handlers: dict[int, Any] = {}
@@ -94,14 +123,15 @@ class Watchdog:
             return
         self._restore_handlers()
         signal.set_wakeup_fd(self._previous_wakeup_fd)
-        self._sender.send(b"\0")  # stops the thread
+        self._sender.send(_STOP_WATCHING)
         self._thread.join()
         self._sender.close()
         self._receiver.close()
         self._active.remove(self)
         # The outer watchdog takes over: the code that follows may hang too, but trackers need time to flush.
         if self.signals and self._active:
-            self._active[-1].take_over(self.signals[0][0], STALLED_S)
+            outer_watchdog = self._active[-1]
+            outer_watchdog.take_over(self.signals[0].number, STALLED_S)
 
     def take_over(self, signal_number: int, patience_s: float) -> None:
         """Act as if a signal had just arrived, and end the process after ``patience_s`` seconds without computing."""
@@ -127,40 +157,39 @@ class Watchdog:
 
     def _watch(self) -> None:
         """Receive signals, sample the CPU usage once a second, and end the process if it is overdue."""
-        sample_time = 0.0
-        sample_cpu_time = 0.0
+        cpu_sampler = _CpuSampler(time.monotonic())
         while True:
-            self._receiver.settimeout(_POLL_INTERVAL_S if self.signals else None)
-            try:
-                received = self._receiver.recv(64)
-            except TimeoutError:
-                received = b""
+            received = self._receive()
             now = time.monotonic()
-            if not self.signals:
+            if not self.signals:  # idle time counts only from the first signal on
                 self._last_busy_time = now
-                sample_time = now
-                sample_cpu_time = time.process_time()
-            # Python writes each signal's number to the socket as one byte. A 0 comes from `__exit__`.
-            self.signals += [(number, now) for number in received if number in _SIGNALS]
-            if 0 in received:
+                cpu_sampler = _CpuSampler(now)
+            self.signals += [ReceivedSignal(number, now) for number in received if number in _SIGNALS]
+            if _STOP_WATCHING in received:
                 return
-            if now - sample_time >= 1:
-                if time.process_time() - sample_cpu_time > _MIN_BUSY_CPU_FRACTION * (now - sample_time):
-                    self._last_busy_time = now
-                sample_time = now
-                sample_cpu_time = time.process_time()
+            if cpu_sampler.detect_activity(now):
+                self._last_busy_time = now
             if self.signals:
                 self._exit_if_overdue(now)
+
+    def _receive(self) -> bytes:
+        """Wait for signals, and return their numbers, one byte each. After the first signal, wait only briefly."""
+        self._receiver.settimeout(_POLL_INTERVAL_S if self.signals else None)
+        try:
+            return self._receiver.recv(64)
+        except TimeoutError:
+            return b""
 
     def _exit_if_overdue(self, now: float) -> None:
         """End the process if its time is up."""
         is_idle = now - self._last_busy_time > self.patience_s
-        if self._is_second_ctrl_c_ignored(now) or is_idle or now - self.signals[0][1] > MAX_STOP_DELAY_S:
-            _force_exit(130, sys.stdout.flush, _DUPLICATE_SIGNAL_S)  # 130 is the shell's exit code for Ctrl-C
+        is_past_deadline = now - self.signals[0].arrival_time > MAX_STOP_DELAY_S
+        if self._is_second_ctrl_c_ignored(now) or is_idle or is_past_deadline:
+            _force_exit(_CTRL_C_EXIT_CODE, cleanup=sys.stdout.flush, patience_s=_DUPLICATE_SIGNAL_S)
 
     def _is_second_ctrl_c_ignored(self, now: float) -> bool:
         """Whether Ctrl-C was pressed a second time, and the process has had a moment to react."""
-        ctrl_c_times = [arrival for number, arrival in self.signals if number == signal.SIGINT]
+        ctrl_c_times = [received.arrival_time for received in self.signals if received.number == signal.SIGINT]
         return len(ctrl_c_times) > 1 and now - ctrl_c_times[1] > _DUPLICATE_SIGNAL_S
 
 
@@ -176,24 +205,29 @@ class StopRequest(Watchdog, StopControl):
         shards: whether the training state is sharded across the processes.
 
     Attributes:
-        sharded: whether writing a checkpoint needs all processes, so that a hung one cannot write one by itself.
         rescue: saves what it can. Called in another thread before a hung process is ended; its argument is whether
             the process hangs inside `waiting`.
-        interrupted: whether `waiting` has ended with an exception other than a `DataError`. It is set on entry, and
-            cleared on a normal exit. With sharded state it is never set.
+        interrupted: whether training was interrupted inside `waiting`, where its state is consistent and can be saved.
+            A `DataError` is no interruption. With sharded state this is always False.
     """
 
     def __init__(self, is_single_process: bool = True, shards: bool = False) -> None:
         super().__init__()
-        self.is_single_process = is_single_process
-        self.sharded = shards and not is_single_process
-        self.rescue: Callable[[bool], None] = lambda waiting: None
+        self.rescue: Callable[[bool], None] = lambda is_waiting: None
         self.interrupted = False
-        self._is_interruptible = self._is_writing = False
-        self._waiting_since: float | None = None
+
+        # Facts about the run, which never change.
+        self.is_single_process = is_single_process
+        self._is_sharded = shards and not is_single_process  # then a hung process cannot write a checkpoint by itself
+        self._is_killed_soon = is_killed_soon()
+
+        # What the main thread is doing. Each of these belongs to one of the context managers below.
+        self._is_interruptible = False  # inside `interruptible`
+        self._is_writing = False  # inside `writing`
+        self._waiting_since: float | None = None  # when `waiting` was entered; None outside it
+        self._undo_stack = ExitStack()  # inside `computing`, it holds the callback that undoes the step
+
         self._rescue_lock = threading.Lock()  # keeps the main thread from leaving `waiting` while `rescue` saves
-        self._undo = ExitStack()
-        self._is_hurried = is_killed_soon()
 
     def __enter__(self) -> Self:
         super().__enter__()
@@ -211,12 +245,12 @@ class StopRequest(Watchdog, StopControl):
             raise KeyboardInterrupt from error
 
     @contextmanager
-    def at_once(self, wanted: bool) -> Iterator[None]:
-        """If ``wanted``, let a stop request interrupt the enclosed code immediately, with KeyboardInterrupt."""
+    def at_once(self, enabled: bool) -> Iterator[None]:
+        """If ``enabled``, let a stop request interrupt the enclosed code immediately, with KeyboardInterrupt."""
         was_interruptible = self._is_interruptible
         try:
-            self._is_interruptible = wanted or was_interruptible
-            if wanted and self.is_requested:
+            self._is_interruptible = enabled or was_interruptible
+            if enabled and self.is_requested:
                 raise KeyboardInterrupt
             yield
         finally:
@@ -225,12 +259,12 @@ class StopRequest(Watchdog, StopControl):
     @contextmanager
     def waiting(self) -> Iterator[None]:
         """Enclose code that may hang but changes no training state, so that a checkpoint can be written meanwhile."""
-        if self._waiting_since is not None:  # nested in the `waiting` that `computing` opens in a hurried run
+        if self._waiting_since is not None:  # nested in the `waiting` that `computing` may open
             yield
             return
-        if not self.sharded:
+        if not self._is_sharded:
             self._waiting_since = time.monotonic()
-            self.interrupted = True
+            self.interrupted = True  # cleared below, unless an exception interrupts the enclosed code
         try:
             with self.at_once(self.is_single_process):
                 yield
@@ -248,11 +282,11 @@ class StopRequest(Watchdog, StopControl):
     @contextmanager
     def computing(self, undo: Callable[[], None]) -> Iterator[None]:
         """Enclose a step's forward and backward passes. If a signal leaves no time to finish, ``undo`` is called."""
-        with self._undo:
-            self._undo.callback(undo)
-            with self.waiting() if self._is_hurried else nullcontext():
+        with self._undo_stack:
+            self._undo_stack.callback(undo)
+            with self.waiting() if self._is_killed_soon else nullcontext():
                 yield
-            self._undo.pop_all()  # the passes have finished, so discard the callback without calling it
+            self._undo_stack.pop_all()  # the passes have finished, so discard the callback without calling it
 
     @contextmanager
     def writing(self) -> Iterator[None]:
@@ -267,43 +301,55 @@ class StopRequest(Watchdog, StopControl):
     def _handle_signal(self, signal_number: int, frame: FrameType | None) -> None:
         """Record the first signal, and raise KeyboardInterrupt if the code is interruptible or Ctrl-C is repeated."""
         if self.is_requested:
-            # A second Ctrl-C stops at once. Not in a hurried run: there, Accelerate's SIGTERM may have come first.
-            if signal_number == signal.SIGINT and not self._is_hurried:
+            # A second Ctrl-C stops at once. Not under Accelerate's launcher, whose SIGTERM may have come first.
+            if signal_number == signal.SIGINT and not self._is_killed_soon:
                 raise KeyboardInterrupt
             return
         self.is_requested = True
-        should_print = is_first_on_host() and not ExitReport.is_reported_elsewhere
-        if should_print and (self._is_hurried or not self._is_interruptible):
-            # A launcher may kill the process before it can print its advice at the end, so print that now.
-            advice = f" {ExitReport.advice}" if self._is_hurried or not self.is_single_process else ""
-            with suppress(OSError):
-                os.write(2, os.fsencode(f"{_STOPPING_MESSAGE}{advice}\n"))  # print is not safe here
+        self._announce_stop()
         if self._is_interruptible:
             raise KeyboardInterrupt
 
+    def _announce_stop(self) -> None:
+        """Tell the user that training is stopping, unless it stops at once or another process reports that."""
+        is_reporter = is_first_on_host() and not ExitReport.is_reported_elsewhere
+        reports_at_once = self._is_interruptible and not self._is_killed_soon
+        if not is_reporter or reports_at_once:
+            return
+        # A launcher may kill the process before it can print its advice at the end, so print that now.
+        has_launcher = self._is_killed_soon or not self.is_single_process
+        advice = f" {ExitReport.advice}" if has_launcher else ""
+        with suppress(OSError):
+            os.write(2, os.fsencode(f"{_STOPPING_MESSAGE}{advice}\n"))  # print is not safe in a signal handler
+
     def _exit_if_overdue(self, now: float) -> None:
-        """Call ``rescue`` and end the process if its time is up; see the table at the top of this module."""
-        first_signal_time = self.signals[0][1]
-        is_repeated = self.signals[-1][1] - first_signal_time > _DUPLICATE_SIGNAL_S
-        if self._active[0] is self and all(number == signal.SIGINT for number, _ in self.signals):
-            # Without an outer watchdog, this is a call of the Python API. Ctrl-C must not end the user's program.
+        """Call ``rescue`` and end the process if its time is up."""
+        is_python_api = self._active[0] is self  # a command has an outer watchdog
+        is_only_ctrl_c = all(received.number == signal.SIGINT for received in self.signals)
+        if is_python_api and is_only_ctrl_c:  # Ctrl-C must not end the user's program
             return
         with self._rescue_lock:
-            if self._waiting_since is not None:
-                if self._is_hurried:
-                    patience_s = _HURRIED_GRACE_S
-                else:
-                    patience_s = min(_DUPLICATE_SIGNAL_S, GRACE_S) if is_repeated else GRACE_S
-                is_overdue = now - max(first_signal_time, self._waiting_since) > patience_s
-            else:
-                patience_s = GRACE_S if is_repeated else STALLED_S
-                is_stalled = not self._is_writing and now - self._last_busy_time > patience_s
-                is_overdue = now - first_signal_time > MAX_STOP_DELAY_S or is_stalled
-            if is_overdue or self._is_second_ctrl_c_ignored(now):
-                self._undo.close()
+            if self._is_overdue(now) or self._is_second_ctrl_c_ignored(now):
+                self._undo_stack.close()
                 _force_exit(
-                    2, lambda: self.rescue(self._waiting_since is not None), MAX_STOP_DELAY_S, self._poll_for_ctrl_c
+                    _ERROR_EXIT_CODE,
+                    cleanup=lambda: self.rescue(self._waiting_since is not None),
+                    patience_s=MAX_STOP_DELAY_S,
+                    should_abort=self._poll_for_ctrl_c,
                 )
+
+    def _is_overdue(self, now: float) -> bool:
+        """Return whether the process has taken too long to stop; see the table at the top of this module."""
+        first_signal_time = self.signals[0].arrival_time
+        is_repeated = self.signals[-1].arrival_time - first_signal_time > _DUPLICATE_SIGNAL_S
+        if self._waiting_since is not None:
+            waited_s = now - max(first_signal_time, self._waiting_since)
+            if self._is_killed_soon:
+                return waited_s > _GRACE_BEFORE_KILL_S
+            return waited_s > (min(_DUPLICATE_SIGNAL_S, GRACE_S) if is_repeated else GRACE_S)
+        max_idle_s = GRACE_S if is_repeated else STALLED_S
+        is_stalled = not self._is_writing and now - self._last_busy_time > max_idle_s
+        return is_stalled or now - first_signal_time > MAX_STOP_DELAY_S
 
     def _poll_for_ctrl_c(self) -> bool:
         """Whether another Ctrl-C arrives within a moment."""
@@ -313,11 +359,11 @@ class StopRequest(Watchdog, StopControl):
 
 
 def _force_exit(
-    code: int, cleanup: Callable[[], object], patience_s: float, should_abort: Callable[[], bool] = bool
+    exit_code: int, cleanup: Callable[[], object], patience_s: float, should_abort: Callable[[], bool] = lambda: False
 ) -> None:
     """Run ``cleanup`` for at most ``patience_s`` seconds, then kill the workers and exit without joining threads.
 
-    ``should_abort`` is polled to end the wait early. The default, ``bool``, always returns False.
+    ``should_abort`` is polled to end the wait early.
     """
     try:
         thread = threading.Thread(target=cleanup, daemon=True)
@@ -330,4 +376,4 @@ def _force_exit(
         if os.isatty(2):
             os.write(2, b"\x1b[?25h\n")  # progress bars hide the cursor
     finally:
-        os._exit(code)
+        os._exit(exit_code)

@@ -18,7 +18,7 @@ import cv2
 import numpy as np
 
 from medvid.media.augmenting import on_host
-from medvid.media.augmenting.changes import CLIP_AXES, Operations, Pixels, Random, Values, sample_grid
+from medvid.media.augmenting.changes import CLIP_AXES, ImageOperations, Pixels, Random, Values, sample_grid
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED
 
@@ -48,18 +48,19 @@ class Deformation(NamedTuple):
         label = _sample_label(labels, random)
         if label == _NO_LABEL:
             return Deformation(grids, label, np.zeros((2, 1, 1)))
-        return Deformation(grids, label, random.uniform(-0.3, 0.9) * random.uniform(0.5, 1.2, (2, 1, 1)))
+        shrinkage = random.uniform(-0.3, 0.9)  # a negative one enlarges
+        axis_factors = random.uniform(0.5, 1.2, (2, 1, 1))
+        return Deformation(grids, label, strengths=shrinkage * axis_factors)
 
-    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+    def apply(self, pixels: Pixels, ops: ImageOperations) -> Pixels:
         """Return the changed clips."""
         rows, columns = _locate_structure(pixels, self.label, ops)
         # A Gaussian window around the centroid, a little wider than the structure, confines the change to it.
         row_weights, column_weights = (
             ops.xp.exp(-0.5 * (axis.offsets / (1 + 1.6 * axis.deviation)) ** 2) for axis in (rows, columns)
         )
-        return _apply_deformation(
-            pixels, self.grids, (rows, columns), self.strengths * (row_weights * column_weights), ops
-        )
+        radial_gains = self.strengths * (row_weights * column_weights)
+        return _apply_deformation(pixels, self.grids, (rows, columns), radial_gains, ops)
 
 
 class Contraction(NamedTuple):
@@ -78,15 +79,16 @@ class Contraction(NamedTuple):
     strengths: Values
 
     @staticmethod
-    def sample(labels: Sequence[int], largest_loss: float, random: Random) -> Contraction:
-        """Sample the parameters for a random one of ``labels``. It loses up to ``largest_loss`` of its width."""
+    def sample(labels: Sequence[int], max_width_loss: float, random: Random) -> Contraction:
+        """Sample the parameters for a random one of ``labels``. It loses up to ``max_width_loss`` of its width."""
         grids = sample_grid(4, random, 2)
         label = _sample_label(labels, random)
         if label == _NO_LABEL:
             return Contraction(grids, label, 1.0, np.zeros((2, 1, 1)))
-        return Contraction(grids, label, random.uniform(1 - largest_loss, 1.2), random.uniform(0.7, 1.0, (2, 1, 1)))
+        width = random.uniform(1 - max_width_loss, 1.2)
+        return Contraction(grids, label, width, strengths=random.uniform(0.7, 1.0, (2, 1, 1)))
 
-    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+    def apply(self, pixels: Pixels, ops: ImageOperations) -> Pixels:
         """Return the changed clips. The tissue next to the cavity keeps its area, as muscle does."""
         rows, columns = _locate_structure(pixels, self.label, ops)
         # Model the structure as an ellipse of radius 1, whose semi-axes are about two standard deviations. The ring at
@@ -117,7 +119,8 @@ class _AxisStatistics(NamedTuple):
 
 def list_labels(masks: Array) -> list[int]:
     """Return the classes that uint8 masks [T,H,W] show, without the background."""
-    counts = cv2.calcHist([masks.reshape(-1, masks.shape[-1])], [0], None, [256], [0, 256]).ravel()
+    image = masks.reshape(-1, masks.shape[-1])
+    counts = cv2.calcHist([image], channels=[0], mask=None, histSize=[256], ranges=[0, 256]).ravel()
     labels: list[int] = (1 + np.flatnonzero(counts[1:UNLABELLED])).tolist()
     return labels
 
@@ -126,7 +129,7 @@ def _sample_label(labels: Sequence[int], random: Random) -> int:
     return labels[int(random.integers(len(labels)))] if labels else _NO_LABEL
 
 
-def _locate_structure(pixels: Pixels, label: Values, ops: Operations) -> tuple[_AxisStatistics, _AxisStatistics]:
+def _locate_structure(pixels: Pixels, label: Values, ops: ImageOperations) -> tuple[_AxisStatistics, _AxisStatistics]:
     """Return the statistics of a class along rows and columns, over the union of its masks in each clip."""
     is_inside = ops.to_float((pixels.masks == label).any(axis=1, keepdims=True))
     height, width = pixels.size
@@ -144,18 +147,25 @@ def _locate_structure(pixels: Pixels, label: Values, ops: Operations) -> tuple[_
 
 
 def _apply_deformation(
-    pixels: Pixels, grids: Values, axes: tuple[_AxisStatistics, _AxisStatistics], pulls: Values, ops: Operations
+    pixels: Pixels,
+    grids: Values,
+    axes: tuple[_AxisStatistics, _AxisStatistics],
+    radial_gains: Values,
+    ops: ImageOperations,
 ) -> Pixels:
     """Apply the elastic field ``grids``, and pull pixels towards the structure.
 
-    Each pixel is sampled from further away from the centroid, by the fraction ``pulls`` [N,1,2,H,W] of its offset.
+    Each pixel is sampled from further away from the centroid, by the fraction ``radial_gains`` [N,1,2,H,W] of its
+    offset. A positive gain therefore shrinks the structure.
     """
     fields = ops.enlarge(grids, pixels.size)
     source_coordinates = []
     for axis_index, (axis, side) in enumerate(zip(axes, pixels.size, strict=True)):
         channel = slice(axis_index, axis_index + 1)
         # The elastic field moves pixels by about 2 % of the side. A clip without the structure gets only that.
-        shifts = 0.02 * side * fields[:, :, channel] + axis.offsets * axis.is_present * pulls[:, :, channel]
+        elastic_shifts = 0.02 * side * fields[:, :, channel]
+        radial_shifts = axis.offsets * axis.is_present * radial_gains[:, :, channel]
+        shifts = elastic_shifts + radial_shifts
         # Limit the shift smoothly, so that nothing is sampled from outside the frame.
         max_shift = 0.7 * (ops.xp.minimum(axis.indices, side - 1 - axis.indices) + 0.1)
         source_coordinates.append(axis.indices + max_shift * ops.xp.tanh(shifts / max_shift))
@@ -167,7 +177,7 @@ class MarkRegion(NamedTuple):
 
     It changes no pixel. Connected components are slow to find on a GPU, so this is done beforehand.
 
-    The region is transformed with the frames, and `Operations.find_lit_pixels` looks only inside it.
+    The region is transformed with the frames, and `ImageOperations.find_lit_pixels` looks only inside it.
     """
 
     region: Values
@@ -178,7 +188,7 @@ class MarkRegion(NamedTuple):
         is_lit = on_host.find_lit_pixels(Pixels(frames[None]))[0, 0, 0]
         return MarkRegion(cv2.dilate(is_lit.view(np.uint8), np.ones((3, 3), np.uint8)))
 
-    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+    def apply(self, pixels: Pixels, ops: ImageOperations) -> Pixels:
         """Return the clips with the region."""
         return pixels._replace(region=self.region)
 
@@ -193,7 +203,7 @@ class FindSector(NamedTuple):
         """Sample the width."""
         return FindSector(random.uniform(0.75, 1.15))
 
-    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+    def apply(self, pixels: Pixels, ops: ImageOperations) -> Pixels:
         """Return the clips with their sector."""
         is_lit = ops.find_lit_pixels(pixels).view(ops.xp.uint8)
         return pixels._replace(sector=ops.squeeze_columns(is_lit, self.width))
@@ -214,29 +224,34 @@ class RefillSector(NamedTuple):
         """Sample the speckle."""
         return RefillSector(sample_grid(9, random), sample_grid(max(size) // 2, random))
 
-    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+    def apply(self, pixels: Pixels, ops: ImageOperations) -> Pixels:
         """Return the changed clips."""
-        xp = ops.xp
-        frames = pixels.frames
-        masks = pixels.masks
         has_content = ops.erode(ops.find_lit_pixels(pixels))
-        weights = ops.to_float(has_content)
-        sigma = 0.04 * max(pixels.size)
-        kernel = ops.make_gaussian(sigma, round(8 * sigma + 1) // 2, frames)
-        mean = ops.to_float(frames).mean(axis=CLIP_AXES, keepdims=True)
-        # Fill empty areas with the brightness of nearby content (a normalised convolution, which falls back to the
-        # clip's mean far from any content), times log-normal speckle.
-        local_mean = (ops.blur(frames[:, :1, :1] * weights, kernel) + 0.01 * mean) / (ops.blur(weights, kernel) + 0.01)
-        texture = ops.enlarge(0.35 * self.coarse_grid, pixels.size) + ops.enlarge(0.15 * self.fine_grid, pixels.size)
-        filled = xp.where(has_content, frames, ops.to_bytes(local_mean * xp.exp(texture))) * pixels.sector
+        speckle = self._synthesise_speckle(pixels, has_content, ops)
+        frames = ops.xp.where(has_content, pixels.frames, speckle) * pixels.sector
 
         # In annotated frames, the empty areas that the movement has marked as unlabelled become background.
-        is_unlabelled = masks == UNLABELLED
+        is_unlabelled = pixels.masks == UNLABELLED
         has_labels = ~is_unlabelled.all(axis=(3, 4), keepdims=True)
-        masks = xp.where(has_labels & is_unlabelled & ~has_content, 0, masks)
+        masks = ops.xp.where(has_labels & is_unlabelled & ~has_content, 0, pixels.masks)
         # Some data sets outline structures beyond the sector. What the sector now hides becomes unlabelled.
         is_hidden = (pixels.sector == 0) & (masks > 0)
-        return pixels._replace(frames=filled, masks=xp.where(is_hidden, UNLABELLED, masks))
+        return pixels._replace(frames=frames, masks=ops.xp.where(is_hidden, UNLABELLED, masks))
+
+    def _synthesise_speckle(self, pixels: Pixels, has_content: Values, ops: ImageOperations) -> Values:
+        """Return log-normal speckle with the brightness of the nearby content, as uint8 [N,1,1,H,W]."""
+        frames = pixels.frames
+        weights = ops.to_float(has_content)
+        sigma = 0.04 * max(pixels.size)
+        radius = round(8 * sigma + 1) // 2  # four standard deviations
+        kernel = ops.make_gaussian(sigma, radius, frames)
+        clip_mean = ops.to_float(frames).mean(axis=CLIP_AXES, keepdims=True)
+        # A normalised convolution of the first frame, which falls back to the clip's mean far from any content.
+        fallback_weight = 0.01
+        weighted_sum = ops.blur(frames[:, :1, :1] * weights, kernel) + fallback_weight * clip_mean
+        local_mean = weighted_sum / (ops.blur(weights, kernel) + fallback_weight)
+        texture = ops.enlarge(0.35 * self.coarse_grid, pixels.size) + ops.enlarge(0.15 * self.fine_grid, pixels.size)
+        return ops.to_bytes(local_mean * ops.xp.exp(texture))
 
 
 class Effusion(NamedTuple):
@@ -257,7 +272,7 @@ class Effusion(NamedTuple):
         """Sample the parameters."""
         return Effusion(random.uniform(0, 0.03), sample_grid(3, random), random.uniform(0.5, 0.9))
 
-    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+    def apply(self, pixels: Pixels, ops: ImageOperations) -> Pixels:
         """Return the changed clips."""
         is_outside = ((pixels.masks == 0) | (pixels.masks == UNLABELLED)).all(axis=1, keepdims=True)
         distance = ops.measure_distance(is_outside) / max(pixels.size) - self.gap

@@ -1,6 +1,6 @@
-"""The interfaces shared by all augmentations: `Change`, the `Pixels` that it transforms, and its `Operations`.
+"""The interfaces shared by all augmentations: `Change`, the `Pixels` that it transforms, and its `ImageOperations`.
 
-Each augmentation is written once against `Operations`, and so runs both on NumPy arrays and on PyTorch tensors.
+Each augmentation is written once against `ImageOperations`, and so runs both on NumPy arrays and on PyTorch tensors.
 
 An augmentation has two steps. Its random parameters are sampled on the CPU, as a named tuple. Its ``apply`` method, the
 "formula", then transforms the pixels: one clip at a time with ``on_host.py``, or many at once with ``on_device.py``.
@@ -49,7 +49,7 @@ class Pixels(NamedTuple):
         return self.frames.shape[-2], self.frames.shape[-1]
 
 
-class Operations(Protocol):
+class ImageOperations(Protocol):
     """The image operations of the formulas; ``on_host.py`` documents them. ``xp`` is ``numpy`` or ``torch``."""
 
     xp: Any
@@ -80,7 +80,7 @@ class Change(Protocol):
     def __iter__(self) -> Iterator[Any]:
         """Yield the parameters."""
 
-    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+    def apply(self, pixels: Pixels, ops: ImageOperations) -> Pixels:
         """Return the augmented clips, without modifying the given arrays."""
 
 
@@ -94,12 +94,12 @@ def choose_dtype(parameter: Array | float) -> type[np.uint8 | np.float32]:
     return np.uint8 if getattr(parameter, "dtype", None) == np.uint8 else np.float32
 
 
-def sample_grid(cells: int, random: Random, count: int = 1) -> Array:
-    """Return ``count`` square grids of standard normal values, which `Operations.enlarge` turns into smooth fields.
+def sample_grid(side: int, random: Random, num_grids: int = 1) -> Array:
+    """Return ``num_grids`` square grids of standard normal values, which `ImageOperations.enlarge` turns into smooth fields.
 
-    Each has ``cells`` values per side. The fewer they are, the smoother the field is.
+    Each has ``side`` values per side. The fewer they are, the smoother the field is.
     """
-    return random.standard_normal((count, max(1, cells), max(1, cells)), np.float32)
+    return random.standard_normal((num_grids, max(1, side), max(1, side)), np.float32)
 
 
 def make_blur_kernel(sigma: float, largest_sigma: float) -> Array:

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from medvid.media.augmenting import anatomy, colours, movements, sampling
-from medvid.media.augmenting.changes import Pixels, Random
+from medvid.media.augmenting.changes import Change, Pixels, Random, Values
 from medvid.media.augmenting.on_host import apply_change
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid_core.box import Box
@@ -109,27 +109,35 @@ def _augment(clip: Clip, config: AugmentConfig, random: Random) -> None:
     for change in sampling.sample_changes(clip.video.shape, list_labels, config, random):
         if isinstance(change, anatomy.Deformation | anatomy.Contraction) and (clip.streams or clip.points):
             raise ConfigError("augment.deform cannot move points or other streams with the video. Set it to 0.")
-        if isinstance(change, movements.Mirroring | movements.Enlargement | movements.Warp):
+        if isinstance(change, movements.Mirroring | movements.Enlargement | movements.AffineWarp):
             # Geometric changes act on the whole clip, since its points and other streams must move too.
             change.move(clip)
             continue
-        pixels = apply_change(change, Pixels(clip.video.numpy()[None], clip.mask.numpy()[None, :, None], sector))
-        clip.video = torch.from_numpy(pixels.frames[0])
-        clip.mask = torch.from_numpy(pixels.masks[0, :, 0])
-        sector = pixels.sector
+        sector = _apply_to_video_and_mask(change, clip, sector)
         if isinstance(change, colours.COLOUR_CHANGES):
             for name in image_names:
                 changed = apply_change(change, Pixels(clip.streams[name].numpy()[None]))
                 clip.streams[name] = torch.from_numpy(changed.frames[0])
 
     noise_generator = torch.Generator().manual_seed(int(random.integers(2**31)))
+    clip.video = _expand_and_add_noise(clip.video, config.noise, noise_generator)
+    for name in image_names:
+        clip.streams[name] = _expand_and_add_noise(clip.streams[name], config.noise, noise_generator)
 
-    def finish(images: Tensor) -> Tensor:
-        images = images.expand(-1, 3, -1, -1).contiguous()
-        return colours.add_noise(images, config.noise, noise_generator) if config.noise else images
 
-    clip.video = finish(clip.video)
-    clip.streams |= {name: finish(clip.streams[name]) for name in image_names}
+def _apply_to_video_and_mask(change: Change, clip: Clip, sector: Values) -> Values:
+    """Augment a clip in place, as a batch of one. Take and return `Pixels.sector`, which is None until it is found."""
+    batch = Pixels(frames=clip.video.numpy()[None], masks=clip.mask.numpy()[None, :, None], sector=sector)
+    batch = apply_change(change, batch)
+    clip.video = torch.from_numpy(batch.frames[0])
+    clip.mask = torch.from_numpy(batch.masks[0, :, 0])
+    return batch.sector
+
+
+def _expand_and_add_noise(images: Tensor, noise_std: float, generator: torch.Generator) -> Tensor:
+    """Give frames [T,1 or 3,H,W] three channels again, and add Gaussian noise if that is configured."""
+    images = images.expand(-1, 3, -1, -1).contiguous()
+    return colours.add_noise(images, noise_std, generator) if noise_std else images
 
 
 def _sample_patch(mask: Tensor, size: tuple[int, ...], random: Random) -> Box:

@@ -7,7 +7,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from medvid.media.augmenting.changes import CLIP_AXES, Change, Operations, Pixels, Random, Values, make_blur_kernel
+from medvid.media.augmenting.changes import CLIP_AXES, Change, ImageOperations, Pixels, Random, Values, make_blur_kernel
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid_core.data.transforms import LUMA
 
@@ -42,7 +42,7 @@ class Tone(NamedTuple):
     contrast: Values
     gamma: Values
 
-    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+    def apply(self, pixels: Pixels, ops: ImageOperations) -> Pixels:
         """Return the changed clips. The contrast changes around the mean of the frames that share a factor."""
         frames = pixels.frames
         # All three changes are combined into one lookup table of the 256 levels. The mean is taken from a subsample.
@@ -64,7 +64,7 @@ class Saturation(NamedTuple):
         """Return the change for factors [1 or T,1,1,1], of which 0 turns a frame grey."""
         return Saturation(factors * np.eye(3) + (1 - factors) * np.array(LUMA))
 
-    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+    def apply(self, pixels: Pixels, ops: ImageOperations) -> Pixels:
         """Return the changed clips."""
         is_grey = pixels.frames.shape[2] == 1
         return pixels if is_grey else pixels._replace(frames=ops.mix_channels(pixels.frames, self.matrices))
@@ -80,7 +80,7 @@ class Sharpness(NamedTuple):
         """Return the change for factors [1 or T,1,1,1], of which 0 smooths a frame."""
         return Sharpness(factors * _IDENTITY + (1 - factors) * _SMOOTHING)
 
-    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+    def apply(self, pixels: Pixels, ops: ImageOperations) -> Pixels:
         """Return the changed clips."""
         return pixels._replace(frames=ops.convolve(pixels.frames, self.kernels))
 
@@ -90,7 +90,7 @@ class Blur(NamedTuple):
 
     kernel: Values
 
-    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+    def apply(self, pixels: Pixels, ops: ImageOperations) -> Pixels:
         """Return the changed clips."""
         return pixels._replace(frames=ops.blur(pixels.frames, self.kernel))
 

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from medvid.media.augmenting import on_device
-from medvid.media.augmenting.changes import Operations, Pixels, Values
+from medvid.media.augmenting.changes import ImageOperations, Pixels, Values
 from medvid_core.arrays import Floats
 from medvid_core.box import Box
 from medvid_core.data.cases import UNLABELLED
@@ -47,7 +47,7 @@ class Mirroring(NamedTuple):
         if self.vertical:
             mirror(clip, axis=-2)
 
-    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+    def apply(self, pixels: Pixels, ops: ImageOperations) -> Pixels:
         """Return the changed clips."""
 
         def flip(images: Tensor) -> Tensor:
@@ -71,14 +71,14 @@ class Enlargement(NamedTuple):
 
     def move(self, clip: Clip) -> None:
         """Change a clip in place."""
-        warp(clip, Movement(self.matrix, self.shift), repeated=("image", "mask", "vector"))
+        warp(clip, Movement(self.matrix, self.shift), border_repeating_kinds=("image", "mask", "vector"))
 
-    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+    def apply(self, pixels: Pixels, ops: ImageOperations) -> Pixels:
         """Return the changed clips."""
         return on_device.warp(pixels, self.matrix, self.shift, torch.ones_like(self.shift[..., :1]))
 
 
-class Warp(NamedTuple):
+class AffineWarp(NamedTuple):
     """An arbitrary `Movement`. Areas from outside the frames repeat the border, or are black."""
 
     matrix: Values
@@ -87,9 +87,9 @@ class Warp(NamedTuple):
 
     def move(self, clip: Clip) -> None:
         """Change a clip in place."""
-        warp(clip, Movement(self.matrix, self.shift), repeated=("image",) if self.repeats_border else ())
+        warp(clip, Movement(self.matrix, self.shift), border_repeating_kinds=("image",) if self.repeats_border else ())
 
-    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+    def apply(self, pixels: Pixels, ops: ImageOperations) -> Pixels:
         """Return the changed clips."""
         return on_device.warp(pixels, self.matrix, self.shift, self.repeats_border)
 
@@ -108,16 +108,17 @@ def cut(clip: Clip, box: Box) -> None:
     def resample(images: Tensor, kind: str) -> Tensor:
         visible = images[..., rows, columns]
         cropped = images.new_full((*visible.shape[:-2], box.height, box.width), UNLABELLED if kind == "classes" else 0)
-        Box(rows.start - box.top, columns.start - box.left, *visible.shape[-2:]).cut(cropped).copy_(visible)
+        visible_box = Box(rows.start - box.top, columns.start - box.left, *visible.shape[-2:])  # within the crop
+        visible_box.cut(cropped).copy_(visible)
         return cropped
 
     _transform_clip(clip, Movement(np.eye(2), -_find_centre(box, clip.size)), resample)
 
 
-def warp(clip: Clip, movement: Movement, repeated: Collection[str] = ()) -> None:
+def warp(clip: Clip, movement: Movement, border_repeating_kinds: Collection[str] = ()) -> None:
     """Apply any movement. From outside the frames, masks get `UNLABELLED`, and everything else gets 0.
 
-    Streams of the kinds ``repeated`` repeat their border instead. The video is of the kind ``image``.
+    Streams of the ``border_repeating_kinds`` repeat their border instead. The video is of the kind ``image``.
     """
     centre = (np.array(clip.size[::-1]) - 1) / 2
     # OpenCV counts from the top left pixel, and a `Movement` from the centre.
@@ -125,11 +126,11 @@ def warp(clip: Clip, movement: Movement, repeated: Collection[str] = ()) -> None
 
     def resample(images: Tensor, kind: str) -> Tensor:
         if kind != "classes":
-            border = cv2.BORDER_REPLICATE if kind in repeated else cv2.BORDER_CONSTANT
-            return _warp_planes(images, affine, cv2.INTER_LINEAR, border, 0)
+            border = cv2.BORDER_REPLICATE if kind in border_repeating_kinds else cv2.BORDER_CONSTANT
+            return _warp_planes(images, affine, cv2.INTER_LINEAR, border, fill=0)
         if (images.numpy() == UNLABELLED).all():  # warping would not change it
             return images
-        return _warp_planes(images, affine, cv2.INTER_NEAREST, cv2.BORDER_CONSTANT, UNLABELLED)
+        return _warp_planes(images, affine, cv2.INTER_NEAREST, cv2.BORDER_CONSTANT, fill=UNLABELLED)
 
     _transform_clip(clip, movement, resample)
 
@@ -161,8 +162,9 @@ def _warp_planes(images: Tensor, affine: Floats, interpolation: int, border: int
     last = max(0, len(planes) - _PLANES_PER_WARP)
     for first in (*range(0, last, _PLANES_PER_WARP), last):
         merged = cv2.merge(list(planes[first : first + _PLANES_PER_WARP]))
+        fill_values = (fill,) * _PLANES_PER_WARP
         merged = cv2.warpAffine(
-            merged, affine, (width, height), None, interpolation, border, (fill,) * _PLANES_PER_WARP
+            merged, affine, (width, height), flags=interpolation, borderMode=border, borderValue=fill_values
         )
         cv2.split(merged, list(warped[first : first + _PLANES_PER_WARP]))
     return torch.from_numpy(warped).view(images.shape)

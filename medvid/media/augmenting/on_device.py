@@ -2,7 +2,10 @@
 
 No operation waits for the GPU or copies anything from the host, so they can be replayed as a CUDA graph. That rules out
 branches on tensor values and results of variable size. So convex hulls and distance transforms, which OpenCV provides
-on the CPU, are computed here with fixed-size tensor operations. Tensors have the axes [N,T,C,H,W].
+on the CPU, are computed here with fixed-size tensor operations.
+
+Tensors have the axes [N,T,C,H,W]: clips, frames, channels, height and width. A "plane" is one image [H,W] of such a
+tensor, and a pixel is "lit" if it is not black. This module implements the protocol `changes.Operations`.
 """
 
 import torch
@@ -12,7 +15,7 @@ from torch import Tensor
 from medvid.media.augmenting.changes import MAX_BLACK_LEVEL, Pixels
 from medvid_core.data.cases import UNLABELLED
 
-xp = torch
+xp = torch  # the array library, for augmentations that run on both NumPy arrays and tensors
 
 _STRAIGHT_STEP = 0.955
 _DIAGONAL_STEP = 1.3693
@@ -50,7 +53,7 @@ def look_up(frames: Tensor, tables: Tensor) -> Tensor:
 
 def mix_channels(frames: Tensor, matrices: Tensor) -> Tensor:
     """Multiply the colour of each pixel by the matrix of its clip or frame."""
-    weights = matrices[:, :, 0, :, :, None, None]
+    weights = matrices[:, :, 0, :, :, None, None]  # [N,T,output channel,input channel,1,1]
     mixed = frames[:, :, :1] * weights[:, :, :, 0]
     for channel in (1, 2):
         mixed += frames[:, :, channel : channel + 1] * weights[:, :, :, channel]
@@ -76,7 +79,8 @@ def make_gaussian(sigma: float, radius: int, like: Tensor) -> Tensor:
 
 def erode(planes: Tensor) -> Tensor:
     """Return where a pixel and its eight neighbours are all true."""
-    return (F.max_pool2d((~planes).flatten(1, 2).float(), 3, 1, 1) == 0).view(planes.shape)
+    has_false_neighbour = F.max_pool2d((~planes).flatten(1, 2).float(), kernel_size=3, stride=1, padding=1)
+    return (has_false_neighbour == 0).view(planes.shape)
 
 
 def measure_distance(is_outside: Tensor) -> Tensor:
@@ -86,32 +90,41 @@ def measure_distance(is_outside: Tensor) -> Tensor:
     """
     distance = _spread_down_columns(_FAR * is_outside, _STRAIGHT_STEP)
     distance = _spread_down_columns(distance.mT, _STRAIGHT_STEP).mT
-    height, width = distance.shape[-2:]
     for _ in range(2):  # one pass for each diagonal direction: each pass mirrors the image, so two restore it
-        # Read with rows that are one shorter, each row begins one pixel later: diagonals become columns.
-        padded = F.pad(distance.flip(-1), (0, height), value=_FAR).flatten(-2)
-        sheared = torch.unflatten(padded[..., :-height], -1, (height, -1))
-        spread = _spread_down_columns(sheared, _DIAGONAL_STEP).flatten(-2)
-        distance = torch.unflatten(F.pad(spread, (0, height)), -1, (height, -1))[..., :width]
+        distance = _spread_along_diagonals(distance.flip(-1))
     return distance
+
+
+def _spread_along_diagonals(distance: Tensor) -> Tensor:
+    """Run the 1-D distance transform along the diagonals from top right to bottom left."""
+    height, width = distance.shape[-2:]
+    # Shear the image, so that diagonals become columns: read with rows that are one shorter, each row moves one pixel
+    # further to the right. The padding keeps the rows from wrapping around.
+    padded = F.pad(distance, (0, height), value=_FAR).flatten(-2)
+    sheared = torch.unflatten(padded[..., :-height], -1, (height, -1))
+    spread = _spread_down_columns(sheared, _DIAGONAL_STEP).flatten(-2)
+    unsheared = torch.unflatten(F.pad(spread, (0, height)), -1, (height, -1))
+    return unsheared[..., :width]
 
 
 def find_lit_pixels(pixels: Pixels) -> Tensor:
     """Return the convex hull of the non-black pixels within ``pixels.region``, the largest connected component."""
     is_lit = (pixels.frames.amax((1, 2), keepdim=True) > MAX_BLACK_LEVEL) & (pixels.region > 0)
     columns = count_to(is_lit.shape[-1], is_lit)
-    # The right edge of the hull is the left one of the negated columns.
+    # The right edge of the hull is the left edge for negated columns. Both are computed at once, along the axis C.
     signed_columns = torch.stack([columns, -columns]).view(2, 1, -1)
-    first_lit = torch.where(is_lit, signed_columns, _FAR).amin(-1)
-    return (signed_columns >= _find_left_edge(first_lit)[..., None]).all(2, keepdim=True)
+    first_lit = torch.where(is_lit, signed_columns, _FAR).amin(-1)  # [N,1,2,H]
+    is_inside_edge = signed_columns >= _find_left_edge(first_lit)[..., None]
+    return is_inside_edge.all(2, keepdim=True)
 
 
 def squeeze_columns(planes: Tensor, factors: Tensor) -> Tensor:
     """Scale the width of uint8 planes about their middle, by the factor of their clip."""
     width = planes.shape[-1]
-    columns = ((count_to(width, planes) - width / 2) / factors + width / 2).round()
-    inside = columns.clamp(0, width - 1)
-    return planes.gather(-1, inside.long().expand(planes.shape)) * (inside == columns)
+    source_columns = ((count_to(width, planes) - width / 2) / factors + width / 2).round()
+    clamped_columns = source_columns.clamp(0, width - 1)
+    is_inside = clamped_columns == source_columns
+    return planes.gather(-1, clamped_columns.long().expand(planes.shape)) * is_inside
 
 
 def remap(pixels: Pixels, rows: Tensor, columns: Tensor) -> Pixels:
@@ -128,9 +141,8 @@ def warp(pixels: Pixels, matrices: Tensor, shifts: Tensor, repeats_border: Tenso
     From outside the frames, masks get `UNLABELLED`. Frames get 0, or their border where ``repeats_border`` is 1.
     """
     height, width = pixels.size
-    half_sides = (
-        width + (height - width) * count_to(2, shifts)
-    ) / 2  # [width, height] / 2, without a copy from the host
+    sides = width + (height - width) * count_to(2, shifts)  # the tensor [width, height], without a copy from the host
+    half_sides = sides / 2
     a, b, c, d = matrices.flatten(-2).unbind(-1)  # the inverse of [[a, b], [c, d]] is [[d, -b], [-c, a]] / (ad - bc)
     scale = half_sides * (a * d - b * c)[..., None]  # inverts the matrix, and maps the frame to -1 … 1
     columns = count_to(width, shifts)[:, None] - (width - 1) / 2 - shifts[..., 0]
@@ -181,24 +193,42 @@ def _spread_down_columns(distance: Tensor, step: float) -> Tensor:
 
 
 def _find_left_edge(first_lit: Tensor) -> Tensor:
-    """Return the convex hull's first column in each row, given the first non-black ones, [...,H]. `_FAR` means none.
+    """Return the first column of the convex hull in each row, [...,H]; `_FAR` in rows outside the hull.
 
-    Each side of the hull is the line of least slope from its first point to any later one. As in OpenCV, the hull
-    includes the pixels through which that line is drawn.
+    A convex shape is the intersection of the half planes that its sides bound. So each row proposes one line that
+    touches the lit pixels from the left, and in every row, the edge is the rightmost of all these lines.
+
+    Args:
+        first_lit: the column of the first lit pixel in each row, [...,H]; `_FAR` in rows that have none.
     """
     rows = count_to(first_lit.shape[-1], first_lit)
-    # The tensors [...,H,H] below have an entry for each pair of rows: [i, j] looks from row i to row j.
-    gaps = rows - rows[:, None]
     has_pixels = first_lit < _FAR
-    others = first_lit[..., None, :]
-    is_other_lit = has_pixels[..., None, :]
-    # From each row, take the least slope to a later one. Rows without pixels, and the last one with any, get 0.
-    slopes = torch.where((gaps > 0) & is_other_lit, (others - first_lit[..., None]) / gaps, _FAR).amin(-1, True)
+    line_columns = _fit_tangent_lines(first_lit, has_pixels, rows)
+    leftmost_lit = first_lit.amin(-1, keepdim=True)
+    edge = torch.maximum(line_columns.amax(-2), leftmost_lit)
+
+    top_row = torch.where(has_pixels, rows, _FAR).amin(-1, keepdim=True)
+    bottom_row = torch.where(has_pixels, rows, -_FAR).amax(-1, keepdim=True)
+    return torch.where((rows >= top_row) & (rows <= bottom_row), edge, _FAR)
+
+
+def _fit_tangent_lines(first_lit: Tensor, has_pixels: Tensor, rows: Tensor) -> Tensor:
+    """Return one line per row that has no lit pixel to its left, [...,H,H]: [i, j] is line i's column in row j.
+
+    Line i has the least slope from the first lit pixel of row i to that of any later row. If that pixel is a corner of
+    the hull, the line is therefore the side that begins there.
+    """
+    row_gaps = rows - rows[:, None]  # [i, j] is j - i
+    target_columns = first_lit[..., None, :]
+    is_target_lit = has_pixels[..., None, :]
+    pair_slopes = (target_columns - first_lit[..., None]) / row_gaps
+    slopes = torch.where((row_gaps > 0) & is_target_lit, pair_slopes, _FAR).amin(-1, keepdim=True)
+    # Rows without pixels, and the last one with any, get a vertical line.
     slopes = torch.where((slopes < _FAR) & has_pixels[..., None], slopes, 0)
-    rises = slopes * gaps
-    # Move each line left until no pixel lies left of it, plus half a pixel. The hull's edge is the rightmost of them.
-    intercepts = torch.where(is_other_lit, others - rises, _FAR).amin(-1, True) - 0.5 * slopes.abs().clamp(min=1)
-    edge = torch.maximum((intercepts + rises).amax(-2), first_lit.amin(-1, True))
-    # Rows above the first and below the last non-black one are outside the hull.
-    top, negated_bottom = (torch.where(has_pixels, signed, _FAR).amin(-1, True) for signed in (rows, -rows))
-    return torch.where((rows >= top) & (-rows >= negated_bottom), edge, _FAR)
+
+    # Move each line sideways until it just touches the lit pixels.
+    column_shifts = slopes * row_gaps
+    intercepts = torch.where(is_target_lit, target_columns - column_shifts, _FAR).amin(-1, keepdim=True)
+    # As in OpenCV, the hull includes the pixels through which the line is drawn.
+    half_thickness = 0.5 * slopes.abs().clamp(min=1)
+    return intercepts - half_thickness + column_shifts

@@ -52,10 +52,10 @@ class Field(NamedTuple):
 
 
 class Group(NamedTuple):
-    """Clips that get the same kind of change.
+    """Clips that get the same class of augmentation.
 
     Attributes:
-        kind: the class of the change.
+        kind: that class.
         fields: the indices of the clips, then each parameter. Their offsets count from ``start``.
         start: where they begin in the buffer.
     """
@@ -63,6 +63,13 @@ class Group(NamedTuple):
     kind: type[Change]
     fields: tuple[Field, ...]
     start: int
+
+
+class _ClipChange(NamedTuple):
+    """One augmentation of one clip of the batch."""
+
+    clip_index: int
+    change: Change
 
 
 class Layout(NamedTuple):
@@ -80,12 +87,12 @@ def pack_clips(
     changes: Sequence[Sequence[Change]],
     allocate: Callable[[int], Array],
 ) -> Layout:
-    """Write clips and their changes into one buffer, and return its layout.
+    """Write clips and their augmentation parameters into one buffer, and return its layout.
 
     Args:
         videos: uint8 [T,1 or 3,H,W] for each clip. The batch has a single channel if all of them have.
         masks: uint8 [T,H,W] for each clip.
-        changes: those of each clip.
+        changes: the augmentations of each clip.
         allocate: returns the buffer for a number of bytes.
     """
     num_clips = len(videos)
@@ -93,16 +100,13 @@ def pack_clips(
     channels = max(video.shape[1] for video in videos)
     shapes = [(num_clips, num_frames, planes, height, width) for planes in (channels, 1)]
     frame_field, mask_field = _arrange_fields([(shape, "uint8") for shape in shapes])
-    # First lay out the groups, since the size of the buffer depends on them. ``members`` has the rows of each group.
+    # First lay out the groups, since the size of the buffer depends on them.
+    rows_by_group = list(_divide_into_groups(changes, num_frames * height * width))
     groups = []
-    members = []
     end = mask_field.end
-    for rows in _divide_into_groups(changes, num_frames * height * width):
-        _, first_change = rows[0]
-        parameters = [((len(rows), *pad_shape(value)), choose_dtype(value).__name__) for value in first_change]
-        group = Group(type(first_change), _arrange_fields([((len(rows),), "int64"), *parameters]), _align(end))
+    for rows in rows_by_group:
+        group = _lay_out_group(rows, start=_align(end))
         groups.append(group)
-        members.append(rows)
         end = group.start + group.fields[-1].end
 
     # Then fill the buffer. A grey video in a colour batch is broadcast to three channels.
@@ -110,29 +114,40 @@ def pack_clips(
     np.stack([mask.numpy()[:, None] for mask in masks], out=mask_field.view_array(buffer))
     for packed_video, video in zip(frame_field.view_array(buffer), videos, strict=True):
         packed_video[:] = video.numpy()
-    for group, rows in zip(groups, members, strict=True):
-        # Transpose the rows (clip index, parameter 1, …) into one column per field.
-        columns = zip(*((index, *change) for index, change in rows), strict=True)
-        for field, values in zip(group.fields, columns, strict=True):
-            packed_values = field.view_array(buffer[group.start :])
-            for row, value in enumerate(values):
-                packed_values[row] = value
+    for group, rows in zip(groups, rows_by_group, strict=True):
+        _write_group(buffer, group, rows)
     return Layout(frame_field, mask_field, tuple(groups), end)
 
 
-def _divide_into_groups(changes: Sequence[Sequence[Change]], clip_pixels: int) -> Iterator[list[tuple[int, Change]]]:
-    """Yield the (clip index, change) rows of each group. Padding repeats the last row, which gives the same result."""
-    by_kind: dict[type[Change], list[tuple[int, Change]]] = {kind: [] for kind in sampling.ORDER}
-    for index, clip_changes in enumerate(changes):
+def _lay_out_group(rows: Sequence[_ClipChange], start: int) -> Group:
+    """Return the group for augmentations of one class. Each of its arrays has one row per clip."""
+    example = rows[0].change
+    clip_indices = ((len(rows),), "int64")
+    parameters = [((len(rows), *pad_shape(value)), choose_dtype(value).__name__) for value in example]
+    return Group(type(example), _arrange_fields([clip_indices, *parameters]), start)
+
+
+def _write_group(buffer: Array, group: Group, rows: Sequence[_ClipChange]) -> None:
+    """Write the clip indices and the parameters of a group into the buffer."""
+    arrays = [field.view_array(buffer[group.start :]) for field in group.fields]
+    for row, (clip_index, change) in enumerate(rows):
+        for array, value in zip(arrays, (clip_index, *change), strict=True):
+            array[row] = value
+
+
+def _divide_into_groups(changes: Sequence[Sequence[Change]], clip_pixels: int) -> Iterator[list[_ClipChange]]:
+    """Yield the rows of each group. Padding repeats the last row, which gives the same result."""
+    by_kind: dict[type[Change], list[_ClipChange]] = {kind: [] for kind in sampling.ORDER}
+    for clip_index, clip_changes in enumerate(changes):
         for change in clip_changes:
-            by_kind[type(change)].append((index, change))
+            by_kind[type(change)].append(_ClipChange(clip_index, change))
     max_group_size = min(len(changes), max(1, MAX_GROUP_PIXELS // clip_pixels))
     step = math.ceil(max_group_size / _NUM_GROUP_SIZES)
     for all_rows in by_kind.values():
         for first in range(0, len(all_rows), max_group_size):
             rows = all_rows[first : first + max_group_size]
-            size = min(max_group_size, step * math.ceil(len(rows) / step))
-            yield rows + rows[-1:] * (size - len(rows))
+            padded_size = min(max_group_size, step * math.ceil(len(rows) / step))
+            yield rows + rows[-1:] * (padded_size - len(rows))
 
 
 def _arrange_fields(arrays: Sequence[tuple[tuple[int, ...], str]]) -> tuple[Field, ...]:

@@ -20,7 +20,7 @@ ORDER: tuple[type[Change], ...] = (
     anatomy.Deformation,
     anatomy.Contraction,
     anatomy.FindSector,
-    movements.Warp,
+    movements.AffineWarp,
     anatomy.RefillSector,
     anatomy.Effusion,
     *SCANNER_CHANGES,
@@ -92,10 +92,10 @@ def _sample_movement(
     if not (is_wide and random.random() < config.sector):
         # ``augment.sector`` implies ultrasound, whose frames are black at the edge. In other videos a black border
         # would be the strongest edge in the image, so their border pixels are repeated instead.
-        yield movements.Warp(*movement, repeats_border=not config.sector)
+        yield movements.AffineWarp(*movement, repeats_border=not config.sector)
         return
     yield anatomy.FindSector.sample(random)
-    yield movements.Warp(*movement, repeats_border=False)
+    yield movements.AffineWarp(*movement, repeats_border=False)
     yield anatomy.RefillSector.sample(size, random)
     if random.random() < _EFFUSION_PROBABILITY and list_labels():
         yield anatomy.Effusion.sample(random)

@@ -138,16 +138,8 @@ class AugmentConfig:
     def __post_init__(self) -> None:
         require_choice("augment.preset", self.preset, ("custom", *AUGMENT_PRESETS))
         probabilities = ("horizontal_flip", "vertical_flip", "crop", "affine", "gamma", "blur", "wide", "deform")
-        for name in (
-            *probabilities,
-            "translate",
-            "brightness",
-            "contrast",
-            "saturation",
-            "sector",
-            "scanner",
-            "skip_encoder",
-        ):
+        other_fractions = ("translate", "brightness", "contrast", "saturation", "sector", "scanner", "skip_encoder")
+        for name in (*probabilities, *other_fractions):
             check_setting(0 <= getattr(self, name) <= 1, f"augment.{name}", getattr(self, name), "from 0 to 1")
         check_setting(self.variants >= 0, "augment.variants", self.variants, "0 or more")
         check_setting(0 <= self.scale < 1, "augment.scale", self.scale, "from 0 to below 1")  # 1 would zoom to nothing
