@@ -299,9 +299,9 @@ class FrameIndex:
         raw_stamps: the timestamps as they are stored, even if some are `NO_TIMESTAMP` or do not increase.
         size: height and width as stored, according to the header or the first frame.
         packet_indices: the index of each frame's packet; empty unless the video was decoded.
-        flat_seek_points: the `SeekPoint` of each keyframe, concatenated to save memory; empty unless the video was decoded.
-        reorder_depth: for H.264 in MP4 and MOV, the number of frames that the decoder holds back to reorder B-frames; else
-            None. Knowing it, a cursor can reopen the file without trial decoding (see `open_file`).
+        flat_seek_points: the `SeekPoint` of each keyframe, concatenated to save memory; empty if ``packet_indices`` is.
+        reorder_depth: for H.264 in MP4 and MOV, the number of frames that the decoder holds back to reorder B-frames;
+            else None. Knowing it, a cursor can reopen the file without trial decoding (see `open_file`).
     """
 
     frames: int

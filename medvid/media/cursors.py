@@ -271,7 +271,7 @@ class Cursor:
             )
 
     def _seek_to_packet(self, container: InputContainer, point: SeekPoint) -> Iterator[Packet[VideoStream]]:
-        """Seek to a keyframe's block, recognise its packet by offset and checksum, and return the packets from it on."""
+        """Return the packets from a keyframe on. Seek to its block, and recognise it there by its checksum."""
         if container.format.name in MPEG_STREAM_FORMATS:
             container.seek(point.block_offset, unsupported_byte_offset=True)
         else:

@@ -51,8 +51,8 @@ def check_integrity(version: FileVersion, format_name: str, stream_id: int) -> I
 
     Args:
         version: the file. The result is cached until it changes.
-        format_name: FFmpeg's name of the format, such as ``mov,mp4,m4a,3gp,3g2,mj2``. The first item selects the checker.
-        stream_id: the id of the video stream. Only transport streams need it, in which it is the packet identifier (PID).
+        format_name: FFmpeg's name of the format, such as ``mov,mp4,m4a,3gp,3g2,mj2``. Its first item counts.
+        stream_id: the id of the video stream. Only transport streams need it, as their packet identifier (PID).
     """
     checkers: dict[str, Callable[[BinaryIO, int], Integrity]] = {
         "asf": _check_asf,

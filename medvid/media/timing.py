@@ -159,7 +159,7 @@ def _repair_timestamps(
 ) -> tuple[npt.NDArray[np.float64] | None, bool]:
     """Return increasing timestamps from 0 (None if too few are usable), and whether the clock jumps.
 
-    Missing and non-increasing timestamps are interpolated. If the format's clock ``clock_may_restart`` where files were joined,
+    Missing and non-increasing timestamps are interpolated. If the ``clock_may_restart`` where files were joined,
     each jump is replaced by the median interval.
     """
     all_stamps = np.asarray(stamps, np.int64)

@@ -86,7 +86,8 @@ class VideoInfo(CineInfo):
         lossy: whether the codec is lossy.
         exact: whether all 256 grey values survive, as class indices in a mask need. That takes a lossless codec with
             8-bit RGB or grey pixels: the conversion to YUV merges some values.
-        slow_motion_factor: the factor by which the file plays slower than it was recorded. ``fps`` and times are corrected for it.
+        slow_motion_factor: the factor by which the file plays slower than it was recorded. ``fps`` and the times are
+            corrected for it.
     """
 
     lossy: bool = True

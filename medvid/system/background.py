@@ -168,6 +168,7 @@ def map_in_background[T, R](function: Callable[[T], R], items: Iterable[T]) -> l
                     job.result()
                 raise
             pending.append(worker.submit(partial(function, item)))
+            # Collect the finished jobs, and wait for the oldest one if too many are pending.
             while pending and (len(pending) > _MAX_PENDING_JOBS or pending[0].future.done()):
                 results.append(pending.popleft().result())
 
@@ -201,36 +202,52 @@ class _Prefetcher:
 
     def read[T](self, video: Case, read_key: object, reads: ChunkReads[T]) -> Iterator[T]:
         """Yield the chunks of a video, see `read_ahead`. Prefetched reads of earlier videos are discarded."""
-        index = self.index_by_id.get(id(video))
+        index = self.index_by_id.get(id(video))  # None if the video was not announced
         if index is not None:
-            self.prefetched = [started for started in self.prefetched if self.index_by_id[id(started.video)] >= index]
-        if (reading := self._find_prefetched(video, read_key)) is not None:
-            self.prefetched.remove(reading)
+            self._discard_before(index)
+        reading = self._find_prefetched(video, read_key)
+        if reading is None:
+            reading = self._start_reading(video, read_key, reads)
         else:
-            reading = self._advance(_VideoRead(video, read_key, reads(video)))
+            self.prefetched.remove(reading)
         try:
             while reading.job is not None:
                 chunk = reading.job.result()
-                is_last_chunk = self._advance(reading).job is None
-                if is_last_chunk and index is not None and index + 1 < len(self.videos):
-                    next_video = self.videos[index + 1]
-                    if self._find_prefetched(next_video, read_key) is None and has_safe_readers(next_video):
-                        self.prefetched.append(self._advance(_VideoRead(next_video, read_key, reads(next_video))))
+                self._submit_next_chunk(reading)
+                is_last_chunk = reading.job is None
+                if is_last_chunk and index is not None:
+                    self._prefetch_video(index + 1, read_key, reads)
                 yield chunk
         finally:
             if reading.job is not None:
                 reading.job.future.cancel()
+
+    def _discard_before(self, index: int) -> None:
+        """Drop what was prefetched of the videos before this one: the caller has skipped them."""
+        self.prefetched = [reading for reading in self.prefetched if self.index_by_id[id(reading.video)] >= index]
+
+    def _prefetch_video[T](self, index: int, read_key: object, reads: ChunkReads[T]) -> None:
+        """Start on the first chunk of a video, if it exists, is not started yet, and any thread may read it."""
+        if index >= len(self.videos):
+            return
+        video = self.videos[index]
+        if self._find_prefetched(video, read_key) is None and has_safe_readers(video):
+            self.prefetched.append(self._start_reading(video, read_key, reads))
+
+    def _start_reading[T](self, video: Case, read_key: object, reads: ChunkReads[T]) -> _VideoRead[T]:
+        reading = _VideoRead(video, read_key, reads(video))
+        self._submit_next_chunk(reading)
+        return reading
 
     def _find_prefetched(self, video: Case, read_key: object) -> _VideoRead[Any] | None:
         return next(
             (reading for reading in self.prefetched if reading.video is video and reading.read_key == read_key), None
         )
 
-    def _advance[T](self, reading: _VideoRead[T]) -> _VideoRead[T]:
+    def _submit_next_chunk[T](self, reading: _VideoRead[T]) -> None:
         """Submit the job for the next chunk; ``job`` becomes None after the last one."""
         call = next(reading.calls, None)
         reading.job = None if call is None else self.worker.submit(call)
-        return reading
 
 
 _PREFETCHER: contextvars.ContextVar[_Prefetcher | None] = contextvars.ContextVar("reader", default=None)

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import pairwise
+from typing import NamedTuple
 
 MIN_STEPS_FOR_ESTIMATE = 6
 """Steps before the first estimate. Their first half is ignored, as it includes kernel compilation and worker start."""
@@ -53,6 +54,13 @@ def read_steady_clock() -> float:
     return time.perf_counter() - _CACHE_TIMER.seconds
 
 
+class _Reading(NamedTuple):
+    """The seconds that training steps have taken so far: on their own work, and on filling caches."""
+
+    training_s: float
+    cache_s: float
+
+
 class TimeLeft:
     """Estimates the remaining training time as the sum of three terms: training steps, validations and cache filling.
 
@@ -70,22 +78,23 @@ class TimeLeft:
         self._steps_per_epoch = per_epoch
         self._validate_every = validate_every
         self._recent_validation_s: list[float] = []
-        self._total_validation_s = self._cache_s_in_validation = 0.0
-        # One result of `_read_clocks` per step: (seconds of training, seconds of cache filling), both cumulative.
-        self._clock_readings = deque([self._read_clocks()], maxlen=2000)
-        self._cache_s_at_epoch_ends = deque([self._clock_readings[0][1]], maxlen=3)
+        self._total_validation_s = 0.0
+        self._cache_s_in_validation = 0.0
+        first_reading = self._read_clocks()
+        self._clock_readings = deque([first_reading], maxlen=2000)  # one per step
+        self._cache_s_at_epoch_ends = deque([first_reading.cache_s], maxlen=3)
 
-    def _read_clocks(self) -> tuple[float, float]:
-        """Return the cumulative seconds of training steps without cache filling, and those of their cache filling."""
+    def _read_clocks(self) -> _Reading:
+        """Return the present reading, which excludes validations. Only differences between readings have a meaning."""
         cache_s = _CACHE_TIMER.seconds - self._cache_s_in_validation
-        return time.monotonic() - self._total_validation_s - cache_s, cache_s
+        return _Reading(time.monotonic() - self._total_validation_s - cache_s, cache_s)
 
     def record_step(self, step: int) -> None:
         """Note that a step has ended."""
         self._step = step
         self._clock_readings.append(self._read_clocks())
         if (step - self._first_step) % self._steps_per_epoch == 0:
-            self._cache_s_at_epoch_ends.append(self._clock_readings[-1][1])
+            self._cache_s_at_epoch_ends.append(self._clock_readings[-1].cache_s)
 
     @contextmanager
     def validation(self) -> Iterator[None]:
@@ -104,12 +113,13 @@ class TimeLeft:
         if self._step - self._first_step < MIN_STEPS_FOR_ESTIMATE or self._step >= self._total_steps:
             return ""
         # Average both clocks over the later half of the recorded steps.
-        recent = len(self._clock_readings) // 2
-        step_s, filling_s = (
-            (now - then) / recent
-            for now, then in zip(self._clock_readings[-1], self._clock_readings[-1 - recent], strict=True)
-        )
-        seconds = step_s * (self._total_steps - self._step) + self._estimate_cache_s_left(filling_s)
+        num_recent_steps = len(self._clock_readings) // 2
+        latest = self._clock_readings[-1]
+        earlier = self._clock_readings[-1 - num_recent_steps]
+        training_s_per_step = (latest.training_s - earlier.training_s) / num_recent_steps
+        cache_s_per_step = (latest.cache_s - earlier.cache_s) / num_recent_steps
+        steps_left = self._total_steps - self._step
+        seconds = training_s_per_step * steps_left + self._estimate_cache_s_left(cache_s_per_step)
         if self._validate_every:
             if len(self._recent_validation_s) < 2:  # the first one compiles kernels of its own
                 return f"about {_format_duration(seconds)} left, plus validation"
@@ -131,7 +141,8 @@ class TimeLeft:
         rates = [(end - start) / self._steps_per_epoch for start, end in pairwise(self._cache_s_at_epoch_ends)]
         has_current_rate = steps_into_epoch >= MIN_STEPS_FOR_ESTIMATE
         if has_current_rate:
-            rates.append((self._clock_readings[-1][1] - self._cache_s_at_epoch_ends[-1]) / steps_into_epoch)
+            cache_s_in_epoch = self._clock_readings[-1].cache_s - self._cache_s_at_epoch_ends[-1]
+            rates.append(cache_s_in_epoch / steps_into_epoch)
         if len(rates) < 2 or not rates[-2]:
             return 0.0
         decay = min(rates[-1] / rates[-2], 1.0)

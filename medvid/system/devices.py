@@ -46,14 +46,7 @@ def create_accelerator(precision: str = "no") -> Accelerator:
         torch.cuda.set_device(int(device_name.removeprefix("cuda:")))
     if precision == "fp16" and not uses_gpu:
         raise ConfigError("train.precision=fp16 needs a GPU. On a CPU use bf16, or no for float32.")
-    # Accelerate keeps its settings in process-wide singletons, and rejects or ignores different ones later. So reset
-    # them if an earlier run in this process used another precision, or the CPU instead of a GPU or the reverse.
-    state = AcceleratorState._shared_state
-    if state and state.get("_mixed_precision") != precision:
-        AcceleratorState._reset_state()
-    previous_device = PartialState._shared_state.get("device")
-    if is_single_process and previous_device is not None and (previous_device.type != "cpu") != uses_gpu:
-        AcceleratorState._reset_state(reset_partial_state=True)
+    _reset_accelerate_if_changed(precision, uses_gpu, is_single_process)
     limit_threads()
     limit_spinning_under_load()
     try:
@@ -67,6 +60,22 @@ def create_accelerator(precision: str = "no") -> Accelerator:
     atexit.unregister(destroy_process_groups)  # so that it is registered only once, however often this is called
     atexit.register(destroy_process_groups)
     return accelerator
+
+
+def _reset_accelerate_if_changed(precision: str, uses_gpu: bool, is_single_process: bool) -> None:
+    """Reset Accelerate if an earlier run in this process used another precision, or another kind of device.
+
+    Accelerate keeps its settings in process-wide singletons, and rejects or ignores different ones later.
+    """
+    state = AcceleratorState._shared_state
+    if state and state.get("_mixed_precision") != precision:
+        AcceleratorState._reset_state()
+    previous_device = PartialState._shared_state.get("device")
+    if not is_single_process or previous_device is None:
+        return
+    previously_used_gpu = previous_device.type != "cpu"
+    if previously_used_gpu != uses_gpu:
+        AcceleratorState._reset_state(reset_partial_state=True)
 
 
 def _require_gpu_per_process() -> None:

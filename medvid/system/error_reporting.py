@@ -98,7 +98,7 @@ def _hide_if_uncaught(error: BaseException) -> None:
 def print_after_torchrun(advice: str) -> None:
     """Start a process that prints a hint once torchrun has exited, below the long traceback that torchrun ends with."""
     if "TORCHELASTIC_RUN_ID" in os.environ:
-        text = f"medvid-run: the reason for this end is further up. {advice}".strip()
+        text = f"medvid-run: the error that ended this run is printed further up. {advice}".strip()
         subprocess.Popen(
             [sys.executable, "-c", _PRINT_AFTER_EXIT_SCRIPT, str(os.getppid()), text], start_new_session=True
         )

@@ -50,17 +50,19 @@ def broadcast_from_main[T](accelerator: Accelerator, compute: Callable[[], T]) -
     Raises:
         MedvidError: on every process, if the main one raises it.
     """
-    payload: list[Any] = [None]
+    outcome: T | MedvidError | None = None
     if accelerator.is_main_process:
         try:
-            payload[0] = compute()
+            outcome = compute()
         except MedvidError as error:
-            payload[0] = error
+            outcome = error
     if accelerator.num_processes > 1:
+        payload: list[Any] = [outcome]
         distributed.broadcast_object_list(payload, src=0, group=get_host_group())
-    if isinstance(payload[0], MedvidError):
-        raise payload[0]
-    return cast(T, payload[0])
+        (outcome,) = payload
+    if isinstance(outcome, MedvidError):
+        raise outcome
+    return cast(T, outcome)
 
 
 @contextmanager
@@ -108,24 +110,29 @@ def make_folder(requested: Path, new: bool = False) -> Path:
             folder.mkdir(parents=True)
             return folder
         except FileExistsError as error:
-            non_folders = (parent for parent in folder.parents if os.path.lexists(parent) and not parent.is_dir())
-            if blocking := next(non_folders, None):
-                description = _describe_non_folder(blocking)
+            if blocking_parent := _find_non_folder_parent(folder):
+                description = _describe_non_folder(blocking_parent)
                 raise DataError(
-                    f"{folder} cannot be made, as {blocking} is {description}. Choose another --out."
+                    f"{folder} cannot be made, as {blocking_parent} is {description}. Choose another --out."
                 ) from error
-            if folder.is_dir() and not new:
+            if new:  # try the next number
+                continue
+            if folder.is_dir():
                 return folder
-            if not new:
-                description = _describe_non_folder(folder)
-                raise DataError(f"{folder} is {description}; it must be a folder. Choose another --out.") from None
+            description = _describe_non_folder(folder)
+            raise DataError(f"{folder} is {description}; it must be a folder. Choose another --out.") from None
         except OSError as error:
             raise DataError(f"The folder {folder} cannot be made: {error.strerror}. Choose another --out.") from error
     raise DataError(f"The folder {requested} cannot be made. Choose another --out.")
 
 
+def _find_non_folder_parent(path: Path) -> Path | None:
+    """Return the nearest parent of a path that exists, but is not a folder."""
+    return next((parent for parent in path.parents if os.path.lexists(parent) and not parent.is_dir()), None)
+
+
 def _describe_non_folder(path: Path) -> str:
-    return "a file" if path.exists() else "a link to a place that is not there"
+    return "a file" if path.exists() else "a broken symbolic link"
 
 
 @contextmanager
@@ -171,7 +178,10 @@ def require_no_run(folder: Path) -> None:
         DataError: it holds one.
     """
     run = StoredRun(folder)
-    if run.is_run and (any((run / name).exists() for name in (run.LOG, run.LAST, run.MODEL)) or run.status != "failed"):
+    if not run.is_run:
+        return
+    has_output = any((run / name).exists() for name in (run.LOG, run.LAST, run.MODEL))
+    if has_output or run.status != "failed":
         raise DataError(f"{folder} already holds a run. Choose another --out, or resume it: {run.resume_command}")
 
 

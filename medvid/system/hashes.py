@@ -65,9 +65,8 @@ def hash_json_items(texts: Iterable[str]) -> str:
 
 def to_canonical_json(value: Any) -> str:
     """Return the JSON text that `hash_value` hashes: that of the plain data, with sorted keys."""
-    return (
-        _SCALAR_ENCODERS[type(value)](value) if type(value) in _SCALAR_ENCODERS else _encode_json(to_plain_data(value))
-    )
+    encode_scalar = _SCALAR_ENCODERS.get(type(value))
+    return encode_scalar(value) if encode_scalar else _encode_json(to_plain_data(value))
 
 
 def to_canonical_json_items(values: Sequence[Any]) -> Iterable[str]:
@@ -75,25 +74,32 @@ def to_canonical_json_items(values: Sequence[Any]) -> Iterable[str]:
 
     Sources and short tuples are encoded column by column, which is faster.
     """
-    kinds = set(map(type, values))
-    kind = kinds.pop() if len(kinds) == 1 else object  # the type of all values, if they have the same
-    if kind in _SCALAR_ENCODERS:
-        return map(_SCALAR_ENCODERS[kind], values)
-    if kind is Source:
+    types = set(map(type, values))
+    common_type = types.pop() if len(types) == 1 else object
+    if common_type in _SCALAR_ENCODERS:
+        return map(_SCALAR_ENCODERS[common_type], values)
+    if common_type is Source:
         return _encode_sources(values)
-    # Tuples of one length, with more rows than columns: encode each column, then join the rows.
-    if issubclass(kind, tuple) and 0 < len(values[0]) < len(values) and len(set(map(len, values))) == 1:
+    if issubclass(common_type, tuple) and _is_tall_table(values):  # encode each column, then join the rows
         columns = map(to_canonical_json_items, zip(*values, strict=True))
         return [f"[{', '.join(row)}]" for row in zip(*columns, strict=True)]
     return map(to_canonical_json, values)
 
 
+def _is_tall_table(rows: Sequence[tuple[Any, ...]]) -> bool:
+    """Return whether tuples form a table with at least one column, and with more rows than columns."""
+    num_columns = len(rows[0])
+    return 0 < num_columns < len(rows) and len(set(map(len, rows))) == 1
+
+
 def _encode_sources(sources: Sequence[Source]) -> list[str]:
     """Apply `to_canonical_json` to sources. Most differ only in their options, so the rest of the text is reused."""
     texts = []
-    before = after = ""
+    before = ""  # the text before the options, and after them
+    after = ""
     previous_fields: tuple[object, ...] = (object(),)  # differs from the fields of any source
-    for source, options in zip(sources, to_canonical_json_items([source.options for source in sources]), strict=True):
+    encoded_options = to_canonical_json_items([source.options for source in sources])
+    for source, options in zip(sources, encoded_options, strict=True):
         fields = source.as_recorded, source.ignore, source.kind, source.nonzero, source.reader, source.values
         # Compare by identity: 1 and 1.0 are equal, but their JSON is not.
         if any(map(operator.is_not, fields, previous_fields, strict=False)):
@@ -107,6 +113,8 @@ def _encode_around_options(
     as_recorded: bool, ignore: int, kind: str, nonzero: bool, reader: str, values: Sequence[int]
 ) -> tuple[str, str]:
     """Return the JSON text of a source before and after its options: the fields that differ from their default.
+
+    For a default source of the reader ``video``, the two texts are ``{`` and ``"reader": "video"}``.
 
     This repeats the defaults of `Source` and the alphabetical order of its fields, and must be kept in step with it.
     """
@@ -152,12 +160,9 @@ def to_plain_data(value: Any) -> Any:
         return to_plain_data(value.value)
     if isinstance(value, np.generic):
         return to_plain_data(value.item())
-    if isinstance(value, np.ndarray) and value.dtype.kind in "biufc":
-        return [
-            _type_name(value.dtype),
-            list(value.shape),
-            hashlib.sha256(np.ascontiguousarray(value).tobytes()).hexdigest(),
-        ]
+    if isinstance(value, np.ndarray) and value.dtype.kind in "biufc":  # booleans and all kinds of numbers
+        digest = hashlib.sha256(np.ascontiguousarray(value).tobytes()).hexdigest()
+        return [_type_name(value.dtype), list(value.shape), digest]
     raise ConfigError(
         f"A {type(value).__name__} cannot be used in the settings of a stage or the options of a source, as its "
         "content cannot be compared. Use plain data there: numbers, text, lists, mappings, dataclasses and NumPy "

@@ -89,30 +89,40 @@ def _diagnose(gpu: GpuInfo) -> str:
     if gpu.capability is None:
         return f"its driver, {gpu.driver}, is too old. Install driver {MIN_DRIVER_BY_CUDA[13]} or later."
     capability = f"compute capability {gpu.capability / 10}"
-    # The builds of PyTorch that support this GPU, each with the oldest driver that it needs.
-    builds = {
+    min_driver_by_build = {
         name: MIN_DRIVER_BY_CUDA[cuda]
         for name, (cuda, capabilities) in TORCH_BUILDS.items()
         if gpu.capability in capabilities
     }
-    if not builds:
+    if not min_driver_by_build:
         return f"no build of PyTorch that medvid knows runs on {capability}."
     if torch.version.cuda is None:
         reason = "this PyTorch is built without CUDA."
     elif not _has_kernels(gpu.capability):
         reason = f"this PyTorch has no kernels for {capability}."
-    elif gpu.driver < (needed := MIN_DRIVER_BY_CUDA.get(int(torch.version.cuda.partition(".")[0]), 0)):
-        reason = f"this PyTorch needs driver {needed} or later, not {gpu.driver}."
+    elif gpu.driver < (min_driver := _get_min_driver(torch.version.cuda)):
+        reason = f"this PyTorch needs driver {min_driver} or later, not {gpu.driver}."
     else:
         return "CUDA does not start, though driver and PyTorch fit. Check CUDA_VISIBLE_DEVICES, or restart the machine."
-    build = next((name for name, driver in builds.items() if gpu.driver >= driver), None)
+    build = next((name for name, driver in min_driver_by_build.items() if gpu.driver >= driver), None)
     if build is None:
-        return f"{reason} First install driver {max(builds.values())} or later."
+        return f"{reason} First install driver {max(min_driver_by_build.values())} or later."
+    return f"{reason} {_suggest_reinstalling(build)}"
+
+
+def _get_min_driver(cuda_version: str) -> int:
+    """Return the oldest driver that runs a version of CUDA, such as ``12.6``; 0 if that is unknown."""
+    major_version, _, _ = cuda_version.partition(".")
+    return MIN_DRIVER_BY_CUDA.get(int(major_version), 0)
+
+
+def _suggest_reinstalling(build: str) -> str:
+    """Return the advice to install one of the `TORCH_BUILDS`, with the command."""
     reinstall_flags = "--reinstall-package torch --reinstall-package torchvision"
     requirement = f'"{TORCH_FOR_MONAI}"' if importlib.util.find_spec("monai") else "torch"
     command = f"{uv_command()} --no-config --torch-backend {build} {reinstall_flags} {requirement} torchvision"
     no_sync_hint = ", and from then on add --no-sync to uv run" if "UV" in os.environ else ""
-    return f"{reason} Install one that fits{no_sync_hint}: {command}"
+    return f"Install one that fits{no_sync_hint}: {command}"
 
 
 def _has_kernels(capability: int) -> bool:

@@ -131,13 +131,11 @@ def _build_install_arguments(name: str, extras: str = "") -> list[str]:
     origin = parse_json(read_core_metadata("direct_url.json") or "{}")
     folder = f"plugins/{PACKAGES[name].folder}"
     if "vcs_info" in origin:
-        return [
-            shell_quote(f"{name}{extras} @ git+{origin['url']}@{origin['vcs_info']['commit_id']}#subdirectory={folder}")
-        ]
+        commit = origin["vcs_info"]["commit_id"]
+        return [shell_quote(f"{name}{extras} @ git+{origin['url']}@{commit}#subdirectory={folder}")]
     if "dir_info" in origin and (checkout := Path.from_uri(origin["url"]) / folder).is_dir():
-        return [
-            ("-e " if origin["dir_info"].get("editable") else "") + shell_quote(f"{shorten_path(checkout)}{extras}")
-        ]
+        editable_flag = "-e " if origin["dir_info"].get("editable") else ""
+        return [editable_flag + shell_quote(f"{shorten_path(checkout)}{extras}")]
     return ["--find-links FOLDER_OF_WHEELS", shell_quote(f"{name}{extras}")]  # installers do not record that folder
 
 

@@ -43,6 +43,9 @@ JOIN_TIMEOUT_S = 120.0
 _WAIT_FOR_CAUSE_S = 2.0
 """Seconds that a failed process waits for another's failure, which may be the cause of its own."""
 
+_RANK_BYTES = 4
+_POLL_INTERVAL_S = 0.2
+
 _DONE = b"\n"
 """The final message of a process that has succeeded. A failed one sends its error, and a killed one sends nothing."""
 
@@ -64,7 +67,7 @@ class PeerMonitor:
         self.accelerator = accelerator
         self.printer = printer
         self.hosts = accelerator.gather_objects(socket.gethostname())
-        self.is_local = os.environ.get("LOCAL_WORLD_SIZE") == os.environ["WORLD_SIZE"]
+        self.is_single_host = os.environ.get("LOCAL_WORLD_SIZE") == os.environ["WORLD_SIZE"]
         self.peers: dict[socket.socket, int] = {}
         self.failure = ""
         self.failure_announced = threading.Event()
@@ -92,9 +95,8 @@ class PeerMonitor:
             self._leave(_DONE)
             return
         reason = str(error).partition("\n")[0] or type(error).__name__
-        message = f"{self._describe_rank(self.accelerator.process_index)} has failed: {reason}".encode(
-            errors="backslashreplace"
-        )
+        own_name = self._describe_rank(self.accelerator.process_index)
+        message = f"{own_name} has failed: {reason}".encode(errors="backslashreplace")
         # If a peer dies, PyTorch's collectives raise RuntimeError here, perhaps before the cause is announced.
         may_be_collective = isinstance(error, RuntimeError)
         if may_be_collective:
@@ -110,6 +112,7 @@ class PeerMonitor:
             raise SystemExit(2)  # the process group is broken, so a user's script must not catch the error and go on
 
     def _leave(self, message: bytes) -> None:
+        """Stop listening, send the final message, and close the connections."""
         self.exited.set()
         self.thread.join()
         self._send_final_message(message)
@@ -119,9 +122,9 @@ class PeerMonitor:
     def _accept(self) -> None:
         """Accept a connection from every other process. Each authenticates with a random token, then sends its rank."""
         token = secrets.token_bytes(16)
-        is_dual_stack = socket.has_dualstack_ipv6() and not self.is_local
+        is_dual_stack = socket.has_dualstack_ipv6() and not self.is_single_host
         family = socket.AF_INET6 if is_dual_stack else socket.AF_INET
-        address = ("127.0.0.1" if self.is_local else "", 0)
+        address = ("127.0.0.1" if self.is_single_host else "", 0)
         with socket.create_server(
             address, family=family, backlog=len(self.hosts), dualstack_ipv6=is_dual_stack
         ) as server:
@@ -129,20 +132,18 @@ class PeerMonitor:
             broadcast_from_main(self.accelerator, lambda: (server.getsockname()[1], token))
             while len(self.peers) < len(self.hosts) - 1:
                 peer, _ = server.accept()
-                peer.settimeout(JOIN_TIMEOUT_S)
-                with suppress(OSError):
-                    greeting = peer.recv(len(token) + 4)  # and the rank
-                    if secrets.compare_digest(greeting[:-4], token):
-                        self.peers[peer] = int.from_bytes(greeting[-4:])
-                        continue
-                peer.close()
+                rank = _authenticate(peer, token)
+                if rank is None:
+                    peer.close()
+                else:
+                    self.peers[peer] = rank
 
     def _connect(self) -> None:
         """Connect to the main process, which broadcasts its port and token. The lambda is never called here."""
         port, token = broadcast_from_main(self.accelerator, lambda: (0, b""))
-        host = "127.0.0.1" if self.is_local else os.environ.get("MASTER_ADDR", self.hosts[0])
+        host = "127.0.0.1" if self.is_single_host else os.environ.get("MASTER_ADDR", self.hosts[0])
         peer = socket.create_connection((host, port), JOIN_TIMEOUT_S)
-        peer.sendall(token + self.accelerator.process_index.to_bytes(4))
+        peer.sendall(token + self.accelerator.process_index.to_bytes(_RANK_BYTES))
         self.peers[peer] = 0
 
     def _listen(self) -> None:
@@ -151,7 +152,7 @@ class PeerMonitor:
             for peer, rank in self.peers.items():
                 selector.register(peer, selectors.EVENT_READ, (peer, rank))
             while selector.get_map() and not self.failure and not self.exited.is_set():
-                for key, _ in selector.select(0.2):
+                for key, _ in selector.select(_POLL_INTERVAL_S):
                     selector.unregister(key.fileobj)
                     self.failure = self.failure or self._receive_final_message(*key.data)
         if not self.failure:
@@ -205,13 +206,22 @@ class PeerMonitor:
                 peer.sendall(message)
 
 
+def _authenticate(peer: socket.socket, token: bytes) -> int | None:
+    """Read the greeting of a new connection, and return the rank in it; None unless it begins with the token."""
+    peer.settimeout(JOIN_TIMEOUT_S)
+    try:
+        greeting = peer.recv(len(token) + _RANK_BYTES)
+    except OSError:
+        return None
+    if not secrets.compare_digest(greeting[:-_RANK_BYTES], token):
+        return None
+    return int.from_bytes(greeting[-_RANK_BYTES:])
+
+
 def _enable_keepalive(connection: socket.socket) -> None:
     """Let the operating system break the connection if the other host stops answering."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    idle = "TCP_KEEPALIVE" if sys.platform == "darwin" else "TCP_KEEPIDLE"
-    for option, value in {
-        idle: PROBE_INTERVAL_S,
-        "TCP_KEEPINTVL": PROBE_INTERVAL_S,
-        "TCP_KEEPCNT": MAX_MISSED_PROBES,
-    }.items():
+    idle_option = "TCP_KEEPALIVE" if sys.platform == "darwin" else "TCP_KEEPIDLE"
+    options = {idle_option: PROBE_INTERVAL_S, "TCP_KEEPINTVL": PROBE_INTERVAL_S, "TCP_KEEPCNT": MAX_MISSED_PROBES}
+    for option, value in options.items():
         connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)

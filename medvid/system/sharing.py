@@ -84,7 +84,7 @@ class _PackedList[T](Sequence[T]):
     """A read-only view of pickled items in shared memory, which is laid out as::
 
     pickle of items 0-31 | pickle of items 32-63 | … | int64 offset of each pickle, and of the last one's end
-    """  # noqa: D415
+    """
 
     def __init__(self, memory: heap.Arena, length: int) -> None:
         self.memory = memory
@@ -145,8 +145,8 @@ def _serialise_blocks(items: Sequence[object]) -> Iterator[bytes]:
 def _copy_to_shared_memory(blocks: Iterable[bytes]) -> heap.Arena:
     """Copy bytes to memory that a spawned process can map. The file is anonymous, so a killed run leaves nothing.
 
-    The result is an ``Arena``: a memory-mapped file that ``multiprocessing`` can pass to a child. Its default file would
-    be in ``/dev/shm``, which is small in containers: if that fills up, SIGBUS kills the process. The public
+    The result is an ``Arena``: a memory-mapped file that ``multiprocessing`` can pass to a child. Its default file
+    would be in ``/dev/shm``, which is small in containers: if that fills up, SIGBUS kills the process. The public
     ``multiprocessing.RawArray`` is no option, since it cannot be created while a process is spawned.
     """
     if sys.platform == "win32":

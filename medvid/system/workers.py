@@ -43,27 +43,25 @@ class HostResources:
     @staticmethod
     def detect(root: Path = Path("/")) -> HostResources:
         """Measure the resources of this process. ``root`` is the folder that holds ``proc``, ``sys`` and ``dev``."""
-        cores = [float(os.process_cpu_count() or 1)]  # all limits on the number of cores; the lowest applies
-        host = psutil.virtual_memory()
-        shared = math.inf
-        total = min(host.total, _read_slurm_memory() or math.inf)
-        free = min(host.available, total)
+        core_limits = [float(os.process_cpu_count() or 1)]  # the lowest applies
         slurm_cores = os.environ.get("SLURM_CPUS_PER_TASK") or os.environ.get("SLURM_CPUS_ON_NODE", "")
         if slurm_cores.isdigit():
-            cores.append(int(slurm_cores))
-        for group in _list_cgroups(root):
-            for quota_files in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):  # cgroup v2, v1
-                numbers = _read_numbers(group, *quota_files)
-                if len(numbers) == 2:
-                    quota, period = numbers
-                    cores.append(quota / period)
-            for limit in _read_numbers(group, "memory.max", "memory.limit_in_bytes"):
-                total = min(total, limit)
-                free = min(free, limit - _read_cgroup_usage(group))
-        with suppress(OSError):
-            shared = shutil.disk_usage(root / "dev" / "shm").free if os.name == "posix" else math.inf
-        ranks = int(os.environ.get("LOCAL_WORLD_SIZE") or os.environ.get("OMPI_COMM_WORLD_LOCAL_SIZE") or 1)
-        return HostResources(min(cores) / ranks, free / ranks, shared / ranks, (total - free) / ranks)
+            core_limits.append(int(slurm_cores))
+        host_memory = psutil.virtual_memory()
+        total_bytes = min(host_memory.total, _read_slurm_memory() or math.inf)
+        free_bytes = min(host_memory.available, total_bytes)
+        for cgroup in _list_cgroups(root):
+            core_limits += _read_core_limits(cgroup)
+            for limit_bytes in _read_numbers(cgroup, "memory.max", "memory.limit_in_bytes"):
+                total_bytes = min(total_bytes, limit_bytes)
+                free_bytes = min(free_bytes, limit_bytes - _read_cgroup_usage(cgroup))
+        num_processes = int(os.environ.get("LOCAL_WORLD_SIZE") or os.environ.get("OMPI_COMM_WORLD_LOCAL_SIZE") or 1)
+        return HostResources(
+            cores=min(core_limits) / num_processes,
+            memory=free_bytes / num_processes,
+            shared_memory=_measure_free_shared_memory(root) / num_processes,
+            used_memory=(total_bytes - free_bytes) / num_processes,
+        )
 
     def choose_num_workers(self, batch_bytes: int = 0, batches: float = math.inf) -> int:
         """Return the number of DataLoader workers for loading ``batches`` batches of ``batch_bytes`` each.
@@ -81,6 +79,23 @@ class HostResources:
         shared_memory_limit = max(2, self.shared_memory / prefetched_bytes) if prefetched_bytes else math.inf
         workload_limit = min(batches, max(4, batches / _MIN_BATCHES_PER_WORKER))
         return max(1, int(min(self.cores - 1, memory_limit, shared_memory_limit, workload_limit, MAX_WORKERS)))
+
+
+def _measure_free_shared_memory(root: Path) -> float:
+    """Return the free bytes in ``/dev/shm``; infinity if there is no such limit."""
+    if os.name == "posix":
+        with suppress(OSError):
+            return shutil.disk_usage(root / "dev" / "shm").free
+    return math.inf
+
+
+def _read_core_limits(cgroup: Path) -> Iterator[float]:
+    """Yield the CPU quota of a cgroup in cores, if it has one."""
+    for quota_files in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):  # cgroup v2, v1
+        numbers = _read_numbers(cgroup, *quota_files)
+        if len(numbers) == 2:
+            quota, period = numbers
+            yield quota / period
 
 
 def _read_slurm_memory() -> int:
@@ -126,25 +141,40 @@ def limit_threads(from_python: bool = True) -> None:
     Args:
         from_python: whether a user's program runs in this process, which may have called ``torch.set_num_threads``.
     """
-    logical_cores = os.cpu_count() or 1
     visible_cores = os.process_cpu_count() or 1
-    physical_cores = max(1, visible_cores * (psutil.cpu_count(logical=False) or logical_cores) // logical_cores)
     granted_cores = max(1, int(HostResources.detect().cores))
-    user_threads = os.environ.get("OMP_NUM_THREADS", "")  # OpenCV ignores it, and its idle threads spin
+    user_threads = os.environ.get("OMP_NUM_THREADS", "")
+    if not user_threads and not os.environ.get("MKL_NUM_THREADS"):
+        _limit_torch_threads(granted_cores, visible_cores, from_python)
+    # OpenCV ignores OMP_NUM_THREADS, and its idle threads spin.
     opencv_threads = min(granted_cores, max(1, int(user_threads))) if user_threads.isdecimal() else granted_cores
-    if not (user_threads or os.environ.get("MKL_NUM_THREADS")):
-        if (torch := sys.modules.get("torch")) and torch.get_num_threads() > granted_cores:
-            # PyTorch does not record whether the user has set its thread count. A count in the range of its default is
-            # taken to be that default, and is lowered. Any other count is kept, if a user's program may have set it.
-            may_be_default = physical_cores <= torch.get_num_threads() <= logical_cores
-            if may_be_default or not from_python:
-                torch.set_num_threads(granted_cores)
-        if granted_cores < physical_cores:
-            os.environ["OMP_NUM_THREADS"] = str(granted_cores)
-    if opencv_threads < visible_cores and "OPENCV_FOR_THREADS_NUM" not in os.environ:
-        os.environ["OPENCV_FOR_THREADS_NUM"] = str(opencv_threads)
-        if (cv2 := sys.modules.get("cv2")) and cv2.getNumThreads() == cv2.getNumberOfCPUs():
-            cv2.setNumThreads(opencv_threads)
+    if opencv_threads < visible_cores:
+        _limit_opencv_threads(opencv_threads)
     # Numba rejects a change after its import; medvid's own kernels follow PyTorch's count.
     if granted_cores < visible_cores and "numba" not in sys.modules:
         os.environ.setdefault("NUMBA_NUM_THREADS", str(granted_cores))
+
+
+def _limit_torch_threads(granted_cores: int, visible_cores: int, from_python: bool) -> None:
+    """Lower PyTorch's thread count, in this process and its children; see `limit_threads`."""
+    logical_cores = os.cpu_count() or 1
+    physical_cores = max(1, visible_cores * (psutil.cpu_count(logical=False) or logical_cores) // logical_cores)
+    torch = sys.modules.get("torch")
+    if torch and torch.get_num_threads() > granted_cores:
+        # PyTorch does not record whether the user has set its thread count. A count in the range of its default is
+        # taken to be that default, and is lowered. Any other count is kept, if a user's program may have set it.
+        may_be_default = physical_cores <= torch.get_num_threads() <= logical_cores
+        if may_be_default or not from_python:
+            torch.set_num_threads(granted_cores)
+    if granted_cores < physical_cores:
+        os.environ["OMP_NUM_THREADS"] = str(granted_cores)
+
+
+def _limit_opencv_threads(num_threads: int) -> None:
+    """Set OpenCV's thread count, in this process and its children, unless it was set before."""
+    if "OPENCV_FOR_THREADS_NUM" in os.environ:
+        return
+    os.environ["OPENCV_FOR_THREADS_NUM"] = str(num_threads)
+    cv2 = sys.modules.get("cv2")
+    if cv2 and cv2.getNumThreads() == cv2.getNumberOfCPUs():  # it is imported, and has its default count
+        cv2.setNumThreads(num_threads)

@@ -95,7 +95,7 @@ def choose_dtype(parameter: Array | float) -> type[np.uint8 | np.float32]:
 
 
 def sample_grid(side: int, random: Random, num_grids: int = 1) -> Array:
-    """Return ``num_grids`` square grids of standard normal values, which `ImageOperations.enlarge` turns into smooth fields.
+    """Return ``num_grids`` square grids of standard normal values, to be upsampled into smooth fields.
 
     Each has ``side`` values per side. The fewer they are, the smoother the field is.
     """

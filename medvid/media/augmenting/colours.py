@@ -22,7 +22,8 @@ def sample_colour_changes(config: AugmentConfig, num_frames: int, random: Random
     ranges = np.array([config.brightness, config.contrast, config.saturation, config.sharpness])
     # Each factor is uniform from 1 - range (but at least 0) to 1 + range.
     lowest = np.maximum(0, 1 - ranges)
-    factors = lowest + (1 + ranges - lowest) * random.random((num_frames if config.colour_per_frame else 1, 4))
+    num_draws = num_frames if config.colour_per_frame else 1
+    factors = lowest + (1 + ranges - lowest) * random.random((num_draws, len(ranges)))
     brightness, contrast, saturation, sharpness = factors.T.reshape(4, -1, 1, 1, 1)
     gamma = random.uniform(*config.gamma_range) if random.random() < config.gamma else 1.0
     if config.brightness or config.contrast or gamma != 1:

@@ -109,11 +109,13 @@ def squeeze_columns(planes: Array, factors: Array) -> Array:
 def remap(pixels: Pixels, rows: Array, columns: Array) -> Pixels:
     """Resample frames and masks at the source coordinates ``rows`` and ``columns``, each [N,1,1,H,W]."""
 
-    def fetch(planes: Array, interpolation: int) -> Array:
+    def resample(planes: Array, interpolation: int) -> Array:
         maps = columns[0, 0, 0], rows[0, 0, 0]
-        return map_planes(lambda plane: cv2.remap(plane, *maps, interpolation, None, cv2.BORDER_REPLICATE), planes)
+        return map_planes(lambda plane: cv2.remap(plane, *maps, interpolation, borderMode=cv2.BORDER_REPLICATE), planes)
 
-    return pixels._replace(frames=fetch(pixels.frames, cv2.INTER_LINEAR), masks=fetch(pixels.masks, cv2.INTER_NEAREST))
+    return pixels._replace(
+        frames=resample(pixels.frames, cv2.INTER_LINEAR), masks=resample(pixels.masks, cv2.INTER_NEAREST)
+    )
 
 
 def map_planes(function: Callable[[Array], Array], images: Array) -> Array:

@@ -89,7 +89,8 @@ def _sample_movement(
     """Yield a rotation, zoom and shift. A "wide" one has larger ranges, and may move the anatomy in a fixed sector."""
     is_wide = random.random() < config.wide
     movement = _sample_affine(config, size, is_wide, random)
-    if not (is_wide and random.random() < config.sector):
+    keeps_sector_fixed = is_wide and random.random() < config.sector
+    if not keeps_sector_fixed:
         # ``augment.sector`` implies ultrasound, whose frames are black at the edge. In other videos a black border
         # would be the strongest edge in the image, so their border pixels are repeated instead.
         yield movements.AffineWarp(*movement, repeats_border=not config.sector)
@@ -105,9 +106,9 @@ def _sample_affine(config: AugmentConfig, size: tuple[int, int], is_wide: bool, 
     factor = WIDE_RANGE_FACTOR if is_wide else 1
     angle = math.radians(factor * config.rotation_deg * random.uniform(-1, 1))
     if is_wide:  # zooming in cuts the structures off, so the range grows more on the other side
-        zoom = random.uniform(
-            (1 + config.scale) ** -(WIDE_RANGE_FACTOR + 1), (1 + config.scale) ** (WIDE_RANGE_FACTOR - 1)
-        )
+        min_zoom = (1 + config.scale) ** -(WIDE_RANGE_FACTOR + 1)
+        max_zoom = (1 + config.scale) ** (WIDE_RANGE_FACTOR - 1)
+        zoom = random.uniform(min_zoom, max_zoom)
     else:
         zoom = random.uniform(1 - config.scale, 1 + config.scale)
     cos = zoom * math.cos(angle)
