@@ -251,7 +251,7 @@ def read_each(path: str, frames: Sequence[int]) -> Iterator[tuple[list[int], Arr
     reformatter = VideoReformatter()
     shape: tuple[int, ...] | None = None
     frame_cache = get_frame_cache()
-    # Choose the cursor for the first frame that is not cached. If all are, only its index is used, so any will do.
+    # Choose the cursor for the first frame that is not cached. If all are, only its table is used, so any will do.
     first_decoded = next((index for index in indices if frame_cache.get(file, index) is None), sys.maxsize)
     with translate_ffmpeg_errors(path), borrow_cursor(file, max(0, first_decoded)) as cursor:
         if not cursor.frame_index.frames:

@@ -5,7 +5,7 @@ branches on tensor values and results of variable size. So convex hulls and dist
 on the CPU, are computed here with fixed-size tensor operations.
 
 Tensors have the axes [N,T,C,H,W]: clips, frames, channels, height and width. A "plane" is one image [H,W] of such a
-tensor, and a pixel is "lit" if it is not black. This module implements the protocol `changes.Operations`.
+tensor, and a pixel is "lit" if it is not black. This module implements the protocol `changes.ImageOperations`.
 """
 
 import torch

@@ -1,4 +1,4 @@
-"""The image operations of `changes.Operations` for one clip on the CPU, in NumPy and OpenCV.
+"""The image operations of `changes.ImageOperations` for one clip on the CPU, in NumPy and OpenCV.
 
 Arrays have the axes [N,T,C,H,W] with N = 1. OpenCV is called plane by plane, so that it starts no threads.
 """
