@@ -4,7 +4,7 @@
 
 1. Plan: read the data, exclude patients that the model has seen, and match the classes (`plan_evaluation`).
 2. Predict and score each case. Finished cases are cached, so an interrupted command resumes (`RowCache`).
-3. Look for problems, such as images that are out of distribution, and score trivial baselines for comparison.
+3. Look for `problems`, such as images that are out of distribution, and score trivial baselines for comparison.
 4. Write the results to a new folder beside the model::
 
     evaluation-camus-test/
@@ -24,8 +24,8 @@ import dataclasses
 import functools
 import itertools
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -45,33 +45,21 @@ from medvid.evaluation.exchanged import warn_of_exchanged_classes
 from medvid.evaluation.internal_test import compare_with_internal_test
 from medvid.evaluation.metric_choice import build_metrics, describe_absent_metrics, find_directions
 from medvid.evaluation.plan import EvaluationPlan, check_settings, plan_evaluation
+from medvid.evaluation.problems import compare_with_training_data, describe_input_checks, describe_scoring_problems
 from medvid.evaluation.prompting import load_prompt_module
 from medvid.evaluation.reference_values import FOLDER as REFERENCE_FOLDER
 from medvid.evaluation.reference_values import MeasuredAnswers, measure_for_comparison, read_reference_values
 from medvid.evaluation.scored import Scored
-from medvid.evaluation.scorer import (
-    Scorer,
-    drop_extra_metrics,
-    list_unseen_classes,
-    score_live,
-    score_single_frames,
-)
+from medvid.evaluation.scorer import Scorer, drop_extra_metrics, score_live, score_single_frames
 from medvid.evaluation.subgroups import find_test_sets
 from medvid.evaluation.tables import write_tables
 from medvid.faults import describe_failures
 from medvid.formatting import counted
 from medvid.own.fingerprints import fingerprint_metrics
 from medvid.prediction.alarm_rule import describe_alarms
-from medvid.prediction.cautions import (
-    DistributionShift,
-    describe_adaptation,
-    detect_distribution_shift,
-    group_remarks,
-    warn_of_unused,
-)
 from medvid.prediction.loading import LoadedModel, describe_for_record
 from medvid.prediction.predictor import Predictor
-from medvid.prediction.studies import count_studies, note_unreadable_clips
+from medvid.prediction.studies import count_studies
 from medvid.prediction.videos import plan_clips
 from medvid.runs.flaws import MODEL_LABELLED_NOTE, Flaw, collect_flaws, read_flaws
 from medvid.runs.weights import hash_weights
@@ -84,14 +72,12 @@ from medvid.system.header import format_preparation_lines, format_weights_lines,
 from medvid.system.nvidia import format_gpu_warning
 from medvid.system.progress import Progress
 from medvid_core.data.cases import Case
-from medvid_core.errors import ConfigError, DataError, StoppedError, join_truncated
+from medvid_core.errors import ConfigError, DataError, StoppedError
 from medvid_core.evaluation.scoring import CaseRow, list_unreadable_cases, score_cases, summarise
 from medvid_core.models.build import MODEL_FILE
 from medvid_core.plugins import Observers, registry
 from medvid_core.remarks import Note
 from medvid_core.runs.stored import StoredRun
-from medvid_core.runtime.processes import create_waiting_group, gather_results
-from medvid_core.specs import OutputSpec
 from medvid_core.tasks import drop_unneeded_masks, find_mask_output
 from medvid_core.tasks.scored_case import ScoredCase
 
@@ -99,16 +85,23 @@ _RESULT_TOLERANCE = 1e-4
 """Two values of a metric that differ by less than this count as the same result."""
 
 
-class _InputCheck(NamedTuple):
-    """How the images of one case compare with the model's training data.
+_MAPPING_LINES = "said"
+"""The key under which the record of a class mapping holds the lines that describe it to the user."""
 
-    Attributes:
-        shift: how they are out of distribution; false if they are not.
-        normalisation_warnings: warnings about test-time normalisation that was not applied.
+
+class _Evaluation(NamedTuple):
+    """A plan, and the model that is scored by it.
+
+    In a comparison with reference values, the model is a `MeasuredAnswers`, which returns precomputed measurements.
     """
 
-    shift: DistributionShift
-    normalisation_warnings: list[str]
+    plan: EvaluationPlan
+    model: nn.Module
+
+    @property
+    def is_reference_comparison(self) -> bool:
+        """Whether measurements are compared with reference values, in place of scoring the network's outputs."""
+        return isinstance(self.model, MeasuredAnswers)
 
 
 @open_console("evaluate")
@@ -150,15 +143,9 @@ def score_model(
     predictor = Predictor.load(run_or_file, progress=True, precision=precision)
     accelerator = predictor.accelerator
     loaded = predictor.stored
-    plan_measuring = functools.partial(plan_evaluation, loaded, data, split, settings, by, only_measures=True)
-    measured = None  # set if only measurements are scored, in place of the model's outputs
-    try:
-        plan = plan_evaluation(loaded, data, split, settings, by)
-    except ConfigError, DataError:
-        comparison = _fall_back_to_measurements(plan_measuring, predictor)
-        if comparison is None:
-            raise
-        plan, measured = comparison
+    make_plan = functools.partial(plan_evaluation, loaded, data, split, settings, by)
+    evaluation = _choose_evaluation(make_plan, predictor)
+    plan = evaluation.plan
     check_processes_have_same_data(accelerator, plan.index.cases)
 
     default_folder = loaded.home / _make_folder_name(plan, loaded, precision)
@@ -166,39 +153,48 @@ def score_model(
         out = broadcast_from_main(accelerator, lambda: find_free_folder(default_folder))
     with reserve_folder(accelerator, out or default_folder, check=require_free) as folder:
         try:
-            scored = _run_evaluation(plan, predictor, folder, measured)
+            scored = _run_evaluation(evaluation, predictor, folder)
             with _open_log(folder, accelerator):
                 if plan.index.paths and accelerator.is_main_process:
                     scored.progress.say(write_paths(folder, plan.index.paths))
-                try:
-                    if not measured:
-                        notes = _compare_with_reference_values(
-                            plan, plan_measuring, predictor, folder / REFERENCE_FOLDER, show
-                        )
-                        scored.record["notes"].extend(notes)
-                except Exception:  # save the main evaluation even if the comparison fails
-                    _write_results(scored, accelerator, show)
-                    raise
+                if not evaluation.is_reference_comparison:
+                    _add_reference_comparison(scored, plan, make_plan, predictor, show)
                 _write_results(scored, accelerator, show, is_step)
         except KeyboardInterrupt as error:
-            raise StoppedError("Stopped. What was scored is kept: the same command goes on from there.") from error
+            raise StoppedError(
+                "Stopped. The scored cases are kept, and the same command resumes from there."
+            ) from error
     return scored
 
 
-def _fall_back_to_measurements(
-    plan_measuring: Callable[[], EvaluationPlan], predictor: Predictor
-) -> tuple[EvaluationPlan, MeasuredAnswers] | None:
-    """Measure the videos of data on which the model's outputs cannot be scored; None if that is no way out either.
+def _choose_evaluation(make_plan: Callable[..., EvaluationPlan], predictor: Predictor) -> _Evaluation:
+    """Plan to score the model's outputs or, if the data do not allow that, to compare with their reference values.
+
+    ``make_plan`` is `plan_evaluation` with the command's arguments. If neither is possible, its error is raised.
+    """
+    try:
+        return _Evaluation(make_plan(), predictor.stored.model)
+    except ConfigError, DataError:
+        comparison = _fall_back_to_reference_values(make_plan, predictor)
+        if comparison is None:
+            raise
+        return comparison
+
+
+def _fall_back_to_reference_values(
+    make_plan: Callable[..., EvaluationPlan], predictor: Predictor
+) -> _Evaluation | None:
+    """Return the comparison with reference values for data without masks; None if there is none.
 
     Data with masks get None: the user probably wants the masks scored, and should see why that has failed.
     """
     try:
-        plan = plan_measuring()
+        plan = make_plan(only_measures=True)
     except ConfigError, DataError:
         return None
     if any(case.mask_count for case in plan.index.cases):
         return None
-    return _measure_if_referenced(plan, predictor)
+    return _prepare_reference_comparison(plan, predictor)
 
 
 def _open_log(folder: Path, accelerator: Accelerator) -> AbstractContextManager[None]:
@@ -219,8 +215,8 @@ def score_validation(loaded: LoadedModel, data: str | None, settings: Sequence[s
         raise DataError(f"{loaded.home} records no validation cases. Name a run that was trained with split.val > 0.")
     if StoredRun(loaded.home).training_record.get("fitted_on_validation"):
         raise DataError(
-            f"A part of {loaded.home} has learnt from its validation cases, so they cannot judge it. Train again with "
-            "train.refit_probe=false, and also with train.temporal_steps=0 if the model has a decoder."
+            f"Some layers of {loaded.home} were fitted to its validation cases, so these cannot validate it. Train "
+            "again with train.refit_probe=false, and also with train.temporal_steps=0 if the model has a decoder."
         )
     predictor = Predictor.load(loaded, progress=True)
     accelerator = predictor.accelerator
@@ -257,53 +253,61 @@ def _can_measure(plan: EvaluationPlan) -> bool:
     return yields_measurements and not is_prompted and not plan.index.synthetic
 
 
-def _measure_if_referenced(plan: EvaluationPlan, predictor: Predictor) -> tuple[EvaluationPlan, MeasuredAnswers] | None:
-    """Call `measure_for_comparison` if there are measurements and reference values; otherwise return None."""
+def _prepare_reference_comparison(plan: EvaluationPlan, predictor: Predictor) -> _Evaluation | None:
+    """Measure the videos, and return their comparison with the reference values; None if nothing can be compared."""
     if not _can_measure(plan) or not any(map(read_reference_values, plan.cases)):
         return None
     scorer, videos, prepared = prepare_scoring(plan, predictor)
     plan = dataclasses.replace(plan, notes=[*plan.notes, *_describe_preprocessing_failures(prepared)])
-    return measure_for_comparison(plan, predictor, videos, scorer.windows)
+    plan_and_model = measure_for_comparison(plan, predictor, videos, scorer.windows)
+    return _Evaluation(*plan_and_model) if plan_and_model else None
+
+
+def _add_reference_comparison(
+    scored: Scored,
+    plan: EvaluationPlan,
+    make_plan: Callable[..., EvaluationPlan],
+    predictor: Predictor,
+    show: Callable[[Scored], None],
+) -> None:
+    """Run the comparison with reference values in a subfolder, and add its notes to the main result, ``scored``."""
+    try:
+        notes = _compare_with_reference_values(plan, make_plan, predictor, scored.folder / REFERENCE_FOLDER, show)
+        scored.record["notes"].extend(notes)
+    except Exception:  # save the main evaluation even if the comparison fails
+        _write_results(scored, predictor.accelerator, show)
+        raise
 
 
 def _compare_with_reference_values(
     plan: EvaluationPlan,
-    plan_measuring: Callable[[], EvaluationPlan],
+    make_plan: Callable[..., EvaluationPlan],
     predictor: Predictor,
     folder: Path,
     show: Callable[[Scored], None],
 ) -> list[str]:
-    """Compare measurements with the data's reference values in a second evaluation, and return notes for the first.
-
-    If the whole data set is scored, ``plan_measuring`` adds the unannotated videos, which belong to no split.
-    """
+    """Compare measurements with the data's reference values in a second evaluation, and return notes for the first."""
     has_unannotated_videos = bool(plan.index.skipped or plan.index.unlabelled)
     try:
         if plan.split == "all" and has_unannotated_videos and _can_measure(plan):
-            plan = plan_measuring()
-        comparison = _measure_if_referenced(plan, predictor)
+            plan = make_plan(only_measures=True)  # this plan includes the unannotated videos, which are in no split
+        comparison = _prepare_reference_comparison(plan, predictor)
     except DataError as error:
         predictor.say("note", [str(error)])
         return [str(error)]
-    if not comparison:
+    if comparison is None:
         return []
-    plan, measured = comparison
     folder.mkdir(exist_ok=True)
-    _write_results(_run_evaluation(plan, predictor, folder, measured), predictor.accelerator, show)
-    return [f"the comparison with the stated {', '.join(plan.stated)} is in {folder.name}/evaluation.html"]
+    _write_results(_run_evaluation(comparison, predictor, folder), predictor.accelerator, show)
+    columns = ", ".join(comparison.plan.reference_columns)
+    return [f"the comparison with the reference values of {columns} is in {folder.name}/evaluation.html"]
 
 
-def _run_evaluation(
-    plan: EvaluationPlan, predictor: Predictor, folder: Path, measured: MeasuredAnswers | None
-) -> Scored:
-    """Score the model and the baselines, print the progress and the notes, and return everything for the report.
-
-    If ``measured`` is given, these precomputed measurements are scored in place of the model's predictions.
-    """
-    accelerator = predictor.accelerator
+def _run_evaluation(evaluation: _Evaluation, predictor: Predictor, folder: Path) -> Scored:
+    """Score the model and the baselines, print the progress and the notes, and return everything for the report."""
+    plan = evaluation.plan
     loaded = predictor.stored
     progress = predictor.progress
-    model = measured or loaded.model
 
     # Prepare, and announce what will be scored.
     scorer, videos, prepared = prepare_scoring(plan, predictor)
@@ -313,63 +317,49 @@ def _run_evaluation(
     if warning := describe_in_sample_thresholds(scorer.metrics, scorer.others, alarm_thresholds, plan.split):
         notes.append(warning)
     request = _record_request(plan, loaded, scorer)
-    cache = _open_row_cache(plan, request, folder, accelerator)
-    _print_header(plan, predictor, prepared, len(cases), len(cache))
+    cache = _open_row_cache(plan, request, folder, predictor.accelerator)
+    _print_header(plan, predictor, prepared, num_cases=len(cases), num_cached=len(cache))
     show_notes(progress, notes)
-    printed_mapping = request["mapping"].get("said", [])  # "said" holds the lines that describe the class mapping
-    _print_mapping(printed_mapping, progress)
+    _print_mapping(request["mapping"], progress)
 
     # Predict, and score each case.
-    with progress:
-        track = functools.partial(progress.track, title="evaluating")
-        rows = score_cases(model, cases, scorer, accelerator, track, cache)
-    if measured:
-        for row in rows:
-            row |= measured.describe_case(row["case_id"])
+    rows = _score_rows(evaluation.model, cases, scorer, predictor, cache)
     set_alarm_thresholds(rows, alarm_thresholds)
 
     # Summarise, and look for problems.
-    input_checks = _check_inputs(plan, cases, predictor, scorer)
+    input_checks = compare_with_training_data(plan, cases, predictor, scorer)
     results = summarise(rows, scorer.metrics)
     requested_metrics = [name for name in plan.metrics if name in plan.composed.config.metrics]
     result_notes = [
-        *_describe_scoring_problems(cases, rows, plan.outputs),
+        *describe_scoring_problems(cases, rows, plan.outputs),
         *(() if plan.is_training_data else warn_of_exchanged_classes(rows, plan.outputs)),
-        *_describe_input_checks(input_checks, rows, scorer),
+        *describe_input_checks(input_checks, rows, scorer),
         *describe_absent_metrics(requested_metrics, results),
     ]
     for note in result_notes:
         notes.append(note)
         progress.note(note)
-    baseline_entries = _record_baselines(plan, predictor, scorer, cases, rows, results, is_measured=bool(measured))
+    baseline_entries = _record_baselines(evaluation, predictor, scorer, cases, rows, results)
+    out_of_distribution_ids = sorted(case_id for case_id, check in input_checks.items() if check.shift)
 
     record = {
         **request,
-        "weights": loaded.initial_weights,
-        **({"variant": plan.info.variant} if plan.info.variant else {}),
-        "mapping": plan.matching.record(rows) if plan.matching else {},
-        "scan": predictor.scan,
-        "preprocess": prepared.record,
-        "results": results,
-        "test_sets": {
-            column: find_test_sets(column, plan.cases, plan.index, plan.split_by_case) for column in plan.columns
-        },
-        **score_live(rows, scorer),
-        "own_test": {} if measured else compare_with_internal_test(plan, loaded, results),
+        **_record_setup(plan, predictor, prepared),
+        **_record_scores(evaluation, loaded, scorer, rows, results),
         **baseline_entries,
         "alarm_thresholds": alarm_thresholds,
         "notes": list(map(str, notes)),
-        "flaws": collect_flaws(notes),
-        "unlike_training": sorted(case_id for case_id, check in input_checks.items() if check.shift),
+        "flaws": collect_flaws(notes),  # the notes that question the result's validity, such as data leakage
+        "unlike_training": out_of_distribution_ids,
         "finished": format_now(),
-        **describe_environment(registry(), accelerator.device, accelerator.num_processes),
+        **describe_environment(registry(), predictor.accelerator.device, predictor.accelerator.num_processes),
     }
-    _print_mapping([line for line in record["mapping"].get("said", []) if line not in printed_mapping], progress)
+    _print_mapping(record["mapping"], progress, already_printed=request["mapping"])
     return Scored(
         folder=folder,
         trained=False,
         record=record,
-        model=model,
+        model=evaluation.model,
         index=plan.index,
         cases=cases,
         rows=rows,
@@ -378,6 +368,46 @@ def _run_evaluation(
         progress=progress,
         columns={column: [values[case.case_id] for case in cases] for column, values in plan.columns.items()},
     )
+
+
+def _score_rows(
+    model: nn.Module, cases: Sequence[Case], scorer: Scorer, predictor: Predictor, cache: RowCache
+) -> list[CaseRow]:
+    """Return each case's row of ``cases.csv``. Cases that are in the cache are not predicted again."""
+    with predictor.progress:
+        track = functools.partial(predictor.progress.track, title="evaluating")
+        rows = score_cases(model, cases, scorer, predictor.accelerator, track, cache)
+    if isinstance(model, MeasuredAnswers):
+        for row in rows:
+            row |= model.describe_case(row["case_id"])
+    return rows
+
+
+def _record_setup(plan: EvaluationPlan, predictor: Predictor, prepared: PreparedCases) -> dict[str, Any]:
+    """Return the entries of ``summary.json`` on how the model was initialised and run."""
+    return {
+        "weights": predictor.stored.initial_weights,
+        **({"variant": plan.info.variant} if plan.info.variant else {}),
+        "scan": predictor.scan,  # the backend of Mamba's selective scan
+        "preprocess": prepared.record,
+    }
+
+
+def _record_scores(
+    evaluation: _Evaluation, loaded: LoadedModel, scorer: Scorer, rows: Sequence[CaseRow], results: dict[str, float]
+) -> dict[str, Any]:
+    """Return the entries of ``summary.json`` on the model's scores."""
+    plan = evaluation.plan
+    entries = {
+        "mapping": plan.matching.record(rows) if plan.matching else {},  # now with the number of cases per class
+        "results": results,
+        "test_sets": {
+            column: find_test_sets(column, plan.cases, plan.index, plan.split_by_case) for column in plan.columns
+        },
+        **score_live(rows, scorer),
+    }
+    internal_test = {} if evaluation.is_reference_comparison else compare_with_internal_test(plan, loaded, results)
+    return {**entries, "own_test": internal_test}
 
 
 def _open_row_cache(
@@ -408,13 +438,12 @@ def _print_header(
 
 
 def _record_baselines(
-    plan: EvaluationPlan,
+    evaluation: _Evaluation,
     predictor: Predictor,
     scorer: Scorer,
     cases: Sequence[Case],
     rows: Sequence[CaseRow],
     results: dict[str, float],
-    is_measured: bool,
 ) -> dict[str, Any]:
     """Return the entries of ``summary.json`` on trivial baselines, such as always predicting the same value.
 
@@ -422,14 +451,17 @@ def _record_baselines(
     - If it repeats that test with other results (other metrics, say), they are fitted to the training cases again.
     - Otherwise they are fitted to the scored cases, and the entry ``baselines_fitted_to`` records that.
     """
+    plan = evaluation.plan
     run_record = StoredRun(predictor.stored.home).training_record
     repeats_run_test = plan.is_training_data and plan.split == run_record.get("split")
     run_results = (run_record.get("results") or {}) if repeats_run_test else {}
-    if run_results and _matches_run_results(results, run_results) and run_record.get("baselines"):
+    reproduces_run_results = bool(run_results) and _matches_run_results(results, run_results)
+    if reproduces_run_results and run_record.get("baselines"):
         return {"baselines": run_record["baselines"]}
 
     scored_cases = [case for case, row in zip(cases, rows, strict=True) if row["scored_frames"]]
-    training_cases = _list_baseline_training_cases(plan, run_record) if repeats_run_test and not is_measured else []
+    can_fit_to_training_cases = repeats_run_test and not evaluation.is_reference_comparison
+    training_cases = _list_baseline_training_cases(plan, run_record) if can_fit_to_training_cases else []
     scores = _score_baselines(plan, training_cases, scored_cases, scorer, predictor.accelerator, predictor.progress)
     scores |= score_single_frames(rows, scorer)
     if training_cases:
@@ -488,61 +520,10 @@ def _score_baselines(
         track = functools.partial(progress.track, title=f"{name} baseline")
         return scorer.summarise(score_cases(baseline, cases, scorer, accelerator, track))
 
-    fitted_to = training_cases or [video for case in cases for video in case.videos]
-    data = fitted_to, cases, scorer.outputs, scorer.clips.config
+    fitting_cases = training_cases or [video for case in cases for video in case.videos]
+    data = fitting_cases, cases, scorer.outputs, scorer.clips.config
     with progress:
         return score_baselines(accelerator, data, score, progress.note)
-
-
-def _check_inputs(
-    plan: EvaluationPlan, cases: Sequence[Case], predictor: Predictor, scorer: Scorer
-) -> dict[str, _InputCheck]:
-    """Compare each case with the training data, and return the findings by case id. The processes share the work."""
-    if plan.index.synthetic and (plan.info.synthetic or not plan.info.pictures):  # no real data are involved
-        return {}
-    accelerator = predictor.accelerator
-    progress = predictor.progress
-    checks = {}
-    process_group = create_waiting_group(accelerator.num_processes)
-    shard = cases[accelerator.process_index :: accelerator.num_processes]
-    with progress:
-        for case in progress.track(shard, "comparing"):
-            with suppress(DataError):  # an unreadable case has been reported during scoring
-                adaptations = predictor.choose_adaptations(case, scorer.windows)
-                warnings = warn_of_unused(plan.info, case, scorer.windows.clip, adaptations)
-                checks[case.case_id] = _InputCheck(detect_distribution_shift(plan.info, case, adaptations), warnings)
-    return gather_results(checks, accelerator.num_processes, process_group)
-
-
-def _describe_input_checks(checks: Mapping[str, _InputCheck], rows: Sequence[CaseRow], scorer: Scorer) -> list[str]:
-    """Return notes on the findings of `_check_inputs`. Cases with the same finding share one note."""
-    normalisation_notes = group_remarks({case_id: check.normalisation_warnings for case_id, check in checks.items()})
-    # A shift is a plain note, not a warning, if the model predicts only masks and estimates their quality itself.
-    estimates_quality = not scorer.others and any("estimated_dice" in row for row in rows)
-    shifts = {case_id: check.shift for case_id, check in checks.items() if check.shift}
-    shift_notes = group_remarks(
-        {case_id: [shift.note if estimates_quality else shift.caution] for case_id, shift in shifts.items()}
-    )
-    return [*normalisation_notes, *shift_notes]
-
-
-def _describe_scoring_problems(
-    cases: Sequence[Case], rows: Sequence[CaseRow], outputs: Sequence[OutputSpec]
-) -> Iterator[str]:
-    """Yield notes on normalised videos, on cases that were not scored, and on classes that occur in no case."""
-    pairs = list(zip(cases, rows, strict=True))
-    yield from group_remarks({case.case_id: [describe_adaptation(case, row.get("adapted", ""))] for case, row in pairs})
-    for case, row in pairs:
-        yield from note_unreadable_clips(case, row.scored)
-    yield from list_unreadable_cases(rows)
-    # A case whose row names a problem or a withheld value is reported elsewhere. The other unscored ones lack labels.
-    explained_ids = {row["case_id"] for row in rows if any(key.startswith(("problem", "withheld/")) for key in row)}
-    unscored_ids = [row["case_id"] for row in rows if not row["scored_frames"]]
-    if unlabelled_ids := [case_id for case_id in unscored_ids if case_id not in explained_ids]:
-        count = counted(len(unlabelled_ids), "case")
-        yield f"{count} without a label or mask to score left out: {join_truncated(unlabelled_ids, 20)}"
-    if absent_classes := list_unseen_classes(rows, outputs):
-        yield f"no scored case holds {join_truncated(absent_classes)}: the result says nothing about it"
 
 
 def prepare_scoring(plan: EvaluationPlan, predictor: Predictor) -> tuple[Scorer, Sequence[Case], PreparedCases]:
@@ -553,10 +534,10 @@ def prepare_scoring(plan: EvaluationPlan, predictor: Predictor) -> tuple[Scorer,
     prompter = load_prompt_module(plan.composed.model, config.evaluate)
     # The clip settings may differ from those of training.
     clip_config = info.clip_config(config.clip, frames=config.clip.frames, blend=config.clip.blend)
-    clips, preparation = plan_clips(info, clip_config, plan.cases, config.cache)
+    clip_plan, preparation = plan_clips(info, clip_config, plan.cases, config.cache)
     metrics = build_metrics(plan.metrics, plan.outputs)
     scorer = Scorer(
-        plan.outputs, metrics, clips, predictor.device, config.evaluate, prompter, progress.frames, plan.matching
+        plan.outputs, metrics, clip_plan, predictor.device, config.evaluate, prompter, progress.frames, plan.matching
     )
     if preparation is None:
         return scorer, plan.cases, PreparedCases({}, {}, {})
@@ -565,7 +546,7 @@ def prepare_scoring(plan: EvaluationPlan, predictor: Predictor) -> tuple[Scorer,
 
 
 def _describe_preprocessing_failures(prepared: PreparedCases) -> list[Note]:
-    return [Flaw.SKIPPED_CASES.make_warning(f"left out {line}") for line in describe_failures(prepared.skipped)]
+    return [Flaw.SKIPPED_CASES.make_warning(f"excluded {line}") for line in describe_failures(prepared.skipped)]
 
 
 def _record_request(plan: EvaluationPlan, loaded: LoadedModel, scorer: Scorer) -> dict[str, Any]:
@@ -577,7 +558,7 @@ def _record_request(plan: EvaluationPlan, loaded: LoadedModel, scorer: Scorer) -
         "weights_hash": hash_weights(loaded.model),
         **({"precision": "bf16"} if uses_bfloat16(loaded.model) else {}),
         **({"lesions": plan.info.lesions} if plan.info.lesions else {}),
-        **({"stated": plan.stated} if plan.stated else {}),
+        **({"stated": plan.reference_columns} if plan.reference_columns else {}),  # reference column → measured column
         "dataset": {
             "name": config.dataset.name,
             "root": config.data_root,
@@ -588,24 +569,28 @@ def _record_request(plan: EvaluationPlan, loaded: LoadedModel, scorer: Scorer) -
             "split": plan.split,
             "cases": len(plan.group_into_studies(plan.cases)),
             "of_the_run": plan.is_training_data,
-            "learnt_by_the_run": plan.seen_ids,
-            "left_out_as_learnt": len(plan.excluded_ids),
+            "learnt_by_the_run": plan.seen_ids,  # scored although the model was trained on their patients
+            "left_out_as_learnt": len(plan.excluded_ids),  # not scored for that reason
         },
         "evaluate": dataclasses.asdict(config.evaluate),
         "studies": count_studies(plan.cases, plan.info.pooling),
         "mapping": plan.matching.record() if plan.matching else {},
-        "key_fingerprint": "" if plan.index.synthetic else key_fingerprint(),
+        "key_fingerprint": "" if plan.index.synthetic else key_fingerprint(),  # identifies the pseudonym key
         "overlap": clip.overlap,
         "blend": clip.blend,
-        "adapt": clip.adapt,
+        "adapt": clip.adapt,  # test-time normalisation
         "metrics": list(plan.metrics),
     }
 
 
-def _print_mapping(lines: Sequence[str], progress: Progress) -> None:
-    """Print the class mapping to standard output, so that it stays with the scores."""
-    for line in lines:
-        progress.say(f"mapped   {line}", stdout=True)
+def _print_mapping(
+    mapping: Mapping[str, Any], progress: Progress, already_printed: Mapping[str, Any] | None = None
+) -> None:
+    """Print the new lines of a class mapping's record to standard output, so that they stay with the scores."""
+    printed_lines = already_printed.get(_MAPPING_LINES, []) if already_printed else []
+    for line in mapping.get(_MAPPING_LINES, []):
+        if line not in printed_lines:
+            progress.say(f"mapped   {line}", stdout=True)
 
 
 def _write_results(

@@ -45,7 +45,7 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import drop_unneeded_masks, find_mask_output
 
 _CLIP_SETTINGS = ("clip.overlap", "clip.blend", "clip.adapt", TEMPORAL_STAGE_KEY)
-SETTABLE = (*_CLIP_SETTINGS, "evaluate.", "metrics", "dataset.", "split.", "study.", "cache")
+OVERRIDABLE_SETTINGS = (*_CLIP_SETTINGS, "evaluate.", "metrics", "dataset.", "split.", "study.", "cache")
 """Settings, or their prefixes, that an evaluation accepts; all others belong to the trained model."""
 
 
@@ -68,8 +68,8 @@ class EvaluationPlan:
         seen_ids: the ids of scored cases whose patients the model was trained or validated on.
         excluded_ids: the ids of cases that are excluded for that reason.
         notes: notes and warnings for the reader of the result.
-        stated: empty unless measurements are compared with reference values in the data (see `reference_values`). It
-            then maps each reference column to the measured column, such as ``EF`` → ``ejection_fraction_percent``.
+        reference_columns: reference column → measured column, such as ``EF`` → ``ejection_fraction_percent``.
+            It is empty unless measurements are compared with reference values in the data (see `reference_values`).
     """
 
     info: ModelInfo
@@ -86,7 +86,7 @@ class EvaluationPlan:
     seen_ids: Sequence[str]
     excluded_ids: Sequence[str]
     notes: Sequence[Note]
-    stated: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    reference_columns: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
     def group_into_studies(self, videos: Sequence[Case]) -> list[Case]:
         """Return the cases as they are scored: one per study if predictions are pooled, else one per video."""
@@ -96,8 +96,10 @@ class EvaluationPlan:
 def check_settings(settings: Sequence[str]) -> None:
     """Reject overrides of settings that were fixed in training, because they would be silently ignored."""
     for key in parse_overrides(settings):
-        if not any(key.startswith(allowed) if allowed.endswith(".") else key == allowed for allowed in SETTABLE):
-            kinds = ", ".join(f"{allowed}*" if allowed.endswith(".") else allowed for allowed in SETTABLE)
+        if not any(
+            key.startswith(allowed) if allowed.endswith(".") else key == allowed for allowed in OVERRIDABLE_SETTINGS
+        ):
+            kinds = ", ".join(f"{allowed}*" if allowed.endswith(".") else allowed for allowed in OVERRIDABLE_SETTINGS)
             raise ConfigError(f"{key} was fixed when the model was trained. evaluate takes {kinds}, not {key}.")
 
 
@@ -144,7 +146,7 @@ def plan_evaluation(
     selection = select_cases(composed, loaded, index, split, settings)
 
     # Convert the ground truth to the classes that both the model and the data have.
-    uses_run_data = data is None and bool(selection.split_by_case)
+    uses_run_data = data is None and bool(selection.split_by_case)  # no --data, and the run's cases were recognised
     selected_index = dataclasses.replace(index, cases=tuple(selection.cases))
     class_mapping = None if only_measures else _match_outputs(info.outputs, selected_index, composed, uses_run_data)
     selection = _convert_ground_truth(selection, class_mapping, composed, info.outputs)
@@ -165,6 +167,17 @@ def plan_evaluation(
         metrics = resolve_metric_names(composed.config.metrics, outputs, index.cases)
     run = StoredRun(loaded.runs[0]) if loaded.runs else StoredRun.of_model(loaded.file)
     annotated_cases = () if only_measures else selection.cases
+    metrics = choose_first_metric(metrics, composed, outputs, annotated_cases, run.training_record)
+    columns = {column: _read_subgroups(column, studies, selection.split_by_case) for column in by}
+    notes = [
+        *_describe_model_and_data(loaded, info, index, selection, outputs),
+        *describe_pooling(selection.cases, pooling),
+        *warn_of_other_views(info.pooling, studies),
+        *describe_calibration(updated_info),
+        *note_inactive_temporal_stage(capabilities),
+        *note_frame_rate_mismatch(info, selection.cases, composed.config.clip.adapt),
+        *note_pretraining_overlap(info, composed.original),
+    ]
     return EvaluationPlan(
         info=updated_info,
         composed=composed,
@@ -172,29 +185,31 @@ def plan_evaluation(
         split=selection.split,
         matching=class_mapping,
         outputs=outputs,
-        metrics=choose_first_metric(metrics, composed, outputs, annotated_cases, run.training_record),
+        metrics=metrics,
         cases=[drop_unneeded_masks(case, outputs) for case in selection.cases],
-        columns={column: _read_subgroups(column, studies, selection.split_by_case) for column in by},
+        columns=columns,
         split_by_case=selection.split_by_case,
         is_training_data=selection.is_training_data,
         seen_ids=list(selection.seen_ids),
         excluded_ids=list(selection.excluded_ids),
-        notes=[
-            *([SYNTHETIC_WARNING] if info.synthetic and not index.synthetic else []),
-            *warn_if_unfinished(loaded.home),
-            *index.notes,
-            *([] if selection.is_training_data else _describe_unscored(index, selection, outputs)),
-            *selection.notes,
-            *(warn_of_scribbles(selection.cases) if find_mask_output(outputs) else []),
-            *collect_format_notes(selection.cases, info.black_out),
-            *describe_pooling(selection.cases, pooling),
-            *warn_of_other_views(info.pooling, studies),
-            *describe_calibration(updated_info),
-            *note_inactive_temporal_stage(capabilities),
-            *note_frame_rate_mismatch(info, selection.cases, composed.config.clip.adapt),
-            *note_pretraining_overlap(info, composed.original),
-        ],
+        notes=notes,
     )
+
+
+def _describe_model_and_data(
+    loaded: LoadedModel, info: ModelInfo, index: Index, selection: Selection, outputs: Sequence[OutputSpec]
+) -> Iterator[Note]:
+    """Yield notes on how the model was trained, on how the data were read, and on which cases are scored."""
+    if info.synthetic and not index.synthetic:
+        yield SYNTHETIC_WARNING
+    yield from warn_if_unfinished(loaded.home)
+    yield from index.notes
+    if not selection.is_training_data:
+        yield from _describe_unscored(index, selection, outputs)
+    yield from selection.notes
+    if find_mask_output(outputs):
+        yield from warn_of_scribbles(selection.cases)
+    yield from collect_format_notes(selection.cases, info.black_out)
 
 
 def _convert_ground_truth(
@@ -250,11 +265,13 @@ def _index_all_videos(composed: ResolvedConfig) -> Index:
 
 def _describe_unscored(index: Index, selection: Selection, outputs: Sequence[OutputSpec]) -> Iterator[str]:
     """Yield notes on the videos and frames of an external data set that are not scored."""
-    yield from (f"left out {line}" for line in describe_failures(index.skipped))
+    yield from (f"excluded {line}" for line in describe_failures(index.skipped))
     covered_ids = {*selection.excluded_ids, *(case.case_id for case in selection.cases)}
     if unscored_ids := [case.case_id for case in index.cases if case.case_id not in covered_ids]:
-        remedy = "" if selection.split == "all" else f"; only the {selection.split} cases count without --split all"
-        yield f"{counted(len(unscored_ids), 'video')} left out: {join_truncated(unscored_ids, 20)}{remedy}"
+        remedy = (
+            "" if selection.split == "all" else f"; without --split all, only the {selection.split} split is scored"
+        )
+        yield f"excluded {counted(len(unscored_ids), 'video')}: {join_truncated(unscored_ids, 20)}{remedy}"
     if not find_mask_output(outputs):
         return
     annotated_cases = [case for case in selection.cases if case.mask_count]

@@ -265,7 +265,7 @@ def _plan_comparison(
         metrics=metrics,
         cases=[replace(case, targets=targets[case.case_id]) for case in cases],
         notes=[*plan.notes, *notes],
-        stated={name: measurement.column for name, measurement in measurement_by_column.items()},
+        reference_columns={name: measurement.column for name, measurement in measurement_by_column.items()},
     )
 
 

@@ -23,22 +23,24 @@ class Scored:
     Attributes:
         folder: the output folder, which already holds ``cases.csv`` and the other tables.
         trained: whether this ends a training run.
-        record: see `StoredRun.record`.
+        record: the content of ``run.json`` or ``summary.json``; see `StoredRun.record`.
         model: the model, in evaluation mode.
-        cases: the cases, including those that could not be read.
+        cases: the scored cases, including those that could not be read.
         rows: each case's row of ``cases.csv``, with the predictions.
         scorer: outputs, metrics and settings, and a way to predict again.
         metrics: name → whether higher is better.
-        columns: the subgroup columns, as column name → the value of each case.
         progress: prints messages and progress bars.
-        among: after training, the cases of all splits, prepared like ``cases``.
-        run: after training, the run; ``run.update`` adds to its record.
-        rows_alone: after training, the rows of some cases when each frame is predicted without temporal context.
-        prepare_again: takes a case, a function that changes a video, and a cache folder. It changes the case's raw
-            videos and preprocesses them, or raises a `DataError`. It is None except after training with a preprocessor
-            in a single process.
-        unlabelled: after training, the videos without masks whose patients are not held out.
+        columns: the subgroup columns, as column name → the value of each case.
         index: the whole data set as it was read, before any classes were mapped.
+
+    These are set only after training:
+        run: the run; ``run.update`` adds to its record.
+        among: the cases of all splits, preprocessed like ``cases``.
+        unlabelled: the videos without masks whose patients are not held out.
+        rows_alone: the rows of some cases when each frame is predicted without temporal context.
+        prepare_again: takes a case, a function that changes a video, and a cache folder. It changes the case's raw
+            videos and preprocesses them, or raises a `DataError`. It needs a preprocessor and a single process, and
+            is None otherwise.
     """
 
     folder: Path
@@ -51,12 +53,13 @@ class Scored:
     metrics: Mapping[str, bool]
     progress: Progress
     columns: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    among: Sequence[Case] = ()
+    index: Index | None = None
+
     run: Run | None = None
+    among: Sequence[Case] = ()
+    unlabelled: Sequence[Case] = ()
     rows_alone: Sequence[CaseRow] = ()
     prepare_again: Callable[[Case, Callable[[Case], Case], str], Case] | None = None
-    unlabelled: Sequence[Case] = ()
-    index: Index | None = None
 
     def write_summary(self) -> None:
         """Write ``record`` as the record of an evaluation."""

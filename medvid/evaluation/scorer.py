@@ -56,6 +56,9 @@ from medvid_core.tasks.scored_case import ScoredCase
 PIXELS_PER_CHUNK = 2**20
 """Pixels per chunk of frames for thread-safe metrics. Others get longer chunks: they may compare adjacent frames."""
 
+_CONCURRENT_GPU_CHUNKS = 4
+"""The GPU memory for upsampled masks is divided by this number if several threads may score chunks at once."""
+
 
 @dataclass(frozen=True)
 class Scorer(BaseScorer):
@@ -67,7 +70,7 @@ class Scorer(BaseScorer):
         watch: progress callback, called with the current frame and the number of frames.
         matching: maps the model's classes to the data's; None if they are the same.
         on_masks: called with each block of predicted masks.
-        abilities: the cached capabilities of the model; see `prepare_for`.
+        cached_capabilities: the result of `detect_capabilities` for one model, which `prepare_for` caches.
         run_network: calls the network on a batch, possibly through a cache.
     """
 
@@ -76,7 +79,7 @@ class Scorer(BaseScorer):
     watch: Callable[[int, int], None] = lambda frame, frames: None
     matching: DatasetMapping | None = None
     on_masks: Callable[[Case, FrameBlock], None] = lambda case, block: None
-    abilities: Capabilities | None = None
+    cached_capabilities: Capabilities | None = None
     run_network: RunNetwork = operator.call
 
     @property
@@ -86,19 +89,19 @@ class Scorer(BaseScorer):
 
     def prepare_for(self, model: nn.Module) -> Scorer:
         """Return a copy of the scorer with the model's capabilities cached."""
-        return replace(self, abilities=detect_capabilities(model))
+        return replace(self, cached_capabilities=detect_capabilities(model))
 
     def score(self, model: nn.Module, case: Case) -> CaseRow:
-        """Return the row of one case: its masks, if any are predicted, and everything else."""
+        """Return one case's row of ``cases.csv``, with the scores of its masks and its other predictions."""
         row = CaseRow.create_empty(case)
-        adaptation = None
+        adaptation = None  # the test-time normalisation, which is chosen once for all outputs
         if self.masks is not None and not isinstance(model, Answers):
             blocks = TrackedBlocks(self.segment(model, case))
             self._add_mask_scores(row, self._score_masks(case, blocks, len(self.masks.mask_classes)))
             adaptation = blocks.adaptation
             if blocks.quality:
                 row |= blocks.quality.columns
-        elif not case.clips:
+        elif not case.clips:  # a single video, not a study of several
             adaptation = choose_adaptation(self._get_capabilities(model).info, case, self.windows)
         if adaptation and adaptation.steps:
             row["adapted"] = adaptation.summary
@@ -146,13 +149,18 @@ class Scorer(BaseScorer):
         assert mask_output is not None
         for block in segment_case(self._get_capabilities(model), mask_output, case, self.windows, self.prompts(case)):
             self.on_masks(case, block)
-            name = mask_output.name
-            detections = {
-                frame: (self._map_classes({name: confidence[None]})[name][0], affine)
-                for frame, (confidence, affine) in block.detections.items()
-            }
-            probabilities = self._map_classes({name: block.probabilities})[name]
-            yield replace(block, probabilities=probabilities, detections=detections)
+            yield self._map_block(block, mask_output.name)
+
+    def _map_block(self, block: FrameBlock, output_name: str) -> FrameBlock:
+        """Convert a block's probabilities, and the confidence maps of its detections, to the scored classes."""
+
+        def convert(maps: Tensor) -> Tensor:
+            return self._map_classes({output_name: maps})[output_name]
+
+        detections = {
+            frame: (convert(confidence[None])[0], affine) for frame, (confidence, affine) in block.detections.items()
+        }
+        return replace(block, probabilities=convert(block.probabilities), detections=detections)
 
     def predict(self, model: nn.Module, case: Case, adaptation: Adaptation | None = None) -> ScoredCase:
         """Return the predictions for a case other than masks, with the ground truth."""
@@ -162,7 +170,11 @@ class Scorer(BaseScorer):
         return make_scored_case(case, self.others, self._map_classes(predicted))
 
     def _get_capabilities(self, model: nn.Module) -> Capabilities:
-        return self.abilities if self.abilities and self.abilities.model is model else detect_capabilities(model)
+        return (
+            self.cached_capabilities
+            if self.cached_capabilities and self.cached_capabilities.model is model
+            else detect_capabilities(model)
+        )
 
     def _score_masks(self, case: Case, blocks: Iterable[FrameBlock], num_classes: int) -> MaskScores:
         """Accumulate the mask metrics of all blocks. If it is thread-safe, scoring overlaps with prediction."""
@@ -173,7 +185,7 @@ class Scorer(BaseScorer):
         scorer_class = FrameScorer
         if self.device.type == "cuda":
             scorer_class = DeviceFrameScorer
-            concurrent_chunks = 4 if is_thread_safe else 1  # several threads may score at once
+            concurrent_chunks = _CONCURRENT_GPU_CHUNKS if is_thread_safe else 1
             chunk_pixels = MAX_UPSAMPLED_VALUES // num_classes // concurrent_chunks
         frame_scorer = scorer_class(
             case, self._mask_metrics, num_classes, self.settings.at, prompted_frames, chunk_pixels
@@ -197,14 +209,15 @@ class Scorer(BaseScorer):
 
 def _find_mask_classes(row: CaseRow, masks: OutputSpec | None) -> set[str]:
     """Return the classes that occur in the masks of a case, as ``output: class``."""
-    if masks is None or row.holding is None:  # `holding` counts the annotated frames that contain each class
+    frames_per_class = row.holding  # the number of annotated frames that contain each class
+    if masks is None or frames_per_class is None:
         return set()
-    frame_counts = zip(masks.mask_classes, row.holding, strict=True)
+    frame_counts = zip(masks.mask_classes, frames_per_class, strict=True)
     return {f"{masks.name}: {name}" for name, num_frames in frame_counts if num_frames}
 
 
-def list_unseen_classes(rows: Sequence[CaseRow], outputs: Sequence[OutputSpec]) -> list[str]:
-    """Return the classes that occur in no scored case, as ``output: class``: metrics leave them out."""
+def list_absent_classes(rows: Sequence[CaseRow], outputs: Sequence[OutputSpec]) -> list[str]:
+    """Return the classes that occur in no scored case, as ``output: class``. The metrics do not cover them."""
     present_classes = {name for row in rows if row["scored_frames"] for name in row.classes}
     return [name for name in list_classes(outputs) if name not in present_classes]
 

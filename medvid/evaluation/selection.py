@@ -17,7 +17,7 @@ person: two hospitals may both have a ``patient01``. The user must then decide, 
 
 import dataclasses
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -73,6 +73,37 @@ class Selection:
 
 
 @dataclass(frozen=True)
+class _TrainingHistory:
+    """What a model's runs have recorded about their data.
+
+    Attributes:
+        runs: the model's run; for an ensemble, one run per fold.
+        recordings: the fingerprints of each run's recordings and patients, for the runs that have stored them.
+        splits: split → ids of the runs' cases, without the training videos that were used as unlabelled.
+        ids_in_splits: the ids of the cases of all splits, with those videos.
+        unlabelled_ids: the ids of the videos that were used as unlabelled.
+    """
+
+    runs: Sequence[StoredRun]
+    recordings: Sequence[CaseMemory]
+    splits: Mapping[str, Sequence[str]]
+    ids_in_splits: set[str]
+    unlabelled_ids: set[str]
+
+    def find_patients(self, cases: Sequence[Case], is_same_location: bool, same_ids: bool | None) -> Recognition:
+        """Find the cases whose patients were in a training or validation split; see `recognise_patients`."""
+        seen_ids = [run_id for split in ("train", "val") for run_id in self.splits.get(split, ())]
+        return Recognition.join(
+            [recognise_patients(memory, cases, seen_ids, is_same_location, same_ids) for memory in self.recordings]
+        )
+
+    def count_own_recordings(self, run_ids: Iterable[str]) -> int:
+        """Count these ids, except those of extra unlabelled videos, which may come from another data set."""
+        extra_video_ids = self.unlabelled_ids - self.ids_in_splits
+        return sum(run_id not in extra_video_ids for run_id in run_ids)
+
+
+@dataclass(frozen=True)
 class _TrainingOverlap:
     """The overlap between some cases and the data of a model's runs.
 
@@ -81,7 +112,7 @@ class _TrainingOverlap:
         run_case_ids: case id → the id of the run's case with the same recording.
         is_training_data: whether this is the data set that the model was trained with, even if it has been moved.
         notes: reasons why the matching may be wrong.
-        patients: the cases of patients that the runs or their initial weights were trained on.
+        patients: the cases of patients that the runs or their initial weights were trained on, or may have been.
         unlabelled: the cases of patients that they have seen only without labels.
     """
 
@@ -150,7 +181,9 @@ def select_cases(
     overlap = _find_training_overlap(composed, loaded, index.cases, settings)
     notes = list(overlap.notes)
     if loaded.runs:  # the model is the ensemble of a cross-validation
-        notes.insert(0, f"the mean of {len(loaded.runs)} models: {', '.join(map(str, loaded.runs))}")
+        notes.insert(
+            0, f"the predictions are the mean of {len(loaded.runs)} models: {', '.join(map(str, loaded.runs))}"
+        )
 
     # Take the cases of the split.
     if overlap.is_training_data:
@@ -158,25 +191,15 @@ def select_cases(
     else:
         candidates = _select_from_external_data(composed, index, split, settings)
     notes += candidates.notes
-    selected = candidates.cases
 
     # Exclude the patients that the model has seen.
     leaked_ids = overlap.find_seen_cases(index.cases)
-    leaked_candidate_ids = _list_ids_among(selected, leaked_ids)
-    keeps_seen = candidates.keeps_seen
-    is_run_test = overlap.is_training_data and candidates.split == "test"
-    if leaked_candidate_ids and is_run_test and _has_unchanged_data(loaded, index):
-        keeps_seen = True  # repeat the run's test exactly, even if an older medvid overlooked a shared patient in it
-    excluded_ids = []
-    if not keeps_seen:
-        overlap.patients.reject_namesakes(selected, f"{loaded.home} has learnt from")
-        excluded_ids = leaked_candidate_ids
+    excluded_ids = _choose_excluded_ids(candidates, leaked_ids, overlap, loaded, index)
+    selected = candidates.cases
     if excluded_ids:
-        if len(excluded_ids) == len(selected):
-            raise _create_no_cases_error(loaded, overlap.is_training_data)
         selected = [case for case in selected if case.case_id not in leaked_ids]
         notes.append(
-            f"{len(excluded_ids)} case(s) are left out, as the model has learnt from them or from their patients: "
+            f"{len(excluded_ids)} case(s) are excluded, as the model was trained on them or on their patients: "
             f"{join_truncated(excluded_ids)}. To score them too, set split.keep_shared=true"
         )
     if not selected:
@@ -202,6 +225,22 @@ def select_cases(
     )
 
 
+def _choose_excluded_ids(
+    candidates: _Candidates, leaked_ids: set[str], overlap: _TrainingOverlap, loaded: LoadedModel, index: Index
+) -> list[str]:
+    """Return the ids of the candidates to exclude because of leakage. It raises an error if none would remain."""
+    leaked_candidate_ids = _list_ids_among(candidates.cases, leaked_ids)
+    is_run_test = overlap.is_training_data and candidates.split == "test"
+    if leaked_candidate_ids and is_run_test and _has_unchanged_data(loaded, index):
+        return []  # repeat the run's test exactly, even if an older medvid overlooked a shared patient in it
+    if candidates.keeps_seen:
+        return []
+    overlap.patients.reject_namesakes(candidates.cases, f"{loaded.home} was trained on")
+    if leaked_candidate_ids and len(leaked_candidate_ids) == len(candidates.cases):
+        raise _create_no_cases_error(loaded, overlap.is_training_data)
+    return leaked_candidate_ids
+
+
 def _select_from_training_data(
     composed: ResolvedConfig,
     loaded: LoadedModel,
@@ -211,11 +250,12 @@ def _select_from_training_data(
     overlap: _TrainingOverlap,
 ) -> _Candidates:
     """Return the cases that were in a split when the model was trained; by default, its test cases."""
-    if any(key.startswith("split.") for key in parse_overrides(settings).keys() - {"split.keep_shared", SAME_IDS}):
+    fixed_keys = parse_overrides(settings).keys() - {"split.keep_shared", SAME_IDS}
+    if any(key.startswith("split.") for key in fixed_keys):
         raise ConfigError("split.* cannot be set here: the cases are divided as when the model was trained.")
     scored_split = split or "test"
     split_by_case = overlap.split_by_case
-    selected = [case for case in cases if scored_split in ("all", split_by_case.get(case.case_id))]
+    selected = [case for case in cases if scored_split == "all" or split_by_case.get(case.case_id) == scored_split]
     notes = list(_describe_changed_split(overlap, cases, scored_split))
     if not selected and split == "test" and loaded.runs:  # each case has trained some model of the ensemble
         raise _create_no_cases_error(loaded, is_training_data=True)
@@ -273,15 +313,17 @@ def check_patient_id_collisions(training: ResolvedConfig, composed: ResolvedConf
         index.cases, config
     )
     test_cases = [case for case in index.cases if case.split == "test"] or index.cases
-    Recognition.join([from_training, from_initial_weights]).reject_namesakes(test_cases, "the models learn from")
+    Recognition.join([from_training, from_initial_weights]).reject_namesakes(test_cases, "the models are trained on")
 
 
 def _create_no_cases_error(loaded: LoadedModel, is_training_data: bool) -> DataError:
     elsewhere = f" Results on unseen cases are in {loaded.home / 'cv.md'}." if loaded.runs else ""
-    return (NoUnseenCasesError if is_training_data else DataError)(
+    error_class = NoUnseenCasesError if is_training_data else DataError
+    override = "--split all" if is_training_data else "split.keep_shared=true"
+    return error_class(
         f"{loaded.home} was trained or validated on every one of these recordings, on copies of them, or on their "
         f"patients: the result would be too optimistic.{elsewhere} Score other data (--data), or these anyway "
-        f"({'--split all' if is_training_data else 'split.keep_shared=true'})."
+        f"({override})."
     )
 
 
@@ -300,12 +342,12 @@ def _keep_scored_masks(cases: list[Case], is_manual_only: bool) -> tuple[list[Ca
         return cases, notes
     if pseudo_labelled_ids := [case.case_id for case in cases if case.only_model_labelled]:
         notes.append(
-            f"{len(pseudo_labelled_ids)} case(s) without a drawn mask are left out: "
+            f"{len(pseudo_labelled_ids)} case(s) without a manually annotated mask are excluded: "
             f"{join_truncated(pseudo_labelled_ids)}"
         )
     if len(pseudo_labelled_ids) == len(cases):
         raise DataError(
-            f"None of these {len(cases)} case(s) has a drawn mask. Choose another --split, "
+            f"None of these {len(cases)} case(s) has a manually annotated mask. Choose another --split, "
             f"or {SCORE_MODEL_LABELS_ADVICE}."
         )
     return [case.drop_model_labels() for case in cases if not case.only_model_labelled], notes
@@ -320,57 +362,63 @@ def _find_training_overlap(
     elsewhere and more than half of them show the run's recordings.
     """
     config = composed.config
-    run = StoredRun.of_model(loaded.file)
-    runs = [StoredRun(folder) for folder in loaded.runs] or [run]  # an ensemble has one run per fold
-    memories = [CaseMemory.from_dict(identities) for identities in map(read_identities, runs) if identities]
-    run_splits = merge_fold_splits(loaded) if loaded.runs else run.splits
-    ids_in_splits = {run_id for run_ids in run_splits.values() for run_id in run_ids}
-    unlabelled_ids = {run_id for source_run in runs for run_id in read_unlabelled(source_run)}
-    if unlabelled_ids:  # a video that was used without masks is listed as a training case if it has other labels
-        run_splits = {**run_splits, "train": [run_id for run_id in run_splits["train"] if run_id not in unlabelled_ids]}
-
-    run_case_ids = _match_recordings(memories, cases, run)
-    is_same_location = _is_same_location(composed, runs[0])
+    history = _read_training_history(loaded)
+    run_case_ids = _match_recordings(history.recordings, cases, StoredRun.of_model(loaded.file))
+    is_same_location = _is_same_location(composed, history.runs[0])
 
     # Match the patients. A run's stored split.same_ids refers to its initial weights and unlabelled videos, so only
     # an override counts. None means that the user has not stated whether equal ids are the same people.
     same_ids = config.split.same_ids if SAME_IDS in parse_overrides(settings) else None
-    train_and_val_ids = [run_id for split in ("train", "val") for run_id in run_splits.get(split, ())]
-    patients = Recognition.join(
-        [recognise_patients(memory, cases, train_and_val_ids, is_same_location, same_ids) for memory in memories]
-    )
+    patients = history.find_patients(cases, is_same_location, same_ids)
+    reused_ids = [case.case_id for case in cases if case.case_id in history.ids_in_splits]
     if patients.is_replaced and not same_ids:  # the run's folder now holds only other recordings
-        reuses_run_ids = any(case.case_id in ids_in_splits for case in cases)
-        if same_ids is None and not config.split.keep_shared and reuses_run_ids:
+        is_undecided = same_ids is None
+        if is_undecided and reused_ids and not config.split.keep_shared:
             raise _create_replaced_data_error(loaded)
-        is_same_location = same_ids is None  # with split.same_ids=false, they are treated as external data
+        is_same_location = is_undecided  # with split.same_ids=false, they are treated as external data
 
     if is_same_location:  # here an equal id is enough, so an edited video keeps its split
-        run_case_ids = {case.case_id: case.case_id for case in cases if case.case_id in ids_in_splits} | run_case_ids
+        run_case_ids = {case_id: case_id for case_id in reused_ids} | run_case_ids
         is_training_data = bool(run_case_ids)
     else:
-        extra_video_ids = unlabelled_ids - ids_in_splits  # these may come from another data set, so they do not count
-        num_recognised = sum(run_id not in extra_video_ids for run_id in run_case_ids.values())
-        is_training_data = num_recognised > len(cases) / 2
+        is_training_data = history.count_own_recordings(run_case_ids.values()) > len(cases) / 2
 
     # The lineage holds the patients of the earlier runs that the initial weights came from.
-    lineage = Lineage.read_inherited(runs)
-    unlabelled_lineages = [Lineage.from_run(source_run) for source_run in runs if read_unlabelled(source_run)]
+    lineage = Lineage.read_inherited(history.runs)
+    unlabelled_lineages = [Lineage.from_run(run) for run in history.runs if read_unlabelled(run)]
     full_lineage = Lineage.join([lineage, *unlabelled_lineages])
     return _TrainingOverlap(
-        run_splits=run_splits,
+        run_splits=history.splits,
         run_case_ids=run_case_ids,
         is_training_data=is_training_data,
-        notes=[*_describe_uncertain_matches(memories, cases, is_same_location), *lineage.describe_gaps(cases)],
+        notes=[
+            *_describe_uncertain_matches(history.recordings, cases, is_same_location),
+            *lineage.describe_gaps(cases),
+        ],
         patients=Recognition.join([patients, lineage.recognise(cases, config)]),
         unlabelled=full_lineage.unlabelled_lineage.recognise(cases, config),
     )
 
 
-def _match_recordings(memories: Sequence[CaseMemory], cases: Sequence[Case], run: StoredRun) -> dict[str, str]:
+def _read_training_history(loaded: LoadedModel) -> _TrainingHistory:
+    """Read what a model's run, or each run of an ensemble, has recorded about its data."""
+    own_run = StoredRun.of_model(loaded.file)
+    runs = [StoredRun(folder) for folder in loaded.runs] or [own_run]
+    recordings = [CaseMemory.from_dict(case_hashes) for case_hashes in map(read_identities, runs) if case_hashes]
+    splits = merge_fold_splits(loaded) if loaded.runs else own_run.splits
+    ids_in_splits = {run_id for run_ids in splits.values() for run_id in run_ids}
+    unlabelled_ids = {run_id for run in runs for run_id in read_unlabelled(run)}
+    if unlabelled_ids:  # a video that was used without masks is listed as a training case if it has other labels
+        splits = {**splits, "train": [run_id for run_id in splits["train"] if run_id not in unlabelled_ids]}
+    return _TrainingHistory(
+        runs=runs, recordings=recordings, splits=splits, ids_in_splits=ids_in_splits, unlabelled_ids=unlabelled_ids
+    )
+
+
+def _match_recordings(run_recordings: Sequence[CaseMemory], cases: Sequence[Case], run: StoredRun) -> dict[str, str]:
     """Return case id → the id under which a run has stored the same recording, for the cases that are recognised."""
     run_case_ids: dict[str, str] = {}
-    for memory in memories:
+    for memory in run_recordings:
         run_case_ids |= memory.match_recordings([case for case in cases if case.case_id not in run_case_ids])
     # The run dropped its "shared" cases to keep the splits apart. One may be an exact copy of a test case, and must
     # not be matched with that test case if the original is present too.
@@ -390,21 +438,23 @@ def _create_replaced_data_error(loaded: LoadedModel) -> NamesakesError:
 
 
 def _describe_uncertain_matches(
-    memories: Sequence[CaseMemory], cases: Sequence[Case], is_same_location: bool
+    run_recordings: Sequence[CaseMemory], cases: Sequence[Case], is_same_location: bool
 ) -> Iterator[Note]:
     """Yield notes on why cases may be matched wrongly with those of training."""
     if is_same_location:
-        changed_ids = sorted({case_id for memory in memories for case_id in memory.find_changed_ids(cases)})
+        changed_ids = sorted({case_id for memory in run_recordings for case_id in memory.find_changed_ids(cases)})
         if changed_ids:
             yield (
-                f"{len(changed_ids)} recording(s) have changed since, and are known by name: "
+                f"{len(changed_ids)} recording(s) have changed since training, and are matched by name alone: "
                 f"{join_truncated(changed_ids)}"
             )
-    if not is_same_location and not memories:
+    if not is_same_location and not run_recordings:
         note = "there is no record of the recordings the model was trained on: these may be among them"
         yield Flaw.UNKNOWN_PATIENTS.make_warning(note)
     yield from dict.fromkeys(
-        Flaw.UNKNOWN_PATIENTS.make_warning(note) for memory in memories for note in memory.describe_key_mismatch(cases)
+        Flaw.UNKNOWN_PATIENTS.make_warning(note)
+        for memory in run_recordings
+        for note in memory.describe_key_mismatch(cases)
     )
 
 
@@ -432,7 +482,7 @@ def _describe_changed_split(overlap: _TrainingOverlap, cases: Sequence[Case], sp
     split_by_case = overlap.split_by_case
     if split != "all" and (new_ids := [case.case_id for case in cases if case.case_id not in split_by_case]):
         yield (
-            f"{len(new_ids)} case(s) are in no part of the run and left out (not by --split all): "
+            f"{len(new_ids)} case(s) are in no split of the run, and are scored only with --split all: "
             f"{join_truncated(new_ids)}"
         )
 

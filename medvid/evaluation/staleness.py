@@ -45,7 +45,7 @@ from medvid.evaluation.analysis.finished import read_settings
 from medvid.evaluation.metric_choice import list_run_metrics
 from medvid.media.fan import find_fan_mask
 from medvid.own.callback_fingerprints import describe_changed_callbacks
-from medvid.own.fingerprints import find_changed_code, find_changed_metrics, fingerprint_metrics
+from medvid.own.fingerprints import CodeChange, find_changed_code, find_changed_metrics, fingerprint_metrics
 from medvid.own.recipes import describe_changed_recipe
 from medvid.own.specs import is_custom_name, shorten_name
 from medvid.own.stored_fingerprints import LAYOUT
@@ -144,14 +144,7 @@ def check_result(directory: Path, inputs: ResultInputs) -> bool:
     if change := next(_describe_changed_data(run, inputs), ""):
         raise DataError(f"{directory} {change} {advice}")
     code_edits = find_changed_code(run, inputs.is_resumed) if inputs.composed else []
-    for edit in code_edits:
-        # An edited metric changes only the scores, unless it has selected the checkpoint.
-        affects_weights = edit.kind != "metric" or edit.name == _find_selection_metric(run, inputs)
-        if not affects_weights:
-            continue
-        if inputs.is_resumed and (edit.kind, edit.aspect) == ("network", LAYOUT):  # the weights no longer fit
-            advice = "Undo the change, or start a new run."
-        raise ConfigError(f"{directory} {_describe_edited_code(edit.name)} Now {edit}. {advice}")
+    _reject_edited_training_code(directory, run, inputs, code_edits, advice)
     changed_scoring = list_changed_scoring(run, inputs.composed) if inputs.composed and not inputs.is_resumed else {}
     if "metrics" in changed_scoring and (change := _describe_changed_first_metric(run, inputs)):
         raise ConfigError(f"{directory} {change} Or train again: {advice[0].lower()}{advice[1:]}")
@@ -161,6 +154,21 @@ def check_result(directory: Path, inputs: ResultInputs) -> bool:
     if code_edits or changed_scoring or was_scoring_interrupted:
         return False
     return _has_same_test_annotations(run, inputs)
+
+
+def _reject_edited_training_code(
+    directory: Path, run: StoredRun, inputs: ResultInputs, code_edits: Sequence[CodeChange], advice: str
+) -> None:
+    """Raise a `ConfigError` for the first edit of the user's code that would have led to other weights."""
+    for edit in code_edits:
+        # An edited metric changes only the scores, unless it has selected the checkpoint.
+        affects_weights = edit.kind != "metric" or edit.name == _find_selection_metric(run, inputs)
+        if not affects_weights:
+            continue
+        changes_architecture = edit.kind == "network" and edit.aspect == LAYOUT
+        if inputs.is_resumed and changes_architecture:  # the checkpoint can no longer be loaded
+            advice = "Undo the change, or start a new run."
+        raise ConfigError(f"{directory} {_describe_edited_code(edit.name)} Now {edit}. {advice}")
 
 
 def list_changed_scoring(run: StoredRun, composed: ResolvedConfig) -> dict[str, Any]:
@@ -204,7 +212,7 @@ def _describe_changed_first_metric(run: StoredRun, inputs: ResultInputs) -> str:
         remedy = f"set {quote_setting('metrics', metrics)}"
     return (
         f"was trained with the first metric {shorten_name(selection_metric)}, not {shorten_name(first_metric)}, "
-        f"and that metric has chosen its weights. To score these without training, {remedy}."
+        f"and that metric selected its checkpoint. To score these weights without training, {remedy}."
     )
 
 
@@ -279,7 +287,7 @@ def _describe_changed_training(run: StoredRun, inputs: ResultInputs) -> Iterator
         yield change
     if inputs.composed and (change := describe_changed_recipe(run.training_record)):
         yield change
-    run_weights = run.record.get("begun_from")
+    run_weights = run.record.get("begun_from")  # the run's initial weights
     new_weights = inputs.initial_weights
     if new_weights is not None and identify_weights(run_weights) != identify_weights(new_weights):
         yield f"was trained from {_describe_weights(run_weights)}, not from {_describe_weights(new_weights)}."
@@ -332,9 +340,9 @@ def _describe_edited_code(component: str) -> str:
     return f"was trained with other code for {shorten_name(component)}, which you have edited."
 
 
-def identify_weights(begun_from: Mapping[str, Any] | None) -> tuple[Any, ...] | None:
+def identify_weights(initial_weights: Mapping[str, Any] | None) -> tuple[Any, ...] | None:
     """Return what identifies a run's initial weights, wherever their file is; None for random ones."""
-    return (begun_from.get("sha256"), begun_from.get("source")) if begun_from else None
+    return (initial_weights.get("sha256"), initial_weights.get("source")) if initial_weights else None
 
 
 def _describe_weights(weights: Mapping[str, Any] | None) -> str:
@@ -353,11 +361,11 @@ def _describe_changed_data(run: StoredRun, inputs: ResultInputs) -> Iterator[str
     dataset = record.get("dataset") or {}
     yield from _describe_changed_outputs(restore_outputs(dataset.get("outputs", ())), data.outputs)
 
-    identities = read_identities(run)  # the run's hashes of each case: its recording, files and annotations
-    if identities:
+    case_hashes = read_identities(run)  # the run's hashes of each case: its recording, files and annotations
+    if case_hashes:
         damaged_ids = set(record.get("damaged", ()))
         intact_cases = [case for case in data.index.cases if case.case_id not in damaged_ids]
-        yield from _describe_changed_cases(identities, intact_cases, data, inputs)
+        yield from _describe_changed_cases(case_hashes, intact_cases, data, inputs)
 
     if not inputs.is_resumed and not _has_same_cohort(run, data):
         yield _describe_changed_cohort(run, data.index.cases)
@@ -365,11 +373,11 @@ def _describe_changed_data(run: StoredRun, inputs: ResultInputs) -> Iterator[str
     excluded_ids = {*(dataset.get("skipped") or ()), *dataset.get("shared", ())}  # cases that the run put in no split
     for split, case_ids in inputs.splits.items():
         if set(run.splits.get(split, ())) != case_ids - excluded_ids:
-            yield f"was trained on another division of the data: its {split} part was different."
+            yield f"was trained on another division of the data: its {split} split was different."
 
-    if identities.get("annotations") and inputs.composed and not inputs.is_resumed:
-        memory = CaseMemory.from_dict(identities)
-        if changed_ids := _list_changed_unlabelled(run, memory, inputs.composed, data.index):
+    if case_hashes.get("annotations") and inputs.composed and not inputs.is_resumed:
+        run_recordings = CaseMemory.from_dict(case_hashes)
+        if changed_ids := _list_changed_unlabelled(run, run_recordings, inputs.composed, data.index):
             yield (
                 f"was trained on other unlabelled videos: {len(changed_ids)} are new, "
                 f"gone or changed ({join_truncated(changed_ids)})."
@@ -387,33 +395,46 @@ def _describe_changed_outputs(run_outputs: Sequence[OutputSpec], outputs: Sequen
 
 
 def _describe_changed_cases(
-    identities: Mapping[str, Any], cases: Sequence[Case], data: CurrentData, inputs: ResultInputs
+    case_hashes: Mapping[str, Any], cases: Sequence[Case], data: CurrentData, inputs: ResultInputs
 ) -> Iterator[str]:
     """Yield how the recordings, files and annotations of some cases differ from the hashes that a run stored.
 
     The run's hashes are salted, so the current ones get the same salt before they are compared.
     """
-    memory = CaseMemory.from_dict(identities)
-    if replaced_ids := memory.find_changed_ids(cases):
+    run_recordings = CaseMemory.from_dict(case_hashes)
+    if replaced_ids := run_recordings.find_changed_ids(cases):
         yield f"was trained on other recordings of {join_truncated(replaced_ids)}."
-    cases = memory.select_unchanged(cases)  # the others are damaged, and left out when they are read
+    cases = run_recordings.select_unchanged(cases)  # the others are damaged, and excluded when they are read
+    if inputs.composed and (run_hashes := case_hashes.get("files")):
+        yield from _describe_changed_files(run_hashes, run_recordings, cases, inputs.composed)
+    if run_hashes := case_hashes.get("annotations"):
+        current_hashes = salt_annotation_hashes(data.annotations, cases, run_recordings.salt)
+        yield from _describe_changed_annotations(run_hashes, current_hashes, inputs.is_resumed)
 
-    if inputs.composed and (run_file_hashes := identities.get("files")):
-        config = inputs.composed.config
-        case_by_id = {case.case_id: case for case in cases if case.case_id in run_file_hashes}
-        unsalted_hashes = fingerprint_files(list(case_by_id.values()), config.clip.fan_crop, config.data_root)
-        file_hashes = salt_file_hashes(unsalted_hashes, memory.salt)
-        for kind, changed_ids in _find_changes(run_file_hashes, file_hashes, FILE_KINDS).items():
-            readable_ids = [case_id for case_id in changed_ids if read_sample_frames(case_by_id[case_id]) is not None]
-            if readable_ids:
-                yield f"was trained on other {kind} of {join_truncated(readable_ids)}."
 
-    if run_annotation_hashes := identities.get("annotations"):
-        annotation_hashes = salt_annotation_hashes(data.annotations, cases, memory.salt)
-        for kind, changed_ids in _find_changes(run_annotation_hashes, annotation_hashes, ANNOTATION_KINDS).items():
-            if kind in ("labels", "masks") or not inputs.is_resumed:  # a resumed run tolerates the other kinds
-                change = f"the {kind} of {len(changed_ids)} case(s) have changed ({join_truncated(changed_ids)})"
-                yield f"was trained on different data: {change}."
+def _describe_changed_files(
+    run_hashes: Mapping[str, str], run_recordings: CaseMemory, cases: Sequence[Case], composed: ResolvedConfig
+) -> Iterator[str]:
+    """Yield a description for each of the `FILE_KINDS` that has changed in a case that can still be read."""
+    config = composed.config
+    case_by_id = {case.case_id: case for case in cases if case.case_id in run_hashes}
+    unsalted_hashes = fingerprint_files(list(case_by_id.values()), config.clip.fan_crop, config.data_root)
+    current_hashes = salt_file_hashes(unsalted_hashes, run_recordings.salt)
+    for kind, changed_ids in _find_changes(run_hashes, current_hashes, FILE_KINDS).items():
+        readable_ids = [case_id for case_id in changed_ids if read_sample_frames(case_by_id[case_id]) is not None]
+        if readable_ids:
+            yield f"was trained on other {kind} of {join_truncated(readable_ids)}."
+
+
+def _describe_changed_annotations(
+    run_hashes: Mapping[str, str], current_hashes: Mapping[str, str], is_resumed: bool
+) -> Iterator[str]:
+    """Yield a description for each of the `ANNOTATION_KINDS` that has changed in some case."""
+    for kind, changed_ids in _find_changes(run_hashes, current_hashes, ANNOTATION_KINDS).items():
+        is_tolerated = is_resumed and kind not in ("labels", "masks")
+        if not is_tolerated:
+            change = f"the {kind} of {len(changed_ids)} case(s) have changed ({join_truncated(changed_ids)})"
+            yield f"was trained on different data: {change}."
 
 
 def _has_same_cohort(run: StoredRun, data: CurrentData) -> bool:
@@ -424,7 +445,9 @@ def _has_same_cohort(run: StoredRun, data: CurrentData) -> bool:
     return dataset.get("training_fingerprint") == fingerprint_for_training(data.index, list_train_and_val_ids(run))
 
 
-def _list_changed_unlabelled(run: StoredRun, memory: CaseMemory, composed: ResolvedConfig, index: Index) -> list[str]:
+def _list_changed_unlabelled(
+    run: StoredRun, run_recordings: CaseMemory, composed: ResolvedConfig, index: Index
+) -> list[str]:
     """Return the ids of the unlabelled training videos that were added, removed or changed since a run."""
     if not uses_unlabelled(composed):
         return []
@@ -433,7 +456,7 @@ def _list_changed_unlabelled(run: StoredRun, memory: CaseMemory, composed: Resol
     index = replace(index, skipped={**run.record["dataset"].get("skipped", {}), **index.skipped})
     videos = add_unlabelled(composed, SplitData(index, splits)).unlabelled
     new_or_gone = {video.case_id for video in videos}.symmetric_difference(read_unlabelled(run))
-    return sorted(new_or_gone.union(memory.find_changed_ids(videos)).difference(run.record.get("damaged", ())))
+    return sorted(new_or_gone.union(run_recordings.find_changed_ids(videos)).difference(run.record.get("damaged", ())))
 
 
 def _find_changes(stored: Mapping[str, str], current: Mapping[str, str], kinds: Sequence[str]) -> dict[str, list[str]]:
@@ -458,8 +481,8 @@ def _describe_changed_cohort(run: StoredRun, cases: Sequence[Case]) -> str:
     all_manual = Index(cases=tuple(replace(case, model_labelled=()) for case in cases), outputs=())
     if (record.get("dataset") or {}).get("fingerprint") == fingerprint(all_manual):
         return (
-            "took masks for drawn that medvid now knows to be model-labelled, so its scores cannot be joined with new "
-            "ones. New runs score all masks with evaluate.model_labelled=true."
+            "treated masks as manual that medvid now recognises as model-labelled, so its scores cannot be pooled with "
+            "new ones. New runs score all masks with evaluate.model_labelled=true."
         )
     key_hint = "" if run.synthetic else describe_other_key(record.get("key_fingerprint"), key_fingerprint())
     return f"was trained on different data: cases, their order, patients or annotations have changed since.{key_hint}"

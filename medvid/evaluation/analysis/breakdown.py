@@ -20,7 +20,7 @@ from medvid.evaluation.analysis.contrast import CaseResults, Metrics, Scores, es
 from medvid.evaluation.best_threshold import at_best_thresholds
 from medvid.evaluation.findings import MIN_PATIENTS, has_findings, list_findings
 from medvid.evaluation.results import Results, Row, Value
-from medvid.evaluation.scorer import list_unseen_classes
+from medvid.evaluation.scorer import list_absent_classes
 from medvid.evaluation.subgroups import UNKNOWN
 from medvid.statistics.intervals import RESAMPLES, Interval
 from medvid.system.file_names import natural_key
@@ -157,7 +157,7 @@ def _make_subgroup(
         for output in filter(has_findings, outputs)
         for finding in list_findings(output, [row.scored for row in rows if row.scored])
     }
-    unseen = list_unseen_classes(rows, outputs) if values else ()
+    unseen = list_absent_classes(rows, outputs) if values else ()
     return Subgroup(label, values, cases=rows, unseen=unseen, positive=positive)
 
 

@@ -11,7 +11,8 @@ label ``benign`` or ``malignant``:
 | ``ward`` | 3, 7 | no, however well it agrees |
 | ``biopsy_site`` | B, M | no: the name describes an origin |
 
-Numbers are "in bands" if they are divided into ranges, as an ejection fraction is into reduced and normal.
+The cells of a column are texts, one per case; "" is an empty cell. "Bands" are ranges of a number, as when an
+ejection fraction is divided into reduced and normal.
 """
 
 import math
@@ -44,7 +45,10 @@ _BOOLEAN_CODES = dict.fromkeys(("yes", "y", "true"), "1") | dict.fromkeys(("no",
 _TYPO_FRACTION = 0.1
 """The fraction of cells that may depart from a rule, since people type them."""
 
-_SCALES = (1, 0.1, 10, 0.01, 100, 0.001, 1000)
+_MIN_CLASS_NAME_FRACTION = 1 - 2 * _TYPO_FRACTION
+"""In a second reading, at least this fraction of the cells name classes of the output."""
+
+_UNIT_FACTORS = (1, 0.1, 10, 0.01, 100, 0.001, 1000)
 """Conversion factors to try: between fractions and percent, and between metric units."""
 
 _ROUNDING_TOLERANCE = 0.1
@@ -64,30 +68,46 @@ def find_annotation_columns(
         cases: with their targets.
         outputs: what these targets mean.
     """
-    target_names = [name for output in outputs for name in (output.name, *output.classes)]
-    # A forecast is meant to use the earlier values of its target.
-    target_names += {name.removeprefix("next_") for case in cases for name in case.history}
-    target_keys = set(map(number_key, target_names))
-    annotation_columns = {name for name in columns if number_key(name) in target_keys or _is_measurement_name(name)}
-    candidates = [
-        name for name in columns if name not in annotation_columns and _ORIGIN_WORDS.isdisjoint(_split_words(name))
-    ]
+    annotation_columns = _find_columns_by_name(columns, cases, outputs)
+    candidates = {
+        name: cells for name, cells in columns.items() if name not in annotation_columns and not _is_origin_name(name)
+    }
     for output in outputs:
-        if output.task == "regression":
-            restates = _restates_numbers
-        elif output.task in ("classification", "ordinal", "multilabel"):
-            restates = _restates_classes
-        else:
-            continue
-        width = len(output.classes) if output.task in ("regression", "multilabel") else 1
-        targets = np.array([np.broadcast_to(case.targets.get(output.name, np.nan), width) for case in cases], float)
-        is_labelled = ~np.isnan(targets).all(1)
-        for name in candidates:
-            known_indices = [index for index, cell in enumerate(columns[name]) if cell and is_labelled[index]]
-            cells = [columns[name][index] for index in known_indices]
-            if known_indices and restates(cells, targets[known_indices], output, _is_annotation_name(name, output)):
-                annotation_columns.add(name)
+        if output.task in ("regression", "classification", "ordinal", "multilabel"):
+            annotation_columns |= _find_columns_by_content(candidates, cases, output)
     return annotation_columns
+
+
+def _find_columns_by_name(names: Iterable[str], cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> set[str]:
+    """Return the columns that have the name of a target, of a class, or of a measurement made in the video."""
+    target_names = [name for output in outputs for name in (output.name, *output.classes)]
+    # A forecast, such as next_ef, is meant to use the earlier values of its target, ef.
+    target_names += {name.removeprefix("next_") for case in cases for name in case.history}
+    target_keys = set(map(number_key, target_names))  # normalised names, without a unit
+    return {name for name in names if number_key(name) in target_keys or _is_measurement_name(name)}
+
+
+def _find_columns_by_content(
+    columns: Mapping[str, Sequence[str]], cases: Sequence[Case], output: OutputSpec
+) -> set[str]:
+    """Return the columns whose cells restate an output's targets, in the cases where both are known."""
+    num_targets = len(output.classes) if output.task in ("regression", "multilabel") else 1
+    targets = np.array([np.broadcast_to(case.targets.get(output.name, np.nan), num_targets) for case in cases], float)
+    is_labelled = ~np.isnan(targets).all(1)
+    restating_columns = set()
+    for name, cells in columns.items():
+        known_indices = [index for index, cell in enumerate(cells) if cell and is_labelled[index]]
+        if not known_indices:
+            continue
+        known_cells = [cells[index] for index in known_indices]
+        has_annotation_name = _is_annotation_name(name, output)
+        if output.task == "regression":
+            restates = _restates_numbers(known_cells, targets[known_indices], has_annotation_name)
+        else:
+            restates = _restates_classes(known_cells, targets[known_indices], output, has_annotation_name)
+        if restates:
+            restating_columns.add(name)
+    return restating_columns
 
 
 def _split_words(name: str) -> list[str]:
@@ -97,9 +117,15 @@ def _split_words(name: str) -> list[str]:
     return [re.sub(r"(?<=ss)es$|(?<=\w[^\Wsiu])s$", "", word) for word in words]
 
 
+def _is_origin_name(name: str) -> bool:
+    """Whether a column's name says that it describes where a video comes from, as ``biopsy_site`` does."""
+    return not _ORIGIN_WORDS.isdisjoint(_split_words(name))
+
+
 def _is_measurement_name(name: str) -> bool:
     """Whether a column is something that annotators read from the video, such as the volumes behind an EF."""
-    return name_key(name) in ("edframe", "esframe") or find_term(number_key(name), "number") is not None
+    is_phase_frame = name_key(name) in ("edframe", "esframe")  # end diastole and end systole
+    return is_phase_frame or find_term(number_key(name), "number") is not None
 
 
 def _is_annotation_name(name: str, output: OutputSpec) -> bool:
@@ -108,17 +134,18 @@ def _is_annotation_name(name: str, output: OutputSpec) -> bool:
     for target_name in (output.name, *output.classes):
         target_words = set(map(term_key, _split_words(target_name)))
         contains_all_words = bool(target_words) and target_words <= words
-        if number_key(target_name) in words or (contains_all_words and not _is_code(target_name)):
+        if number_key(target_name) in words or (contains_all_words and not _is_generic_class_name(target_name)):
             return True
     return not _ANNOTATION_WORDS.isdisjoint(words)
 
 
-def _is_code(name: str) -> bool:
+def _is_generic_class_name(name: str) -> bool:
     """Return whether a class name is so generic that any column might use it: a number, a letter, yes or no."""
     return sum(map(str.isalpha, _normalise_class(name))) < 2
 
 
 def _normalise_class(text: str) -> str:
+    """Return a key that all spellings of a class share; yes and true become 1, no and false 0."""
     key = term_key(text)
     return _BOOLEAN_CODES.get(key, key)
 
@@ -135,19 +162,27 @@ def _restates_classes(cells: Sequence[str], targets: Floats, output: OutputSpec,
     if cell_classes == true_classes:  # an exact copy
         return True
 
-    # A second reading: most cells name classes, though not always the true ones. Codes such as 0 and 1 prove nothing.
-    valid_readings = [reading for reading in cell_classes if reading.issubset(class_keys)]
-    is_reading = len(set(valid_readings)) > 1 and len(valid_readings) >= (1 - 2 * _TYPO_FRACTION) * len(cells)
-    if is_reading and (has_annotation_name or not all(map(_is_code, output.classes))):
+    # Generic class names, such as 0 and 1, might occur in any column, and need the support of the column's name.
+    has_specific_classes = not all(map(_is_generic_class_name, output.classes))
+    if _is_second_reading(cell_classes, class_keys) and (has_annotation_name or has_specific_classes):
         return True
-    if not has_annotation_name:
-        return False
+    return has_annotation_name and _encodes_classes(cells, true_classes)
 
-    # A score from which the label was thresholded, or a finer or coarser code for the label.
+
+def _is_second_reading(cell_classes: Sequence[frozenset[str]], class_keys: Sequence[str]) -> bool:
+    """Whether most cells name classes of the output, though not always the true ones, and not all name the same."""
+    valid_readings = [reading for reading in cell_classes if reading.issubset(class_keys)]
+    return len(set(valid_readings)) > 1 and len(valid_readings) >= _MIN_CLASS_NAME_FRACTION * len(cell_classes)
+
+
+def _encodes_classes(cells: Sequence[str], true_classes: Sequence[frozenset[str]]) -> bool:
+    """Whether cells are a score from which the classes were thresholded, or a finer or coarser code for them."""
     numbers = read_numbers(cells)
     if numbers is not None and _are_bands(true_classes, numbers):
         return True
-    return _are_categories(cells, numbers) and (_determines(cells, true_classes) or _determines(true_classes, cells))
+    if not _are_categories(cells, numbers):
+        return False
+    return _determines(cells, true_classes) or _determines(true_classes, cells)
 
 
 def _are_categories(cells: Sequence[str], numbers: Floats | None) -> bool:
@@ -161,25 +196,26 @@ def _read_classes(cell: str, keys: Sequence[str]) -> frozenset[str]:
     return frozenset(_normalise_class(token.strip()) for token in tokens if token.strip())
 
 
-def _restates_numbers(cells: Sequence[str], targets: Floats, output: OutputSpec, has_annotation_name: bool) -> bool:
-    """Whether cells [N] restate one of some numbers [N,K]: rounded, in another unit, measured again, or in bands."""
-    numbers = read_numbers(cells)
-    for column in targets.T:
-        known_indices = np.flatnonzero(~np.isnan(column))
+def _restates_numbers(cells: Sequence[str], targets: Floats, has_annotation_name: bool) -> bool:
+    """Whether cells [N] restate one of the targets [N,K]: rounded, in another unit, measured again, or in bands."""
+    numbers = read_numbers(cells)  # None if the cells are not numeric
+    may_be_bands = has_annotation_name and _are_categories(cells, numbers)
+    tolerance = _REMEASUREMENT_TOLERANCE if has_annotation_name else _ROUNDING_TOLERANCE
+    for target in targets.T:
+        known_indices = np.flatnonzero(~np.isnan(target))
         if len(known_indices) < 2:
             continue
-        true = column[known_indices]
-        may_be_bands = has_annotation_name and _are_categories(cells, numbers)
+        true = target[known_indices]
         if may_be_bands and _are_bands([cells[index] for index in known_indices.tolist()], true):
             return True
-        if numbers is not None:
-            error = min(
-                np.quantile(np.abs(scale * numbers[known_indices] - true), 1 - _TYPO_FRACTION) for scale in _SCALES
-            )
-            tolerance = _REMEASUREMENT_TOLERANCE if has_annotation_name else _ROUNDING_TOLERANCE
-            if error <= tolerance * true.std():
-                return True
+        if numbers is not None and _compute_copy_error(numbers[known_indices], true) <= tolerance * true.std():
+            return True
     return False
+
+
+def _compute_copy_error(numbers: Floats, true: Floats) -> float:
+    """Return the absolute error that only typos exceed, for the unit conversion that fits best."""
+    return float(min(np.quantile(np.abs(scale * numbers - true), 1 - _TYPO_FRACTION) for scale in _UNIT_FACTORS))
 
 
 def _determines(first: Sequence[Hashable], second: Sequence[Hashable]) -> bool:
@@ -203,8 +239,8 @@ def _are_bands(categories: Iterable[Hashable], numbers: Floats) -> bool:
     number of their category.
     """
     codes: dict[Hashable, int] = {}
-    bands = np.array([codes.setdefault(category, len(codes)) for category in categories])
-    means = np.bincount(bands, numbers) / np.bincount(bands)
-    by_number = bands[np.argsort(numbers, kind="stable")]
-    by_band = bands[np.lexsort((bands, means[bands]))]
-    return _determines(by_band.tolist(), by_number.tolist())
+    band_indices = np.array([codes.setdefault(category, len(codes)) for category in categories])
+    band_means = np.bincount(band_indices, weights=numbers) / np.bincount(band_indices)
+    sorted_by_number = band_indices[np.argsort(numbers, kind="stable")]
+    sorted_by_band_mean = band_indices[np.lexsort((band_indices, band_means[band_indices]))]
+    return _determines(sorted_by_band_mean.tolist(), sorted_by_number.tolist())
