@@ -48,7 +48,7 @@ from medvid.evaluation.plan import EvaluationPlan, check_settings, plan_evaluati
 from medvid.evaluation.problems import compare_with_training_data, describe_input_checks, describe_scoring_problems
 from medvid.evaluation.prompting import load_prompt_module
 from medvid.evaluation.reference_values import FOLDER as REFERENCE_FOLDER
-from medvid.evaluation.reference_values import MeasuredAnswers, measure_for_comparison, read_reference_values
+from medvid.evaluation.reference_values import PrecomputedMeasurements, measure_for_comparison, read_reference_values
 from medvid.evaluation.scored import Scored
 from medvid.evaluation.scorer import Scorer, drop_extra_metrics, score_live, score_single_frames
 from medvid.evaluation.subgroups import find_test_sets
@@ -92,7 +92,7 @@ _MAPPING_LINES = "said"
 class _Evaluation(NamedTuple):
     """A plan, and the model that is scored by it.
 
-    In a comparison with reference values, the model is a `MeasuredAnswers`, which returns precomputed measurements.
+    In a comparison with reference values, the model is a `PrecomputedMeasurements`, not a network.
     """
 
     plan: EvaluationPlan
@@ -101,7 +101,7 @@ class _Evaluation(NamedTuple):
     @property
     def is_reference_comparison(self) -> bool:
         """Whether measurements are compared with reference values, in place of scoring the network's outputs."""
-        return isinstance(self.model, MeasuredAnswers)
+        return isinstance(self.model, PrecomputedMeasurements)
 
 
 @open_console("evaluate")
@@ -226,7 +226,7 @@ def score_validation(loaded: LoadedModel, data: str | None, settings: Sequence[s
     check_processes_have_same_data(accelerator, plan.index.cases)
     if any(plan.split_by_case.get(case.case_id) != "val" for case in plan.cases):
         raise DataError(f"These are not the validation cases of {loaded.home}. Use the data that it was trained with.")
-    if plan.composed.config.evaluate.map or plan.outputs != plan.info.outputs:
+    if plan.resolved.config.evaluate.map or plan.outputs != plan.info.outputs:
         raise ConfigError("Validation needs the model's own classes. Use its data as they were, without evaluate.map.")
     scorer, videos, prepared = prepare_scoring(plan, predictor)
     with progress:
@@ -242,13 +242,13 @@ def score_validation(loaded: LoadedModel, data: str | None, settings: Sequence[s
         "note",
         [*collect_flaws(plan.notes).get(Flaw.MODEL_LABELLED, ()), *list_unreadable_cases(rows), *unprepared_notes],
     )
-    source = f"{plan.composed.config.dataset.name} (fingerprint {fingerprint(plan.index)[:8]})"
+    source = f"{plan.resolved.config.dataset.name} (fingerprint {fingerprint(plan.index)[:8]})"
     return [row.scored for row in rows if row.scored], source
 
 
 def _can_measure(plan: EvaluationPlan) -> bool:
     """Return whether measurements can be compared: the model yields some, without prompts, and the data are real."""
-    is_prompted = plan.composed.config.evaluate.prompt != "none"
+    is_prompted = plan.resolved.config.evaluate.prompt != "none"
     yields_measurements = bool(plan.info.preprocess or find_mask_output(plan.info.outputs))
     return yields_measurements and not is_prompted and not plan.index.synthetic
 
@@ -329,7 +329,7 @@ def _run_evaluation(evaluation: _Evaluation, predictor: Predictor, folder: Path)
     # Summarise, and look for problems.
     input_checks = compare_with_training_data(plan, cases, predictor, scorer)
     results = summarise(rows, scorer.metrics)
-    requested_metrics = [name for name in plan.metrics if name in plan.composed.config.metrics]
+    requested_metrics = [name for name in plan.metrics if name in plan.resolved.config.metrics]
     result_notes = [
         *describe_scoring_problems(cases, rows, plan.outputs),
         *(() if plan.is_training_data else warn_of_exchanged_classes(rows, plan.outputs)),
@@ -377,7 +377,7 @@ def _score_rows(
     with predictor.progress:
         track = functools.partial(predictor.progress.track, title="evaluating")
         rows = score_cases(model, cases, scorer, predictor.accelerator, track, cache)
-    if isinstance(model, MeasuredAnswers):
+    if isinstance(model, PrecomputedMeasurements):
         for row in rows:
             row |= model.describe_case(row["case_id"])
     return rows
@@ -399,7 +399,9 @@ def _record_scores(
     """Return the entries of ``summary.json`` on the model's scores."""
     plan = evaluation.plan
     entries = {
-        "mapping": plan.matching.record(rows) if plan.matching else {},  # now with the number of cases per class
+        "mapping": plan.class_mapping.record(rows)
+        if plan.class_mapping
+        else {},  # now with the number of cases per class
         "results": results,
         "test_sets": {
             column: find_test_sets(column, plan.cases, plan.index, plan.split_by_case) for column in plan.columns
@@ -480,12 +482,12 @@ def _matches_run_results(results: dict[str, float], run_results: dict[str, float
 
 def _list_baseline_training_cases(plan: EvaluationPlan, run_record: Mapping[str, Any]) -> list[Case]:
     """Return the cases to which the run has fitted its baselines; none if other classes are scored now."""
-    if plan.matching:
+    if plan.class_mapping:
         return []
     damaged = run_record.get("damaged", {})
     cases = [case for case in plan.index.cases if plan.split_by_case.get(case.case_id) == "train"]
     cases = [drop_unneeded_masks(case, plan.outputs) for case in cases if case.case_id not in damaged]
-    partial_classes = plan.composed.config.train.partial_classes
+    partial_classes = plan.resolved.config.train.partial_classes
     return list(mark_unknown_classes(cases, plan.outputs, partial_classes)) if partial_classes else cases
 
 
@@ -514,7 +516,7 @@ def _score_baselines(
     progress: Progress,
 ) -> dict[str, dict[str, float]]:
     """Score the trivial baselines. Without ``training_cases``, they are fitted to the scored cases."""
-    scorer = dataclasses.replace(drop_extra_metrics(scorer, plan.composed.config.metrics), matching=None)
+    scorer = dataclasses.replace(drop_extra_metrics(scorer, plan.resolved.config.metrics), matching=None)
 
     def score(baseline: nn.Module, name: str) -> dict[str, float]:
         track = functools.partial(progress.track, title=f"{name} baseline")
@@ -528,16 +530,23 @@ def _score_baselines(
 
 def prepare_scoring(plan: EvaluationPlan, predictor: Predictor) -> tuple[Scorer, Sequence[Case], PreparedCases]:
     """Build the scorer and preprocess the cases. Return the scorer, the usable cases and the preprocessing result."""
-    config = plan.composed.config
+    config = plan.resolved.config
     info = plan.info
     progress = predictor.progress
-    prompter = load_prompt_module(plan.composed.model, config.evaluate)
+    prompter = load_prompt_module(plan.resolved.model, config.evaluate)
     # The clip settings may differ from those of training.
     clip_config = info.clip_config(config.clip, frames=config.clip.frames, blend=config.clip.blend)
     clip_plan, preparation = plan_clips(info, clip_config, plan.cases, config.cache)
     metrics = build_metrics(plan.metrics, plan.outputs)
     scorer = Scorer(
-        plan.outputs, metrics, clip_plan, predictor.device, config.evaluate, prompter, progress.frames, plan.matching
+        plan.outputs,
+        metrics,
+        clip_plan,
+        predictor.device,
+        config.evaluate,
+        prompter,
+        progress.frames,
+        plan.class_mapping,
     )
     if preparation is None:
         return scorer, plan.cases, PreparedCases({}, {}, {})
@@ -551,7 +560,7 @@ def _describe_preprocessing_failures(prepared: PreparedCases) -> list[Note]:
 
 def _record_request(plan: EvaluationPlan, loaded: LoadedModel, scorer: Scorer) -> dict[str, Any]:
     """Return the entries of ``summary.json`` that are known before scoring: the model, the data and the settings."""
-    config = plan.composed.config
+    config = plan.resolved.config
     clip = scorer.clips.config
     return {
         "model": describe_for_record(plan.info, loaded),
@@ -574,7 +583,7 @@ def _record_request(plan: EvaluationPlan, loaded: LoadedModel, scorer: Scorer) -
         },
         "evaluate": dataclasses.asdict(config.evaluate),
         "studies": count_studies(plan.cases, plan.info.pooling),
-        "mapping": plan.matching.record() if plan.matching else {},
+        "mapping": plan.class_mapping.record() if plan.class_mapping else {},
         "key_fingerprint": "" if plan.index.synthetic else key_fingerprint(),  # identifies the pseudonym key
         "overlap": clip.overlap,
         "blend": clip.blend,
@@ -620,7 +629,7 @@ def _make_folder_name(plan: EvaluationPlan, loaded: LoadedModel, precision: str)
 
     The data's folder, the file name of a calibrated model and ``bf16`` are added where they apply.
     """
-    config = plan.composed.config
+    config = plan.resolved.config
     dataset = config.dataset.name.replace("/", "-")
     name_parts = ["evaluation", dataset]
     if config.data_root:

@@ -30,7 +30,7 @@ _AGREEMENT_TOLERANCE = 0.25
 """Agreements that differ by less than this fraction of one patient count as equal, so stray pixels decide nothing."""
 
 
-class _PatientCounts(NamedTuple):
+class _ClassCounts(NamedTuple):
     """Counts of labels or pixels for each of P patients.
 
     Attributes:
@@ -73,9 +73,9 @@ def warn_of_exchanged_classes(rows: Sequence[CaseRow], outputs: Sequence[OutputS
             continue
         rules = [f"data/{output.classes[old]}:{output.classes[new]}" for old, new in reassignment.items()]
         yield (
-            f"{output.name}: {' and '.join(output.classes[old] for old in reassignment)} look exchanged: "
-            "in another order "
-            f"their {'Dice' if is_mask else 'F1 score'} would be {score_after:.2f}, not {score_before:.2f}. "
+            f"{output.name}: the classes {' and '.join(output.classes[old] for old in reassignment)} look exchanged: "
+            f"in another order their {'Dice' if is_mask else 'F1 score'} would be {score_after:.2f}, "
+            f"not {score_before:.2f}. "
             f"Look at the annotations; if they are exchanged, set {quote_setting('evaluate.map', rules)}"
         )
 
@@ -87,10 +87,10 @@ def _find_best_reassignment(f1_scores: Floats, first_class: int) -> dict[int, in
     return {old: new for old, new in enumerate(assignment + first_class, first_class) if old != new}
 
 
-def _normalise_counts(counts: _PatientCounts, reassignment: Mapping[int, int]) -> tuple[Floats, Floats]:
+def _normalise_counts(counts: _ClassCounts, reassignment: Mapping[int, int]) -> tuple[Floats, Floats]:
     """Return the confusion [P,M,M] and predicted counts [P,M] of the reassigned classes, normalised per patient.
 
-    Predicted classes come in their new order, and patients without any of the classes are left out.
+    Predicted classes come in their new order, and patients without any of the classes are excluded.
     """
     confusion = counts.confusion[:, list(reassignment)][:, :, list(reassignment.values())]
     has_classes = confusion.any((1, 2))
@@ -99,7 +99,7 @@ def _normalise_counts(counts: _PatientCounts, reassignment: Mapping[int, int]) -
     return confusion / confusion.sum((1, 2), keepdims=True), predicted / predicted.sum(1, keepdims=True)
 
 
-def _passes_permutation_test(counts: _PatientCounts, reassignment: Mapping[int, int], alpha: float) -> bool:
+def _passes_permutation_test(counts: _ClassCounts, reassignment: Mapping[int, int], alpha: float) -> bool:
     """Return whether the swapped predictions fit their own patients better than other patients (permutation test).
 
     A model that guesses, or always predicts one class, fails this test. Structures that appear in the same image pass
@@ -113,38 +113,45 @@ def _passes_permutation_test(counts: _PatientCounts, reassignment: Mapping[int, 
     return bool(np.mean(permuted >= agreement - _AGREEMENT_TOLERANCE) < alpha)
 
 
-def _has_significant_kappa(counts: _PatientCounts, reassignment: Mapping[int, int], alpha: float) -> bool:
+def _has_significant_kappa(counts: _ClassCounts, reassignment: Mapping[int, int], alpha: float) -> bool:
     """Return whether the agreement beyond chance is significant across patients; one video may agree by luck."""
     confusion, _ = _normalise_counts(counts, reassignment)
 
-    def measure_excess(indices: Integers) -> float:
+    def compute_excess_agreement(indices: Integers) -> float:
         pooled = confusion[indices].mean(0)
         return float(np.trace(pooled) - pooled.sum(1) @ pooled.sum(0))
 
-    return compute_gain_p_value(np.arange(len(confusion)), measure_excess) < alpha
+    return compute_gain_p_value(np.arange(len(confusion)), compute_excess_agreement) < alpha
 
 
-def _count_by_patient(rows: Sequence[CaseRow], output: OutputSpec) -> _PatientCounts | None:
+def _count_by_patient(rows: Sequence[CaseRow], output: OutputSpec) -> _ClassCounts | None:
     """Return the counts of all patients; None if the output has no classes to exchange, or nothing is known."""
-    by_patient: dict[str, list[tuple[Floats, Floats, Floats]]] = {}
+    counts_by_patient: dict[str, list[_ClassCounts]] = {}
     for row in rows:
         if counts := _count_in_case(row, output):
-            by_patient.setdefault(row["group_id"], []).append(counts)
-    sums = [[np.sum(values, 0) for values in zip(*cases, strict=True)] for cases in by_patient.values()]
-    return _PatientCounts(*(np.array(values, np.float64) for values in zip(*sums, strict=True))) if sums else None
+            counts_by_patient.setdefault(row["group_id"], []).append(counts)
+    if not counts_by_patient:
+        return None
+    patients = counts_by_patient.values()
+    return _ClassCounts(
+        confusion=np.array([np.sum([case.confusion for case in cases], 0) for cases in patients], np.float64),
+        true=np.array([np.sum([case.true for case in cases], 0) for cases in patients], np.float64),
+        predicted=np.array([np.sum([case.predicted for case in cases], 0) for cases in patients], np.float64),
+    )
 
 
-def _count_in_case(row: CaseRow, output: OutputSpec) -> tuple[Floats, Floats, Floats] | None:
-    """Return the fields of `_PatientCounts` for one case."""
+def _count_in_case(row: CaseRow, output: OutputSpec) -> _ClassCounts | None:
+    """Return the counts of one case, without the patient axis; None if it has no known classes of this output."""
     task = task_of(output)
     if output is find_mask_output([output]):
         if row.pixels is None:
             return None
         pixels = row.pixels.astype(np.float64)
-        return pixels, pixels.sum(1), pixels.sum(0)
+        return _ClassCounts(confusion=pixels, true=pixels.sum(1), predicted=pixels.sum(0))
     case = row.scored
     is_multilabel = task.several and task.belongs_to == "clip"
-    if case is None or task.numeric or not (task.exclusive or is_multilabel):
+    has_classes = not task.numeric and (task.exclusive or is_multilabel)
+    if case is None or not has_classes:
         return None
     if (labels := case.true_frames.get(output.name, case.true.get(output.name))) is None:
         return None
@@ -157,4 +164,4 @@ def _count_in_case(row: CaseRow, output: OutputSpec) -> tuple[Floats, Floats, Fl
     else:
         true = np.nan_to_num(labels)[None]
         predicted = ((probabilities > 0.5) & is_known).astype(float)
-    return true.T @ predicted, true.sum(0), predicted.sum(0)
+    return _ClassCounts(confusion=true.T @ predicted, true=true.sum(0), predicted=predicted.sum(0))

@@ -58,18 +58,15 @@ def encode_binary_targets(output: OutputSpec, true: Floats) -> Floats:
 def list_findings(output: OutputSpec, cases: Sequence[ScoredCase], keep_normal_class: bool = False) -> list[Finding]:
     """Return the findings of an output; of two classes only the positive one, unless ``keep_normal_class``."""
     predicted, true = stack_predictions(cases, output)
-    is_annotated = stack_case_values(cases, ("annotated", output.name), lambda case: output.name in case.true).astype(
-        bool
-    )
-    patients = stack_case_values(cases, "patient", lambda case: case.group_id)[is_annotated]
+    is_annotated = stack_case_values(cases, ("annotated", output.name), lambda case: output.name in case.true)
+    patients = stack_case_values(cases, "patient", lambda case: case.group_id)[is_annotated.astype(bool)]
+    names = task_of(output).labels(output)
+    binary_targets = encode_binary_targets(output, true)
     binary_findings = []
-    for column, (name, y) in enumerate(
-        zip(task_of(output).labels(output), encode_binary_targets(output, true).T, strict=True)
-    ):
+    for column, (name, y) in enumerate(zip(names, binary_targets.T, strict=True)):
         is_known = ~np.isnan(y)
-        binary_findings.append(
-            Finding(name, column, predicted[is_known, column], y[is_known] > 0.5, patients[is_known])
-        )
+        finding = Finding(name, column, p=predicted[is_known, column], y=y[is_known] > 0.5, patients=patients[is_known])
+        binary_findings.append(finding)
     if is_distribution(output) and len(binary_findings) == 2 and not keep_normal_class:
         del binary_findings[find_normal(output.classes)]
     return binary_findings

@@ -37,7 +37,7 @@ def compare_with_internal_test(
 def _is_scored_alike(plan: EvaluationPlan, run: StoredRun) -> bool:
     """Return whether the run's test used the same resolution, prompts, pooling and kind of annotations."""
     record = run.training_record
-    current_settings = plan.composed.config.evaluate
+    current_settings = plan.resolved.config.evaluate
     if record.get("split") != "test" or run.config_file is None or current_settings.map:
         return False
     run_settings = read_config_file(run.config_file)

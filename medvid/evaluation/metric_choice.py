@@ -63,7 +63,7 @@ def describe_absent_metrics(names: Sequence[str], summary: Mapping[str, float]) 
     scored_metrics = {column.partition("/")[0] for column in summary}
     specs = (registry().get(MetricSpec, name) for name in names if name != "auto")
     return [
-        f"{spec.name} is left out, because these cases lack what it measures. {spec.card.summary}".strip()
+        f"{spec.name} is not reported, because these cases lack what it measures. {spec.card.summary}".strip()
         for spec in specs
         if spec.name not in scored_metrics
     ]
@@ -108,12 +108,15 @@ def choose_first_metric(
     present_variant = _PRESENT_ONLY_VARIANTS.get(names[0])
     origin = composed.origins["metrics"]
     is_automatic = composed.config.metrics[0] == "auto"
-    if present_variant is None or composed.config.train.method or (origin == COMMAND_LINE and not is_automatic):
+    is_order_prescribed = bool(composed.config.train.method) or (origin == COMMAND_LINE and not is_automatic)
+    if present_variant is None or is_order_prescribed:
         return names
     reordered = (present_variant, *(name for name in names if name != present_variant))
-    if next(iter(record.get("metrics", ())), "") == present_variant:
+    run_first_metric = next(iter(record.get("metrics", ())), "")
+    if run_first_metric == present_variant:
         return reordered
-    if not is_automatic and read_origins(record).get("metrics", origin).kind not in _DEFAULT_ORIGINS:
+    has_default_origin = read_origins(record).get("metrics", origin).kind in _DEFAULT_ORIGINS
+    if not is_automatic and not has_default_origin:
         return names
     contents = CaseContent.scan_cases(cases, outputs)
     can_be_absent = any(min(content.presence, default=1) < 1 for content in contents if content.annotated)

@@ -55,10 +55,10 @@ class EvaluationPlan:
 
     Attributes:
         info: the model's metadata.
-        composed: the resolved config: the settings of the model's run, with the user's overrides.
+        resolved: the resolved config: the settings of the model's run, with the user's overrides.
         index: the data set.
         split: the split that is scored: ``train``, ``val``, ``test`` or ``all``.
-        matching: the mapping between the model's classes and the data's; None if they are the same.
+        class_mapping: the mapping between the model's classes and the data's; None if they are the same.
         outputs: the outputs that are scored.
         metrics: the names of the metrics; the first is the headline result.
         cases: the cases to score, each with the annotations that these outputs need.
@@ -73,10 +73,10 @@ class EvaluationPlan:
     """
 
     info: ModelInfo
-    composed: ResolvedConfig
+    resolved: ResolvedConfig
     index: Index
     split: str
-    matching: DatasetMapping | None
+    class_mapping: DatasetMapping | None
     outputs: tuple[OutputSpec, ...]
     metrics: Sequence[str]
     cases: Sequence[Case]
@@ -180,10 +180,10 @@ def plan_evaluation(
     ]
     return EvaluationPlan(
         info=updated_info,
-        composed=composed,
+        resolved=composed,
         index=index,
         split=selection.split,
-        matching=class_mapping,
+        class_mapping=class_mapping,
         outputs=outputs,
         metrics=metrics,
         cases=[drop_unneeded_masks(case, outputs) for case in selection.cases],

@@ -45,10 +45,10 @@ from medvid.evaluation.analysis.finished import read_settings
 from medvid.evaluation.metric_choice import list_run_metrics
 from medvid.media.fan import find_fan_mask
 from medvid.own.callback_fingerprints import describe_changed_callbacks
-from medvid.own.fingerprints import CodeChange, find_changed_code, find_changed_metrics, fingerprint_metrics
+from medvid.own.fingerprints import find_changed_code, find_changed_metrics, fingerprint_metrics
 from medvid.own.recipes import describe_changed_recipe
 from medvid.own.specs import is_custom_name, shorten_name
-from medvid.own.stored_fingerprints import LAYOUT
+from medvid.own.stored_fingerprints import LAYOUT, CodeChange
 from medvid.runs.records import IS_SCORING, read_identities, read_unlabelled, read_validation_metric
 from medvid.settings.evaluation import SCORING_KEYS
 from medvid.settings.loss_terms import parse_loss

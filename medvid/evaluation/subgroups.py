@@ -46,8 +46,8 @@ def get_subgroup_values(column: str, cases: Sequence[Case], splits: Mapping[str,
     values = [cell or UNKNOWN for cell in cells]
     if (count := len(set(values))) > MAX_SUBGROUPS:
         raise ConfigError(
-            f"--by {column}: the {len(cases)} cases have {count} different values; a division has {MAX_SUBGROUPS} at "
-            "most. Add a column with a few bands to the manifest, and name that."
+            f"--by {column}: the {len(cases)} cases have {count} different values, but at most {MAX_SUBGROUPS} "
+            "subgroups are allowed. Add a column with a few bands to the manifest, and name that."
         )
     return values
 

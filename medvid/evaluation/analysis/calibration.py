@@ -78,27 +78,28 @@ class _ValidationFit:
 def _find_validation_fit(scored: Scored, output: OutputSpec, column: int) -> _ValidationFit:
     """Return the fit of a scored probability. A class mapping may have renamed, reordered or merged the model's."""
     info = get_model_info(scored.model)
-    matching = scored.scorer.matching
+    class_mapping = scored.scorer.matching
     fit = next((fit for fit in info.calibration if fit.output == output.name), None)
     if fit is None:
         return _ValidationFit(NOT_CALIBRATED)
 
     def map_classes(values: Floats) -> Floats:
-        return matching.convert({output.name: torch.tensor(values)})[output.name].numpy() if matching else values
+        if class_mapping is None:
+            return values
+        return class_mapping.convert({output.name: torch.tensor(values)})[output.name].numpy()
 
     model_output = next(candidate for candidate in info.outputs if candidate.name == output.name)
     # Mapping the identity matrix shows which of the model's probabilities make up the scored one.
-    source, *merged = np.flatnonzero(map_classes(np.eye(len(fit.prior)))[:, column]).tolist()
-    label = task_of(model_output).labels(model_output)[source]
+    model_columns = np.flatnonzero(map_classes(np.eye(len(fit.prior)))[:, column]).tolist()
+    is_merged = len(model_columns) > 1
+    if is_merged and not is_distribution(model_output):
+        return _ValidationFit("not calibrated: it is the largest probability of several merged labels")
+    label = task_of(model_output).labels(model_output)[model_columns[0]]
     prior = None if label in fit.unfitted else map_classes(np.array(fit.prior))
-    if not merged:
-        return _ValidationFit(describe_calibration(fit, model_output, source), prior, fit.thresholds.get(label, {}))
-    if is_distribution(model_output):
-        return _ValidationFit(
-            f"{describe_calibration(fit, model_output, source)}; merged classes have no threshold from validation",
-            prior,
-        )
-    return _ValidationFit("not calibrated: it is the largest probability of several merged labels")
+    method = describe_calibration(fit, model_output, model_columns[0])
+    if is_merged:
+        return _ValidationFit(f"{method}; merged classes have no threshold from validation", prior)
+    return _ValidationFit(method, prior, fit.thresholds.get(label, {}))
 
 
 def _assess_finding(scored: Scored, output: OutputSpec, finding: Finding, cases: Sequence[ScoredCase]) -> JsonDict:
@@ -119,9 +120,8 @@ def _assess_finding(scored: Scored, output: OutputSpec, finding: Finding, cases:
     if validation_fit.prior is None:
         return entry | {"uncalibrated": compute_reliability(finding)}
     uncalibrated_cases = [replace(case, predicted=case.uncalibrated) for case in cases]
-    entry["uncalibrated"] = compute_reliability(
-        list_findings(output, uncalibrated_cases, keep_normal_class=True)[finding.column]
-    )
+    uncalibrated_finding = list_findings(output, uncalibrated_cases, keep_normal_class=True)[finding.column]
+    entry["uncalibrated"] = compute_reliability(uncalibrated_finding)
     entry["calibrated"] = compute_reliability(finding)
     class_probabilities = stack_predictions(cases, output)[0] if is_distribution(output) else None
     entry["prevalence"] = _estimate_prevalence(finding, validation_fit.prior, class_probabilities)
@@ -176,8 +176,9 @@ def _group_by_truth(finding: Finding) -> Integers | None:
     patients = np.unique(finding.patients, return_inverse=True)[1]
     mixed_count = len(np.intersect1d(patients[finding.y], patients[~finding.y]))
     prevalence = finding.y.mean()
-    sizes = np.bincount(patients)
-    mixed_if_independent = (1 - prevalence**sizes - (1 - prevalence) ** sizes)[sizes > 1].sum()
+    cases_per_patient = np.bincount(patients)
+    # The expected number of patients with both labels: each has them unless all cases are positive, or all negative.
+    mixed_if_independent = (1 - prevalence**cases_per_patient - (1 - prevalence) ** cases_per_patient)[cases_per_patient > 1].sum()
     return patients if mixed_count < mixed_if_independent / 2 else None
 
 

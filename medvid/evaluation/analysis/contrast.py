@@ -95,10 +95,10 @@ class _MetricStatistic:
     def __init__(self, cases: Sequence[CaseResults], metrics: Metrics) -> None:
         self.metrics = metrics
         self.has_masks = any(isinstance(metric, Metric) for metric in metrics)
-        self.rows = list(zip(*(case.rows for case in cases), strict=True))  # by run, then by case
+        self.rows_by_run = list(zip(*(case.rows for case in cases), strict=True))
         cases_by_run = zip(*(case.scored for case in cases), strict=True)
-        # By run; each is empty if only masks are predicted.
-        self.predictions = [ResampledCases(list(filter(None, run))) for run in cases_by_run]
+        # A run's predictions are empty if it predicts only masks.
+        self.predictions_by_run = [ResampledCases(list(filter(None, run))) for run in cases_by_run]
 
     def __call__(self, indices: Sequence[int]) -> dict[str, float]:
         """Return the mean over the runs."""
@@ -107,7 +107,7 @@ class _MetricStatistic:
 
     def score_runs(self, indices: Sequence[int]) -> Iterator[dict[str, float]]:
         """Yield every metric of each run."""
-        for rows, predictions in zip(self.rows, self.predictions, strict=True):
+        for rows, predictions in zip(self.rows_by_run, self.predictions_by_run, strict=True):
             sampled_rows = [rows[index] for index in indices] if self.has_masks else []
             sampled_cases = predictions.resample(indices) if predictions else predictions
             values: dict[str, float] = {}
@@ -120,10 +120,10 @@ class _MetricStatistic:
 
 
 class Scores:
-    """The metrics of one model on some cases.
+    """The metrics of one model on some cases, with their confidence intervals and paired tests.
 
     Attributes:
-        of_seeds: by the name of a metric or sub-value, its value in each run.
+        of_seeds: by the name of a value, such as ``dice`` or ``dice/lv``, that value in each run.
         case_values: for the metrics that are means over cases, the value of each case [N], averaged over the runs.
         indices_by_patient: patient → the indices of their cases.
     """
@@ -155,14 +155,17 @@ class Scores:
         intervals = {name: distribution.estimate_interval() for name, distribution in distributions.items()}
         for name, values in self.case_values.items():
             intervals[name] = _estimate_mean(self._group_by_patient(values), self._find_bounds(name))
+        intervals = self._add_wilson_intervals(intervals)
+        return {name: _as_value(intervals[name], run_values) for name, run_values in self.of_seeds.items()}
 
-        # A proportion has no interval so far if all patients score alike, as at 100 %. It then gets Wilson's.
+    def _add_wilson_intervals(self, intervals: dict[str, Interval]) -> dict[str, Interval]:
+        """Give Wilson's interval to the proportions that have none, because all patients score alike, as at 100 %."""
         names_without_interval = [name for name in intervals if math.isnan(intervals[name].low)]
         for metric in _select_metrics(self.metrics, names_without_interval):
             inputs_by_patient = (_list_metric_inputs(cases, metric) for cases in group_by_patient(self.cases).values())
             num_patients = count_patients(metric, inputs_by_patient)
             intervals = {name: fall_back_to_wilson(value, num_patients[name]) for name, value in intervals.items()}
-        return {name: _as_value(intervals[name], of_seeds) for name, of_seeds in self.of_seeds.items()}
+        return intervals
 
     def estimate_differences(self, reference: Scores) -> dict[str, Difference]:
         """Return the values minus those of another model, which has the same cases in the same order."""
@@ -189,11 +192,15 @@ class Scores:
         intervals = {
             name: (values - reference_resampled[name]).estimate_interval() for name, values in resampled.items()
         }
-        our_runs = len(self.cases[0].rows)
-        their_runs = len(reference.cases[0].rows)
-        if our_runs != their_runs:
-            warning = Remark("doubt", f"no test: {our_runs} runs cannot be swapped with {their_runs}")
-            return {name: _as_difference(interval, math.nan, 0, [warning]) for name, interval in intervals.items()}
+        num_runs = len(self.cases[0].rows)
+        num_reference_runs = len(reference.cases[0].rows)
+        if num_runs != num_reference_runs:
+            reason = f"the paired test needs equal numbers of runs, not {num_runs} and {num_reference_runs}"
+            warnings = [Remark("doubt", reason)]
+            return {
+                name: _as_difference(interval, p_value=math.nan, discordant=0, test_warnings=warnings)
+                for name, interval in intervals.items()
+            }
         # The statistic sees this model's cases followed by the reference's, so a pair holds two indices of one case.
         pairs = {
             patient: [(index, len(self.cases) + index) for index in indices]
@@ -221,7 +228,8 @@ class Scores:
         """Return whether a value is simply the mean of the cases' values."""
         if name not in self.cases[0].rows[0]:
             return False
-        means = [mean([row[name] for row in run]) for run in zip(*(case.rows for case in self.cases), strict=True)]
+        rows_by_run = zip(*(case.rows for case in self.cases), strict=True)
+        means = [mean([row[name] for row in rows]) for rows in rows_by_run]
         return bool(np.allclose(means, self.of_seeds[name], rtol=1e-9, atol=1e-12, equal_nan=True))
 
     def _group_by_patient(self, values: Floats) -> dict[str, list[float]]:
@@ -242,7 +250,9 @@ def _select_metrics(metrics: Metrics, names: Iterable[str]) -> Metrics:
 
 def _list_metric_inputs(cases: Sequence[CaseResults], metric: Metric | CaseMetric) -> list[Any]:
     """Return the inputs of ``metric.summarise`` for some cases, from all runs."""
-    return [result for case in cases for result in (case.rows if isinstance(metric, Metric) else case.scored) if result]
+    if isinstance(metric, Metric):
+        return [row for case in cases for row in case.rows if row]
+    return [prediction for case in cases for prediction in case.scored if prediction]
 
 
 _PER_CLASS_PROPORTIONS = ("balanced-accuracy", "precision", "recall", "recall-absent-zero")
@@ -257,9 +267,8 @@ def count_patients(metric: Metric | CaseMetric, patients: Iterable[Sequence[Any]
         return Counter()
     if isinstance(metric, CaseMetric) and metric.name in _PER_CLASS_PROPORTIONS:
         return Counter(name for cases in patients for name in _list_classes(metric, cases))
-    return Counter(
-        name for results in patients for name, value in metric.summarise(results).items() if not math.isnan(value)
-    )
+    summaries = (metric.summarise(results) for results in patients)
+    return Counter(name for summary in summaries for name, value in summary.items() if not math.isnan(value))
 
 
 def _list_classes(metric: CaseMetric, cases: Sequence[ScoredCase]) -> Iterator[str]:
@@ -273,19 +282,20 @@ def _list_classes(metric: CaseMetric, cases: Sequence[ScoredCase]) -> Iterator[s
         if output.task != "multilabel":
             yield from {metric.column(output, output.classes[int(index)]) for index in classes}
         elif metric.name != "balanced-accuracy":  # for a label, it is the mean of two proportions
-            labels = np.compress(((classes == 1) & ~np.isnan(true)).any(0), output.classes)
-            yield from (metric.column(output, label if len(output.classes) > 1 else "") for label in labels)
+            is_positive = (classes == 1) & ~np.isnan(true)  # [N,K]
+            positive_labels = np.compress(is_positive.any(0), output.classes)
+            yield from (metric.column(output, label if len(output.classes) > 1 else "") for label in positive_labels)
 
 
-def _as_value(interval: Interval, seeds: tuple[float, ...]) -> Value:
+def _as_value(interval: Interval, run_values: tuple[float, ...]) -> Value:
     return Value(
-        interval.value,
-        interval.low,
-        interval.high,
-        interval.groups,
-        seeds,
-        interval.method,
-        sample_std(seeds),
+        value=interval.value,
+        low=interval.low,
+        high=interval.high,
+        patients=interval.groups,
+        of_seeds=run_values,
+        method=interval.method,
+        deviation=sample_std(run_values),
         doubts=interval.doubts,
     )
 

@@ -40,6 +40,9 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Cells, list_non_mask_outputs, parse_number, parse_numbers, parse_previous_values, task_of
 
+_SCORE_KEYS = ("results", "live", "baselines", "studies", "alarm_thresholds")
+"""The entries of a run's record that a later evaluation of its test cases replaces."""
+
 _LINES_PER_CHUNK = 5000
 _FRAME_TOLERANCE = 1e-3
 """Time stamps count as evenly spaced if each is within this many frames of the time that the frame rate gives."""
@@ -196,23 +199,23 @@ class FinishedRun:
         Unlike `read_evaluation`, it keeps all that the record says about the training.
         """
         evaluated = self.read_evaluation(folder)
-        scores = evaluated.record
+        evaluation_record = evaluated.record
         # Flaws are warnings about a result's validity. Whether model-labelled masks were scored is decided anew.
         flaws = {flaw: notes for flaw, notes in read_flaws(self.record).items() if flaw != Flaw.MODEL_LABELLED}
         record = {
             **self.record,
-            **{key: scores.get(key, {}) for key in ("results", "live", "baselines", "studies", "alarm_thresholds")},
-            "metrics": find_directions(scores["metrics"]),
-            "flaws": flaws | read_flaws(scores),
-            "notes": list(dict.fromkeys([*self.record.get("notes", ()), *scores["notes"]])),
+            **{key: evaluation_record.get(key, {}) for key in _SCORE_KEYS},
+            "metrics": find_directions(evaluation_record["metrics"]),
+            "flaws": flaws | read_flaws(evaluation_record),
+            "notes": list(dict.fromkeys([*self.record.get("notes", ()), *evaluation_record["notes"]])),
             "fingerprints": {**self.record.get("fingerprints", {}), "metrics": {}},  # scored by the current code
             VALIDATED_WITH: {"metric": read_validation_metric(self.record)},
         }
         settings = {
             **self.settings,
-            **{f"evaluate.{key}": value for key, value in scores["evaluate"].items()},
-            "clip.overlap": scores["overlap"],
-            "metrics": scores["metrics"],
+            **{f"evaluate.{key}": value for key, value in evaluation_record["evaluate"].items()},
+            "clip.overlap": evaluation_record["overlap"],
+            "metrics": evaluation_record["metrics"],
         }
         return dataclasses.replace(
             evaluated, directory=self.directory, record=record, settings=settings, evaluation=folder
@@ -358,16 +361,18 @@ def _read_case(row: Cells, frames: Sequence[Cells], outputs: Sequence[OutputSpec
     for output in outputs:
         name = output.name
         predicted[name], target, frame_targets = task_of(output).read(output, row, frames)
-        # Some tables also hold class-weighted probabilities: in the case's row, or in each frame's line.
         lines = [row] if frame_targets is None else frames
-        if lines and lines[0].get(f"weighted/{name}/{output.classes[0]}"):
-            weighted = [parse_numbers(line, f"weighted/{name}", output.classes) for line in lines]
+        if (weighted := _read_weighted_probabilities(lines, output)) is not None:
             predicted[name + WEIGHTED_SUFFIX] = np.reshape(weighted, predicted[name].shape)
         if not np.isnan(target).all():
             true[name] = target
         if frame_targets is not None and frame_targets.size:
             true_frames[name] = frame_targets
     has_time_stamps = bool(frames and frames[0].get("time_s"))
+    times_s = np.array([parse_number(line["time_s"]) for line in frames]) if has_time_stamps else None
+    previous_values = {  # the targets at a patient's previous visit, for forecasts
+        output.name: values for output in outputs if (values := parse_previous_values(output, row)) is not None
+    }
     return ScoredCase(
         case_id=row["case_id"],
         group_id=row["group_id"],
@@ -375,10 +380,18 @@ def _read_case(row: Cells, frames: Sequence[Cells], outputs: Sequence[OutputSpec
         true=true,
         true_frames=true_frames,
         fps=parse_number(row.get("fps", "")),
-        times_s=np.array([parse_number(line["time_s"]) for line in frames]) if has_time_stamps else None,
+        times_s=times_s,
         spacing=(parse_number(row.get("mm/row", "")), parse_number(row.get("mm/column", ""))),
-        last={output.name: values for output in outputs if (values := parse_previous_values(output, row)) is not None},
+        last=previous_values,
     )
+
+
+def _read_weighted_probabilities(lines: Sequence[Cells], output: OutputSpec) -> npt.NDArray[Any] | None:
+    """Return the class-weighted probabilities of a case's row or of its frames' lines; None if the table has none."""
+    prefix = f"weighted/{output.name}"
+    if not lines or not lines[0].get(f"{prefix}/{output.classes[0]}"):
+        return None
+    return np.array([parse_numbers(line, prefix, output.classes) for line in lines])
 
 
 def describe_flaws(runs: Sequence[FinishedRun], flaws: Sequence[Flaw]) -> list[str]:

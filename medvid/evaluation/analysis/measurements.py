@@ -89,6 +89,15 @@ class _Quantity(NamedTuple):
     from_masks: bool
 
 
+class _ColumnPair(NamedTuple):
+    """The columns of ``cases.csv`` that hold the true and the predicted value of a quantity."""
+
+    name: str
+    true_column: str
+    predicted_column: str
+    from_masks: bool
+
+
 def is_minor(name: str, from_masks: bool) -> bool:
     """Whether a number is only for the tables: a volume behind an ejection fraction, or a value by CAMUS's formula."""
     return from_masks and (name.endswith(("/edv", "/esv")) or name.startswith(BY_CAMUS))
@@ -98,20 +107,20 @@ def analyse_measurements(rows: Sequence[Mapping[str, Any]], outputs: Sequence[Ou
     """Analyse every quantity in the rows of ``cases.csv`` (as text or parsed) whose true values vary."""
     quantities = []
     patients = np.unique([str(row.get("group_id") or row.get("case_id")) for row in rows], return_inverse=True)[1]
-    for name, from_masks, true_column, predicted_column in _find_numeric_columns(rows, outputs):
-        true = np.array([as_float(row.get(true_column)) for row in rows])
-        predicted = np.array([as_float(row.get(predicted_column)) for row in rows])
+    for columns in _find_numeric_columns(rows, outputs):
+        true = np.array([as_float(row.get(columns.true_column)) for row in rows])
+        predicted = np.array([as_float(row.get(columns.predicted_column)) for row in rows])
         is_known = np.isfinite(true) & np.isfinite(predicted)
         if has_variation(true[is_known]):
-            quantities.append(_Quantity(name, true[is_known], predicted[is_known], patients[is_known], from_masks))
+            quantities.append(
+                _Quantity(columns.name, true[is_known], predicted[is_known], patients[is_known], columns.from_masks)
+            )
     num_tests = max(1, sum(not is_minor(quantity.name, quantity.from_masks) for quantity in quantities))
     return [analyse_measurement(*quantity, tests=num_tests) for quantity in quantities]
 
 
-def _find_numeric_columns(
-    rows: Sequence[Mapping[str, Any]], outputs: Sequence[OutputSpec]
-) -> Iterator[tuple[str, bool, str, str]]:
-    """Yield the name of each number, whether it is measured in masks, and its true and predicted column.
+def _find_numeric_columns(rows: Sequence[Mapping[str, Any]], outputs: Sequence[OutputSpec]) -> Iterator[_ColumnPair]:
+    """Yield the true and the predicted column of each quantity.
 
     A regression has columns such as ``true/ef`` and ``predicted/ef``. A measurement in masks has the reverse order:
     ``ejection-fraction/true`` and ``ejection-fraction/predicted``.
@@ -120,10 +129,10 @@ def _find_numeric_columns(
     for column in dict.fromkeys(column for row in rows for column in row):
         if f"{column}/".startswith(tuple(prefixes)):
             name = column.removeprefix("true/")
-            yield name, False, column, f"predicted/{name}"
+            yield _ColumnPair(name, true_column=column, predicted_column=f"predicted/{name}", from_masks=False)
         elif column.endswith("/true"):
             name = column.removesuffix("/true")
-            yield name, True, column, f"{name}/predicted"
+            yield _ColumnPair(name, true_column=column, predicted_column=f"{name}/predicted", from_masks=True)
 
 
 def analyse_measurement(
@@ -141,12 +150,12 @@ def analyse_measurement(
     half_width = standard_error * float(special.stdtrit(degrees_of_freedom, 1 - tail))
     alpha = min(tail, SIGNIFICANCE_LEVEL / tests)  # never laxer than the interval that is shown
     effective_freedom = min(degrees_of_freedom, _count_effective_patients(true, patients))
-    highest_slope = fitted_slope + standard_error * float(special.stdtrit(effective_freedom, 1 - alpha))
+    upper_bound = fitted_slope + standard_error * float(special.stdtrit(effective_freedom, 1 - alpha))
 
     has_interval = has_width(fitted_slope - half_width, fitted_slope + half_width)
     overall = _summarise_range(true, predicted)
     ranges = _divide_into_ranges(true, predicted)
-    distortion = _find_distortion(fitted_slope, highest_slope, overall.true, ranges)
+    distortion = _find_distortion(fitted_slope, upper_bound, overall.true, ranges)
     return Measurement(
         name=name,
         from_masks=from_masks,
@@ -174,20 +183,30 @@ def _divide_into_ranges(true: Floats, predicted: Floats) -> tuple[Range, ...]:
     return ranges if len(true) >= _MIN_CASES_FOR_THIRDS and len(ranges) > 1 else ()
 
 
-def _find_distortion(fitted_slope: float, highest_slope: float, mean: float, ranges: Sequence[Range]) -> Distortion:
-    """Classify a slope as `Distortion` describes. ``highest_slope`` is its one-sided upper confidence bound."""
-    if not (fitted_slope < FLAT_SLOPE and highest_slope < 1):
+def _find_distortion(fitted_slope: float, upper_bound: float, mean: float, ranges: Sequence[Range]) -> Distortion:
+    """Classify a slope as `Distortion` describes. ``upper_bound`` is its one-sided upper confidence bound."""
+    if not (fitted_slope < FLAT_SLOPE and upper_bound < 1):
         return ""
-    if highest_slope < -_ROUNDING:
+    if upper_bound < -_ROUNDING:
         return "reversed"
-    if ranges and all(abs(end.predicted - mean) < FLAT_SLOPE * abs(end.true - mean) for end in (ranges[0], ranges[-1])):
+    extremes = (ranges[0], ranges[-1]) if ranges else ()
+    is_pulled = [abs(end.predicted - mean) < FLAT_SLOPE * abs(end.true - mean) for end in extremes]
+    if extremes and all(is_pulled):
         return "pulled"
     return "flat"
 
 
 def _summarise_range(true: Floats, predicted: Floats) -> Range:
-    means = (float(values.mean()) for values in (true, predicted, predicted - true, np.abs(predicted - true)))
-    return Range(float(true.min()), float(true.max()), len(true), *means)
+    errors = predicted - true
+    return Range(
+        low=float(true.min()),
+        high=float(true.max()),
+        cases=len(true),
+        true=float(true.mean()),
+        predicted=float(predicted.mean()),
+        bias=float(errors.mean()),
+        mae=float(np.abs(errors).mean()),
+    )
 
 
 def _estimate_standard_error(true: Floats, predicted: Floats, patients: Integers) -> float:

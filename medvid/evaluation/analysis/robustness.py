@@ -44,9 +44,9 @@ def score_changed_cases(scored: Scored) -> dict[str, Any]:
     if not scored.trained or not scored.scorer.settings.changed_cases or scored.record.get("split") == "train":
         return {}
     try:
-        return {"changed_cases": _compare_changes(scored)}
+        return {"changed_cases": _compare_perturbations(scored)}
     except Exception as error:  # it runs the code of any plugin on unusual videos, and must not cost the report
-        note = f"the model could not be scored on changed videos: {str(error) or type(error).__name__}"
+        note = f"the model could not be scored on perturbed videos: {str(error) or type(error).__name__}"
         scored.progress.note(str(note))
         return {"changed_cases": None, "notes": list(dict.fromkeys([*scored.record["notes"], note]))}
 
@@ -80,11 +80,12 @@ def choose_cases(scored: Scored, max_cases: int) -> list[Case]:
 def _list_classes(scored: Scored, row: CaseRow) -> list[str]:
     """Return the true classes of a case. An anomaly counts as a class, and so does having none."""
     true = {**row.scored.true_frames, **row.scored.true} if row.scored else {}
-    alarms = [output.name for output in scored.scorer.others if task_of(output).alarms]
-    return [*row.classes, *(name for name in alarms if name in true and (true[name] > 0).any())] or [""]
+    anomaly_outputs = [output.name for output in scored.scorer.others if task_of(output).alarms]
+    present_anomalies = [name for name in anomaly_outputs if name in true and (true[name] > 0).any()]
+    return [*row.classes, *present_anomalies] or [""]
 
 
-def _compare_changes(scored: Scored) -> dict[str, Any]:
+def _compare_perturbations(scored: Scored) -> dict[str, Any]:
     """Score some cases unchanged and under each perturbation, and return the entry ``changed_cases``."""
     headline, *other_metrics = scored.scorer.metrics
     dice_metrics = [other for other in other_metrics if other.name == "dice"]  # needed to check the quality estimate
@@ -104,8 +105,10 @@ def _compare_changes(scored: Scored) -> dict[str, Any]:
 
     changes = {}
     all_rows = list[CaseRow]()
-    is_sided = get_scanner_form(info).is_sided  # if left and right matter to the model, mirroring is no fair test
-    perturbations = [name for name in PERTURBATIONS if name != "mirrored" or not is_sided]
+    depends_on_laterality = get_scanner_form(
+        info
+    ).is_sided  # if left and right matter to the model, mirroring is no fair test
+    perturbations = [name for name in PERTURBATIONS if name != "mirrored" or not depends_on_laterality]
     for name in scored.progress.track(perturbations, "changes"):
         rows = _score_perturbed(scored, harmonise_all(info, cases), name)
         all_rows += rows.values()

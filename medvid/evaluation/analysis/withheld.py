@@ -1,4 +1,4 @@
-"""Warnings on withheld measurements: values too unreliable to report, which therefore enter no mean."""
+"""Warnings on withheld measurements: values too unreliable to report, which are therefore excluded from all means."""
 
 import math
 from collections import Counter
@@ -57,7 +57,7 @@ def list_withheld_warnings(rows: Iterable[Mapping[str, Any]]) -> list[str]:
         is_optimistic = has_mean and is_model_failure
         lines.append(
             f"{metric_name(metric).replace(' error', '')} from masks: values of {reasons.total()} of "
-            f"{counted(len(cases), 'case')} are withheld and enter no mean"
+            f"{counted(len(cases), 'case')} are withheld and excluded from all means"
             f"{', so the model looks better than it is' if is_optimistic else ''}. Reasons: {details}."
         )
     if swapped_ids := [str(row.get("case_id", "")) for row in cases if _is_swapped(row)]:
@@ -68,7 +68,7 @@ def list_withheld_warnings(rows: Iterable[Mapping[str, Any]]) -> list[str]:
         )
     if speckled_ids := [str(row.get("case_id", "")) for row in cases if as_float(row.get(SPECKS)) > 0]:
         lines.append(
-            f"The drawn masks of {counted(len(speckled_ids), 'case')} ({join_truncated(speckled_ids)}) have "
+            f"The annotated masks of {counted(len(speckled_ids), 'case')} ({join_truncated(speckled_ids)}) have "
             f"specks of a few stray pixels. These are not counted as lesions; the column {SPECKS} gives their number."
         )
     return lines

@@ -49,7 +49,7 @@ class MaskMapping(OutputMapping):
     @property
     def output(self) -> OutputSpec:
         """The common classes. The background is listed first if there are several, or if the model has two channels."""
-        is_binary = len(self.common) == 1 and len(self.model_output.classes) != 2
+        is_binary = len(self.common_groups) == 1 and len(self.model_output.classes) != 2
         common = super().output
         return common if is_binary else replace(common, classes=(self.model_output.classes[0], *common.classes))
 
@@ -57,7 +57,7 @@ class MaskMapping(OutputMapping):
         """Sum the probabilities [T,K,H,W] of merged classes. The argmax is taken afterwards."""
         if predicted.shape[1] == 1:  # a binary model has nothing to merge
             return predicted
-        channel_groups = [[index + 1 for index in group.model] for group in self.common]
+        channel_groups = [[index + 1 for index in group.model] for group in self.common_groups]
         if len(self.output.classes) > 1:
             background_channels = sorted(set(range(predicted.shape[1])).difference(*channel_groups))
             channel_groups.insert(0, background_channels)
@@ -65,13 +65,17 @@ class MaskMapping(OutputMapping):
 
     def map_ground_truth(self, case: Case) -> Mapping[str, Any]:
         """Return masks that are renumbered as they are read."""
-        new_label_by_old = {index + 1: label for label, group in enumerate(self.common, 1) for index in group.data}
+        new_label_by_old = {
+            index + 1: label for label, group in enumerate(self.common_groups, 1) for index in group.data
+        }
         return {"streams": renumber_masks(case, new_label_by_old)}
 
     def list_extra_metrics(self) -> Sequence[str]:
         """Return the metric with the bias of the volumes, if the left ventricle is outlined differently."""
         return [
-            "ejection-fraction" for group in self.common if self.is_approximate(group) and term_key(group.name) == "lv"
+            "ejection-fraction"
+            for group in self.common_groups
+            if self.is_approximate(group) and term_key(group.name) == "lv"
         ]
 
 
@@ -106,14 +110,15 @@ class ClassMapping(OutputMapping):
     """Classification of videos or frames. The model keeps all its classes; data of other classes are excluded."""
 
     model_only_note = "not tested; predicting it is an error"
-    data_only_note = "left out"
+    data_only_note = "excluded"
 
     @property
     def scored(self) -> list[ClassGroup]:
         """All of the model's classes. If they are merged into the data's two, the data's second is the positive one."""
         model_groups = [group for group in self.groups if group.model]
-        both_are_binary = len(self.common) == len(model_groups) == len(self.names[DATA]) == 2
-        if both_are_binary and len(self.model_output.classes) > 2:
+        are_two_classes_on_both_sides = len(self.common_groups) == len(model_groups) == len(self.names[DATA]) == 2
+        has_merged_classes = len(self.model_output.classes) > 2
+        if are_two_classes_on_both_sides and has_merged_classes:
             return sorted(model_groups, key=lambda group: group.data)
         return model_groups
 
@@ -122,7 +127,7 @@ class ClassMapping(OutputMapping):
         names = self.output.classes
         if len(names) == 1 and len(self.model_output.classes) > 1:
             raise ConfigError(
-                f"evaluate.map merges all classes of {self.model_output.name} into {names[0]}: no answer could "
+                f"evaluate.map merges all classes of {self.model_output.name} into {names[0]}: no prediction could "
                 "be wrong. Keep at least two."
             )
         if duplicates := [name for name, count in Counter(names).items() if count > 1]:
@@ -166,9 +171,9 @@ class ClassMapping(OutputMapping):
         if count := sum(self.left_out.values()):
             noun = "video" if task_of(self.model_output).of_cases else "frame"
             details = join_truncated([f"{name}: {number}" for name, number in self.left_out.items() if number], 20)
-            common_names = join_truncated([group.name for group in self.common], 20)
+            common_names = join_truncated([group.name for group in self.common_groups], 20)
             yield (
-                f"{counted(count, noun)} left out ({details}); the result holds among {noun}s with one of "
+                f"excluded {counted(count, noun)} ({details}); the result applies only to {noun}s with one of "
                 f"{common_names}"
             )
 
@@ -196,7 +201,7 @@ class GradeMapping(ClassMapping):
         if unknown_grades := self.list_unmatched(DATA):
             raise ConfigError(
                 f"The model grades {name} as {', '.join(grades)}; the data also have {join_truncated(unknown_grades)}. "
-                "Merge grades to the cuts that both have, with rules such as a+b:c, or leave those cases out: "
+                "Merge grades until both have the same, with rules such as a+b:c, or exclude those cases: "
                 + self.rules.format_with_rule(f"data/{'+'.join(unknown_grades)}:-")
             )
 
@@ -224,8 +229,13 @@ class LabelMapping(OutputMapping):
     def map_ground_truth(self, case: Case) -> Mapping[str, Any]:
         """Return the labels. A merged one is unknown if none of its labels is present and one is unknown."""
         values = np.array(self.read_true_values(case))
-        labels = tuple(1.0 if 1 in values[group.data] else float(values[group.data].max()) for group in self.common)
+        labels = tuple(_merge_labels(values[group.data]) for group in self.common_groups)
         return {} if np.isnan(labels).all() else {"targets": labels}
+
+
+def _merge_labels(values: Array) -> float:
+    """Return 1 if any of some labels is present; otherwise NaN if any is unknown, and else 0."""
+    return 1.0 if 1 in values else float(values.max())
 
 
 class _UnitConversion(NamedTuple):
@@ -248,32 +258,39 @@ class NumberMapping(OutputMapping):
         """Find the unit conversion of each common number."""
         super().prepare()
         self._output_by_data_index = [output for output in self.data_outputs for _ in output.classes]
-        self._conversions = [self._find_conversion(group.model[0], group.data[0]) for group in self.common]
+        self._conversions = [self._find_conversion(group.model[0], group.data[0]) for group in self.common_groups]
 
     def _find_conversion(self, model_index: int, data_index: int) -> _UnitConversion:
         """Find how to convert a number of the data to the model's unit, from stated units and typical values."""
-        model_name = self.names[MODEL][model_index]
-        model_unit = normalise_unit(self.rules.find_rule(MODEL, self.model_output, model_name, unit=True).unit)
-        training_mean = self.model_output.center[model_index] if self.model_output.center else math.nan
-        model_values = NumberValues(MODEL, model_name, {"": (training_mean, model_unit)})  # one value, of no case
+        model_values = self._describe_model_number(model_index)
+        data_values = self._collect_data_values(data_index)
+        return _UnitConversion(*find_unit_conversion(model_values, data_values, self.rules.format_with_rule))
 
-        data_name = self.names[DATA][data_index]
-        data_output = self._output_by_data_index[data_index]
-        data_unit = normalise_unit(self.rules.find_rule(DATA, data_output, data_name, unit=True).unit)
+    def _describe_model_number(self, index: int) -> NumberValues:
+        """Return the training mean of one of the model's numbers, with its unit if a rule states it."""
+        name = self.names[MODEL][index]
+        unit = normalise_unit(self.rules.find_rule(MODEL, self.model_output, name, unit=True).unit)
+        training_mean = self.model_output.center[index] if self.model_output.center else math.nan
+        return NumberValues(MODEL, name, {"": (training_mean, unit)})  # one value, which has no case id
+
+    def _collect_data_values(self, index: int) -> NumberValues:
+        """Return the known values of one of the data's numbers, each with the unit of a rule or of its case."""
+        name = self.names[DATA][index]
+        output = self._output_by_data_index[index]
+        rule_unit = normalise_unit(self.rules.find_rule(DATA, output, name, unit=True).unit)
         is_only_number = len(self._output_by_data_index) == 1
         values_by_case = {}
         for case in self.cases:
-            value = self.read_true_values(case)[data_index]
+            value = self.read_true_values(case)[index]
             if not math.isnan(value):
-                values_by_case[case.case_id] = (value, data_unit or read_unit(case, data_name, is_only_number))
-        data_values = NumberValues(DATA, data_name, values_by_case)
-        return _UnitConversion(*find_unit_conversion(model_values, data_values, self.rules.format_with_rule))
+                values_by_case[case.case_id] = (value, rule_unit or read_unit(case, name, is_only_number))
+        return NumberValues(DATA, name, values_by_case)
 
     @property
     def output(self) -> OutputSpec:
         """The numbers that both have."""
         output = self.model_output
-        indices = [group.model[0] for group in self.common]
+        indices = [group.model[0] for group in self.common_groups]
         center = tuple(output.center[index] for index in indices) if output.center else ()
         scale = tuple(output.scale[index] for index in indices) if output.scale else ()
         return replace(super().output, center=center, scale=scale)
@@ -282,9 +299,12 @@ class NumberMapping(OutputMapping):
         """Return the numbers in the model's units, and those of earlier visits, which are the input of a forecast."""
         values = self.read_true_values(case)
         factors = [conversion.factor_by_case.get(case.case_id, 1.0) for conversion in self._conversions]
-        targets = tuple(values[group.data[0]] * factor for group, factor in zip(self.common, factors, strict=True))
-        history = case.history.get(self._output_by_data_index[self.common[0].data[0]].name)
-        if history:  # it belongs to the first number
+        targets = tuple(
+            values[group.data[0]] * factor for group, factor in zip(self.common_groups, factors, strict=True)
+        )
+        first_output = self._output_by_data_index[self.common_groups[0].data[0]]
+        history = case.history.get(first_output.name)
+        if history:  # the earlier values are those of the first number
             history = tuple((time, value * factors[0]) for time, value in history)
         return {"targets": None if np.isnan(targets).all() else targets, "history": history}
 
@@ -298,7 +318,7 @@ class NumberMapping(OutputMapping):
         yield from (note for conversion in self._conversions for note in conversion.notes)
         if names := [*self.list_unmatched(MODEL), *self.list_unmatched(MODEL, dropped=True)]:
             yield f"{join_truncated(names, 20)}: {self.model_only_note}"
-        if any(map(self.is_approximate, self.common)):
+        if any(map(self.is_approximate, self.common_groups)):
             yield "the result is the agreement with the data's method; bland-altman gives bias and limits"
 
     def list_extra_metrics(self) -> Sequence[str]:
@@ -317,13 +337,17 @@ class PointMapping(OutputMapping):
 
     def convert(self, predicted: Tensor) -> Tensor:
         """Return the common points of [T,K,2]."""
-        return predicted[:, [group.model[0] for group in self.common]]
+        return predicted[:, [group.model[0] for group in self.common_groups]]
 
     def map_ground_truth(self, case: Case) -> Mapping[str, Any]:
         """Return the common points of the frames that have any."""
         frames = case.points.get(self.data_outputs[0].name, {})
-        common_points = {frame: tuple(marks[group.data[0]] for group in self.common) for frame, marks in frames.items()}
-        return {"points": {frame: marks for frame, marks in common_points.items() if not np.isnan(marks).all()} or None}
+        points_by_frame = {}
+        for frame, points in frames.items():
+            common_points = tuple(points[group.data[0]] for group in self.common_groups)
+            if not np.isnan(common_points).all():
+                points_by_frame[frame] = common_points
+        return {"points": points_by_frame or None}
 
 
 class RenameOnlyMapping(OutputMapping):

@@ -64,7 +64,7 @@ def match(outputs: Sequence[OutputSpec], index: Index, composed: ResolvedConfig)
         get_mapping_class(output)(output, partners, rules, index.cases)
         for output, partners in _pair_outputs(outputs, index.outputs, rules)
     ]
-    pairs = [pair for pair in candidate_pairs if pair.common]
+    pairs = [pair for pair in candidate_pairs if pair.common_groups]
     _check_rules_are_used(rules, pairs, (*outputs, *index.outputs))
     if not pairs:
         raise _create_no_match_error(outputs, index.outputs, candidate_pairs, rules)
@@ -96,23 +96,29 @@ def _pair_outputs(
     model_names = _map_output_names(MODEL, outputs, rules)
     data_names = _map_output_names(DATA, data_outputs, rules)
     for output, name in model_names.items():
-        candidates = [other for other in data_names if are_comparable(output, other)]
+        candidates = {other: other_name for other, other_name in data_names.items() if are_comparable(output, other)}
         if not candidates:
             continue
         is_only_pair = len(candidates) == 1 and sum(are_comparable(output, other) for other in model_names) == 1
-        has_generic_name = bool(_GENERIC_OUTPUT_NAMES & {name, data_names[candidates[0]]})
+        has_generic_name = not _GENERIC_OUTPUT_NAMES.isdisjoint([name, *candidates.values()])
         if get_mapping_class(output) is NumberMapping or (is_only_pair and has_generic_name):
-            yield output, candidates
-            continue
-        exact_matches = [other for other in candidates if data_names[other] == name]
-        matches = exact_matches or [other for other in candidates if term_key(data_names[other]) == term_key(name)]
-        if len(matches) > 1:
-            raise ConfigError(
-                f"The data's {' and '.join(other.name for other in matches)} both stand for the model's "
-                f"{output.name}. Drop all but one in evaluate.map, with rules such as data/NAME:-."
-            )
-        if matches:
+            yield output, list(candidates)
+        elif matches := _match_by_name(output, name, candidates):
             yield output, matches
+
+
+def _match_by_name(output: OutputSpec, name: str, candidates: Mapping[OutputSpec, str]) -> list[OutputSpec]:
+    """Return the one data output that has this name, or else a synonym of it; an empty list if there is none."""
+    exact_matches = [other for other, other_name in candidates.items() if other_name == name]
+    matches = exact_matches or [
+        other for other, other_name in candidates.items() if term_key(other_name) == term_key(name)
+    ]
+    if len(matches) > 1:
+        raise ConfigError(
+            f"The data's {' and '.join(other.name for other in matches)} both stand for the model's "
+            f"{output.name}. Drop all but one in evaluate.map, with rules such as data/NAME:-."
+        )
+    return matches
 
 
 def _map_output_names(side: str, outputs: Sequence[OutputSpec], rules: Rules) -> dict[OutputSpec, str]:
@@ -123,7 +129,7 @@ def _map_output_names(side: str, outputs: Sequence[OutputSpec], rules: Rules) ->
 
 def _check_rules_are_used(rules: Rules, pairs: Sequence[OutputMapping], outputs: Sequence[OutputSpec]) -> None:
     """Reject a rule that leads to no common class, because a misspelt name would silently drop a class."""
-    used_rules = {rule for pair in pairs for group in pair.common for rule in group.rules}
+    used_rules = {rule for pair in pairs for group in pair.common_groups for rule in group.rules}
     for pair in pairs:
         if not isinstance(pair, NumberMapping):  # a rule may also rename a whole output
             output_rules = (
@@ -132,7 +138,8 @@ def _check_rules_are_used(rules: Rules, pairs: Sequence[OutputMapping], outputs:
             )
             used_rules |= {rule for rule in output_rules if not rule.is_approximate}
     for rule in rules.all:
-        if rule not in used_rules and rule.target != DROP and not rule.unit:
+        needs_common_class = rule.target != DROP and not rule.unit
+        if needs_common_class and rule not in used_rules:
             known_names = {name for output in outputs for name in (output.name, *list_members(output))}
             source_names = {source.name for source in rule.sources}
             hint = did_you_mean(rule.target, sorted(known_names - {rule.target} - source_names))
@@ -169,7 +176,7 @@ def _create_no_match_error(
         advice = "Evaluate on data of the same task; a manifest's numbers are named with dataset.targets=[…]."
     return ConfigError(
         f"The model predicts {_describe_outputs(outputs)}, but the data hold {_describe_outputs(data_outputs)}: "
-        "no class is common. " + advice
+        "they have no class in common. " + advice
     )
 
 
@@ -193,7 +200,7 @@ class DatasetMapping:
     """Converts a model's predictions and a data set's ground truth to the classes that both have.
 
     Args:
-        predicted: the model's outputs.
+        model_outputs: the model's outputs.
         pairs: the mapping of each output that has common classes.
         composed: the resolved config of the evaluation.
         notes: lines that describe the mapping to the user.
@@ -206,15 +213,15 @@ class DatasetMapping:
 
     def __init__(
         self,
-        predicted: Sequence[OutputSpec],
+        model_outputs: Sequence[OutputSpec],
         pairs: Sequence[OutputMapping],
         composed: ResolvedConfig,
         notes: Sequence[str],
     ) -> None:
-        self.predicted = tuple(predicted)
+        self.predicted = tuple(model_outputs)
         self.outputs = tuple(pair.output for pair in pairs)
         self.pairs = pairs
-        self._masks = next((pair for pair in pairs if isinstance(pair, MaskMapping)), None)
+        self._mask_mapping = next((pair for pair in pairs if isinstance(pair, MaskMapping)), None)
         self._check_prompts(composed.config.evaluate.prompt)
         self.data_outputs = [output for pair in pairs for output in pair.data_outputs]
         original_cases = pairs[0].cases  # all pairs have the same cases
@@ -227,45 +234,37 @@ class DatasetMapping:
         }
         self.cases: Sequence[Case] = [case for case in mapped_cases if case.case_id not in excluded_ids]
         if not self.cases:
-            raise DataError("\n".join(["No case holds what the model predicts. Try another --split or rule.", *notes]))
+            problem = "No case is annotated with what the model predicts. Try another --split or rule."
+            raise DataError("\n".join([problem, *notes]))
         self.metrics, inapplicable = self._choose_metrics(composed)
         self._excluded_ids = sorted(excluded_ids)
-        self._notes = [*notes, *(f"the run's metric {name} fits nothing that is scored here" for name in inapplicable)]
+        metric_notes = [f"the run's metric {name} applies to none of the scored outputs" for name in inapplicable]
+        self._notes = [*notes, *metric_notes]
 
     def _check_prompts(self, kind: str) -> None:
         """Reject prompting if classes of the model are merged, since a prompt belongs to a single class."""
-        if kind == "none" or not self._masks:
+        if kind == "none" or not self._mask_mapping:
             return
-        if merged := [group for group in self._masks.common if len(group.model) > 1]:
+        if merged := [group for group in self._mask_mapping.common_groups if len(group.model) > 1]:
             raise ConfigError(
                 f"evaluate.prompt={kind}: a prompt points at one class of the model, but "
-                f"{self._masks.describe_group(merged[0])}. Leave out the rule, or set evaluate.prompt=none."
+                f"{self._mask_mapping.describe_group(merged[0])}. Leave out the rule, or set evaluate.prompt=none."
             )
 
     def _map_case(self, case: Case) -> Case:
         """Return a case with the ground truth of the scored outputs, under their names."""
         truth_by_output = {pair.model_output.name: pair.map_ground_truth(case) for pair in self.pairs}
         fields: dict[str, Any] = {}
-        if self._masks:
-            fields["streams"] = truth_by_output[self._masks.model_output.name]["streams"]
+        if self._mask_mapping:
+            fields["streams"] = truth_by_output[self._mask_mapping.model_output.name]["streams"]
         for field in TRUTH_FIELDS:
             mapped_values = {name: truth.get(field) for name, truth in truth_by_output.items()}
             values = {**getattr(case, field), **mapped_values}
             fields[field] = {name: value for name, value in values.items() if value is not None}
-        if self._masks is None or not case.unknown_classes:
-            return replace(case, **fields)
-
-        # Some classes were not annotated in this case's masks. A merged class is unknown if any of its members is.
-        # Mask labels count from 1, since 0 is the background.
-        data_labels_by_class = [{index + 1 for index in group.data} for group in self._masks.common]
-        unknown_labels = tuple(
-            label
-            for label, data_labels in enumerate(data_labels_by_class, 1)
-            if data_labels.intersection(case.unknown_classes)
-        )
-        if len(unknown_labels) == len(data_labels_by_class):
-            return drop_masks(replace(case, **fields, unknown_classes=()))
-        return replace(case, **fields, unknown_classes=unknown_labels)
+        mapped_case = replace(case, **fields)
+        if self._mask_mapping is None or not case.unknown_classes:
+            return mapped_case
+        return _map_unknown_classes(mapped_case, self._mask_mapping)
 
     def _choose_metrics(self, composed: ResolvedConfig) -> tuple[Sequence[str], list[str]]:
         """Return the metrics, and those of the run that no longer apply. Metrics from the command line are all kept."""
@@ -309,9 +308,11 @@ class DatasetMapping:
 
     def restore_model_classes(self, case: Case) -> Case:
         """Return a case with masks in the model's own classes."""
-        if self._masks is None:
+        if self._mask_mapping is None:
             return case
-        model_label_by_label = {label: group.model[0] + 1 for label, group in enumerate(self._masks.common, 1)}
+        model_label_by_label = {
+            label: group.model[0] + 1 for label, group in enumerate(self._mask_mapping.common_groups, 1)
+        }
         return replace(case, streams=renumber_masks(case, model_label_by_label))
 
     def record(self, rows: Sequence[CaseRow] = ()) -> dict[str, Any]:
@@ -332,15 +333,31 @@ class DatasetMapping:
             if counts:
                 total = counted(len(scored_rows), "scored case")
                 lines.append(f"{output.name}: of {total}, {join_truncated(counts, 20)}")
-        if self._masks is not None:
-            lines += _describe_area_bias(self._masks, scored_rows)
+        if self._mask_mapping is not None:
+            lines += _describe_area_bias(self._mask_mapping, scored_rows)
         return lines
+
+
+def _map_unknown_classes(case: Case, masks: MaskMapping) -> Case:
+    """Renumber the classes that were not annotated in a case's masks, and drop the masks if no scored class was.
+
+    A merged class is unknown if any of its members is. Mask labels count from 1, since 0 is the background.
+    """
+    data_labels_by_class = [{index + 1 for index in group.data} for group in masks.common_groups]
+    unknown_labels = tuple(
+        label
+        for label, data_labels in enumerate(data_labels_by_class, 1)
+        if data_labels.intersection(case.unknown_classes)
+    )
+    if len(unknown_labels) == len(data_labels_by_class):
+        return drop_masks(replace(case, unknown_classes=()))
+    return replace(case, unknown_classes=unknown_labels)
 
 
 def _describe_area_bias(masks: MaskMapping, rows: Sequence[CaseRow]) -> Iterator[str]:
     """Yield the mean relative error of the area of each structure that model and data define differently."""
     confusion = np.array([row.pixels for row in rows])  # [case, true class, predicted class]
-    for label, group in enumerate(masks.common, 1):
+    for label, group in enumerate(masks.common_groups, 1):
         true_areas = confusion[:, label].sum(1)
         predicted_areas = confusion[:, :, label].sum(1)
         is_present = true_areas > 0

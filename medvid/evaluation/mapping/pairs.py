@@ -30,7 +30,7 @@ from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError, join_truncated
 from medvid_core.specs import OutputSpec
 
-_APPROXIMATE_ALIASES = {"epicardium", "pah"}
+_INEXACT_SYNONYMS = {"epicardium", "pah"}
 """Aliases that data sets use for something close to the standard term, but not identical."""
 
 
@@ -63,7 +63,7 @@ class OutputMapping:
     Attributes:
         names: the class names of each side, `MODEL` and `DATA`.
         groups: all classes, in the model's order.
-        common: the groups that both sides have.
+        common_groups: the groups that both sides have.
         can_merge: whether classes can be merged.
         model_only_note: the note to the user on classes that only the model has.
         data_only_note: the note on classes that only the data have.
@@ -85,7 +85,7 @@ class OutputMapping:
             DATA: tuple(name for output in data_outputs for name in list_members(output)),
         }
         self.groups = self._group_classes()
-        self.common = [group for group in self.groups if group.model and group.data]
+        self.common_groups = [group for group in self.groups if group.model and group.data]
 
     def normalise_name(self, name: str) -> str:
         """Return a key that all names of the same class share."""
@@ -117,7 +117,7 @@ class OutputMapping:
         """
         if self.can_merge:
             return
-        for group in self.common:
+        for group in self.common_groups:
             if len(group.model) > 1 or len(group.data) > 1:
                 raise ConfigError(
                     f"evaluate.map: {self.describe_group(group)}, but {self.model_output.task} outputs cannot be "
@@ -127,7 +127,7 @@ class OutputMapping:
     @property
     def scored(self) -> list[ClassGroup]:
         """The classes of `output`."""
-        return self.common
+        return self.common_groups
 
     @property
     def output(self) -> OutputSpec:
@@ -178,7 +178,7 @@ class OutputMapping:
         original_names = self.get_original_names(group)
         model_names = set(map(fold_name, original_names[MODEL]))
         data_names = set(map(fold_name, original_names[DATA]))
-        one_side_uses_alias = bool((model_names ^ data_names) & _APPROXIMATE_ALIASES)
+        one_side_uses_alias = bool((model_names ^ data_names) & _INEXACT_SYNONYMS)
         return any(rule.is_approximate for rule in group.rules) or one_side_uses_alias
 
     def describe_group(self, group: ClassGroup) -> str:
@@ -188,12 +188,12 @@ class OutputMapping:
 
     def describe_differences(self) -> Iterator[str]:
         """Yield a line for each way in which this differs from a plain comparison."""
-        if len(self.common) < len(self.groups):
-            yield f"scored on {join_truncated([group.name for group in self.common], 20)} only"
-            if numbered := [group.name for group in self.common if re.fullmatch(r"(class)?\d+", group.name)]:
+        if len(self.common_groups) < len(self.groups):
+            yield f"scored on {join_truncated([group.name for group in self.common_groups], 20)} only"
+            if numbered := [group.name for group in self.common_groups if re.fullmatch(r"(class)?\d+", group.name)]:
                 yield f"{join_truncated(numbered)}: matched by number alone; check that both sides mean the same"
         yield from self.describe_renamed()
-        data_order = [group.data[0] for group in self.common]
+        data_order = [group.data[0] for group in self.common_groups]
         if data_order != sorted(data_order):
             yield "the data's classes are in another order; they are matched by name"
         for side, note in ((MODEL, self.model_only_note), (DATA, self.data_only_note)):
@@ -203,7 +203,7 @@ class OutputMapping:
 
     def describe_renamed(self) -> Iterator[str]:
         """Yield a line for each class that was renamed, merged or marked."""
-        for group in self.common:
+        for group in self.common_groups:
             if any(names != [group.name] for names in self.get_original_names(group).values()):
                 yield self.describe_group(group)
             if self.is_approximate(group):
@@ -218,7 +218,7 @@ class OutputMapping:
         return {
             "classes": {
                 group.name: {**self.get_original_names(group), "approximate": self.is_approximate(group)}
-                for group in self.common
+                for group in self.common_groups
             },
             "not_scored": {
                 side: [*self.list_unmatched(side), *self.list_unmatched(side, dropped=True)] for side in self.names

@@ -38,6 +38,8 @@ _UNIT_FAMILIES = (
 """Families of units that convert into one another, each with its relative size."""
 _OUTLIER_FRACTION = 0.05
 """If at most this fraction of the values is plausible in some unit, they count as outliers, not as that unit."""
+_MAX_MEAN_RATIO = 5
+"""If the means of model and data differ by this factor or more, a note suggests that their units differ."""
 
 
 def read_unit(case: Case, name: str, is_only_number: bool) -> str:
@@ -62,7 +64,12 @@ class NumberValues:
     name: str
     value_and_unit_by_case: Mapping[str, tuple[float, str]]
 
-    def infer_units(self, names: Sequence[str], advise: Callable[[str], str]) -> dict[str, str]:
+    @property
+    def has_explicit_units(self) -> bool:
+        """Whether the name ends in a unit, or each value has one, so that none is inferred from the range."""
+        return bool(split_unit(self.name)[1]) or all(unit for _, unit in self.value_and_unit_by_case.values())
+
+    def infer_units(self, names: Sequence[str], format_rule: Callable[[str], str]) -> dict[str, str]:
         """Return the unit of each value; "" where it cannot be inferred. ``names`` are the target's on both sides."""
         unitless_values = np.array([value for value, unit in self.value_and_unit_by_case.values() if not unit])
         unit_from_name = split_unit(self.name)[1]
@@ -73,7 +80,7 @@ class NumberValues:
                 f"The {self.side}'s {self.name} has no unit, and its values "
                 f"({unitless_values.min():g} to {unitless_values.max():g}) fit "
                 f"{' and '.join(candidate_units)}. {column} the unit: "
-                f"{advise(f'{self.side}/{self.name}@{candidate_units[0]}')}"
+                f"{format_rule(f'{self.side}/{self.name}@{candidate_units[0]}')}"
             )
         inferred_unit = candidate_units[0] if candidate_units else ""
         return {case_id: unit or inferred_unit for case_id, (_, unit) in self.value_and_unit_by_case.items()}
@@ -103,27 +110,27 @@ def infer_unit_from_range(name: str, value: float) -> tuple[str, float]:
 
 
 def find_unit_conversion(
-    model: NumberValues, data: NumberValues, advise: Callable[[str], str]
+    model: NumberValues, data: NumberValues, format_rule: Callable[[str], str]
 ) -> tuple[dict[str, float], list[str]]:
     """Return the factors (other than 1) that convert the data to the model's unit, by case id, and notes for the user.
 
     Args:
         model: the predicted number.
         data: the true values.
-        advise: formats a rule as a setting, for error messages.
+        format_rule: formats a rule as a setting, for error messages.
 
     Raises:
         ConfigError: a unit is ambiguous, or cannot be converted.
     """
     names = (model.name, data.name)
-    (model_unit,) = model.infer_units(names, advise).values()
-    unit_by_case = data.infer_units(names, advise)
+    (model_unit,) = model.infer_units(names, format_rule).values()
+    unit_by_case = data.infer_units(names, format_rule)
     unit_counts = Counter(unit_by_case.values())
     data_units = sorted(unit for unit in unit_counts if unit)
     if not model_unit and len(data_units) > 1:
         raise ConfigError(
             f"The data give {data.name} in {' and '.join(data_units)}, and the model's unit is unknown. Name it: "
-            f"{advise(f'model/{model.name}@{data_units[0]}')}"
+            f"{format_rule(f'model/{model.name}@{data_units[0]}')}"
         )
     if not model_unit or not data_units:
         return {}, _describe_unit_assumptions(model, data, model_unit or "".join(data_units))
@@ -137,19 +144,18 @@ def find_unit_conversion(
     if inconvertible := [unit for unit in units_to_convert if unit not in sizes]:
         raise ConfigError(
             f"The data's {data.name} cannot be converted from {inconvertible[0]} to the model's {model_unit}. "
-            f"Convert it in the data or, if these are the same, say so: {advise(f'data/{data.name}@{model_unit}')}"
+            f"Convert it in the data or, if these are the same, say so: {format_rule(f'data/{data.name}@{model_unit}')}"
         )
     factors = {
         case_id: sizes[unit] / sizes[model_unit] for case_id, unit in unit_by_case.items() if unit in units_to_convert
     }
-    guess_notes = [
-        f"; the {values.side}'s unit was judged by the range"
+    inference_note = "".join(
+        f"; the {values.side}'s unit was inferred from the range of values"
         for values in (model, data)
-        if not split_unit(values.name)[1] and not all(unit for _, unit in values.value_and_unit_by_case.values())
-    ]
+        if not values.has_explicit_units
+    )
     notes = [
-        f"{data.name} of {counted(unit_counts[unit], 'case')} is converted from {unit} to {model_unit}"
-        + "".join(guess_notes)
+        f"{data.name} of {counted(unit_counts[unit], 'case')} is converted from {unit} to {model_unit}{inference_note}"
         for unit in units_to_convert
     ]
     return factors, notes
@@ -160,6 +166,7 @@ def _describe_unit_assumptions(model: NumberValues, data: NumberValues, unit: st
     ((mean, _),) = model.value_and_unit_by_case.values()
     values = [value for value, _ in data.value_and_unit_by_case.values()]
     advice = f"name the units with the rules model/{model.name}@UNIT and data/{data.name}@UNIT"
-    if values and mean > 0 and min(values) > 0 and not 0.2 < np.mean(values) / mean < 5:
+    are_positive = bool(values) and mean > 0 and min(values) > 0
+    if are_positive and not 1 / _MAX_MEAN_RATIO < np.mean(values) / mean < _MAX_MEAN_RATIO:
         return [f"{data.name} averages {np.mean(values):.3g} here, but {mean:.3g} in training; to convert it, {advice}"]
     return [f"{data.name} is taken to be in {unit} on both sides; if not, {advice}"] if unit and values else []

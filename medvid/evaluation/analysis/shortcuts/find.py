@@ -134,7 +134,15 @@ def _test_candidates(candidates: Sequence[_Candidate]) -> list[Shortcut]:
         if accuracy is not None and chance is not None and not is_better(accuracy, chance, is_higher_better=True):
             continue
         if predictor.beats_chance(categories, SIGNIFICANCE_LEVEL / len(candidates)):
-            shortcut = Shortcut(column, in_bands, output.name, problem.name, explained, accuracy, chance)
+            shortcut = Shortcut(
+                column=column,
+                in_bands=in_bands,
+                output=output.name,
+                target=problem.name,
+                explained=explained,
+                balanced_accuracy=accuracy,
+                chance=chance,
+            )
             shortcuts[column, problem.name] = shortcut
     return list(shortcuts.values())
 
@@ -168,9 +176,8 @@ def _iterate_problems(cases: Sequence[Case], output: OutputSpec) -> Iterator[_Pr
             values = values > np.arange(num_classes - 1)
         name = f"{output.name}/{output.classes[index]}" if width > 1 else output.name
         if len(case_indices):
-            yield _PredictionProblem(
-                name, case_indices, Targets.build(values.astype(np.float64), patients[case_indices], is_categorical)
-            )
+            targets = Targets.build(values.astype(np.float64), patients[case_indices], balanced=is_categorical)
+            yield _PredictionProblem(name, case_indices, targets)
 
 
 def _compute_balanced_accuracy(problem: _PredictionProblem, predicted: Floats) -> tuple[float | None, float | None]:
@@ -214,21 +221,35 @@ def predict_from_column(
     if categories is None:
         return []
     predicted = {}
-    for output in (output for output in outputs if output.task in TASKS):
-        predictions = [
-            predict(problem.targets, categories[problem.case_indices], categories[len(training_cases) :])
-            for problem in _iterate_problems(training_cases, output)
-        ]
-        num_problems = len(output.classes) if output.task in ("multilabel", "regression") else 1
-        if len(predictions) < num_problems:  # some target is known in none of the training cases
+    for output in outputs:
+        if output.task not in TASKS:
+            continue
+        predictions = _predict_output(output, training_cases, categories)
+        if predictions is None:
             return []
-        if output.task == "multilabel":  # keep the probability that the label is present
-            predictions = [probabilities[:, 1:] for probabilities in predictions]
-        predicted[output.name] = np.hstack(predictions)
+        predicted[output.name] = predictions
     return [
         replace(case, predicted={name: values[row] for name, values in predicted.items()}, uncalibrated={})
         for row, case in enumerate(scored)
     ]
+
+
+def _predict_output(output: OutputSpec, training_cases: Sequence[Case], categories: Integers) -> Floats | None:
+    """Return the predictions [M,K] for M test cases; None if some target is known in none of the training cases.
+
+    ``categories`` holds those of the training cases, followed by those of the test cases.
+    """
+    test_categories = categories[len(training_cases) :]
+    predictions = [
+        predict(problem.targets, categories[problem.case_indices], test_categories)
+        for problem in _iterate_problems(training_cases, output)
+    ]
+    num_problems = len(output.classes) if output.task in ("multilabel", "regression") else 1
+    if len(predictions) < num_problems:
+        return None
+    if output.task == "multilabel":  # keep the probability that the label is present
+        predictions = [probabilities[:, 1:] for probabilities in predictions]
+    return np.hstack(predictions)
 
 
 def list_shortcut_warnings(shortcuts: Sequence[Shortcut]) -> list[str]:
@@ -239,7 +260,7 @@ def list_shortcut_warnings(shortcuts: Sequence[Shortcut]) -> list[str]:
         chance = matches[0].chance
         if chance is None:
             by_column = ", ".join(f"{match.column} {match.explained:.2f}" for match in matches)
-            scores = f"Share of the variance explained: {by_column}"
+            scores = f"Fraction of the variance explained: {by_column}"
         else:
             by_column = ", ".join(f"{match.column} {match.balanced_accuracy:.2f}" for match in matches)
             scores = f"Balanced accuracy: {by_column}; guessing {chance:.2f}"
