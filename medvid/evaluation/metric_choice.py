@@ -76,18 +76,18 @@ def find_directions(names: Sequence[str]) -> dict[str, bool]:
 
 
 def list_run_metrics(
-    composed: ResolvedConfig, outputs: Sequence[OutputSpec], cases: Sequence[Case], run: StoredRun | None = None
+    resolved: ResolvedConfig, outputs: Sequence[OutputSpec], cases: Sequence[Case], run: StoredRun | None = None
 ) -> Sequence[str]:
     """Return a run's metrics in order. A started run keeps its first metric, unless the settings name another."""
-    names = resolve_metric_names(composed.config.metrics, outputs, cases)
-    if run and run.is_run and read_config_file(run / run.CONFIG)["metrics"][0] == composed.config.metrics[0]:
-        return choose_first_metric(names, composed, outputs, (), run.training_record)
-    return choose_first_metric(names, composed, outputs, cases, {})
+    names = resolve_metric_names(resolved.config.metrics, outputs, cases)
+    if run and run.is_run and read_config_file(run / run.CONFIG)["metrics"][0] == resolved.config.metrics[0]:
+        return choose_first_metric(names, resolved, outputs, (), run.training_record)
+    return choose_first_metric(names, resolved, outputs, cases, {})
 
 
 def choose_first_metric(
     names: Sequence[str],
-    composed: ResolvedConfig,
+    resolved: ResolvedConfig,
     outputs: Sequence[OutputSpec],
     cases: Sequence[Case],
     record: Mapping[str, Any],
@@ -99,16 +99,16 @@ def choose_first_metric(
 
     Args:
         names: the metrics from the settings.
-        composed: the resolved config.
+        resolved: the resolved config.
         outputs: the outputs that are scored.
         cases: the cases whose masks show whether a structure can be absent.
         record: the record of the model's run; empty if there is none yet. If that run put the variant first, it
             stays first.
     """
     present_variant = _PRESENT_ONLY_VARIANTS.get(names[0])
-    origin = composed.origins["metrics"]
-    is_automatic = composed.config.metrics[0] == "auto"
-    is_order_prescribed = bool(composed.config.train.method) or (origin == COMMAND_LINE and not is_automatic)
+    origin = resolved.origins["metrics"]
+    is_automatic = resolved.config.metrics[0] == "auto"
+    is_order_prescribed = bool(resolved.config.train.method) or (origin == COMMAND_LINE and not is_automatic)
     if present_variant is None or is_order_prescribed:
         return names
     reordered = (present_variant, *(name for name in names if name != present_variant))

@@ -113,10 +113,10 @@ def check_other_data(
     check_settings(settings)
     resolve_config = functools.partial(resolve_config_for_model, info, data, config_file=None)
     inherited_settings = InheritedDatasetSettings(info, data, settings, None)
-    composed, index = inherited_settings.read(resolve_config, index_data, info.outputs)
-    _match_outputs(info.outputs, index, composed, is_training_data=False)
+    resolved, index = inherited_settings.read(resolve_config, index_data, info.outputs)
+    _match_outputs(info.outputs, index, resolved, is_training_data=False)
     if training is not None:
-        check_patient_id_collisions(training, composed, index)
+        check_patient_id_collisions(training, resolved, index)
     return index
 
 
@@ -142,18 +142,18 @@ def plan_evaluation(
     info = get_model_info(loaded.model)
     capabilities = detect_capabilities(loaded.model)
     expanded_settings = expand_stage_setting(settings, capabilities.temporal_stage is not None)
-    composed, index = _read_config_and_index(loaded, data, expanded_settings, only_measures)
-    selection = select_cases(composed, loaded, index, split, settings)
+    resolved, index = _read_config_and_index(loaded, data, expanded_settings, only_measures)
+    selection = select_cases(resolved, loaded, index, split, settings)
 
     # Convert the ground truth to the classes that both the model and the data have.
     uses_run_data = data is None and bool(selection.split_by_case)  # no --data, and the run's cases were recognised
     selected_index = dataclasses.replace(index, cases=tuple(selection.cases))
-    class_mapping = None if only_measures else _match_outputs(info.outputs, selected_index, composed, uses_run_data)
-    selection = _convert_ground_truth(selection, class_mapping, composed, info.outputs)
+    class_mapping = None if only_measures else _match_outputs(info.outputs, selected_index, resolved, uses_run_data)
+    selection = _convert_ground_truth(selection, class_mapping, resolved, info.outputs)
     outputs = class_mapping.outputs if class_mapping else info.outputs
 
     # Group the videos into studies. `use_pooling` updates the model's metadata, so these are read again below.
-    default_pooling = "none" if composed.config.study.pool == "none" else "auto"
+    default_pooling = "none" if resolved.config.study.pool == "none" else "auto"
     all_videos = class_mapping.cases if class_mapping else index.cases
     pooling = use_pooling(loaded.model, all_videos, settings, default_pooling)
     studies = merge_into_studies(selection.cases, pooling, index.cases)
@@ -164,10 +164,10 @@ def plan_evaluation(
     if class_mapping:
         metrics = class_mapping.metrics
     else:
-        metrics = resolve_metric_names(composed.config.metrics, outputs, index.cases)
+        metrics = resolve_metric_names(resolved.config.metrics, outputs, index.cases)
     run = StoredRun(loaded.runs[0]) if loaded.runs else StoredRun.of_model(loaded.file)
     annotated_cases = () if only_measures else selection.cases
-    metrics = choose_first_metric(metrics, composed, outputs, annotated_cases, run.training_record)
+    metrics = choose_first_metric(metrics, resolved, outputs, annotated_cases, run.training_record)
     columns = {column: _read_subgroups(column, studies, selection.split_by_case) for column in by}
     notes = [
         *_describe_model_and_data(loaded, info, index, selection, outputs),
@@ -175,12 +175,12 @@ def plan_evaluation(
         *warn_of_other_views(info.pooling, studies),
         *describe_calibration(updated_info),
         *note_inactive_temporal_stage(capabilities),
-        *note_frame_rate_mismatch(info, selection.cases, composed.config.clip.adapt),
-        *note_pretraining_overlap(info, composed.original),
+        *note_frame_rate_mismatch(info, selection.cases, resolved.config.clip.adapt),
+        *note_pretraining_overlap(info, resolved.original),
     ]
     return EvaluationPlan(
         info=updated_info,
-        resolved=composed,
+        resolved=resolved,
         index=index,
         split=selection.split,
         class_mapping=class_mapping,
@@ -213,14 +213,14 @@ def _describe_model_and_data(
 
 
 def _convert_ground_truth(
-    selection: Selection, class_mapping: DatasetMapping | None, composed: ResolvedConfig, outputs: Sequence[OutputSpec]
+    selection: Selection, class_mapping: DatasetMapping | None, resolved: ResolvedConfig, outputs: Sequence[OutputSpec]
 ) -> Selection:
     """Return the selection with its ground truth as it is scored.
 
     The classes are mapped, if there is a mapping. In the training data, the classes that are annotated in only some
     videos (``train.partial_classes``) are marked as unknown in the other videos, as they were in training.
     """
-    partial_classes = composed.config.train.partial_classes if selection.is_training_data else ()
+    partial_classes = resolved.config.train.partial_classes if selection.is_training_data else ()
     if class_mapping and partial_classes:
         raise ConfigError(
             f"These videos are scored with train.partial_classes=[{','.join(partial_classes)}], so their classes "
@@ -254,13 +254,13 @@ def _read_config_and_index(
     )
 
 
-def _index_all_videos(composed: ResolvedConfig) -> Index:
+def _index_all_videos(resolved: ResolvedConfig) -> Index:
     """Return all videos, with whatever annotations they have."""
     try:
-        index = index_data(composed)
+        index = index_data(resolved)
     except DataError:  # as when no video is annotated
-        return list_videos(composed)
-    return add_unannotated(index, list_videos(composed)) if index.skipped or index.unlabelled else index
+        return list_videos(resolved)
+    return add_unannotated(index, list_videos(resolved)) if index.skipped or index.unlabelled else index
 
 
 def _describe_unscored(index: Index, selection: Selection, outputs: Sequence[OutputSpec]) -> Iterator[str]:
@@ -296,7 +296,7 @@ def _resolve_config(loaded: LoadedModel, data: str | None, settings: Sequence[st
 
 
 def _match_outputs(
-    outputs: Sequence[OutputSpec], index: Index, composed: ResolvedConfig, is_training_data: bool
+    outputs: Sequence[OutputSpec], index: Index, resolved: ResolvedConfig, is_training_data: bool
 ) -> DatasetMapping | None:
     """Return the mapping between a model's outputs and the data's, or None if the training data need no mapping.
 
@@ -305,5 +305,5 @@ def _match_outputs(
     """
     data_signatures = {(output.name, output.task, output.classes) for output in index.outputs}
     model_signatures = {(output.name, output.task, output.classes) for output in outputs}
-    has_same_outputs = not composed.config.evaluate.map and model_signatures <= data_signatures
-    return None if has_same_outputs and is_training_data else match(outputs, index, composed)
+    has_same_outputs = not resolved.config.evaluate.map and model_signatures <= data_signatures
+    return None if has_same_outputs and is_training_data else match(outputs, index, resolved)

@@ -201,7 +201,7 @@ class Scorer(BaseScorer):
     @property
     def _model_outputs(self) -> tuple[OutputSpec, ...]:
         """The outputs as the model predicts them, before their classes are mapped to the scored ``outputs``."""
-        return self.matching.predicted if self.matching else self.outputs
+        return self.matching.model_outputs if self.matching else self.outputs
 
     def _map_classes(self, predicted: dict[str, Tensor]) -> dict[str, Tensor]:
         return self.matching.convert(predicted) if self.matching else predicted

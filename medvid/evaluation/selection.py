@@ -159,7 +159,7 @@ class _Candidates(NamedTuple):
 
 
 def select_cases(
-    composed: ResolvedConfig, loaded: LoadedModel, index: Index, split: str | None, settings: Sequence[str]
+    resolved: ResolvedConfig, loaded: LoadedModel, index: Index, split: str | None, settings: Sequence[str]
 ) -> Selection:
     """Choose the cases to score: by default the test split, or all cases of external data that define none.
 
@@ -167,7 +167,7 @@ def select_cases(
     ``train``, ``val`` or ``all`` of the training data, they are kept and the result is flagged as optimistic.
 
     Args:
-        composed: the resolved config of the evaluation.
+        resolved: the resolved config of the evaluation.
         loaded: the model. The folder of its run records what it was trained with.
         index: the data set.
         split: ``train``, ``val``, ``test`` or ``all``; None for the default.
@@ -178,7 +178,7 @@ def select_cases(
         DataError: no case is left to score, or the run's record is damaged.
         NamesakesError: some patient ids equal those of training, but nothing confirms that they are the same people.
     """
-    overlap = _find_training_overlap(composed, loaded, index.cases, settings)
+    overlap = _find_training_overlap(resolved, loaded, index.cases, settings)
     notes = list(overlap.notes)
     if loaded.runs:  # the model is the ensemble of a cross-validation
         notes.insert(
@@ -187,9 +187,9 @@ def select_cases(
 
     # Take the cases of the split.
     if overlap.is_training_data:
-        candidates = _select_from_training_data(composed, loaded, index.cases, split, settings, overlap)
+        candidates = _select_from_training_data(resolved, loaded, index.cases, split, settings, overlap)
     else:
-        candidates = _select_from_external_data(composed, index, split, settings)
+        candidates = _select_from_external_data(resolved, index, split, settings)
     notes += candidates.notes
 
     # Exclude the patients that the model has seen.
@@ -209,7 +209,7 @@ def select_cases(
 
     # Masks that a model has labelled (pseudo-labels) are no ground truth, unless the settings allow them.
     if find_mask_output(get_model_info(loaded.model).outputs) is not None:
-        is_manual_only = scores_manual_masks_only(index.cases, composed.config.evaluate.model_labelled)
+        is_manual_only = scores_manual_masks_only(index.cases, resolved.config.evaluate.model_labelled)
         selected, mask_notes = _keep_scored_masks(selected, is_manual_only)
         notes += mask_notes
 
@@ -242,7 +242,7 @@ def _choose_excluded_ids(
 
 
 def _select_from_training_data(
-    composed: ResolvedConfig,
+    resolved: ResolvedConfig,
     loaded: LoadedModel,
     cases: Sequence[Case],
     split: str | None,
@@ -261,12 +261,12 @@ def _select_from_training_data(
         raise _create_no_cases_error(loaded, is_training_data=True)
     if not selected and split is None:  # none of the run's test cases is there, but new patients may be
         return _Candidates("all", list(cases), keeps_seen=False, notes=notes)
-    keeps_seen = composed.config.split.allows_shared_patients or scored_split != "test"
+    keeps_seen = resolved.config.split.allows_shared_patients or scored_split != "test"
     return _Candidates(scored_split, selected, keeps_seen, notes)
 
 
 def _select_from_external_data(
-    composed: ResolvedConfig, index: Index, split: str | None, settings: Sequence[str]
+    resolved: ResolvedConfig, index: Index, split: str | None, settings: Sequence[str]
 ) -> _Candidates:
     """Return the cases of a split; by default the test split if the data define one, else all cases."""
     has_test_split = any(case.split == "test" for case in index.cases)
@@ -274,8 +274,8 @@ def _select_from_external_data(
     if scored_split == "all":
         selected = list(index.cases)
     else:
-        selected = _split_external_data(composed, index, settings)[scored_split]
-    return _Candidates(scored_split, selected, keeps_seen=composed.config.split.keep_shared)
+        selected = _split_external_data(resolved, index, settings)[scored_split]
+    return _Candidates(scored_split, selected, keeps_seen=resolved.config.split.keep_shared)
 
 
 def _list_ids_among(cases: Sequence[Case], case_ids: set[str]) -> list[str]:
@@ -302,9 +302,9 @@ def _describe_leakage(cases: Sequence[Case], leaked_ids: set[str], unlabelled: R
         yield Flaw.SEEN_UNLABELLED.make_warning(note)
 
 
-def check_patient_id_collisions(training: ResolvedConfig, composed: ResolvedConfig, index: Index) -> None:
+def check_patient_id_collisions(training: ResolvedConfig, resolved: ResolvedConfig, index: Index) -> None:
     """Raise before training the `NamesakesError` that `select_cases` would raise for these test data after it."""
-    config = composed.config
+    config = resolved.config
     if config.split.same_ids is not None or config.split.keep_shared:
         return
     memory = CaseMemory.from_cases(index_data(training).cases)
@@ -354,17 +354,17 @@ def _keep_scored_masks(cases: list[Case], is_manual_only: bool) -> tuple[list[Ca
 
 
 def _find_training_overlap(
-    composed: ResolvedConfig, loaded: LoadedModel, cases: Sequence[Case], settings: Sequence[str]
+    resolved: ResolvedConfig, loaded: LoadedModel, cases: Sequence[Case], settings: Sequence[str]
 ) -> _TrainingOverlap:
     """Match cases against the recordings and patients that a model's runs have recorded.
 
     The cases count as the training data if they lie at the run's path and any of them is the run's, or if they lie
     elsewhere and more than half of them show the run's recordings.
     """
-    config = composed.config
+    config = resolved.config
     history = _read_training_history(loaded)
     run_case_ids = _match_recordings(history.recordings, cases, StoredRun.of_model(loaded.file))
-    is_same_location = _is_same_location(composed, history.runs[0])
+    is_same_location = _is_same_location(resolved, history.runs[0])
 
     # Match the patients. A run's stored split.same_ids refers to its initial weights and unlabelled videos, so only
     # an override counts. None means that the user has not stated whether equal ids are the same people.
@@ -458,12 +458,12 @@ def _describe_uncertain_matches(
     )
 
 
-def _is_same_location(composed: ResolvedConfig, run: StoredRun) -> bool:
+def _is_same_location(resolved: ResolvedConfig, run: StoredRun) -> bool:
     """Return whether a run's config names the same data set at the same path."""
     if run.config_file is None:
         return False
     run_settings = read_config_file(run.config_file)
-    config = composed.config
+    config = resolved.config
     seed = getattr(config.dataset.config, "seed", None)  # another seed generates other cases under the same names
     run_root = run_settings.get("dataset.root")
     run_path = os.path.realpath(run_root) if run_root else ""
@@ -487,13 +487,13 @@ def _describe_changed_split(overlap: _TrainingOverlap, cases: Sequence[Case], sp
         )
 
 
-def _split_external_data(composed: ResolvedConfig, index: Index, settings: Sequence[str]) -> Mapping[str, list[Case]]:
+def _split_external_data(resolved: ResolvedConfig, index: Index, settings: Sequence[str]) -> Mapping[str, list[Case]]:
     """Split an external data set in the same way as a training on it would."""
-    split_config = composed.config.split
+    split_config = resolved.config.split
     if not parse_overrides(settings).keys() & {"split.file", "split.fold"}:
         # The split file and the fold in the run's settings refer to its training data.
         split_config = dataclasses.replace(split_config, file=None, fold=None)
     contents = {} if has_predefined_splits(index.cases) else scan_contents(index.cases, index.outputs)
     return split_cases(
-        index.cases, split_config, False, index.outputs, contents, composed.config.evaluate.model_labelled
+        index.cases, split_config, False, index.outputs, contents, resolved.config.evaluate.model_labelled
     )

@@ -171,10 +171,10 @@ def _reject_edited_training_code(
         raise ConfigError(f"{directory} {_describe_edited_code(edit.name)} Now {edit}. {advice}")
 
 
-def list_changed_scoring(run: StoredRun, composed: ResolvedConfig) -> dict[str, Any]:
+def list_changed_scoring(run: StoredRun, resolved: ResolvedConfig) -> dict[str, Any]:
     """Return the scoring settings that differ from the run's, with their new values."""
     run_settings = read_settings(run.path)
-    settings = composed.settings
+    settings = resolved.settings
     return {key: settings[key] for key in SCORING_KEYS if run_settings[key] != settings[key]}
 
 
@@ -413,10 +413,10 @@ def _describe_changed_cases(
 
 
 def _describe_changed_files(
-    run_hashes: Mapping[str, str], run_recordings: CaseMemory, cases: Sequence[Case], composed: ResolvedConfig
+    run_hashes: Mapping[str, str], run_recordings: CaseMemory, cases: Sequence[Case], resolved: ResolvedConfig
 ) -> Iterator[str]:
     """Yield a description for each of the `FILE_KINDS` that has changed in a case that can still be read."""
-    config = composed.config
+    config = resolved.config
     case_by_id = {case.case_id: case for case in cases if case.case_id in run_hashes}
     unsalted_hashes = fingerprint_files(list(case_by_id.values()), config.clip.fan_crop, config.data_root)
     current_hashes = salt_file_hashes(unsalted_hashes, run_recordings.salt)
@@ -446,15 +446,15 @@ def _has_same_cohort(run: StoredRun, data: CurrentData) -> bool:
 
 
 def _list_changed_unlabelled(
-    run: StoredRun, run_recordings: CaseMemory, composed: ResolvedConfig, index: Index
+    run: StoredRun, run_recordings: CaseMemory, resolved: ResolvedConfig, index: Index
 ) -> list[str]:
     """Return the ids of the unlabelled training videos that were added, removed or changed since a run."""
-    if not uses_unlabelled(composed):
+    if not uses_unlabelled(resolved):
         return []
     training_ids = set(run.splits["train"])
     splits = {"train": [case for case in index.cases if case.case_id in training_ids]}
     index = replace(index, skipped={**run.record["dataset"].get("skipped", {}), **index.skipped})
-    videos = add_unlabelled(composed, SplitData(index, splits)).unlabelled
+    videos = add_unlabelled(resolved, SplitData(index, splits)).unlabelled
     new_or_gone = {video.case_id for video in videos}.symmetric_difference(read_unlabelled(run))
     return sorted(new_or_gone.union(run_recordings.find_changed_ids(videos)).difference(run.record.get("damaged", ())))
 

@@ -123,7 +123,7 @@ class Scores:
     """The metrics of one model on some cases, with their confidence intervals and paired tests.
 
     Attributes:
-        of_seeds: by the name of a value, such as ``dice`` or ``dice/lv``, that value in each run.
+        values_by_run: by the name of a value, such as ``dice`` or ``dice/lv``, that value in each run.
         case_values: for the metrics that are means over cases, the value of each case [N], averaged over the runs.
         indices_by_patient: patient → the indices of their cases.
     """
@@ -137,10 +137,10 @@ class Scores:
         self.resamples = resamples
         self._resampled: dict[Hashable, dict[str, BootstrapDistribution]] = {}
         runs = list(_MetricStatistic(cases, metrics).score_runs(range(len(cases))))
-        self.of_seeds = {name: tuple(run[name] for run in runs) for name in runs[0]}
+        self.values_by_run = {name: tuple(run[name] for run in runs) for name in runs[0]}
         self.case_values = {
             name: np.array([mean([row[name] for row in case.rows]) for case in cases])
-            for name in filter(self._is_mean, self.of_seeds)
+            for name in filter(self._is_mean, self.values_by_run)
         }
         index_by_id = {case.case_id: index for index, case in enumerate(cases)}
         self.indices_by_patient = {
@@ -150,13 +150,13 @@ class Scores:
 
     def estimate_values(self) -> dict[str, Value]:
         """Return the result in every metric, with intervals clipped to the range of the metric."""
-        pooled_metrics = _select_metrics(self.metrics, self.of_seeds.keys() - self.case_values)
+        pooled_metrics = _select_metrics(self.metrics, self.values_by_run.keys() - self.case_values)
         distributions = self._resample(pooled_metrics, self.indices_by_patient)
         intervals = {name: distribution.estimate_interval() for name, distribution in distributions.items()}
         for name, values in self.case_values.items():
             intervals[name] = _estimate_mean(self._group_by_patient(values), self._find_bounds(name))
         intervals = self._add_wilson_intervals(intervals)
-        return {name: _as_value(intervals[name], run_values) for name, run_values in self.of_seeds.items()}
+        return {name: _as_value(intervals[name], run_values) for name, run_values in self.values_by_run.items()}
 
     def _add_wilson_intervals(self, intervals: dict[str, Interval]) -> dict[str, Interval]:
         """Give Wilson's interval to the proportions that have none, because all patients score alike, as at 100 %."""
@@ -169,7 +169,7 @@ class Scores:
 
     def estimate_differences(self, reference: Scores) -> dict[str, Difference]:
         """Return the values minus those of another model, which has the same cases in the same order."""
-        names = [name for name in self.of_seeds if name in reference.of_seeds]
+        names = [name for name in self.values_by_run if name in reference.values_by_run]
         mean_names = self.case_values.keys() & reference.case_values
         results = {}
         if pooled_metrics := _select_metrics(self.metrics, set(names) - mean_names):
@@ -230,7 +230,7 @@ class Scores:
             return False
         rows_by_run = zip(*(case.rows for case in self.cases), strict=True)
         means = [mean([row[name] for row in rows]) for rows in rows_by_run]
-        return bool(np.allclose(means, self.of_seeds[name], rtol=1e-9, atol=1e-12, equal_nan=True))
+        return bool(np.allclose(means, self.values_by_run[name], rtol=1e-9, atol=1e-12, equal_nan=True))
 
     def _group_by_patient(self, values: Floats) -> dict[str, list[float]]:
         """Return the values [N] of every patient's cases."""
@@ -313,7 +313,7 @@ def estimate_subgroup_gaps(
     """Return every metric of a subgroup minus that of the other cases, bootstrapped over the patients of both."""
     cases = [*subgroup, *others]
     scores = Scores(cases, metrics, {}, resamples)
-    summarise = _MetricStatistic(cases, _select_metrics(metrics, scores.of_seeds.keys() - scores.case_values))
+    summarise = _MetricStatistic(cases, _select_metrics(metrics, scores.values_by_run.keys() - scores.case_values))
 
     def score(indices: Integers) -> dict[str, float]:
         if not len(indices):
@@ -325,7 +325,8 @@ def estimate_subgroup_gaps(
         subgroup_values = score(indices[indices < len(subgroup)])
         other_values = score(indices[indices >= len(subgroup)])
         return {
-            name: subgroup_values.get(name, math.nan) - other_values.get(name, math.nan) for name in scores.of_seeds
+            name: subgroup_values.get(name, math.nan) - other_values.get(name, math.nan)
+            for name in scores.values_by_run
         }
 
     return bootstrap_indices([case.group_id for case in cases], compute_gap, resamples)

@@ -57,7 +57,7 @@ class MaskMapping(OutputMapping):
         """Sum the probabilities [T,K,H,W] of merged classes. The argmax is taken afterwards."""
         if predicted.shape[1] == 1:  # a binary model has nothing to merge
             return predicted
-        channel_groups = [[index + 1 for index in group.model] for group in self.common_groups]
+        channel_groups = [[index + 1 for index in group.model_indices] for group in self.common_groups]
         if len(self.output.classes) > 1:
             background_channels = sorted(set(range(predicted.shape[1])).difference(*channel_groups))
             channel_groups.insert(0, background_channels)
@@ -66,7 +66,7 @@ class MaskMapping(OutputMapping):
     def map_ground_truth(self, case: Case) -> Mapping[str, Any]:
         """Return masks that are renumbered as they are read."""
         new_label_by_old = {
-            index + 1: label for label, group in enumerate(self.common_groups, 1) for index in group.data
+            index + 1: label for label, group in enumerate(self.common_groups, 1) for index in group.data_indices
         }
         return {"streams": renumber_masks(case, new_label_by_old)}
 
@@ -115,11 +115,13 @@ class ClassMapping(OutputMapping):
     @property
     def scored(self) -> list[ClassGroup]:
         """All of the model's classes. If they are merged into the data's two, the data's second is the positive one."""
-        model_groups = [group for group in self.groups if group.model]
-        are_two_classes_on_both_sides = len(self.common_groups) == len(model_groups) == len(self.names[DATA]) == 2
+        model_groups = [group for group in self.groups if group.model_indices]
+        are_two_classes_on_both_sides = (
+            len(self.common_groups) == len(model_groups) == len(self.names_by_side[DATA]) == 2
+        )
         has_merged_classes = len(self.model_output.classes) > 2
         if are_two_classes_on_both_sides and has_merged_classes:
-            return sorted(model_groups, key=lambda group: group.data)
+            return sorted(model_groups, key=lambda group: group.data_indices)
         return model_groups
 
     def prepare(self) -> None:
@@ -137,11 +139,11 @@ class ClassMapping(OutputMapping):
 
     def convert(self, predicted: Tensor) -> Tensor:
         """Sum the probabilities [...,K] of merged classes. The argmax is taken afterwards."""
-        return torch.stack([predicted[..., group.model].sum(-1) for group in self.scored], -1).clamp(max=1)
+        return torch.stack([predicted[..., group.model_indices].sum(-1) for group in self.scored], -1).clamp(max=1)
 
     @functools.cached_property
     def _scored_index_by_data_index(self) -> dict[Any, int]:
-        return {index: scored_index for scored_index, group in enumerate(self.scored) for index in group.data}
+        return {index: scored_index for scored_index, group in enumerate(self.scored) for index in group.data_indices}
 
     def map_ground_truth(self, case: Case) -> Mapping[str, Any]:
         """Return the class of the video, or of its frames."""
@@ -155,7 +157,7 @@ class ClassMapping(OutputMapping):
         }
 
     @functools.cached_property
-    def left_out(self) -> dict[str, int]:
+    def excluded_counts(self) -> dict[str, int]:
         """The number of videos, or frames, of each class that is not scored."""
         data_output = self.data_outputs[0]
         counts = Counter(task_of(data_output).known_values(self.cases, data_output).ravel().tolist())
@@ -168,9 +170,11 @@ class ClassMapping(OutputMapping):
     def describe_differences(self) -> Iterator[str]:
         """Yield the base class's lines, and the number of excluded videos or frames."""
         yield from super().describe_differences()
-        if count := sum(self.left_out.values()):
+        if count := sum(self.excluded_counts.values()):
             noun = "video" if task_of(self.model_output).of_cases else "frame"
-            details = join_truncated([f"{name}: {number}" for name, number in self.left_out.items() if number], 20)
+            details = join_truncated(
+                [f"{name}: {number}" for name, number in self.excluded_counts.items() if number], 20
+            )
             common_names = join_truncated([group.name for group in self.common_groups], 20)
             yield (
                 f"excluded {counted(count, noun)} ({details}); the result applies only to {noun}s with one of "
@@ -179,7 +183,7 @@ class ClassMapping(OutputMapping):
 
     def record(self) -> dict[str, Any]:
         """Return the base class's record, with the number of excluded videos or frames."""
-        return {**super().record(), "left_out": self.left_out}
+        return {**super().record(), "left_out": self.excluded_counts}
 
 
 class GradeMapping(ClassMapping):
@@ -188,14 +192,16 @@ class GradeMapping(ClassMapping):
     @property
     def scored(self) -> list[ClassGroup]:
         """All of the model's grades, in rising order."""
-        return sorted(super().scored, key=lambda group: group.model)
+        return sorted(super().scored, key=lambda group: group.model_indices)
 
     def prepare(self) -> None:
         """Reject merging non-adjacent grades, and data grades without a rule: omitting them would ease the task."""
         super().prepare()
         name = self.model_output.name
         grades = self.model_output.classes
-        are_groups_contiguous = [index for group in self.scored for index in group.model] == list(range(len(grades)))
+        are_groups_contiguous = [index for group in self.scored for index in group.model_indices] == list(
+            range(len(grades))
+        )
         if not are_groups_contiguous:
             raise ConfigError(f"evaluate.map: only neighbouring grades of {name} can be merged: {' < '.join(grades)}.")
         if unknown_grades := self.list_unmatched(DATA):
@@ -211,7 +217,7 @@ class GradeMapping(ClassMapping):
         Column ``i`` is the probability that the grade is above ``i``. So if the grades 0 to 3 are merged into (0, 1)
         and (2, 3), only column 1 remains.
         """
-        return predicted[..., [group.model[-1] for group in self.scored[:-1]]]
+        return predicted[..., [group.model_indices[-1] for group in self.scored[:-1]]]
 
     def convert_weights(self, weights: Tensor) -> Tensor:
         """Return the weights for the cuts that remain."""
@@ -229,7 +235,7 @@ class LabelMapping(OutputMapping):
     def map_ground_truth(self, case: Case) -> Mapping[str, Any]:
         """Return the labels. A merged one is unknown if none of its labels is present and one is unknown."""
         values = np.array(self.read_true_values(case))
-        labels = tuple(_merge_labels(values[group.data]) for group in self.common_groups)
+        labels = tuple(_merge_labels(values[group.data_indices]) for group in self.common_groups)
         return {} if np.isnan(labels).all() else {"targets": labels}
 
 
@@ -258,7 +264,9 @@ class NumberMapping(OutputMapping):
         """Find the unit conversion of each common number."""
         super().prepare()
         self._output_by_data_index = [output for output in self.data_outputs for _ in output.classes]
-        self._conversions = [self._find_conversion(group.model[0], group.data[0]) for group in self.common_groups]
+        self._conversions = [
+            self._find_conversion(group.model_indices[0], group.data_indices[0]) for group in self.common_groups
+        ]
 
     def _find_conversion(self, model_index: int, data_index: int) -> _UnitConversion:
         """Find how to convert a number of the data to the model's unit, from stated units and typical values."""
@@ -268,14 +276,14 @@ class NumberMapping(OutputMapping):
 
     def _describe_model_number(self, index: int) -> NumberValues:
         """Return the training mean of one of the model's numbers, with its unit if a rule states it."""
-        name = self.names[MODEL][index]
+        name = self.names_by_side[MODEL][index]
         unit = normalise_unit(self.rules.find_rule(MODEL, self.model_output, name, unit=True).unit)
         training_mean = self.model_output.center[index] if self.model_output.center else math.nan
         return NumberValues(MODEL, name, {"": (training_mean, unit)})  # one value, which has no case id
 
     def _collect_data_values(self, index: int) -> NumberValues:
         """Return the known values of one of the data's numbers, each with the unit of a rule or of its case."""
-        name = self.names[DATA][index]
+        name = self.names_by_side[DATA][index]
         output = self._output_by_data_index[index]
         rule_unit = normalise_unit(self.rules.find_rule(DATA, output, name, unit=True).unit)
         is_only_number = len(self._output_by_data_index) == 1
@@ -290,7 +298,7 @@ class NumberMapping(OutputMapping):
     def output(self) -> OutputSpec:
         """The numbers that both have."""
         output = self.model_output
-        indices = [group.model[0] for group in self.common_groups]
+        indices = [group.model_indices[0] for group in self.common_groups]
         center = tuple(output.center[index] for index in indices) if output.center else ()
         scale = tuple(output.scale[index] for index in indices) if output.scale else ()
         return replace(super().output, center=center, scale=scale)
@@ -300,9 +308,9 @@ class NumberMapping(OutputMapping):
         values = self.read_true_values(case)
         factors = [conversion.factor_by_case.get(case.case_id, 1.0) for conversion in self._conversions]
         targets = tuple(
-            values[group.data[0]] * factor for group, factor in zip(self.common_groups, factors, strict=True)
+            values[group.data_indices[0]] * factor for group, factor in zip(self.common_groups, factors, strict=True)
         )
-        first_output = self._output_by_data_index[self.common_groups[0].data[0]]
+        first_output = self._output_by_data_index[self.common_groups[0].data_indices[0]]
         history = case.history.get(first_output.name)
         if history:  # the earlier values are those of the first number
             history = tuple((time, value * factors[0]) for time, value in history)
@@ -337,14 +345,14 @@ class PointMapping(OutputMapping):
 
     def convert(self, predicted: Tensor) -> Tensor:
         """Return the common points of [T,K,2]."""
-        return predicted[:, [group.model[0] for group in self.common_groups]]
+        return predicted[:, [group.model_indices[0] for group in self.common_groups]]
 
     def map_ground_truth(self, case: Case) -> Mapping[str, Any]:
         """Return the common points of the frames that have any."""
         frames = case.points.get(self.data_outputs[0].name, {})
         points_by_frame = {}
         for frame, points in frames.items():
-            common_points = tuple(points[group.data[0]] for group in self.common_groups)
+            common_points = tuple(points[group.data_indices[0]] for group in self.common_groups)
             if not np.isnan(common_points).all():
                 points_by_frame[frame] = common_points
         return {"points": points_by_frame or None}
@@ -359,8 +367,10 @@ class RenameOnlyMapping(OutputMapping):
 
     def prepare(self) -> None:
         """Reject any mapping other than renaming."""
-        if any(group.model != [index] or group.data != [index] for index, group in enumerate(self.groups)):
-            model_names, data_names = (", ".join(names) for names in self.names.values())
+        if any(
+            group.model_indices != [index] or group.data_indices != [index] for index, group in enumerate(self.groups)
+        ):
+            model_names, data_names = (", ".join(names) for names in self.names_by_side.values())
             raise ConfigError(
                 f"The classes of the task {self.model_output.task} can only be renamed, but "
                 f"{self.model_output.name} has {model_names} in the "

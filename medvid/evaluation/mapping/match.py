@@ -164,7 +164,9 @@ def _create_no_match_error(
     rules: Rules,
 ) -> ConfigError:
     """Return the error that no class is common, with a rule that might help."""
-    examples = [f"{name}:{pair.names[DATA][0]}" for pair in candidate_pairs for name in pair.list_unmatched(MODEL)]
+    examples = [
+        f"{name}:{pair.names_by_side[DATA][0]}" for pair in candidate_pairs for name in pair.list_unmatched(MODEL)
+    ]
     examples += [
         f"{output.name}:{other.name}" for output in outputs for other in data_outputs if are_comparable(output, other)
     ]
@@ -202,7 +204,7 @@ class DatasetMapping:
     Args:
         model_outputs: the model's outputs.
         pairs: the mapping of each output that has common classes.
-        composed: the resolved config of the evaluation.
+        resolved: the resolved config of the evaluation.
         notes: lines that describe the mapping to the user.
 
     Attributes:
@@ -215,14 +217,14 @@ class DatasetMapping:
         self,
         model_outputs: Sequence[OutputSpec],
         pairs: Sequence[OutputMapping],
-        composed: ResolvedConfig,
+        resolved: ResolvedConfig,
         notes: Sequence[str],
     ) -> None:
-        self.predicted = tuple(model_outputs)
+        self.model_outputs = tuple(model_outputs)
         self.outputs = tuple(pair.output for pair in pairs)
         self.pairs = pairs
         self._mask_mapping = next((pair for pair in pairs if isinstance(pair, MaskMapping)), None)
-        self._check_prompts(composed.config.evaluate.prompt)
+        self._check_prompts(resolved.config.evaluate.prompt)
         self.data_outputs = [output for pair in pairs for output in pair.data_outputs]
         original_cases = pairs[0].cases  # all pairs have the same cases
         mapped_cases = [self._map_case(case) for case in original_cases]
@@ -236,7 +238,7 @@ class DatasetMapping:
         if not self.cases:
             problem = "No case is annotated with what the model predicts. Try another --split or rule."
             raise DataError("\n".join([problem, *notes]))
-        self.metrics, inapplicable = self._choose_metrics(composed)
+        self.metrics, inapplicable = self._choose_metrics(resolved)
         self._excluded_ids = sorted(excluded_ids)
         metric_notes = [f"the run's metric {name} applies to none of the scored outputs" for name in inapplicable]
         self._notes = [*notes, *metric_notes]
@@ -245,7 +247,7 @@ class DatasetMapping:
         """Reject prompting if classes of the model are merged, since a prompt belongs to a single class."""
         if kind == "none" or not self._mask_mapping:
             return
-        if merged := [group for group in self._mask_mapping.common_groups if len(group.model) > 1]:
+        if merged := [group for group in self._mask_mapping.common_groups if len(group.model_indices) > 1]:
             raise ConfigError(
                 f"evaluate.prompt={kind}: a prompt points at one class of the model, but "
                 f"{self._mask_mapping.describe_group(merged[0])}. Leave out the rule, or set evaluate.prompt=none."
@@ -266,7 +268,7 @@ class DatasetMapping:
             return mapped_case
         return _map_unknown_classes(mapped_case, self._mask_mapping)
 
-    def _choose_metrics(self, composed: ResolvedConfig) -> tuple[Sequence[str], list[str]]:
+    def _choose_metrics(self, resolved: ResolvedConfig) -> tuple[Sequence[str], list[str]]:
         """Return the metrics, and those of the run that no longer apply. Metrics from the command line are all kept."""
 
         def is_applicable(name: str) -> bool:
@@ -275,9 +277,9 @@ class DatasetMapping:
             except ConfigError:
                 return False
 
-        names = resolve_metric_names(composed.config.metrics, self.outputs, self.cases)
+        names = resolve_metric_names(resolved.config.metrics, self.outputs, self.cases)
         inapplicable = []
-        if composed.origins.get("metrics") != COMMAND_LINE:
+        if resolved.origins.get("metrics") != COMMAND_LINE:
             inapplicable = [name for name in names if not is_applicable(name)]
         applicable = [name for name in names if name not in inapplicable]
         if not applicable:
@@ -311,7 +313,7 @@ class DatasetMapping:
         if self._mask_mapping is None:
             return case
         model_label_by_label = {
-            label: group.model[0] + 1 for label, group in enumerate(self._mask_mapping.common_groups, 1)
+            label: group.model_indices[0] + 1 for label, group in enumerate(self._mask_mapping.common_groups, 1)
         }
         return replace(case, streams=renumber_masks(case, model_label_by_label))
 
@@ -343,7 +345,7 @@ def _map_unknown_classes(case: Case, masks: MaskMapping) -> Case:
 
     A merged class is unknown if any of its members is. Mask labels count from 1, since 0 is the background.
     """
-    data_labels_by_class = [{index + 1 for index in group.data} for group in masks.common_groups]
+    data_labels_by_class = [{index + 1 for index in group.data_indices} for group in masks.common_groups]
     unknown_labels = tuple(
         label
         for label, data_labels in enumerate(data_labels_by_class, 1)

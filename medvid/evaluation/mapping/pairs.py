@@ -40,14 +40,14 @@ class ClassGroup:
 
     Attributes:
         name: its name in the results.
-        model: the indices of the model's classes among its `list_members`.
-        data: the indices of the data's classes, likewise.
+        model_indices: the indices of the model's classes among its `list_members`.
+        data_indices: the indices of the data's classes, likewise.
         rules: the rules that formed the group.
     """
 
     name: str
-    model: list[int] = field(default_factory=list)
-    data: list[int] = field(default_factory=list)
+    model_indices: list[int] = field(default_factory=list)
+    data_indices: list[int] = field(default_factory=list)
     rules: list[Rule] = field(default_factory=list)
 
 
@@ -61,7 +61,7 @@ class OutputMapping:
         cases: the cases to score.
 
     Attributes:
-        names: the class names of each side, `MODEL` and `DATA`.
+        names_by_side: the class names of each side, `MODEL` and `DATA`.
         groups: all classes, in the model's order.
         common_groups: the groups that both sides have.
         can_merge: whether classes can be merged.
@@ -80,12 +80,12 @@ class OutputMapping:
         self.data_outputs = data_outputs
         self.rules = rules
         self.cases = cases
-        self.names = {
+        self.names_by_side = {
             MODEL: list_members(model_output),
             DATA: tuple(name for output in data_outputs for name in list_members(output)),
         }
         self.groups = self._group_classes()
-        self.common_groups = [group for group in self.groups if group.model and group.data]
+        self.common_groups = [group for group in self.groups if group.model_indices and group.data_indices]
 
     def normalise_name(self, name: str) -> str:
         """Return a key that all names of the same class share."""
@@ -93,19 +93,19 @@ class OutputMapping:
 
     def _group_classes(self) -> list[ClassGroup]:
         """Return the groups, in the order in which they first occur: the model's classes, then the data's."""
-        key_of = build_key(self.names.values(), self.normalise_name)
+        key_of = build_key(self.names_by_side.values(), self.normalise_name)
         groups: dict[object, ClassGroup] = {}
         for side, outputs in ((MODEL, [self.model_output]), (DATA, self.data_outputs)):
             rules = [self.rules.find_rule(side, output, name) for output in outputs for name in list_members(output)]
-            for index, (original_name, rule) in enumerate(zip(self.names[side], rules, strict=True)):
+            for index, (original_name, rule) in enumerate(zip(self.names_by_side[side], rules, strict=True)):
                 name = original_name if rule.target in ("", DROP) else rule.target
                 # A dropped class gets a key of its own, so that it matches nothing.
                 group_key = (side, index) if rule.target == DROP else key_of(name)
                 group = groups.setdefault(group_key, ClassGroup(name))
                 if side == MODEL:
-                    group.model.append(index)
+                    group.model_indices.append(index)
                 else:
-                    group.data.append(index)
+                    group.data_indices.append(index)
                 group.rules.append(rule)
         return list(groups.values())
 
@@ -118,7 +118,7 @@ class OutputMapping:
         if self.can_merge:
             return
         for group in self.common_groups:
-            if len(group.model) > 1 or len(group.data) > 1:
+            if len(group.model_indices) > 1 or len(group.data_indices) > 1:
                 raise ConfigError(
                     f"evaluate.map: {self.describe_group(group)}, but {self.model_output.task} outputs cannot be "
                     "merged. Keep one on each side, and drop the others with NAME:-."
@@ -135,16 +135,16 @@ class OutputMapping:
         lesion_indices = {
             index for index, name in enumerate(list_members(self.model_output)) if name in self.model_output.lesions
         }
-        lesions = tuple(group.name for group in self.scored if lesion_indices.intersection(group.model))
+        lesions = tuple(group.name for group in self.scored if lesion_indices.intersection(group.model_indices))
         return replace(self.model_output, classes=tuple(group.name for group in self.scored), lesions=lesions)
 
     def convert(self, predicted: Tensor) -> Tensor:
         """Return a prediction [...,K] in the classes of `output`; merged labels get their largest probability."""
-        return torch.stack([predicted[..., group.model].amax(-1) for group in self.scored], -1)
+        return torch.stack([predicted[..., group.model_indices].amax(-1) for group in self.scored], -1)
 
     def convert_weights(self, weights: Tensor) -> Tensor:
         """Return the weights [N,K] of a study's videos for the classes of `output`."""
-        return torch.stack([weights[..., group.model].mean(-1) for group in self.scored], -1)
+        return torch.stack([weights[..., group.model_indices].mean(-1) for group in self.scored], -1)
 
     def map_ground_truth(self, case: Case) -> Mapping[str, Any]:
         """Return a case's ground truth in the classes of `output`, by field of `Case`, such as ``{"targets": 1}``.
@@ -164,12 +164,12 @@ class OutputMapping:
 
     def get_original_names(self, group: ClassGroup) -> dict[str, list[str]]:
         """Return the original class names of a group, by side."""
-        indices = {MODEL: group.model, DATA: group.data}
-        return {side: [names[index] for index in indices[side]] for side, names in self.names.items()}
+        indices = {MODEL: group.model_indices, DATA: group.data_indices}
+        return {side: [names[index] for index in indices[side]] for side, names in self.names_by_side.items()}
 
     def list_unmatched(self, side: str, dropped: bool = False) -> list[str]:
         """Return the classes of a side that the other lacks, or those that were dropped."""
-        unmatched = [group for group in self.groups if not (group.model and group.data)]
+        unmatched = [group for group in self.groups if not (group.model_indices and group.data_indices)]
         groups = [group for group in unmatched if (group.rules[0].target == DROP) == dropped]
         return [name for group in groups for name in self.get_original_names(group)[side]]
 
@@ -193,7 +193,7 @@ class OutputMapping:
             if numbered := [group.name for group in self.common_groups if re.fullmatch(r"(class)?\d+", group.name)]:
                 yield f"{join_truncated(numbered)}: matched by number alone; check that both sides mean the same"
         yield from self.describe_renamed()
-        data_order = [group.data[0] for group in self.common_groups]
+        data_order = [group.data_indices[0] for group in self.common_groups]
         if data_order != sorted(data_order):
             yield "the data's classes are in another order; they are matched by name"
         for side, note in ((MODEL, self.model_only_note), (DATA, self.data_only_note)):
@@ -221,6 +221,7 @@ class OutputMapping:
                 for group in self.common_groups
             },
             "not_scored": {
-                side: [*self.list_unmatched(side), *self.list_unmatched(side, dropped=True)] for side in self.names
+                side: [*self.list_unmatched(side), *self.list_unmatched(side, dropped=True)]
+                for side in self.names_by_side
             },
         }
