@@ -342,7 +342,7 @@ def _run_evaluation(evaluation: _Evaluation, predictor: Predictor, folder: Path)
     baseline_entries = _record_baselines(evaluation, predictor, scorer, cases, rows, results)
     out_of_distribution_ids = sorted(case_id for case_id, check in input_checks.items() if check.shift)
 
-    record = {
+    record: dict[str, Any] = {
         **request,
         **_record_setup(plan, predictor, prepared),
         **_record_scores(evaluation, loaded, scorer, rows, results),

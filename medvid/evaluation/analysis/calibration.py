@@ -178,7 +178,8 @@ def _group_by_truth(finding: Finding) -> Integers | None:
     prevalence = finding.y.mean()
     cases_per_patient = np.bincount(patients)
     # The expected number of patients with both labels: each has them unless all cases are positive, or all negative.
-    mixed_if_independent = (1 - prevalence**cases_per_patient - (1 - prevalence) ** cases_per_patient)[cases_per_patient > 1].sum()
+    mixed_probabilities = 1 - prevalence**cases_per_patient - (1 - prevalence) ** cases_per_patient
+    mixed_if_independent = mixed_probabilities[cases_per_patient > 1].sum()
     return patients if mixed_count < mixed_if_independent / 2 else None
 
 

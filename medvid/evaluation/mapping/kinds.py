@@ -1,8 +1,8 @@
 """How classes are mapped between a model and a data set in each task: one subclass of `OutputMapping` per task.
 
 `pairs` explains the terms. A "group" holds the classes that are scored as one, with their indices in the model
-(``group.model``) and in the data (``group.data``); it is "common" if both have it. The tasks differ in how they merge
-predictions, and in what they do with the other groups:
+and in the data; it is "common" if both have it. The tasks differ in how they merge predictions, and in what they do
+with the other groups:
 
 | task | merged prediction | class only in the model | class only in the data |
 | --- | --- | --- | --- |

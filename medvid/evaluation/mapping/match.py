@@ -48,18 +48,18 @@ _GENERIC_OUTPUT_NAMES = {"mask", "label", "frame_label", "points", "anomaly"}
 """The default output names of manifests and folders, which do not indicate what an output holds."""
 
 
-def match(outputs: Sequence[OutputSpec], index: Index, composed: ResolvedConfig) -> DatasetMapping | None:
+def match(outputs: Sequence[OutputSpec], index: Index, resolved: ResolvedConfig) -> DatasetMapping | None:
     """Match outputs and classes by the vocabulary and by ``evaluate.map``; None if they are the same already.
 
     Args:
         outputs: what the model predicts.
         index: the cases to score, and what their data set offers.
-        composed: the settings of the evaluation.
+        resolved: the settings of the evaluation.
 
     Raises:
         ConfigError: a rule is wrong, a unit is ambiguous, or no class is common. DataError: no case is left.
     """
-    rules = Rules(composed.config.evaluate.map, {MODEL: outputs, DATA: index.outputs})
+    rules = Rules(resolved.config.evaluate.map, {MODEL: outputs, DATA: index.outputs})
     candidate_pairs = [
         get_mapping_class(output)(output, partners, rules, index.cases)
         for output, partners in _pair_outputs(outputs, index.outputs, rules)
@@ -75,7 +75,7 @@ def match(outputs: Sequence[OutputSpec], index: Index, composed: ResolvedConfig)
     model_signatures = {(output.name, output.task, output.classes) for output in outputs}
     if not notes and not rules.all and model_signatures <= data_signatures:
         return None
-    return DatasetMapping(outputs, pairs, composed, notes)
+    return DatasetMapping(outputs, pairs, resolved, notes)
 
 
 def _get_mapped_output_name(side: str, output: OutputSpec, rules: Rules) -> str:
