@@ -28,6 +28,9 @@ from medvid_core.tasks.scored_case import ScoredCase
 FOLDER = "unfinished"
 """The subfolder of an evaluation that holds the cache."""
 
+_REQUEST_FILE = "asked.json"
+"""The file in the cache that holds the hash of the request."""
+
 
 class RowCache(UserDict[str, CaseRow]):
     """Result rows by case id. Each new row is also written to a file, unless its case could not be read.
@@ -54,12 +57,12 @@ class RowCache(UserDict[str, CaseRow]):
 
     def _load_rows(self, record: Mapping[str, Any]) -> dict[str, CaseRow]:
         """Return the cached rows that are still valid. A cache of a different request is cleared first."""
-        if read_json(self.folder / "asked.json") != record:
+        if read_json(self.folder / _REQUEST_FILE) != record:
             if (self.folder.parent / StoredRun.SUMMARY).exists():
                 raise DataError(f"{self.folder.parent} already holds another evaluation. Choose another --out.")
             remove_row_cache(self.folder.parent)
             self.folder.mkdir()
-            write_json(self.folder / "asked.json", record)
+            write_json(self.folder / _REQUEST_FILE, record)
         rows = {}
         for case_id, name in self._files.items():
             with suppress(OSError, ValueError, KeyError, TypeError, EOFError, BadZipFile):  # damaged: scored again

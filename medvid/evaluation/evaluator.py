@@ -539,14 +539,14 @@ def prepare_scoring(plan: EvaluationPlan, predictor: Predictor) -> tuple[Scorer,
     clip_plan, preparation = plan_clips(info, clip_config, plan.cases, config.cache)
     metrics = build_metrics(plan.metrics, plan.outputs)
     scorer = Scorer(
-        plan.outputs,
-        metrics,
-        clip_plan,
-        predictor.device,
-        config.evaluate,
-        prompter,
-        progress.frames,
-        plan.class_mapping,
+        outputs=plan.outputs,
+        metrics=metrics,
+        clips=clip_plan,
+        device=predictor.device,
+        settings=config.evaluate,
+        pointing=prompter,
+        watch=progress.frames,
+        matching=plan.class_mapping,
     )
     if preparation is None:
         return scorer, plan.cases, PreparedCases({}, {}, {})

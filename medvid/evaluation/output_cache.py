@@ -73,11 +73,10 @@ class OutputCache:
 
     def _find_file(self, model: nn.Module, batch: Batch) -> Path | None:
         """Return the cache file of a batch, or None if this call must not be cached."""
-        if self.folder is None or model._modules is not self.network._modules:
+        if self.folder is None or model._modules is not self.network._modules:  # shallow copies share their submodules
             return None
-        if (
-            _count_hooks(model) != self._initial_hook_count
-        ):  # a new hook, such as one that collects features, must be called
+        has_other_hooks = _count_hooks(model) != self._initial_hook_count
+        if has_other_hooks:  # a new hook, such as one that collects features, must be called
             return None
         entries = dict(_list_entries(batch))
         tensors = {name: value for name, value in entries.items() if isinstance(value, Tensor)}

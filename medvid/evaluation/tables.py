@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from medvid.prediction.frame_table import write_frame_table
 from medvid_core.evaluation.scoring import CaseRow
@@ -19,22 +20,23 @@ def write_tables(directory: Path, rows: Sequence[CaseRow], outputs: Sequence[Out
     threshold need.
     """
     write_curves(directory, rows)
-    masks = find_mask_output(outputs)
-    outputs = list_non_mask_outputs(outputs)
     write_rows(directory / StoredRun.CASES, rows)
-    if masks is not None:
-        names = masks.mask_classes
-        write_rows(
-            directory / StoredRun.PIXELS,
-            [
-                {"case_id": row["case_id"], "true": true, "frames": frames}
-                | {f"pixels/{name}": count for name, count in zip(names, counts, strict=True)}
-                for row in rows
-                if row.pixels is not None and row.holding is not None
-                for true, frames, counts in zip(names, row.holding.tolist(), row.pixels.tolist(), strict=True)
-            ],
-        )
-    write_frame_table(directory / StoredRun.FRAMES, [row.scored for row in rows if row.scored is not None], outputs)
+    if (masks := find_mask_output(outputs)) is not None:
+        pixel_lines = [line for row in rows for line in _list_pixel_lines(row, masks.mask_classes)]
+        write_rows(directory / StoredRun.PIXELS, pixel_lines)
+    predictions = [row.scored for row in rows if row.scored is not None]
+    write_frame_table(directory / StoredRun.FRAMES, predictions, list_non_mask_outputs(outputs))
+
+
+def _list_pixel_lines(row: CaseRow, classes: Sequence[str]) -> list[dict[str, Any]]:
+    """Return a case's lines of ``pixels.csv``: one for each row of its confusion matrix."""
+    if row.pixels is None or row.holding is None:
+        return []
+    lines = []
+    for true_class, num_frames, counts in zip(classes, row.holding.tolist(), row.pixels.tolist(), strict=True):
+        predicted_pixels = {f"pixels/{name}": count for name, count in zip(classes, counts, strict=True)}
+        lines.append({"case_id": row["case_id"], "true": true_class, "frames": num_frames, **predicted_pixels})
+    return lines
 
 
 def write_curves(directory: Path, rows: Sequence[CaseRow]) -> None:

@@ -65,6 +65,50 @@ class Breakdown(Results[Subgroup]):
     column: str
 
 
+@dataclass(frozen=True)
+class _SubgroupScorer:
+    """Scores subsets of the cases. ``score_columns`` are the numeric columns of their rows."""
+
+    metrics: Metrics
+    higher_is_better: Mapping[str, bool]
+    outputs: Sequence[OutputSpec]
+    score_columns: Sequence[str]
+    resamples: int
+
+    def collect_results(self, rows: Sequence[CaseRow]) -> list[CaseResults]:
+        """Return the results of some cases. Metrics with a best threshold use the one for these cases."""
+        scores = [{name: row.get(name, math.nan) for name in self.score_columns} for row in rows]
+        scores = at_best_thresholds(self.metrics, scores, [row.curves for row in rows])
+        return [
+            CaseResults(row["case_id"], row["group_id"], rows=(case_scores,), scored=(row.scored,))
+            for row, case_scores in zip(rows, scores, strict=True)
+        ]
+
+    def estimate_values(self, cases: Sequence[CaseResults]) -> dict[str, Value]:
+        """Return every metric of some cases, with its confidence interval."""
+        return Scores(cases, self.metrics, self.higher_is_better, self.resamples).estimate_values()
+
+    def score_subgroup(
+        self, label: str, rows: Sequence[CaseRow], other_rows: Sequence[CaseRow], is_test_set: bool
+    ) -> Subgroup:
+        """Return a subgroup's results, and its gaps to all other cases, as far as there are enough patients."""
+        min_patients = 1 if is_test_set else MIN_PATIENTS
+        if _count_patients(rows) < min_patients:
+            return Subgroup(label, {}, cases=rows)
+        cases = self.collect_results(rows)
+        scores = self.estimate_values(cases)
+        reliable_scores = _drop_rare_findings(scores, rows, self.metrics)
+        subgroup = _make_subgroup(label, rows, scores if is_test_set else reliable_scores, self.outputs)
+        if subgroup.patients < MIN_PATIENTS:  # only a test set gets here
+            return replace(subgroup, caution=_SMALL_TEST_SET_WARNING)
+        if not reliable_scores or _count_patients(other_rows) < MIN_PATIENTS:
+            return subgroup
+        # A gap is kept only if the metric is reliable both in the subgroup and in the other cases.
+        gaps = estimate_subgroup_gaps(cases, self.collect_results(other_rows), self.metrics, self.resamples)
+        gaps = _drop_rare_findings(gaps, other_rows, self.metrics)
+        return replace(subgroup, gaps={name: gap for name, gap in gaps.items() if name in reliable_scores})
+
+
 def analyse_subgroups(
     column: str,
     values: Sequence[str],
@@ -93,37 +137,10 @@ def analyse_subgroups(
     score_columns = list(
         dict.fromkeys(name for _, row in labelled_rows for name, cell in row.items() if isinstance(cell, float))
     )
-
-    def list_cases(case_rows: Sequence[CaseRow]) -> list[CaseResults]:
-        scores = [{name: row.get(name, math.nan) for name in score_columns} for row in case_rows]
-        # Each subgroup gets its own best threshold.
-        scores = at_best_thresholds(metrics, scores, [row.curves for row in case_rows])
-        pairs = zip(case_rows, scores, strict=True)
-        return [
-            CaseResults(row["case_id"], row["group_id"], (case_scores,), (row.scored,)) for row, case_scores in pairs
-        ]
-
-    def score_subgroup(label: str) -> Subgroup:
-        subgroup_rows = [row for value, row in labelled_rows if value == label]
-        other_rows = [row for value, row in labelled_rows if value != label]
-        is_test_set = label in test_sets
-        if _count_patients(subgroup_rows) < (1 if is_test_set else MIN_PATIENTS):
-            return Subgroup(label, {}, cases=subgroup_rows)
-        cases = list_cases(subgroup_rows)
-        scores = Scores(cases, metrics, higher_is_better, resamples).estimate_values()
-        reliable_scores = _drop_rare_findings(scores, subgroup_rows, metrics)
-        subgroup = _make_subgroup(label, subgroup_rows, scores if is_test_set else reliable_scores, outputs)
-        if subgroup.patients < MIN_PATIENTS:  # only a test set gets here
-            return replace(subgroup, caution=_SMALL_TEST_SET_WARNING)
-        if not reliable_scores or _count_patients(other_rows) < MIN_PATIENTS:
-            return subgroup
-        # A gap is kept only if the metric is reliable both in the subgroup and in the other cases.
-        gaps = estimate_subgroup_gaps(cases, list_cases(other_rows), metrics, resamples)
-        gaps = _drop_rare_findings(gaps, other_rows, metrics)
-        return replace(subgroup, gaps={name: gap for name, gap in gaps.items() if name in reliable_scores})
+    scorer = _SubgroupScorer(metrics, higher_is_better, outputs, score_columns, resamples)
 
     all_rows = [row for _, row in labelled_rows]
-    overall_values = Scores(list_cases(all_rows), metrics, higher_is_better, resamples).estimate_values()
+    overall_values = scorer.estimate_values(scorer.collect_results(all_rows))
     all_cases = _make_subgroup(ALL, all_rows, overall_values, outputs)
     directions = {metric.name: higher_is_better[metric.name] for metric in metrics}
     overall = Breakdown(
@@ -134,9 +151,12 @@ def analyse_subgroups(
         cases=len(all_rows),
         patients=all_cases.patients,
     )
-    subgroups = sorted(
-        map(score_subgroup, labels), key=lambda subgroup: _get_gap_sort_key(subgroup.gaps.get(overall.headline))
-    )
+    subgroups = []
+    for label in labels:
+        subgroup_rows = [row for value, row in labelled_rows if value == label]
+        other_rows = [row for value, row in labelled_rows if value != label]
+        subgroups.append(scorer.score_subgroup(label, subgroup_rows, other_rows, is_test_set=label in test_sets))
+    subgroups.sort(key=lambda subgroup: _get_gap_sort_key(subgroup.gaps.get(overall.headline)))
     return replace(overall, rows=[all_cases, *subgroups])
 
 

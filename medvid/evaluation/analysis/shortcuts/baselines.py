@@ -98,13 +98,20 @@ def compare_with_shortcuts(
 
 
 def _bootstrap_comparison(
-    title: str, model: ResampledCases, column: ResampledCases, metric: CaseMetric, name: str, resamples: int
+    column_name: str,
+    model_cases: ResampledCases,
+    column_cases: ResampledCases,
+    metric: CaseMetric,
+    value_name: str,
+    resamples: int,
 ) -> ShortcutComparison:
     def score_both(indices: Integers) -> dict[str, float]:
-        model_score = metric.summarise(model.resample(indices.tolist())).get(name, math.nan)
-        column_score = metric.summarise(column.resample(indices.tolist())).get(name, math.nan)
+        model_score = metric.summarise(model_cases.resample(indices.tolist())).get(value_name, math.nan)
+        column_score = metric.summarise(column_cases.resample(indices.tolist())).get(value_name, math.nan)
         return {"value": column_score, "lead": model_score - column_score}
 
-    intervals = bootstrap_indices([case.group_id for case in model], score_both, resamples)
-    patients = count_patients(metric, group_by_patient(column).values())[name]
-    return ShortcutComparison(title, name, fall_back_to_wilson(intervals["value"], patients), intervals["lead"])
+    intervals = bootstrap_indices([case.group_id for case in model_cases], score_both, resamples)
+    patients = count_patients(metric, group_by_patient(column_cases).values())[value_name]
+    return ShortcutComparison(
+        column_name, value_name, fall_back_to_wilson(intervals["value"], patients), intervals["lead"]
+    )

@@ -22,15 +22,16 @@ PROPERTIES = ("frame size", "frame rate", "pixel size", "number of frames")
 """The properties of the recording itself that are tested."""
 
 
-def read_columns(cases: Sequence[Case], always: str = "") -> dict[str, list[str]]:
+def read_columns(cases: Sequence[Case], required_column: str = "") -> dict[str, list[str]]:
     """Return the cell of each case in the metadata, the stratum and the view, with one spelling for each value.
 
-    If there are more than `MAX_COLUMNS`, keep ``always`` and those with the fewest values, such as site and machine.
+    Of more than `MAX_COLUMNS`, it keeps ``required_column`` and those with the fewest values, such as site and machine.
     """
     names = list(dict.fromkeys(name for case in cases for name in case.metadata))
     if len(names) > MAX_COLUMNS:
         counts = {name: len({case.metadata.get(name, "") for case in cases}) for name in names}
-        names = sorted((name for name in names if counts[name] > 1), key=lambda name: (name != always, counts[name]))
+        varying_names = [name for name in names if counts[name] > 1]
+        names = sorted(varying_names, key=lambda name: (name != required_column, counts[name]))
     columns = {"view": [case.view for case in cases]}
     columns |= {name: [case.metadata.get(name, "") for case in cases] for name in sorted(names[:MAX_COLUMNS])}
     if any(case.stratum for case in cases):
@@ -49,7 +50,8 @@ def categorise(cases: Sequence[Case], columns: Mapping[str, Sequence[str]]) -> d
     categories = {}
     for name, cells in texts.items():
         distinct, categories[name, False] = np.unique(cells, return_inverse=True)
-        if len(distinct) > NUM_BANDS and name not in serial_columns and (numbers := read_numbers(cells)) is not None:
+        needs_bands = len(distinct) > NUM_BANDS and name not in serial_columns
+        if needs_bands and (numbers := read_numbers(cells)) is not None:
             edges = np.nanquantile(numbers, np.linspace(0, 1, NUM_BANDS + 1)[1:-1])
             categories[name, True] = np.where(np.isnan(numbers), NUM_BANDS, np.searchsorted(edges, numbers))
     return categories
