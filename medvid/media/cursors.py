@@ -76,7 +76,7 @@ class Cursor:
 
     Attributes:
         file: the path and version of the file.
-        frame_index: the index of its frames.
+        frame_table: the number, timestamps and keyframes of its frames.
         next_index: the index of the frame that the decoder outputs next.
         recent: the decoded frames just before that one, oldest first. Normally only the last frame is kept.
 
@@ -88,7 +88,7 @@ class Cursor:
 
     def __init__(self, file: FileVersion, overlap: int = 0) -> None:
         self.file = file
-        self.frame_index = list_frames(file)
+        self.frame_table = list_frames(file)
         self.next_index = 0
         self.recent: deque[VideoFrame] = deque()
         self._overlap = overlap
@@ -104,18 +104,18 @@ class Cursor:
         self._first_needed_stamp = NO_TIMESTAMP  # the decoder may skip only frames that are earlier than this
         self._skippable_stamps = set[int]()  # the frames that it was allowed to skip, so that their absence is no error
 
-        if self._locates_by_timestamp and not self.frame_index.stamps:  # the timestamps cannot identify the frames
+        if self._locates_by_timestamp and not self.frame_table.stamps:  # the timestamps cannot identify the frames
             self._reindex_by_decoding()
 
     @property
     def _locates_by_timestamp(self) -> bool:
         """Whether frames are identified by their timestamps, rather than by the indices of their packets."""
-        return not self.frame_index.packet_indices
+        return not self.frame_table.packet_indices
 
     @property
     def _frame_ids(self) -> Sequence[int]:
         """The ``pts`` that each decoded frame must have."""
-        return self.frame_index.stamps if self._locates_by_timestamp else self.frame_index.packet_indices
+        return self.frame_table.stamps if self._locates_by_timestamp else self.frame_table.packet_indices
 
     @property
     def earliest_index(self) -> int:
@@ -133,7 +133,7 @@ class Cursor:
                 self._advance(index)
             except (_FrameMismatchError, DataError, av.error.FFmpegError) as error:
                 self._restart_with_fallback(error)
-        if self.next_index == self.frame_index.frames:
+        if self.next_index == self.frame_table.frames:
             self.close()
         return self.recent[index - self.next_index]  # a negative position: -1 is the frame that was decoded last
 
@@ -159,7 +159,7 @@ class Cursor:
         elif not self._locates_by_timestamp and self._has_seeked:
             self._may_seek = False
         elif is_mismatch:
-            raise make_truncation_error(self.file.path, self.frame_index.frames, self.next_index) from None
+            raise make_truncation_error(self.file.path, self.frame_table.frames, self.next_index) from None
         else:
             raise error
         self.next_index = 0
@@ -169,9 +169,9 @@ class Cursor:
     def _reindex_by_decoding(self) -> None:
         """List the frames by decoding them. If the decoder loses some, no frame number can be trusted."""
         decoded = list_frames_by_decoding(self.file)
-        if decoded.frames < self.frame_index.frames:
-            raise make_truncation_error(self.file.path, self.frame_index.frames, decoded.frames)
-        self.frame_index = decoded
+        if decoded.frames < self.frame_table.frames:
+            raise make_truncation_error(self.file.path, self.frame_table.frames, decoded.frames)
+        self.frame_table = decoded
 
     def _advance(self, index: int) -> None:
         """Decode up to a frame, seeking to the preceding keyframe if that saves work. Verify each decoded frame.
@@ -199,10 +199,10 @@ class Cursor:
 
     def _choose_keyframe(self, index: int) -> int | None:
         """Return the position, among the keyframes, of the last one up to a frame; None if seeking saves no work."""
-        position = bisect.bisect_right(self.frame_index.keyframes, index) - 1
+        position = bisect.bisect_right(self.frame_table.keyframes, index) - 1
         if not self._may_seek or position < 0:
             return None
-        num_saved_frames = self.frame_index.keyframes[position] - self.next_index
+        num_saved_frames = self.frame_table.keyframes[position] - self.next_index
         return position if num_saved_frames > _MAX_FRAMES_WITHOUT_SEEK else None
 
     def _allow_skipping_before(self, index: int) -> None:
@@ -234,7 +234,7 @@ class Cursor:
     def _open(self) -> InputContainer:
         """Open the file, to decode from its start."""
         path = self.file.path
-        reorder_depth = self.frame_index.reorder_depth if self._uses_fast_path else None
+        reorder_depth = self.frame_table.reorder_depth if self._uses_fast_path else None
         container = open_file(path, trial=reorder_depth is None)
         self._container = container
         self._stream = prepare_stream(container, path)
@@ -259,15 +259,15 @@ class Cursor:
     def _seek(self, container: InputContainer, keyframe_position: int) -> None:
         """Seek to a keyframe, given by its position among the keyframes, and start decoding there."""
         self._has_seeked = True
-        self.next_index = self.frame_index.keyframes[keyframe_position]
+        self.next_index = self.frame_table.keyframes[keyframe_position]
         self.recent.clear()
         if self._locates_by_timestamp:
-            container.seek(self.frame_index.stamps[self.next_index], stream=self._stream)
+            container.seek(self.frame_table.stamps[self.next_index], stream=self._stream)
             self._start_decoding(container, container.demux(self._stream))
         else:
-            packets = self._seek_to_packet(container, self.frame_index.get_seek_point(keyframe_position))
+            packets = self._seek_to_packet(container, self.frame_table.get_seek_point(keyframe_position))
             self._start_decoding(
-                container, packets, first_packet_index=self.frame_index.packet_indices[self.next_index]
+                container, packets, first_packet_index=self.frame_table.packet_indices[self.next_index]
             )
 
     def _seek_to_packet(self, container: InputContainer, point: SeekPoint) -> Iterator[Packet[VideoStream]]:
@@ -360,7 +360,7 @@ def borrow_cursor(file: FileVersion, first_frame: int) -> Iterator[Cursor]:
 def _exceeds_limits(cursors: list[Cursor]) -> bool:
     """Return whether one thread may not keep all of these cursors open."""
     num_files = len({cursor.file for cursor in cursors})
-    num_pixels = sum(math.prod(cursor.frame_index.size) for cursor in cursors)
+    num_pixels = sum(math.prod(cursor.frame_table.size) for cursor in cursors)
     return len(cursors) > MAX_CURSORS or num_files > MAX_FILES or num_pixels > MAX_PIXELS
 
 

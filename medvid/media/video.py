@@ -254,10 +254,10 @@ def read_each(path: str, frames: Sequence[int]) -> Iterator[tuple[list[int], Arr
     # Choose the cursor for the first frame that is not cached. If all are, only its table is used, so any will do.
     first_decoded = next((index for index in indices if frame_cache.get(file, index) is None), sys.maxsize)
     with translate_ffmpeg_errors(path), borrow_cursor(file, max(0, first_decoded)) as cursor:
-        if not cursor.frame_index.frames:
+        if not cursor.frame_table.frames:
             raise _make_empty_error(path)
-        check_range(path, indices, cursor.frame_index.frames)
-        header_size = cursor.frame_index.size
+        check_range(path, indices, cursor.frame_table.frames)
+        header_size = cursor.frame_table.size
         for index in indices:
             if (frame := frame_cache.get(file, index)) is None:
                 frame = cursor.frame(index)
