@@ -27,6 +27,8 @@ Track = tuple[int, int]
 """The identity of an object across frames: the ``label`` and ``object`` of its marks."""
 _CLICK_TOLERANCE_PX = 2
 """A click within so many pixels of an outline is on its object."""
+_MAX_LABEL = UNLABELLED - 1
+"""The highest label that a class can have."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -81,28 +83,27 @@ class Mark:
         if self.corrects is not None:
             return any((mask & self.corrects).any() for mask in masks)
         if positive_points := [point for point, positive in zip(self.points, self.positive, strict=True) if positive]:
-            return any(
-                _crop_box(
-                    mask,
-                    x - _CLICK_TOLERANCE_PX,
-                    y - _CLICK_TOLERANCE_PX,
-                    x + _CLICK_TOLERANCE_PX,
-                    y + _CLICK_TOLERANCE_PX,
-                ).any()
-                for mask in masks
-                for x, y in positive_points
-            )
+            return any(_is_near_mask(point, mask) for mask in masks for point in positive_points)
         if self.box is None:
             return True
-        for mask in masks:
-            components, num_components = ndimage.label(mask, np.ones((3, 3)))
-            boxed = _crop_box(components, *self.box)
-            areas = np.bincount(components.ravel(), minlength=num_components + 1)[1:]
-            areas_in_box = np.bincount(boxed.ravel(), minlength=num_components + 1)[1:]
-            # The overlap is at least half of the component or half of the box, whichever is smaller.
-            if (2 * areas_in_box >= np.minimum(areas, max(boxed.size, 1))).any():
-                return True
-        return False
+        return any(_box_matches_component(self.box, mask) for mask in masks)
+
+    def check(self, size: Size, location: str) -> None:
+        """Raise a DataError, whose message begins with ``location``, if the box or the clicks are invalid."""
+        height, width = size
+        if self.mask is not None and (self.box is not None or self.points):
+            raise DataError(f"{location}: an object has a mask as well as a box or clicks. Give only one of the two.")
+        if len(self.points) != len(self.positive):
+            raise DataError(f"{location}: every click must say whether it lies on the object.")
+        points = list(self.points)
+        if self.box is not None:
+            left, top, right, bottom = self.box
+            if not (left <= right and top <= bottom):
+                raise DataError(f"{location}: a box must be given as left, top, right, bottom.")
+            points += [(left, top), (right, bottom)]
+        for x, y in points:
+            if not (math.isfinite(x + y) and -1 <= x <= width and -1 <= y <= height):
+                raise DataError(f"{location}: ({x:g}, {y:g}) lies outside the frame of {width} x {height} pixels.")
 
 
 @dataclass(frozen=True, eq=False)
@@ -135,15 +136,14 @@ class Drawing:
         labels = [label for label in list_labels(self.mask) if label not in outlined]
         return (*(Mark(label, mask=self.mask == label) for label in labels), *self.marks)
 
-    def list_whole_marks(self) -> list[Mark]:
+    def list_marks_with_hidden_pixels(self) -> list[Mark]:
         """Return `all_marks`, with each outline extended by its pixels that another class covers."""
         marks = list(self.all_marks())
         if not self.covered:
             return marks
         layers = Layers.from_stack((), self.covered)
         hidden_labels = {label for layer in self.covered for label in list_labels(layer)}
-        # UNLABELLED - 1 is the highest possible label, and so stands for "all classes".
-        for label in sorted(hidden_labels & self.find_outlined(UNLABELLED - 1)):
+        for label in sorted(hidden_labels & self.find_outlined(_MAX_LABEL)):
             masks = [mark.mask for mark in marks if mark.label == label and mark.mask is not None]
             covered = layers.find_full_mask(label) & ~np.any(masks, axis=0)
             if not covered.any():
@@ -180,9 +180,9 @@ class Drawing:
         if any(mark.is_prompt for mark in self.marks):
             return self
         top, *covered = self.list_stack(size)
-        return Drawing(self.list_objects(), top, covered=tuple(covered))
+        return Drawing(self.list_instance_marks(), top, covered=tuple(covered))
 
-    def list_objects(self) -> tuple[Mark, ...]:
+    def list_instance_marks(self) -> tuple[Mark, ...]:
         """Return the marks that a label map cannot represent: those of the classes with instance ids."""
         numbered = {mark.label for mark in self.marks if mark.object}
         return tuple(mark for mark in self.marks if mark.label in numbered and (mark.object or mark.is_present))
@@ -243,42 +243,57 @@ class Drawing:
             return drawing
         layers = Layers.from_stack((), self.list_stack(self.covered[0].shape)).renumber(label_mapping)
         if self.mask is None:
-            return drawing.with_layers(layers, drawing.find_outlined(UNLABELLED - 1))
+            return drawing.with_layers(layers, drawing.find_outlined(_MAX_LABEL))
         return replace(drawing, mask=layers.label_map, covered=layers.stack[1:])
 
     def merge_over(self, other: Drawing) -> Drawing:
-        """Merge this drawing over another, which supplies the marks of the objects that this one does not annotate.
+        """Merge this drawing (the upper) over another (the lower), object by object.
 
-        A box or click never replaces an outline: it either marks another object, or is dropped.
+        =================  =================  ===========================================================
+        upper              lower              result
+        =================  =================  ===========================================================
+        nothing            anything           the lower mark
+        outline or absent  anything           the upper mark
+        box or clicks      box, clicks, none  the upper mark
+        box or clicks      outline            the outline, and the upper mark if it is on another object
+        =================  =================  ===========================================================
+
+        A drawing with a ``mask`` hides the lower one entirely. If this drawing adds nothing, ``other`` is returned.
         """
         if self.mask is not None:
             return self
-        # A lower outline is kept unless this drawing outlines the same object, or marks it absent.
         lower_marks = other.all_marks()
-        final_marks = [mark for mark in self.marks if not mark.is_prompt]
-        outlines = [
-            mark for mark in lower_marks if mark.mask is not None and not _has_matching_track(final_marks, mark)
+        upper_outlines_and_absences = [mark for mark in self.marks if not mark.is_prompt]
+        kept_lower_outlines = [
+            mark
+            for mark in lower_marks
+            if mark.mask is not None and not _has_matching_track(upper_outlines_and_absences, mark)
         ]
-        upper_marks = [mark for mark in self.marks if not mark.is_redundant_with(outlines)]
-        if not upper_marks:
+        kept_upper_marks = [mark for mark in self.marks if not mark.is_redundant_with(kept_lower_outlines)]
+        if not kept_upper_marks:
             return other
-        inherited = [mark for mark in lower_marks if mark in outlines or not _has_matching_track(upper_marks, mark)]
+        kept_lower_marks = [
+            mark
+            for mark in lower_marks
+            if mark in kept_lower_outlines or not _has_matching_track(kept_upper_marks, mark)
+        ]
         ignored = other.ignored if self.ignored is None else self.ignored
-        covered = [_fit_placeholders(layer, upper_marks, inherited) for layer in self.covered]
-        return Drawing((*inherited, *upper_marks), ignored=ignored, covered=tuple(covered))
+        covered = [_fit_placeholders(layer, kept_upper_marks, kept_lower_marks) for layer in self.covered]
+        return Drawing((*kept_lower_marks, *kept_upper_marks), ignored=ignored, covered=tuple(covered))
 
     def merge_outlines(self, other: Drawing) -> Drawing:
         """Return this drawing with the outlines of another for the classes that have only a box or clicks here.
 
         The outlines fill only background and unlabelled pixels. A drawing without a ``mask`` is returned unchanged.
         """
-        hinted = {mark.label for mark in self.marks if mark.is_prompt}
-        outlines = [mark for mark in other.all_marks() if mark.mask is not None and mark.label in hinted]
+        prompted_labels = {mark.label for mark in self.marks if mark.is_prompt}
+        outlines = [mark for mark in other.all_marks() if mark.mask is not None and mark.label in prompted_labels]
         if self.mask is None or not outlines:
             return self
         mask = self.mask.copy()
+        has_no_class = ~_find_class_pixels(self.mask)
         for mark in outlines:
-            mask[np.logical_and(np.asarray(mark.mask), np.isin(self.mask, (0, UNLABELLED)))] = mark.label
+            mask[np.logical_and(np.asarray(mark.mask), has_no_class)] = mark.label
         remaining_marks = [mark for mark in self.all_marks() if not mark.is_redundant_with(outlines)]
         return replace(self, marks=(*outlines, *remaining_marks), mask=mask)
 
@@ -301,15 +316,22 @@ class Drawing:
                 f"{location}: there is no class {invalid_labels[0]}, as there are {num_classes}. Add it first."
             )
         for mark in self.marks:
-            if mark.mask is not None and (mark.box is not None or mark.points):
-                raise DataError(f"{location}: an object has a mask as well as a box or clicks. Leave out either.")
-            if len(mark.points) != len(mark.positive):
-                raise DataError(f"{location}: every click must say whether it lies on the object.")
-            if mark.box is not None and not (mark.box[0] <= mark.box[2] and mark.box[1] <= mark.box[3]):
-                raise DataError(f"{location}: a box is left, top, right, bottom.")
-            for x, y in (*mark.points, *((mark.box[:2], mark.box[2:]) if mark.box else ())):
-                if not (math.isfinite(x + y) and -1 <= x <= width and -1 <= y <= height):
-                    raise DataError(f"{location}: ({x:g}, {y:g}) lies outside the frame of {width} x {height} pixels.")
+            mark.check(size, location)
+
+
+def _is_near_mask(point: Point, mask: Array) -> bool:
+    x, y = point
+    margin = _CLICK_TOLERANCE_PX
+    return bool(_crop_box(mask, x - margin, y - margin, x + margin, y + margin).any())
+
+
+def _box_matches_component(box: tuple[float, float, float, float], mask: Array) -> bool:
+    """Return whether a box and a connected component of a mask overlap in at least half of the smaller of the two."""
+    components, num_components = ndimage.label(mask, np.ones((3, 3)))
+    boxed = _crop_box(components, *box)
+    areas = np.bincount(components.ravel(), minlength=num_components + 1)[1:]
+    areas_in_box = np.bincount(boxed.ravel(), minlength=num_components + 1)[1:]
+    return bool((2 * areas_in_box >= np.minimum(areas, max(boxed.size, 1))).any())
 
 
 def _find_class_pixels(mask: Array) -> Array:
@@ -337,4 +359,6 @@ def _has_matching_track(marks: Iterable[Mark], other: Mark) -> bool:
 
 def tracks_may_match(first: Track, second: Track) -> bool:
     """Return whether two tracks may be the same object. The instance id 0 matches any object of its class."""
-    return first == second or (first[0] == second[0] and 0 in (first[1], second[1]))
+    first_label, first_id = first
+    second_label, second_id = second
+    return first_label == second_label and (first_id == second_id or 0 in (first_id, second_id))

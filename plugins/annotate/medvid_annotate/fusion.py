@@ -118,7 +118,11 @@ class Fusion:
         keyframe = origin.keyframe
         distance = abs(frame - keyframe.frame)
         # On the keyframe itself, only the objects that have a box or clicks need SAM 2's mask.
-        sources = origin.sources if distance else tuple(track for track in origin.sources if track in keyframe.hinted)
+        sources = (
+            origin.sources
+            if distance
+            else tuple(track for track in origin.sources if track in keyframe.prompted_tracks)
+        )
         if not sources:
             return None
         object_indices = [keyframe.present.index(source) for source in sources]

@@ -17,7 +17,7 @@ drawings, without running SAM 2. ``propagation.py`` runs its passes, and ``fusio
 from bisect import bisect_left
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from itertools import combinations
+from itertools import combinations, pairwise
 
 import numpy as np
 
@@ -36,7 +36,7 @@ class Keyframe:
         is_complete: whether the frame is fully annotated by hand.
         present: the tracks that it shows, in order.
         absent: the tracks that are marked absent, each with whether it remains absent until it is drawn again.
-        hinted: the tracks that have only a box or clicks, so that the model must find their outline.
+        prompted_tracks: the tracks that have only a box or clicks, so that the model must find their outline.
         settled: the classes that are outlined or marked absent, so that they need no prediction.
         prompt_digest: the hash of the prompts for SAM 2.
         occlusions: pairs of the label of a class and of another that it covers.
@@ -47,7 +47,7 @@ class Keyframe:
     is_complete: bool
     present: tuple[Track, ...]
     absent: dict[Track, bool]
-    hinted: frozenset[Track]
+    prompted_tracks: frozenset[Track]
     settled: frozenset[int]
     prompt_digest: str
     occlusions: frozenset[tuple[int, int]]
@@ -55,7 +55,7 @@ class Keyframe:
     @classmethod
     def from_drawing(cls, frame: int, drawing: Drawing, settled: Collection[int]) -> Keyframe:
         """Summarise a drawing. ``settled`` are the classes that need no prediction on its frame."""
-        marks = drawing.list_whole_marks()
+        marks = drawing.list_marks_with_hidden_pixels()
         prompts = [mark for mark in marks if mark.is_present]
         present = tuple(dict.fromkeys(mark.track for mark in prompts))
         return cls(
@@ -64,7 +64,7 @@ class Keyframe:
             is_complete=drawing.is_complete,
             present=present,
             absent={mark.track: mark.stays_away for mark in marks if mark.track not in present},
-            hinted=frozenset(mark.track for mark in marks if mark.is_prompt),
+            prompted_tracks=frozenset(mark.track for mark in marks if mark.is_prompt),
             settled=frozenset(settled),
             prompt_digest=hash_value([[present.index(mark.track), hash_prompt(mark)] for mark in prompts]),
             occlusions=_find_occlusions(drawing, prompts),
@@ -75,7 +75,7 @@ class Keyframe:
         """The classes that it annotates, as present or as absent."""
         return {label for label, _ in (*self.present, *self.absent)} | self.settled
 
-    def sources(self, track: Track) -> tuple[Track, ...] | None:
+    def find_matching_tracks(self, track: Track) -> tuple[Track, ...] | None:
         """Return the tracks of this keyframe from which a given track can be propagated.
 
         The result is an empty tuple if the object is absent here, and None if this keyframe says nothing about it.
@@ -86,11 +86,12 @@ class Keyframe:
         if instance_id and track in self.present:
             return (track,)
         # Without an exact match, all objects of the class are used, provided that the keyframe annotates the class.
-        if (
+        annotates_class = (
             self.is_complete
             or any(tracks_may_match(track, other) for other in self.present)
             or (label, 0) in self.absent
-        ):
+        )
+        if annotates_class:
             return tuple(other for other in self.present if other[0] == label)
         return None
 
@@ -160,23 +161,29 @@ class PropagationPlan:
         self.tracks = sorted({track for keyframe in keyframes for track in keyframe.present})
         self.ranks = _rank_classes({pair for keyframe in keyframes for pair in keyframe.occlusions})
         # By track: the keyframes that show it or mark it absent. Each of them ends the passes from its neighbours.
-        self._anchors = {
-            track: [frame for frame, keyframe in self.keyframes.items() if keyframe.sources(track) is not None]
+        self._keyframes_by_track = {
+            track: [
+                frame for frame, keyframe in self.keyframes.items() if keyframe.find_matching_tracks(track) is not None
+            ]
             for track in self.tracks
         }
-        # By (keyframe, direction): how many frames to track. A box or clicks need a pass even with no frame to track,
-        # since SAM 2 must find their outline on the keyframe itself.
-        steps_by_start = {(keyframe.frame, 1): 0 for keyframe in keyframes if keyframe.hinted}
-        for track, anchors in self._anchors.items():
-            # Visit each gap between two anchors. The ends of the video count as anchors at -1 and at `frames`.
-            for before, after in zip([-1, *anchors], [*anchors, frames], strict=True):
-                if after - before <= 1:  # no frame lies between the two
+        self.passes = self._plan_passes(frames)
+
+    def _plan_passes(self, num_frames: int) -> dict[tuple[int, int], range]:
+        """Return the frames of each pass, by its keyframe and direction. It is as long as its longest track needs."""
+        # A box or clicks need a pass even with no frame to track, since SAM 2 must outline them on the keyframe itself.
+        steps_by_start = {(frame, 1): 0 for frame, keyframe in self.keyframes.items() if keyframe.prompted_tracks}
+        for track, track_keyframes in self._keyframes_by_track.items():
+            # Visit each gap: before the track's first keyframe, between two of them, and after the last.
+            for before, after in pairwise([-1, *track_keyframes, num_frames]):
+                gap_length = after - before - 1
+                if gap_length <= 0:
                     continue
                 for origin in self.origins(track, before + 1):
                     if origin.sources:
-                        start = origin.keyframe.frame, origin.direction
-                        steps_by_start[start] = max(steps_by_start.get(start, 0), after - before - 1)
-        self.passes = {
+                        start = (origin.keyframe.frame, origin.direction)
+                        steps_by_start[start] = max(steps_by_start.get(start, 0), gap_length)
+        return {
             (frame, direction): range(frame, frame + direction * (steps + 1), direction)
             for (frame, direction), steps in sorted(steps_by_start.items())
         }
@@ -191,10 +198,10 @@ class PropagationPlan:
         """The classes that any drawing or the proposal annotates."""
         return set(self.proposed).union(*(keyframe.annotated_labels for keyframe in self.keyframes.values()))
 
-    def is_local(self, frame: int) -> bool:
+    def affects_only_own_frame(self, frame: int) -> bool:
         """Return whether a frame's drawing, if it has one, needs no SAM 2 and affects no other frame."""
         keyframe = self.keyframes.get(frame)
-        return keyframe is None or (not keyframe.hinted and keyframe.annotated_labels <= self.proposed)
+        return keyframe is None or (not keyframe.prompted_tracks and keyframe.annotated_labels <= self.proposed)
 
     def origins(self, track: Track, frame: int) -> list[TrackStart]:
         """Return the keyframes from which a track is propagated to a frame.
@@ -202,19 +209,22 @@ class PropagationPlan:
         These are the nearest on either side that annotate the track, or only the frame itself if it does. A proposed
         class is never propagated, and an object that was marked to stay absent is not tracked back from a later frame.
         """
-        anchors = self._anchors[track]
-        position = bisect_left(anchors, frame)
-        starts = [(anchors[position - 1], 1)] if position else []
-        if anchors[position : position + 1] == [frame]:
-            starts = [(frame, 1)]
-        elif track[0] in self.proposed:
-            starts = []
-        elif position < len(anchors):
-            stays_absent = position > 0 and self.keyframes[anchors[position - 1]].absent.get(track)
-            if not stays_absent:
-                starts.append((anchors[position], -1))
+        label, _ = track
+        track_keyframes = self._keyframes_by_track[track]
+        position = bisect_left(track_keyframes, frame)
+        previous = track_keyframes[position - 1] if position else None
+        following = track_keyframes[position] if position < len(track_keyframes) else None
+        starts = []  # pairs of a keyframe and a direction
+        if following == frame:
+            starts.append((frame, 1))
+        elif label not in self.proposed:
+            stays_absent = previous is not None and self.keyframes[previous].absent.get(track)
+            if previous is not None:
+                starts.append((previous, 1))
+            if following is not None and not stays_absent:
+                starts.append((following, -1))
         return [
-            TrackStart(self.keyframes[start], direction, self.keyframes[start].sources(track) or ())
+            TrackStart(self.keyframes[start], direction, self.keyframes[start].find_matching_tracks(track) or ())
             for start, direction in starts
         ]
 

@@ -14,8 +14,10 @@ This module merges and stores; ``propagation.py`` runs SAM 2. The terms:
 - A *proposal* is a trained model's prediction for a whole video.
 - A class is *settled* on a keyframe if it is outlined or marked absent there, so that it needs no prediction.
 - A class is *unknown* in a video if nobody has annotated it. That differs from absent: its pixels are not known.
-- A video's *record* holds, as ``key``, a hash of the inputs from which its masks were computed (`Project.hash_plan`).
-  The masks are out of date when the present inputs have another hash, or when the key has been cleared.
+- The *coverage* of a video's masks lists its unknown and its absent classes.
+
+Out-of-date masks are detected as in a cache: a video's `MaskRecord` stores, as ``key``, a hash of the inputs from which
+its masks were computed (`Project.hash_plan`). If the present inputs have another hash, the masks must be recomputed.
 """
 
 import threading
@@ -23,6 +25,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import NamedTuple
 
 from medvid.cohort.pseudonymisation import pseudonymise_index
 from medvid.cohort.pseudonyms import pseudonym, write_paths
@@ -38,7 +41,7 @@ from medvid_annotate.opening import open_folder
 from medvid_annotate.plan import Keyframe, PropagationPlan, hash_drawing
 from medvid_annotate.proposals import Proposal
 from medvid_annotate.review import VIDEOS_TABLE, RankedVideo, Review, UncertainFrame, write_table
-from medvid_annotate.sources import Keyframes, read_sources
+from medvid_annotate.sources import DrawingLoaders, read_sources
 from medvid_annotate.store import MaskRecord, VideoStore
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, drop_masks
@@ -66,6 +69,13 @@ class Video:
     def frames(self) -> int:
         """The number of its frames."""
         return self.case.frames
+
+
+class _CachedReview(NamedTuple):
+    """A video's review, and the modification time, inode and size of the record file that it was computed from."""
+
+    file_version: tuple[int, ...]
+    review: Review
 
 
 class Project:
@@ -107,7 +117,7 @@ class Project:
         agreed: bool = False,
         only: Sequence[str] = (),
     ) -> None:
-        self._only = only
+        self._selected_case_ids = only
         self.folder = open_folder(Path(folder), None if out is None else Path(out), settings, prompts)
         self.tracker = Tracker.from_options(self.folder, weights, image_size, agreed)
         self.out = self.folder.path
@@ -116,9 +126,8 @@ class Project:
         self.skipped: dict[str, str] = {}
         self.notes: list[str] = []
         # By video: the loaders of the annotations in the user's source files.
-        self._sources: dict[str, Keyframes] = {}
-        # By video: the version of its record file, and the review that was computed from that version.
-        self._reviews: dict[str, tuple[tuple[int, ...], Review]] = {}
+        self._source_loaders: dict[str, DrawingLoaders] = {}
+        self._reviews: dict[str, _CachedReview] = {}
         self.read_source()
 
     def read_source(self) -> None:
@@ -127,23 +136,19 @@ class Project:
         This also adds the source files' classes to the project, and creates and saves the output folder.
         """
         index = self.folder.list_source()
-        skipped: dict[str, str] = {}
         num_old_classes = len(self.classes)
-        sources = read_sources(self.folder, index, skipped)
+        skipped: dict[str, str] = {}
+        loaders_by_original_id = read_sources(self.folder, index, skipped)
         # Pseudonymisation may change the case ids but keeps their order, so the old and new ids are paired by position.
         original_ids = [case.case_id for case in index.cases]
         index = pseudonymise_index(replace(index, skipped={**index.skipped, **skipped}))
-        sources = {
-            case.case_id: sources[name] for name, case in zip(original_ids, index.cases, strict=True) if name in sources
+        loaders_by_id = {
+            case.case_id: loaders_by_original_id[original_id]
+            for original_id, case in zip(original_ids, index.cases, strict=True)
+            if original_id in loaders_by_original_id
         }
-        skipped.clear()
-        for name, case in self.folder.assign_folders([case for case in index.cases if case.case_id in sources]).items():
-            try:
-                self.videos[name] = Video(name, case, image_size(case.streams["video"]))
-                self._sources[name] = sources[case.case_id]
-            except DataError as error:
-                skipped[case.case_id] = str(error)
-        self.skipped = {**index.skipped, **skipped}
+        unreadable = self._add_videos([case for case in index.cases if case.case_id in loaders_by_id], loaders_by_id)
+        self.skipped = {**index.skipped, **unreadable}
         self.out.mkdir(parents=True, exist_ok=True)
         # If the source files have gained classes, the existing drawings and masks say nothing about those.
         if 0 < num_old_classes < len(self.classes):
@@ -151,12 +156,23 @@ class Project:
         self.folder.save()
         self.notes = [write_paths(self.out, index.paths)] if index.paths else []
 
-    def list_chosen(self) -> list[Video]:
+    def _add_videos(self, cases: list[Case], loaders_by_id: dict[str, DrawingLoaders]) -> dict[str, str]:
+        """Register the cases as videos of the project. Return the error of each that cannot be read, by case id."""
+        unreadable = {}
+        for name, case in self.folder.assign_folders(cases).items():
+            try:
+                self.videos[name] = Video(name, case, image_size(case.streams["video"]))
+                self._source_loaders[name] = loaders_by_id[case.case_id]
+            except DataError as error:
+                unreadable[case.case_id] = str(error)
+        return unreadable
+
+    def list_selected_videos(self) -> list[Video]:
         """Return the videos that ``only`` names, or all."""
         by_id = {video.case.case_id: video for video in self.videos.values()}
         # The user may give a case's original id, although the project knows the case by its pseudonym.
-        pseudonyms = {name: pseudonym("patient", name) for name in self._only if name not in by_id}
-        only = [pseudonyms[name] if pseudonyms.get(name) in by_id else name for name in self._only]
+        pseudonyms = {name: pseudonym("patient", name) for name in self._selected_case_ids if name not in by_id}
+        only = [pseudonyms[name] if pseudonyms.get(name) in by_id else name for name in self._selected_case_ids]
         if unknown := next((name for name in only if name not in by_id), ""):
             raise DataError(f"--only {unknown}: there is no such video.{did_you_mean(unknown, by_id)}")
         return [by_id[name] for name in dict.fromkeys(only)] or list(self.videos.values())
@@ -191,9 +207,8 @@ class Project:
         record = store.record()
         coverage = self.find_coverage(video, plan)
         origins: list[MaskOrigin] = ["unlabelled"] * self.videos[video].frames
-        for frame in (record.drawn | record.model_labelled).intersection(
-            store.list_masked_frames(), range(len(origins))
-        ):
+        recorded_frames = record.drawn | record.model_labelled
+        for frame in recorded_frames.intersection(store.list_masked_frames(), range(len(origins))):
             origins[frame] = "model-labelled"
         for frame, keyframe in plan.keyframes.items():
             if coverage.is_drawn(keyframe):
@@ -202,11 +217,12 @@ class Project:
 
     def keyframes(self, video: str) -> list[int]:
         """Return the frames on which a person drew anything."""
-        return sorted({*self.store(video).drawn(), *self._sources[video]} & {*range(self.videos[video].frames)})
+        annotated_frames = {*self.store(video).drawn(), *self._source_loaders[video]}
+        return sorted(annotated_frames.intersection(range(self.videos[video].frames)))
 
     def read_source_drawing(self, video: str, frame: int) -> Drawing | None:
         """Return a frame's annotation in the user's source files."""
-        load = self._sources[video].get(frame)
+        load = self._source_loaders[video].get(frame)
         return load() if load else None
 
     def drawing(self, video: str, frame: int) -> Drawing | None:
@@ -220,17 +236,22 @@ class Project:
         source = self.read_source_drawing(video, frame)
         if source is None:
             return project_drawing
-        # The source annotation has changed since the frame was drawn here, so it may have new outlines.
         if project_drawing is not None and hash_drawing(source) != source_digest:
+            # The source annotation has changed since the frame was drawn here, so it may have new outlines.
             project_drawing = project_drawing.merge_outlines(source)
+        return self._merge_over_source(project_drawing, source, self.videos[video].size)
+
+    def _merge_over_source(self, project_drawing: Drawing | None, source: Drawing, size: Size) -> Drawing:
+        """Return the annotation from the user's source files, with this project's drawing on top of it."""
         # A source label map says nothing about classes that were added here, so it must not mark them as absent.
-        unknown = set(self.folder.added) - self.folder.source_class_names
-        limited = source.limit_to(label for label, name in enumerate(self.classes, 1) if name not in unknown)
-        merged = limited if project_drawing is None else project_drawing.merge_over(limited)
-        # `merge_over` returns its argument itself if the project's drawing adds nothing to it.
-        if merged is limited:
-            return limited if unknown else source
-        return merged.complete(len(self.classes), self.videos[video].size) if source.is_complete else merged
+        added_classes = set(self.folder.added) - self.folder.source_class_names
+        source_labels = [label for label, name in enumerate(self.classes, 1) if name not in added_classes]
+        source_as_marks = source.limit_to(source_labels)
+        merged = source_as_marks if project_drawing is None else project_drawing.merge_over(source_as_marks)
+        project_adds_nothing = merged is source_as_marks
+        if project_adds_nothing:
+            return source_as_marks if added_classes else source
+        return merged.complete(len(self.classes), size) if source.is_complete else merged
 
     def _summarise_keyframe(self, video: str, frame: int) -> Keyframe | None:
         """Return the summary of a frame's drawing; None if it has none."""
@@ -243,12 +264,12 @@ class Project:
         # outlined in this project are settled.
         if source and not source.is_complete:
             stored = self.store(video).read_drawing(frame)
-            settled &= stored[0].find_outlined(len(self.classes)) if stored else set()
+            settled &= stored.drawing.find_outlined(len(self.classes)) if stored else set()
         return Keyframe.from_drawing(frame, drawing, settled)
 
-    def find_unknown(self, video: str, plan: PropagationPlan) -> list[int]:
+    def list_unknown_classes(self, video: str, plan: PropagationPlan) -> list[int]:
         """Return the classes that no drawing, source file or proposal annotates in a video."""
-        source_class_names = self.folder.source_class_names if self._sources[video] else ()
+        source_class_names = self.folder.source_class_names if self._source_loaders[video] else ()
         annotated_labels = plan.annotated_labels
         return [
             label
@@ -257,21 +278,27 @@ class Project:
         ]
 
     def find_coverage(self, video: str, plan: PropagationPlan, record: MaskRecord | None = None) -> ClassCoverage:
-        """Return which classes a video's masks hold now. A class that they lack is added by the next propagation."""
+        """Return which classes are unknown, and which absent, in the masks that a video has now.
+
+        Propagated masks hold only the classes that were annotated when they were computed, so their record decides. If
+        only the keyframes have masks, these follow the drawings at once, so the plan decides.
+        """
         record = record or self.store(video).record()
-        # Masks that were propagated to other frames hold only the classes that were known at that time.
-        if record.model_labelled.difference(plan.keyframes):
+        has_propagated_masks = bool(record.model_labelled.difference(plan.keyframes))
+        if has_propagated_masks:
             return self._build_coverage(plan, record.unknown)
         return self.find_planned_coverage(video, plan)
 
     def find_planned_coverage(self, video: str, plan: PropagationPlan) -> ClassCoverage:
         """Return which classes a video's masks will hold once all of them are recomputed."""
-        return self._build_coverage(plan, self.find_unknown(video, plan))
+        return self._build_coverage(plan, self.list_unknown_classes(video, plan))
 
     def _build_coverage(self, plan: PropagationPlan, unknown: Iterable[int]) -> ClassCoverage:
         # A class is absent from the video if it is annotated, but no keyframe shows it and no model proposed it.
-        absent = plan.annotated_labels - plan.proposed - {label for label, _ in plan.tracks}
-        return ClassCoverage(frozenset(range(1, len(self.classes) + 1)), frozenset(unknown), frozenset(absent))
+        tracked_labels = {label for label, _ in plan.tracks}
+        absent = plan.annotated_labels - plan.proposed - tracked_labels
+        all_labels = frozenset(range(1, len(self.classes) + 1))
+        return ClassCoverage(all_labels, frozenset(unknown), frozenset(absent))
 
     def read_predicted(self, video: str, frame: int, plan: PropagationPlan, record: MaskRecord | None = None) -> Layers:
         """Return a frame's predicted masks from the last propagation, including their hidden pixels."""
@@ -294,41 +321,56 @@ class Project:
             drawing.check(store.size, len(self.classes), f"{video}, frame {frame}")
         with self.lock:
             plan = self.plan(video)
-            # A mask file that was edited in an image editor would be overwritten, so its edit is merged in first.
-            if (
-                drawing
-                and drawing.mask is None
-                and (edit := store.read_edited_mask(frame, store.record().checksums)) is not None
-            ):
-                drawing = drawing.merge_over(self._read_edit(video, frame, plan, edit))
-            self._draw(video, frame, drawing, plan)
+            if drawing is not None and drawing.mask is None:
+                # A mask file that was edited in an image editor would be overwritten, so its edit is merged in first.
+                edited_mask = store.read_edited_mask(frame, store.record().checksums)
+                if edited_mask is not None:
+                    drawing = drawing.merge_over(self._read_edit(video, frame, plan, edited_mask))
+            self._store_drawing(video, frame, drawing, plan)
 
-    def _draw(self, video: str, frame: int, drawing: Drawing | None, old_plan: PropagationPlan) -> PropagationPlan:
+    def _store_drawing(
+        self, video: str, frame: int, drawing: Drawing | None, old_plan: PropagationPlan
+    ) -> PropagationPlan:
         """Store a drawing, rewrite the masks that it changes without running SAM 2, and return the new plan."""
         store = self.store(video)
         record = store.record()
         predicted = self.read_predicted(video, frame, old_plan, record)
         store.write_drawing(frame, drawing, hash_drawing(self.read_source_drawing(video, frame)))
-        keyframes = old_plan.keyframes | {frame: self._summarise_keyframe(video, frame)}
-        plan = PropagationPlan(list(filter(None, keyframes.values())), self.videos[video].frames, old_plan.proposed)
+        plan = self._update_plan(video, frame, old_plan)
         coverage = self.find_coverage(video, plan, record)
         mask = self.derive_mask(video, frame, plan, coverage, predicted)
         masks = [(frame, mask)]
-        # If the set of annotated classes has changed, so have the masks of the other keyframes.
-        if coverage != self.find_coverage(video, old_plan, record) or coverage.unknown != set(record.unknown):
+
+        old_coverage = self.find_coverage(video, old_plan, record)
+        have_annotated_classes_changed = coverage != old_coverage or coverage.unknown != set(record.unknown)
+        if have_annotated_classes_changed:  # this also changes the masks of the other keyframes
             masks += self._derive_keyframes(video, plan, coverage, plan.keyframes.keys() - {frame})
-        # The video's masks need no new propagation in two cases: they were up to date and the edit affects only this
-        # frame, or the edit restores the drawings that they were computed from, as an undo does. Otherwise, the key is
-        # cleared, and its last value is kept so that such an undo can be recognised later.
-        key = self.hash_plan(video, plan)
-        last_key = record.key or record.key_before_edits
-        is_local = old_plan.is_local(frame) and plan.is_local(frame) and record.key == self.hash_plan(video, old_plan)
-        is_current = mask.origin != "unlabelled" and (is_local or key == last_key)
-        keys = {"key": key} if is_current else {"key": "", "key_before_edits": last_key}
-        store.write_masks(masks, coverage.unknown, recording=self._get_recording(video, record), **keys)
+
+        if mask.origin != "unlabelled" and not self._needs_propagation(video, frame, record, old_plan, plan):
+            key_entries = {"key": self.hash_plan(video, plan)}
+        else:
+            # An empty key marks the masks as out of date. Its last value is kept, so that an undo can be recognised.
+            key_entries = {"key": "", "key_before_edits": record.key or record.key_before_edits}
+        store.write_masks(masks, coverage.unknown, recording=self._get_video_fingerprint(video, record), **key_entries)
         return plan
 
-    def _get_recording(self, video: str, record: MaskRecord) -> str:
+    def _update_plan(self, video: str, frame: int, old_plan: PropagationPlan) -> PropagationPlan:
+        """Return a video's plan after the drawing of one frame has changed, without reading the other drawings."""
+        keyframes = old_plan.keyframes | {frame: self._summarise_keyframe(video, frame)}
+        return PropagationPlan(list(filter(None, keyframes.values())), self.videos[video].frames, old_plan.proposed)
+
+    def _needs_propagation(
+        self, video: str, frame: int, record: MaskRecord, old_plan: PropagationPlan, new_plan: PropagationPlan
+    ) -> bool:
+        """Return whether the masks of a video's other frames are out of date after one frame's drawing has changed."""
+        affects_only_this_frame = old_plan.affects_only_own_frame(frame) and new_plan.affects_only_own_frame(frame)
+        if affects_only_this_frame and record.key == self.hash_plan(video, old_plan):
+            return False  # they were up to date, and remain so
+        # An edit such as an undo may restore the drawings that the masks were computed from.
+        last_valid_key = record.key or record.key_before_edits
+        return self.hash_plan(video, new_plan) != last_valid_key
+
+    def _get_video_fingerprint(self, video: str, record: MaskRecord) -> str:
         """Return the fingerprint of the video that the masks were made from; without masks, the video's present one."""
         return record.recording or self.videos[video].case.recording
 
@@ -348,7 +390,7 @@ class Project:
         store = self.store(video)
         coverage = self.find_coverage(video, plan)
         masks = self._derive_keyframes(video, plan, coverage, plan.keyframes)
-        store.write_masks(masks, coverage.unknown, key="", recording=self._get_recording(video, store.record()))
+        store.write_masks(masks, coverage.unknown, key="", recording=self._get_video_fingerprint(video, store.record()))
 
     def adopt_edits(self, video: str) -> list[int]:
         """Convert masks that were edited by hand in the output folder to drawings, and return their frames."""
@@ -358,9 +400,13 @@ class Project:
             checksums = store.record().checksums
             plan = None
             for frame in store.list_masked_frames():
-                if frame < self.videos[video].frames and (edit := store.read_edited_mask(frame, checksums)) is not None:
+                if frame >= self.videos[video].frames:
+                    continue
+                edited_mask = store.read_edited_mask(frame, checksums)
+                if edited_mask is not None:
                     plan = plan or self.plan(video)
-                    plan = self._draw(video, frame, self._read_edit(video, frame, plan, edit), plan)
+                    drawing = self._read_edit(video, frame, plan, edited_mask)
+                    plan = self._store_drawing(video, frame, drawing, plan)
                     adopted.append(frame)
         return adopted
 
@@ -378,10 +424,9 @@ class Project:
             stored = store.read_drawing(frame)
             if stored is None:
                 continue
-            _, old_source_digest = stored
             source_digest = hash_drawing(self.read_source_drawing(video, frame))
             # No conflict if the source has no annotation, is unchanged, or equals the drawing that is used.
-            if source_digest not in ("", old_source_digest, hash_drawing(self.drawing(video, frame))):
+            if source_digest not in ("", stored.source_digest, hash_drawing(self.drawing(video, frame))):
                 frames.append(frame)
         return frames
 
@@ -389,9 +434,8 @@ class Project:
         """Return a video's propagation plan: which objects are tracked from which keyframes."""
         keyframes = filter(None, (self._summarise_keyframe(video, frame) for frame in self.keyframes(video)))
         proposal = self.proposal(video)
-        return PropagationPlan(
-            list(keyframes), self.videos[video].frames, filter(None, proposal.labels) if proposal else ()
-        )
+        proposed_labels = filter(None, proposal.labels) if proposal else ()
+        return PropagationPlan(list(keyframes), self.videos[video].frames, proposed_labels)
 
     def proposal(self, video: str) -> Proposal | None:
         """Return what a trained model has proposed for a video, if anything."""
@@ -406,32 +450,35 @@ class Project:
     def hash_plan(self, video: str, plan: PropagationPlan) -> str:
         """Return a hash of what the masks of a video depend on."""
         digests = {frame: keyframe.digest for frame, keyframe in plan.keyframes.items()}
-        return self.hash_inputs(video, digests, *([self.store(video).record().proposal] if plan.proposed else []))
+        if plan.proposed:
+            return self.hash_inputs(video, digests, self.store(video).record().proposal)
+        return self.hash_inputs(video, digests)
 
     def is_current(self, video: str, plan: PropagationPlan | None = None) -> bool:
         """Return whether a video's masks are up to date with its drawings."""
         plan = plan or self.plan(video)
         store = self.store(video)
         record = store.record()
-        masked = set(store.list_masked_frames())
+        frames_with_file = set(store.list_masked_frames())
         if plan.is_empty:
-            return not masked
-        if self.has_other_frames(video) or record.unknown != self.find_unknown(video, plan):
+            return not frames_with_file
+        if self.have_video_files_changed(video):
             return False
-        has_all_files = record.drawn | record.model_labelled <= masked
-        return has_all_files and not record.unfinished and record.key == self.hash_plan(video, plan)
+        has_same_classes = record.unknown == self.list_unknown_classes(video, plan)
+        is_fully_written = not record.unfinished and (record.drawn | record.model_labelled) <= frames_with_file
+        return has_same_classes and is_fully_written and record.key == self.hash_plan(video, plan)
 
     def find_files(self, video: str) -> CaseFiles:
         """Return the files that hold the frames of a video."""
         return CaseFiles(drop_masks(self.videos[video].case))
 
-    def has_other_frames(self, video: str) -> bool:
+    def have_video_files_changed(self, video: str) -> bool:
         """Return whether a video's files have changed since its masks were made."""
         return self.find_files(video).differ_from(read_json(self.store(video).record_file))
 
     def forget_changed_frames(self, video: str) -> None:
         """Drop the cached tracking results and the proposal of a video whose files have changed."""
-        if self.has_other_frames(video):
+        if self.have_video_files_changed(video):
             store = self.store(video)
             for path in store.work.glob("*.zip"):
                 path.unlink()
@@ -447,15 +494,18 @@ class Project:
         with ExitStack() as stack:
             with suppress(NoLocksError):
                 if not stack.enter_context(hold_lock(work / ".lock")):
-                    raise DataError(f"{video} is being spread by another process. Wait for it, or stop it.")
+                    raise DataError(f"Another process is propagating the masks of {video}. Wait for it, or stop it.")
             yield
 
     def read_uncertainties(self, video: str) -> dict[int, tuple[float, str]]:
         """Return the uncertainty of each model-labelled frame, from 0 to 1, and its main reason."""
         record = self.store(video).record()
-        texts = {frame: record.doubts.get(frame, "0") for frame in sorted(record.model_labelled)}
-        # Each text is a number, a space and a reason, such as "0.31 SAM 2 is unsure of the outline".
-        return {frame: (float(text.partition(" ")[0]), text.partition(" ")[2]) for frame, text in texts.items()}
+        uncertainties = {}
+        for frame in sorted(record.model_labelled):
+            # The record holds a text such as "0.31 SAM 2 is unsure of the outline".
+            number, _, reason = record.doubts.get(frame, "0").partition(" ")
+            uncertainties[frame] = (float(number), reason)
+        return uncertainties
 
     def review(self, video: str | None = None) -> list[UncertainFrame]:
         """Return the frames to review, of one video or of all, worst first."""
@@ -471,13 +521,12 @@ class Project:
         if path.exists():
             status = path.stat()
             version = (status.st_mtime_ns, status.st_ino, status.st_size)
-        if video not in self._reviews or self._reviews[video][0] != version:
-            frames = self.videos[video].frames
-            self._reviews[video] = (
-                version,
-                Review.from_uncertainties(video, frames, self.read_uncertainties(video), bool(self.proposal(video))),
-            )
-        return self._reviews[video][1]
+        if video not in self._reviews or self._reviews[video].file_version != version:
+            uncertainties = self.read_uncertainties(video)
+            has_proposal = bool(self.proposal(video))
+            review = Review.from_uncertainties(video, self.videos[video].frames, uncertainties, has_proposal)
+            self._reviews[video] = _CachedReview(version, review)
+        return self._reviews[video].review
 
     def rank_videos(self) -> list[RankedVideo]:
         """Return the videos whose masks a trained model has proposed, worst first."""

@@ -87,7 +87,7 @@ def update_masks(project: Project, video: str) -> None:
         plan = project.plan(video)
         if plan.is_empty or project.is_current(video, plan):
             return
-        if list_pending_passes(project, video, plan) or project.has_other_frames(video):
+        if list_pending_passes(project, video, plan) or project.have_video_files_changed(video):
             project.update_keyframes(video, plan)
         else:
             propagate_video(project, video)

@@ -10,7 +10,7 @@ Only what a person annotated becomes a keyframe. Pixels are loaded on demand, so
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -26,19 +26,20 @@ from medvid_core.tasks import find_mask_output
 from medvid_standard.annotated import AnnotatedFolder
 from medvid_standard.annotations import AnnotatedVideo, Box, Clicks, Shape
 
-Keyframes = dict[int, Callable[[], Drawing | None]]
+DrawingLoaders = dict[int, Callable[[], Drawing | None]]
 """Maps a frame to a function that loads its drawing on demand, or returns None if the frame turns out to have none."""
 
 
-def read_sources(folder: AnnotatedFolder, index: Index, skipped: dict[str, str]) -> dict[str, Keyframes]:
-    """Return the keyframes of each case, by its id, and add their classes to the folder's.
+def read_sources(folder: AnnotatedFolder, index: Index, skipped: dict[str, str]) -> dict[str, DrawingLoaders]:
+    """Return the drawing loaders of each case, by its id. Their classes are added to ``folder.classes``.
 
-    A folder of images that were extracted from one of the videos is skipped, unless it was a video here before.
+    A folder of images that were extracted from one of the videos is added to ``skipped``, with the reason, unless the
+    project already has it as a video.
 
     Raises:
         DataError: a file is damaged or does not fit its video.
     """
-    keyframes: dict[str, Keyframes] = {case.case_id: {} for case in index.cases}
+    keyframes: dict[str, DrawingLoaders] = {case.case_id: {} for case in index.cases}
     videos = folder.read_annotations(skipped)
     if videos is not None:
         # With annotation files, only these cases are kept: the project's earlier videos, the skipped ones, and (below)
@@ -47,24 +48,29 @@ def read_sources(folder: AnnotatedFolder, index: Index, skipped: dict[str, str])
     for video in videos or ():
         labels = _register_classes(folder, video.drawing.classes)
         keyframes[video.case.case_id] = _list_annotated_keyframes(video, labels)
-    output = find_mask_output(index.outputs)
-    if output is not None:
-        names = name_foreground_classes(output.classes)
-        labels = _register_classes(folder, list(names.values()))
-        label_mapping = np.arange(256, dtype=np.uint8)
-        label_mapping[list(names)] = [labels[name] for name in names.values()]
-        for case in (case.drop_model_labels() for case in index.cases if "mask" in case.streams):
-            frames = range(case.frames) if case.labelled is None else case.labelled
-            keyframes[case.case_id] = {
-                frame: partial(_load_mask_drawing, case, frame, label_mapping) for frame in frames
-            }
+    keyframes |= _list_mask_keyframes(folder, index)
     for name, prompts in folder.read_prompts([case for case in index.cases if case.case_id in keyframes]).items():
         folder.source_class_names |= {folder.classes[prompt.label - 1] for prompt in prompts}
         for frame in {prompt.frame for prompt in prompts}:
             frame_prompts = [prompt for prompt in prompts if prompt.frame == frame]
-            keyframes[name][frame] = partial(
-                _load_prompt_drawing, frame_prompts, len(folder.classes), keyframes[name].get(frame)
-            )
+            load_existing = keyframes[name].get(frame)
+            keyframes[name][frame] = partial(_load_prompt_drawing, frame_prompts, len(folder.classes), load_existing)
+    return keyframes
+
+
+def _list_mask_keyframes(folder: AnnotatedFolder, index: Index) -> dict[str, DrawingLoaders]:
+    """Return loaders for the manual masks of a segmentation data set, by case id, and register its classes."""
+    output = find_mask_output(index.outputs)
+    if output is None:
+        return {}
+    names = name_foreground_classes(output.classes)
+    labels = _register_classes(folder, list(names.values()))
+    label_mapping = np.arange(256, dtype=np.uint8)  # from the data set's labels to the project's
+    label_mapping[list(names)] = [labels[name] for name in names.values()]
+    keyframes: dict[str, DrawingLoaders] = {}
+    for case in (case.drop_model_labels() for case in index.cases if "mask" in case.streams):
+        frames = range(case.frames) if case.labelled is None else case.labelled
+        keyframes[case.case_id] = {frame: partial(_load_mask_drawing, case, frame, label_mapping) for frame in frames}
     return keyframes
 
 
@@ -78,7 +84,7 @@ def _register_classes(folder: AnnotatedFolder, names: Sequence[str]) -> dict[str
     folder.classes += [name for name in names if name not in (*aliases, *folder.classes)]
     folder.source_class_names |= {aliases.get(name, name) for name in names}
     if len(folder.classes) >= UNLABELLED:
-        raise DataError(f"Masks hold {UNLABELLED - 1} classes at most. Choose some with dataset.classes=[…].")
+        raise DataError(f"Masks can hold at most {UNLABELLED - 1} classes. Choose some with dataset.classes=[…].")
     return {name: folder.classes.index(aliases.get(name, name)) + 1 for name in names}
 
 
@@ -92,7 +98,7 @@ def _load_prompt_drawing(
 ) -> Drawing:
     """Return a frame's existing drawing, extended by the prompts for the objects that it lacks.
 
-    The frame counts as drawn if they have a mask for every class.
+    The frame counts as fully annotated if the prompts have a mask for every class.
     """
     marks = tuple(
         Mark(prompt.label, box=prompt.box, points=prompt.points, positive=prompt.positive)
@@ -122,90 +128,122 @@ def _load_prompt_drawing(
     return Drawing((*merged.marks, *new_objects), merged.mask)
 
 
-def _list_annotated_keyframes(video: AnnotatedVideo, labels: Mapping[str, int]) -> Keyframes:
+def _list_annotated_keyframes(video: AnnotatedVideo, labels: Mapping[str, int]) -> DrawingLoaders:
     """Return the frames on which a person drew or ended a track; not those that the tool or a model filled in."""
     frames = video.drawing.frames
     tracks = sorted({(shape.label, shape.track) for shapes in frames.values() for shape in shapes if shape.track})
     instance_ids = {track: number for number, track in enumerate(tracks, 1)}
-    # By frame: a mark of absence for each object whose track ended on the frame before.
-    ended: dict[int, list[Mark]] = {}
+    track_ends = _find_track_ends(video, labels, instance_ids)
+    converter = _ShapeConverter(video, labels, instance_ids, track_ends)
+    manual_frames = {frame for frame in frames if _is_annotated_manually(video, frame)}
+    return {frame: partial(converter.load_drawing, frame) for frame in sorted({*manual_frames, *track_ends})}
+
+
+def _is_annotated_manually(video: AnnotatedVideo, frame: int) -> bool:
+    """Return whether a person drew on a frame that the annotation file lists, or annotated it as empty."""
+    if shapes := video.drawing.frames[frame]:
+        return any(shape.origin == "drawn" for shape in shapes)
+    return frame not in video.drawing.empty_by_model
+
+
+def _find_track_ends(
+    video: AnnotatedVideo, labels: Mapping[str, int], instance_ids: Mapping[tuple[str, str], int]
+) -> dict[int, list[Mark]]:
+    """Return, by frame, a mark of absence for each object whose track ended on the frame before."""
+    frames = video.drawing.frames
+    shown_frames = video.drawing.shown
+    track_ends: dict[int, list[Mark]] = {}
     for frame, shapes in frames.items():
-        next_tracks = {(shape.label, shape.track) for shape in frames.get(frame + 1, ())}
+        next_frame = frame + 1
+        was_shown_to_annotator = shown_frames is None or next_frame in shown_frames
+        if next_frame >= video.case.frames or not was_shown_to_annotator:
+            continue
+        next_tracks = {(shape.label, shape.track) for shape in frames.get(next_frame, ())}
         for shape in shapes:
-            track = shape.label, shape.track
+            track = (shape.label, shape.track)
             # A gap in a track means that the object has gone only if the tool interpolates every frame.
-            if (
-                shape.origin == "interpolated"
-                and track in instance_ids
-                and track not in next_tracks
-                and shape.label in labels
-            ):
-                ended.setdefault(frame + 1, []).append(Mark(labels[shape.label], instance_ids[track], stays_away=True))
-    # Drop the ends that lie beyond the video, or on frames that the tool never showed.
-    shown = video.drawing.shown
-    ended = {
-        frame: marks
-        for frame, marks in ended.items()
-        if frame < video.case.frames and (shown is None or frame in shown)
-    }
+            is_interpolated_track = shape.origin == "interpolated" and track in instance_ids
+            if is_interpolated_track and track not in next_tracks and shape.label in labels:
+                absence = Mark(labels[shape.label], instance_ids[track], stays_away=True)
+                track_ends.setdefault(next_frame, []).append(absence)
+    return track_ends
 
-    def load(frame: int) -> Drawing | None:
-        def to_mark(shape: Shape) -> Mark:
-            return _convert_shape(
-                shape, labels[shape.label], instance_ids.get((shape.label, shape.track), 0), video.size
-            )
 
-        shapes = [shape for shape in frames.get(frame, ()) if shape.label in labels]
+@dataclass(frozen=True)
+class _ShapeConverter:
+    """Converts the shapes that an annotation tool exported for one video to drawings.
+
+    Attributes:
+        video: the video and its shapes.
+        labels: the project's label of each class, by name. Shapes of other classes are ignored.
+        instance_ids: the instance id of each object, by its class name and the tool's track id.
+        track_ends: the result of `_find_track_ends`.
+    """
+
+    video: AnnotatedVideo
+    labels: Mapping[str, int]
+    instance_ids: Mapping[tuple[str, str], int]
+    track_ends: Mapping[int, Sequence[Mark]]
+
+    def load_drawing(self, frame: int) -> Drawing | None:
+        """Return the drawing of a frame; None if nothing is annotated on it."""
+        annotation = self.video.drawing
+        shapes = [shape for shape in annotation.frames.get(frame, ()) if shape.label in self.labels]
         try:
-            manual_marks = _attach_clicks_to_boxes([to_mark(shape) for shape in shapes if shape.origin == "drawn"])
+            manual_marks = _attach_clicks_to_boxes(
+                [self._convert(shape) for shape in shapes if shape.origin == "drawn"]
+            )
             marks = [mark for mark in manual_marks if not mark.is_redundant_with(manual_marks)]
-            # An outline without an instance id stands for its whole class, so it would end the tracking of the class's
-            # other objects. To keep them, the boxes and clicks that the tool interpolated on this frame are added.
-            untracked = {mark.label for mark in marks if mark.mask is not None and not mark.object}
-            interpolated_marks = _attach_clicks_to_boxes(
-                [to_mark(s) for s in shapes if s.origin == "interpolated" and not s.is_outline]
-            )
-            marks += [
-                mark
-                for mark in interpolated_marks
-                if mark.label in untracked and not mark.is_redundant_with(manual_marks)
-            ]
-            # The frame is fully annotated, with all else as background, if no object is left to the model: there is
-            # no box or click, and any shape that nobody drew is only a box or clicks on an outlined object.
+            marks += self._list_interpolated_prompts(shapes, manual_marks)
+            # The frame is fully annotated, with all else as background, if no object is left to the model.
             is_complete = (
-                frame in frames
+                frame in annotation.frames
                 and not any(mark.is_prompt for mark in marks)
-                and all(
-                    not s.is_outline and to_mark(s).is_redundant_with(manual_marks)
-                    for s in shapes
-                    if s.origin != "drawn"
-                )
+                and all(self._is_redundant(shape, manual_marks) for shape in shapes if shape.origin != "drawn")
             )
-            mask = None
-            if is_complete:
-                mask = video.drawing.mask(frame, video.size, ("background", *labels))
-                label_mapping = np.full(256, UNLABELLED, np.uint8)
-                label_mapping[: len(labels) + 1] = 0, *labels.values()
-                mask = label_mapping[mask]
+            mask = self._render_label_map(frame) if is_complete else None
         except DataError as error:
-            raise DataError(f"{video.drawing.file}, frame {frame}: {error}") from error
-        marks += ended.get(frame, ())
+            raise DataError(f"{annotation.file}, frame {frame}: {error}") from error
+        marks += self.track_ends.get(frame, ())
         return Drawing(tuple(marks), mask) if marks or mask is not None else None
 
-    # A listed frame without shapes was annotated as empty, unless a model left it empty.
-    drawn_frames = {
-        frame
-        for frame, shapes in frames.items()
-        if (any(shape.origin == "drawn" for shape in shapes) if shapes else frame not in video.drawing.empty_by_model)
-    }
-    return {frame: partial(load, frame) for frame in sorted({*drawn_frames, *ended})}
+    def _convert(self, shape: Shape) -> Mark:
+        instance_id = self.instance_ids.get((shape.label, shape.track), 0)
+        return _convert_shape(shape, self.labels[shape.label], instance_id, self.video.size)
+
+    def _is_redundant(self, shape: Shape, manual_marks: Sequence[Mark]) -> bool:
+        """Return whether a shape is only a box or clicks on an object that a person has outlined."""
+        return not shape.is_outline and self._convert(shape).is_redundant_with(manual_marks)
+
+    def _list_interpolated_prompts(self, shapes: Sequence[Shape], manual_marks: Sequence[Mark]) -> list[Mark]:
+        """Return the boxes and clicks, interpolated by the tool, that are needed to keep their objects tracked.
+
+        An outline without an instance id stands for its whole class. Without these prompts, it would end the tracking
+        of the class's other objects.
+        """
+        labels_without_id = {mark.label for mark in manual_marks if mark.mask is not None and not mark.object}
+        prompts = [self._convert(shape) for shape in shapes if shape.origin == "interpolated" and not shape.is_outline]
+        return [
+            mark
+            for mark in _attach_clicks_to_boxes(prompts)
+            if mark.label in labels_without_id and not mark.is_redundant_with(manual_marks)
+        ]
+
+    def _render_label_map(self, frame: int) -> np.ndarray[Any, Any]:
+        """Rasterise the outlines of a frame to uint8 [H,W], with the project's labels."""
+        class_indices = self.video.drawing.mask(frame, self.video.size, ("background", *self.labels))
+        label_mapping = np.full(256, UNLABELLED, np.uint8)
+        label_mapping[: len(self.labels) + 1] = (0, *self.labels.values())
+        return label_mapping[class_indices]
 
 
 def _convert_shape(shape: Shape, label: int, instance_id: int, size: Size) -> Mark:
     """Convert a tool's shape to a `Mark`. Tools put (0, 0) at the first pixel's corner, and marks at its centre."""
 
+    height, width = size
+
     def to_pixel_centre(x: float, y: float) -> Point:
-        return min(max(x - 0.5, 0.0), size[1] - 1.0), min(max(y - 0.5, 0.0), size[0] - 1.0)
+        return min(max(x - 0.5, 0.0), width - 1.0), min(max(y - 0.5, 0.0), height - 1.0)
 
     geometry = shape.geometry
     if isinstance(geometry, Box):
@@ -224,14 +262,26 @@ def _attach_clicks_to_boxes(marks: Sequence[Mark]) -> list[Mark]:
     """Add clicks to the box that they belong to: that of their object, or else one of their class around them."""
     joined = [mark for mark in marks if not mark.points]
     for clicks in (mark for mark in marks if mark.points):
-        x, y = clicks.points[0]
-        is_outside = not any(clicks.positive)
         for index, mark in enumerate(joined):
-            is_in_box = mark.box is not None and mark.box[0] <= x <= mark.box[2] and mark.box[1] <= y <= mark.box[3]
-            if mark.is_prompt and mark.track == clicks.track and (mark.object or is_in_box or is_outside):
-                merged_clicks = {"points": mark.points + clicks.points, "positive": mark.positive + clicks.positive}
-                joined[index] = replace(mark, **merged_clicks)  # type: ignore[arg-type]
+            if _do_clicks_belong_to(clicks, mark):
+                points = mark.points + clicks.points
+                joined[index] = replace(mark, points=points, positive=mark.positive + clicks.positive)
                 break
         else:
             joined.append(clicks)
     return joined
+
+
+def _do_clicks_belong_to(clicks: Mark, mark: Mark) -> bool:
+    """Return whether clicks are for the same object as another box or other clicks."""
+    if not mark.is_prompt or mark.track != clicks.track:
+        return False
+    has_instance_id = bool(mark.object)
+    are_all_negative = not any(clicks.positive)
+    if has_instance_id or are_all_negative:
+        return True
+    if mark.box is None:
+        return False
+    left, top, right, bottom = mark.box
+    x, y = clicks.points[0]
+    return left <= x <= right and top <= y <= bottom

@@ -46,7 +46,7 @@ def propose_all(project: Project, run: Path) -> None:
     videos_by_warning: dict[str, list[str]] = {}
     try:
         with progress:
-            for name in progress.track([video.name for video in project.list_chosen()], "videos"):
+            for name in progress.track([video.name for video in project.list_selected_videos()], "videos"):
                 try:
                     if proposing.needs_proposal(project, name, proposer):
                         proposing.propose(project, name, proposer)

@@ -20,7 +20,7 @@ import zlib
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -77,6 +77,13 @@ class MaskRecord(msgspec.Struct):
     checksums: dict[int, str] = {}
     doubts: dict[int, str] = {}
     proposal: dict[str, Any] | None = None
+
+
+class StoredDrawing(NamedTuple):
+    """A frame's drawing, and the hash of the annotation that the user's source files had when it was drawn."""
+
+    drawing: Drawing
+    source_digest: str
 
 
 @dataclass(frozen=True)
@@ -160,21 +167,28 @@ class VideoStore:
         except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as error:
             raise_if_unavailable(error, location)
             raise DataError(f"{location} cannot be read ({error}). Save it again, or delete it.") from error
-        # Otherwise, three conventions are accepted: a grey value that equals the label, the colour of the class, and,
-        # if there is only one class, white. Transparent pixels are background.
+        return self._convert_colours_to_labels(rgba, num_classes, location), stored_checksum
+
+    def _convert_colours_to_labels(self, rgba: Array, num_classes: int, location: str) -> Array:
+        """Return the label map [H,W] of a mask [H,W,4] that another program saved. ``location`` begins any error.
+
+        Three conventions are accepted: a grey value that equals the label, the colour of the class, and, if there is
+        only one class, white. Transparent pixels are background.
+        """
         label_by_colour = {0x010101 * label: label for label in range(num_classes + 1)}
         for label in (*range(num_classes + 1), UNLABELLED):
             label_by_colour[int(_pack_rgb(_COLOURS[label].astype(np.uint32)))] = label
         if num_classes == 1:
             label_by_colour[_WHITE] = 1
-        colours, colour_indices = np.unique(np.where(rgba[..., 3] > 0, _pack_rgb(rgba), 0), return_inverse=True)
+        is_opaque = rgba[..., 3] > 0
+        colours, colour_indices = np.unique(np.where(is_opaque, _pack_rgb(rgba), 0), return_inverse=True)
         if unknown_colours := [colour for colour in colours.tolist() if colour not in label_by_colour]:
             raise DataError(
                 f"{location} has the colour #{unknown_colours[0]:06x}, which belongs to no class. Paint with the "
                 "colours of the other masks and a hard pencil, or delete the file."
             )
         colour_labels = np.array([label_by_colour[colour] for colour in colours.tolist()], np.uint8)
-        return colour_labels[colour_indices].reshape(self.size), stored_checksum
+        return colour_labels[colour_indices].reshape(self.size)
 
     def read_predicted(
         self, frame: int, record: MaskRecord, outlined: Collection[int] = (), num_classes: int = 0
@@ -210,7 +224,8 @@ class VideoStore:
         label_map, stored_checksum = stored
         if frame not in record.model_labelled:
             return empty_layers
-        if compute_checksum(label_map) not in (stored_checksum, record.checksums.get(frame)):  # edited by hand
+        is_edited_by_hand = compute_checksum(label_map) not in (stored_checksum, record.checksums.get(frame))
+        if is_edited_by_hand:
             return empty_layers
         return Layers.from_stack(labels, [label_map]).select(labels.difference(record.unknown, outlined))
 
@@ -276,7 +291,7 @@ class VideoStore:
     def _drawing_file(self, frame: int) -> Path:
         return self.folder.path / "drawn" / self.name / f"{frame:06d}.json"
 
-    def read_drawing(self, frame: int) -> tuple[Drawing, str] | None:
+    def read_drawing(self, frame: int) -> StoredDrawing | None:
         """Return a frame's drawing, and the hash of the source annotation that it was drawn over; None if it has none.
 
         Raises:
@@ -290,7 +305,7 @@ class VideoStore:
             covered = tuple(np.asarray(_decode_mask(layer), np.uint8) for layer in content.get("covered", ()))
             drawing = Drawing(marks, _decode_mask(content["mask"]), None if ignored is None else ignored > 0, covered)
             drawing.check(self.size, len(self.folder.classes), f"{path}, frame {frame}")
-            return drawing, str(content["over"])
+            return StoredDrawing(drawing, source_digest=str(content["over"]))
         except FileNotFoundError:
             return None
         except (OSError, ValueError, KeyError, TypeError, IndexError, Image.DecompressionBombError) as error:
@@ -346,12 +361,12 @@ def _parse_mark(content: dict[str, Any]) -> Mark:
     box = content["box"]
     corrects = _decode_mask(content.get("corrects"))
     return Mark(
-        int(content["label"]),
-        int(content["object"]),
-        None if mask is None else mask > 0,
-        None if box is None else (float(box[0]), float(box[1]), float(box[2]), float(box[3])),
-        tuple((float(x), float(y)) for x, y in content["points"]),
-        tuple(map(bool, content["positive"])),
-        bool(content["stays_away"]),
-        None if corrects is None else corrects > 0,
+        label=int(content["label"]),
+        object=int(content["object"]),
+        mask=None if mask is None else mask > 0,
+        box=None if box is None else (float(box[0]), float(box[1]), float(box[2]), float(box[3])),
+        points=tuple((float(x), float(y)) for x, y in content["points"]),
+        positive=tuple(map(bool, content["positive"])),
+        stays_away=bool(content["stays_away"]),
+        corrects=None if corrects is None else corrects > 0,
     )

@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -43,6 +43,9 @@ _MIN_COMPONENT_FRACTION = 0.05
 _MAX_COMPONENTS = 8
 _LOGIT_STEP = 0.25
 """Logits are stored as multiples of this, in a byte."""
+_SATURATED_LOGIT = 10.0
+"""The magnitude of the logits that stand for a binary mask."""
+_FORWARD_BLOCK_FRAMES = 8
 _MIN_CONTRAST = 16
 """A pixel is image content, and not margin, if it differs by more than this from the commonest brightness."""
 _NETWORK_LOCK = threading.Lock()
@@ -54,7 +57,7 @@ class VagueClickError(DataError):
 
     def __init__(self, frame: int) -> None:
         super().__init__(
-            f"The click on frame {frame} selects most of the picture, not one object. Drag a box around the object."
+            f"The click on frame {frame} selects most of the image, not one object. Drag a box around the object."
         )
         self.frame = frame
 
@@ -85,11 +88,19 @@ class TrackingResult:
         return masks
 
 
+class _PromptOutputs(NamedTuple):
+    """SAM 2's output for one frame and P prompts: mask logits [P,h,w], presence probability [P], expected IoU [P]."""
+
+    logits: torch.Tensor
+    presence: torch.Tensor
+    quality: torch.Tensor
+
+
 class BufferedFrameReader:
     """Reads frames in blocks, since reading backwards frame by frame would seek and decode again for each.
 
     ``frames`` is the order in which they will be requested. Going backwards, a block is as long as `_BLOCK_BYTES`
-    allows. Going forwards, it has 8 frames.
+    allows.
     """
 
     def __init__(self, case: Case, size: tuple[int, int], frames: range) -> None:
@@ -101,7 +112,8 @@ class BufferedFrameReader:
     def __call__(self, frame: int) -> torch.Tensor:
         """Return a frame, uint8 [H,W,3]."""
         if frame not in self.block:
-            upcoming = self.frames[self.frames.index(frame) :][: self.block_length if self.frames.step < 0 else 8]
+            length = self.block_length if self.frames.step < 0 else _FORWARD_BLOCK_FRAMES
+            upcoming = self.frames[self.frames.index(frame) :][:length]
             self.block = {}
             for chunk in split_into_chunks(self.source, sorted(upcoming)):
                 self.block.update(zip(chunk, read_images(self.source, chunk), strict=True))
@@ -118,30 +130,37 @@ def track_objects(
     prompts: list[dict[str, Any]] = []
     prompt_indices: dict[Track, list[int]] = {}
     refined: dict[Track, Array] = {}
-    for mark in (mark for mark in drawing.list_whole_marks() if mark.is_present):
+    for mark in (mark for mark in drawing.list_marks_with_hidden_pixels() if mark.is_present):
         # Clicks that correct a predicted mask are applied to it first, and the result is then used as a mask prompt.
         if mark.corrects is not None:
             refined[mark.track] = refine(mark, partial(_segment, model, read_frame, frames[0], mark.corrects.shape))
         for prompt in _build_prompts(mark if mark.corrects is None else replace(mark, mask=refined[mark.track])):
             prompt_indices.setdefault(mark.track, []).append(len(prompts))
             prompts.append(prompt)
-    for step, (logits, present, quality) in enumerate(_run_tracker(model, read_frame, frames, prompts)):
+    for step, outputs in enumerate(_run_tracker(model, read_frame, frames, prompts)):
+        logits = outputs.logits
         # On the keyframe, SAM 2 would return a corrected mask at its own low resolution. To keep its detail, the
         # logits are upsampled, and those of the mask are replaced by saturated values.
-        if refined and not step:
+        if refined and step == 0:
             logits = _upsample(logits, next(iter(refined.values())).shape)
             for track, mask in refined.items():
                 mask_prompts = [index for index in prompt_indices[track] if "mask" in prompts[index]]
-                logits[mask_prompts] = torch.where(torch.from_numpy(mask), 10.0, -10.0)
+                logits[mask_prompts] = torch.where(torch.from_numpy(mask), _SATURATED_LOGIT, -_SATURATED_LOGIT)
         track_logits = torch.stack([logits[indices].amax(0) for indices in prompt_indices.values()])
-        # Rounding away from zero keeps the sign of small logits, so that quantisation does not remove foreground.
-        quantised = ((track_logits / _LOGIT_STEP).abs().ceil() * track_logits.sign()).clamp(-127, 127)
-        # A track is as present as its most present component, and as good as its worst visible one.
-        scores = []
-        for indices in prompt_indices.values():
-            visible = [index for index in indices if present[index] > 0.5] or indices
-            scores.append([float(present[indices].max()), float(quality[visible].min())])
-        yield TrackingResult(quantised.to(torch.int8).numpy(), np.array(scores, np.float32))
+        scores = [_score_track(outputs, indices) for indices in prompt_indices.values()]
+        yield TrackingResult(_quantise(track_logits), np.array(scores, np.float32))
+
+
+def _quantise(logits: torch.Tensor) -> Array:
+    """Convert logits to int8. They are rounded away from zero, so that no foreground pixel is lost."""
+    steps = (logits / _LOGIT_STEP).abs().ceil() * logits.sign()
+    return steps.clamp(-127, 127).to(torch.int8).numpy()
+
+
+def _score_track(outputs: _PromptOutputs, prompt_indices: list[int]) -> tuple[float, float]:
+    """Return the highest presence probability of a track's components, and the lowest IoU of the visible ones."""
+    visible = [index for index in prompt_indices if outputs.presence[index] > 0.5] or prompt_indices
+    return float(outputs.presence[prompt_indices].max()), float(outputs.quality[visible].min())
 
 
 @contextmanager
@@ -154,7 +173,7 @@ def _lock_network(model: Any) -> Iterator[None]:
 
 def _run_tracker(
     model: Any, read_frame: Callable[[int], torch.Tensor], frames: range, prompts: Sequence[dict[str, Any]]
-) -> Iterator[list[torch.Tensor]]:
+) -> Iterator[_PromptOutputs]:
     """Yield for each frame the logits, presence and quality of each prompt's object, on the CPU.
 
     Raises:
@@ -169,12 +188,15 @@ def _run_tracker(
     for frame in frames:
         with _lock_network(model):
             output = next(steps)
-            tensors = [tensor.float().cpu() for tensor in (output.logits, output.present.sigmoid(), output.quality)]
-        if frame == frames[0] and any(
-            _covers_most_of_image(tensors[0][number], read_frame(frame)) for number in clicked
-        ):
+            outputs = _PromptOutputs(
+                logits=output.logits.float().cpu(),
+                presence=output.present.sigmoid().float().cpu(),
+                quality=output.quality.float().cpu(),
+            )
+        is_keyframe = frame == frames[0]
+        if is_keyframe and any(_covers_most_of_image(outputs.logits[index], read_frame(frame)) for index in clicked):
             raise VagueClickError(frame)
-        yield tensors
+        yield outputs
 
 
 def _covers_most_of_image(logits: torch.Tensor, image: torch.Tensor) -> bool:
@@ -189,10 +211,9 @@ def _segment(
     model: Any, read_frame: Callable[[int], torch.Tensor], frame: int, size: Size, marks: Sequence[Mark]
 ) -> Array:
     """Return the mask of each of some boxes or clicks, bool [N,H,W]."""
-    logits, _, _ = next(
-        _run_tracker(model, read_frame, range(frame, frame + 1), [_build_prompts(hint)[0] for hint in marks])
-    )
-    return (_upsample(logits, size) > 0).numpy()
+    prompts = [_build_prompts(mark)[0] for mark in marks]
+    outputs = next(_run_tracker(model, read_frame, range(frame, frame + 1), prompts))
+    return (_upsample(outputs.logits, size) > 0).numpy()
 
 
 def _upsample(logits: torch.Tensor, size: Size) -> torch.Tensor:

@@ -17,7 +17,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from medvid.formatting import counted
 from medvid.media.text import hide_text
@@ -45,8 +45,13 @@ MAX_REVIEW_FRAMES = 200
 """The length limit of the review list."""
 
 Json = dict[str, Any]
-FrameLocation = tuple[int, int]
-"""The indices of a video and of a frame."""
+
+
+class FrameLocation(NamedTuple):
+    """The indices of a video and of a frame."""
+
+    video: int
+    frame: int
 
 
 @dataclass(frozen=True)
@@ -91,13 +96,13 @@ class Editor:
     def __init__(self, project: Project) -> None:
         self.project = project
         self.following = PropagationWorker()
-        self._videos = project.list_chosen()
+        self._videos = project.list_selected_videos()
         self._frame_cache = FrameCache()
         self._lock = threading.RLock()
         self._revision = 0
         self._renumbered_at = 0  # the revision at which a class was last deleted
         # By frame: the tab that changed it last, and the revision after that change.
-        self._authors: dict[FrameLocation, tuple[str, int]] = {}
+        self._last_edits: dict[FrameLocation, tuple[str, int]] = {}
         # By (tab, is_undo): the tab's undo stack under True, and its redo stack under False.
         self._steps: dict[tuple[str, bool], deque[_UndoStep]] = defaultdict(lambda: deque(maxlen=MAX_UNDO_STEPS))
         # By frame, and then by `hash_prompt`: the run lengths of SAM 2's preview mask for a box or clicks.
@@ -142,67 +147,88 @@ class Editor:
                 project = self.project
                 name = self._get_video(video).name
                 plan = project.plan(name)
-                # A frame gets the initial of its origin (d, m or u). Unless it is fully drawn, "?" replaces that if it
-                # is uncertain, and "p" replaces either if it is a keyframe.
-                letters = [origin[0] for origin in project.origins(name, plan)]
-                doubts = project.read_uncertainties(name)
-                marks = {frame: "?" for frame, (doubt, _) in doubts.items() if doubt >= MIN_UNCERTAINTY}
-                marks |= dict.fromkeys(project.keyframes(name), "p")
-                origins = "".join(
-                    letter if letter == "d" else marks.get(frame, letter) for frame, letter in enumerate(letters)
-                )
+                uncertainties = project.read_uncertainties(name)
                 self._timelines[video] = _Timeline(
-                    origins, doubts, project.is_current(name, plan), plan, project.find_coverage(name, plan)
+                    self._compute_frame_letters(name, plan, uncertainties),
+                    uncertainties,
+                    is_current=project.is_current(name, plan),
+                    plan=plan,
+                    coverage=project.find_coverage(name, plan),
                 )
             return self._timelines[video]
+
+    def _compute_frame_letters(
+        self, name: str, plan: PropagationPlan, uncertainties: dict[int, tuple[float, str]]
+    ) -> str:
+        """Return the letter of each frame of a video, as `_Timeline` lists them."""
+        keyframes = set(self.project.keyframes(name))
+        uncertain_frames = {frame for frame, (value, _) in uncertainties.items() if value >= MIN_UNCERTAINTY}
+        letters = []
+        for frame, origin in enumerate(self.project.origins(name, plan)):
+            if origin == "drawn":
+                letters.append("d")
+            elif frame in keyframes:
+                letters.append("p")
+            elif frame in uncertain_frames:
+                letters.append("?")
+            else:
+                letters.append("m" if origin == "model-labelled" else "u")
+        return "".join(letters)
 
     def state(self, tab: str, video: int) -> Json:
         """Return what the page polls: classes, videos, frames to review, progress, and the timeline of one video."""
         job = self.following.state()
         classes = self.project.classes
-        frames = self._get_video(video).frames
+        colours = palette(len(classes) + 1)
         with self._lock:
-            try:
-                timeline = self._get_timeline(video)
-                origins = timeline.origins
-                advice = _describe_status(timeline)
-                is_proposed = bool(timeline.plan.proposed)
-            except DataError as error:  # the other videos can still be worked on
-                origins = "u" * frames
-                advice = describe_error(error)
-                is_proposed = False
-            # A running propagation has written no masks yet, but the frames that it has reached show as labelled.
-            reached = {frame for frame, _ in self.following.get_live_masks(self._videos[video].name)}
-            origins = "".join(
-                "m" if letter == "u" and frame in reached else letter for frame, letter in enumerate(origins)
-            )
-            entries = [self._get_list_entry(index) for index in range(len(self._videos))]
-            review = [(index, item) for index, (_, review_frames) in enumerate(entries) for item in review_frames]
-            review.sort(key=lambda pair: -pair[1].doubt)
-            colours = palette(len(classes) + 1)
-            index_by_name = {listed_video.name: index for index, listed_video in enumerate(self._videos)}
-            ranked = [rank for rank in self.project.rank_videos() if rank.video in index_by_name]
             return {
                 "folder": self.project.out.name,
                 "revision": self._revision,
                 "classes": [{"name": name, "colour": to_hex(colours[label])} for label, name in enumerate(classes, 1)],
-                "videos": [
-                    {"name": listed_video.name, "frames": listed_video.frames, "note": note}
-                    for listed_video, (note, _) in zip(self._videos, entries, strict=True)
-                ],
-                "review": [
-                    {"video": index, "frame": item.frame, "reason": item.reason}
-                    for index, item in review[:MAX_REVIEW_FRAMES]
-                ],
-                "doubtful": len(review),
-                "ranked": [{"video": index_by_name[rank.video], "frame": rank.frame} for rank in ranked],
-                "proposed": is_proposed,
-                "origins": origins,
-                "advice": advice,
+                **self._describe_timeline(video),
+                **self._describe_videos(),
                 "undo": bool(self._steps.get((tab, True))),
                 "redo": bool(self._steps.get((tab, False))),
                 "job": job,
             }
+
+    def _describe_timeline(self, video: int) -> Json:
+        """Return the entries of `state` for the open video: a letter for each frame, and a line of advice."""
+        open_video = self._get_video(video)
+        try:
+            timeline = self._get_timeline(video)
+            letters = timeline.origins
+            advice = _describe_status(timeline)
+            is_proposed = bool(timeline.plan.proposed)
+        except DataError as error:  # the other videos can still be worked on
+            letters = "u" * open_video.frames
+            advice = describe_error(error)
+            is_proposed = False
+        # A running propagation has written no masks yet, but the frames that it has reached show as labelled.
+        reached = {frame for frame, _ in self.following.get_live_masks(open_video.name)}
+        letters = "".join("m" if letter == "u" and frame in reached else letter for frame, letter in enumerate(letters))
+        return {"proposed": is_proposed, "origins": letters, "advice": advice}
+
+    def _describe_videos(self) -> Json:
+        """Return the entries of `state` that list all videos, and the frames and videos to review, worst first."""
+        videos = []
+        uncertain_frames: list[tuple[int, UncertainFrame]] = []
+        for index, video in enumerate(self._videos):
+            note, review_frames = self._get_list_entry(index)
+            videos.append({"name": video.name, "frames": video.frames, "note": note})
+            uncertain_frames += [(index, item) for item in review_frames]
+        uncertain_frames.sort(key=lambda pair: -pair[1].doubt)
+        index_by_name = {video.name: index for index, video in enumerate(self._videos)}
+        ranked = [rank for rank in self.project.rank_videos() if rank.video in index_by_name]
+        return {
+            "videos": videos,
+            "review": [
+                {"video": index, "frame": item.frame, "reason": item.reason}
+                for index, item in uncertain_frames[:MAX_REVIEW_FRAMES]
+            ],
+            "doubtful": len(uncertain_frames),
+            "ranked": [{"video": index_by_name[rank.video], "frame": rank.frame} for rank in ranked],
+        }
 
     def video(self, video: int) -> Json:
         """Return the shape and the rate of a video."""
@@ -227,7 +253,8 @@ class Editor:
             revision = self._revision
         is_drawn = timeline.origins[frame] == "d"
         absent = timeline.coverage.absent if is_drawn else frozenset()
-        unsegmented = [] if timeline.is_current else self._list_unsegmented((video, frame), canvas.merged_drawing)
+        location = FrameLocation(video, frame)
+        unsegmented = [] if timeline.is_current else self._list_unsegmented(location, canvas.merged_drawing)
         pending = {mark.label for mark in unsegmented}
         labels = range(1, canvas.num_classes + 1)
         return {
@@ -240,7 +267,7 @@ class Editor:
 
     def segment(self, video: int, frame: int) -> None:
         """Compute the masks of the clicks and boxes on a frame. An ambiguous click is removed, and raises an error."""
-        if notice := self._segment((video, frame)):
+        if notice := self._segment(FrameLocation(video, frame)):
             raise DataError(notice)
 
     def _list_unsegmented(self, location: FrameLocation, drawing: Drawing | None) -> list[Mark]:
@@ -251,7 +278,7 @@ class Editor:
     def _segment(self, location: FrameLocation) -> str:
         """Compute the preview masks of a frame. Remove its ambiguous clicks, and return a message about them."""
         name = self._get_video(*location).name
-        frame = location[1]
+        frame = location.frame
         notice = ""
         # The drawing is read again in each round, since withdrawing a click changes it.
         while marks := self._list_unsegmented(location, self.project.drawing(name, frame)):
@@ -260,7 +287,7 @@ class Editor:
                 self._previews.setdefault(location, {})[hash_prompt(marks[0])] = runs
             except VagueClickError:
                 notice = (
-                    f"The click on frame {frame} selects most of the picture, so it was not kept. "
+                    f"The click on frame {frame} selects most of the image, so it was not kept. "
                     "Drag a box around the object."
                 )
                 if not self._withdraw_click(location, marks[0]):
@@ -278,21 +305,21 @@ class Editor:
                 return digest not in map(hash_prompt, _list_prompts(canvas.merged_drawing))
             drawing = withdraw_click(canvas.project_drawing, mark)
             self._store(location, drawing)
+            old_digest = hash_drawing(canvas.project_drawing)
 
-            def forget(step: _UndoStep) -> _UndoStep:
+            def forget_click(step: _UndoStep) -> _UndoStep:
                 """Make the step that added the click expect the drawing without it, so that it can still be undone."""
-                is_latest = step.location == location and hash_drawing(step.expected) == hash_drawing(
-                    canvas.project_drawing
-                )
-                return replace(step, expected=drawing) if is_latest else step
+                added_click = step.location == location and hash_drawing(step.expected) == old_digest
+                return replace(step, expected=drawing) if added_click else step
 
-            self._change_steps(forget)
+            self._map_history(forget_click)
             return True
 
     def _load_canvas(self, video: int, frame: int) -> Canvas:
         """Return a frame as the page shows it. If its mask file was edited elsewhere, that becomes its drawing."""
         project = self.project
         name = self._get_video(video, frame).name
+        location = FrameLocation(video, frame)
         store = project.store(name)
         if store.read_edited_mask(frame, store.record().checksums) is not None:
             project.adopt_edits(name)
@@ -307,10 +334,10 @@ class Editor:
             keyframe = timeline.plan.keyframes.get(frame)
         predicted = project.read_predicted(name, frame, timeline.plan)
         if not timeline.is_current:
-            for label, mask in sorted(self._find_unsaved((video, frame), merged_drawing).items()):
+            for label, mask in sorted(self._find_unsaved(location, merged_drawing).items()):
                 predicted = predicted.reshape_class(label, mask)
         return Canvas(
-            project_drawing=self._read_project_drawing((video, frame)),
+            project_drawing=self._read_project_drawing(location),
             merged_drawing=merged_drawing,
             settled=keyframe.settled if keyframe else frozenset(),
             layers=timeline.coverage.derive_mask(keyframe, merged_drawing, predicted).layers,
@@ -320,44 +347,45 @@ class Editor:
 
     def _find_unsaved(self, location: FrameLocation, drawing: Drawing | None) -> dict[int, Array]:
         """Return a frame's predicted masks that are newer than the stored ones: previews, and live tracking results."""
-        video = self._videos[location[0]]
+        video = self._videos[location.video]
         previews = self._previews.get(location, {})
         masks: dict[int, Array] = {}
         for mark in _list_prompts(drawing):
             if runs := previews.get(hash_prompt(mark)):
                 masks[mark.label] = from_runs(runs, video.size) | masks.get(mark.label, False)
         for (frame, label), runs in self.following.get_live_masks(video.name).items():
-            if frame == location[1] and label not in masks:
+            if frame == location.frame and label not in masks:
                 masks[label] = from_runs(runs, video.size)
         return masks
 
     def _read_project_drawing(self, location: FrameLocation) -> Drawing | None:
         """Return what was drawn on a frame in this project, without the annotation in the user's source files."""
-        stored = self.project.store(self._videos[location[0]].name).read_drawing(location[1])
-        return stored[0] if stored else None
+        stored = self.project.store(self._videos[location.video].name).read_drawing(location.frame)
+        return stored.drawing if stored else None
 
     def _store(self, location: FrameLocation, drawing: Drawing | None) -> None:
         try:
-            self.project.draw(self._videos[location[0]].name, location[1], drawing)
+            self.project.draw(self._videos[location.video].name, location.frame, drawing)
         finally:
-            self._invalidate(location[0])
+            self._invalidate(location.video)
 
     def _draw(self, tab: str, location: FrameLocation, before: Drawing | None, drawing: Drawing | None) -> _UndoStep:
         """Store a drawing, and return the step that undoes it."""
         self._store(location, drawing)
-        self._authors[location] = tab, self._revision
+        self._last_edits[location] = tab, self._revision
         return _UndoStep(location, before, self._read_project_drawing(location))
 
     def edit(self, edit: Edit, video: int, frame: int) -> None:
         """Apply a tool to a frame, and store the result."""
         with self._lock:
-            self._check_labels(edit.revision)
+            self._require_current_labels(edit.revision)
             canvas = self._load_canvas(video, frame)
-            author, revision = self._authors.get((video, frame), (edit.tab, 0))
-            # Refuse an edit that would overwrite another tab's change, which this tab has not seen yet.
-            if author != edit.tab and revision > edit.revision and not canvas.is_additive(edit):
+            location = FrameLocation(video, frame)
+            last_tab, last_revision = self._last_edits.get(location, (edit.tab, 0))
+            has_unseen_change = last_tab != edit.tab and last_revision > edit.revision
+            if has_unseen_change and not canvas.is_additive(edit):
                 raise DataError("This frame has just been changed in another tab. Look at it, and try again.")
-            undo_step = self._draw(edit.tab, (video, frame), canvas.project_drawing, canvas.apply_edit(edit))
+            undo_step = self._draw(edit.tab, location, canvas.project_drawing, canvas.apply_edit(edit))
             self._steps[edit.tab, True].append(undo_step)
             self._steps[edit.tab, False].clear()
 
@@ -376,7 +404,7 @@ class Editor:
             self._steps[tab, not is_undo].append(self._draw(tab, step.location, drawing, step.drawing))
             return {"video": video, "frame": frame}
 
-    def _check_labels(self, revision: int | None) -> None:
+    def _require_current_labels(self, revision: int | None) -> None:
         """Reject a request that was made before the classes were last renumbered."""
         if revision is not None and revision < self._renumbered_at:
             raise DataError("A class has just been deleted. Look at the page, and try again.")
@@ -387,13 +415,13 @@ class Editor:
             old_labels = range(1, len(self.project.classes) + 1)
             label = add_class(self.project, name)
             if label not in old_labels:
-                self._convert_steps(lambda drawing, _: drawing.limit_to(old_labels))
+                self._convert_history(lambda drawing, _: drawing.limit_to(old_labels))
             return {"label": label}
 
     def rename_class(self, name: str, label: int, revision: int | None = None) -> None:
         """Give a class another name."""
         with self._lock:
-            self._check_labels(revision)
+            self._require_current_labels(revision)
             other = self.project.folder.find_label(name)
             if other not in (0, label):  # the two classes may be merged
                 with self._removing_class(label, other):
@@ -405,7 +433,7 @@ class Editor:
     def delete_class(self, label: int, revision: int | None = None) -> Json:
         """Remove a class from all videos, and return the folder with the backup of the drawings."""
         with self._lock, self._removing_class(label):
-            self._check_labels(revision)
+            self._require_current_labels(revision)
             return {"backup": str(delete_class(self.project, label))}
 
     @contextmanager
@@ -420,23 +448,23 @@ class Editor:
             renumbered = drawing.renumber(label_mapping) if self.project.classes else None
             return renumbered and renumbered.complete(len(self.project.classes), size)
 
-        self._convert_steps(renumber)
+        self._convert_history(renumber)
         self._renumbered_at = self._revision
 
-    def _convert_steps(self, convert: Callable[[Drawing, Size], Drawing | None]) -> None:
+    def _convert_history(self, convert: Callable[[Drawing, Size], Drawing | None]) -> None:
         """Apply a change of the classes to the undo and redo stacks, as it was applied to the stored drawings."""
         self._revision += 1
         self._list_entries.clear()
         self._timelines.clear()
 
         def convert_step(step: _UndoStep) -> _UndoStep:
-            size = self._videos[step.location[0]].size
+            size = self._videos[step.location.video].size
             drawing, expected = (old and convert(old, size) for old in (step.drawing, step.expected))
             return _UndoStep(step.location, drawing, expected)
 
-        self._change_steps(convert_step)
+        self._map_history(convert_step)
 
-    def _change_steps(self, change: Callable[[_UndoStep], _UndoStep]) -> None:
+    def _map_history(self, change: Callable[[_UndoStep], _UndoStep]) -> None:
         """Replace each step of Undo and Redo, and drop those that would then do nothing."""
         for steps in self._steps.values():
             changed = list(map(change, steps))
@@ -456,7 +484,10 @@ class Editor:
         if not self.project.keyframes(name) and self._get_timeline(video).is_current:
             raise DataError("Nothing is drawn yet. Click or box the object on one frame of this video first.")
         self.following.start(
-            self.project, name, lambda frame: self._segment((video, frame)), lambda: self._invalidate(video)
+            self.project,
+            name,
+            lambda frame: self._segment(FrameLocation(video, frame)),
+            lambda: self._invalidate(video),
         )
 
     def save(self) -> Json:

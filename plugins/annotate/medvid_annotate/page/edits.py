@@ -145,7 +145,7 @@ class Canvas:
     def _outline_classes(self, layers: Layers, labels: set[int]) -> Drawing:
         """Return a drawing with these layers' outlines of ``labels``. It is complete once every class is settled."""
         if len(labels | self.settled) == self.num_classes:
-            objects = (self.merged_drawing or Drawing()).list_objects()
+            objects = (self.merged_drawing or Drawing()).list_instance_marks()
             untouched = tuple(mark for mark in objects if mark.label not in labels)
             return Drawing(untouched, layers.label_map, covered=layers.stack[1:])
         drawing = (self.project_drawing or Drawing()).limit_to(range(1, self.num_classes + 1))
