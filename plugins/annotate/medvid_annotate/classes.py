@@ -62,7 +62,7 @@ def mark_new_classes_unknown(project: Project, num_old_classes: int, num_classes
     new_labels = list(range(num_old_classes + 1, num_classes + 1))
     for store in map(project.store, project.videos):
         project.adopt_edits(store.name)
-        for frame in store.drawn():
+        for frame in store.list_drawn_frames():
             stored = store.read_drawing(frame)
             if stored is None:
                 continue
@@ -198,7 +198,7 @@ def _stage_drawings(project: Project, staging_folder: Path, label_mapping: Array
         return staged
     for store in map(project.store, project.videos):
         target = replace(store, folder=replace(project.folder, path=staging_folder))
-        for frame in store.drawn():
+        for frame in store.list_drawn_frames():
             stored = store.read_drawing(frame)
             if stored is None:
                 continue

@@ -52,7 +52,7 @@ from medvid_core.io.json import read_json
 
 
 @dataclass(frozen=True)
-class Video:
+class ProjectVideo:
     """One video of a project.
 
     Attributes:
@@ -122,7 +122,7 @@ class Project:
         self.tracker = Tracker.from_options(self.folder, weights, image_size, agreed)
         self.out = self.folder.path
         self.lock = threading.RLock()
-        self.videos: dict[str, Video] = {}
+        self.videos: dict[str, ProjectVideo] = {}
         self.skipped: dict[str, str] = {}
         self.notes: list[str] = []
         # By video: the loaders of the annotations in the user's source files.
@@ -161,13 +161,13 @@ class Project:
         unreadable = {}
         for name, case in self.folder.assign_folders(cases).items():
             try:
-                self.videos[name] = Video(name, case, image_size(case.streams["video"]))
+                self.videos[name] = ProjectVideo(name, case, image_size(case.streams["video"]))
                 self._source_loaders[name] = loaders_by_id[case.case_id]
             except DataError as error:
                 unreadable[case.case_id] = str(error)
         return unreadable
 
-    def list_selected_videos(self) -> list[Video]:
+    def list_selected_videos(self) -> list[ProjectVideo]:
         """Return the videos that ``only`` names, or all."""
         by_id = {video.case.case_id: video for video in self.videos.values()}
         # The user may give a case's original id, although the project knows the case by its pseudonym.
@@ -217,7 +217,7 @@ class Project:
 
     def keyframes(self, video: str) -> list[int]:
         """Return the frames on which a person drew anything."""
-        annotated_frames = {*self.store(video).drawn(), *self._source_loaders[video]}
+        annotated_frames = {*self.store(video).list_drawn_frames(), *self._source_loaders[video]}
         return sorted(annotated_frames.intersection(range(self.videos[video].frames)))
 
     def read_source_drawing(self, video: str, frame: int) -> Drawing | None:
@@ -420,7 +420,7 @@ class Project:
         """Return the frames that were drawn in this project, and have changed in the user's source files since."""
         store = self.store(video)
         frames = []
-        for frame in store.drawn():
+        for frame in store.list_drawn_frames():
             stored = store.read_drawing(frame)
             if stored is None:
                 continue
@@ -480,7 +480,7 @@ class Project:
         """Drop the cached tracking results and the proposal of a video whose files have changed."""
         if self.have_video_files_changed(video):
             store = self.store(video)
-            for path in store.work.glob("*.zip"):
+            for path in store.cache_folder.glob("*.zip"):
                 path.unlink()
             store.forget_proposal()
             store.update_record(key="", **self.find_files(video).describe())
@@ -488,7 +488,7 @@ class Project:
     @contextmanager
     def reserve(self, video: str) -> Iterator[None]:
         """Lock a video against propagation by other processes. Raise a DataError if one of them holds the lock."""
-        work = self.store(video).work
+        work = self.store(video).cache_folder
         work.mkdir(parents=True, exist_ok=True)
         remove_abandoned(work)
         with ExitStack() as stack:

@@ -118,7 +118,7 @@ def list_pending_passes(project: Project, video: str, plan: PropagationPlan) -> 
 def _find_pass_file(project: Project, video: str, plan: PropagationPlan, frame: int, direction: int) -> Path:
     """Return the cache file of a pass. Its name is a hash of the pass's inputs."""
     keyframe = plan.keyframes[frame]
-    work = project.store(video).work
+    work = project.store(video).cache_folder
     # Up to release 0.9.0, the name was a hash of the whole drawing. Such a file is reused unless classes overlap.
     by_drawing = work / f"{project.hash_inputs(video, frame, direction, keyframe.digest)}.zip"
     if not keyframe.occlusions and by_drawing.exists():
@@ -220,6 +220,6 @@ def _write_masks(project: Project, video: str, plan: PropagationPlan) -> None:
     finally:
         pass_reader.close()
     # Remove the cached passes that the plan no longer uses.
-    for path in set(store.work.glob("*.zip")).difference(files.values()):
+    for path in set(store.cache_folder.glob("*.zip")).difference(files.values()):
         path.unlink()
     project.write_review()

@@ -101,7 +101,7 @@ class VideoStore:
     size: Size
 
     @property
-    def work(self) -> Path:
+    def cache_folder(self) -> Path:
         """The cache folder for the tracking results of SAM 2. It may be deleted."""
         return self.folder.path / "work" / self.name
 
@@ -284,7 +284,7 @@ class VideoStore:
         is_unchanged = compute_checksum(label_map) in (stored_checksum, checksums.get(frame))
         return None if is_unchanged else label_map
 
-    def drawn(self) -> list[int]:
+    def list_drawn_frames(self) -> list[int]:
         """Return the frames that have a stored drawing."""
         return _list_frames(self._drawing_file(0).parent, "json")
 

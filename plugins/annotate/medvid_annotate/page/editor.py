@@ -33,7 +33,7 @@ from medvid_annotate.page.pixels import from_runs, to_runs
 from medvid_annotate.page.saving import save_data_set
 from medvid_annotate.page.worker import PropagationWorker, describe_error
 from medvid_annotate.plan import PropagationPlan, hash_drawing, hash_prompt
-from medvid_annotate.project import Project, Video
+from medvid_annotate.project import Project, ProjectVideo
 from medvid_annotate.review import MIN_UNCERTAINTY, UncertainFrame
 from medvid_annotate.tracking import VagueClickError
 from medvid_core.arrays import Array
@@ -111,7 +111,7 @@ class Editor:
         self._list_entries: dict[int, tuple[str, list[UncertainFrame]]] = {}
         self._timelines: dict[int, _Timeline] = {}
 
-    def _get_video(self, video: int, frame: int = 0) -> Video:
+    def _get_video(self, video: int, frame: int = 0) -> ProjectVideo:
         if not (0 <= video < len(self._videos) and 0 <= frame < self._videos[video].frames):
             raise DataError(f"There is no frame {frame} of video {video}. Reload the page.")
         return self._videos[video]

@@ -37,12 +37,12 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Task, task_of
 from medvid_deploy.export.golden import has_decoder, has_temporal_stage, load_cpu_predictor, make_golden_case
 from medvid_deploy.export.graph import ExportError
-from medvid_deploy.export.predict import ENCODER, FOLLOWING, FORMAT
+from medvid_deploy.export.predict import ENCODER, FORMAT, LESION_TRACKING_FILE
 from medvid_deploy.publish.header import describe_initial_weights, sanitise_model_info
 
 _NO_OOD_CHECK_WARNING = (
-    "The script cannot compare prepared frames with the training pictures. It gives numbers even for an unfamiliar "
-    "video, for which medvid-run predict withholds them."
+    "The script cannot compare preprocessed frames with the training images. It gives numbers even for an "
+    "out-of-distribution video, for which medvid-run predict withholds them."
 )
 
 _TEMPORAL_STAGE_WINDOWS = {"frames": 32, "margin": 18, "overlap": 0, "stride": 1}
@@ -82,46 +82,12 @@ def build_metadata(source: nn.Module | Predictor, max_frames: int | None) -> dic
     predictor = load_cpu_predictor(source)
     model = predictor.model
     info = describe_publicly(model)
-    is_causal = _is_causal(predictor)
-    # A causal model whose graph cannot take a whole video must run in windows, which overlap by at least one frame.
-    is_windowed = is_causal and max_frames is not None
-    clip = info.clip_settings
-    clip |= {"channels": info.clip.channels, "mean": info.clip.mean, "std": info.clip.std, "fps": info.fps}
-    clip |= {"overlap": info.overlap or int(is_windowed), "own_framing": bool(info.spec.framing)}
-    clip |= {"assumed_fps": info.assumed_fps, "decoder": has_decoder(predictor)}
-    if clip["decoder"] and max_frames is not None:
-        raise ExportError("its decoder needs a graph that takes clips of any length")
-    constants = Withheld.for_model(model)
-    outputs = [_describe_output(output, info, is_causal and not is_windowed, constants) for output in info.outputs]
-    cautions = [*list_model_warnings(info, describe_prediction_unit({})), *constants.describe()]
-    image_statistics = info.pictures.to_dict().get("statistics", {})
-    # The script gets frames that the user has already cropped, but the training statistics are of uncropped frames.
-    # Only the statistics of colour remain comparable.
-    if clip["own_framing"]:
-        if image_statistics and any(output["numeric"] and output["of"] == "clip" for output in outputs):
-            cautions.append(_NO_OOD_CHECK_WARNING)
-        image_statistics = {aspect: values for aspect, values in image_statistics.items() if aspect == "colour"}
-    notes = _list_notes(info)
-    if has_temporal_stage(predictor):
-        if (
-            max_frames is not None
-            and max_frames < _TEMPORAL_STAGE_WINDOWS["frames"] + 2 * _TEMPORAL_STAGE_WINDOWS["margin"]
-        ):
-            raise ExportError("its temporal stage needs a graph that takes clips of any length")
-        clip |= _TEMPORAL_STAGE_WINDOWS
-    elif is_windowed:
-        notes.append("The graph keeps no state: for more than one window, the script needs --overlap 1.")
-    elif has_separate_encoder(predictor):
-        notes.append(f"The script needs {ENCODER} too. It answers once it has read the whole video, and cannot stream.")
-    elif is_causal:
-        notes.append("The graph keeps no state: the script passes the whole video at once, and cannot stream.")
-    if any(output["lesions"] for output in outputs):
-        notes.append(f"The script needs SciPy and {FOLLOWING} to erase lesions below the threshold. It lists none.")
+    outputs = _describe_outputs(predictor, info, max_frames)
     return {
         "format": FORMAT,
         "adapting": _describe_adapting(info),
         "preparation": _describe_preparation(info),
-        "lacks_state": is_windowed and not info.overlap and not has_temporal_stage(predictor),
+        "lacks_state": _needs_windows_for_state(predictor, max_frames) and not info.overlap,
         "batch_size": Predictor.BATCH_SIZE,
         "streaming": info.spec.streaming,
         "split": has_separate_encoder(predictor),
@@ -129,17 +95,92 @@ def build_metadata(source: nn.Module | Predictor, max_frames: int | None) -> dic
         "version": info.version,
         "ensemble_of": len(predictor.members),
         "weights": dict(info.weights),
-        "clip": clip,
+        "clip": _describe_clips(predictor, info, max_frames),
         "most_frames": max_frames,
         "streams": {name: source.kind for name, source in make_golden_case(info).streams.items()},
         "preprocess": dict(info.preprocess),
         "pooling": {key: value for key, value in info.pooling.items() if key != "fitted"},
         "outputs": outputs,
-        "notes": notes,
+        "notes": [*_list_notes(info), *_list_graph_notes(predictor, outputs, max_frames)],
         "synthetic": info.synthetic,
-        "cautions": tuple(cautions),
-        "pictures": image_statistics,
+        "cautions": _collect_limitations(model, info, outputs),
+        "pictures": _select_image_statistics(info),
     }
+
+
+def _needs_windows_for_state(predictor: Predictor, max_frames: int | None) -> bool:
+    """Return whether a causal model must run in overlapping windows, because its graph cannot take a whole video."""
+    return _is_causal(predictor) and max_frames is not None
+
+
+def _describe_clips(predictor: Predictor, info: ModelInfo, max_frames: int | None) -> dict[str, Any]:
+    """Return the settings by which the script cuts a video into clips and normalises their pixels.
+
+    Raises:
+        ExportError: the model needs longer clips than the graph takes.
+    """
+    if has_decoder(predictor) and max_frames is not None:
+        raise ExportError("its decoder needs a graph that takes clips of any length")
+    min_overlap = 1 if _needs_windows_for_state(predictor, max_frames) else 0
+    clip = {
+        **info.clip_settings,
+        "channels": info.clip.channels,
+        "mean": info.clip.mean,
+        "std": info.clip.std,
+        "fps": info.fps,
+        "overlap": info.overlap or min_overlap,
+        "own_framing": bool(info.spec.framing),
+        "assumed_fps": info.assumed_fps,
+        "decoder": has_decoder(predictor),
+    }
+    if not has_temporal_stage(predictor):
+        return clip
+    window_length = _TEMPORAL_STAGE_WINDOWS["frames"] + 2 * _TEMPORAL_STAGE_WINDOWS["margin"]
+    if max_frames is not None and max_frames < window_length:
+        raise ExportError("its temporal stage needs a graph that takes clips of any length")
+    return clip | _TEMPORAL_STAGE_WINDOWS
+
+
+def _describe_outputs(predictor: Predictor, info: ModelInfo, max_frames: int | None) -> list[dict[str, Any]]:
+    is_one_pass = _is_causal(predictor) and max_frames is None
+    constant_outputs = Withheld.for_model(predictor.model)
+    return [_describe_output(output, info, is_one_pass, constant_outputs) for output in info.outputs]
+
+
+def _select_image_statistics(info: ModelInfo) -> dict[str, Any]:
+    """Return those statistics of the training images that the script can compare a video with."""
+    statistics: dict[str, Any] = info.pictures.to_dict().get("statistics", {})
+    if not info.spec.framing:
+        return statistics
+    # The script gets frames that the user has already cropped, but the training statistics are of uncropped frames.
+    # Only the statistics of colour remain comparable.
+    return {aspect: values for aspect, values in statistics.items() if aspect == "colour"}
+
+
+def _collect_limitations(model: nn.Module, info: ModelInfo, outputs: list[dict[str, Any]]) -> tuple[str, ...]:
+    """Return the warnings that the script prints with every prediction."""
+    messages = [*list_model_warnings(info, describe_prediction_unit({})), *Withheld.for_model(model).describe()]
+    loses_ood_check = bool(info.spec.framing and info.pictures.to_dict().get("statistics"))
+    has_video_level_numbers = any(output["numeric"] and output["of"] == "clip" for output in outputs)
+    if loses_ood_check and has_video_level_numbers:
+        messages.append(_NO_OOD_CHECK_WARNING)
+    return tuple(messages)
+
+
+def _list_graph_notes(predictor: Predictor, outputs: list[dict[str, Any]], max_frames: int | None) -> list[str]:
+    """List the options and the further files that the script needs to run this graph."""
+    notes = []
+    if _needs_windows_for_state(predictor, max_frames):
+        notes.append("The graph keeps no state: for more than one window, the script needs --overlap 1.")
+    elif has_separate_encoder(predictor):
+        notes.append(f"The script needs {ENCODER} too. It reads the whole video before it predicts, and cannot stream.")
+    elif _is_causal(predictor):
+        notes.append("The graph keeps no state: the script passes the whole video at once, and cannot stream.")
+    if any(output["lesions"] for output in outputs):
+        notes.append(
+            f"The script needs SciPy and {LESION_TRACKING_FILE} to erase lesions below the threshold. It lists none."
+        )
+    return notes
 
 
 def _describe_adapting(info: ModelInfo) -> dict[str, Any] | None:
@@ -176,7 +217,9 @@ def _is_causal(predictor: Predictor) -> bool:
     )
 
 
-def _describe_output(output: OutputSpec, info: ModelInfo, is_one_pass: bool, constants: Withheld) -> dict[str, Any]:
+def _describe_output(
+    output: OutputSpec, info: ModelInfo, is_one_pass: bool, constant_outputs: Withheld
+) -> dict[str, Any]:
     """Return the metadata of one output: its task, and the post-processing that the script applies to it.
 
     Among the keys, ``of`` is what a value belongs to (``clip``, ``frame`` or ``pixel``), ``positions`` is whether the
@@ -187,8 +230,8 @@ def _describe_output(output: OutputSpec, info: ModelInfo, is_one_pass: bool, con
     # With a stride above 1, the frames are predicted in several interleaved passes. Test-time normalisation may raise
     # the stride, so a model with training statistics (`form`) can have such passes too.
     has_passes = (info.stride > 1 or bool(info.form)) and info.frames > 1
-    lesions = [value for value, name in enumerate(output.mask_classes) if name in output.lesions]
-    rule = {key: info.lesions[key] for key in ("threshold", "level") if info.lesions.get(key)}
+    lesion_labels = [label for label, name in enumerate(output.mask_classes) if name in output.lesions]
+    lesion_rule = {key: info.lesions[key] for key in ("threshold", "level") if info.lesions.get(key)}
     alarm = AlarmRule.find(info.alarms, output.name)
     return {
         "name": output.name,
@@ -207,19 +250,20 @@ def _describe_output(output: OutputSpec, info: ModelInfo, is_one_pass: bool, con
         "calibration": fit and {key: getattr(fit, key) for key in ("slope", "intercept", "prior", "thresholds")},
         "class_weights": info.class_weights.get(output.name),
         "decisions": info.thresholds(output),
-        "lesions": {"classes": lesions, **rule} if lesions and "threshold" in rule else None,
+        "lesions": {"classes": lesion_labels, **lesion_rule} if lesion_labels and "threshold" in lesion_rule else None,
         "alarm": asdict(alarm) if alarm and alarm.is_armed else None,
-        "withholding": _list_withholding(output, constants),
+        "withholding": _list_withholding_rules(output, constant_outputs),
     }
 
 
-def _list_withholding(output: OutputSpec, constants: Withheld) -> list[dict[str, Any]]:
+def _list_withholding_rules(output: OutputSpec, constant_outputs: Withheld) -> list[dict[str, Any]]:
     """Return, for each prediction that may be withheld: its name, the reason if it always is, and its valid range."""
     task = task_of(output)
-    if not (task.numeric and task.belongs_to == "clip") and not constants.select(output):
+    is_video_level_number = task.numeric and task.belongs_to == "clip"
+    if not is_video_level_number and not constant_outputs.select(output):
         return []
     return [
-        {"name": name, "constant": constants.get(name, ""), "possible": _find_possible_range(output, column)}
+        {"name": name, "constant": constant_outputs.get(name, ""), "possible": _find_possible_range(output, column)}
         for column, name in enumerate(Withheld.list_value_names(output))
     ]
 
@@ -254,10 +298,11 @@ def _list_notes(info: ModelInfo) -> list[str]:
     if extra_streams := [name for name in info.clip.streams if name != "video"]:
         notes.append(f"The script does not compute {', '.join(extra_streams)}. Give an .npz with these and video.")
     if info.pooling:
-        notes.append(
-            f"The script answers for one video. It does not pool a study (study.pool={info.pooling['pool']}) or choose "
-            "its views" + ("; the calibration may not hold for single videos." if info.calibration else ".")
+        note = (
+            f"The script predicts for one video. It does not pool a study (study.pool={info.pooling['pool']}) or "
+            "choose its views"
         )
+        notes.append(f"{note}; the calibration may not hold for single videos." if info.calibration else f"{note}.")
     if any(rule and rule.is_armed for rule in (AlarmRule.find(info.alarms, name) for name in info.alarms)):
         notes.append("The script raises no alarms. Compare its scores with the threshold under alarm in the metadata.")
     if info.spec.prompts:

@@ -52,38 +52,58 @@ def answer(model: Any, data: Mapping[str, Array], read: Callable[[list[int]], Ar
     num_frames = len(data.get(FRAME_POSITIONS, data["video"]))
     video: Any = Case(streams, num_frames, _measure_rate(data), float(data.get(ASPECT, 1)))
     windows: Any = _OnnxWindows(model, data, video, overlap, model.about["batch_size"])
-    masks = find_mask_output(info.outputs)
+    mask_output = find_mask_output(info.outputs)
     # Choose the normalisation. With a segmentation model, candidates are tried on a few windows through the preview.
-    preview = Preview(type(windows).segment, video, windows) if masks else None
+    preview = Preview(type(windows).segment, video, windows) if mask_output else None
     adaptation = adapt_video(info, video, preview) if info.form else Adaptation()
-    answers = Answers({}, _sample_adapted(video, adaptation, info.clip_config()), adaptation.summary)
+    sampled_frames = _sample_adapted(video, adaptation, info.clip_config())
+
+    predictions: dict[str, Array] = {}
+    mask_warning = ""
     if preview:
-        # Segment each temporal segment, reusing a run that the preview has begun. Then estimate the quality of the
-        # masks at the network's resolution, and map them back to the video's pixels.
-        blocks = [
-            block
-            for segment in adaptation.stretches or [adaptation]
-            for block in preview.take_started(segment) or windows.with_adaptation(segment).segment()
-        ]
-        maps = model.erase_lesions(masks.name, np.concatenate([block.probabilities for block in blocks]), data)
-        if info.form.scanner:
-            judge = MaskJudge(info, video)
-            maps = judge.review(replace(blocks[0], frames=list(range(len(maps))), probabilities=maps)).probabilities
-            answers = answers._replace(doubt=judge.conclude().caution)
-        answers.arrays[masks.name] = np.concatenate([_restore_masks(maps[block.frames], block) for block in blocks])
-    if other_outputs := list_non_mask_outputs(info.outputs):
-        # Points are predicted per temporal segment, as masks are. Any other output needs the whole video.
-        segments = adaptation.stretches if all(output.located for output in other_outputs) else ()
-        per_segment = [windows.with_adaptation(segment).predict() for segment in segments or [adaptation]]
-        for name in per_segment[0]:
-            answers.arrays[name] = np.concatenate([predictions[name] for predictions in per_segment])
-    return answers
+        blocks = _segment_video(windows, preview, adaptation)
+        maps = model.erase_lesions(mask_output.name, np.concatenate([block.probabilities for block in blocks]), data)
+        if info.form.scanner:  # the appearance statistics of the training videos, which the quality estimate needs
+            maps, mask_warning = _check_mask_quality(info, video, maps, blocks[0])
+        predictions[mask_output.name] = np.concatenate([_restore_masks(maps[block.frames], block) for block in blocks])
+    predictions |= _predict_non_mask_outputs(info, windows, adaptation)
+    return Answers(predictions, seen=sampled_frames, adaptation=adaptation.summary, doubt=mask_warning)
+
+
+def _segment_video(windows: Any, preview: Preview, adaptation: Adaptation) -> list[FrameBlock]:
+    """Return the mask probabilities of every temporal segment, reusing any run that the preview has begun."""
+    return [
+        block
+        for segment in adaptation.stretches or [adaptation]
+        for block in preview.take_started(segment) or windows.with_adaptation(segment).segment()
+    ]
+
+
+def _check_mask_quality(info: Any, video: Any, maps: Any, first_block: FrameBlock) -> tuple[Any, str]:
+    """Return a video's probabilities [N,K,h,w] after medvid's quality check, and its warning; empty if it has none."""
+    judge = MaskJudge(info, video)
+    whole_video = replace(first_block, frames=list(range(len(maps))), probabilities=maps)
+    reviewed = judge.review(whole_video)
+    return reviewed.probabilities, judge.conclude().caution
+
+
+def _predict_non_mask_outputs(info: Any, windows: _OnnxWindows, adaptation: Adaptation) -> dict[str, Array]:
+    """Return the outputs other than masks, by name."""
+    outputs = list_non_mask_outputs(info.outputs)
+    if not outputs:
+        return {}
+    # Points are predicted per temporal segment, as masks are. Any other output needs the whole video.
+    are_all_points = all(output.located for output in outputs)
+    segments = adaptation.stretches if are_all_points else ()
+    per_segment = [windows.with_adaptation(segment).predict() for segment in segments or [adaptation]]
+    return {name: np.concatenate([predictions[name] for predictions in per_segment]) for name in per_segment[0]}
 
 
 def _build_model_info(model: Any) -> Any:
     """Return a substitute for `ModelInfo` with the fields that the archived modules read."""
+    normalisation = model.about["adapting"]
     return SimpleNamespace(
-        **model.about["adapting"] | {"form": _parse_training_statistics(model.about["adapting"]["form"])},
+        **normalisation | {"form": _parse_training_statistics(normalisation["form"])},
         size=tuple(model.clip["size"]),
         fan_crop=model.clip["fan_crop"],
         black_out=False,
@@ -97,13 +117,13 @@ def _build_model_info(model: Any) -> Any:
 
 def _parse_training_statistics(data: Mapping[str, Any]) -> TrainingStatistics:
     """Invert `TrainingStatistics.to_dict`. The data were validated during the export."""
-    reading = StorageStatistics(**data["reading"]) if "reading" in data else None
-    if not (scanner := data.get("scanner")):
-        return TrainingStatistics(reading)
-    spans = {name: ValueRange(*span) for name, span in scanner["spans"].items()}
-    return TrainingStatistics(
-        reading, AppearanceStatistics(**scanner | {"spans": spans, "quality": QualityFit(**scanner["quality"])})
-    )
+    storage = StorageStatistics(**data["reading"]) if "reading" in data else None
+    appearance = data.get("scanner")
+    if not appearance:
+        return TrainingStatistics(storage)
+    value_ranges = {name: ValueRange(*bounds) for name, bounds in appearance["spans"].items()}
+    nested_fields = {"spans": value_ranges, "quality": QualityFit(**appearance["quality"])}
+    return TrainingStatistics(storage, AppearanceStatistics(**appearance | nested_fields))
 
 
 def _sample_adapted(video: Case, adaptation: Adaptation, clip: Any) -> Array:
@@ -173,7 +193,7 @@ class _OnnxWindows:
 
     def starts(self, frames: int) -> list[int]:
         """Return the first frame of each window in a video of this length."""
-        windows = self._configure(of_masks=True, has_stage=False).windows(frames, self.overlap)
+        windows = self._copy_model(for_masks=True, with_refinement=False).windows(frames, self.overlap)
         return sorted(int(window[0]) for window in windows)
 
     def prepare(self) -> tuple[dict[str, Any], Array]:
@@ -182,10 +202,8 @@ class _OnnxWindows:
         frame_indices = np.arange(len(self.adaptation.frames or data["video"]))
         if self.adaptation.frames and "time_s" in data:
             data["time_s"] = data["time_s"][self.adaptation.frames]
-        # If the model analyses a subsample, convert positions in it to the indices of the original frames.
-        frame_indices = (
-            np.searchsorted(data[FRAME_POSITIONS], frame_indices) if FRAME_POSITIONS in data else frame_indices
-        )
+        if FRAME_POSITIONS in data:  # convert positions among the analysed frames to indices of the original frames
+            frame_indices = np.searchsorted(data[FRAME_POSITIONS], frame_indices)
         sources: dict[str, Any] = {**self.video.streams, **self.adaptation.streams}
         data |= {
             name: _LazyFrames(source, frame_indices) for name, source in sources.items() if source.kind != "numbers"
@@ -202,51 +220,61 @@ class _OnnxWindows:
     def segment(self) -> Iterator[FrameBlock]:
         """Yield mask probabilities in blocks. The first block covers the same frames as in ``medvid-run predict``."""
         data, affine = self.prepare()
-        model = self._configure(of_masks=True, has_stage=not self.only)
+        model = self._copy_model(for_masks=True, with_refinement=not self.only)
+        if self.only:
+            maps, index_blocks = self._segment_selected_windows(model, data)
+        else:
+            maps, index_blocks = self._segment_all_windows(model, data)
+        source_size = self.data["video"].shape[1:3]
+        for indices in index_blocks:
+            frames = (self.adaptation.frames.start + indices).tolist()
+            fields: Any = (maps[indices], affine, source_size)  # arrays, where medvid has tensors
+            yield FrameBlock(frames, *fields, adaptation=self.adaptation)
+
+    def _segment_selected_windows(self, model: Any, data: Mapping[str, Any]) -> tuple[Array, list[Array]]:
+        """Run the windows in ``only``. Return the probabilities [N,K,h,w], and one block of the frames they cover."""
+        (output,) = model.about["outputs"]
+        steps = model.clip["stride"] * np.arange(model.clip["frames"])
+        with np.errstate(invalid="ignore"):  # the other frames are NaN
+            maps = model.joined(data, [output], [start + steps for start in self.only])[output["name"]]
+        is_covered = ~np.isnan(maps[:, 0, 0, 0])
+        return maps, [np.flatnonzero(is_covered)]
+
+    def _segment_all_windows(self, model: Any, data: Mapping[str, Any]) -> tuple[Array, list[Array]]:
+        """Return the probabilities [N,K,h,w], and the frame indices, cut where medvid's first batch would end."""
         (output,) = model.about["outputs"]
         num_frames = len(data["video"])
-        if self.only:
-            steps = model.clip["stride"] * np.arange(model.clip["frames"])
-            with np.errstate(invalid="ignore"):  # the other frames are NaN
-                maps = model.joined(data, [output], [start + steps for start in self.only])[output["name"]]
-            index_blocks = [np.flatnonzero(~np.isnan(maps[:, 0, 0, 0]))]
-        else:
-            maps = model.run_network(data, self.overlap)[output["name"]]
-            # The result is cut in two where medvid's first batch of windows would end.
-            windows_per_block = 1 if output["one_pass"] and not self.overlap else self.batch_size
-            later_starts = [
-                start for start in self.starts(num_frames)[windows_per_block::windows_per_block] if start > 0
-            ]
-            index_blocks = np.split(np.arange(num_frames), later_starts[:1])
-        for indices in index_blocks:
-            fields: Any = maps[indices], affine, self.data["video"].shape[1:3]
-            yield FrameBlock((self.adaptation.frames.start + indices).tolist(), *fields, adaptation=self.adaptation)
+        maps = model.run_network(data, self.overlap)[output["name"]]
+        windows_per_batch = 1 if output["one_pass"] and not self.overlap else self.batch_size
+        later_batch_starts = [
+            start for start in self.starts(num_frames)[windows_per_batch::windows_per_batch] if start > 0
+        ]
+        return maps, np.split(np.arange(num_frames), later_batch_starts[:1])
 
     def predict(self) -> dict[str, Array]:
         """Return the outputs other than masks; points in the pixels of the video."""
         data, affine = self.prepare()
-        model = self._configure(of_masks=False)
+        model = self._copy_model(for_masks=False)
         predictions: dict[str, Array] = model.run_network(data, self.overlap)
         # The script has scaled points as if the frames were only resized. Undo that, and invert the real transform.
-        to_video_pixels = np.linalg.inv(affine) @ _compute_crop_affine(
-            Box(0, 0, *data["video"].shape[1:3]), model.clip["size"]
-        )
+        resize_only = _compute_crop_affine(Box(0, 0, *data["video"].shape[1:3]), model.clip["size"])
+        to_video_pixels = np.linalg.inv(affine) @ resize_only
         for name in (output["name"] for output in model.about["outputs"] if output["positions"]):
             predictions[name] = predictions[name] @ to_video_pixels[:2, :2].T + to_video_pixels[:2, 2]
         return predictions
 
-    def _configure(self, of_masks: bool, has_stage: bool = True) -> Any:
+    def _copy_model(self, *, for_masks: bool, with_refinement: bool = True) -> Any:
         """Return a copy of the model with only its masks, or only its other outputs.
 
-        Without ``has_stage``, a model with temporal refinement is run on single frames.
+        Without ``with_refinement``, a model with temporal refinement is run on single frames.
         """
         model = copy.copy(self.model)
-        outputs = [output for output in model.about["outputs"] if (output["of"] == "pixel") == of_masks]
+        outputs = [output for output in model.about["outputs"] if (output["of"] == "pixel") == for_masks]
         model.about = model.about | {"outputs": outputs}
         # Only a model with temporal refinement has margins. The others take stride and size from the normalisation.
         if not model.clip.get("margin"):
             model.clip = {**model.clip, **self.adaptation.clip}
-        elif not has_stage:
+        elif not with_refinement:
             model.clip = model.clip | {"frames": 1, "margin": 0}
         return model
 
@@ -260,19 +288,24 @@ def _compute_crop_affine(box: Box, size: Sequence[int]) -> Array:
     )
 
 
+def _find_seen_box(block: Any, height: int, width: int) -> Box:
+    """Return the bounding box, in the video's pixels, of the network's input of a given size."""
+    network_corners = [(x - 0.5, y - 0.5, 1) for x in (0, width) for y in (0, height)]
+    corners_xy = network_corners @ np.linalg.inv(block.affine).T
+    corners_yx = np.rint(corners_xy[:, 1::-1] + 0.5).astype(int).clip(0, block.source_size)
+    return Box(*corners_yx.min(0), *np.ptp(corners_yx, axis=0).clip(1))
+
+
 def _restore_masks(maps: Array, block: Any) -> Array:
     """Return the classes [n,H,W] of the video's pixels, as `restore_block` and `FrameBlock.classes` do with PyTorch.
 
     ``maps`` are the probabilities [n,K,h,w] in the network's pixels, and ``block.affine`` maps the video's pixels to
     these. Pixels that the network did not see are background.
     """
-    height, width = maps.shape[2:]
-    # Find the box in the video that the network saw.
-    corners = [(x - 0.5, y - 0.5, 1) for x in (0, width) for y in (0, height)] @ np.linalg.inv(block.affine).T
-    corners = np.rint(corners[:, 1::-1] + 0.5).astype(int).clip(0, block.source_size)
-    box = Box(*corners.min(0), *np.ptp(corners, axis=0).clip(1))
+    box = _find_seen_box(block, *maps.shape[2:])
     # Resample the maps to an upright grid over that box, at about the network's resolution.
-    size = np.rint(box[2:] * np.linalg.norm(block.affine[:2, 1::-1], axis=0)).clip(1).astype(int).tolist()
+    scale_yx = np.linalg.norm(block.affine[:2, 1::-1], axis=0)
+    size = np.rint((box.height, box.width) * scale_yx).clip(1).astype(int).tolist()
     to_upright = _compute_crop_affine(box, size)
     grid = (block.affine @ np.linalg.inv(to_upright))[:2]
 

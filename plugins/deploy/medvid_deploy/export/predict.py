@@ -4,9 +4,9 @@
     python predict.py frames.npy
     python predict.py --check
 
-It gives the answers of medvid-run predict, or refuses the video with exit code 2. Like predict, it adapts a video to
-the training videos; that needs OpenCV (opencv-python-headless), and adapting.zip in this folder. Damaged and truncated
-files are refused, though medvid's own checks find more. DICOM and NIfTI are not read.
+It gives the predictions of medvid-run predict, or refuses the video with exit code 2. Like predict, it normalises a
+video to match the training videos; that needs OpenCV (opencv-python-headless), and adapting.zip in this folder. Damaged
+and truncated files are refused, though medvid's own checks find more. DICOM and NIfTI are not read.
 
 frames.npy holds all frames of a video: uint8, RGB [N,H,W,3] (OpenCV gives BGR) or grey [N,H,W]. They must be upright,
 as a player shows them: PyAV alone does not apply the rotation that phones record. If the model reads more, give an .npz
@@ -14,10 +14,10 @@ with ``video`` and the other streams by name: images uint8 [N,H,W,3], masks uint
 and points [N,K,2] (x and y, in pixels), numbers as they are; ``time_s`` [N] may replace --fps.
 
 answers.npz has an entry for each output: masks as classes, uint8 [N,H,W]; points as x and y in pixels [N,K,2];
-probabilities or numbers of the video [K], or of each frame [N,K]. A withheld answer is NaN. After training with class
-weights, medvid chooses classes by ``NAME:weighted``. A calibrated model adds ``decision/…`` (true if positive) and
-``threshold/…`` for each finding and rule; ``cautions``, if there are any, say why the answers may be wrong. A model
-with a rate analyses only some frames, and the answers for the others are interpolated. All settings come from the
+probabilities or numbers of the video [K], or of each frame [N,K]. A withheld prediction is NaN. After training with
+class weights, medvid chooses classes by ``NAME:weighted``. A calibrated model adds ``decision/…`` (true if positive)
+and ``threshold/…`` for each finding and rule; ``cautions``, if there are any, say why the predictions may be wrong. A
+model with a fixed frame rate analyses only some frames, and interpolates between them. All settings come from the
 metadata of model.onnx. A model with a threshold for lesions also needs SciPy, and following.py in this folder.
 """
 
@@ -53,7 +53,7 @@ ENCODED = "encoded"
 CHUNK = 8
 """The number of new frames that the encoder gets at a time."""
 
-FOLLOWING = "following.py"
+LESION_TRACKING_FILE = "following.py"
 """The module that tracks lesions through a video."""
 
 DEFAULT_FPS = 25.0
@@ -74,6 +74,10 @@ ARCHIVE = "adapting.zip"
 _MAX_MISMATCHED_PIXEL_FRACTION = 0.01
 """The fraction of pixels whose class may differ in a check: where two classes are equally likely, rounding decides."""
 
+_LUMA_WEIGHTS = (0.299, 0.587, 0.114)  # of red, green and blue, by ITU-R BT.601
+_MAX_BLACK_VALUE = 4
+"""A frame counts as black if no pixel is brighter than this."""
+
 
 class Answers(NamedTuple):
     """A model's predictions for one video.
@@ -81,9 +85,9 @@ class Answers(NamedTuple):
     Attributes:
         arrays: each output, as in answers.npz.
         seen: `sample_frames` of the video as the network saw it.
-        adaptation: what was done to the video, in words that continue "The video was …"; empty if nothing was.
-        doubt: why the masks cannot be trusted, as a sentence; empty if they can be.
-        withheld: a sentence for each answer that is NaN, since it is known to be wrong.
+        adaptation: the test-time normalisation, in words that continue "The video was …"; empty if there was none.
+        doubt: a warning that the masks are unreliable; empty if they are not.
+        withheld: a sentence for each prediction that was replaced by NaN, since it is known to be wrong.
     """
 
     arrays: dict[str, Array]
@@ -157,12 +161,15 @@ def require_frames(video: Array) -> None:
     shape = list(video.shape)
     if video.dtype != np.uint8 or video.ndim < 3 or shape[3:] not in ([], [3]) or not video.size:
         raise ValueError(f"The frames are {video.dtype} {shape}. Give frames as uint8 [N,H,W,3] or [N,H,W].")
-    count, height, width = shape[:3]
+    num_frames, height, width = shape[:3]
     if video.ndim == 4 and height in (1, 3):
         raise ValueError(f"In {shape}, it is unclear which axis holds the colours. Give [N,H,W,3].")
-    if video.ndim == 3 and (width <= 4 or count == 3):
-        raise ValueError(f"{shape} looks like one picture. Give [N,H,W,3], such as picture[None].")
-    if video.ndim == 3 and width < min(count, height) and (count == height or 2 * width < height):
+    if video.ndim == 4:
+        return
+    if width <= 4 or num_frames == 3:
+        raise ValueError(f"{shape} looks like a single image. Give [N,H,W,3], such as image[None].")
+    may_have_time_last = width < min(num_frames, height) and (num_frames == height or 2 * width < height)
+    if may_have_time_last:
         raise ValueError(f"If {shape} is [H,W,N], move the last axis to the front; else give [N,H,W,3].")
 
 
@@ -182,13 +189,14 @@ def blend_passes(probabilities: Array, stride: int, follows_stream: bool = False
     """
     padded = np.pad(probabilities, ((stride // 2, stride // 2), (0, 0)), "edge")
     means: Array = np.lib.stride_tricks.sliding_window_view(padded, stride, 0).mean(-1)
-    changes = np.pad(np.diff(probabilities.argmax(1)) != 0, stride)
-    flickers = np.lib.stride_tricks.sliding_window_view(changes, 2 * stride).sum(1, keepdims=True) > 1
-    steady = means if stride % 2 else (means[:-1] + means[1:]) / 2
+    class_changes = np.pad(np.diff(probabilities.argmax(1)) != 0, stride)
+    is_flickering = np.lib.stride_tricks.sliding_window_view(class_changes, 2 * stride).sum(1, keepdims=True) > 1
     if follows_stream:
-        first = probabilities[::stride]
-        steady = interpolate(first, np.minimum(np.arange(len(probabilities)) / stride, len(first) - 1))
-    return np.where(flickers, steady, probabilities)
+        first_pass = probabilities[::stride]
+        smoothed = interpolate(first_pass, np.minimum(np.arange(len(probabilities)) / stride, len(first_pass) - 1))
+    else:
+        smoothed = means if stride % 2 else (means[:-1] + means[1:]) / 2
+    return np.where(is_flickering, smoothed, probabilities)
 
 
 def gather_peaks(probabilities: Array) -> Array:
@@ -197,10 +205,10 @@ def gather_peaks(probabilities: Array) -> Array:
     for curve, gathered_curve in zip(probabilities.T[1:], gathered.T[1:], strict=True):
         highest_nearby = np.lib.stride_tricks.sliding_window_view(np.pad(curve, 4), 9).max(1)
         is_high = curve > np.maximum(0.02, 0.2 * highest_nearby)
-        for first, end in np.flatnonzero(np.diff(np.pad(is_high, 1))).reshape(-1, 2):
-            totals = curve[first:end].cumsum()
-            if curve[first:end].max() >= 0.05:
-                gathered_curve[first + totals.searchsorted(totals[-1] / 2)] = totals[-1]
+        for start, end in np.flatnonzero(np.diff(np.pad(is_high, 1))).reshape(-1, 2):
+            totals = curve[start:end].cumsum()
+            if curve[start:end].max() >= 0.05:
+                gathered_curve[start + totals.searchsorted(totals[-1] / 2)] = totals[-1]
     gathered /= gathered.sum(1, keepdims=True).clip(1)
     gathered[:, 0] = (1 - gathered.sum(1)).clip(0)
     return gathered
@@ -222,15 +230,15 @@ def interpolate(values: Array, positions: Array) -> Array:
     return np.asarray(before + ((after - before).T * (positions % 1)).T, values.dtype)
 
 
-def load_following(file: Path) -> Any:
-    """Return the export's copy of `FOLLOWING` as a module; raise a ValueError if it or SciPy is missing."""
+def load_lesion_tracking(file: Path) -> Any:
+    """Return the export's copy of `LESION_TRACKING_FILE` as a module; raise a ValueError if it or SciPy is missing."""
     if not file.is_file():
         raise ValueError(f"{file} is missing. Copy the whole folder of the export.")
     module = sys.modules["exported_following"] = ModuleType("exported_following")  # dataclasses look it up there
     try:
         exec(compile(file.read_bytes(), file, "exec"), vars(module))  # an import would leave a cache in the folder
     except ImportError:
-        raise ValueError("This model follows lesions, which needs SciPy: pip install scipy") from None
+        raise ValueError("This model tracks lesions, which needs SciPy: pip install scipy") from None
     return module
 
 
@@ -247,11 +255,24 @@ def load_answering(archive: Path, crops: bool) -> Any:
         return importlib.import_module(f"{package.__name__}.answering")
     except ImportError as error:
         needed = "opencv-python-headless scipy" if crops else "opencv-python-headless"
-        raise ValueError(f"A library is missing that adapts videos ({error}): pip install {needed}") from None
+        raise ValueError(f"A library for test-time normalisation is missing ({error}): pip install {needed}") from None
 
 
 class Model:
-    """An exported model, and the settings in its metadata. ``is_prepared`` stands for the option --prepared."""
+    """An exported model. `answer` is the entry point: it validates a video, runs the graph, and post-processes.
+
+    A video is passed as ``data``: its streams by name, as in an .npz input. ``is_prepared`` stands for --prepared.
+
+    Attributes:
+        about: the metadata of model.onnx. Each of its ``outputs`` has, as ``of``, what a value belongs to: ``clip``
+            (the whole video), ``frame`` or ``pixel``.
+        clip: the part of the metadata that says how a video is cut into windows and resized.
+        preparation: the preprocessing that the user has yet to do, as a sentence; empty if there is none.
+        answering: the module in `ARCHIVE` that predicts with test-time normalisation; None if the model has none.
+        lesions: the detection threshold of each output that has one.
+        following: the module that tracks lesions; None if no output has a threshold.
+        encoder: the session of the encoder, if that is a separate graph.
+    """
 
     def __init__(self, file: Path, options: Any = None, is_prepared: bool = False) -> None:
         self.session = onnxruntime.InferenceSession(str(file), options, providers=["CPUExecutionProvider"])
@@ -266,7 +287,7 @@ class Model:
         if self.about.get("adapting"):
             self.answering = load_answering(Path(file).with_name(ARCHIVE), self.clip["fan_crop"] != "none")
         self.lesions = {output["name"]: output["lesions"] for output in self.about["outputs"] if output.get("lesions")}
-        self.following: Any = load_following(Path(file).with_name(FOLLOWING)) if self.lesions else None
+        self.following: Any = load_lesion_tracking(Path(file).with_name(LESION_TRACKING_FILE)) if self.lesions else None
         self.encoder: Any = None
         if self.about.get("split"):
             encoder = Path(file).with_name(ENCODER)
@@ -310,7 +331,10 @@ class Model:
             data.clear()
             data = read_video(file, lambda number, _: number in analysed_set)
         data.pop("time_s", None)
-        return {**data, FRAME_POSITIONS: positions, **({} if times_s is None else {"time_s": times_s[analysed]})}
+        data[FRAME_POSITIONS] = positions
+        if times_s is not None:
+            data["time_s"] = times_s[analysed]
+        return data
 
     def windows(self, num_frames: int, overlap: int) -> list[Array]:
         """Return the frame indices of each sliding window. Indices outside of the video stand for padding."""
@@ -318,16 +342,17 @@ class Model:
         stride = self.clip["stride"]
         if margin := self.clip.get("margin"):
             return [
-                np.arange(max(0, n - margin), min(num_frames, n + length + margin))
-                for n in range(0, num_frames, length)
+                np.arange(max(0, start - margin), min(num_frames, start + length + margin))
+                for start in range(0, num_frames, length)
             ]
         steps = stride * np.arange(length)
         if self.clip["blend"] == "centre":
             return [frame + steps - steps[(length - 1) // 2] for frame in range(num_frames)]
         windows = []
-        for phase in range(min(stride, num_frames)):
-            last = max(0, len(range(phase, num_frames, stride)) - length)
-            windows += [phase + stride * start + steps for start in (*range(0, last, length - overlap), last)]
+        for phase in range(min(stride, num_frames)):  # one interleaved pass for each offset within the stride
+            last_start = max(0, len(range(phase, num_frames, stride)) - length)
+            starts = (*range(0, last_start, length - overlap), last_start)
+            windows += [phase + stride * start + steps for start in starts]
         return windows
 
     def choose_spread_windows(self, num_frames: int, overlap: int) -> list[Array]:
@@ -359,21 +384,26 @@ class Model:
         times_s = data["time_s"][frames] if "time_s" in data else np.full(len(frames), np.nan)
         graph_inputs = {"frame_real": is_real, "time_s": times_s.astype(float)}
         for name, kind in self.about["streams"].items():
-            values = (
-                data[name]
-                if kind == "numbers"
-                else self.preprocess_stream(kind, data[name][frames], data["video"].shape[1:3])
-            )
+            if kind == "numbers":
+                values = data[name]
+            else:
+                values = self.preprocess_stream(kind, data[name][frames], data["video"].shape[1:3])
             if name == "video":
-                if self.clip["channels"] == 1:
-                    values = (values * np.reshape([0.299, 0.587, 0.114], (3, 1, 1))).sum(1, keepdims=True)
-                values = (values - np.reshape(self.clip["mean"], (-1, 1, 1))) / np.reshape(self.clip["std"], (-1, 1, 1))
+                values = self._standardise(values)
             if kind == "vector":  # optical flow is valid only if the window's next frame is the video's next frame
                 values[np.append(np.diff(frames) != 1, True)] = 0
             if self.clip["padding"] == "zero" and kind not in ("points", "numbers"):
                 values[~is_real] = 0
             graph_inputs[name] = np.asarray(values, np.float32)
         return graph_inputs
+
+    def _standardise(self, frames: Array) -> Array:
+        """Convert frames [T,3,h,w] to grey if the model has one channel, and apply its mean and standard deviation."""
+        if self.clip["channels"] == 1:
+            frames = (frames * np.reshape(_LUMA_WEIGHTS, (3, 1, 1))).sum(1, keepdims=True)
+        mean = np.reshape(self.clip["mean"], (-1, 1, 1))
+        std = np.reshape(self.clip["std"], (-1, 1, 1))
+        return np.asarray((frames - mean) / std)
 
     def encode(self, batch: Mapping[str, Array]) -> Array:
         """Run the encoder's own graph on a batch; return [B,T,D]."""
@@ -389,6 +419,17 @@ class Model:
             chunks.append(self.encode({name: value[None] for name, value in inputs.items()})[0, num_context_frames:])
         return {ENCODED: np.concatenate(chunks), "frame_real": (window >= 0) & (window < len(data["video"]))}
 
+    def _compute_blend_weights(self, window: Array, window_index: int, num_frames: int) -> Array:
+        """Return the weight of each frame of a window in the blend; 0 for padding."""
+        positions = np.arange(len(window))
+        if self.clip.get("margin"):  # temporal refinement sees the margins, but only the frames between them count
+            weights = window // self.clip["frames"] == window_index
+        elif self.clip["blend"] == "centre":
+            weights = positions == (len(window) - 1) // 2
+        else:
+            weights = np.minimum(positions, positions[::-1]) + 1
+        return np.asarray(weights * (window >= 0) * (window < num_frames), np.float32)
+
     def joined(self, data: Mapping[str, Array], outputs: list[Any], windows: list[Array]) -> dict[str, Array]:
         """Run the graph on windows, and blend their predictions.
 
@@ -401,14 +442,7 @@ class Model:
         sums: dict[str, Array] = {}
         weight_sums = np.zeros(num_frames, np.float32)
         for window_index, window in enumerate(windows):
-            positions = np.arange(len(window))
-            if self.clip.get("margin"):  # temporal refinement sees the margins, but only the frames between them count
-                weights = window // self.clip["frames"] == window_index
-            elif self.clip["blend"] == "centre":
-                weights = positions == (len(window) - 1) // 2
-            else:
-                weights = np.minimum(positions, positions[::-1]) + 1
-            weights = (weights * (window >= 0) * (window < num_frames)).astype(np.float32)
+            weights = self._compute_blend_weights(window, window_index, num_frames)
             is_used = weights > 0
             inputs = self.encode_window(data, window) if self.encoder else self.build_inputs(data, window)
             feed = {node.name: inputs[node.name][None] for node in self.session.get_inputs()}
@@ -438,27 +472,14 @@ class Model:
         if self.about.get("lacks_state") and not overlap and len(self.subsample(data)["video"]) > self.clip["frames"]:
             raise ValueError(
                 "medvid carries this model's state through the whole video, and the graph cannot. Use medvid-run "
-                "predict, or add --overlap 1 for its answers under that option."
+                "predict, or add --overlap 1 to get the predictions that it gives with that option."
             )
         return self.compute(data, self.clip["overlap"] if overlap is None else overlap, file)
 
     def compute(self, data: Mapping[str, Array], overlap: int, file: Path | None = None) -> Answers:
         """Like `answer`, but without validating the data."""
         subsampled = self.subsample(data)
-
-        def read(frames: list[int]) -> Array:
-            positions = data[FRAME_POSITIONS][frames] if FRAME_POSITIONS in data else np.array(frames)
-            if (
-                file is None
-                or FRAME_POSITIONS not in data
-                or (np.searchsorted(data[FRAME_POSITIONS], positions.round()) == frames).all()
-            ):
-                return np.asarray(data["video"][positions.astype(int)])
-            unique_frames, order = np.unique(frames, return_inverse=True)
-            return np.asarray(
-                read_video(file, lambda number, _: number in unique_frames, unique_frames[-1] + 1)["video"][order]
-            )
-
+        read = functools.partial(_read_original_frames, data, file)
         if self.answering:
             return self.withhold(self.answering.answer(self, subsampled, read, overlap))
         arrays = self.predict(subsampled, overlap)
@@ -471,34 +492,35 @@ class Model:
         """Replace unreliable predictions by NaN: constant outputs, impossible values, and numbers of an unfit video."""
         video_problem = ""
         if self.list_differences(answers.seen):
-            video_problem = "the video is unlike the model's training pictures"
+            video_problem = "the video is unlike the model's training images"
         if answers.doubt:
             video_problem = "the masks cannot be trusted"
         withheld = []
         for output in self.about["outputs"]:
             rules = output.get("withholding", ())
             for column, rule in enumerate(rules):
-                columns = column if len(rules) > 1 else slice(None)  # all classes are withheld together
-                reason = rule["constant"]
+                reason = rule["constant"]  # set if the model predicts the same value for every video
                 if not reason and output["numeric"] and output["of"] == "clip":
                     low, high = rule["possible"] or (-np.inf, np.inf)
                     is_possible = low < answers.arrays[output["name"]][column] < high
                     reason = video_problem or ("" if is_possible else "the value is impossible")
-                if reason:
-                    withheld.append(f"{rule['name']} is withheld, because {reason}.")
-                    for name in answers.arrays.keys() & {output["name"], output["name"] + WEIGHTED}:
-                        answers.arrays[name][..., columns] = np.nan
+                if not reason:
+                    continue
+                withheld.append(f"{rule['name']} is withheld, because {reason}.")
+                columns = column if len(rules) > 1 else slice(None)  # a single rule covers all classes
+                for name in answers.arrays.keys() & {output["name"], output["name"] + WEIGHTED}:
+                    answers.arrays[name][..., columns] = np.nan
         return answers._replace(withheld=tuple(withheld))
 
     def list_differences(self, video: Array) -> list[str]:
         """Return the aspects, such as colour, in which a video is out of the training distribution."""
         video_statistics = statistics(video)
-        return [
-            aspect
-            for aspect, reference in self.about.get("pictures", {}).items()
-            if np.sqrt(np.square(np.dot(reference["whitening"], video_statistics[aspect] - reference["mean"])).mean())
-            > reference["limit"]
-        ]
+        aspects = []
+        for aspect, reference in self.about.get("pictures", {}).items():  # the statistics of the training images
+            whitened = np.dot(reference["whitening"], video_statistics[aspect] - reference["mean"])
+            if np.sqrt(np.square(whitened).mean()) > reference["limit"]:
+                aspects.append(aspect)
+        return aspects
 
     def predict(self, data: Mapping[str, Array], overlap: int | None = None) -> dict[str, Array]:
         """Return every output without test-time normalisation; masks as probabilities [N,K,h,w] at the model's size.
@@ -524,37 +546,51 @@ class Model:
     def run_network(self, data: Mapping[str, Array], overlap: int | None = None) -> dict[str, Array]:
         """Like `predict` for data that fit the model, but lesions below the threshold stay in the masks."""
         overlap = self.clip["overlap"] if overlap is None else overlap
-        speed = max(1, self.clip["stride"] / self.about["clip"]["stride"])  # above 1 if adapted to a faster video
         data = self.subsample(data)
-        has_decoder = self.clip.get("decoder")  # it takes neither windows nor padding
-        count = len(data["video"])
-        stride = self.clip["stride"]
-        outputs = self.about["outputs"]
-        causal = [output for output in outputs if output["one_pass"] and (has_decoder or not overlap)]
-        end = count if has_decoder else max(count, stride * self.clip["frames"])
-        predictions = self.joined(data, causal, [np.arange(phase, end, stride) for phase in range(min(stride, count))])
-        if clip_outputs := [output for output in outputs if output["of"] == "clip" and self.clip.get("windows")]:
-            predictions |= self.joined(data, clip_outputs, self.choose_spread_windows(count, overlap))
-        windowed_outputs = [output for output in outputs if output not in causal + clip_outputs]
-        predictions |= self.joined(data, windowed_outputs, self.windows(count, overlap))
-        for output in outputs:
+        predictions = self._run_windows(data, overlap)
+        for output in self.about["outputs"]:
             name = output["name"]
-            if output["positions"]:
-                predictions[name] = predictions[name] * data["video"].shape[2:0:-1] - 0.5
-            if fit := output["calibration"]:
-                predictions[name] = rescale_odds(
-                    predictions[name], output["activation"], fit["slope"], fit["intercept"]
-                )
-            if output.get("blends_passes"):
-                predictions[name] = blend_passes(predictions[name], stride, speed > 1 and self.about["streaming"])
-            if FRAME_POSITIONS in data and output["of"] == "frame":
-                predictions[name] = interpolate(predictions[name], data[FRAME_POSITIONS])
-            if output.get("instants"):
-                predictions[name] = gather_peaks(predictions[name] / speed)
-            if weights := output.get("class_weights"):
+            predictions[name] = self._postprocess(output, predictions[name], data)
+            if weights := output.get("class_weights"):  # undo the bias that training with class weights causes
                 predictions[name + WEIGHTED] = predictions[name]
                 predictions[name] = rescale_odds(predictions[name], output["activation"], 1, -np.log(weights))
         return predictions
+
+    def _run_windows(self, data: Mapping[str, Array], overlap: int) -> dict[str, Array]:
+        """Compute each output in the way that it needs: in one pass, in a few spread windows, or in sliding windows."""
+        num_frames = len(data["video"])
+        stride = self.clip["stride"]
+        outputs = self.about["outputs"]
+        has_decoder = self.clip.get("decoder")  # it takes neither windows nor padding
+
+        one_pass_outputs = [output for output in outputs if output["one_pass"] and (has_decoder or not overlap)]
+        padded_length = num_frames if has_decoder else max(num_frames, stride * self.clip["frames"])
+        passes = [np.arange(phase, padded_length, stride) for phase in range(min(stride, num_frames))]
+        predictions = self.joined(data, one_pass_outputs, passes)
+
+        spread_outputs = [output for output in outputs if output["of"] == "clip" and self.clip.get("windows")]
+        if spread_outputs:
+            predictions |= self.joined(data, spread_outputs, self.choose_spread_windows(num_frames, overlap))
+
+        sliding_outputs = [output for output in outputs if output not in one_pass_outputs + spread_outputs]
+        return predictions | self.joined(data, sliding_outputs, self.windows(num_frames, overlap))
+
+    def _postprocess(self, output: Mapping[str, Any], values: Array, data: Mapping[str, Array]) -> Array:
+        """Apply to one output's blended predictions the steps that its metadata list."""
+        stride = self.clip["stride"]
+        speed = max(1, stride / self.about["clip"]["stride"])  # above 1 if test-time normalisation raised the stride
+        if output["positions"]:  # from fractions of the frame to pixels
+            height, width = data["video"].shape[1:3]
+            values = values * (width, height) - 0.5
+        if fit := output["calibration"]:
+            values = rescale_odds(values, output["activation"], fit["slope"], fit["intercept"])
+        if output.get("blends_passes"):
+            values = blend_passes(values, stride, follows_stream=speed > 1 and self.about["streaming"])
+        if FRAME_POSITIONS in data and output["of"] == "frame":  # from the analysed frames to all
+            values = interpolate(values, data[FRAME_POSITIONS])
+        if output.get("instants"):  # events that last one frame
+            values = gather_peaks(values / speed)
+        return values
 
     def decisions(self, predictions: Mapping[str, Array]) -> dict[str, Array]:
         """Return ``decision/<output>/<label>/<rule>`` and ``threshold/…`` for the result of `predict`."""
@@ -577,28 +613,42 @@ class Model:
             messages += [text for text in (answers.doubt, *answers.withheld) if text and text not in messages]
         if ood_aspects := self.list_differences(answers.seen if answers else data["video"]):
             listed = " and ".join(filter(None, (", ".join(ood_aspects[:-1]), ood_aspects[-1])))
-            messages.append(f"The video is unlike the model's training pictures in {listed}: the answer may be wrong.")
-        count = len(data["video"])
-        seen = self.clip.get("windows", 0) * self.clip["frames"] * self.clip["stride"]
-        if num_black := sum(frame.max() <= 4 for frame in data["video"]):
             messages.append(
-                f"{num_black} of the {count} frames are black, and the model answers for them as for any other."
+                f"The video is unlike the model's training images in {listed}: the prediction may be wrong."
             )
-        if 0 < 2 * seen < count and any(output["of"] == "clip" for output in self.about["outputs"]):
-            messages.append(f"The model did not see most of the video: its windows span {seen} of the {count} frames.")
-        rates = self.clip.get("fps")
-        times = data.get("time_s", np.zeros(1))
-        if self.clip.get("rate"):
-            needed_fps = min([self.clip["rate"], *rates])
-            if "time_s" not in data:
-                messages.append(f"The frame rate is taken to be {self.clip['assumed_fps']:g} fps. If not, give --fps.")
-            elif 1.5 * (len(times) - 1) < needed_fps * (times[-1] - times[0]) and len(data[FRAME_POSITIONS]) == count:
-                messages.append(f"The model analyses {needed_fps:.3g} frames a second, far more than the video has.")
-        elif rates and not self.about["preprocess"] and times[-1] > times[0]:
-            rate = (len(times) - 1) / (times[-1] - times[0])
-            if not min(rates) / 3 <= rate <= 3 * max(rates):
-                messages.append(f"The model was trained at {rates[0]:g} to {rates[-1]:g} fps, far from {rate:.3g}.")
+        num_frames = len(data["video"])
+        if num_black := sum(frame.max() <= _MAX_BLACK_VALUE for frame in data["video"]):
+            messages.append(
+                f"{num_black} of the {num_frames} frames are black, and the model predicts for them as for any other."
+            )
+        num_seen = self.clip.get("windows", 0) * self.clip["frames"] * self.clip["stride"]
+        has_video_level_output = any(output["of"] == "clip" for output in self.about["outputs"])
+        if 0 < 2 * num_seen < num_frames and has_video_level_output:
+            messages.append(
+                f"The model did not see most of the video: its windows span {num_seen} of the {num_frames} frames."
+            )
+        if frame_rate_problem := self._check_frame_rate(data):
+            messages.append(frame_rate_problem)
         return messages
+
+    def _check_frame_rate(self, data: Mapping[str, Array]) -> str:
+        """Return a warning if the frame rate of subsampled data is unknown or does not suit the model; else ""."""
+        training_fps = self.clip.get("fps")
+        times_s = data.get("time_s", np.zeros(1))
+        num_intervals = len(times_s) - 1
+        duration_s = times_s[-1] - times_s[0]
+        if self.clip.get("rate"):  # the model subsamples videos to a fixed frame rate
+            needed_fps = min([self.clip["rate"], *training_fps])
+            if "time_s" not in data:
+                return f"The frame rate is taken to be {self.clip['assumed_fps']:g} fps. If not, give --fps."
+            analyses_every_frame = len(data[FRAME_POSITIONS]) == len(data["video"])
+            if analyses_every_frame and 1.5 * num_intervals < needed_fps * duration_s:
+                return f"The model analyses {needed_fps:.3g} frames a second, far more than the video has."
+        elif training_fps and not self.about["preprocess"] and duration_s > 0:
+            fps = num_intervals / duration_s
+            if not min(training_fps) / 3 <= fps <= 3 * max(training_fps):
+                return f"The model was trained at {training_fps[0]:g} to {training_fps[-1]:g} fps, far from {fps:.3g}."
+        return ""
 
     def require_valid_input(self, data: Mapping[str, Array], overlap: int) -> None:
         """Raise a ValueError if the data or the overlap do not fit the model."""
@@ -630,13 +680,28 @@ class Model:
         differences = [difference(values, stored[f"out/{name}"]) for name, values in self.run_network(data).items()]
         if any(key.startswith("answer/") for key in stored):
             for name, values in self.compute(data, self.clip["overlap"]).arrays.items():
-                if values.dtype != np.uint8:
-                    differences.append(difference(*np.nan_to_num([values, stored[f"answer/{name}"]])))  # NaN: withheld
-                elif (
-                    mismatched_fraction := np.mean(values != stored[f"answer/{name}"])
-                ) > _MAX_MISMATCHED_PIXEL_FRACTION:
-                    differences.append(float(mismatched_fraction))
+                expected = stored[f"answer/{name}"]
+                is_mask = values.dtype == np.uint8
+                if is_mask:
+                    mismatched_fraction = float(np.mean(values != expected))
+                    if mismatched_fraction > _MAX_MISMATCHED_PIXEL_FRACTION:
+                        differences.append(mismatched_fraction)
+                else:
+                    differences.append(difference(*np.nan_to_num([values, expected])))  # NaN: withheld
         return max(differences)
+
+
+def _read_original_frames(data: Mapping[str, Array], file: Path | None, frames: list[int]) -> Array:
+    """Return frames by their index in the original video. Those that subsampling dropped are decoded from ``file``."""
+    if FRAME_POSITIONS not in data:
+        return np.asarray(data["video"][np.array(frames, int)])
+    positions = data[FRAME_POSITIONS][frames]
+    are_all_in_memory = (np.searchsorted(data[FRAME_POSITIONS], positions.round()) == frames).all()
+    if file is None or are_all_in_memory:
+        return np.asarray(data["video"][positions.astype(int)])
+    unique_frames, order = np.unique(frames, return_inverse=True)
+    decoded = read_video(file, lambda index, _: index in unique_frames, max_frames=unique_frames[-1] + 1)
+    return np.asarray(decoded["video"][order])
 
 
 def classes(probabilities: Array, size: tuple[int, ...]) -> Array:
@@ -695,10 +760,11 @@ def compute_frame_times(stamps: list[float | None], rate: float) -> dict[str, Ar
     """Return ``time_s`` from the time stamps. A constant rate is used if they only round it, or are unusable."""
     times = np.sort(np.array(stamps, float))  # AVI has them in the order of decoding
     times -= times[0]
-    even = np.arange(len(times)) / rate if rate else np.full(len(times), np.nan)
-    if (np.diff(times) > 0).all() and not np.abs(times - even).max() < max(0.00999, 0.05 / (rate or 1)):
-        even = times
-    return {"time_s": even} if np.isfinite(even).all() else {}
+    constant_rate_times = np.arange(len(times)) / rate if rate else np.full(len(times), np.nan)
+    are_increasing = (np.diff(times) > 0).all()
+    match_constant_rate = np.abs(times - constant_rate_times).max() < max(0.00999, 0.05 / (rate or 1))
+    frame_times = times if are_increasing and not match_constant_rate else constant_rate_times
+    return {"time_s": frame_times} if np.isfinite(frame_times).all() else {}
 
 
 def correct_capture_speed(timing: dict[str, Array], tags: Mapping[str, str]) -> dict[str, Array]:
@@ -710,9 +776,9 @@ def correct_capture_speed(timing: dict[str, Array], tags: Mapping[str, str]) -> 
         return timing
     if not len(steps_s) or not 0 < capture_fps < np.inf:
         return timing
-    slowing = capture_fps * steps_s.mean()
+    slowdown = capture_fps * steps_s.mean()
     is_slowed = capture_fps * np.quantile(steps_s, 0.1) >= 1.5  # in dim light, only the quickest frames keep the rate
-    return {"time_s": timing["time_s"] / slowing} if is_slowed or slowing <= 1 / 3 else timing
+    return {"time_s": timing["time_s"] / slowdown} if is_slowed or slowdown <= 1 / 3 else timing
 
 
 def is_truncated(container: Any, stream: Any, stamps: list[float | None]) -> bool:
@@ -727,6 +793,19 @@ def is_truncated(container: Any, stream: Any, stamps: list[float | None]) -> boo
     else:  # an MP4 file lists where its frames are
         return any(entry.pos + entry.size > container.size for entry in getattr(stream, "index_entries", ()))
     return bool(times[-1] + 3 * np.diff(times).max() < end)
+
+
+def _choose_video_stream(container: Any, cover_flag: Any) -> Any:
+    """Return a container's first video stream, preferring one that is not a still image, such as a cover."""
+    streams = [stream for stream in container.streams.video if stream.codec_context]
+    if not streams:
+        raise ValueError("It holds no video.")
+    moving = (stream for stream in streams if not stream.disposition & cover_flag and stream.frames != 1)
+    stream = next(moving, streams[0])
+    pixel_format = stream.codec_context.format
+    if pixel_format and max(component.bits for component in pixel_format.components) >= 16:
+        raise ValueError("It has 16 bits, and does not say which value is white. Convert it to 8 bits.")
+    return stream
 
 
 def read_video(
@@ -748,15 +827,7 @@ def read_video(
     reformatter = VideoReformatter()
     try:
         with av.open(f"file:{file}") as container:
-            streams = [stream for stream in container.streams.video if stream.codec_context]
-            if not streams:
-                raise ValueError("It holds no video.")
-            cover = av.stream.Disposition.attached_pic
-            moving = (stream for stream in streams if not stream.disposition & cover and stream.frames != 1)
-            stream = next(moving, streams[0])
-            pixel_format = stream.codec_context.format
-            if pixel_format and max(component.bits for component in pixel_format.components) >= 16:
-                raise ValueError("It has 16 bits, and does not say which value is white. Convert it to 8 bits.")
+            stream = _choose_video_stream(container, av.stream.Disposition.attached_pic)
             rate = float(stream.average_rate or 0)
             for frame in itertools.islice(container.decode(stream), max_frames):
                 if frame.is_corrupt:
@@ -800,66 +871,95 @@ def rename_with_number(file: Path) -> Path:
     return file.rename(next(name for name in names if not name.exists()))
 
 
-def main() -> None:
-    """Run the command line interface."""
+def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     mode = parser.add_mutually_exclusive_group(required=True)
     mode.add_argument("frames", nargs="?", type=Path, help="a video, .npy or .npz file")
-    mode.add_argument("--check", action="store_true", help="compare with the answers of PyTorch in golden.npz")
+    mode.add_argument("--check", action="store_true", help="compare with the predictions of PyTorch in golden.npz")
     parser.add_argument(
         "--out", type=Path, help="a file to write or replace; default: answers.npz, keeping earlier ones"
     )
     parser.add_argument("--overlap", type=int, help="frames that neighbouring windows share")
     parser.add_argument("--fps", type=float, help="frames per second, in place of the file's own")
     parser.add_argument("--prepared", action="store_true", help="the video is cropped or preprocessed already")
-    arguments = parser.parse_args()
-    here = Path(__file__).parent
-    if arguments.fps is not None and not 0 < arguments.fps < np.inf:
-        parser.exit(2, "error: --fps must be a number above 0: frames per second.\n")
-    try:
-        model = Model(here / "model.onnx", is_prepared=arguments.prepared)
-    except ValueError as error:
-        parser.exit(2, f"error: {error}\n")
-    if arguments.check:
-        max_difference = model.check(here / "golden.npz")
-        tolerance = model.about["tolerance"]
-        verdict = "ok" if max_difference <= tolerance else "MISMATCH"
-        print(f"{verdict}: {max_difference:.1e} from PyTorch; {tolerance:.0e} is allowed")
-        sys.exit(int(max_difference > tolerance))
-    out = arguments.out or Path("answers.npz")
+    return parser
+
+
+def _run_check(model: Model, golden: Path) -> int:
+    """Print how far the model is from PyTorch on the stored test video, and return the exit code."""
+    max_difference = model.check(golden)
+    tolerance = model.about["tolerance"]
+    verdict = "ok" if max_difference <= tolerance else "MISMATCH"
+    print(f"{verdict}: {max_difference:.1e} from PyTorch; {tolerance:.0e} is allowed")
+    return int(max_difference > tolerance)
+
+
+def _choose_output_file(requested: Path | None, inputs: list[Path]) -> Path:
+    """Return the file for the predictions; raise a ValueError if it cannot be written, or is one of the inputs."""
+    out = requested or Path("answers.npz")
     if out.suffix != ".npz":
         out = Path(f"{out}.npz")
     if out.is_dir() or not out.parent.is_dir() or not os.access(out if out.exists() else out.parent, os.W_OK):
-        parser.exit(2, f"error: {out} cannot be written. Give --out a file in a folder that exists and is writable.\n")
-    if out.resolve() in (arguments.frames.resolve(), (here / "golden.npz").resolve()):
-        parser.exit(2, f"error: {out} is an input, and would be overwritten. Choose another --out.\n")
+        raise ValueError(f"{out} cannot be written. Give --out a file in a folder that exists and is writable.")
+    if out.resolve() in [file.resolve() for file in inputs]:
+        raise ValueError(f"{out} is an input, and would be overwritten. Choose another --out.")
+    return out
+
+
+def _load_input(model: Model, file: Path, fps: float | None) -> dict[str, Array]:
+    """Return the streams in the user's file, with the frame times that ``fps`` gives, if it is set."""
+    read_subsampled = functools.partial(model.read_subsampled, fps=fps)
+    data = load(file, read_subsampled if model.clip.get("rate") else read_video)
+    if fps and "video" in data and FRAME_POSITIONS not in data:
+        data["time_s"] = np.arange(len(data["video"])) / fps
+    has_fan_mask = any(other.stem == f"{file.stem}_fan" for other in file.parent.glob("*_fan.*"))
+    if model.clip.get("fan_crop") == "auto" and model.answering and has_fan_mask:
+        raise ValueError("medvid crops it with the fan mask beside it. Crop it yourself, and add --prepared.")
+    return data
+
+
+def _print_predictions(model: Model, predictions: Mapping[str, Array], decisions: Mapping[str, Array]) -> None:
+    for output in model.about["outputs"]:
+        values = predictions[output["name"]]
+        shown = values.round(4).tolist() if output["of"] == "clip" else f"shape {list(values.shape)}"
+        print(f"{output['name']} ({', '.join(output['labels'])}): {shown}")
+    for name in (key.removeprefix("decision/") for key in decisions if key.startswith("decision/")):
+        verdict = "positive" if decisions[f"decision/{name}"] else "negative"
+        print(f"{name}: {verdict} at the threshold {decisions[f'threshold/{name}']:.3g}")
+
+
+def main() -> None:
+    """Run the command line interface."""
+    parser = _build_parser()
+    arguments = parser.parse_args()
+    folder = Path(__file__).parent
+    golden = folder / "golden.npz"
+    if arguments.fps is not None and not 0 < arguments.fps < np.inf:
+        parser.exit(2, "error: --fps must be a number above 0: frames per second.\n")
+    try:
+        model = Model(folder / "model.onnx", is_prepared=arguments.prepared)
+    except ValueError as error:
+        parser.exit(2, f"error: {error}\n")
+    if arguments.check:
+        sys.exit(_run_check(model, golden))
+    try:
+        out = _choose_output_file(arguments.out, inputs=[arguments.frames, golden])
+    except ValueError as error:
+        parser.exit(2, f"error: {error}\n")
+
     for note in model.about["notes"]:
         print(f"note: {note}", file=sys.stderr)
     try:
-        read_thinned = functools.partial(model.read_subsampled, fps=arguments.fps)
-        data = load(arguments.frames, read_thinned if model.clip.get("rate") else read_video)
-        if arguments.fps and "video" in data and FRAME_POSITIONS not in data:
-            data["time_s"] = np.arange(len(data["video"])) / arguments.fps
-        fan_masks = [
-            file for file in arguments.frames.parent.glob("*_fan.*") if file.stem[:-4] == arguments.frames.stem
-        ]
-        if model.clip.get("fan_crop") == "auto" and model.answering and fan_masks:
-            raise ValueError("medvid crops it with the fan mask beside it. Crop it yourself, and add --prepared.")
+        data = _load_input(model, arguments.frames, arguments.fps)
         answers = model.answer(data, arguments.overlap, arguments.frames)
     except (OSError, ValueError, zipfile.BadZipFile) as error:
         parser.exit(2, f"error: {arguments.frames}: {error}\n")
+
     if answers.adaptation:
         print(f"note: The video was {answers.adaptation} for the model.", file=sys.stderr)
-    results = answers.arrays
-    for output in model.about["outputs"]:
-        name = output["name"]
-        shown = results[name].round(4).tolist() if output["of"] == "clip" else f"shape {list(results[name].shape)}"
-        print(f"{name} ({', '.join(output['labels'])}): {shown}")
-    decisions = model.decisions(results)
-    results |= decisions
-    for name in (name.removeprefix("decision/") for name in decisions if name.startswith("decision/")):
-        answer = "positive" if decisions[f"decision/{name}"] else "negative"
-        print(f"{name}: {answer} at the threshold {decisions[f'threshold/{name}']:.3g}")
+    decisions = model.decisions(answers.arrays)
+    _print_predictions(model, answers.arrays, decisions)
+    results = answers.arrays | decisions
     if cautions := model.cautions(data, answers):
         print(*(f"caution: {text}" for text in cautions), sep="\n", file=sys.stderr)
         results["cautions"] = np.array(cautions)

@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from importlib.resources import files
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import onnxruntime
@@ -63,6 +63,12 @@ GOLDEN = "golden.npz"
 MAX_EMBEDDED_WEIGHT_BYTES = 1_500_000_000
 """More weights than this go into ``model.onnx.data``: an ONNX file holds at most 2 GB."""
 
+_BATCH_AXIS = 0
+_TIME_AXIS = 1
+_AXIS_NAMES = {_BATCH_AXIS: "batch size", _TIME_AXIS: "clip length"}
+_MIN_DYNAMIC_SIZE = 2
+"""The exporter treats an axis of size 1 as fixed, so dynamic axes are traced with at least this size."""
+
 
 @dataclass(frozen=True)
 class ExportReport:
@@ -81,6 +87,13 @@ class ExportReport:
     shape: tuple[int | str, ...]
     fixed: tuple[str, ...]
     lengths: tuple[int, ...]
+    graph_difference: float
+    script_difference: float
+
+
+class _Comparison(NamedTuple):
+    """The largest differences from PyTorch: of the graph on test batches, and of the script on the golden video."""
+
     graph_difference: float
     script_difference: float
 
@@ -122,7 +135,8 @@ def _require_inputs(predictor: Predictor) -> None:
             )
     # A model's own cropping and resizing is tried on one video, since it raises if the model needs whole studies.
     if info.spec.framing:
-        case, clip = make_golden_case(info), info.clip_config(fan_crop="none")
+        case = make_golden_case(info)
+        clip = info.clip_config(fan_crop="none")
         plan = plan_clips(info, clip, [case])[0]
         assert plan.framing is not None
         plan.framing(case, *plan.window(case), clip)
@@ -149,78 +163,106 @@ def _write_most_flexible_graph(predictor: Predictor, folder: Path, tolerance: fl
     info = predictor.info
     fixed_axis_notes = list[str]()
     if has_temporal_stage(predictor) or has_decoder(predictor):  # it needs clips of any length
-        return _write_and_verify(predictor, folder, (0, 1), fixed_axis_notes, tolerance)
-    # Each attempt lists the dynamic axes (0: batch, 1: frames). The last resort, without any, follows the loop.
-    attempts: list[tuple[int, ...]] = [(0,)] if info.spec.clip.fixed_frames else [(0, 1), (0,)]
+        return _write_and_verify(predictor, folder, (_BATCH_AXIS, _TIME_AXIS), fixed_axis_notes, tolerance)
+    # Each attempt lists the dynamic axes. The last resort, without any, follows the loop.
+    attempts: list[tuple[int, ...]] = [(_BATCH_AXIS,)]
+    if not info.spec.clip.fixed_frames:
+        attempts.insert(0, (_BATCH_AXIS, _TIME_AXIS))
     for axes in attempts:
         try:
             return _write_and_verify(predictor, folder, axes, fixed_axis_notes, tolerance)
         except ExportError as error:
-            axis_name = ("batch size", "clip length")[axes[-1]]
-            fixed_axis_notes.append(f"The {axis_name} is fixed. If it may vary, {error}.")
+            fixed_axis_notes.append(f"The {_AXIS_NAMES[axes[-1]]} is fixed. If it may vary, {error}.")
     return _write_and_verify(predictor, folder, (), fixed_axis_notes, tolerance)
 
 
 def _write_and_verify(
     predictor: Predictor, folder: Path, dynamic_axes: tuple[int, ...], fixed_axis_notes: list[str], tolerance: float
 ) -> ExportReport:
-    """Write and verify the graph and the golden data. ``dynamic_axes`` of the video may vary (0: batch, 1: frames).
+    """Write the export with the given dynamic axes of the input ``video``, and compare it with PyTorch.
 
     Raises:
         ExportError: the conversion or the verification failed.
     """
-    info = predictor.info
     graph = Graph(predictor)
-    # The exporter treats an axis of size 1 as fixed, so dynamic axes are traced with a size of at least 2.
-    num_clips = 2 if dynamic_axes else 1
-    num_frames = max(2, info.frames) if 1 in dynamic_axes else info.frames
-    batch = make_graph_inputs(info, num_clips, num_frames)
-    scalar_streams = [name for name, source in make_golden_case(info).streams.items() if source.kind == "numbers"]
-    for stale_file in list(folder.iterdir()):
+    for stale_file in list(folder.iterdir()):  # from an earlier attempt
         stale_file.unlink()
-    frame_shape = batch["video"].shape[2:]
-    traced = graph
-    if has_separate_encoder(predictor):
-        traced, batch = _split_off_encoder(predictor, batch, folder)
-    program = convert_to_onnx(
-        traced, batch, {name: dynamic_axes[:1] if name in scalar_streams else dynamic_axes for name in batch}
-    )
-    shape = tuple(axis if isinstance(axis, int) else str(axis) for axis in program.model.graph.inputs[0].shape or ())
-    shape = (*shape[:2], *frame_shape)
-    # The exporter silently fixes an axis if the code depends on its size. A length that is fixed at the model's own
-    # clip length is acceptable, but one that is fixed at the 2 frames used only for tracing is not.
-    is_batch_frozen = any(isinstance(shape[axis], int) for axis in dynamic_axes[:1])
-    is_length_frozen = 1 in dynamic_axes and shape[1] == 2 and info.frames != 2
-    if is_batch_frozen or is_length_frozen:
-        raise ExportError("the network's code depends on it, for example through len(x) instead of x.shape[0]")
-    about = build_metadata(predictor, find_max_frames(program))
-    about["tolerance"] = tolerance
-    program.model.metadata_props["medvid"] = json.dumps(about)
+    program, shape = _trace(predictor, graph, dynamic_axes, folder)
+    _require_dynamic_axes(shape, dynamic_axes, predictor.info.frames)
+
+    metadata = build_metadata(predictor, find_max_frames(program))
+    metadata["tolerance"] = tolerance
+    program.model.metadata_props["medvid"] = json.dumps(metadata)
     _save(program, folder / MODEL)
     del program
-    # The script imports medvid's lesion tracker from a copy beside it.
-    if any(output["lesions"] for output in about["outputs"]):
-        (folder / predict.FOLLOWING).write_bytes((files("medvid.prediction.lesions") / "following.py").read_bytes())
+    _copy_script_modules(metadata, folder)
+    _write_golden_data(predictor, metadata["clip"]["overlap"], folder / GOLDEN)
 
-    if about["adapting"]:
+    batches = _make_test_batches(predictor.info, shape, metadata["most_frames"])
+    comparison = _compare_with_pytorch(graph, folder, batches, tolerance)
+    lengths = tuple(sorted({batch["video"].shape[_TIME_AXIS] for batch in batches}))
+    return ExportReport(
+        metadata, shape, tuple(fixed_axis_notes), lengths, comparison.graph_difference, comparison.script_difference
+    )
+
+
+def _trace(
+    predictor: Predictor, graph: Graph, dynamic_axes: tuple[int, ...], folder: Path
+) -> tuple[torch.onnx.ONNXProgram, tuple[int | str, ...]]:
+    """Convert the model to ONNX. Return it and the shape of its input video, in which dynamic axes have names.
+
+    A separate encoder is written to the folder at once, and only the rest of the model is returned.
+    """
+    info = predictor.info
+    num_clips = _MIN_DYNAMIC_SIZE if dynamic_axes else 1
+    num_frames = max(_MIN_DYNAMIC_SIZE, info.frames) if _TIME_AXIS in dynamic_axes else info.frames
+    batch = make_graph_inputs(info, num_clips, num_frames)
+    frame_shape = batch["video"].shape[2:]
+    streams_without_time = [name for name, source in make_golden_case(info).streams.items() if source.kind == "numbers"]
+    if has_separate_encoder(predictor):
+        graph, batch = _split_off_encoder(predictor, batch, folder)
+    axes_without_time = tuple(axis for axis in dynamic_axes if axis != _TIME_AXIS)
+    axes_by_input = {name: axes_without_time if name in streams_without_time else dynamic_axes for name in batch}
+    program = convert_to_onnx(graph, batch, axes_by_input)
+    sizes = [size if isinstance(size, int) else str(size) for size in program.model.graph.inputs[0].shape or ()]
+    return program, (*sizes[:2], *frame_shape)
+
+
+def _require_dynamic_axes(shape: tuple[int | str, ...], dynamic_axes: tuple[int, ...], clip_length: int) -> None:
+    """Raise an ExportError if the exporter has fixed an axis, as it silently does if the code depends on its size."""
+    is_batch_frozen = _BATCH_AXIS in dynamic_axes and isinstance(shape[_BATCH_AXIS], int)
+    # A length that is fixed at the model's own clip length is acceptable, but not one that was chosen for tracing.
+    has_tracing_length = shape[_TIME_AXIS] == _MIN_DYNAMIC_SIZE and clip_length != _MIN_DYNAMIC_SIZE
+    if is_batch_frozen or (_TIME_AXIS in dynamic_axes and has_tracing_length):
+        raise ExportError("the network's code depends on it, for example through len(x) instead of x.shape[0]")
+
+
+def _copy_script_modules(metadata: Mapping[str, Any], folder: Path) -> None:
+    """Copy the modules of medvid that the script needs for this model: lesion tracking, test-time normalisation."""
+    if any(output["lesions"] for output in metadata["outputs"]):
+        (folder / predict.LESION_TRACKING_FILE).write_bytes(
+            (files("medvid.prediction.lesions") / "following.py").read_bytes()
+        )
+    if metadata["adapting"]:
         write_archive(folder / predict.ARCHIVE)
 
-    # A model with a decoder gets a golden video that spans three of the encoder's chunks; 0 is the default length.
-    # In the file, "in/" is the video, "out/" the outputs without cropping or normalisation, "answer/" those of predict.
-    case = make_golden_case(info, 3 * predict.CHUNK if has_decoder(predictor) else 0)
-    golden_arrays = {f"in/{name}": value for name, value in read_case_arrays(case).items()}
-    golden_arrays |= {
-        f"out/{name}": value
-        for name, value in compute_reference_outputs(predictor, case, about["clip"]["overlap"]).items()
+
+def _write_golden_data(predictor: Predictor, overlap: int, file: Path) -> None:
+    """Write a synthetic video and PyTorch's results for it, which ``predict.py --check`` must reproduce.
+
+    The keys begin with ``in/`` for the video, ``out/`` for the outputs without cropping or normalisation, and
+    ``answer/`` for the final predictions.
+    """
+    # With a decoder, the video spans three of the encoder's chunks; 0 selects the default length.
+    num_frames = 3 * predict.CHUNK if has_decoder(predictor) else 0
+    case = make_golden_case(predictor.info, num_frames)
+    groups = {
+        "in": read_case_arrays(case),
+        "out": compute_reference_outputs(predictor, case, overlap),
+        "answer": compute_reference_predictions(predictor, case, overlap),
     }
-    golden_arrays |= {
-        f"answer/{name}": value
-        for name, value in compute_reference_predictions(predictor, case, about["clip"]["overlap"]).items()
-    }
-    np.savez_compressed(folder / GOLDEN, allow_pickle=False, **golden_arrays)
-    batches = _make_test_batches(info, shape, about["most_frames"])
-    lengths, graph_difference, script_difference = _compare_with_pytorch(graph, folder, batches, tolerance)
-    return ExportReport(about, shape, tuple(fixed_axis_notes), lengths, graph_difference, script_difference)
+    arrays = {f"{prefix}/{name}": value for prefix, group in groups.items() for name, value in group.items()}
+    np.savez_compressed(file, allow_pickle=False, **arrays)
 
 
 def _split_off_encoder(predictor: Predictor, batch: dict[str, Tensor], folder: Path) -> tuple[Graph, dict[str, Tensor]]:
@@ -244,21 +286,21 @@ def _make_test_batches(
 ) -> list[dict[str, Tensor]]:
     """Return test batches with other sizes than the traced one, within the limits of the graph."""
     sizes = [(1, info.frames)]
-    if isinstance(shape[1], str):
+    if isinstance(shape[_TIME_AXIS], str):
         lengths = (max(2, info.frames // 2), info.frames + 1, 2 * info.frames + 3)
         sizes += [(1, frames) for frames in lengths if frames <= (max_frames or frames)]
-    if isinstance(shape[0], str):
+    if isinstance(shape[_BATCH_AXIS], str):
         sizes.append((3, info.frames))
     return [make_graph_inputs(info, *size) for size in sizes]
 
 
 def _compare_with_pytorch(
     graph: Graph, folder: Path, batches: list[dict[str, Tensor]], tolerance: float
-) -> tuple[tuple[int, ...], float, float]:
-    """Return the clip lengths compared, and the largest differences of graph and script from PyTorch.
+) -> _Comparison:
+    """Run the written graph and script, and compare their results with PyTorch's.
 
     Raises:
-        ExportError: one is too large, or onnxruntime fails.
+        ExportError: a difference exceeds the tolerance, or onnxruntime fails.
     """
     options = onnxruntime.SessionOptions()
     options.log_severity_level = 4  # fatal errors only
@@ -279,7 +321,7 @@ def _compare_with_pytorch(
                 differences[label] = predict.difference(actual, expected.numpy())
         graph_difference = max(differences.values())
         script_difference = exported.check(folder / GOLDEN)
-        differences["the script's answer for the golden video"] = script_difference
+        differences["the script's prediction for the golden video"] = script_difference
     except Exception as error:  # those of onnxruntime have no common base
         raise ExportError(f"the comparison with PyTorch fails: {explain_export_error(error)}") from error
     finally:
@@ -290,4 +332,4 @@ def _compare_with_pytorch(
             f"onnxruntime and PyTorch differ by {differences[worst]:.1e} in {worst}, "
             f"more than --tolerance {tolerance:g}"
         )
-    return tuple(sorted({batch["video"].shape[1] for batch in batches})), graph_difference, script_difference
+    return _Comparison(graph_difference, script_difference)

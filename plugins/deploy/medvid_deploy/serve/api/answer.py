@@ -6,7 +6,7 @@ call `describe_model` and `write_response`. Masks can be large, so a response is
 
 import math
 import zipfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -33,6 +33,8 @@ from medvid_deploy.serve.limits import MAX_CONCURRENT_REQUESTS
 from medvid_deploy.serve.page import NOTICE
 from medvid_deploy.serve.service import InferenceService
 
+_MM2_PER_CM2 = 100
+
 
 def _encode_json(content: BaseModel) -> bytes:
     """Encode a response as JSON, with null for NaN and infinity. NumPy values and plugins' objects are converted."""
@@ -43,28 +45,18 @@ def _encode_json(content: BaseModel) -> bytes:
     return content.model_dump_json(by_alias=True, fallback=to_plain).encode()
 
 
-def describe_model(service: InferenceService, intended_use: str, synthetic: bool) -> schema.Model:
+def describe_model(service: InferenceService, intended_use: str, is_synthetic: bool) -> schema.Model:
     """Return the API's description of a model. Its settings are omitted, since they may hold paths."""
     info = service.info
-    outputs = [
-        schema.Output(
-            name=output.name,
-            task=output.task,
-            belongs_to=task_of(output).belongs_to,
-            classes=list(output.mask_classes if output is find_mask_output(info.outputs) else output.classes),
-            thresholds={label: dict(rules) for label, rules in info.thresholds(output).items()},
-        )
-        for output in info.outputs
-    ]
     return schema.Model(
         name=info.name,
         version=info.version,
         intended_use=intended_use or None,
         notice=NOTICE,
-        synthetic=synthetic or info.synthetic,
+        synthetic=is_synthetic or info.synthetic,
         cautions=list(list_model_warnings(info)),
         weights={key: info.weights[key] or "unknown" for key in ("name", "terms")} if info.weights else None,
-        outputs=outputs,
+        outputs=[_describe_output(output, info) for output in info.outputs],
         prompts=service.prompted is not None,
         prepared=bool(info.preprocess),
         endings=list(list_clip_suffixes()),
@@ -72,90 +64,127 @@ def describe_model(service: InferenceService, intended_use: str, synthetic: bool
     )
 
 
+def _describe_output(output: OutputSpec, info: ModelInfo) -> schema.Output:
+    is_mask = output is find_mask_output(info.outputs)
+    return schema.Output(
+        name=output.name,
+        task=output.task,
+        belongs_to=task_of(output).belongs_to,
+        classes=list(output.mask_classes if is_mask else output.classes),
+        thresholds={label: dict(rules) for label, rules in info.thresholds(output).items()},
+    )
+
+
 def write_response(file: Path, info: ModelInfo, predicted: Predicted, mask_format: str) -> None:
     """Write the response for a clip as JSON or, if ``mask_format`` is ``png``, as a ZIP. Masks are streamed."""
-    response = _build_response(info, predicted)
-    output = find_mask_output(predicted.outputs)
-    text = _encode_json(response)
+    response_json = _encode_json(_build_response(info, predicted))
+    mask_output = find_mask_output(predicted.outputs)
     if mask_format == "png":
-        with zipfile.ZipFile(file, "w") as archive:
-            archive.writestr("answer.json", text + b"\n")
-            for frame, path in enumerate(predicted.masks):
-                archive.writestr(f"masks/{frame:05d}.png", path.read_bytes())
-    elif mask_format == "rle" and output:
-        with file.open("wb") as out:
-            # The masks are the last field, so the text ends with `"masks":null}`. The list is spliced in there.
-            out.write(text.removesuffix(b"null}") + b"[")
-            for index, mask in enumerate(encode_masks(predicted.masks, output.mask_classes)):
-                if index > 0:
-                    out.write(b",")
-                out.write(_encode_json(mask))
-            out.write(b"]}\n")
+        _write_zip(file, response_json, predicted.masks)
+    elif mask_format == "rle" and mask_output:
+        _write_json_with_masks(file, response_json, encode_masks(predicted.masks, mask_output.mask_classes))
     else:
-        file.write_bytes(text + b"\n")
+        file.write_bytes(response_json + b"\n")
+
+
+def _write_zip(file: Path, response_json: bytes, mask_files: Iterable[Path]) -> None:
+    with zipfile.ZipFile(file, "w") as archive:
+        archive.writestr("answer.json", response_json + b"\n")
+        for frame, path in enumerate(mask_files):
+            archive.writestr(f"masks/{frame:05d}.png", path.read_bytes())
+
+
+def _write_json_with_masks(file: Path, response_json: bytes, masks: Iterable[BaseModel]) -> None:
+    """Write a response that ends with ``"masks":null}``, with the list of run-length encoded masks for the null."""
+    with file.open("wb") as out:
+        out.write(response_json.removesuffix(b"null}") + b"[")
+        for index, mask in enumerate(masks):
+            if index > 0:
+                out.write(b",")
+            out.write(_encode_json(mask))
+        out.write(b"]}\n")
 
 
 def _build_response(info: ModelInfo, predicted: Predicted) -> schema.Answer:
-    """Return the response for a clip without its masks, which `write_response` appends."""
-    case = predicted.case
-    masks = find_mask_output(predicted.outputs)
+    """Return the response for a clip without its masks, which `write_response` appends.
+
+    ``predicted`` holds the clip, the model's outputs and the mask files; its ``prediction`` holds the values.
+    """
     prediction = predicted.prediction
-    quality = prediction.quality
-    height, width = image_size(case.streams["video"])
+    mask_output = find_mask_output(predicted.outputs)
+    decisions = [schema.Decision(**asdict(decision), positive=decision.positive) for decision in prediction.decisions]
+    segments_by_output = {
+        name: [schema.Segment(**asdict(segment)) for segment in segments]
+        for name, segments in prediction.segments.items()
+    }
     return schema.Answer(
+        # The model, the input, and how far the results can be trusted.
         model=info.name,
         notice=NOTICE,
+        clip=_describe_clip(info, predicted),
+        adapted=list(prediction.adaptation.steps) if prediction.adaptation else [],
         cautions=list(prediction.cautions),
         notes=list(prediction.notes),
-        clip=schema.Video(
-            frames=case.frames,
-            height=height,
-            width=width,
-            fps=case.fps,
-            times_s=list(case.times_s) or None,
-            spacing_mm=list(case.spacing) if case.spacing else None,
-            prepared=bool(info.preprocess),
-            frame_index=list(prediction.frame_index),
-        ),
+        quality=_describe_mask_quality(prediction),
+        # Predictions for the whole clip.
         classes={name: list(classes) for name, classes in prediction.classes.items()},
         labels=dict(prediction.labels),
         probabilities={name: dict(values) for name, values in prediction.probabilities.items()},
         numbers=dict(prediction.numbers),
+        decisions=decisions,
+        measurements=list(_list_measurements(info, predicted, prediction)),
+        # Predictions over time.
         per_frame={name: values.tolist() for name, values in prediction.per_frame.items()},
         points={name: values.tolist() for name, values in prediction.points.items()},
-        decisions=[
-            schema.Decision(**asdict(decision), positive=decision.positive) for decision in prediction.decisions
-        ],
-        measurements=list(_list_measurements(info, predicted, prediction)),
-        areas=_describe_areas(masks, prediction) if masks else None,
+        segments=segments_by_output,
+        areas=_describe_areas(mask_output, prediction) if mask_output else None,
+        lesions=list(prediction.lesions) if mask_output and mask_output.lesions else None,
+        masks=None,
+        # The rows of the tables that ``medvid-run predict`` writes.
         row=_drop_case_id(prediction.row),
         frame_rows=[_drop_case_id(row) for row in prediction.frame_rows],
-        quality=schema.Quality(estimated_dice=round(quality.dice, 3), doubt=quality.doubt or None) if quality else None,
-        adapted=list(prediction.adaptation.steps) if prediction.adaptation else [],
-        segments={
-            name: [schema.Segment(**asdict(segment)) for segment in segments]
-            for name, segments in prediction.segments.items()
-        },
-        lesions=list(prediction.lesions) if masks and masks.lesions else None,
         events={Path(name).stem: rows for name, rows in prediction.event_tables.items()},
-        masks=None,
     )
+
+
+def _describe_clip(info: ModelInfo, predicted: Predicted) -> schema.Video:
+    case = predicted.case
+    height, width = image_size(case.streams["video"])
+    return schema.Video(
+        frames=case.frames,
+        height=height,
+        width=width,
+        fps=case.fps,
+        times_s=list(case.times_s) or None,
+        spacing_mm=list(case.spacing) if case.spacing else None,
+        prepared=bool(info.preprocess),
+        frame_index=list(predicted.prediction.frame_index),
+    )
+
+
+def _describe_mask_quality(prediction: Prediction) -> schema.Quality | None:
+    quality = prediction.quality
+    if not quality:
+        return None
+    return schema.Quality(estimated_dice=round(quality.dice, 3), doubt=quality.doubt or None)
 
 
 def _drop_case_id(row: Mapping[str, Any]) -> schema.Row:
     return {name: value for name, value in row.items() if name != "case_id"}
 
 
-def _describe_areas(masks: OutputSpec, prediction: Prediction) -> schema.Areas:
+def _describe_areas(mask_output: OutputSpec, prediction: Prediction) -> schema.Areas:
     """Return each class's area per frame: in cm² if the pixel size is known, and otherwise in pixels."""
     pixel_mm2 = prediction.measurements.get("pixel_mm2")
     unscaled_reason = next((value.withheld for value in prediction.values if value.name == "pixel"), Reason.NO_SCALE)
-    areas = np.asarray(prediction.pixels) * (pixel_mm2 / 100 if pixel_mm2 else 1)
+    areas = np.asarray(prediction.pixels) * (pixel_mm2 / _MM2_PER_CM2 if pixel_mm2 else 1)
+    # Without its measurements, a prediction lists only the warnings that concern the masks themselves.
+    mask_warnings = replace(prediction, measurements={}).caveats
     return schema.Areas(
         unit="cm²" if pixel_mm2 else "pixels",
         unscaled=None if pixel_mm2 else unscaled_reason,
-        values={name: areas[:, value].tolist() for value, name in name_foreground_classes(masks.classes).items()},
-        caveats=replace(prediction, measurements={}).caveats,
+        values={name: areas[:, value].tolist() for value, name in name_foreground_classes(mask_output.classes).items()},
+        caveats=mask_warnings,
     )
 
 
@@ -168,14 +197,15 @@ def _list_measurements(info: ModelInfo, predicted: Predicted, prediction: Predic
                 value = prediction.numbers[name]
                 reason = prediction.withheld.get(name, "" if math.isfinite(value) else Reason.NO_ANSWER)
                 yield _describe_value(output, Value(output.classes[column], value, units[name], withheld=reason))
-    source = find_mask_output(predicted.outputs) or predicted.outputs[0]
-    for measured in prediction.values:
-        if measured.title:
-            yield _describe_value(source, measured, warn_of_measurements(info.agreement, [measured.column]))
+    source_output = find_mask_output(predicted.outputs) or predicted.outputs[0]
+    for measurement in prediction.values:
+        if measurement.title:
+            agreement_warnings = warn_of_measurements(info.agreement, [measurement.column])
+            yield _describe_value(source_output, measurement, agreement_warnings)
 
 
 def _describe_value(output: OutputSpec, value: Value, agreement_warnings: Sequence[str] = ()) -> schema.Measurement:
-    caveats = dict.fromkeys(filter(None, [*value.caveats, value.caution, *agreement_warnings]))
+    unique_warnings = dict.fromkeys(filter(None, [*value.caveats, value.caution, *agreement_warnings]))
     return schema.Measurement(
         output=output.name,
         name=value.name,
@@ -183,5 +213,5 @@ def _describe_value(output: OutputSpec, value: Value, agreement_warnings: Sequen
         unit=None if value.withheld else value.unit or None,
         withheld=value.withheld or None,
         frames=list(value.frames),
-        caveats=[] if value.withheld else list(caveats),
+        caveats=[] if value.withheld else list(unique_warnings),
     )
