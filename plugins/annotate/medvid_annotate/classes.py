@@ -22,7 +22,7 @@ import numpy as np
 from medvid_annotate.layers import Layers
 from medvid_annotate.masks import FrameMask
 from medvid_annotate.plan import hash_drawing
-from medvid_annotate.store import MaskRecord
+from medvid_annotate.store import MaskRecord, VideoStore
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.errors import DataError
@@ -40,7 +40,7 @@ def add_class(project: Project, name: str) -> int:
         if name in folder.classes:
             return folder.classes.index(name) + 1
         if len(folder.classes) + 1 >= UNLABELLED:
-            raise DataError(f"Masks hold {UNLABELLED - 1} classes at most.")
+            raise DataError(f"Masks can hold at most {UNLABELLED - 1} classes.")
         up_to_date_videos = [video for video in project.videos if _has_current_masks(project, video)]
         mark_new_classes_unknown(project, len(folder.classes), len(folder.classes) + 1)
         folder.classes.append(name)
@@ -101,9 +101,8 @@ def rename_class(project: Project, label: int, name: str) -> None:
 
 def _record_rename(folder: AnnotatedFolder, old_name: str, new_name: str) -> None:
     """Map all former names of a class to its new name, or forget them if that is empty."""
-    renamed = {former: new_name if name == old_name else name for former, name in folder.renamed.items()} | {
-        old_name: new_name
-    }
+    renamed = {former: new_name if name == old_name else name for former, name in folder.renamed.items()}
+    renamed[old_name] = new_name
     folder.renamed = {former: name for former, name in renamed.items() if name not in ("", former)}
 
 
@@ -116,7 +115,6 @@ def delete_class(project: Project, label: int, into: int = 0) -> Path:
     Raises:
         DataError: the user's own files name this class, or a drawing or mask is damaged.
     """
-    folder = project.folder
     with project.lock:
         name = _require_editable_class(project, label, "delete", "delete it here too")
         label_mapping = build_label_mapping(label, into)
@@ -126,36 +124,50 @@ def delete_class(project: Project, label: int, into: int = 0) -> Path:
         backup = next(path for n in count(1) if not (path := project.out / f"before-deleting-{n}").exists())
         staged = _stage_drawings(project, backup / "new", label_mapping)
         shutil.copyfile(project.out / HEADER_FILE, backup / HEADER_FILE)
-
         annotated_videos = {video for video in project.videos if project.keyframes(video)}
-        records = {
-            store.name: store.record() for store in map(project.store, project.videos) if store.record_file.exists()
-        }
-        # Second, flag all masks as unusable in case of an interruption, and swap the drawings and the list of classes.
-        for video in records:
-            project.store(video).update_record(key="", unfinished=True, has_old_labels=True, proposal=None)
-        drawings_folder = project.out / "drawn"
-        if drawings_folder.exists():
-            drawings_folder.rename(backup / drawings_folder.name)
-        staged.rename(drawings_folder)
-        _record_rename(folder, name, folder.classes[into - 1] if into else "")
-        folder.classes.remove(name)
-        folder.added = [added_name for added_name in folder.added if added_name != name]
-        folder.save()
+        stores = map(project.store, project.videos)
+        old_records = {store.name: store.record() for store in stores if store.record_file.exists()}
 
-        # Third, renumber the proposals and the masks of each video, which clears its flags.
+        # Second, flag all masks as unusable in case of an interruption, and swap the drawings and the list of classes.
+        for video in old_records:
+            project.store(video).update_record(key="", unfinished=True, has_old_labels=True, proposal=None)
+        _swap_in_drawings(project.out / "drawn", staged, backup)
+        _remove_class_name(project.folder, name, into)
         staged.parent.rmdir()
         project.read_source()
-        for video, record in records.items():
-            store = project.store(video)
-            if record.proposal and any(labels := label_mapping[record.proposal["labels"]].tolist()):
-                store.update_record(proposal=record.proposal | {"labels": labels})
-            elif record.proposal:
-                store.forget_proposal()
-            _renumber_masks(
-                project, video, label_mapping, record, had_input=video in annotated_videos or bool(record.proposal)
-            )
+
+        # Third, renumber the proposal and the masks of each video, which clears its flags.
+        for video, record in old_records.items():
+            _renumber_proposal(project.store(video), record, label_mapping)
+            had_drawings_or_proposal = video in annotated_videos or bool(record.proposal)
+            _renumber_masks(project, video, label_mapping, record, had_drawings_or_proposal)
     return backup
+
+
+def _swap_in_drawings(drawings_folder: Path, staged: Path, backup: Path) -> None:
+    """Move the present drawings into the backup folder, and the staged ones into their place."""
+    if drawings_folder.exists():
+        drawings_folder.rename(backup / drawings_folder.name)
+    staged.rename(drawings_folder)
+
+
+def _remove_class_name(folder: AnnotatedFolder, name: str, into: int) -> None:
+    """Remove a class from the stored list. If it is merged ``into`` another, it becomes a former name of that one."""
+    _record_rename(folder, name, folder.classes[into - 1] if into else "")
+    folder.classes.remove(name)
+    folder.added = [added_name for added_name in folder.added if added_name != name]
+    folder.save()
+
+
+def _renumber_proposal(store: VideoStore, old_record: MaskRecord, label_mapping: Array) -> None:
+    """Record a video's proposal again with the new labels, or delete it if none of its classes is left."""
+    if not old_record.proposal:
+        return
+    labels = label_mapping[old_record.proposal["labels"]].tolist()
+    if any(labels):
+        store.update_record(proposal=old_record.proposal | {"labels": labels})
+    else:
+        store.forget_proposal()
 
 
 def build_label_mapping(deleted: int, into: int = 0) -> Array:
@@ -173,7 +185,7 @@ def _check_name(name: str) -> str:
     return name
 
 
-def _require_editable_class(project: Project, label: int, verb: str, afterwards: str) -> str:
+def _require_editable_class(project: Project, label: int, verb: str, next_step: str) -> str:
     """Return the name of a class. Raise a DataError if the user's source files define it, since it would come back."""
     if not 1 <= label <= len(project.classes):
         raise DataError(f"There is no class {label}, as there are {len(project.classes)}.")
@@ -181,7 +193,7 @@ def _require_editable_class(project: Project, label: int, verb: str, afterwards:
     if name in project.folder.source_class_names:
         raise DataError(
             f"The class {name} comes from your own files, which annotate never changes. To {verb} it, do so there and "
-            f"start annotate again. Then {afterwards}."
+            f"start annotate again. Then {next_step}."
         )
     return name
 
@@ -214,7 +226,9 @@ def _stage_drawings(project: Project, staging_folder: Path, label_mapping: Array
     return staged
 
 
-def _renumber_masks(project: Project, video: str, label_mapping: Array, record: MaskRecord, had_input: bool) -> None:
+def _renumber_masks(
+    project: Project, video: str, label_mapping: Array, record: MaskRecord, had_drawings_or_proposal: bool
+) -> None:
     """Derive the masks of a video again, with the new labels.
 
     Args:
@@ -222,11 +236,11 @@ def _renumber_masks(project: Project, video: str, label_mapping: Array, record: 
         video: the video's name.
         label_mapping: the new label of each old one.
         record: the video's record from before the deletion.
-        had_input: whether anything was drawn or proposed. If none of that is left, the predicted masks are dropped.
+        had_drawings_or_proposal: whether the video had any before. If none is left, its predicted masks are dropped.
     """
     store = project.store(video)
     plan = project.plan(video)
-    keeps_predictions = bool(plan.tracks or plan.proposed) or not had_input
+    keeps_predictions = bool(plan.tracks or plan.proposed) or not had_drawings_or_proposal
     model_labelled = record.model_labelled if keeps_predictions else set()
     renumbered = msgspec.structs.replace(
         record, unknown=_renumber_unknown(record.unknown, label_mapping), model_labelled=model_labelled
@@ -237,9 +251,8 @@ def _renumber_masks(project: Project, video: str, label_mapping: Array, record: 
         for frame in sorted({*store.list_masked_frames(), *plan.keyframes}):
             predicted = Layers.from_masks({}, store.size)
             if keeps_predictions:
-                predicted = store.read_predicted(frame, record, num_classes=len(project.classes) + 1).renumber(
-                    label_mapping
-                )
+                old_layers = store.read_predicted(frame, record, num_classes=len(project.classes) + 1)
+                predicted = old_layers.renumber(label_mapping)
             yield frame, project.derive_mask(video, frame, plan, coverage, predicted)
 
     store.write_masks(derive_masks(), coverage.unknown, unfinished=record.unfinished, has_old_labels=False)

@@ -1,4 +1,4 @@
-"""Spread a few outlined frames, boxes or clicks over whole videos with SAM 2.1, and write a data set to train on.
+"""Propagate a few outlined frames, boxes or clicks through whole videos with SAM 2.1, and write a training data set.
 
 The drawings come from annotation files or sparse masks in FOLDER, or from --prompts. With --model, a trained model
 proposes masks for the videos that nobody has drawn on. Repeat the command to resume it, or after a correction: only

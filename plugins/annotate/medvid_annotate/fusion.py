@@ -55,7 +55,7 @@ class Fusion:
         self.load_result = load_result
 
     def predict(
-        self, frame: int, known: Collection[int], proposed: tuple[Array, float] | None = None
+        self, frame: int, known_labels: Collection[int], proposed: tuple[Array, float] | None = None
     ) -> tuple[Layers, float, str]:
         """Return a frame's predicted mask of each class, their uncertainty from 0 to 1, and its main reason.
 
@@ -64,14 +64,14 @@ class Fusion:
 
         Args:
             frame: its index.
-            known: the classes that have been annotated or proposed anywhere in the video.
+            known_labels: the classes that have been annotated or proposed anywhere in the video.
             proposed: a trained model's label map [H,W] and its uncertainty. Boxes, clicks and outlines take precedence.
         """
         keyframe = self.plan.keyframes.get(frame)
         settled = keyframe.settled if keyframe else frozenset()
         marked_labels = keyframe.annotated_labels if keyframe else set()
         # A proposed class comes from the trained model, except on a keyframe that has a box or clicks for it.
-        tracked_labels = (set(known) - self.plan.proposed | marked_labels) - settled
+        tracked_labels = (set(known_labels) - self.plan.proposed | marked_labels) - settled
         probabilities, track_uncertainties = self._blend_directions(frame, tracked_labels)
         layers = Layers.from_stack(tracked_labels, self._stack_classes(probabilities))
         uncertainties = [
@@ -79,8 +79,9 @@ class Fusion:
             for reasons in track_uncertainties
         ]
         if proposed is not None:
-            layers = Layers.from_stack(self.plan.proposed, [proposed[0]]).replace_classes(layers)
-            uncertainties.insert(0, (proposed[1], REASONS["proposed"]))
+            proposed_label_map, proposed_uncertainty = proposed
+            layers = Layers.from_stack(self.plan.proposed, [proposed_label_map]).replace_classes(layers)
+            uncertainties.insert(0, (proposed_uncertainty, REASONS["proposed"]))
         uncertainty, reason = max(uncertainties, key=lambda pair: pair[0], default=(0.0, ""))
         return layers, uncertainty, reason
 
@@ -117,19 +118,18 @@ class Fusion:
         """Return a track's mask as propagated from one keyframe; None if that keyframe contributes nothing."""
         keyframe = origin.keyframe
         distance = abs(frame - keyframe.frame)
-        # On the keyframe itself, only the objects that have a box or clicks need SAM 2's mask.
-        sources = (
-            origin.sources
-            if distance
-            else tuple(track for track in origin.sources if track in keyframe.prompted_tracks)
-        )
+        sources = origin.sources
+        if distance == 0:  # on the keyframe itself, only the objects that have a box or clicks need SAM 2's mask
+            sources = tuple(track for track in sources if track in keyframe.prompted_tracks)
         if not sources:
             return None
         object_indices = [keyframe.present.index(source) for source in sources]
         result = self.load_result(keyframe.frame, origin.direction, distance)
-        present = float(result.scores[object_indices, 0].max())
-        quality = float(result.scores[object_indices, 1].min())
-        return _DirectionEstimate(result.probability(object_indices, self.size), distance, present, quality)
+        presence_probabilities, predicted_ious = result.scores[object_indices].T
+        probability = result.probability(object_indices, self.size)
+        return _DirectionEstimate(
+            probability, distance, float(presence_probabilities.max()), float(predicted_ious.min())
+        )
 
 
 def _estimate_dice_losses(estimates: list[_DirectionEstimate], weights: Array) -> dict[str, float]:

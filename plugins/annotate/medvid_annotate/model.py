@@ -38,7 +38,7 @@ class Tracker:
         self.weights = str(path.parent.resolve() / path.name) if path.exists() else weights
         self.image_size = image_size
         self.identity = {"weights": sha256(file) if file.is_file() else weights, "image_size": image_size}
-        self._agreed = agreed
+        self._may_download = agreed
         self._lock = threading.Lock()
         self._model: Any = None
 
@@ -74,7 +74,7 @@ class Tracker:
         variant = weights_entry.description.settings.get("model.variant") if weights_entry.description else None
         if not variant:
             raise CheckpointError(f"{self.weights} holds no SAM 2.1. For the names, see: medvid-run plugins weights")
-        file = weights_entry.fetch(self._agreed)
+        file = weights_entry.fetch(self._may_download)
         model = create_model(MODEL, outputs=_OUTPUTS, variant=variant, image_size=self.image_size)
         if weights_entry.source:
             import_weights(model, file, weights_entry.source)

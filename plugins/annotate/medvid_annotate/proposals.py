@@ -93,11 +93,11 @@ class Proposer:
             folder.classes = list(names)
             folder.added = list(names)
             folder.save()
-        self.labels = _match_classes(
-            names, folder, [proposal.labels for proposal in earlier_proposals if proposal.model == self.identity]
-        )
+        earlier_labels = [proposal.labels for proposal in earlier_proposals if proposal.model == self.identity]
+        self.labels = _match_classes(names, folder, earlier_labels)
         self.notes = list(self._predictor.cautions(decides=False))
-        if len(names) == len(folder.classes) == 1 and not self.labels[1]:
+        is_single_unmatched_class = len(names) == len(folder.classes) == 1 and not self.labels[1]
+        if is_single_unmatched_class:
             self.labels[1] = 1
             self.notes.append(f"the model's only class, {names[0]}, is taken for {folder.classes[0]}")
         if not any(self.labels):
@@ -108,7 +108,9 @@ class Proposer:
             )
         self._predictor.write_lineage(folder.path)
         if extra_classes := [name for name, label in zip(names, self.labels[1:], strict=True) if not label]:
-            self.notes.append(f"{join_truncated(extra_classes)} of the model is no class here, and is left out")
+            self.notes.append(
+                f"this project has no class for the model's {join_truncated(extra_classes)}, which is ignored"
+            )
         if missing := [name for label, name in enumerate(folder.classes, 1) if label not in self.labels]:
             self.notes.append(f"the model does not know {join_truncated(missing)}, which its masks therefore lack")
 
@@ -133,10 +135,8 @@ class Proposer:
             self.quality = block.quality
             self.normalisation_summary = block.adaptation.summary
             for (_, mask), maps in zip(block.masks(), block.probabilities.cpu().numpy(), strict=True):
-                losses = [
-                    estimate_loss(probability) for probability in (maps[class_indices] if len(maps) > 1 else maps)
-                ]
-                yield mask, np.array(np.mean(losses))
+                foreground_maps = maps[class_indices] if len(maps) > 1 else maps
+                yield mask, np.array(np.mean([estimate_loss(probability) for probability in foreground_maps]))
 
 
 def _match_classes(names: Sequence[str], folder: AnnotatedFolder, earlier_labels: Sequence[Sequence[int]]) -> list[int]:

@@ -1,7 +1,7 @@
 """Propagate the annotations of all videos of a project, and report the progress on the console.
 
-The command ``annotate`` calls `propose_all` if it is given a trained model, and `propagate_all` to run SAM 2. Messages
-call propagation "spreading". A video that fails does not stop the others, and all failures are reported at the end.
+The command ``annotate`` calls `propose_all` if it is given a trained model, and `propagate_all` to run SAM 2. A video
+that fails does not stop the others, and all failures are reported at the end.
 
 The objects of each drawn frame are tracked forwards and backwards, and the nearer drawn frame counts more. Each track,
 each box and up to eight connected regions of a mask are separate objects. An object that is absent from a drawn frame
@@ -9,7 +9,6 @@ is not tracked beyond it. If a frame has outlines but no boxes or clicks, all el
 """
 
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 from medvid.faults import describe_failures
@@ -70,7 +69,7 @@ def _list_warnings(proposer: Proposer, case: Case) -> list[str]:
     if proposer.quality and proposer.quality.doubt:
         warnings.append(f"caution  the masks cannot be trusted, because {proposer.quality.doubt}")
     elif proposer.quality is None and proposer.is_unfamiliar(case):
-        warnings.append("caution  unlike the pictures that the model was trained on")
+        warnings.append("caution  unlike the images that the model was trained on")
     return warnings
 
 
@@ -94,7 +93,7 @@ def propagate_all(project: Project, format_name: str = "") -> None:
         tracker = project.tracker
         progress.say(f"model    {tracker.weights} at {tracker.image_size} px, for {counted(total, 'frame')} in all")
         tracker.load()  # it may ask a question, which the bars would hide
-    report_progress = _make_progress_callback(progress, total)
+    report_progress = _FrameProgress(progress, total).update
     try:
         with progress:
             for name in progress.track(list(pending_frames), "videos"):
@@ -105,7 +104,7 @@ def propagate_all(project: Project, format_name: str = "") -> None:
     except KeyboardInterrupt:
         raise StoppedError(f"Stopped. To resume, type: medvid-run annotate {shell_quote(project.out)}") from None
     _report_summary(project, progress, [name for name in project.videos if name not in failed])
-    _raise_failures(failed, "could not be spread")
+    _raise_failures(failed, "could not be propagated")
     if writer is not None:
         progress.say(f"export   {export(project, writer, progress)}")
     progress.say(f"next     medvid-run --model vivim --data {shell_quote(project.out)}")
@@ -122,14 +121,7 @@ def _find_pending_work(project: Project, progress: Progress, failed: dict[str, s
     unannotated = []
     for name in project.videos:
         try:
-            if edited := project.adopt_edits(name):
-                progress.say(f"edited   {name}, frame {join_truncated(list(map(str, edited)))}: now counted as drawn")
-            if conflicts := project.list_conflicts(name):
-                progress.note(
-                    f"{name}, frame {join_truncated(list(map(str, conflicts)))}: "
-                    "drawn both in your files and here. What was drawn here counts, "
-                    f"until you delete its file in {project.out / 'drawn' / name}"
-                )
+            _adopt_and_report_edits(project, name, progress)
             plan = project.plan(name)
             if plan.is_empty:  # earlier masks stay: their annotation file may only be missing
                 unannotated.append(name)
@@ -145,31 +137,48 @@ def _find_pending_work(project: Project, progress: Progress, failed: dict[str, s
     if unannotated:
         progress.note(f"nothing was drawn on {counted(len(unannotated), 'video')}: {join_truncated(unannotated)}")
     num_up_to_date = len(project.videos) - len(pending_frames) - len(unannotated) - len(failed)
-    progress.say(f"videos   {len(pending_frames)} to spread, {num_up_to_date} up to date")
+    progress.say(f"videos   {len(pending_frames)} to propagate, {num_up_to_date} up to date")
     return pending_frames
 
 
-def _make_progress_callback(progress: Progress, total: int) -> Callable[[int, int], None]:
-    """Return a callback that shows the progress within a video, and once estimates the time for ``total`` frames."""
-    num_processed = 0
-    start_time = 0.0
+def _adopt_and_report_edits(project: Project, name: str, progress: Progress) -> None:
+    """Turn a video's edited mask files into drawings. Report those, and frames that conflict with the source files."""
+    if edited := project.adopt_edits(name):
+        progress.say(f"edited   {name}, frame {join_truncated(list(map(str, edited)))}: now counted as drawn")
+    if conflicts := project.list_conflicts(name):
+        progress.note(
+            f"{name}, frame {join_truncated(list(map(str, conflicts)))}: "
+            "drawn both in your files and here. What was drawn here counts, "
+            f"until you delete its file in {project.out / 'drawn' / name}"
+        )
 
-    def show(done: int, frames: int) -> None:
-        nonlocal num_processed, start_time
-        if not done:
+
+class _FrameProgress:
+    """Shows the progress within a video, and once prints a time estimate for the frames of all videos."""
+
+    def __init__(self, progress: Progress, total_frames: int) -> None:
+        self._progress = progress
+        self._total_frames = total_frames
+        self._num_processed = 0
+        self._start_time = 0.0
+
+    def update(self, num_done: int, num_frames: int) -> None:
+        """Register that SAM 2 has processed one more of a video's frames; 0 only announces the video."""
+        if not num_done:
             return
-        num_processed += 1
-        progress.frames(done, frames)
-        if num_processed == _TIMED_FRAMES.start:
-            start_time = time.monotonic()
-        elif num_processed == _TIMED_FRAMES.stop:
-            seconds_per_frame = (time.monotonic() - start_time) / len(_TIMED_FRAMES)
-            minutes = max(1, round(seconds_per_frame * (total - num_processed) / 60))
-            progress.say(
-                f"time     {seconds_per_frame:.2f} s a frame: about {counted(minutes, 'minute')}. Ctrl-C stops it"
-            )
+        self._num_processed += 1
+        self._progress.frames(num_done, num_frames)
+        if self._num_processed == _TIMED_FRAMES.start:
+            self._start_time = time.monotonic()
+        elif self._num_processed == _TIMED_FRAMES.stop:
+            self._print_time_estimate()
 
-    return show
+    def _print_time_estimate(self) -> None:
+        seconds_per_frame = (time.monotonic() - self._start_time) / len(_TIMED_FRAMES)
+        minutes = max(1, round(seconds_per_frame * (self._total_frames - self._num_processed) / 60))
+        self._progress.say(
+            f"time     {seconds_per_frame:.2f} s a frame: about {counted(minutes, 'minute')}. Ctrl-C stops it"
+        )
 
 
 def _report_summary(project: Project, progress: Progress, names: list[str]) -> None:
@@ -179,7 +188,7 @@ def _report_summary(project: Project, progress: Progress, names: list[str]) -> N
     counts = f"{num_drawn:,} drawn and {num_model_labelled:,} model-labelled frames"
     progress.say(f"masks    {counts} in {project.out}")
     review_frames = project.review()
-    progress.say(f"review   {counted(len(review_frames), 'doubtful frame')} in {project.write_review()}")
+    progress.say(f"review   {counted(len(review_frames), 'uncertain frame')} in {project.write_review()}")
     for review_frame in review_frames[:_MAX_LISTED]:
         progress.say(f"         {review_frame.video}, frame {review_frame.frame}: {review_frame.reason}")
     if ranked := project.rank_videos():

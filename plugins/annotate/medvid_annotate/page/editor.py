@@ -28,7 +28,7 @@ from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.layers import Size
 from medvid_annotate.masks import ClassCoverage
 from medvid_annotate.page.edits import Canvas, Edit, withdraw_click
-from medvid_annotate.page.frame_cache import FrameCache
+from medvid_annotate.page.frame_cache import PageFrameCache
 from medvid_annotate.page.pixels import from_runs, to_runs
 from medvid_annotate.page.saving import save_data_set
 from medvid_annotate.page.worker import PropagationWorker, describe_error
@@ -68,7 +68,7 @@ class _Timeline:
     """The cached state of one video.
 
     Attributes:
-        origins: a letter for each frame, as in timeline.js: ``d`` drawn, ``p`` partly drawn or prompted,
+        frame_letters: a letter for each frame, as in timeline.js: ``d`` drawn, ``p`` partly drawn or prompted,
             ``m`` model-labelled, ``?`` uncertain, ``u`` unlabelled.
         uncertainties: by frame, the uncertainty and its main reason.
         is_current: whether the masks are up to date with the drawings.
@@ -76,7 +76,7 @@ class _Timeline:
         coverage: which classes the video's masks hold.
     """
 
-    origins: str
+    frame_letters: str
     uncertainties: dict[int, tuple[float, str]]
     is_current: bool
     plan: PropagationPlan
@@ -97,7 +97,7 @@ class Editor:
         self.project = project
         self.following = PropagationWorker()
         self._videos = project.list_selected_videos()
-        self._frame_cache = FrameCache()
+        self._frame_cache = PageFrameCache()
         self._lock = threading.RLock()
         self._revision = 0
         self._renumbered_at = 0  # the revision at which a class was last deleted
@@ -197,7 +197,7 @@ class Editor:
         open_video = self._get_video(video)
         try:
             timeline = self._get_timeline(video)
-            letters = timeline.origins
+            letters = timeline.frame_letters
             advice = _describe_status(timeline)
             is_proposed = bool(timeline.plan.proposed)
         except DataError as error:  # the other videos can still be worked on
@@ -251,7 +251,7 @@ class Editor:
             canvas = self._load_canvas(video, frame)
             timeline = self._get_timeline(video)
             revision = self._revision
-        is_drawn = timeline.origins[frame] == "d"
+        is_drawn = timeline.frame_letters[frame] == "d"
         absent = timeline.coverage.absent if is_drawn else frozenset()
         location = FrameLocation(video, frame)
         unsegmented = [] if timeline.is_current else self._list_unsegmented(location, canvas.merged_drawing)
@@ -261,7 +261,7 @@ class Editor:
             "layers": [_describe_class(canvas, label, label in absent, label in pending) for label in labels],
             "drawn": is_drawn,
             "open": sorted(timeline.coverage.known - timeline.coverage.absent - canvas.settled),
-            "doubt": timeline.uncertainties[frame][1] if timeline.origins[frame] == "?" else "",
+            "doubt": timeline.uncertainties[frame][1] if timeline.frame_letters[frame] == "?" else "",
             "revision": revision,
         }
 
@@ -548,4 +548,4 @@ def _describe_status(timeline: _Timeline) -> str:
         return advice if timeline.is_current else f"{advice} Your latest marks have not been applied yet."
     if not timeline.is_current:
         return "Your latest marks have not been followed yet."
-    return "The masks are up to date." if timeline.origins.strip("u") else "Mark the object on one frame first."
+    return "The masks are up to date." if timeline.frame_letters.strip("u") else "Mark the object on one frame first."

@@ -25,9 +25,11 @@ import msgspec
 from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.layers import Layers, Size
 from medvid_annotate.page.pixels import from_runs, rasterise_stroke
+from medvid_core.arrays import Array
 from medvid_core.errors import DataError
 
 _Coordinate = Annotated[float, msgspec.Meta(ge=-1e7, le=1e7)]
+_MIN_PATH_POINTS = {"inside": 1, "outside": 1, "brush": 1, "eraser": 1, "box": 2}
 
 
 class Edit(msgspec.Struct):
@@ -82,8 +84,8 @@ class Canvas:
     def outlined(self) -> set[int]:
         """The classes that have an outline or are settled, and have neither a box nor a click."""
         marks = self.merged_drawing.all_marks() if self.merged_drawing else ()
-        hinted = {mark.label for mark in marks if mark.is_prompt}
-        return ({mark.label for mark in marks if mark.mask is not None} - hinted) | self.settled
+        prompted_labels = {mark.label for mark in marks if mark.is_prompt}
+        return ({mark.label for mark in marks if mark.mask is not None} - prompted_labels) | self.settled
 
     def apply_edit(self, edit: Edit) -> Drawing | None:
         """Return the project's drawing of the frame after an edit; None if nothing is left.
@@ -93,14 +95,14 @@ class Canvas:
         """
         if not {edit.label, *edit.seen} <= set(range(1, self.num_classes + 1)):
             raise DataError("There is no such class. Reload the page.")
-        if len(edit.path) < {"inside": 1, "outside": 1, "brush": 1, "eraser": 1, "box": 2}.get(edit.tool, 0):
-            raise DataError(f"The tool {edit.tool} needs a place on the frame.")
+        if len(edit.path) < _MIN_PATH_POINTS.get(edit.tool, 0):
+            raise DataError(f"The tool {edit.tool} needs a position on the frame.")
         if edit.tool == "accept":
             return self._accept(edit)
         if edit.tool == "clear":
-            return self.project_drawing and self.project_drawing.limit_to(range(1, self.num_classes + 1)).without(
-                edit.label
-            )
+            if self.project_drawing is None:
+                return None
+            return self.project_drawing.limit_to(range(1, self.num_classes + 1)).without(edit.label)
         if edit.tool in ("inside", "outside", "box"):
             return self._add_prompt(edit)
         return self._paint(edit)
@@ -111,11 +113,12 @@ class Canvas:
             return edit.label in self.outlined
         return edit.tool in ("inside", "outside")
 
-    def _restore_seen_masks(self, edit: Edit) -> Layers:
+    def _restore_displayed_masks(self, edit: Edit) -> Layers:
         """Return the layers with the predicted masks as the page displayed them; propagation may have changed them."""
         layers = self.layers
         for label, runs in edit.seen.items():
-            if label in self.outlined or (not runs and label != edit.label):
+            is_other_unlabelled_class = not runs and label != edit.label
+            if label in self.outlined or is_other_unlabelled_class:
                 continue
             seen = from_runs(runs, self.size)
             layers = layers.erase(label, ~seen & (self.layers.label_map == label))
@@ -129,18 +132,18 @@ class Canvas:
             raise DataError("This frame has no mask to accept yet. Mark the object, or follow it from another frame.")
         if labels <= self.settled:
             return self.project_drawing
-        return self._outline_classes(self._restore_seen_masks(edit), labels - self.settled)
+        return self._outline_classes(self._restore_displayed_masks(edit), labels - self.settled)
 
     def _paint(self, edit: Edit) -> Drawing:
         """Change the outline of one class. The brush covers other classes, and the eraser uncovers them."""
-        layers = self._restore_seen_masks(edit)
+        layers = self._restore_displayed_masks(edit)
         if edit.tool == "nothing":
             return self._outline_classes(layers.erase(edit.label), {edit.label})
-        touched = rasterise_stroke(edit.path, edit.radius, self.size, self.aspect)
-        if not touched.any():
+        stroke_mask = rasterise_stroke(edit.path, edit.radius, self.size, self.aspect)
+        if not stroke_mask.any():
             raise DataError("This stroke lies beside the frame.")
         apply = layers.erase if edit.tool == "eraser" else layers.paint
-        return self._outline_classes(apply(edit.label, touched), {edit.label})
+        return self._outline_classes(apply(edit.label, stroke_mask), {edit.label})
 
     def _outline_classes(self, layers: Layers, labels: set[int]) -> Drawing:
         """Return a drawing with these layers' outlines of ``labels``. It is complete once every class is settled."""
@@ -156,40 +159,45 @@ class Canvas:
 
         A box goes to the object that it touches, or is a new one.
         """
-        current_mask = self._restore_seen_masks(edit).find_full_mask(edit.label)
+        current_mask = self._restore_displayed_masks(edit).find_full_mask(edit.label)
         if edit.label in self.outlined and current_mask.any():
             raise DataError(
                 "This outline is drawn, so clicks do not replace it. Correct it with brush and eraser, or choose "
                 '"Nothing here" to start again.'
             )
-        marks = [
-            mark for mark in (self.merged_drawing.marks if self.merged_drawing else ()) if mark.label == edit.label
-        ]
+        all_marks = self.merged_drawing.marks if self.merged_drawing else ()
+        marks = [mark for mark in all_marks if mark.label == edit.label]
         # The gesture's rectangle in the coordinates of a mark. For a click, both corners are the same.
         x, y = (coordinate - 0.5 for coordinate in edit.path[0])
         end_x, end_y = (coordinate - 0.5 for coordinate in edit.path[-1])
         box = (x, y, end_x, end_y)
-        nearest = min(
-            (mark for mark in marks if mark.is_prompt), key=lambda mark: _measure_distance(mark, *box), default=None
-        )
+        prompts = [mark for mark in marks if mark.is_prompt]
+        nearest = min(prompts, key=lambda mark: _measure_distance(mark, *box), default=None)
         if edit.tool == "box":
-            # A box that does not touch the nearest object marks a new one.
-            if nearest and _measure_distance(nearest, *box):
-                nearest = None
+            if nearest and _measure_distance(nearest, *box) > 0:
+                nearest = None  # a box that does not touch the nearest object marks a new one
             new_mark = replace(nearest or Mark(edit.label), box=box, corrects=None)
         else:
-            if nearest is None and edit.tool == "outside" and not current_mask.any():
-                raise DataError("There is no outline yet. Click inside the object first, or drag a box around it.")
-            new_mark = nearest or Mark(edit.label, corrects=current_mask if current_mask.any() else None)
-            new_mark = replace(
-                new_mark, points=(*new_mark.points, (x, y)), positive=(*new_mark.positive, edit.tool == "inside")
-            )
+            new_mark = _add_click(nearest or _start_clicked_mark(edit, current_mask), (x, y), edit.tool == "inside")
         # The empty mark of "Nothing here" is kept. Without it, the outline that it hides would come back from the
         # user's source files.
         other_marks = [mark for mark in marks if mark is not nearest and (mark.is_present or not mark.object)]
         drawing = self.project_drawing or Drawing()
         other_classes = (mark for mark in drawing.marks if mark.label != edit.label)
         return replace(drawing, marks=(*other_classes, *other_marks, new_mark))
+
+
+def _start_clicked_mark(edit: Edit, current_mask: Array) -> Mark:
+    """Return an empty mark for the first click on a class. It corrects the displayed mask, if there is one."""
+    if current_mask.any():
+        return Mark(edit.label, corrects=current_mask)
+    if edit.tool == "outside":
+        raise DataError("There is no outline yet. Click inside the object first, or drag a box around it.")
+    return Mark(edit.label)
+
+
+def _add_click(mark: Mark, point: tuple[float, float], is_positive: bool) -> Mark:
+    return replace(mark, points=(*mark.points, point), positive=(*mark.positive, is_positive))
 
 
 def withdraw_click(drawing: Drawing, mark: Mark) -> Drawing | None:

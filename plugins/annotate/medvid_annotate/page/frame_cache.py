@@ -16,7 +16,7 @@ MAX_READ_AHEAD = 16
 """Frames that are decoded together while a video plays, since seeking in a video file costs more than decoding."""
 
 
-class FrameCache:
+class PageFrameCache:
     """A least-recently-used cache of decoded frames."""
 
     def __init__(self) -> None:

@@ -146,19 +146,19 @@ class _LazyFrames:
 
     Attributes:
         source: the stream.
-        numbers: the indices of the selected frames in it.
+        frame_indices: the indices of the selected frames in it.
         crop: the box that is cut out of each frame; None for the whole frame.
     """
 
     source: Any
-    numbers: Array
+    frame_indices: Array
     crop: Box | None = None
 
     def __len__(self) -> int:
-        return len(self.numbers)
+        return len(self.frame_indices)
 
     def __getitem__(self, positions: Sequence[int]) -> Array:
-        frames = read_images(self.source, self.numbers[positions].tolist())
+        frames = read_images(self.source, self.frame_indices[positions].tolist())
         return np.moveaxis(self.crop.cut(np.moveaxis(frames, -1, 0)), 0, -1) if self.crop else frames
 
     @property

@@ -33,6 +33,9 @@ OPSET = 20
 RAW = "/raw"
 """Suffix of an output's name for its value before the activation, such as logits."""
 
+_MAX_REAL_FRAME_LIMIT = 2**20
+"""A limit on the clip length from this value on comes from a kernel, not from the model, and is ignored."""
+
 _op: Any = opset20
 _EXACT_SIGMOIDS = {
     torch.ops.aten.sigmoid.default: lambda x: _op.Reciprocal(_op.Add(_op.Exp(_op.Neg(x)), 1.0)),
@@ -188,7 +191,7 @@ def find_max_frames(program: torch.onnx.ONNXProgram) -> int | None:
     if isinstance(frames, int):
         return frames
     limit = frames.node.shape_env.bound_sympy(frames.node.expr).upper
-    return int(limit) if limit.is_Integer and limit < 2**20 else None  # higher limits are those of kernels
+    return int(limit) if limit.is_Integer and limit < _MAX_REAL_FRAME_LIMIT else None
 
 
 def explain_export_error(error: BaseException) -> str:
@@ -207,7 +210,8 @@ def explain_export_error(error: BaseException) -> str:
         return "the network draws random numbers, which a graph cannot repeat"
     if "DataDependent" in type(error).__name__ or "data-dependent" in text:
         return "what the network computes depends on the values in its input, which a graph cannot follow"
-    return f"{type(error).__name__}: {text.partition(chr(10))[0][:300].rstrip('.')}"
+    first_line = text.partition("\n")[0]
+    return f"{type(error).__name__}: {first_line[:300].rstrip('.')}"
 
 
 @contextlib.contextmanager

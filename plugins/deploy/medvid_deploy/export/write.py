@@ -78,7 +78,7 @@ class ExportReport:
         about: the metadata.
         shape: of the input ``video``, with names for the axes that may vary.
         fixed: why an axis that should vary does not, in sentences.
-        lengths: the clip lengths at which the graph was compared with PyTorch.
+        compared_lengths: the clip lengths at which the graph was compared with PyTorch.
         graph_difference: the largest difference there, see `predict.difference`.
         script_difference: that between the script and medvid, for the golden video.
     """
@@ -86,7 +86,7 @@ class ExportReport:
     about: Mapping[str, Any]
     shape: tuple[int | str, ...]
     fixed: tuple[str, ...]
-    lengths: tuple[int, ...]
+    compared_lengths: tuple[int, ...]
     graph_difference: float
     script_difference: float
 

@@ -50,7 +50,7 @@ class ModelCardContent:
         dataset: the name of the reader of its training data; empty without the run's record.
         cases: ``train``, ``val``, ``test`` → number of videos; empty without the record.
         results: its scores.
-        requires: distribution → version, of the plugins that it needs.
+        required_plugins: distribution → version, of the plugins that it needs.
         needs: sentences about files that it needs, but that are not published with it.
         masks: the number of ``all`` training masks and of the ``model_labelled`` ones; empty if a model made none.
         remembers_patients: whether the weights hold features of single patients.
@@ -62,7 +62,7 @@ class ModelCardContent:
     dataset: str
     cases: Mapping[str, int]
     results: Sequence[PublishedResult]
-    requires: Mapping[str, str]
+    required_plugins: Mapping[str, str]
     needs: Sequence[str]
     masks: Mapping[str, int] = field(default_factory=dict)
     remembers_patients: bool = False
@@ -85,42 +85,43 @@ class ModelCardContent:
         if self.remembers_patients:
             restrictions.append("its memory: the weights hold features of patients' videos, and count as patient data")
         if not self.dataset:
-            restrictions.append(f"its training data{'' if weights else ' and initial weights'}: {UNKNOWN}")
+            subject = "its training data" if weights else "its training data and initial weights"
+            restrictions.append(f"{subject}: {UNKNOWN}")
         return restrictions
 
 
-def render_model_card(facts: ModelCardContent) -> str:
+def render_model_card(content: ModelCardContent) -> str:
     """Return the text of ``README.md``."""
-    info = facts.info
-    about = info.spec.card
-    intended_use = facts.statement.intended_use.strip() or "Not stated by the publisher."
-    result_paragraphs = [paragraph for result in facts.results for paragraph in _render_result(result)]
-    predicts = joined([f"{output.name} ({output.task.replace('_', ' ')})" for output in info.outputs])
+    info = content.info
+    plugin_card = info.spec.card
+    intended_use = content.statement.intended_use.strip() or "Not stated by the publisher."
+    result_paragraphs = [paragraph for result in content.results for paragraph in _render_result(result)]
+    outputs_text = joined([f"{output.name} ({output.task.replace('_', ' ')})" for output in info.outputs])
     paragraphs = [
-        f"# {escape(info.name.partition('/')[2])}: {escape(predicts)}",
-        escape(about.summary),
+        f"# {escape(info.name.partition('/')[2])}: {escape(outputs_text)}",
+        escape(plugin_card.summary),
         info.variant and f"**This network is** {escape(info.variant)}.",
         "**This is not a medical device.** No authority has approved it for diagnosis or treatment.",
         "## Intended use",
         *map(escape, re.split(r"(?:\r?\n){2,}", intended_use)),
         "## Model",
-        markdown_table(("", ""), list(_list_model_rows(facts))),
+        markdown_table(("", ""), list(_list_model_rows(content))),
         "## Results",
         *(result_paragraphs or [NO_RESULT]),
         "## Licences",
-        markdown_table(("of", "terms"), list(_list_licence_rows(facts))),
-        *(["Inherited terms apply, whatever the licence of these weights says."] if facts.restrictions else []),
+        markdown_table(("of", "terms"), list(_list_licence_rows(content))),
+        *(["Inherited terms apply, whatever the licence of these weights says."] if content.restrictions else []),
         "## Use it",
-        _render_usage(facts),
-        *map(escape, facts.needs),
+        _render_usage(content),
+        *map(escape, content.needs),
     ]
-    return f"---\n{_build_hub_metadata(facts).to_yaml()}\n---\n\n" + "\n\n".join(filter(None, paragraphs)) + "\n"
+    return f"---\n{_build_hub_metadata(content).to_yaml()}\n---\n\n" + "\n\n".join(filter(None, paragraphs)) + "\n"
 
 
-def _build_hub_metadata(facts: ModelCardContent) -> ModelCardData:
+def _build_hub_metadata(content: ModelCardContent) -> ModelCardData:
     """Return the hub's searchable metadata. A licence is named only if no inherited terms may contradict it."""
-    name = facts.info.name.partition("/")[2]
-    tasks = sorted({output.task for output in facts.info.outputs})
+    name = content.info.name.partition("/")[2]
+    tasks = sorted({output.task for output in content.info.outputs})
     # The hub shows a score without its caveats, so only results that have none are listed.
     scores = [
         EvalResult(
@@ -131,14 +132,14 @@ def _build_hub_metadata(facts: ModelCardContent) -> ModelCardData:
             metric_type=metric,
             metric_value=float(f"{value:.4g}"),
         )
-        for result in facts.results
+        for result in content.results
         if result.scores.patients >= MIN_PATIENTS and not result.caveats
         for metric, value in result.scores.rows[0].numbers.items()
         if "/" not in metric and not math.isnan(value)
     ]
     return ModelCardData(
         library_name="medvid",
-        license="other" if facts.restrictions else facts.statement.license.lower() or UNKNOWN,
+        license="other" if content.restrictions else content.statement.license.lower() or UNKNOWN,
         pipeline_tag="video-classification" if tasks == ["classification"] else None,
         tags=["medical", "video", name, *tasks],
         model_name=name,
@@ -146,39 +147,54 @@ def _build_hub_metadata(facts: ModelCardContent) -> ModelCardData:
     )
 
 
-def _list_model_rows(facts: ModelCardContent) -> Iterator[tuple[str, str]]:
+def _list_model_rows(content: ModelCardContent) -> Iterator[tuple[str, str]]:
     """Yield the label and the text of each row in the table that describes the model."""
-    info = facts.info
-    about = info.spec.card
+    info = content.info
+    plugin_card = info.spec.card
     yield "architecture", f"{info.name} {info.version}"
-    yield "initial weights", info.weights.get("name") or ("random" if facts.dataset else UNKNOWN)
-    yield from ((name, text) for name, text in (("paper", about.paper), ("original code", about.upstream)) if text)
-    yield from ((f"predicts {output.name}", ", ".join(output.classes)) for output in info.outputs)
+    yield "initial weights", info.weights.get("name") or ("random" if content.dataset else UNKNOWN)
+    if plugin_card.paper:
+        yield "paper", plugin_card.paper
+    if plugin_card.upstream:
+        yield "original code", plugin_card.upstream
+    for output in info.outputs:
+        yield f"predicts {output.name}", ", ".join(output.classes)
     frames = counted(info.frames, "frame")
-    yield "reads", f"clips of {frames}, stride {info.stride}, {info.size[1]} × {info.size[0]} pixels"
+    height, width = info.size
+    yield "reads", f"clips of {frames}, stride {info.stride}, {width} × {height} pixels"
     if info.rate:
         yield "frames per second that it analyses", f"{info.rate:g}"
     if info.fps:
         yield "frames per second in training", " to ".join(dict.fromkeys(f"{rate:g}" for rate in info.fps))
     if info.pooling:
-        yield "answers", f"one per study, pooled by {info.pooling['pool']}"
-    yield from ((f"calibration of {fit.output}", f"on {fit.cases}") for fit in info.calibration)
-    counts = ", ".join(f"{count} {split}" for split, count in facts.cases.items())
-    data = f"files in the {facts.dataset} layout"
-    if info.synthetic:  # the initial weights may have been trained on patient data
-        data = f"{facts.dataset} (synthetic{'; but see the initial weights' if info.weights else ', no patients'})"
-    yield "training data", f"{data}; videos: {counts}" if facts.dataset else UNKNOWN
-    if facts.method:
-        yield "trained by", facts.method
-    if facts.masks:
-        yield "training masks", f"{facts.masks['model_labelled']:,} of {facts.masks['all']:,} are model-labelled"
+        yield "predictions", f"one per study, pooled by {info.pooling['pool']}"
+    for fit in info.calibration:
+        yield f"calibration of {fit.output}", f"on {fit.cases}"
+    yield "training data", _describe_training_data(content)
+    if content.method:
+        yield "trained by", content.method
+    if content.masks:
+        yield "training masks", f"{content.masks['model_labelled']:,} of {content.masks['all']:,} are model-labelled"
+
+
+def _describe_training_data(content: ModelCardContent) -> str:
+    if not content.dataset:
+        return UNKNOWN
+    if not content.info.synthetic:
+        source = f"files in the {content.dataset} layout"
+    elif content.info.weights:  # these may have been trained on patient data
+        source = f"{content.dataset} (synthetic; but see the initial weights)"
+    else:
+        source = f"{content.dataset} (synthetic, no patients)"
+    counts = ", ".join(f"{count} {split}" for split, count in content.cases.items())
+    return f"{source}; videos: {counts}"
 
 
 def _render_result(result: PublishedResult) -> list[str]:
     """Return the Markdown paragraphs of one result: title, warnings and table of metrics."""
     title = f"### {escape(result.dataset)}, {escape(result.split)}: {result.case_count_text}"
     if result.scores.patients < MIN_PATIENTS:
-        return [title, f"Left out: a result on fewer than {MIN_PATIENTS} patients says too much about each of them."]
+        return [title, f"Omitted: a result on fewer than {MIN_PATIENTS} patients reveals too much about each of them."]
     scores = result.scores
     names = [name for name in scores.names if scores.rows[0][name].is_defined]
     rows = [(metric_name(name), *(number(row[name].value) for row in scores.rows_and_baselines)) for name in names]
@@ -189,29 +205,32 @@ def _render_result(result: PublishedResult) -> list[str]:
     return [title, escape(" ".join(result.caveats)), markdown_table(("metric", *column_titles), rows)]
 
 
-def _list_licence_rows(facts: ModelCardContent) -> Iterator[tuple[str, str]]:
+def _list_licence_rows(content: ModelCardContent) -> Iterator[tuple[str, str]]:
     """Yield the subject and the terms of each row in the table of licences."""
-    weights = facts.info.weights
-    about = facts.info.spec.card
-    stated = facts.statement
-    yield "these weights", stated.license or f"{UNKNOWN}: the publisher stated none"
+    weights = content.info.weights
+    plugin_card = content.info.spec.card
+    statement = content.statement
+    yield "these weights", statement.license or f"{UNKNOWN}: the publisher stated none"
     if weights:
         pretraining_data = f", trained on {weights['trained_on']}" if weights["trained_on"] else ""
         yield f"initial weights: {weights['name']}{pretraining_data}", weights["terms"] or UNKNOWN
     else:
-        yield "initial weights", "none: trained from scratch" if facts.dataset else UNKNOWN
-    if about.weights_license and not find_listed_weights(facts.info) and (weights or not facts.dataset):
-        yield "weights for this architecture, according to its plugin", about.weights_license
-    data_terms = [facts.data_terms, stated.data_license and f"according to the publisher: {stated.data_license}"]
-    yield (
-        "training data",
-        "; ".join(filter(None, data_terms)) or ("synthetic; no terms stated" if facts.info.synthetic else UNKNOWN),
+        yield "initial weights", "none: trained from scratch" if content.dataset else UNKNOWN
+    may_have_initial_weights = bool(weights) or not content.dataset
+    if plugin_card.weights_license and may_have_initial_weights and not find_listed_weights(content.info):
+        yield "weights for this architecture, according to its plugin", plugin_card.weights_license
+    data_terms = [content.data_terms] if content.data_terms else []
+    if statement.data_license:
+        data_terms.append(f"according to the publisher: {statement.data_license}")
+    without_terms = "synthetic; no terms stated" if content.info.synthetic else UNKNOWN
+    yield "training data", "; ".join(data_terms) or without_terms
+    yield "code", plugin_card.code_license or UNKNOWN
+
+
+def _render_usage(content: ModelCardContent) -> str:
+    plugins = joined(
+        ["`medvid-deploy`", *(f"`{name}>={version}`" for name, version in content.required_plugins.items())]
     )
-    yield "code", about.code_license or UNKNOWN
-
-
-def _render_usage(facts: ModelCardContent) -> str:
-    plugins = joined(["`medvid-deploy`", *(f"`{name}>={version}`" for name, version in facts.requires.items())])
     return (
         f"Install {plugins}. SOURCE is `hf://` followed by the name of this repository, "
         "or this folder.\n\n```bash\nmedvid-run pull SOURCE --out model\nmedvid-run predict model video.mp4\n"

@@ -51,7 +51,9 @@ PUBLIC_FIELDS = (
 )
 """Fields of `ModelInfo` that are published unchanged, besides its `clip_settings`."""
 
-UNNAMED = "weights that no plugin lists"
+_PUBLIC_POOLING_KEYS = ("pool", "views", "top", "features", "fitted")
+
+UNLISTED_WEIGHTS = "weights that no plugin lists"
 """The placeholder for the name of a user's private weights file."""
 
 _PATH = re.compile(r"[/\\~]|\.(pth?|pyth|ckpt|bin|safetensors|onnx|task|np[yz]|json|ya?ml|csv|txt|png)$", re.IGNORECASE)
@@ -91,7 +93,7 @@ def sanitise_model_info(info: ModelInfo, path_overrides: Settings, origin: Mappi
         "preprocess": preprocess,
         "fps": tuple(float(f"{rate:.2g}") for rate in info.fps),  # an exact rate could identify a recording
         "added_settings": (),
-        "pooling": {k: v for k, v in info.pooling.items() if k in ("pool", "views", "top", "features", "fitted")},
+        "pooling": {key: value for key, value in info.pooling.items() if key in _PUBLIC_POOLING_KEYS},
         "weights": dict(origin),
         "calibration": tuple(map(_anonymise_calibration, info.calibration)),
     }
@@ -120,11 +122,14 @@ def describe_initial_weights(info: ModelInfo, sources: Collection[str | None], t
     origin = {key: info.weights.get(key, "") for key in ("name", "terms", "trained_on", "datasets")}
     listed_weights = find_listed_weights(info)
     if listed_weights is None:
-        origin["name"] = UNNAMED
+        origin["name"] = UNLISTED_WEIGHTS
     # If weights also arrived by another route, another model lies between the listed weights and this one. That model
     # had training data of its own, so the terms are unknown.
     elif any(source != listed_weights.source for source in sources):
-        origin |= {"name": UNNAMED, "terms": f"unknown. They build on {listed_weights.name}: {origin['terms']}"}
+        origin |= {
+            "name": UNLISTED_WEIGHTS,
+            "terms": f"unknown. They build on {listed_weights.name}: {origin['terms']}",
+        }
     all_terms = [origin["terms"], terms and f"according to the publisher: {terms}"]
     return origin | {"terms": "; ".join(filter(None, all_terms))}
 
@@ -153,7 +158,7 @@ def _replace_paths(section: str, values: Mapping[str, Any], config: str, path_ov
         name = f"{section}.{key}"
         # A default value is the plugin's, and so reveals nothing about the user's machine.
         is_path = value != defaults.get(key) and any(
-            _PATH.search(t) or os.path.exists(t) for t in _iterate_strings(value)
+            _PATH.search(text) or os.path.exists(text) for text in _iterate_strings(value)
         )
         if is_path and name not in path_overrides:
             raise ConfigError(
@@ -161,7 +166,7 @@ def _replace_paths(section: str, values: Mapping[str, Any], config: str, path_ov
                 f"called on the receiver's machine: add {name}=NAME. The file itself is not sent."
             )
         if name in path_overrides and not is_path:
-            raise ConfigError(f"{name}={value} is no path, and push replaces paths only. Leave out {name}.")
+            raise ConfigError(f"{name}={value} is not a path, and push replaces only paths. Omit {name}.")
         public_values[key] = path_overrides.get(name, value)
     if public_values != values:
         build_section(config, section, public_values)  # validates them as loading will
@@ -177,10 +182,10 @@ def _iterate_strings(value: Any) -> Iterator[str]:
             yield from _iterate_strings(item)
 
 
-def _reject_identifiers(described: Mapping[str, Any]) -> None:
+def _reject_identifiers(description: Mapping[str, Any]) -> None:
     """Reject names of outputs, classes and views that look like identifiers: they come from the user's tables."""
     for field in ("outputs", "pooling", "calibration", "form"):
-        for text in _iterate_strings(described[field]):
+        for text in _iterate_strings(description[field]):
             if kind := next((kind for kind, pattern in _IDENTIFIER_PATTERNS.items() if re.search(pattern, text)), None):
                 raise ConfigError(
                     f"The model's {field} hold the name {text[:80]!r}, which looks like {kind}. Rename that class, "

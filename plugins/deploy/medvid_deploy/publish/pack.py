@@ -100,7 +100,7 @@ def pack(
             for split, count in dataset_record.get("cases", {}).items()
         },
         results=[*results.read_training_results(loaded.home, record, private_info), *evaluation_results],
-        requires=_list_required_distributions(info),
+        required_plugins=_list_required_distributions(info),
         needs=needs,
         masks=dataset_record.get("training_masks", {}),
         remembers_patients=predictor.abilities.remembers_patients,
@@ -114,7 +114,7 @@ def _write_card_and_manifest(folder: Path, facts: ModelCardContent) -> None:
     """Write card and manifest beside the model file."""
     manifest = Manifest(
         sha256=sha256(folder / StoredRun.MODEL),
-        requires=facts.requires,
+        requires=facts.required_plugins,
         intended_use=facts.statement.intended_use,
         synthetic=facts.info.synthetic,
         restrictions=tuple(facts.restrictions),

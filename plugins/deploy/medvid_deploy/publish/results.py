@@ -56,22 +56,29 @@ def read_training_results(run: Path, record: Mapping[str, Any], info: ModelInfo)
     split = record["split"]
     settings = read_config_file(run / StoredRun.CONFIG)
     evaluate_settings = {key.partition(".")[2]: value for key, value in settings.items() if key.startswith("evaluate.")}
-    fits = {fit.output: [list(fit.slope), list(fit.intercept)] for fit in info.calibration}
+    calibration_by_output = {fit.output: [list(fit.slope), list(fit.intercept)] for fit in info.calibration}
+    run_warnings = read_flaws(record)
     caveats = {
         "These cases also chose the best weights, so the result is optimistic.": split == "val",
         "The model was trained on these cases, so the result says nothing about others.": split == "train",
-        "Some patients were on both sides of the split.": Flaw.STRADDLING in read_flaws(record),
-        "Some of these patients may have been learnt from.": Flaw.UNKNOWN_PATIENTS in read_flaws(record),
-        "The initial weights had learnt from some of these patients.": Flaw.LEARNT_BEFORE in read_flaws(record),
-        "Measured before the probabilities were calibrated.": fits != record.get("calibration", {}),
+        "Some patients were on both sides of the split.": Flaw.STRADDLING in run_warnings,
+        "The model may have been trained on some of these patients.": Flaw.UNKNOWN_PATIENTS in run_warnings,
+        "The initial weights were trained on some of these patients.": Flaw.LEARNT_BEFORE in run_warnings,
+        "Measured before the probabilities were calibrated.": calibration_by_output != record.get("calibration", {}),
         "Measured at another threshold than the model's own.": _has_other_threshold(record, info),
         "Some cases of the run could not be read.": bool(record.get("damaged")),
         **_check_evaluation_settings(evaluate_settings, settings.get("clip.overlap", 0), info),
     }
+    return [_build_result(run, record, info, split, _count_requested_cases(record, split), caveats)]
+
+
+def _count_requested_cases(record: Mapping[str, Any], split: str) -> int:
+    """Return the number of videos or studies that a training run should have scored."""
     # Only the training split is sampled on purpose. For a held-out split, the card counts the missing cases.
-    num_sampled = record.get("sampled") if split == "train" else 0
-    num_requested = num_sampled or (record.get("studies") or {}).get("studies", record["dataset"]["cases"][split])
-    return [_build_result(run, record, info, split, num_requested, caveats)]
+    if split == "train" and record.get("sampled"):
+        return int(record["sampled"])
+    studies = record.get("studies") or {}
+    return int(studies.get("studies", record["dataset"]["cases"][split]))
 
 
 def read_evaluation_result(folder: Path, file: Path, info: ModelInfo, weights_hash: str) -> PublishedResult:
@@ -95,11 +102,11 @@ def read_evaluation_result(folder: Path, file: Path, info: ModelInfo, weights_ha
         raise DataError(f"{folder} holds the evaluation of other weights, or of another calibration. {advice}")
     data = record["dataset"]
     pooling_text = _format_pooling(evaluated_info)
+    has_other_pooling = pooling_text != _format_pooling(info)
     caveats = {
         "The model was trained or validated on some of these cases.": bool(data.get("learnt_by_the_run")),
         "The model's classes were mapped to those of these data.": bool(record.get("mapping")),
-        f"Measured with {pooling_text}, which is not the model's own way to answer.": pooling_text
-        != _format_pooling(info),
+        f"Measured with {pooling_text}, which is not the model's own pooling.": has_other_pooling,
         "Measured at another threshold than the model's own.": _has_other_threshold(record, info),
         "Measured on another choice of views than the model's own.": _get_views(evaluated_info) != _get_views(info),
         f"Measured with clip.blend={record['blend']}, not the model's own.": record["blend"] != info.blend,
@@ -120,11 +127,11 @@ def _has_other_threshold(record: Mapping[str, Any], info: ModelInfo) -> bool:
 def _check_evaluation_settings(evaluate_settings: Mapping[str, Any], overlap: int, info: ModelInfo) -> dict[str, bool]:
     """Map each warning about the settings ``evaluate.*`` and ``clip.overlap`` of a result to whether it applies."""
     prompt = evaluate_settings.get("prompt", "none")
-    masks = find_mask_output(info.outputs) is not None
+    has_masks = find_mask_output(info.outputs) is not None
+    is_at_model_resolution = has_masks and evaluate_settings.get("at") == "model"
     return {
         f"The model got a {prompt} from the annotation as its prompt.": prompt != "none",
-        "Masks were scored at the model's resolution, not the video's.": masks
-        and evaluate_settings.get("at") == "model",
+        "Masks were scored at the model's resolution, not the video's.": is_at_model_resolution,
         f"Measured with clip.overlap={overlap}.": overlap != info.overlap,
     }
 
@@ -164,5 +171,5 @@ def _build_result(
         split=_SPLIT_LABELS[split],
         unit="study" if record.get("studies") else "video",
         scores=read_results(record, metrics, info.outputs, patients),
-        caveats=tuple(text for text, holds in caveats.items() if holds),
+        caveats=tuple(text for text, applies in caveats.items() if applies),
     )

@@ -20,7 +20,7 @@ from starlette.responses import JSONResponse
 
 from medvid_core.errors import ConfigError, DataError, StoppedError
 from medvid_deploy.serve.limits import MAX_CONCURRENT_REQUESTS, TooLargeError
-from medvid_deploy.serve.service import BusyError, InferenceService
+from medvid_deploy.serve.service import InferenceService, QueueTimeoutError
 
 ERROR_HEADERS = {
     401: {"www-authenticate": 'Basic realm="medvid", charset="UTF-8"'},
@@ -29,7 +29,7 @@ ERROR_HEADERS = {
 }
 _DRAIN_TIMEOUT_S = 10
 """How long the unread body of a refused request is received, before the error is sent anyway."""
-_STATUS_BY_ERROR = {TooLargeError: 413, BusyError: 503, StoppedError: 503, DataError: 422, ConfigError: 422}
+_STATUS_BY_ERROR = {TooLargeError: 413, QueueTimeoutError: 503, StoppedError: 503, DataError: 422, ConfigError: 422}
 """The HTTP status of an error is that of the first matching type; any other error gives 500."""
 
 

@@ -24,7 +24,7 @@ RESULT = "/page/result"
 def create_page(service: InferenceService, heading_html: str) -> FastAPI:
     """Return the FastAPI application of the page."""
     limits = service.limits
-    structures = list_structures(service.prompted)
+    structures = list_structures(service.promptable_output)
     fingerprint = service.fingerprint_model()
     with address_visitor():
         too_large = limits.too_large

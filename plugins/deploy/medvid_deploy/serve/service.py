@@ -45,7 +45,7 @@ from medvid_deploy.serve.limits import Limits
 _STOPPED_MESSAGE = "The server was stopped."
 
 
-class BusyError(MedvidError):
+class QueueTimeoutError(MedvidError):
     """A request timed out while it waited for the model."""
 
 
@@ -59,7 +59,7 @@ class InferenceService:
         adapt: the setting ``clip.adapt`` (test-time normalisation) for all clips; None leaves it unset.
 
     Attributes:
-        prompted: the segmentation output that visitors can prompt; None if the model takes no prompts.
+        promptable_output: the segmentation output that visitors can prompt; None if the model takes no prompts.
     """
 
     def __init__(self, model: nn.Module, folder: Path, limits: Limits, *, adapt: bool | None = None) -> None:
@@ -68,7 +68,7 @@ class InferenceService:
         self.info = self.predictor.info
         self.folder = folder
         self.limits = limits
-        self.prompted = find_mask_output(self.info.outputs) if self.info.spec.prompts else None
+        self.promptable_output = find_mask_output(self.info.outputs) if self.info.spec.prompts else None
         self._queue_changed = threading.Condition()
         self._is_stopped = False
         self._queue: list[threading.Event] = []  # each request's cancellation event; the first one is running
@@ -92,13 +92,13 @@ class InferenceService:
             except StoppedError:
                 raise
             except MedvidError as error:
-                if self.prompted is None:
+                if self.promptable_output is None:
                     raise
                 # A model that takes prompts may fail until it gets one. So the clip is shown without a result, and the
                 # visitor can click on it. If the clip is damaged, rendering it raises the error again.
                 remark = Remark("finding", f"No result yet: {_remove_folder_path(folder, str(error))}")
                 predicted = Predicted(folder=folder, prediction=Prediction(case=case, outputs=(), remarks=(remark,)))
-            return view.render_result(predicted, clip.prompts, self.prompted)
+            return view.render_result(predicted, clip.prompts, self.promptable_output)
 
     def stop(self) -> None:
         """Abort the running prediction at its next layer, wait until its files are gone, and refuse new requests."""
@@ -130,10 +130,14 @@ class InferenceService:
             if self._is_stopped:  # its folder may be gone
                 raise DataError(_STOPPED_MESSAGE) from StoppedError(_STOPPED_MESSAGE)
             self._queue.append(cancelled)
-            is_in_time = self._queue_changed.wait_for(lambda: self._queue[0] is cancelled or cancelled.is_set(), wait_s)
+            has_not_timed_out = self._queue_changed.wait_for(
+                lambda: self._queue[0] is cancelled or cancelled.is_set(), wait_s
+            )
         try:
-            if not is_in_time or cancelled.is_set():
-                busy = BusyError(f"The model was busy for {wait_s} s. Send the clip again later, or raise --max-wait.")
+            if not has_not_timed_out or cancelled.is_set():
+                busy = QueueTimeoutError(
+                    f"The model was busy for {wait_s} s. Send the clip again later, or raise --max-wait."
+                )
                 raise DataError(str(busy)) from busy
             with use_gpu(self.predictor.device), self._open_scratch_folder() as folder:
                 self._raise_if_cancelled()

@@ -42,13 +42,15 @@ _MAX_SHOWN_FRAMES = 1000
 """A longer video without masks or points is subsampled to this many frames, each shown at its original time."""
 
 
-def render_result(predicted: Predicted, prompts: Sequence[Mapping[str, Any]], prompted: OutputSpec | None) -> Markup:
+def render_result(
+    predicted: Predicted, prompts: Sequence[Mapping[str, Any]], promptable_output: OutputSpec | None
+) -> Markup:
     """Return the HTML of a clip's result. Its video is paused at the last prompt, and plays if there is none.
 
     Args:
         predicted: its folder must still exist.
         prompts: the visitor's clicks and boxes, as in a file of prompts.
-        prompted: the segmentation output that can be prompted; None if the model takes no prompts.
+        promptable_output: the segmentation output that can be prompted; None if the model takes no prompts.
 
     Raises:
         DataError: a frame cannot be read.
@@ -57,12 +59,12 @@ def render_result(predicted: Predicted, prompts: Sequence[Mapping[str, Any]], pr
     card = make_card(predicted.prediction)
     remarks = [_punctuate(remark) for remark in card.remarks]
     height, width = image_size(case.streams["video"])
-    video, fps = _render_video(
-        predicted, compute_display_size(height, width, MIN_SIDE_PX, MAX_SIDE_PX, case.shown_aspect)
-    )
+    display_size = compute_display_size(height, width, MIN_SIDE_PX, MAX_SIDE_PX, case.shown_aspect)
+    video, fps = _render_video(predicted, display_size)
     timelines = predicted.prediction.shown_timelines
     is_playable = not all(timeline.is_still for timeline in timelines)
-    classes = prompted.classes if prompted else ()
+    classes = promptable_output.classes if promptable_output else ()
+    colours = {name: to_hex(palette(len(classes))[label]) for label, name in name_foreground_classes(classes).items()}
     return render(
         "medvid_deploy/serve/result.html",
         card=replace(card, remarks=remarks),
@@ -74,9 +76,7 @@ def render_result(predicted: Predicted, prompts: Sequence[Mapping[str, Any]], pr
         fps=fps,
         times_ms=compute_timestamps_ms(case.times_s, case.fps),
         prompts=prompts,
-        colours={
-            name: to_hex(palette(len(classes))[value]) for value, name in name_foreground_classes(classes).items()
-        },
+        colours=colours,
         timelines=map(render_timeline, timelines),
         segments=[_render_segments(case, timeline, card.doubt) for timeline in timelines if choose_cards(timeline)],
         playback=compute_frame_times(case, range(case.frames)) if is_playable else None,
@@ -103,7 +103,7 @@ def _plot_curves(predicted: Predicted) -> Markup:
     if not plotted.curves:
         return Markup()
     charts = [replace(chart, has_cursor=True) for chart in plotted.frame_charts]
-    return render_charts([*charts, *plotted.forecast_charts], "The answers over time")
+    return render_charts([*charts, *plotted.forecast_charts], "The predictions over time")
 
 
 def _render_video(predicted: Predicted, size: tuple[int, int]) -> tuple[str, float]:
@@ -112,11 +112,12 @@ def _render_video(predicted: Predicted, size: tuple[int, int]) -> tuple[str, flo
     With masks, the video is twice as high as ``size``: its lower half, which the page can show instead, has no masks.
     """
     case = predicted.case
-    masks = find_mask_output(predicted.outputs)
+    mask_output = find_mask_output(predicted.outputs)
     other_outputs = list_non_mask_outputs(predicted.outputs)
     frame_indices = list(range(case.frames))
     times_s = case.times_s
-    if case.frames > _MAX_SHOWN_FRAMES and not masks and not any(task_of(output).located for output in other_outputs):
+    has_spatial_outputs = bool(mask_output) or any(task_of(output).located for output in other_outputs)
+    if case.frames > _MAX_SHOWN_FRAMES and not has_spatial_outputs:
         frame_indices = np.linspace(0, case.frames - 1, _MAX_SHOWN_FRAMES).round().astype(int).tolist()
         times_s = tuple(
             times_s[index] if times_s else index / (case.fps or choose_display_fps(None)) for index in frame_indices
@@ -127,9 +128,9 @@ def _render_video(predicted: Predicted, size: tuple[int, int]) -> tuple[str, flo
                 rendered = np.asarray(draw_marks(image, index, predicted.scored, other_outputs, size))
             else:
                 rendered = resize_image(image, size)
-            if masks:
+            if mask_output:
                 mask = read_mask(predicted.masks[index])
-                rendered = np.concatenate([overlay_prediction(rendered, mask, len(masks.classes)), rendered])
+                rendered = np.concatenate([overlay_prediction(rendered, mask, len(mask_output.classes)), rendered])
             writer.append(rendered)
     return data_uri(writer.path.read_bytes(), "video/webm"), writer.fps
 

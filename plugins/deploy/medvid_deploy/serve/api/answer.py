@@ -57,7 +57,7 @@ def describe_model(service: InferenceService, intended_use: str, is_synthetic: b
         cautions=list(list_model_warnings(info)),
         weights={key: info.weights[key] or "unknown" for key in ("name", "terms")} if info.weights else None,
         outputs=[_describe_output(output, info) for output in info.outputs],
-        prompts=service.prompted is not None,
+        prompts=service.promptable_output is not None,
         prepared=bool(info.preprocess),
         endings=list(list_clip_suffixes()),
         limits=schema.Limits(**asdict(service.limits), callers=MAX_CONCURRENT_REQUESTS),

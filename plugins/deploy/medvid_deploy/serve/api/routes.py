@@ -64,7 +64,7 @@ _MASKS_HELP = (
     "`rle`: in the JSON. `png`: a ZIP of `answer.json` and `masks/00000.png`, …, whose pixels are class numbers. "
     "`none`: no masks."
 )
-_PROMPTS_HELP = "A JSON list of `Prompt`, for a model that takes them. Long ones belong into the form."
+_PROMPTS_HELP = "A JSON list of `Prompt`, for a model that takes them. Send long ones in the form."
 _ENDING_HELP = "The file's format, one of the model's `endings`. Video, DICOM and NIfTI are recognised without it."
 
 
@@ -109,24 +109,24 @@ def create_api(
     async def predict(
         request: Request,
         folder: Annotated[Path, Depends(request_pool.admit)],
-        masks: Annotated[schema.MaskForm, Query(description=_MASKS_HELP)] = "rle",
+        masks: Annotated[schema.MaskFormat, Query(description=_MASKS_HELP)] = "rle",
         prompts: Annotated[str, Query(description=_PROMPTS_HELP)] = "[]",
         ending: Annotated[str, Query(description=_ENDING_HELP)] = "",
     ) -> FileResponse:
-        """The answer for one clip."""
+        """The predictions for one clip."""
         upload = folder / "upload"
-        ending_in_form, prompts_in_form = await receive_clip(request, upload, service.limits)
+        suffix_in_form, prompts_in_form = await receive_clip(request, upload, service.limits)
         if parse_prompts(prompts.encode()) and prompts_in_form:
             raise HTTPException(400, "There are prompts both in the address and in the form. Give them once.")
-        entries = parse_prompts(prompts_in_form or prompts.encode())
-        if entries and service.prompted is None:
-            raise HTTPException(422, "This model takes no prompts. Leave them out.")
+        prompt_entries = parse_prompts(prompts_in_form or prompts.encode())
+        if prompt_entries and service.promptable_output is None:
+            raise HTTPException(422, "This model takes no prompts. Omit them.")
 
         def write(cancelled: threading.Event) -> None:
             with service.acquire_model(cancelled, service.limits.wait) as scratch:
-                file = upload.rename(scratch / f"clip{ending or ending_in_form or detect_suffix(upload)}")
+                file = upload.rename(scratch / f"clip{ending or suffix_in_form or detect_suffix(upload)}")
                 validate_clip(file, service.limits)
-                predicted = service.predict(file, list(save_prompt_masks(entries, scratch, service.limits)))
+                predicted = service.predict(file, list(save_prompt_masks(prompt_entries, scratch, service.limits)))
                 write_response(folder / "answer", service.info, predicted, masks)
 
         await request_pool.run_cancellable(write, request)
@@ -137,12 +137,16 @@ def create_api(
         """This description."""
         return api.openapi()
 
-    document = api.openapi()  # FastAPI caches it. It lacks the form's prompts and the authentication, added here.
+    _complete_openapi(api.openapi(), password)  # FastAPI caches this document, so the changes last
+    return api
+
+
+def _complete_openapi(document: dict[str, Any], needs_password: bool) -> None:
+    """Add, in place, what FastAPI cannot derive from the routes: the form's prompts, and the authentication."""
     prompt = schema.Prompt.model_json_schema(ref_template="#/components/schemas/{model}")
     document["components"]["schemas"] |= {**prompt.pop("$defs"), "Prompt": prompt}
     document["components"]["securitySchemes"] = {"password": {"type": "http", "scheme": "basic"}}
-    document["security"] = [{"password": []}] if password else []
-    return api
+    document["security"] = [{"password": []}] if needs_password else []
 
 
 def _describe_errors(errors: dict[int, str]) -> dict[int | str, dict[str, Any]]:
@@ -152,11 +156,12 @@ def _describe_errors(errors: dict[int, str]) -> dict[int | str, dict[str, Any]]:
 async def _check_parameters(request: Request) -> None:
     """Validate the query. FastAPI would ignore unknown and repeated parameters, and echo the input in its errors."""
     parameters = request.query_params
-    if len(parameters) < len(parameters.multi_items()) or set(parameters) - {"masks", "prompts", "ending"}:
+    has_repeats = len(parameters) < len(parameters.multi_items())
+    if has_repeats or set(parameters) - {"masks", "prompts", "ending"}:
         raise HTTPException(
             400, f"The only parameters are masks, prompts and ending, each at most once. {UPLOAD_ADVICE}"
         )
-    for name, allowed in (("masks", get_args(schema.MaskForm)), ("ending", ("", *list_clip_suffixes()))):
+    for name, allowed in (("masks", get_args(schema.MaskFormat)), ("ending", ("", *list_clip_suffixes()))):
         if name in parameters and parameters[name] not in allowed:
             raise HTTPException(400, f"The parameter {name} must be one of: {' '.join(allowed).strip()}")
 

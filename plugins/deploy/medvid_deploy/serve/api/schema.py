@@ -1,6 +1,6 @@
-"""What the routes take and answer. Answers are made of these types, and so is the OpenAPI description.
+"""The request and response types of the HTTP API, from which FastAPI also generates the OpenAPI description.
 
-Version 1 may gain fields, but none changes or goes.
+Version 1 of the API may gain fields, but none is changed or removed.
 """
 
 from typing import Annotated, Any, Literal
@@ -13,7 +13,7 @@ Number = float | None
 Row = dict[str, Any]
 Frame = Annotated[int, Field(ge=0, description="Counted from 0.")]
 Sentences = list[str]
-MaskForm = Literal["rle", "png", "none"]
+MaskFormat = Literal["rle", "png", "none"]
 
 
 class Rle(BaseModel):
@@ -24,7 +24,7 @@ class Rle(BaseModel):
 
 
 class Prompt(BaseModel):
-    """Points, a box or a mask that say which structure is meant, in pixels from the centre of the top left one."""
+    """Points, a box or a mask that select a structure. Coordinates are pixels from the centre of the top left one."""
 
     frame: Frame
     name: str = Field(default_factory=str, alias="class", description="Optional if the model has one class.")
@@ -39,7 +39,7 @@ class Mask(BaseModel):
 
     frame: Frame
     name: str = Field(serialization_alias="class")
-    category_id: int = Field(description="The class's place in `classes`, and its value in a PNG.")
+    category_id: int = Field(description="The class's index in `classes`, and its value in a PNG.")
     area: int = Field(description="In pixels.")
     bbox: list[int] = Field(description="Left, top, width, height.")
     segmentation: Rle
@@ -54,8 +54,8 @@ class Video(BaseModel):
     fps: Number
     times_s: list[float] | None = Field(description="The time of each frame, if they are not evenly spaced.")
     spacing_mm: list[float] | None = Field(description="Height and width of a pixel, if the file states one scale.")
-    prepared: bool = Field(description="Whether it is the video that the model's preprocessor has made of the upload.")
-    frame_index: list[int] = Field(description="The number of each frame in the upload.")
+    prepared: bool = Field(description="Whether this is the output of the model's preprocessor, and not the upload.")
+    frame_index: list[int] = Field(description="The index of each frame in the upload.")
 
 
 class Measurement(BaseModel):
@@ -66,7 +66,7 @@ class Measurement(BaseModel):
     value: Number
     unit: str | None = Field(description="Null if it is unknown.")
     withheld: str | None = Field(description="Why there is no value.")
-    frames: list[int] = Field(description="In which it was measured; empty for the whole clip.")
+    frames: list[int] = Field(description="The frames in which it was measured; empty for the whole clip.")
     caveats: Sentences
 
 
@@ -74,9 +74,9 @@ class Areas(BaseModel):
     """The area of each class in every frame."""
 
     unit: Literal["cm²", "pixels"]
-    unscaled: str | None = Field(description="Why the unit is pixels.")
+    unscaled: str | None = Field(description="Why the areas are in pixels; null if they are in cm².")
     values: dict[str, list[float]]
-    caveats: Sentences = Field(default=[], description="Which areas are unchecked or biased.")
+    caveats: Sentences = Field(default=[], description="Warnings about areas that are not validated, or biased.")
 
 
 class Decision(BaseModel):
@@ -91,14 +91,14 @@ class Decision(BaseModel):
 
 
 class Quality(BaseModel):
-    """How good the masks probably are, judged without any annotation."""
+    """The estimated quality of the masks, computed without any annotation."""
 
     estimated_dice: Number = Field(description="From 0 to 1, as a mean over frames and classes.")
-    doubt: str | None = Field(description="Why the masks should not be trusted; null if they can be.")
+    doubt: str | None = Field(description="Why the masks are unreliable; null if they are not.")
 
 
 class Segment(BaseModel):
-    """A part of the clip in which the class stays the same. Its times are null if the frame rate is unknown."""
+    """A run of frames with the same predicted class. Its times are null if the frame rate is unknown."""
 
     label: str
     start_frame: int
@@ -107,28 +107,32 @@ class Segment(BaseModel):
     end_s: Number = Field(description="When the next frame begins.")
     duration_s: Number
     confidence: Number = Field(description="The mean probability of the class; null for anomalies.")
-    doubtful: bool
+    doubtful: bool = Field(description="Whether the segment is unreliable.")
     unusual_order: bool = Field(description="Whether its class never follows the previous one in the training labels.")
     peak: tuple[int, float, float] | None = Field(
         default=None, description="The frame, x and y at which an alarm is strongest."
     )
     score: Number = Field(
-        default=None, description="The highest score of an `unusual` moment; these stand in for alarms."
+        default=None, description="The highest anomaly score of an `unusual` segment; such segments replace alarms."
     )
 
 
 class Answer(BaseModel):
-    """What the model says about a clip of T frames. Objects are by output; a number that is not finite is null."""
+    """The predictions for a clip of T frames. Objects are keyed by output name; NaN and infinity become null."""
 
     model: str
     notice: str
-    cautions: Sentences = Field(description="Why the answers may be wrong. Show them with every answer.")
+    cautions: Sentences = Field(description="Why the predictions may be wrong. Show them with every result.")
     notes: Sentences
     clip: Video
     classes: dict[str, list[str]] = Field(description="The K classes, numbers or points, in the order of the arrays.")
     labels: dict[str, str | None] = Field(description="The class or grade of the whole clip.")
-    probabilities: dict[str, dict[str, Number]] = Field(description="Of the whole clip; calibrated if the model is.")
-    numbers: dict[str, Number] = Field(description="Of the whole clip; `measurements` says why one is withheld.")
+    probabilities: dict[str, dict[str, Number]] = Field(
+        description="The class probabilities of the whole clip; calibrated if the model is."
+    )
+    numbers: dict[str, Number] = Field(
+        description="The regression values of the whole clip; `measurements` says why one is withheld."
+    )
     per_frame: dict[str, list[Any]] = Field(description="Probabilities [T,K], numbers or scores of every frame.")
     points: dict[str, list[list[list[Number]]]] = Field(description="x and y in pixels, [T,K,2].")
     decisions: list[Decision]
@@ -137,40 +141,40 @@ class Answer(BaseModel):
     row: Row = Field(description="The row of `prediction.csv`, without the case's name.")
     frame_rows: list[Row] = Field(description="The rows of `frames.csv`, without the case's name.")
     quality: Quality | None = Field(default=None, description="Null if the model makes no such estimate.")
-    adapted: list[str] = Field(default=[], description="What was done to the clip for the model.")
-    segments: dict[str, list[Segment]] = Field(default={}, description="What happens when.")
+    adapted: list[str] = Field(default=[], description="The steps of test-time normalisation applied to the clip.")
+    segments: dict[str, list[Segment]] = Field(default={}, description="The temporal segments of each output.")
     lesions: list[Lesion] | None = Field(
-        default=None, description="The surest first, or null for organs; see `areas.caveats`."
+        default=None, description="Sorted by confidence; null if the model segments only organs. See `areas.caveats`."
     )
     events: dict[str, list[Row]] = Field(default={}, description="The rows of `beats.csv` and the like.")
-    masks: list[Mask] | None = Field(description="In order of frames, without empty ones; null unless RLE was made.")
+    masks: list[Mask] | None = Field(description="The non-empty masks, in order of frames; null unless `masks=rle`.")
 
 
 class Output(BaseModel):
-    """One thing that the model predicts."""
+    """One output of the model."""
 
     name: str
     task: str
     belongs_to: Literal["clip", "frame", "pixel"]
     classes: list[str] = Field(description="For masks, the name of each pixel value, beginning with the background.")
-    thresholds: dict[str, dict[str, float]] = Field(description="By label and rule.")
+    thresholds: dict[str, dict[str, float]] = Field(description="The decision thresholds, by label and rule.")
 
 
 class Limits(BaseModel):
     """The largest clip, and the longest wait."""
 
-    megabytes: int = Field(description="Of the file, also unpacked, in millions of bytes.")
+    megabytes: int = Field(description="The size of the file, also when it is unpacked, in millions of bytes.")
     frames: int
-    side: int = Field(description="Of a frame, in pixels.")
-    wait: int = Field(description="Seconds for which a clip waits for its turn.")
-    callers: int = Field(description="Clips that are taken at once. The model answers them one by one.")
+    side: int = Field(description="The height or width of a frame, in pixels.")
+    wait: int = Field(description="Seconds for which a clip waits in the queue.")
+    callers: int = Field(description="The number of concurrent requests. The model processes them one by one.")
 
 
 class Model(BaseModel):
     """The model that is served."""
 
     name: str
-    version: str = Field(description="Of the package that built it.")
+    version: str = Field(description="The version of the package that built it.")
     intended_use: str | None
     notice: str
     synthetic: bool = Field(description="Whether it is known to have been trained on synthetic clips.")
@@ -178,12 +182,12 @@ class Model(BaseModel):
     weights: dict[str, str] | None = Field(description="`name` and `terms` of the weights on which it builds.")
     outputs: list[Output]
     prompts: bool = Field(description="Whether it takes prompts.")
-    prepared: bool = Field(description="Whether it answers for a video that its preprocessor makes.")
-    endings: list[str] = Field(description="Of the files that it takes.")
+    prepared: bool = Field(description="Whether its predictions refer to a video that its preprocessor makes.")
+    endings: list[str] = Field(description="The file extensions that it accepts.")
     limits: Limits
 
 
 class Error(BaseModel):
-    """Why there is no answer."""
+    """The response to a request that failed."""
 
     error: str = Field(description="What is wrong, and what to do.")
