@@ -28,14 +28,14 @@ class _DirectionEstimate:
     Attributes:
         probability: the foreground probability, [H,W].
         distance: from the keyframe, in frames.
-        present: SAM 2's probability that the object is visible.
-        quality: SAM 2's predicted IoU.
+        presence_probability: SAM 2's probability that the object is visible.
+        predicted_iou: SAM 2's predicted IoU.
     """
 
     probability: Array
     distance: int
-    present: float
-    quality: float
+    presence_probability: float
+    predicted_iou: float
 
 
 class Fusion:
@@ -138,6 +138,6 @@ def _estimate_dice_losses(estimates: list[_DirectionEstimate], weights: Array) -
     ``unsure`` is SAM 2's predicted IoU, converted to 1 - Dice. ``lost`` is the probability that the object is absent.
     Of the signals in ``benchmarks/review.py``, only these two beat the distance from a drawn frame on every clip.
     """
-    present = float(weights @ [estimate.present for estimate in estimates])
-    iou = float(weights @ [estimate.quality for estimate in estimates])
+    present = float(weights @ [estimate.presence_probability for estimate in estimates])
+    iou = float(weights @ [estimate.predicted_iou for estimate in estimates])
     return {"unsure": 1 - 2 * iou / (1 + iou), "lost": 1 - present}

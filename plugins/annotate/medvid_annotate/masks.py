@@ -31,14 +31,14 @@ class FrameMask:
         label_map: the mask for the data set, uint8 [H,W]. It omits the classes that are unknown in the video.
         origin: who made the mask. It is unlabelled as long as a class is neither drawn nor predicted.
         predicted: the predicted masks, also of the classes that are drawn.
-        is_plain: whether the label map equals the prediction, which then need not be stored separately.
+        equals_prediction: whether the label map equals the prediction, which then need not be stored separately.
     """
 
     layers: Layers
     label_map: Array
     origin: MaskOrigin
     predicted: Layers
-    is_plain: bool
+    equals_prediction: bool
 
 
 @dataclass(frozen=True)
@@ -78,15 +78,19 @@ class ClassCoverage:
         if drawing is not None:
             manual_layers = drawing.to_layers(predicted.label_map.shape, settled)
             layers = manual_layers if drawing.is_complete else manual_layers.merge_over(layers)
-        origin: MaskOrigin = "unlabelled"
-        if is_drawn:
-            origin = "drawn"
-        elif self.known & predicted.labels and self.known <= settled | predicted.labels:
-            origin = "model-labelled"
+        origin = self._decide_origin(keyframe, predicted)
         label_map = layers.select(self.known).label_map
-        shows_all = len(predicted.stack) == 1 and np.array_equal(label_map, predicted.label_map)
-        is_plain = drawing is None and predicted.labels == self.known and shows_all
-        return FrameMask(layers, label_map, origin, predicted, is_plain)
+        has_prediction_pixels = len(predicted.stack) == 1 and np.array_equal(label_map, predicted.label_map)
+        equals_prediction = drawing is None and predicted.labels == self.known and has_prediction_pixels
+        return FrameMask(layers, label_map, origin, predicted, equals_prediction)
+
+    def _decide_origin(self, keyframe: Keyframe | None, predicted: Layers) -> MaskOrigin:
+        if self.is_drawn(keyframe):
+            return "drawn"
+        settled = keyframe.settled if keyframe else frozenset()
+        has_predicted_class = not self.known.isdisjoint(predicted.labels)
+        covers_known_classes = self.known <= settled | predicted.labels
+        return "model-labelled" if has_predicted_class and covers_known_classes else "unlabelled"
 
     def convert_edited_mask(self, edited_map: Array, old_layers: Layers, old_drawing: Drawing | None) -> Drawing:
         """Convert a mask that was edited in an image editor to a drawing. Hidden and unknown classes are preserved.
@@ -107,7 +111,6 @@ class ClassCoverage:
         # The file did not show the classes that are unknown in the video, so their outlines are taken from the layers.
         old_drawing = (old_drawing or Drawing()).limit_to(self.labels)
         hidden_labels = old_drawing.find_outlined(len(self.labels)) - visible_labels
-        layers = Layers.from_masks(
-            {label: old_layers.find_full_mask(label) for label in hidden_labels}, edited_map.shape
-        ).merge_over(layers)
+        hidden_masks = {label: old_layers.find_full_mask(label) for label in hidden_labels}
+        layers = Layers.from_masks(hidden_masks, edited_map.shape).merge_over(layers)
         return old_drawing.with_layers(layers, layers.labels)

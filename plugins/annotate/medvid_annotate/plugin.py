@@ -9,5 +9,5 @@ MEDVID_PLUGIN_API = (2, 1)
 @hookimpl
 def medvid_commands() -> list[CommandSpec]:
     """Return the command ``annotate``."""
-    card = Card(summary="spread a few drawn frames over whole videos, as a data set", code_license="Apache-2.0")
+    card = Card(summary="propagate a few drawn frames through videos, as a data set", code_license="Apache-2.0")
     return [CommandSpec(name="annotate", module="medvid_annotate.command", card=card)]

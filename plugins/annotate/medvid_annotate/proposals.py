@@ -19,7 +19,7 @@ from medvid.prediction.colours import name_foreground_classes
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.windows import Windows
 from medvid.runs.weights import hash_weights
-from medvid_annotate.review import estimate_loss
+from medvid_annotate.review import estimate_dice_loss
 from medvid_annotate.store import VideoStore
 from medvid_annotate.tracking import read_arrays, write_arrays
 from medvid_core.arrays import Array
@@ -136,7 +136,7 @@ class Proposer:
             self.normalisation_summary = block.adaptation.summary
             for (_, mask), maps in zip(block.masks(), block.probabilities.cpu().numpy(), strict=True):
                 foreground_maps = maps[class_indices] if len(maps) > 1 else maps
-                yield mask, np.array(np.mean([estimate_loss(probability) for probability in foreground_maps]))
+                yield mask, np.array(np.mean([estimate_dice_loss(probability) for probability in foreground_maps]))
 
 
 def _match_classes(names: Sequence[str], folder: AnnotatedFolder, earlier_labels: Sequence[Sequence[int]]) -> list[int]:

@@ -5,6 +5,7 @@ point of the mask's nearest connected component. Of SAM 2's prediction, only the
 """
 
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import numpy as np
 from scipy import ndimage
@@ -13,10 +14,16 @@ from medvid_annotate.drawings import Mark
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Point
 
-Click = tuple[int, int, bool]
-"""Column, row, and whether it lies on the object."""
 _CLICK_REACH_FACTOR = 2
 """A click changes the mask up to this multiple of its distance from the outline."""
+
+
+class Click(NamedTuple):
+    """A click on a pixel. One inside the object adds pixels to its mask, and one outside removes them."""
+
+    column: int
+    row: int
+    is_inside: bool
 
 
 def refine(mark: Mark, segment: Callable[[Sequence[Mark]], Array]) -> Array:
@@ -38,7 +45,7 @@ def refine(mark: Mark, segment: Callable[[Sequence[Mark]], Array]) -> Array:
         component = int(components[tuple(nearest[:, row, column])])
         # A positive click that is farther from the nearest component than that is wide marks a new object.
         is_new_object = is_inside and distances[row, column] > np.sqrt(areas[component])
-        clicks.append((0 if is_new_object else component, (column, row, is_inside)))
+        clicks.append((0 if is_new_object else component, Click(column, row, is_inside)))
     groups: dict[int, list[Click]] = {}
     for component, click in clicks:
         groups.setdefault(component, []).append(click)
@@ -47,8 +54,7 @@ def refine(mark: Mark, segment: Callable[[Sequence[Mark]], Array]) -> Array:
     ]
     predictions = dict(zip(groups, segment(prompts), strict=True))
     for component, click in clicks:
-        # click[2] is whether the click is positive: it adds pixels, and a negative one removes them.
-        mask[_find_change(mask, predictions[component], click, is_new_object=not component)] = click[2]
+        mask[_find_change(mask, predictions[component], click, is_new_object=not component)] = click.is_inside
     return mask
 
 

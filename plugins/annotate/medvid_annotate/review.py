@@ -74,7 +74,9 @@ class Review:
         if not (is_proposed and uncertainties):
             return cls(review_frames)
         worst = max(uncertainties, key=lambda frame: uncertainties[frame][0])
-        return cls(review_frames, RankedVideo(video, fmean(doubt for doubt, _ in uncertainties.values()), worst))
+        return cls(
+            review_frames, RankedVideo(video, fmean(uncertainty for uncertainty, _ in uncertainties.values()), worst)
+        )
 
 
 def write_table(
@@ -87,7 +89,7 @@ def write_table(
     return path
 
 
-def estimate_loss(probability: Array) -> float:
+def estimate_dice_loss(probability: Array) -> float:
     """Return the Dice that a mask is expected to lose, if each pixel belongs to the object with this probability.
 
     This is 1 minus the soft Dice between the probabilities [H,W] and their thresholded mask; 1 if that is empty.
@@ -98,7 +100,7 @@ def estimate_loss(probability: Array) -> float:
 
 def combine_uncertainties(uncertainties: Mapping[str, float]) -> float:
     """Combine several uncertainties as if they were probabilities of independent errors (noisy OR)."""
-    return 1 - math.prod(1 - min(max(doubt, 0.0), 0.95) for doubt in uncertainties.values())
+    return 1 - math.prod(1 - min(max(uncertainty, 0.0), 0.95) for uncertainty in uncertainties.values())
 
 
 def select_review_frames(
@@ -109,21 +111,28 @@ def select_review_frames(
     A correction also improves its neighbours. So a frame represents a twentieth of the video on either side, and all
     adjoining frames that are about as uncertain, but never any beyond a drawn frame.
     """
+    uncertainty_by_frame = {frame: uncertainty for frame, (uncertainty, _) in uncertainties.items()}
     remaining = set(uncertainties)
     min_radius = max(3, num_frames // 20)
-    for frame in sorted(uncertainties, key=lambda frame: (-uncertainties[frame][0], frame)):
-        doubt, reason = uncertainties[frame]
-        if doubt < MIN_UNCERTAINTY:
+
+    def find_segment_end(frame: int, direction: int) -> int:
+        min_similar_uncertainty = _SIMILAR_FRACTION * uncertainty_by_frame[frame]
+        end = frame
+        while end + direction in remaining:
+            is_near = abs(end - frame) < min_radius
+            is_similar = uncertainty_by_frame[end + direction] >= min_similar_uncertainty
+            if not (is_near or is_similar):
+                break
+            end += direction
+        return end
+
+    for frame in sorted(uncertainties, key=lambda frame: (-uncertainty_by_frame[frame], frame)):
+        uncertainty, reason = uncertainties[frame]
+        if uncertainty < MIN_UNCERTAINTY:
             return
         if frame not in remaining:
             continue
-        ends = []
-        for step in (-1, 1):
-            end = frame
-            while end + step in remaining and (
-                abs(end - frame) < min_radius or uncertainties[end + step][0] >= _SIMILAR_FRACTION * doubt
-            ):
-                end += step
-            ends.append(end)
-        remaining.difference_update(range(ends[0], ends[1] + 1))
-        yield UncertainFrame(video, frame, doubt, reason, ends[0], ends[1])
+        first = find_segment_end(frame, -1)
+        last = find_segment_end(frame, 1)
+        remaining.difference_update(range(first, last + 1))
+        yield UncertainFrame(video, frame, uncertainty, reason, first, last)

@@ -235,7 +235,7 @@ class VideoStore:
         info = PngImagePlugin.PngInfo()
         info.add_text(_CHECKSUM_KEY, compute_checksum(mask.label_map))
         info.add_text(_FRAME_KEY, str(frame))
-        if not mask.is_plain:
+        if not mask.equals_prediction:
             predicted = {
                 "labels": sorted(mask.predicted.labels),
                 "stack": list(map(_encode_mask, mask.predicted.stack)),

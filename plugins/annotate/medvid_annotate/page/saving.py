@@ -55,7 +55,7 @@ def _describe_gaps(
         if unannotated_videos:
             yield (
                 f"Nobody has looked for {class_name} in {join_truncated(unannotated_videos)}, "
-                "so it is neither learnt nor scored "
+                "so it is neither trained on nor scored "
                 'there. Mark it, or choose "Nothing here".'
             )
     partly_drawn = [

@@ -42,9 +42,8 @@ def export_model(run_or_file: Path, out: Path, tolerance: float = TOLERANCE) -> 
     limit = f", up to {max_frames} frames" if max_frames and isinstance(exported.shape[1], str) else ""
     files = sorted(out.glob("*.onnx*"))
     print(f"input    video [{', '.join(map(str, exported.shape))}]{limit}")
-    print(
-        f"graph    within {exported.graph_difference:.1e} of PyTorch at {', '.join(map(str, exported.compared_lengths))} frames"
-    )
+    lengths = ", ".join(map(str, exported.compared_lengths))
+    print(f"graph    within {exported.graph_difference:.1e} of PyTorch at {lengths} frames")
     print(f"script   within {exported.script_difference:.1e} of medvid-run predict on a synthetic video")
     requirements = ["The script needs OpenCV: pip install opencv-python-headless"] if exported.about["adapting"] else []
     if exported.about["preparation"]:

@@ -48,11 +48,11 @@ class ModelCardContent:
         info: the model, as it is published.
         statement: the intended use and the licences, as given by the publisher.
         dataset: the name of the reader of its training data; empty without the run's record.
-        cases: ``train``, ``val``, ``test`` → number of videos; empty without the record.
+        num_videos_by_split: ``train``, ``val``, ``test`` → number of videos; empty without the record.
         results: its scores.
         required_plugins: distribution → version, of the plugins that it needs.
-        needs: sentences about files that it needs, but that are not published with it.
-        masks: the number of ``all`` training masks and of the ``model_labelled`` ones; empty if a model made none.
+        missing_file_notes: sentences about files that it needs, but that are not published with it.
+        mask_counts: the number of ``all`` training masks and of the ``model_labelled`` ones; empty if a model made none.
         remembers_patients: whether the weights hold features of single patients.
         method: the published method that its run has followed, in one line; empty if there is none.
     """
@@ -60,11 +60,11 @@ class ModelCardContent:
     info: ModelInfo
     statement: PublisherStatement
     dataset: str
-    cases: Mapping[str, int]
+    num_videos_by_split: Mapping[str, int]
     results: Sequence[PublishedResult]
     required_plugins: Mapping[str, str]
-    needs: Sequence[str]
-    masks: Mapping[str, int] = field(default_factory=dict)
+    missing_file_notes: Sequence[str]
+    mask_counts: Mapping[str, int] = field(default_factory=dict)
     remembers_patients: bool = False
     method: str = ""
 
@@ -113,7 +113,7 @@ def render_model_card(content: ModelCardContent) -> str:
         *(["Inherited terms apply, whatever the licence of these weights says."] if content.restrictions else []),
         "## Use it",
         _render_usage(content),
-        *map(escape, content.needs),
+        *map(escape, content.missing_file_notes),
     ]
     return f"---\n{_build_hub_metadata(content).to_yaml()}\n---\n\n" + "\n\n".join(filter(None, paragraphs)) + "\n"
 
@@ -173,8 +173,11 @@ def _list_model_rows(content: ModelCardContent) -> Iterator[tuple[str, str]]:
     yield "training data", _describe_training_data(content)
     if content.method:
         yield "trained by", content.method
-    if content.masks:
-        yield "training masks", f"{content.masks['model_labelled']:,} of {content.masks['all']:,} are model-labelled"
+    if content.mask_counts:
+        yield (
+            "training masks",
+            f"{content.mask_counts['model_labelled']:,} of {content.mask_counts['all']:,} are model-labelled",
+        )
 
 
 def _describe_training_data(content: ModelCardContent) -> str:
@@ -186,7 +189,7 @@ def _describe_training_data(content: ModelCardContent) -> str:
         source = f"{content.dataset} (synthetic; but see the initial weights)"
     else:
         source = f"{content.dataset} (synthetic, no patients)"
-    counts = ", ".join(f"{count} {split}" for split, count in content.cases.items())
+    counts = ", ".join(f"{count} {split}" for split, count in content.num_videos_by_split.items())
     return f"{source}; videos: {counts}"
 
 

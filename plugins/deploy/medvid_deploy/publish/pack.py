@@ -63,64 +63,85 @@ def pack(
     private_info = predictor.info
     tensors, file_header = checkpoint.read(loaded.file)
     record = _find_training_record(StoredRun(loaded.home), tensors, loaded.model)
-    # Collect every route by which the model got its initial weights, since their licence is inherited.
-    initial_weights = (record.get("begun_from"), file_header.get("imported"), file_header.get("base"))
-    sources = [start.get("source") for start in initial_weights if start]
-    sources += [None for key in path_overrides if key.startswith("model.")]  # such a path leads to weights
-    info = header.sanitise_model_info(
-        private_info,
-        path_overrides,
-        header.describe_initial_weights(private_info, sources, statement.pretrained_license),
-    )
-    needs = [f"It needs your own copy of {value} (setting {key})." for key, value in path_overrides.items() if value]
-    # A file with a "base" holds only the trained tensors, and refers to a file of pretrained weights for the rest. If
-    # those are published, the reference is kept. Otherwise, nobody else could obtain them, so all tensors are included.
-    base: dict[str, Any] = {}
-    if "base" in file_header and (listed_weights := header.find_listed_weights(info)):
-        base["base"] = {"file": listed_weights.file} | {
-            key: file_header["base"][key] for key in ("sha256", "source", "entries")
-        }
-        address = listed_weights.address or listed_weights.page
-        needs.append(f"It holds only what was trained. Put {listed_weights.file} from {address} beside it.")
-    elif "base" in file_header:
-        tensors = loaded.model.state_dict()
-    fingerprints = drop_machine_details(fingerprint_trained_model(loaded.model))
-    checkpoint.write(folder / StoredRun.MODEL, tensors, {"kind": "model", **info.to_header(), **base, **fingerprints})
+    importers = _list_weight_importers(record, file_header, path_overrides)
+    initial_weights = header.describe_initial_weights(private_info, importers, statement.pretrained_license)
+    info = header.sanitise_model_info(private_info, path_overrides, initial_weights)
+    file_notes = [
+        f"It needs your own copy of {value} (setting {key})." for key, value in path_overrides.items() if value
+    ]
+    file_notes += _write_model_file(folder / StoredRun.MODEL, loaded.model, info, tensors, file_header)
+
     evaluation_results = [
         results.read_evaluation_result(evaluation, loaded.file, private_info, hash_weights(loaded.model))
         for evaluation in evaluations
     ]
     dataset_record = record.get("dataset", {})
-    facts = ModelCardContent(
+    content = ModelCardContent(
         info=info,
         statement=statement,
         dataset=dataset_record.get("name", ""),
-        cases={
-            split: int(count) - dataset_record.get("omitted", {}).get(split, 0)
-            for split, count in dataset_record.get("cases", {}).items()
-        },
+        num_videos_by_split=_count_used_videos(dataset_record),
         results=[*results.read_training_results(loaded.home, record, private_info), *evaluation_results],
         required_plugins=_list_required_distributions(info),
-        needs=needs,
-        masks=dataset_record.get("training_masks", {}),
+        missing_file_notes=file_notes,
+        mask_counts=dataset_record.get("training_masks", {}),
         remembers_patients=predictor.abilities.remembers_patients,
         method=summarise_method(record["method"]) if "method" in record else "",
     )
-    _write_card_and_manifest(folder, facts)
+    _write_card_and_manifest(folder, content)
     return predictor.unused_calibrations()
 
 
-def _write_card_and_manifest(folder: Path, facts: ModelCardContent) -> None:
+def _list_weight_importers(
+    record: Mapping[str, Any], file_header: Mapping[str, Any], path_overrides: Settings
+) -> list[str | None]:
+    """Return the importer of each set of initial weights, whose licence the model inherits; None if it is unknown."""
+    initial_weights = (record.get("begun_from"), file_header.get("imported"), file_header.get("base"))
+    importers = [weights.get("source") for weights in initial_weights if weights]
+    importers += [None for key in path_overrides if key.startswith("model.")]  # such a path leads to weights
+    return importers
+
+
+def _write_model_file(
+    file: Path, model: nn.Module, info: ModelInfo, tensors: Mapping[str, Tensor], old_header: Mapping[str, Any]
+) -> list[str]:
+    """Write the model file to publish. Return a note if its receiver also needs a file of pretrained weights.
+
+    A file with a ``base`` holds only the trained tensors, and refers to pretrained weights for the rest. If those are
+    published, the reference is kept. Otherwise, nobody else could obtain them, so all tensors are included.
+    """
+    new_header: dict[str, Any] = {"kind": "model", **info.to_header()}
+    notes = []
+    if "base" in old_header:
+        if listed_weights := header.find_listed_weights(info):
+            reference = {key: old_header["base"][key] for key in ("sha256", "source", "entries")}
+            new_header["base"] = {"file": listed_weights.file, **reference}
+            address = listed_weights.address or listed_weights.page
+            notes.append(f"It holds only what was trained. Put {listed_weights.file} from {address} beside it.")
+        else:
+            tensors = model.state_dict()
+    new_header |= drop_machine_details(fingerprint_trained_model(model))
+    checkpoint.write(file, tensors, new_header)
+    return notes
+
+
+def _count_used_videos(dataset_record: Mapping[str, Any]) -> dict[str, int]:
+    """Return the number of videos in each split, without those that the run omitted."""
+    num_omitted = dataset_record.get("omitted", {})
+    return {split: int(count) - num_omitted.get(split, 0) for split, count in dataset_record.get("cases", {}).items()}
+
+
+def _write_card_and_manifest(folder: Path, content: ModelCardContent) -> None:
     """Write card and manifest beside the model file."""
     manifest = Manifest(
         sha256=sha256(folder / StoredRun.MODEL),
-        requires=facts.required_plugins,
-        intended_use=facts.statement.intended_use,
-        synthetic=facts.info.synthetic,
-        restrictions=tuple(facts.restrictions),
-        needs=tuple(facts.needs),
+        requires=content.required_plugins,
+        intended_use=content.statement.intended_use,
+        synthetic=content.info.synthetic,
+        restrictions=tuple(content.restrictions),
+        needs=tuple(content.missing_file_notes),
     )
-    (folder / CARD).write_text(render_model_card(facts), "utf-8", newline="\n")
+    (folder / CARD).write_text(render_model_card(content), "utf-8", newline="\n")
     (folder / MANIFEST).write_text(json.dumps(dataclasses.asdict(manifest), indent=2) + "\n", "utf-8", newline="\n")
 
 
@@ -135,13 +156,17 @@ def _find_training_record(run: StoredRun, tensors: Mapping[str, Tensor], model: 
         return run.training_record if scored_hash == hash_tensors(sorted(tensors.items())) else {}
     best = run / run.BEST
     file = best if best.is_file() else run.model_file
-    final = checkpoint.read(file)[0] if checkpoint.read_header(file) else {}
-    late_prefixes = tuple(name and f"{name}." for name in detect_capabilities(model).post_training_layers)
+    final_tensors = checkpoint.read(file)[0] if checkpoint.read_header(file) else {}
+    post_training_prefixes = tuple(name and f"{name}." for name in detect_capabilities(model).post_training_layers)
     # Some layers are trained only after the best checkpoint is saved, so their tensors come from the run's model file.
-    if any(name.startswith(late_prefixes) for name in final):
-        finished = checkpoint.read(run.model_file)[0] if checkpoint.read_header(run.model_file) else {}
-        final |= {name: tensor for name, tensor in finished.items() if name.startswith(late_prefixes)}
-    if final.keys() != tensors.keys() or not all(torch.equal(final[name], tensors[name]) for name in final):
+    if any(name.startswith(post_training_prefixes) for name in final_tensors):
+        model_file_tensors = checkpoint.read(run.model_file)[0] if checkpoint.read_header(run.model_file) else {}
+        final_tensors |= {
+            name: tensor for name, tensor in model_file_tensors.items() if name.startswith(post_training_prefixes)
+        }
+    if final_tensors.keys() != tensors.keys() or not all(
+        torch.equal(final_tensors[name], tensors[name]) for name in final_tensors
+    ):
         return {}
     return run.training_record | ({} if file == best else {"results": {}})
 

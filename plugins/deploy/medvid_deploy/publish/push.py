@@ -1,6 +1,6 @@
 """Publish a model with its card: to the Hugging Face Hub (hf://OWNER/NAME, private by default), or to a folder.
 
-Three files leave: the weights, the card and a manifest. None holds a case, a path, a date or a hash of your data.
+Three files are sent: the weights, the card and a manifest. None holds a case, a path, a date or a hash of your data.
 To look at them first, add --dry-run; or push to a folder, edit its README.md, and push that folder.
 """
 
@@ -63,11 +63,8 @@ def run(arguments: argparse.Namespace) -> None:
         if restrictions and not arguments.yes:
             raise ConfigError("The model inherits the terms above. If they allow you to pass it on, add --yes.")
         hub.upload(folder, repository, arguments.public)
-    print(
-        escape_control_characters(
-            f"pushed   {', '.join(bundle.FILES)} to {repository} ({'public' if arguments.public else 'private'})"
-        )
-    )
+    visibility = "public" if arguments.public else "private"
+    print(escape_control_characters(f"pushed   {', '.join(bundle.FILES)} to {repository} ({visibility})"))
 
 
 def _prepare_files(folder: Path, arguments: argparse.Namespace) -> tuple[str, ...]:

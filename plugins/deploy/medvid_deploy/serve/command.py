@@ -35,8 +35,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="key=value",
         nargs="*",
         default=[],
-        help="clip.adapt=false shows the frames to the network as they are; clip.adapt=true adapts them even for a "
-        "model that does not record the form of its training videos",
+        help="clip.adapt=false turns test-time normalisation off; clip.adapt=true applies it even for a model that "
+        "does not store the appearance statistics of its training videos",
     )
     add(
         "--host", metavar="ADDRESS", default="127.0.0.1", help="where to listen (default: 127.0.0.1, this machine only)"
@@ -81,42 +81,47 @@ def run(arguments: argparse.Namespace) -> None:
     """Run the command ``serve``."""
     from medvid.settings.inference_overrides import parse_adapt
 
-    wait = arguments.max_wait
     adapt = parse_adapt(arguments.settings)
     frames = Limits.frames if arguments.max_frames is None else arguments.max_frames
     frames_at_rate = FRAMES_AT_RATE if arguments.max_frames is None else None
-    limits = Limits(arguments.max_megabytes, frames, arguments.max_side, wait)
+    limits = Limits(megabytes=arguments.max_megabytes, frames=frames, side=arguments.max_side, wait=arguments.max_wait)
     if missing := [name for name in _LIBRARIES if importlib.util.find_spec(name) is None]:
         raise ConfigError(f"serve needs {joined(missing)}. Type: {install_command('medvid-deploy[serve]')}")
-    from medvid_deploy.serve.api.routes import OPENAPI
     from medvid_deploy.serve.server import serve
 
     password = os.environ.get(PASSWORD_VARIABLE) or (secrets.token_urlsafe(12) if arguments.password else "")
     token = "" if password else secrets.token_urlsafe(24)
     with listen(arguments.host, arguments.port) as listener:
-        host, port = listener.getsockname()[:2]
-        address = ipaddress.ip_address(host)
-        if address.is_unspecified:
-            url_host = socket.gethostname()
-        elif address.version == 6:
-            url_host = f"[{host}]"
-        else:
-            url_host = host
-        lines = [] if address.is_loopback else [f"warning  {_EXPOSURE_WARNING}"]
-        if password:
-            password_text = f"as in {PASSWORD_VARIABLE}" if os.environ.get(PASSWORD_VARIABLE) else password
-            lines.append(f"password {password_text}; any user name")
-        root = f"http://{url_host}:{port}/{token}".removesuffix("/")
-        lines.append(f"page     {root}/ ({'keep it to yourself; ' if token else ''}Ctrl-C stops it)")
-        lines.append(f"api      {root}{OPENAPI}")
         serve(
             arguments.run_or_file,
             listener,
             limits,
             password,
-            "\n".join(lines),
+            _describe_access(listener, password, token),
             token=token,
             adapt=adapt,
             frames_at_rate=frames_at_rate,
             precision=arguments.precision,
         )
+
+
+def _describe_access(listener: socket.socket, password: str, token: str) -> str:
+    """Return the lines that tell the user how to reach the page and the API."""
+    from medvid_deploy.serve.api.routes import OPENAPI
+
+    host, port = listener.getsockname()[:2]
+    address = ipaddress.ip_address(host)
+    if address.is_unspecified:
+        url_host = socket.gethostname()
+    elif address.version == 6:
+        url_host = f"[{host}]"
+    else:
+        url_host = host
+    lines = [] if address.is_loopback else [f"warning  {_EXPOSURE_WARNING}"]
+    if password:
+        password_text = f"as in {PASSWORD_VARIABLE}" if os.environ.get(PASSWORD_VARIABLE) else password
+        lines.append(f"password {password_text}; any user name")
+    root = f"http://{url_host}:{port}/{token}".removesuffix("/")
+    lines.append(f"page     {root}/ ({'keep it to yourself; ' if token else ''}Ctrl-C stops it)")
+    lines.append(f"api      {root}{OPENAPI}")
+    return "\n".join(lines)
