@@ -52,7 +52,7 @@ class ModelCardContent:
         results: its scores.
         required_plugins: distribution → version, of the plugins that it needs.
         missing_file_notes: sentences about files that it needs, but that are not published with it.
-        mask_counts: the number of ``all`` training masks and of the ``model_labelled`` ones; empty if a model made none.
+        mask_counts: the number of ``all`` and of ``model_labelled`` training masks; empty if a model made none.
         remembers_patients: whether the weights hold features of single patients.
         method: the published method that its run has followed, in one line; empty if there is none.
     """
