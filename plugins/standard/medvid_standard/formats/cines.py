@@ -12,7 +12,8 @@ order. `medvid_standard.formats.series` passes their metadata to `arrange`, whic
 Example: a series of 75 files, with 3 positions and 25 trigger times, gives the cines ``slice-01`` to ``slice-03``.
 
 The *trigger time* of a frame is the time since the last ECG trigger, its *phase* is its rank within the heart beat, and
-its *clock* is the time of day. Frames that form no cine raise no error: they are returned as a `Cine` with a ``fault``.
+its *clock time* is the time of day. Frames that form no cine raise no error: they are returned as a `Cine` whose
+``fault`` gives the reason.
 """
 
 import itertools
@@ -21,6 +22,7 @@ import statistics
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from medvid_core.remarks import Note, Remark, has_code
 from medvid_standard.formats.dicom_frames import Frame
@@ -31,6 +33,14 @@ _JITTER_MS = 0.1
 _DAY_S = 86_400
 _DRIFT_MM = 4.0  # how far the position of a slice may move if its thickness is unknown
 _MIN_PHASES = 5  # the fewest frames for which different series or positions are merged into one cine
+_NUM_STACKS_SEARCHED = 8  # a plane is compared only with this many of the latest stacks of parallel planes
+
+# Limits on a time step, as multiples of the median step (of the mean step, for even spacing).
+_MIN_EVEN_STEP = 0.75
+_REGULAR_STEP_TOLERANCE = 0.2
+_MIN_GAP_STEP = 1.7
+_MAX_CONTINUOUS_STEP = 3.5
+_MIN_STILL_INTERVAL_S = 0.5  # an operator takes still images no faster than this
 
 VOLUME = (
     "Each frame lies in another plane: these are the slices of a volume or a localiser, with no time axis, and no "
@@ -41,25 +51,31 @@ UNRELATED = (
     "The DICOM files are not the frames of a cine: no two share series (SeriesInstanceUID), slice, size and kind of "
     "image. If an anonymiser has given each file a series of its own, export them again."
 )
-_UNORDERED = (
+_UNORDERED_FAULT = (
     "The frames of a slice do not say in which order they belong: they have neither trigger times nor phase numbers "
     "nor an InstanceNumber of their own. Export them again with these elements."
 )
-_TIED = (
+_TIED_FAULT = (
     "Different frames of a slice have the same trigger time or phase, and nothing tells their acquisitions apart, so "
     "their order is unknown. Remove the frames that do not belong."
 )
-_INVERSIONS = (
+_T1_MAPPING_FAULT = (
     "The frames of this slice differ in InversionTime: they are a T1 mapping or an inversion time scout, and no cine."
 )
-_JOINED = "each phase has a series of its own: they are joined by study, description, slice and trigger time"
-_DRIFT = "the position varies from frame to frame by less than a slice's thickness: the frames count as one slice"
-_UNTIMED = "the DICOM files state no trigger time, phase or time of day: frames follow InstanceNumber"
-_COPIES = "some DICOM frames are there twice: each is used once"
-_GAP = Remark("doubt", "frames seem to be missing: there is a gap in the trigger times or phase numbers", code="gap")
-_FEWER = "frames seem to be missing: there are fewer than CardiacNumberOfImages, or than in the other slices"
-_CONTRADICTION = "trigger times and phase numbers give different orders: frames follow the trigger times"
-_REPEATED = "the series holds this slice more than once: each acquisition is a cine of its own"
+_JOINED_SERIES_NOTE = (
+    "each phase has a series of its own: they are joined by study, description, slice and trigger time"
+)
+_DRIFT_NOTE = "the position varies from frame to frame by less than a slice's thickness: the frames count as one slice"
+_UNTIMED_NOTE = "the DICOM files state no trigger time, phase or time of day: frames follow InstanceNumber"
+_DUPLICATES_NOTE = "some DICOM frames are there twice: each is used once"
+_GAP_NOTE = Remark(
+    "doubt", "frames seem to be missing: there is a gap in the trigger times or phase numbers", code="gap"
+)
+_TOO_FEW_FRAMES_NOTE = (
+    "frames seem to be missing: there are fewer than CardiacNumberOfImages, or than in the other slices"
+)
+_CONTRADICTION_NOTE = "trigger times and phase numbers give different orders: frames follow the trigger times"
+_REPEATED_SLICE_NOTE = "the series holds this slice more than once: each acquisition is a cine of its own"
 
 
 @dataclass(frozen=True)
@@ -81,34 +97,55 @@ class Cine:
     fault: str = ""
 
 
-def arrange(frames: Iterable[Frame], pixels: Callable[[Frame], Hashable]) -> list[Cine]:
+class _CineKey(NamedTuple):
+    """The numbers, from 1, that tell the cines of an export apart."""
+
+    series: int
+    image_type: int
+    slice: int
+    repeat: int
+
+
+def arrange(frames: Iterable[Frame], hash_pixels: Callable[[Frame], Hashable]) -> list[Cine]:
     """Group frames into cines by series, image type and slice. Frames that form no cine are returned with a fault.
 
     Args:
         frames: in any order.
-        pixels: returns a hash of a frame's pixels; it is called only for frames that may be copies of each other.
+        hash_pixels: returns a hash of a frame's pixels; it is called only for frames that may be copies of each other.
     """
-    keyed_cines: list[tuple[tuple[int, ...], Cine]] = []  # the key numbers series, image type, slice and repeat
+    keyed_cines: list[tuple[_CineKey | None, Cine]] = []  # the slices of a volume have no key
     all_series = sorted(_group_by_series(frames), key=lambda series: series[0].series_number or 0)
     series_numbers = [int(series[0].series_number or 0) for series in all_series]
     if not _are_distinct(series_numbers):
         series_numbers = list(range(1, len(all_series) + 1))
     for series_number, series in zip(series_numbers, all_series, strict=True):
         for type_number, same_type in enumerate(_group_by_image_type(series), 1):
-            slices = [_cines_of_slice(plane, pixels) for plane in _group_by_slice(same_type)]
-            if len(slices) > 1 and all(cine.fault == SINGLE for cines in slices for cine in cines):
-                keyed_cines.append(((), Cine(tuple(same_type), fault=VOLUME)))
+            cines_by_slice = [_cines_of_slice(plane, hash_pixels) for plane in _group_by_slice(same_type)]
+            has_one_frame_per_slice = all(cine.fault == SINGLE for cines in cines_by_slice for cine in cines)
+            if len(cines_by_slice) > 1 and has_one_frame_per_slice:
+                keyed_cines.append((None, Cine(tuple(same_type), fault=VOLUME)))
                 continue
-            # A cine lacks frames if it is shorter than its header says or, failing that, than most of the slices.
-            common_length, slice_count = Counter(len(cines[0].frames) for cines in slices).most_common(1)[0]
-            majority_length = common_length if 2 * slice_count > len(slices) else 0
-            for slice_number, cines in enumerate(slices, 1):
+            majority_length = _find_majority_length(cines_by_slice)
+            for slice_number, cines in enumerate(cines_by_slice, 1):
                 for repeat, cine in enumerate(cines, 1):
-                    expected_length = cine.frames[0].phases or majority_length
-                    is_short = len(cine.frames) < expected_length and not has_code(cine.notes, _GAP.code)
-                    key = (series_number, type_number, slice_number, repeat)
-                    keyed_cines.append((key, _add_note(cine, _FEWER) if is_short else cine))
+                    key = _CineKey(series_number, type_number, slice_number, repeat)
+                    keyed_cines.append((key, _note_missing_frames(cine, majority_length)))
     return _label_cines(keyed_cines)
+
+
+def _find_majority_length(cines_by_slice: list[list[Cine]]) -> int:
+    """Return the number of frames that more than half of the slices have; 0 if there is no such number."""
+    length, num_slices = Counter(len(cines[0].frames) for cines in cines_by_slice).most_common(1)[0]
+    return length if 2 * num_slices > len(cines_by_slice) else 0
+
+
+def _note_missing_frames(cine: Cine, majority_length: int) -> Cine:
+    """Add a note if a cine is shorter than its header says or, failing that, than most of the slices."""
+    expected_length = cine.frames[0].phases or majority_length
+    is_already_noted = has_code(cine.notes, _GAP_NOTE.code)
+    return (
+        _add_note(cine, _TOO_FEW_FRAMES_NOTE) if len(cine.frames) < expected_length and not is_already_noted else cine
+    )
 
 
 def _group_by_series(frames: Iterable[Frame]) -> list[list[Frame]]:
@@ -125,13 +162,11 @@ def _group_by_series(frames: Iterable[Frame]) -> list[list[Frame]]:
         unmerged = [series for series in single_phase_series if series[0].series not in scan_by_series]
         scans: dict[Hashable, list[Frame]] = {}
         for frame in itertools.chain.from_iterable(unmerged):
-            scans.setdefault((frame.scan, use_series_number and frame.series_number), []).append(frame)
+            series_number = frame.series_number if use_series_number else None
+            scans.setdefault((frame.scan, series_number), []).append(frame)
         for scan in scans.values():
-            if all(
-                _is_cardiac_cycle(plane)
-                for same_type in _group_by_image_type(scan)
-                for plane in _group_by_slice(same_type)
-            ):
+            slices = (plane for same_type in _group_by_image_type(scan) for plane in _group_by_slice(same_type))
+            if all(map(_is_cardiac_cycle, slices)):
                 scan.sort(key=lambda frame: frame.series_number or 0)
                 scan_by_series.update({frame.series: scan for frame in scan})
     # All series of a merged scan now refer to the same list of frames; the dict keeps that list once.
@@ -142,9 +177,8 @@ def _group_by_series(frames: Iterable[Frame]) -> list[list[Frame]]:
 def _is_one_phase(series: list[Frame]) -> bool:
     """Whether a series states where and when its frames were taken, and shows no plane twice."""
     has_position_and_time = all(frame.position and (frame.trigger_ms, frame.phase) != (None, None) for frame in series)
-    return has_position_and_time and len({(frame.position, frame.orientation, frame.kind) for frame in series}) == len(
-        series
-    )
+    distinct_planes = {(frame.position, frame.orientation, frame.kind) for frame in series}
+    return has_position_and_time and len(distinct_planes) == len(series)
 
 
 def _is_cardiac_cycle(frames: list[Frame]) -> bool:
@@ -158,7 +192,7 @@ def _is_cardiac_cycle(frames: list[Frame]) -> bool:
 
 
 def _group_by_slice(frames: list[Frame]) -> list[list[Frame]]:
-    """Return the `group_by_plane`, with those joined that lie within one slice's thickness and make up a heart beat."""
+    """Group frames by plane, and merge planes that lie within one slice thickness and together form a heart beat."""
     frame_planes = group_by_plane(frames)
     if not all(frame.position for frame in frames):
         return frame_planes
@@ -166,17 +200,18 @@ def _group_by_slice(frames: list[Frame]) -> list[list[Frame]]:
     # A run is a sequence of parallel planes, each less than half a thickness from the previous one.
     runs = [[frame_planes[0]]]
     for previous, plane in itertools.pairwise(frame_planes):
-        if (
-            not _are_parallel(previous[0], plane[0])
-            or abs(_position_along_normal(plane[0]) - _position_along_normal(previous[0])) >= thickness_mm / 2
-        ):
+        distance_mm = abs(_position_along_normal(plane[0]) - _position_along_normal(previous[0]))
+        if not _are_parallel(previous[0], plane[0]) or distance_mm >= thickness_mm / 2:
             runs.append([])
         runs[-1].append(plane)
     slices = []
     for run in runs:
         run_frames = [frame for plane in run for frame in plane]
         is_close = all(math.dist(plane[0].position, run_frames[0].position) < thickness_mm for plane in run)
-        slices += [run_frames] if is_close and _is_cardiac_cycle(run_frames) else run
+        if is_close and _is_cardiac_cycle(run_frames):
+            slices.append(run_frames)
+        else:
+            slices.extend(run)
     return slices
 
 
@@ -190,25 +225,35 @@ def _group_by_image_type(frames: list[Frame]) -> list[list[Frame]]:
     return sorted(groups, key=lambda group: (group[0].kind, group[0].echo_ms or 0))
 
 
-def _label_cines(keyed_cines: Sequence[tuple[tuple[int, ...], Cine]]) -> list[Cine]:
+def _label_cines(keyed_cines: Sequence[tuple[_CineKey | None, Cine]]) -> list[Cine]:
     """Label each cine by whichever of series, image type, slice and repeat vary among the cines."""
-    keys = [key for key, cine in keyed_cines if cine.fault not in (SINGLE, VOLUME)]
-    varies = [len(set(column)) > 1 for column in zip(*keys, strict=True)]
-    templates = ("series-{}", "kind-{}", "slice-{:02}", "repeat-{}")
+    keys = [key for key, cine in keyed_cines if key is not None and cine.fault != SINGLE]
+    varying_fields = {name for name in _CineKey._fields if len({getattr(key, name) for key in keys}) > 1}
     other_numbers = itertools.count(1)
     cines = []
     for key, cine in keyed_cines:
-        tokens = []
-        for template, number, is_varying in zip(templates, key, varies, strict=False):
-            is_first_repeat = template.startswith("repeat") and number <= 1
-            if is_varying and not is_first_repeat:
-                tokens.append(template.format(number))
-        if any(varies) and key and not tokens:  # only the repeat varies, and this is the first acquisition
-            tokens = [f"slice-{key[2]:02}"]
-        if cine.fault in (SINGLE, VOLUME):
-            tokens = [f"other-{next(other_numbers)}"] if len(keyed_cines) > 1 else []
-        cines.append(replace(cine, label="-".join(tokens)))
+        if key is None or cine.fault == SINGLE:
+            label = f"other-{next(other_numbers)}" if len(keyed_cines) > 1 else ""
+        else:
+            label = _format_label(key, varying_fields)
+        cines.append(replace(cine, label=label))
     return cines
+
+
+def _format_label(key: _CineKey, varying_fields: set[str]) -> str:
+    """Return a label such as ``series-7-slice-03``; empty if no field of the keys varies."""
+    tokens = []
+    if "series" in varying_fields:
+        tokens.append(f"series-{key.series}")
+    if "image_type" in varying_fields:
+        tokens.append(f"kind-{key.image_type}")
+    if "slice" in varying_fields:
+        tokens.append(f"slice-{key.slice:02}")
+    if "repeat" in varying_fields and key.repeat > 1:
+        tokens.append(f"repeat-{key.repeat}")
+    if varying_fields and not tokens:  # only the repeat varies, and this is the first acquisition
+        return f"slice-{key.slice:02}"
+    return "-".join(tokens)
 
 
 def _group_by[T](items: Iterable[T], key: Callable[[T], Hashable]) -> list[list[T]]:
@@ -232,27 +277,41 @@ def group_by_plane(frames: Sequence[Frame]) -> list[list[Frame]]:
     if not all(frame.position for frame in frames):  # without positions, only `Frame.level` identifies a plane
         levels = _group_by(frames, lambda frame: None if frame.level is None else round(frame.level, 1))
         return sorted(levels, key=lambda plane: plane[0].level or 0)
-    frame_planes: list[list[Frame]] = []
-    cells: dict[tuple[int, ...], list[list[Frame]]] = {}  # cubes of 1 mm, so that only neighbours are compared
+    planes = []
+    for stack in _group_parallel_planes(_group_by_position(frames)):
+        planes += sorted(stack, key=lambda plane: _position_along_normal(plane[0]))
+    return planes
+
+
+def _group_by_position(frames: Sequence[Frame]) -> list[list[Frame]]:
+    """Group frames whose position and orientation are equal up to rounding."""
+    planes: list[list[Frame]] = []
+    planes_by_cell: dict[tuple[int, ...], list[list[Frame]]] = {}  # cubes of 1 mm: only neighbours are compared
     for same_pose in _group_by(frames, lambda frame: (frame.position, frame.orientation)):
         cell = tuple(map(math.floor, same_pose[0].position))
-        neighbours = itertools.product(*((coordinate - 1, coordinate, coordinate + 1) for coordinate in cell))
-        plane = next(
-            (plane for near in neighbours for plane in cells.get(near, ()) if _coincide(plane[0], same_pose[0])), None
-        )
-        if plane is None:
-            frame_planes.append(same_pose)
-            cells.setdefault(cell, []).append(same_pose)
+        nearby_cells = itertools.product(*((coordinate - 1, coordinate, coordinate + 1) for coordinate in cell))
+        nearby_planes = (plane for nearby_cell in nearby_cells for plane in planes_by_cell.get(nearby_cell, ()))
+        matching_plane = next((plane for plane in nearby_planes if _coincide(plane[0], same_pose[0])), None)
+        if matching_plane is None:
+            planes.append(same_pose)
+            planes_by_cell.setdefault(cell, []).append(same_pose)
         else:
-            plane += same_pose
-    # Collect parallel planes into stacks, in order of instance number. Only the last 8 stacks are searched for a match.
+            matching_plane.extend(same_pose)
+    return planes
+
+
+def _group_parallel_planes(planes: list[list[Frame]]) -> list[list[list[Frame]]]:
+    """Collect parallel planes into stacks, in order of instance number."""
     stacks: list[list[list[Frame]]] = []
-    for plane in sorted(frame_planes, key=lambda plane: min(frame.number or 0 for frame in plane)):
-        if stack := next((candidate for candidate in stacks[-8:] if _are_parallel(candidate[0][0], plane[0])), None):
-            stack.append(plane)
+    for plane in sorted(planes, key=lambda plane: min(frame.number or 0 for frame in plane)):
+        for stack in stacks[-_NUM_STACKS_SEARCHED:]:
+            first_plane = stack[0]
+            if _are_parallel(first_plane[0], plane[0]):
+                stack.append(plane)
+                break
         else:
             stacks.append([plane])
-    return [plane for stack in stacks for plane in sorted(stack, key=lambda plane: _position_along_normal(plane[0]))]
+    return stacks
 
 
 def _coincide(frame: Frame, other: Frame) -> bool:
@@ -274,106 +333,143 @@ def _position_along_normal(frame: Frame) -> float:
     return x * normal_x + y * normal_y + z * normal_z
 
 
-def _cines_of_slice(plane: list[Frame], pixels: Callable[[Frame], Hashable]) -> list[Cine]:
+def _cines_of_slice(slice_frames: list[Frame], hash_pixels: Callable[[Frame], Hashable]) -> list[Cine]:
     """Return the cine of a plane; several if it was acquired more than once."""
-    inversions = _varying_values([frame.inversion_ms for frame in plane])
-    # T1 mapping: most frames have an inversion time of their own, and these times span more than a factor of 2.
-    if 2 * len(set(inversions)) > len(plane) > 2 and max(inversions) > 2 * min(inversions):
-        return [Cine(tuple(plane), fault=_INVERSIONS)]
-    is_gated = len({(frame.trigger_ms, frame.phase) for frame in plane}) > 1
-    frames = []
-    # Frames with the same time, in different files, are duplicates if their pixels are equal too. Without cardiac
-    # gating the instance number must also match, since equal images with different numbers are a pause in the video.
-    for tied in _group_by(
-        plane, lambda frame: (frame.trigger_ms, frame.phase, frame.clock_s, is_gated or frame.number)
-    ):
-        spans_files = len({frame.path for frame in tied}) > 1
-        frames += [copies[0] for copies in _group_by(tied, pixels)] if spans_files else tied
-    cines = _order_by_time(frames) if len(frames) > 1 else [Cine(tuple(frames), fault=SINGLE)]
-    note_applies = {
-        _COPIES: len(frames) < len(plane),
-        _JOINED: len({frame.series for frame in plane}) > 1,
-        _DRIFT: len(group_by_plane(plane)) > 1,
-    }
-    notes = [note for note, applies in note_applies.items() if applies]
+    if _is_t1_mapping(slice_frames):
+        return [Cine(tuple(slice_frames), fault=_T1_MAPPING_FAULT)]
+    unique_frames = _remove_duplicates(slice_frames, hash_pixels)
+    cines = _order_by_time(unique_frames) if len(unique_frames) > 1 else [Cine(tuple(unique_frames), fault=SINGLE)]
+    notes = []
+    if len(unique_frames) < len(slice_frames):
+        notes.append(_DUPLICATES_NOTE)
+    if len({frame.series for frame in slice_frames}) > 1:
+        notes.append(_JOINED_SERIES_NOTE)
+    if len(group_by_plane(slice_frames)) > 1:
+        notes.append(_DRIFT_NOTE)
     return [replace(cine, notes=(*cine.notes, *notes)) for cine in cines]
+
+
+def _is_t1_mapping(frames: list[Frame]) -> bool:
+    """Whether most frames have an inversion time of their own, and these times span more than a factor of 2."""
+    inversion_times = _varying_values([frame.inversion_ms for frame in frames])
+    are_mostly_distinct = len(frames) > 2 and 2 * len(set(inversion_times)) > len(frames)
+    return are_mostly_distinct and max(inversion_times) > 2 * min(inversion_times)
+
+
+def _remove_duplicates(frames: list[Frame], hash_pixels: Callable[[Frame], Hashable]) -> list[Frame]:
+    """Keep the first of frames that are in different files, but have the same time and the same pixels."""
+    is_gated = len({(frame.trigger_ms, frame.phase) for frame in frames}) > 1
+
+    def identify_time(frame: Frame) -> Hashable:
+        # Without cardiac gating, equal images with different instance numbers are a pause in the video.
+        instance_number = None if is_gated else frame.number
+        return frame.trigger_ms, frame.phase, frame.clock_s, instance_number
+
+    unique_frames = []
+    for same_time in _group_by(frames, identify_time):
+        spans_files = len({frame.path for frame in same_time}) > 1
+        unique_frames += [copies[0] for copies in _group_by(same_time, hash_pixels)] if spans_files else same_time
+    return unique_frames
 
 
 def _order_by_time(frames: list[Frame]) -> list[Cine]:
     """Sort the frames of one slice by their most reliable time axis; repeated acquisitions give a cine each."""
-    triggers = _varying_values([frame.trigger_ms for frame in frames])
+    # Each of these lists is empty unless every frame has a value and the values differ.
+    trigger_times = _varying_values([frame.trigger_ms for frame in frames])
     phases = _varying_values([frame.phase for frame in frames])
-    clocks = _varying_values(acquisition_times(frames))
+    clock_times = _varying_values(acquisition_times(frames))
     instance_numbers = _varying_values([frame.number for frame in frames])
-    has_position = bool(frames[0].position)  # ultrasound stills have trigger times too, but no position
 
     # The usual cases: a single acquisition, with one time axis that orders all of its frames.
-    if _are_evenly_spaced(triggers):
-        return [_build_cine(frames, triggers)]
+    if _are_evenly_spaced(trigger_times):
+        return [_build_cine(frames, trigger_times)]
     if _are_distinct(phases):
         triggers_by_phase = [frame.trigger_ms or 0 for frame in _sort_frames(frames, phases)]
-        is_one_beat = bool(triggers) and min(_differences(triggers_by_phase)) > 0
-        return [_build_cine(frames, triggers if is_one_beat else phases)]
-    if _is_continuous(clocks, frames):  # real-time imaging or perfusion, in which trigger times restart with each beat
-        return [Cine(_sort_frames(frames, clocks))]
+        is_one_beat = bool(trigger_times) and min(_differences(triggers_by_phase)) > 0
+        return [_build_cine(frames, trigger_times if is_one_beat else phases)]
+    if _is_continuous(clock_times, frames):  # real-time imaging or perfusion: trigger times restart with each beat
+        return [Cine(_sort_frames(frames, clock_times))]
 
-    # No trigger times or phases: only InstanceNumber is left.
-    time_axis = triggers or phases
-    if not time_axis:
-        if not _are_distinct(instance_numbers):
-            return [Cine(tuple(frames), timed=False, fault=_UNORDERED)]
-        if len({frame.path for frame in frames}) == 1:
-            return [Cine(_sort_frames(frames, instance_numbers))]
-        return [Cine(_sort_frames(frames, instance_numbers), timed=len(frames) > 2 and has_position, notes=(_UNTIMED,))]
+    cardiac_times = trigger_times or phases
+    if not cardiac_times:
+        return [_order_by_instance_number(frames, instance_numbers)]
 
-    # Trigger times or phases repeat or are uneven, so the slice may have been acquired several times. Accept the first
-    # division into acquisitions in which each has a valid time axis, and all cover a common part of the heart beat.
-    time_by_frame = dict(zip(frames, time_axis, strict=True))
-    is_one_acquisition = _are_evenly_spaced if _are_distinct(time_axis) else _are_distinct
-    for acquisitions in _propose_acquisitions(frames, time_by_frame, clocks, instance_numbers):
-        acquisition_times_ms = [[time_by_frame[frame] for frame in acquisition] for acquisition in acquisitions]
-        latest_start = max(map(min, acquisition_times_ms))
-        earliest_end = min(map(max, acquisition_times_ms))
+    # The trigger times or phases repeat or are uneven, so the slice may have been acquired several times.
+    if cines := _split_into_acquisitions(frames, cardiac_times, clock_times, instance_numbers):
+        return cines
+    return [_order_by_irregular_times(frames, cardiac_times, instance_numbers)]
+
+
+def _order_by_instance_number(frames: list[Frame], instance_numbers: list[float]) -> Cine:
+    """Return the cine of frames that have no usable time."""
+    if not _are_distinct(instance_numbers):
+        return Cine(tuple(frames), timed=False, fault=_UNORDERED_FAULT)
+    sorted_frames = _sort_frames(frames, instance_numbers)
+    is_one_file = len({frame.path for frame in frames}) == 1
+    if is_one_file:
+        return Cine(sorted_frames)
+    has_position = bool(frames[0].position)  # ultrasound stills have none
+    return Cine(sorted_frames, timed=len(frames) > 2 and has_position, notes=(_UNTIMED_NOTE,))
+
+
+def _order_by_irregular_times(frames: list[Frame], cardiac_times: list[float], instance_numbers: list[float]) -> Cine:
+    """Return the cine of frames with uneven trigger times or phases. If some are equal, the cine has a fault."""
+    has_position = bool(frames[0].position)  # ultrasound stills have trigger times too, but no position
+    if not _are_distinct(cardiac_times):
+        do_most_times_repeat = len(set(cardiac_times)) <= len(cardiac_times) / 2
+        return Cine(tuple(frames), timed=has_position or do_most_times_repeat, fault=_TIED_FAULT)
+    cine = _build_cine(frames, cardiac_times)
+    contradicts_numbers = _are_distinct(instance_numbers) and cine.frames != _sort_frames(frames, instance_numbers)
+    return replace(cine, timed=has_position or not contradicts_numbers)
+
+
+def _split_into_acquisitions(
+    frames: list[Frame], cardiac_times: list[float], clock_times: list[float], instance_numbers: list[float]
+) -> list[Cine]:
+    """Return a cine for each acquisition of a slice; nothing if the frames cannot be split into several.
+
+    The first proposal is accepted in which each acquisition has a valid time axis, and all overlap in the heart beat.
+    """
+    time_by_frame = dict(zip(frames, cardiac_times, strict=True))
+    is_valid_time_axis = _are_evenly_spaced if _are_distinct(cardiac_times) else _are_distinct
+    for acquisitions in _propose_acquisitions(frames, time_by_frame, clock_times, instance_numbers):
+        time_axes = [[time_by_frame[frame] for frame in acquisition] for acquisition in acquisitions]
+        latest_start = max(map(min, time_axes))
+        earliest_end = min(map(max, time_axes))
         is_overlapping = len(acquisitions) > 1 and latest_start < earliest_end
-        if is_overlapping and all(map(is_one_acquisition, acquisition_times_ms)):
-            pairs = zip(acquisitions, acquisition_times_ms, strict=True)
-            return [_add_note(_build_cine(acquisition, times), _REPEATED) for acquisition, times in pairs]
-
-    # No division fits. Frames with equal times cannot be ordered; uneven but distinct times are used as they are.
-    if not _are_distinct(time_axis):
-        is_timed = has_position or len(set(time_axis)) <= len(time_axis) / 2
-        return [Cine(tuple(frames), timed=is_timed, fault=_TIED)]
-    cine = _build_cine(frames, time_axis)
-    is_timed = (
-        has_position or not _are_distinct(instance_numbers) or cine.frames == _sort_frames(frames, instance_numbers)
-    )
-    return [replace(cine, timed=is_timed)]
+        if is_overlapping and all(map(is_valid_time_axis, time_axes)):
+            pairs = zip(acquisitions, time_axes, strict=True)
+            return [_add_note(_build_cine(acquisition, times), _REPEATED_SLICE_NOTE) for acquisition, times in pairs]
+    return []
 
 
 def _propose_acquisitions(
-    frames: list[Frame], times: dict[Frame, float], clocks: list[float], numbers: list[float]
+    frames: list[Frame], time_by_frame: dict[Frame, float], clock_times: list[float], instance_numbers: list[float]
 ) -> Iterator[list[list[Frame]]]:
     """Yield the ways in which frames of one slice might be several acquisitions, the most explicit first.
 
     Args:
         frames: the frames of the slice.
-        times: the trigger time or phase of each frame.
-        clocks: the time of day of each frame; empty if it does not order them (see `_varying_values`).
-        numbers: the instance number of each frame; empty likewise.
+        time_by_frame: the trigger time or phase of each frame.
+        clock_times: the time of day of each frame; empty if it does not order them (see `_varying_values`).
+        instance_numbers: the instance number of each frame; empty likewise.
     """
-    frames_in_order = _sort_frames(frames, numbers) if numbers else frames
-    for values in zip(*(frame.repeats for frame in frames_in_order), strict=True):
-        pairs = _group_by(zip(values, frames_in_order, strict=True), lambda pair: pair[0])
-        yield [[frame for _, frame in group] for group in pairs]
+    frames_in_order = _sort_frames(frames, instance_numbers) if instance_numbers else frames
+    # Try each DICOM element that may identify an acquisition, such as StackID or AcquisitionNumber.
+    for element_values in zip(*(frame.repeats for frame in frames_in_order), strict=True):
+        groups = _group_by(zip(element_values, frames_in_order, strict=True), lambda pair: pair[0])
+        yield [[frame for _, frame in group] for group in groups]
     yield _group_by(frames_in_order, lambda frame: frame.path)
     yield _group_by(frames_in_order, lambda frame: frame.phase)
     yield _group_by(frames_in_order, lambda frame: frame.clock_s)
-    for order in filter(_are_distinct, (clocks, numbers)):  # a new acquisition begins where the time falls back
+    for sort_keys in filter(_are_distinct, (clock_times, instance_numbers)):
         runs: list[list[Frame]] = []
-        for frame in _sort_frames(frames, order):
-            if not runs or times[frame] <= times[runs[-1][-1]]:
+        previous_time = math.inf
+        for frame in _sort_frames(frames, sort_keys):
+            if time_by_frame[frame] <= previous_time:  # a new acquisition begins where the time falls back
                 runs.append([])
             runs[-1].append(frame)
+            previous_time = time_by_frame[frame]
         yield runs
 
 
@@ -382,12 +478,14 @@ def _build_cine(frames: list[Frame], times: list[float]) -> Cine:
     cine = Cine(_sort_frames(frames, times))
     steps = _differences(sorted(times))
     median_step = statistics.median_low(steps)
-    num_regular_steps = sum(abs(step - median_step) <= 0.2 * median_step for step in steps)
-    # A gap is a step of nearly twice the usual length, among steps of which most are within 20% of the median.
-    if max(steps) > 1.7 * median_step and 2 * num_regular_steps > len(steps):
-        cine = _add_note(cine, _GAP)
+    num_regular_steps = sum(abs(step - median_step) <= _REGULAR_STEP_TOLERANCE * median_step for step in steps)
+    are_most_steps_regular = 2 * num_regular_steps > len(steps)
+    if are_most_steps_regular and max(steps) > _MIN_GAP_STEP * median_step:
+        cine = _add_note(cine, _GAP_NOTE)
     phases = _varying_values([frame.phase for frame in cine.frames])
-    return _add_note(cine, _CONTRADICTION) if _are_distinct(phases) and phases != sorted(phases) else cine
+    if _are_distinct(phases) and phases != sorted(phases):
+        cine = _add_note(cine, _CONTRADICTION_NOTE)
+    return cine
 
 
 def acquisition_times(frames: Sequence[Frame]) -> list[float | None]:
@@ -425,13 +523,15 @@ def _are_evenly_spaced(values: Sequence[float]) -> bool:
     if not _are_distinct(values):
         return False
     steps = _differences(sorted(values))
-    return min(steps) >= 0.75 * statistics.mean(steps)
+    return min(steps) >= _MIN_EVEN_STEP * statistics.mean(steps)
 
 
-def _is_continuous(clocks: list[float], frames: list[Frame]) -> bool:
+def _is_continuous(clock_times_s: list[float], frames: list[Frame]) -> bool:
     """Whether the acquisition time advances without a pause, and faster than an operator takes still images."""
-    if len(clocks) < 3 or not _are_distinct(clocks):
+    if len(clock_times_s) < 3 or not _are_distinct(clock_times_s):
         return False
-    steps = _differences(sorted(clocks))
+    steps = _differences(sorted(clock_times_s))
     median_step_s = statistics.median(steps)
-    return max(steps) <= 3.5 * median_step_s and (median_step_s < 0.5 or bool(frames[0].position))
+    has_no_pause = max(steps) <= _MAX_CONTINUOUS_STEP * median_step_s
+    may_be_stills = median_step_s >= _MIN_STILL_INTERVAL_S and not frames[0].position
+    return has_no_pause and not may_be_stills

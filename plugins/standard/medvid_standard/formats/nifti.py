@@ -1,20 +1,17 @@
-"""NIfTI cines through nibabel, imported only when such a file is read: axes (x, y, t), or (x, y, slice, t).
+"""Reader of NIfTI cines and their masks. nibabel is imported only when such a file is read.
 
-How pixels are converted: images are transposed, x to columns and y to rows; the orientation in the header is not
-applied. Bytes (uint8) are used unchanged. All other types are scaled by one linear map per file, its smallest value to
-0 and its largest to 255, so that frames stay comparable; NaN becomes black. That map depends on the whole file, so a
-score of frame t depends on later frames. For strictly causal use, store bytes. A model with stored training statistics
-reads the file's original values and orientation instead; see `medvid.prediction.adapting.reading`.
+A cine (a video of one slice) has the axes (x, y, t) or (x, y, 1, t). A *stack* has the axes (x, y, slice, t), and holds
+a cine for each slice. A parameter ``slice_index`` selects one of these, and is None for a plain cine. A parameter
+``cine`` is the path of the NIfTI video that a mask belongs to.
 
-In masks, pixels keep their integers. If the headers say that the axes of a mask and its NIfTI cine run in different
-directions, the mask is reoriented to the cine: some annotation programs write such files.
-
-A compressed file (.nii.gz) cannot be read from its middle: it is unpacked completely, and the last two files are kept
-in memory. An uncompressed file is read frame by frame, whatever its length.
-
-Terms: a *stack* has the axes (x, y, slice, t) and holds a cine for each slice. A parameter ``plane`` is the index of
-such a slice, or None for a plain cine. A parameter ``cine`` is the path of the NIfTI video that a mask belongs to.
-The *sform* and the *qform* are the two affines from voxels to positions that a NIfTI header can hold.
+- Images are transposed, x to columns and y to rows; the orientation in the header is not applied.
+- uint8 values are used unchanged. All other types are min-max scaled to 0..255 over the whole file, so that frames stay
+  comparable; NaN becomes black. The prediction for frame t then depends on later frames: for strictly causal use, store
+  uint8. (Test-time normalisation reads the original values instead; see `medvid.prediction.adapting.reading`.)
+- Masks keep their integer labels. If the headers say that the axes of a mask and its cine run in different directions,
+  the mask is reoriented to the cine: some annotation programs write such files.
+- A compressed file (.nii.gz) has no random access: it is decompressed completely, and the last two files are kept in
+  memory. An uncompressed file is memory-mapped, whatever its length.
 
 A function that takes a path raises a `DataError` if the file is missing, damaged or no NIfTI file; for a mask, also if
 a value is no integer, or if it does not lie where its ``cine`` does.
@@ -28,7 +25,7 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -52,11 +49,11 @@ _HEADER_BYTES = 352
 _GZIP_TRAILER_BYTES = 8  # the checksum and size with which a gzip file ends
 
 _CACHED_FILES = 4096
-_COMMENT = 6  # the code of such an extension of the header
+_COMMENT_EXTENSION_CODE = 6  # the code of such an extension of the header
 
-_MILLIMETRES = {"mm": 1.0, "meter": 1000.0, "micron": 0.001, "unknown": 1.0}
-_SECONDS = {"sec": 1.0, "msec": 1e-3, "usec": 1e-6, "unknown": 1.0}
-_DEFAULT_SCALE = (
+_MM_PER_UNIT = {"mm": 1.0, "meter": 1000.0, "micron": 0.001, "unknown": 1.0}
+_SECONDS_PER_UNIT = {"sec": 1.0, "msec": 1e-3, "usec": 1e-6, "unknown": 1.0}
+_DEFAULT_SPACING_NOTE = (
     "the pixel size is unknown: the NIfTI header has 1 mm and no position, which converters write by default"
 )
 _MAX_SPACING_MM = 20
@@ -88,14 +85,27 @@ class _Volume:
         return frames
 
 
+class _CineShape(NamedTuple):
+    """The number of columns, rows and frames of a cine."""
+
+    width: int
+    height: int
+    frames: int
+
+    @property
+    def image_size(self) -> tuple[int, int]:
+        """Height and width."""
+        return self.height, self.width
+
+
 @dataclass(frozen=True)
 class Layout:
     """The voxel grid of a NIfTI file, and its position in the patient.
 
     Attributes:
-        shape: their number along x, y, z and time.
-        affines: from a voxel to its position (see `medvid_standard.formats.planes`): by the sform, and by the qform if
-            that differs; none if the header gives no position.
+        shape: the number of voxels along x, y, z and time.
+        affines: from a voxel index to its position in LPS coordinates. A header can hold two, the sform and the qform;
+            the qform is listed only if it differs. Empty if the header gives no position.
         is_default: whether the affine is the identity (up to signs), as written by programs that ignore positions.
     """
 
@@ -104,25 +114,32 @@ class Layout:
     is_default: bool
 
 
+class _MaskOrientation(NamedTuple):
+    """How a mask is aligned with its cine: the in-plane transform, and whether its frames are in reverse order."""
+
+    transform: Turn = Turn()
+    is_reversed: bool = False
+
+
 def probe(path: str) -> CineInfo:
     """Read the header. DataError: also if the file holds several slices."""
-    return _probe(FileVersion.require(path, "NIfTI file"), False)
+    return _probe(FileVersion.require(path, "NIfTI file"), is_stack=False)
 
 
 def probe_slice(path: str) -> CineInfo:
     """Read the header of a stack (x, y, slice, time), and describe one of its slices as a cine."""
-    return _probe(FileVersion.require(path, "NIfTI file"), True)
+    return _probe(FileVersion.require(path, "NIfTI file"), is_stack=True)
 
 
 def count_cines(path: str) -> int:
-    """Return the number of slices of a stack of cines; 1 for any other file, such as a series of slow volumes."""
+    """Return the number of slices in a stack of cines; 1 for any other file, such as volumes taken seconds apart."""
     with suppress(DataError):
-        slices, times = layout(path).shape[2:]
-        if min(slices, times) > 1:
+        num_slices, num_frames = layout(path).shape[2:]
+        if num_slices > 1 and num_frames > 1:
             fps = probe_slice(path).fps
-            is_slow = fps and fps * _MAX_FRAME_INTERVAL_S <= 1
-            if not is_slow:
-                return slices
+            is_too_slow_for_cine = fps and fps * _MAX_FRAME_INTERVAL_S <= 1
+            if not is_too_slow_for_cine:
+                return num_slices
     return 1
 
 
@@ -132,59 +149,94 @@ def _probe(file: FileVersion, is_stack: bool) -> CineInfo:
     path = file.path
     with report_damage("NIfTI", path):
         header = _cached_header(file)
-        axes = _volume_shape(header, path)
-        shape = (axes[0], axes[1], axes[3]) if is_stack else _cine_shape(header, path)
-        # Even at the best possible compression, a file of this size could not hold the voxels that it declares.
-        if file.size * (MAX_DEFLATE_RATIO if path.lower().endswith(".gz") else 1) < _data_end(header):
+        _, _, num_slices, num_volumes = _volume_shape(header, path)
+        num_frames = num_volumes if is_stack else _cine_shape(header, path)[2]
+        if _is_truncated(file, header):
             raise DataError(
-                f"The {name_file('NIfTI file', path)} ends before its {shape[2]} frames do: it is truncated. {REMEDY}"
+                f"The {name_file('NIfTI file', path)} ends before its {num_frames} frames do: it is truncated. {REMEDY}"
             )
-        space_unit, time_unit = header.get_xyzt_units()
-        zooms = [float(zoom) for zoom in header.get_zooms()]
-        interval_s = (
-            _convert_zoom(zooms[3], _SECONDS[time_unit], time_unit)
-            if len(zooms) > 3 and time_unit in _SECONDS
-            else None
-        )
-        zooms_mm = [_convert_zoom(zoom, _MILLIMETRES[space_unit], space_unit) for zoom in zooms[:2]]
-        spacing = (zooms_mm[1], zooms_mm[0]) if zooms_mm[0] and zooms_mm[1] else None
+        spacing = _read_spacing_mm(header)
         notes: list[Note] = []
-        give_spacing = for_commands(". For lengths and volumes, give spacing_mm in a manifest")
+        spacing_advice = for_commands(". For lengths and volumes, give spacing_mm in a manifest")
+
         # Pixels of exactly 1 mm with the origin at 0 are what converters write if they know no geometry.
         if spacing == (1, 1) and not header.get_best_affine()[:3, 3].any():
             spacing = None
-            notes.append(Remark("note", _DEFAULT_SCALE + give_spacing, code=CineInfo.UNSCALED))
-        if interval_s and shape[2] > 1 and interval_s >= _MAX_FRAME_INTERVAL_S:
-            has_unit = time_unit != "unknown"
-            notes.append(
-                f"the NIfTI header gives {_MAX_FRAME_INTERVAL_S} s or more between frames, which is used; if it means "
-                f"ms, correct its unit{for_commands(' or give fps in a manifest')}"
-                if has_unit
-                else "the NIfTI header gives the time between frames without a unit, and it may be ms: the frame rate "
-                f"counts as unknown{for_commands('. Give fps in a manifest')}"
-            )
-            interval_s = interval_s if has_unit else None
+            notes.append(Remark("note", _DEFAULT_SPACING_NOTE + spacing_advice, code=CineInfo.UNSCALED))
+
+        fps, timing_notes = _read_frame_rate(header, num_frames)
+        notes += timing_notes
+
         if spacing and max(spacing) > _MAX_SPACING_MM:
             spacing = None
             text = (
                 f"the pixel size is unknown: the NIfTI header gives pixels of more than {_MAX_SPACING_MM} mm, so its "
-                f"unit is probably wrong{give_spacing}"
+                f"unit is probably wrong{spacing_advice}"
             )
             notes.append(Remark("doubt", text, code=CineInfo.UNSCALED))
-        # The frames lie along the third axis, which is z by the standard: warn if the header places it in space.
-        if not is_stack and axes[2] > 1:
-            notes += describe_volume(next(iter(_valid_affines(header)), np.diag([*zooms[:3], 1])))
-        return CineInfo(shape[2], 1 / interval_s if interval_s else None, spacing, notes=tuple(notes))
+
+        # By the standard the third axis is z, so a file with its frames along that axis may really be a 3D volume.
+        has_frames_along_z = not is_stack and num_slices > 1
+        if has_frames_along_z:
+            notes += describe_volume(_read_affine(header))
+        return CineInfo(num_frames, fps, spacing, notes=tuple(notes))
+
+
+def _read_spacing_mm(header: Any) -> tuple[float, float] | None:
+    """Return the pixel spacing (between rows, between columns) that the header states; None if it states none."""
+    unit, _ = header.get_xyzt_units()
+    x_mm, y_mm = (_convert_zoom(float(zoom), _MM_PER_UNIT[unit], unit) for zoom in header.get_zooms()[:2])
+    return (y_mm, x_mm) if x_mm and y_mm else None
+
+
+def _read_frame_rate(header: Any, num_frames: int) -> tuple[float | None, list[Note]]:
+    """Return the frame rate (None if unknown), and a note if the frame interval is implausibly long."""
+    _, unit = header.get_xyzt_units()
+    zooms = header.get_zooms()
+    if len(zooms) < 4 or unit not in _SECONDS_PER_UNIT:
+        return None, []
+    interval_s = _convert_zoom(float(zooms[3]), _SECONDS_PER_UNIT[unit], unit)
+    if not interval_s:
+        return None, []
+    if num_frames <= 1 or interval_s < _MAX_FRAME_INTERVAL_S:
+        return 1 / interval_s, []
+    if unit == "unknown":
+        note = (
+            "the NIfTI header gives the time between frames without a unit, and it may be ms: the frame rate "
+            f"counts as unknown{for_commands('. Give fps in a manifest')}"
+        )
+        return None, [note]
+    note = (
+        f"the NIfTI header gives {_MAX_FRAME_INTERVAL_S} s or more between frames, which is used; if it means "
+        f"ms, correct its unit{for_commands(' or give fps in a manifest')}"
+    )
+    return 1 / interval_s, [note]
+
+
+def _read_affine(header: Any) -> Array:
+    """Return the first valid affine of a header; without one, an affine that only scales by the voxel size."""
+    if affines := _valid_affines(header):
+        return affines[0]
+    voxel_size = [float(zoom) for zoom in header.get_zooms()[:3]]
+    return np.diag([*voxel_size, 1])
+
+
+def _is_truncated(file: FileVersion, header: Any) -> bool:
+    """Whether a file is too small for the voxels that it declares, even at the best possible compression."""
+    max_compression_ratio = MAX_DEFLATE_RATIO if file.path.lower().endswith(".gz") else 1
+    return file.size * max_compression_ratio < _data_end(header)
 
 
 def layout(path: str) -> Layout:
-    """Read the header of a cine or of a volume with slices."""
+    """Return the voxel grid and the position of a cine, or of a volume with slices."""
     with report_damage("NIfTI", path):
         header = _load_header(path)
-        to_patient = np.diag([-1.0, -1, 1, 1])  # from NIfTI's axes (RAS) to DICOM's (LPS)
-        to_patient[:3] *= _MILLIMETRES[header.get_xyzt_units()[0]]
-        forms = _valid_affines(header)
-        return Layout(_volume_shape(header, path), tuple(to_patient @ form for form in forms), _is_default(forms))
+        ras_to_lps_mm = np.diag([-1.0, -1, 1, 1])  # from NIfTI's axes (RAS) to DICOM's (LPS)
+        space_unit, _ = header.get_xyzt_units()
+        ras_to_lps_mm[:3] *= _MM_PER_UNIT[space_unit]
+        ras_affines = _valid_affines(header)
+        lps_affines = tuple(ras_to_lps_mm @ affine for affine in ras_affines)
+        return Layout(_volume_shape(header, path), lps_affines, _is_default_affine(ras_affines))
 
 
 def _data_end(header: Any) -> int:
@@ -193,28 +245,30 @@ def _data_end(header: Any) -> int:
     return int(header.get_data_offset()) + count * int(header.get_data_dtype().itemsize)
 
 
-def _convert_zoom(zoom: float, unit: float, name: str) -> float | None:
+def _convert_zoom(zoom: float, factor: float, unit_name: str) -> float | None:
     """Convert a zoom (pixdim) to mm or s; None if it is invalid, or is the default of 1 without a unit.
 
-    ``unit`` is the factor of the conversion, and ``name`` is nibabel's name of the header's unit.
+    ``factor`` converts from the header's unit, which nibabel calls ``unit_name``.
     """
-    return zoom * unit if np.isfinite(zoom) and zoom > 0 and (name != "unknown" or zoom != 1) else None
+    is_valid = np.isfinite(zoom) and zoom > 0
+    is_default = unit_name == "unknown" and zoom == 1
+    return zoom * factor if is_valid and not is_default else None
 
 
 def size(path: str, cine: str = "") -> tuple[int, int]:
     """Return height and width; for a mask, after reorientation to its ``cine``."""
     with report_damage("NIfTI", path):
         width, height, _ = _cine_shape(_load_header(path), path)
-    return _mask_orientation(path, cine)[0].size((height, width))
+    return _mask_orientation(path, cine).transform.size((height, width))
 
 
-def require_fit(path: str, cine: str, frames: int) -> None:
+def require_fit(path: str, cine: str, num_frames: int) -> None:
     """Raise a `DataError` if a mask differs from its cine in size, position or number of frames."""
-    expected_shape = (*size(cine), frames)
+    expected_shape = (*size(cine), num_frames)
     mask_shape = (*size(path, cine), probe(path).frames)
     if mask_shape != expected_shape:
         raise DataError(
-            f"{path} has (rows, columns, frames) {mask_shape}, its clip calls for {expected_shape}: they do not belong "
+            f"{path} has (rows, columns, frames) {mask_shape}, but its video has {expected_shape}: they do not belong "
             "together"
         )
 
@@ -239,12 +293,13 @@ def recording(path: str) -> bytes:
 
 def read(path: str, frames: Sequence[int]) -> Array:
     """Read the requested frames, in any order and with repeats, as uint8 [T,H,W,3]."""
-    return _read(path, frames, None)
+    return _read(path, frames, slice_index=None)
 
 
 def read_slice(source: Source, frames: Sequence[int]) -> Array:
     """Read frames of a source with the reader `SLICE_READER`, as `read` does; all slices are scaled alike."""
-    return _read(source.paths[0], frames, source.options[0])
+    (slice_index,) = source.options
+    return _read(source.paths[0], frames, slice_index)
 
 
 def is_deep(path: str) -> bool:
@@ -262,10 +317,11 @@ def read_values(path: str, frames: Sequence[int], plane: int | None) -> Array:
         return stored * volume.slope + volume.intercept
 
 
-def _pick_frames(volume: _Volume, path: str, frames: Sequence[int], plane: int | None) -> Array:
+def _pick_frames(volume: _Volume, path: str, frames: Sequence[int], slice_index: int | None) -> Array:
     """Return the stored values of some frames, [T,H,W]. DataError: a frame does not exist, or has no finite value."""
-    check_range(path, sorted(frames), (probe if plane is None else probe_slice)(path).frames)
-    grey = _copy_frames(volume.frames if plane is None else volume.stored[:, :, plane], frames)
+    info = probe(path) if slice_index is None else probe_slice(path)
+    check_range(path, sorted(frames), info.frames)
+    grey = _copy_frames(volume.frames if slice_index is None else volume.stored[:, :, slice_index], frames)
     for frame, image in zip(frames, grey, strict=True):
         if grey.dtype.kind == "f" and not np.isfinite(image).any():
             raise DataError(
@@ -274,26 +330,26 @@ def _pick_frames(volume: _Volume, path: str, frames: Sequence[int], plane: int |
     return grey
 
 
-def _read(path: str, frames: Sequence[int], plane: int | None) -> Array:
-    key = FileVersion.require(path, "NIfTI file")
+def _read(path: str, frames: Sequence[int], slice_index: int | None) -> Array:
+    version = FileVersion.require(path, "NIfTI file")
     with report_damage("NIfTI", path):
-        volume = _open_volume(key)
-        grey = _pick_frames(volume, path, frames, plane)
+        volume = _open_volume(version)
+        grey = _pick_frames(volume, path, frames, slice_index)
         if grey.dtype != np.uint8:
-            low, high = _value_range(key)
+            low, high = _value_range(version)
             grey = scale_to_bytes(grey, high, low) if volume.slope < 0 else scale_to_bytes(grey, low, high)
     return np.stack([grey] * 3, axis=-1)
 
 
 def read_raw(path: str, frames: Sequence[int], cine: str = "") -> Array:
     """Read the requested frames as integers, [T,H,W]; a mask is reoriented to its ``cine``."""
-    turn, is_reversed = _mask_orientation(path, cine)
+    transform, is_reversed = _mask_orientation(path, cine)
     with report_damage("NIfTI", path):
         check_range(path, sorted(frames), probe(path).frames)
         volume = _open_volume(FileVersion.require(path, "NIfTI file"))
-        return turn.apply(
-            _to_labels(_copy_frames(volume.frames[..., :: -1 if is_reversed else 1], frames), volume, path)
-        )
+        stored = volume.frames[..., ::-1] if is_reversed else volume.frames
+        labels = _to_labels(_copy_frames(stored, frames), volume, path)
+        return transform.apply(labels)
 
 
 def read_slices(path: str, slice_axis: int, positions: Sequence[tuple[int, int]]) -> Array:
@@ -307,9 +363,8 @@ def read_slices(path: str, slice_axis: int, positions: Sequence[tuple[int, int]]
     with report_damage("NIfTI", path):
         volume = _open_volume(FileVersion.require(path, "NIfTI file"))
         slices = np.moveaxis(volume.stored, slice_axis, 2)
-        return _to_labels(
-            np.stack([slices[:, :, slice_index, time].T for slice_index, time in positions]), volume, path
-        )
+        images = np.stack([slices[:, :, slice_index, time].T for slice_index, time in positions])
+        return _to_labels(images, volume, path)
 
 
 def _to_labels(values: Array, volume: _Volume, path: str) -> Array:
@@ -330,18 +385,18 @@ def drawn_frames(path: str, cine: str = "") -> tuple[int, ...]:
         return tuple(t for t in range(count) if (stored[:, :, t] != stored_zero).any())
 
 
-def _mask_orientation(path: str, cine: str) -> tuple[Turn, bool]:
-    """Return the transform that aligns a mask with its cine, if one is given, and whether its frames are reversed."""
+def _mask_orientation(path: str, cine: str) -> _MaskOrientation:
+    """Return the orientation of a mask relative to its cine; the identity if no cine is given."""
     if not cine:
-        return Turn(), False
+        return _MaskOrientation()
     cine_file = FileVersion.require(cine, "NIfTI file")
     with report_damage("NIfTI", path):
         return _compare_orientations(FileVersion.require(path, "NIfTI file"), cine_file)
 
 
 @functools.lru_cache(maxsize=_CACHED_FILES)
-def _compare_orientations(mask: FileVersion, cine: FileVersion) -> tuple[Turn, bool]:
-    """Return the transform that aligns a mask with its cine, and whether the mask's frames are in reverse order.
+def _compare_orientations(mask: FileVersion, cine: FileVersion) -> _MaskOrientation:
+    """Return the orientation of a mask relative to its cine, from the affines in their headers.
 
     Programs differ in whether they follow the sform or the qform, so each affine of the mask is tried with each affine
     of the cine. All pairs that fit must give the same result. If no pair fits, but the mask has only a default affine,
@@ -355,30 +410,25 @@ def _compare_orientations(mask: FileVersion, cine: FileVersion) -> tuple[Turn, b
     mask_affines = _valid_affines(mask_header)
     cine_affines = _valid_affines(cine_header)
     if not mask_affines or not cine_affines or np.allclose(mask_affines[0], cine_affines[0], atol=1e-4):
-        return Turn(), False
+        return _MaskOrientation()
     mask_shape = _cine_shape(mask_header, mask.path)
     cine_shape = _cine_shape(cine_header, cine.path)
-    mask_size = mask_shape[1::-1]  # (height, width), from (columns, rows, frames)
-    orientations = set()
-    mismatch = "does not lie where"
+    is_time_along_z = len(mask_header.get_data_shape()) == 3 and mask_shape.frames > 1
+    orientations: set[_MaskOrientation] = set()
+    is_aligned_in_plane = False
     for mask_affine, cine_affine in itertools.product(layout(mask.path).affines, layout(cine.path).affines):
-        mask_to_cine = np.linalg.solve(cine_affine, mask_affine)  # from voxel to voxel
-        # Columns 0, 1 and 3 map (x, y, 1) of the mask's first image. Rows 0 and 1 give its pixel in the cine, and row 2
-        # its index along the cine's third axis. The distances and the tolerance below are in steps of that index.
-        turn = find_alignment(mask_to_cine[:2, [0, 1, 3]], mask_size, cine_shape[1::-1])
-        tolerance = max(0.5, SAME_SLICE_MM / float(np.linalg.norm(cine_affine[:3, 2])))
-        to_slice_index = mask_to_cine[2, [0, 1, 3]]
-        distance_to_first = max_distance_from_plane(to_slice_index, mask_size)
-        distance_to_last = max_distance_from_plane(to_slice_index - (0, 0, cine_shape[2] - 1), mask_size)
-        # If time is stored as the third axis, a program that reorients the mask like a volume may reverse it: the
-        # mask's first image then lies at the cine's last frame.
-        is_series = len(mask_header.get_data_shape()) == 3 and mask_shape[2] > 1
-        is_reversed = is_series and mask_to_cine[2, 2] < 0 and distance_to_last < min(tolerance, distance_to_first)
-        # The position along the third axis is checked only if mask and cine have the same number of frames.
-        if turn and (distance_to_first <= tolerance or is_reversed or mask_shape[2] != cine_shape[2]):
-            orientations.add((turn, bool(is_reversed)))
-        elif turn:
-            mismatch = "is on another slice: it does not lie where"
+        mask_to_cine = np.linalg.solve(cine_affine, mask_affine)  # from voxel index to voxel index
+        # Only the mask's first image (z = 0) is mapped, so the z column is dropped.
+        transform = find_alignment(mask_to_cine[:2, [0, 1, 3]], mask_shape.image_size, cine_shape.image_size)
+        if transform is None:
+            continue
+        is_aligned_in_plane = True
+        is_on_first_frame, is_flipped_along_z = _locate_along_z(mask_to_cine, cine_affine, mask_shape, cine_shape)
+        # If time is stored along z, a program that reorients the mask like a volume may reverse it.
+        is_reversed = is_time_along_z and is_flipped_along_z
+        # The position along z is checked only if mask and cine have the same number of frames.
+        if is_on_first_frame or is_reversed or mask_shape.frames != cine_shape.frames:
+            orientations.add(_MaskOrientation(transform, is_reversed))
     if len(orientations) > 1:
         raise DataError(
             f"The orientation of the mask {mask.path} on its cine {cine.path} is ambiguous: qform and sform contradict "
@@ -386,12 +436,29 @@ def _compare_orientations(mask: FileVersion, cine: FileVersion) -> tuple[Turn, b
         )
     if orientations:
         return orientations.pop()
-    if _is_default(mask_affines):
-        return Turn(), False
+    if _is_default_affine(mask_affines):
+        return _MaskOrientation()
+    mismatch = "is on another slice: it does not lie where" if is_aligned_in_plane else "does not lie where"
     raise DataError(
         f"The mask {mask.path} {mismatch} its cine {cine.path} does, by the affines in their headers. If it was "
-        "drawn pixel on pixel, save it with the affine of the cine; otherwise resample it to the cine."
+        "annotated on the cine's pixel grid, save it with the affine of the cine; otherwise resample it to the cine."
     )
+
+
+def _locate_along_z(
+    mask_to_cine: Array, cine_affine: Array, mask_shape: _CineShape, cine_shape: _CineShape
+) -> tuple[bool, bool]:
+    """Return whether the mask's first image lies on the cine's first frame, and whether its z axis is flipped.
+
+    With a flipped z axis, the first image lies on the cine's last frame. Distances are in voxels along the cine's z.
+    """
+    voxel_depth_mm = float(np.linalg.norm(cine_affine[:3, 2]))
+    tolerance = max(0.5, SAME_SLICE_MM / voxel_depth_mm)
+    pixel_to_z = mask_to_cine[2, [0, 1, 3]]  # from (x, y, 1) in the mask's first image
+    distance_to_first = max_distance_from_plane(pixel_to_z, mask_shape.image_size)
+    distance_to_last = max_distance_from_plane(pixel_to_z - (0, 0, cine_shape.frames - 1), mask_shape.image_size)
+    is_flipped = bool(mask_to_cine[2, 2] < 0) and distance_to_last < min(tolerance, distance_to_first)
+    return distance_to_first <= tolerance, is_flipped
 
 
 def _valid_affines(header: Any) -> list[Array]:
@@ -401,13 +468,16 @@ def _valid_affines(header: Any) -> list[Array]:
         with suppress(ValueError):  # a quaternion that is no rotation
             affine, _ = read(coded=True)
             is_valid = affine is not None and np.isfinite(affine).all() and np.linalg.matrix_rank(affine) == 4
-            if is_valid and not (affines and np.allclose(affine, affines[0], atol=1e-3)):
+            if not is_valid:
+                continue
+            repeats_sform = bool(affines) and np.allclose(affine, affines[0], atol=1e-3)
+            if not repeats_sform:
                 affines.append(affine)
     return affines
 
 
-def _is_default(forms: Sequence[Array]) -> bool:
-    return not forms or np.array_equal(np.abs(forms[0]), np.eye(4))
+def _is_default_affine(affines: Sequence[Array]) -> bool:
+    return not affines or np.array_equal(np.abs(affines[0]), np.eye(4))
 
 
 def _copy_frames(stored: Array, frames: Sequence[int]) -> Array:
@@ -421,16 +491,17 @@ def _open_volume(version: FileVersion) -> _Volume:
     path = version.path
     header = _cached_header(version)
     shape = _volume_shape(header, path)
-    if version.size * (MAX_DEFLATE_RATIO if path.lower().endswith(".gz") else 1) < _data_end(header):
+    if _is_truncated(version, header):
         raise DataError(f"The {name_file('NIfTI file', path)} cannot be read: it is truncated. {REMEDY}")
     if not path.lower().endswith(".gz"):
         return _read_volume(path, header, shape)
     advice = "Unpack it: a .nii file has no such limit."
-    limits.check_bytes(f"What {path} unpacks to", _data_end(header), limits.UNPACKED_BYTES, advice)
+    subject = f"The decompressed content of {path}"
+    limits.check_bytes(subject, _data_end(header), limits.UNPACKED_BYTES, advice)
     with gzip.open(path) as file:
         volume = _read_volume(file, header, shape)
         end = file.seek(limits.UNPACKED_BYTES + 1)  # to the checksum at the end, which nibabel does not reach
-    limits.check_bytes(f"What {path} unpacks to", end, limits.UNPACKED_BYTES, advice)
+    limits.check_bytes(subject, end, limits.UNPACKED_BYTES, advice)
     return volume
 
 
@@ -442,11 +513,11 @@ def _read_volume(file: str | gzip.GzipFile, header: Any, shape: tuple[int, ...])
 
 
 @functools.lru_cache(maxsize=_CACHED_FILES)
-def _value_range(key: FileVersion) -> tuple[float, float]:
+def _value_range(version: FileVersion) -> tuple[float, float]:
     """The smallest and the largest number in a file, as stored."""
-    stored = _open_volume(key).stored
+    stored = _open_volume(version).stored
     images = (stored[:, :, plane, time] for time, plane in np.ndindex(stored.shape[3], stored.shape[2]))
-    return find_extremes(images, f"The {name_file('NIfTI file', key.path)}")
+    return find_extremes(images, f"The {name_file('NIfTI file', version.path)}")
 
 
 class _HeaderFile(gzip.GzipFile):
@@ -462,8 +533,13 @@ def read_texts(path: str) -> tuple[bytes, list[bytes]]:
     """Return the description in a header, and the comments in its extensions."""
     with report_damage("NIfTI", path):
         header = _load_header(path)
-        extensions = _read_header(path).extensions if header.get_data_offset() != header.single_vox_offset else ()
-        comments = [bytes(extension.get_content()) for extension in extensions if extension.get_code() == _COMMENT]
+        has_extensions = header.get_data_offset() != header.single_vox_offset
+        extensions = _read_header(path).extensions if has_extensions else ()
+        comments = [
+            bytes(extension.get_content())
+            for extension in extensions
+            if extension.get_code() == _COMMENT_EXTENSION_CODE
+        ]
         return header["descrip"].item(), comments
 
 
@@ -490,7 +566,8 @@ def _cached_header(file: FileVersion) -> Any:
     header = _read_header(file.path)
     header.extensions.clear()
     shape = header.get_data_shape()
-    if len(shape) != 4 or shape[2] == 1 or 1 not in shape[:2]:
+    has_misplaced_slice_axis = len(shape) == 4 and shape[2] != 1 and 1 in shape[:2]
+    if not has_misplaced_slice_axis:
         return header
     # The shape is (1, a, b, t) or (a, 1, b, t). Moving an axis of length 1 leaves the order of the stored bytes valid.
     order = [1, 2, 0, 3] if shape[0] == 1 else [0, 2, 1, 3]
@@ -504,23 +581,24 @@ def _cached_header(file: FileVersion) -> Any:
     return moved
 
 
-def _cine_shape(header: Any, path: str) -> tuple[int, int, int]:
+def _cine_shape(header: Any, path: str) -> _CineShape:
     """Return the number of columns, rows and frames.
 
     Raises:
-        DataError: if the axes are different.
+        DataError: the file holds several slices at each time.
     """
     shape = _volume_shape(header, path)
-    if len(header.get_data_shape()) > 3 and shape[2] != 1:
+    width, height, num_slices, num_volumes = shape
+    if len(header.get_data_shape()) > 3 and num_slices != 1:
         alternative = for_commands(
             " In predict, a manifest or class folders, each slice is a cine if the header gives less than "
             f"{_MAX_FRAME_INTERVAL_S} s between volumes."
         )
         raise DataError(
-            f"The {name_file('NIfTI file', path)} holds {shape[2]} slices in each of {shape[3]} volumes (axes "
+            f"The {name_file('NIfTI file', path)} holds {num_slices} slices in each of {num_volumes} volumes (axes "
             f"{shape}): it is not a video of one plane. Save each slice as a file of axes (x, y, time).{alternative}"
         )
-    return shape[0], shape[1], shape[2] * shape[3]
+    return _CineShape(width, height, frames=num_slices * num_volumes)  # one of the two factors is 1
 
 
 def _volume_shape(header: Any, path: str) -> tuple[int, ...]:

@@ -1,10 +1,17 @@
-"""NRRD cines, grey or in colour: volumes of the axes (x, y, time), and 3D Slicer's sequences of single slices.
+"""Reader of NRRD cines, grey or in colour. `medvid_standard.formats.nrrd_storage` parses the header and the values.
 
-As with NIfTI, x runs along the rows whatever the orientation in the header. Bytes are used unchanged; other types are
-scaled by one linear map per file, its smallest value to 0 and its largest to 255.
+The header fields ``sizes`` and ``kinds`` describe the axes. These are all videos of 30 frames of 640 × 480 pixels:
 
-A function that takes a path raises a `DataError` if the file is missing, damaged, or no video of one plane. Masks must
-hold integers, and are refused as a clip.
+| sizes | kinds | layout |
+| --- | --- | --- |
+| 640 480 30 | domain domain domain | a volume whose third axis is time |
+| 3 640 480 30 | RGB-color domain domain domain | the same in colour |
+| 640 480 1 30 | domain domain domain list | a 3D Slicer sequence of single slices |
+
+As with NIfTI, x becomes the columns, whatever the orientation in the header. uint8 values are used unchanged; other
+types are min-max scaled to 0..255 over the whole file.
+
+A function that takes a path raises a `DataError` if the file is missing, damaged, or no video of one plane.
 """
 
 import functools
@@ -27,10 +34,11 @@ from medvid_standard.formats.nrrd_storage import release as release
 from medvid_standard.formats.nrrd_times import read_timing
 from medvid_standard.formats.planes import describe_volume
 
-by_frame = True  # each frame is decoded independently of the others; see `medvid.system.background.reads_by_frame`
+by_frame = True
+"""Declares that each frame is decoded independently of the others; see `medvid.system.background.reads_by_frame`."""
 
-_COLOURS = ("rgb-color", "rgba-color", "3-color", "4-color", "vector", "3-vector", "4-vector")
-_NAMED_AS_MASK = re.compile(r"[-_.](?:label(?:map)?s?|masks?|gt|seg(?:mentation)?)(?:\.seq)?\.nrrd$", re.IGNORECASE)
+_COLOUR_KINDS = ("rgb-color", "rgba-color", "3-color", "4-color", "vector", "3-vector", "4-vector")
+_MASK_FILE_NAME = re.compile(r"[-_.](?:label(?:map)?s?|masks?|gt|seg(?:mentation)?)(?:\.seq)?\.nrrd$", re.IGNORECASE)
 
 
 class Axes(NamedTuple):
@@ -45,27 +53,32 @@ def identify_axes(file_header: Header) -> Axes:
     """Identify the x, y and time axes. DataError: the file is no video of one plane, or exceeds the limits."""
     sizes = file_header.sizes
     path = file_header.file.path
-    has_colour_axis = file_header.kinds[0] in _COLOURS and sizes[0] in (3, 4)
+    has_colour_axis = file_header.kinds[0] in _COLOUR_KINDS and sizes[0] in (3, 4)
     first_axis = 1 if has_colour_axis else 0
     spatial_axes = file_header.spatial
-    list_axes = [axis for axis in range(first_axis, len(sizes)) if axis not in spatial_axes and sizes[axis] > 1]
+    non_spatial_axes = [axis for axis in range(first_axis, len(sizes)) if axis not in spatial_axes and sizes[axis] > 1]
     # A video has at most three axes besides colour. Drop spatial axes of length 1, such as z in a sequence of slices.
     singleton_axes = [axis for axis in spatial_axes if sizes[axis] == 1]
-    while len(spatial_axes) + len(list_axes) > 3 and singleton_axes:
+    while len(spatial_axes) + len(non_spatial_axes) > 3 and singleton_axes:
         spatial_axes.remove(singleton_axes.pop())
-    if len(spatial_axes) < 2 or len(spatial_axes) + len(list_axes) > 3:
+    video_axes = [*spatial_axes, *non_spatial_axes]
+    if len(spatial_axes) < 2 or len(video_axes) > 3:
         raise DataError(
             f"The {name_file('NRRD file', path)} has the axes {sizes}: it is not a video of one plane. Save each slice "
             "as a file of the axes (x, y, time)."
         )
-    x, y, *time = (*spatial_axes, *list_axes)
-    check_limits(f"The {name_file('NRRD file', path)}", sizes[y], sizes[x], sizes[time[0]] if time else 1)
-    return Axes(x, y, time[0] if time else None)
+    axes = Axes(x=video_axes[0], y=video_axes[1], time=video_axes[2] if len(video_axes) == 3 else None)
+    check_limits(f"The {name_file('NRRD file', path)}", sizes[axes.y], sizes[axes.x], _count_frames(file_header, axes))
+    return axes
+
+
+def _count_frames(file_header: Header, axes: Axes) -> int:
+    return 1 if axes.time is None else file_header.sizes[axes.time]
 
 
 def is_segmentation(path: str) -> bool:
     """Whether an NRRD file is named or marked as a segmentation or a label map."""
-    if _NAMED_AS_MASK.search(path):
+    if _MASK_FILE_NAME.search(path):
         return True
     with suppress(DataError):
         fields = header(path).fields
@@ -74,21 +87,31 @@ def is_segmentation(path: str) -> bool:
 
 
 def probe(path: str) -> CineInfo:
-    """Read the header."""
+    """Return the frame count, timing and pixel spacing from the header; no frame is decoded."""
     file_header = header(path)
     axes = identify_axes(file_header)
-    affine = file_header.affine
-    spacing = None
-    if affine is not None:
-        steps = np.linalg.norm(affine[:3, :3], axis=0)
-        row, column = (float(steps[file_header.spatial.index(axis)]) for axis in (axes.y, axes.x))
-        # Steps of exactly 1 from an origin at 0 are the default of programs that know no pixel size.
-        spacing = None if (row, column) == (1, 1) and not affine[:3, 3].any() else (row, column)
+    spacing = _read_spacing_mm(file_header, axes)
     fps, times_s, notes = read_timing(file_header, axes.time)
-    frames = 1 if axes.time is None else file_header.sizes[axes.time]
-    has_slices = axes.time in file_header.spatial and frames > 1 and not fps
-    volume_notes = describe_volume(affine) if affine is not None and has_slices else []
-    return CineInfo(frames, fps, spacing, times_s, notes=(*notes, *volume_notes))
+    num_frames = _count_frames(file_header, axes)
+    # Frames along a spatial axis, without a frame rate, may really be the slices of a 3D volume.
+    may_be_volume = axes.time in file_header.spatial and num_frames > 1 and not fps
+    affine = file_header.affine
+    volume_notes = describe_volume(affine) if may_be_volume and affine is not None else []
+    return CineInfo(num_frames, fps, spacing, times_s, notes=(*notes, *volume_notes))
+
+
+def _read_spacing_mm(file_header: Header, axes: Axes) -> tuple[float, float] | None:
+    """Return the pixel spacing (between rows, between columns); None if it is unknown."""
+    affine = file_header.affine
+    if affine is None:
+        return None
+    voxel_size_mm = np.linalg.norm(affine[:3, :3], axis=0)  # one value for each spatial axis
+    row_mm = float(voxel_size_mm[file_header.spatial.index(axes.y)])
+    column_mm = float(voxel_size_mm[file_header.spatial.index(axes.x)])
+    origin = affine[:3, 3]
+    # Pixels of exactly 1 mm with the origin at 0 are the default of programs that know no pixel size.
+    is_default = (row_mm, column_mm) == (1, 1) and not origin.any()
+    return None if is_default else (row_mm, column_mm)
 
 
 def size(path: str) -> tuple[int, int]:
@@ -105,7 +128,7 @@ def unpacked_bytes(path: str) -> int:
 
 
 def recording(path: str) -> bytes:
-    """Return a hash of the values as they are stored."""
+    """Return a hash of the stored values, which identifies the recording whatever the file's name and header."""
     with open(path, "rb") as file:
         file.seek(header(path).start)
         return hash_sampled_blocks(file)
@@ -113,15 +136,19 @@ def recording(path: str) -> bytes:
 
 def _iter_frames(file_header: Header, frames: Sequence[int]) -> Iterator[Array]:
     """Yield frames with their original values, [H,W,1] or [H,W,3]."""
-    x, y, time = identify_axes(file_header)
-    check_range(file_header.file.path, sorted(frames), 1 if time is None else file_header.sizes[time])
+    axes = identify_axes(file_header)
+    check_range(file_header.file.path, sorted(frames), _count_frames(file_header, axes))
+    height = file_header.sizes[axes.y]
+    width = file_header.sizes[axes.x]
     # A single image has no time axis: an axis beyond the last makes `iter_slices` yield the whole array.
-    for section in iter_slices(file_header, len(file_header.sizes) if time is None else time, frames):
-        yield np.moveaxis(section, (y, x), (0, 1)).reshape(file_header.sizes[y], file_header.sizes[x], -1)[..., :3]
+    frame_axis = len(file_header.sizes) if axes.time is None else axes.time
+    for values in iter_slices(file_header, frame_axis, frames):
+        image = np.moveaxis(values, (axes.y, axes.x), (0, 1)).reshape(height, width, -1)
+        yield image[..., :3]  # without the alpha channel
 
 
 def read(path: str, frames: Sequence[int]) -> Array:
-    """Read the requested frames, in any order and with repeats, as uint8 [T,H,W,3]."""
+    """Read the requested frames, in any order and with repeats, as uint8 [T,H,W,3]. A segmentation is refused."""
     file_header = header(path)
     if is_segmentation(path):
         advice = for_commands("Give --data its folder, with the clip.", "Give the clip itself.")
@@ -132,8 +159,8 @@ def read(path: str, frames: Sequence[int]) -> Array:
     return images
 
 
-def is_deep(path: str) -> bool:
-    """Whether a cine holds other numbers than bytes."""
+def has_high_bit_depth(path: str) -> bool:
+    """Whether a file is a cine whose values are not uint8."""
     return bool(header(path).dtype != np.uint8) and not is_segmentation(path)
 
 
@@ -151,6 +178,7 @@ def read_raw(path: str, frames: Sequence[int]) -> Array:
 
 @functools.lru_cache(maxsize=1024)
 def _value_range(file_header: Header) -> tuple[float, float]:
-    """The smallest and the largest number in a file. DataError: it shows nothing."""
+    """Return the minimum and maximum value of a file. DataError: all values are equal."""
     path = file_header.file.path
-    return find_extremes(_iter_frames(file_header, range(probe(path).frames)), f"The {name_file('NRRD file', path)}")
+    all_frames = _iter_frames(file_header, range(probe(path).frames))
+    return find_extremes(all_frames, f"The {name_file('NRRD file', path)}")

@@ -1,8 +1,14 @@
 """Reader of 3D Slicer's segmentations (.seg.nrrd), after its developer guide.
 
-Such a file is an integer volume whose header lists *segments* (structures) in fields such as ``Segment0_Name``,
-``Segment0_Layer`` and ``Segment0_LabelValue``. Segments that overlap are stored in different *layers*, along an axis of
-their own. A *sequence* has a further axis for time. A plain *label map* lists no segments: each value is one.
+Such a file is an integer volume whose header lists *segments* (anatomical structures)::
+
+    Segment0_ID:=Segment_1
+    Segment0_Name:=left ventricle
+    Segment0_Layer:=0
+    Segment0_LabelValue:=1
+
+Segments that overlap are stored in different *layers*, along an axis of their own. A *sequence* has a further axis for
+time. A plain *label map* lists no segments: each of its values is a segment.
 
 The volume may be cropped or oriented differently from the clip that it annotates. The caller works that out, and passes
 it as a `Placement`.
@@ -48,8 +54,8 @@ class Placement:
         y: the axis that runs down the columns.
         time: the axis that counts frames.
         frames: the clip's frame index for each index along that axis.
-        plane: another axis and the index on it, if the file has several slices at each time.
-        turn: aligns a slice with its frame.
+        plane: (slice axis, slice index) if the file has several slices at each time.
+        turn: the flips, transposition and padding that align a slice with its frame.
     """
 
     x: int
@@ -60,9 +66,9 @@ class Placement:
     turn: Turn = field(default_factory=Turn)
 
 
-def make_damage_error(header: Header, fault: str) -> DataError:
+def make_damage_error(header: Header, reason: str) -> DataError:
     """Return the error for a header that contradicts itself."""
-    return DataError(f"The segmentation {header.file.path} is damaged: {fault}. Save it again in 3D Slicer.")
+    return DataError(f"The segmentation {header.file.path} is damaged: {reason}. Save it again in 3D Slicer.")
 
 
 def time_axis(header: Header) -> int | None:
@@ -71,13 +77,12 @@ def time_axis(header: Header) -> int | None:
     An axis that is not spatial counts either time or layers. It is time if it has index values or the kind ``time``, if
     it is the last of several such axes, or if the file lists no segments and so has no layers.
     """
-    list_axes = [axis for axis, size in enumerate(header.sizes) if axis not in header.spatial and size > 1]
-    indexed_axes = [
-        axis for axis in list_axes if f"axis {axis} index values" in header.fields or header.kinds[axis] == "time"
-    ]
-    if indexed_axes or len(list_axes) > 1 or (list_axes and "Segment0_ID" not in header.fields):
-        return (indexed_axes or list_axes)[-1]
-    return None
+    non_spatial_axes = [axis for axis, size in enumerate(header.sizes) if axis not in header.spatial and size > 1]
+    for axis in reversed(non_spatial_axes):
+        if f"axis {axis} index values" in header.fields or header.kinds[axis] == "time":
+            return axis
+    num_layer_axes = 1 if "Segment0_ID" in header.fields else 0
+    return non_spatial_axes[-1] if len(non_spatial_axes) > num_layer_axes else None
 
 
 def read_times(header: Header) -> Array | None:
@@ -93,31 +98,39 @@ def read_times(header: Header) -> Array | None:
 def read_segment_list(header: Header) -> list[Segment]:
     """Return the segments that the header lists. DataError: it is damaged, or the values are no labels."""
     fields = header.fields
-    segment_list = []
-    kind = fields.get("Segmentation_SourceRepresentation") or fields.get("Segmentation_MasterRepresentation")
-    if kind not in (None, "Binary labelmap"):
-        raise DataError(f"{header.file.path} holds a {kind}. In 3D Slicer, make the binary labelmap its source.")
-    layer_axis_sizes = [
-        size for axis, size in enumerate(header.sizes) if axis not in (*header.spatial, time_axis(header))
-    ]
-    num_layers = int(np.prod(layer_axis_sizes))
-    for number in itertools.takewhile(lambda number: f"Segment{number}_ID" in fields, itertools.count()):
-        prefix = f"Segment{number}_"
-        # Undo the header's escapes: an escaped line break becomes a space, and a doubled backslash a single one.
-        name = re.sub(r"\\([n\\])", lambda sign: " " if sign[1] == "n" else "\\", fields.get(f"{prefix}Name", ""))
-        try:  # older files give each segment a layer
-            layer = int(fields.get(f"{prefix}Layer", number if num_layers > 1 else 0))
-            value = int(fields.get(f"{prefix}LabelValue", 1))
-        except ValueError:
-            layer = value = -1
-        if not 0 <= layer < num_layers and header.sizes != (1, 1, 1):
-            raise make_damage_error(header, f"segment {number} has no valid layer and label value")
-        tags = {}
-        for tag in fields.get(f"{prefix}Tags", "").split("|"):
-            key, _, text = tag.partition(":")
-            tags[key] = text
-        segment_list.append(Segment(name or fields[f"{prefix}ID"], layer, value, tags))
-    return segment_list
+    source = fields.get("Segmentation_SourceRepresentation") or fields.get("Segmentation_MasterRepresentation")
+    if source not in (None, "Binary labelmap"):
+        raise DataError(f"{header.file.path} holds a {source}. In 3D Slicer, make the binary labelmap its source.")
+    non_layer_axes = (*header.spatial, time_axis(header))
+    num_layers = int(np.prod([size for axis, size in enumerate(header.sizes) if axis not in non_layer_axes]))
+    segment_numbers = itertools.takewhile(lambda number: f"Segment{number}_ID" in fields, itertools.count())
+    return [_read_segment(header, number, num_layers) for number in segment_numbers]
+
+
+def _read_segment(header: Header, number: int, num_layers: int) -> Segment:
+    """Parse the fields ``Segment{number}_…`` of a header."""
+    fields = header.fields
+    prefix = f"Segment{number}_"
+    name = _unescape(fields.get(f"{prefix}Name", "")) or fields[f"{prefix}ID"]
+    default_layer = number if num_layers > 1 else 0  # older files give each segment a layer of its own
+    try:
+        layer = int(fields.get(f"{prefix}Layer", default_layer))
+        value = int(fields.get(f"{prefix}LabelValue", 1))
+    except ValueError:
+        layer = value = -1
+    is_single_voxel = header.sizes == (1, 1, 1)
+    if not 0 <= layer < num_layers and not is_single_voxel:
+        raise make_damage_error(header, f"segment {number} has no valid layer and label value")
+    tags = {}
+    for tag in fields.get(f"{prefix}Tags", "").split("|"):
+        key, _, text = tag.partition(":")
+        tags[key] = text
+    return Segment(name, layer, value, tags)
+
+
+def _unescape(text: str) -> str:
+    """Undo the header's escapes: an escaped line break becomes a space, and a doubled backslash a single one."""
+    return re.sub(r"\\([n\\])", lambda match: " " if match[1] == "n" else "\\", text)
 
 
 def read_reference_geometry(header: Header) -> tuple[Array, tuple[int, ...]] | None:
@@ -129,32 +142,34 @@ def read_reference_geometry(header: Header) -> tuple[Array, tuple[int, ...]] | N
     try:
         numbers = np.array([float(token) for token in match[1].strip(";").split(";")])
         affine = np.diag([-1, -1, 1, 1]) @ numbers[:16].reshape(4, 4)  # from RAS to LPS
-        first, last = numbers[16:].reshape(3, 2).T  # the extent: first and last voxel on each axis
+        first_voxel, last_voxel = numbers[16:].reshape(3, 2).T  # the extent: first and last voxel on each axis
         if not np.isfinite(numbers).all() or np.linalg.matrix_rank(affine[:3, :3]) < 3:
             raise ValueError
     except ValueError:
         raise make_damage_error(header, "its reference geometry is not valid") from None
-    affine[:3, 3] += affine[:3, :3] @ first
-    return (affine, tuple(int(length) for length in last - first + 1)) if (last >= first).all() else None
+    affine[:3, 3] += affine[:3, :3] @ first_voxel
+    shape = tuple(int(length) for length in last_voxel - first_voxel + 1)
+    return (affine, shape) if (last_voxel >= first_voxel).all() else None
 
 
-def layers_at(header: Header, placement: Placement, frames: list[int]) -> Iterator[Array]:
+def iter_layers(header: Header, placement: Placement, frames: list[int]) -> Iterator[Array]:
     """Yield the layers of frames that the volume covers, aligned with those frames, as integers [L,H,W].
 
     Raises:
         DataError: the file is damaged, or a value is not an integer.
     """
-    x = placement.x
-    y = placement.y
-    check_limits(f"The segmentation {header.file.path}", header.sizes[y], header.sizes[x])
-    for frame, values in zip(
-        frames, iter_slices(header, placement.time, map(placement.frames.index, frames)), strict=True
-    ):
+    height = header.sizes[placement.y]
+    width = header.sizes[placement.x]
+    check_limits(f"The segmentation {header.file.path}", height, width)
+    time_indices = map(placement.frames.index, frames)
+    for frame, values in zip(frames, iter_slices(header, placement.time, time_indices), strict=True):
         if placement.plane:
-            values = values.take([placement.plane[1]], placement.plane[0])
+            slice_axis, slice_index = placement.plane
+            values = values.take([slice_index], slice_axis)
         if values.dtype.kind == "f" and not np.array_equal(values, np.rint(values)):
             raise DataError(f"Frame {frame} of {header.file.path} holds values that are not integers. Store labels.")
-        yield placement.turn.apply(np.moveaxis(values, (y, x), (-2, -1)).reshape(-1, header.sizes[y], header.sizes[x]))
+        layers = np.moveaxis(values, (placement.y, placement.x), (-2, -1)).reshape(-1, height, width)
+        yield placement.turn.apply(layers)
 
 
 def iter_labelled_frames(
@@ -171,16 +186,18 @@ def iter_labelled_frames(
     segment_list = read_segment_list(header)
     tagged_checksums = (segment.tags.get(MODEL_TAG, "").split() for segment in segment_list)
     segment_checksums = [checksums for checksums in tagged_checksums if len(checksums) == num_frames]
-    layers = layers_at(header, placement, [frame for frame in range(num_frames) if frame in placement.frames])
+    layers = iter_layers(header, placement, [frame for frame in range(num_frames) if frame in placement.frames])
     for frame in range(num_frames):
-        masks = (
-            list(_iter_segment_masks(header, frame, next(layers), segment_list)) if frame in placement.frames else []
-        )
+        masks = []
+        if frame in placement.frames:
+            masks = list(_iter_segment_masks(header, frame, next(layers), segment_list))
         if segment_checksums:
             # The file was predicted, so every frame is labelled, even an empty one. A frame is unedited if its masks
             # still have the checksums that were stored with the prediction.
-            predicted = sorted(checksums[frame] for checksums in segment_checksums if checksums[frame] != "-")
-            yield frame, masks, predicted == sorted(checksum(mask) for _, mask in masks)
+            stored_checksums = [checksums[frame] for checksums in segment_checksums if checksums[frame] != "-"]
+            current_checksums = [checksum(mask) for _, mask in masks]
+            is_unedited = sorted(stored_checksums) == sorted(current_checksums)
+            yield frame, masks, is_unedited
         elif masks:
             yield frame, masks, False
 
@@ -197,7 +214,8 @@ def _iter_segment_masks(
                     f"Frame {frame} of {header.file.path} holds the value {value}, which is none of its segments. "
                     "Save it again in 3D Slicer."
                 )
-            yield segment_by_label.get((layer, value)) or Segment(f"Segment_{value}", layer, value, {}), values == value
+            segment = segment_by_label.get((layer, value)) or Segment(f"Segment_{value}", layer, value, tags={})
+            yield segment, values == value
 
 
 def checksum(mask: Array) -> str:

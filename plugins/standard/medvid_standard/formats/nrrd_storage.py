@@ -1,8 +1,15 @@
 """The header and the values of NRRD files (teem.sourceforge.net/nrrd/format.html).
 
-An NRRD file is a text header followed by one array, raw or as a single gzip stream. `iter_slices` reads single frames
-of it. A gzip stream cannot be entered in the middle, so the first read decompresses all of it and saves the state of
-the decompressor at intervals (the *seek points*); later reads resume from the nearest one.
+An NRRD file is a text header, an empty line, and one array, raw or as a single gzip stream::
+
+    NRRD0004
+    type: unsigned char
+    dimension: 3
+    sizes: 640 480 200
+    encoding: gzip
+
+`iter_slices` reads single frames of it. A gzip stream has no random access, so the first read decompresses all of it
+and saves the state of the decompressor at intervals (the *seek points*); later reads resume from the nearest one.
 
 pynrrd parses the headers, but is not used for the values, since it holds all of them in memory. Reading 8 of 200
 compressed frames of 640 × 480 takes it 577 ms and 185 MB, and this module 40 ms and 9 MB. Writing all 200 takes it
@@ -27,13 +34,16 @@ from medvid_core.errors import DataError
 from medvid_standard import limits
 from medvid_standard.formats.damage import report_damage
 
-_REQUIRED = ("dimension", "type", "encoding", "sizes")
-_SKIPS = ("line skip", "lineskip", "byte skip", "byteskip")
-_TO_LPS = {
+_REQUIRED_FIELDS = ("dimension", "type", "encoding", "sizes")
+_SKIP_FIELDS = ("line skip", "lineskip", "byte skip", "byteskip")
+_AXIS_SIGNS_TO_LPS = {
     **dict.fromkeys(("right-anterior-superior", "ras"), (-1, -1, 1)),
     **dict.fromkeys(("left-anterior-superior", "las"), (1, -1, 1)),
 }
+_MAX_COMPRESSION_RATIOS = {"raw": 1, "gzip": MAX_DEFLATE_RATIO, "gz": MAX_DEFLATE_RATIO}  # by supported encoding
 _CHUNK_BYTES = 2**16
+_MAX_DECOMPRESSED_CHUNK_BYTES = 16 * _CHUNK_BYTES
+_GZIP_WBITS = zlib.MAX_WBITS | 16  # selects the gzip format
 _NUM_SEEK_POINTS = 32
 """The number of positions in a compressed file from which decompression can resume; each takes about 40 kB."""
 
@@ -47,8 +57,8 @@ class Header:
         fields: all fields, as pynrrd parses them.
         sizes: the length of each axis.
         kinds: the kind of each axis, in lower case; ``domain`` for all that run through space.
-        dtype: of the values.
-        start: where they begin in the file.
+        dtype: the type of the values.
+        start: the byte offset at which the values begin in the file.
     """
 
     file: FileVersion
@@ -66,14 +76,18 @@ class Header:
     @property
     def affine(self) -> Array | None:
         """The matrix [4,4] from a voxel to its position in LPS; None unless the header gives a valid one."""
-        rows = [row for row in self.fields.get("space directions", ()) if _is_direction(row)]
+        directions = [row for row in self.fields.get("space directions", ()) if _is_direction(row)]
         origin = self.fields.get("space origin", (0, 0, 0))
-        if [len(row) for row in (*rows, origin)] != [3] * 4:
+        is_three_dimensional = len(directions) == 3 and all(len(vector) == 3 for vector in (*directions, origin))
+        if not is_three_dimensional:
             return None
+        space = str(self.fields.get("space")).lower()
+        axis_signs = np.array(_AXIS_SIGNS_TO_LPS.get(space, (1, 1, 1)))
         affine = np.eye(4)
-        affine[:3] = np.column_stack([*rows, origin])
-        affine[:3] *= np.array(_TO_LPS.get(str(self.fields.get("space")).lower(), (1, 1, 1)))[:, None]
-        return affine if np.isfinite(affine).all() and np.linalg.matrix_rank(affine[:3, :3]) == 3 else None
+        affine[:3] = np.column_stack([*directions, origin])
+        affine[:3] *= axis_signs[:, None]
+        is_invertible = np.isfinite(affine).all() and np.linalg.matrix_rank(affine[:3, :3]) == 3
+        return affine if is_invertible else None
 
 
 def _is_direction(row: Any) -> bool:
@@ -97,16 +111,17 @@ def _cached_header(file: FileVersion) -> Header:
             raise DataError(
                 f"The {name_file('NRRD file', path)} keeps its values in another file. Save it as one .nrrd file."
             )
-        if missing := [name for name in _REQUIRED if name not in fields]:
+        if missing := [name for name in _REQUIRED_FIELDS if name not in fields]:
             raise ValueError(f"its header lacks the field {missing[0]}")
         sizes = tuple(map(int, fields["sizes"]))
         dtype = reader._determine_datatype(fields)
-        directions = fields.get("space directions", [(1,)] * len(sizes))
-        kinds = fields.get("kinds") or ["domain" if _is_direction(row) else "list" for row in directions]
-        if not len(sizes) == len(kinds) == fields["dimension"] or min(sizes) < 1 or dtype.kind not in "iuf":
+        kinds = fields.get("kinds") or _infer_kinds(fields, len(sizes))
+        has_consistent_axes = len(sizes) == len(kinds) == fields["dimension"] and min(sizes) >= 1
+        if not has_consistent_axes or dtype.kind not in "iuf":
             raise ValueError("its header describes no array of numbers")
-        max_compression_ratio = {"raw": 1, "gzip": MAX_DEFLATE_RATIO, "gz": MAX_DEFLATE_RATIO}.get(fields["encoding"])
-        if max_compression_ratio is None or any(fields.get(name) for name in _SKIPS):
+        max_compression_ratio = _MAX_COMPRESSION_RATIOS.get(fields["encoding"])
+        skips_bytes = any(fields.get(name) for name in _SKIP_FIELDS)
+        if max_compression_ratio is None or skips_bytes:
             raise DataError(
                 f"The {name_file('NRRD file', path)} has the encoding {fields['encoding']}, or skips bytes; only plain "
                 "raw and gzip are read. Open it in 3D Slicer and save it again."
@@ -115,6 +130,13 @@ def _cached_header(file: FileVersion) -> Header:
             raise ValueError("it ends before its values do")
         normalised_kinds = tuple("domain" if kind in ("space", "???", "none") else kind.lower() for kind in kinds)
         return Header(file, fields, sizes, normalised_kinds, dtype, stream.tell())
+
+
+def _infer_kinds(fields: Mapping[str, Any], num_axes: int) -> list[str]:
+    """Return the kinds of axes that the header does not name: spatial, unless an axis has the direction ``none``."""
+    if "space directions" not in fields:
+        return ["domain"] * num_axes
+    return ["domain" if _is_direction(row) else "list" for row in fields["space directions"]]
 
 
 def iter_slices(file_header: Header, axis: int, indices: Iterable[int]) -> Iterator[Array]:
@@ -130,11 +152,10 @@ def iter_slices(file_header: Header, axis: int, indices: Iterable[int]) -> Itera
             yield from (_read_all(file_header).take([index], axis) for index in indices)
             return
         shape = [1 if other_axis == axis else size for other_axis, size in enumerate(file_header.sizes)]
-        length = math.prod(shape) * file_header.dtype.itemsize
+        slice_bytes = math.prod(shape) * file_header.dtype.itemsize
         for index in indices:
-            yield np.frombuffer(_read_bytes(file_header, index * length, length), file_header.dtype).reshape(
-                shape, order="F"
-            )
+            buffer = _read_bytes(file_header, index * slice_bytes, slice_bytes)
+            yield np.frombuffer(buffer, file_header.dtype).reshape(shape, order="F")
 
 
 def release() -> None:
@@ -145,12 +166,13 @@ def release() -> None:
 
 @functools.lru_cache(maxsize=1)
 def _read_all(file_header: Header) -> Array:
-    total = math.prod(file_header.sizes) * file_header.dtype.itemsize
+    num_bytes = math.prod(file_header.sizes) * file_header.dtype.itemsize
     if file_header.fields["encoding"] != "raw":
-        limits.check_bytes(
-            f"What {file_header.file.path} unpacks to", total, limits.UNPACKED_BYTES, "Save it uncompressed."
-        )
-    return np.frombuffer(_read_bytes(file_header, 0, total), file_header.dtype).reshape(file_header.sizes, order="F")
+        subject = f"The decompressed content of {file_header.file.path}"
+        limits.check_bytes(subject, num_bytes, limits.UNPACKED_BYTES, "Save it uncompressed.")
+    return np.frombuffer(_read_bytes(file_header, 0, num_bytes), file_header.dtype).reshape(
+        file_header.sizes, order="F"
+    )
 
 
 @dataclass
@@ -158,23 +180,25 @@ class _Cursor:
     """A position in a gzip stream: the compressed and the decompressed offset, and the decompressor's state there."""
 
     packed: int
-    unpacked: int
+    decompressed_offset: int
     state: Any
 
     def copy(self) -> _Cursor:
-        return _Cursor(self.packed, self.unpacked, self.state.copy())
+        return _Cursor(self.packed, self.decompressed_offset, self.state.copy())
 
     def advance(self, file: BinaryIO, count: int) -> Iterator[bytes]:
         """Yield the next ``count`` bytes in chunks; fewer at the end of the stream."""
-        end = self.unpacked + count
-        while self.unpacked < end and not self.state.eof:
+        end = self.decompressed_offset + count
+        while self.decompressed_offset < end and not self.state.eof:
             file.seek(self.packed)
-            packed = file.read(_CHUNK_BYTES)
-            chunk = self.state.decompress(packed, min(end - self.unpacked, 16 * _CHUNK_BYTES))
-            if not packed and not chunk:
+            compressed = file.read(_CHUNK_BYTES)
+            chunk = self.state.decompress(
+                compressed, min(end - self.decompressed_offset, _MAX_DECOMPRESSED_CHUNK_BYTES)
+            )
+            if not compressed and not chunk:
                 raise ValueError("it ends before its values do")
-            self.packed += len(packed) - len(self.state.unconsumed_tail)
-            self.unpacked += len(chunk)
+            self.packed += len(compressed) - len(self.state.unconsumed_tail)
+            self.decompressed_offset += len(chunk)
             yield chunk
 
     def skip(self, file: BinaryIO, count: int) -> None:
@@ -189,19 +213,20 @@ def _seek_points(file_header: Header) -> list[_Cursor]:
     The list is cached, and `_read_bytes` overwrites its last entry with the position at which it stopped. So reading
     consecutive frames decompresses nothing twice.
     """
-    total = math.prod(file_header.sizes) * file_header.dtype.itemsize
-    limits.check_bytes(
-        f"What {file_header.file.path} unpacks to", total, limits.STREAMED_BYTES, "Save it uncompressed."
-    )
-    cursor = _Cursor(file_header.start, 0, zlib.decompressobj(zlib.MAX_WBITS | 16))  # 16 selects the gzip format
-    marks = []
+    num_bytes = math.prod(file_header.sizes) * file_header.dtype.itemsize
+    subject = f"The decompressed content of {file_header.file.path}"
+    limits.check_bytes(subject, num_bytes, limits.STREAMED_BYTES, "Save it uncompressed.")
+    interval_bytes = max(_MAX_DECOMPRESSED_CHUNK_BYTES, num_bytes // _NUM_SEEK_POINTS)
+    cursor = _Cursor(file_header.start, 0, zlib.decompressobj(_GZIP_WBITS))
+    seek_points = []
     with open(file_header.file.path, "rb") as file:
-        while cursor.unpacked <= total and not cursor.state.eof:
-            marks.append(cursor.copy())
-            cursor.skip(file, max(16 * _CHUNK_BYTES, total // _NUM_SEEK_POINTS))
-    if cursor.unpacked != total:
+        while cursor.decompressed_offset <= num_bytes and not cursor.state.eof:
+            seek_points.append(cursor.copy())
+            cursor.skip(file, interval_bytes)
+    if cursor.decompressed_offset != num_bytes:
         raise ValueError("it holds another number of values than its header says")
-    return [*marks, marks[0]]
+    last_read_position = seek_points[0]
+    return [*seek_points, last_read_position]
 
 
 def _read_bytes(file_header: Header, offset: int, count: int) -> bytes:
@@ -211,10 +236,9 @@ def _read_bytes(file_header: Header, offset: int, count: int) -> bytes:
             file.seek(file_header.start + offset)
             return file.read(count)
         seek_points = _seek_points(file_header)
-        cursor = max(
-            (point for point in seek_points if point.unpacked <= offset), key=lambda point: point.unpacked
-        ).copy()
-        cursor.skip(file, offset - cursor.unpacked)
+        earlier_points = (point for point in seek_points if point.decompressed_offset <= offset)
+        cursor = max(earlier_points, key=lambda point: point.decompressed_offset).copy()
+        cursor.skip(file, offset - cursor.decompressed_offset)
         stored = b"".join(cursor.advance(file, count))
         seek_points[-1] = cursor
         return stored
@@ -252,6 +276,6 @@ def write(
     lines += [f"{key}:=" + value.replace("\\", "\\\\").replace("\n", "\\n") for key, value in pairs.items()]
     with open(path, "wb") as file:
         file.write("\n".join([*lines, "", ""]).encode())
-        with gzip.GzipFile("", "wb", 1, file, mtime=0) as packed:
+        with gzip.GzipFile(filename="", mode="wb", compresslevel=1, fileobj=file, mtime=0) as gzip_stream:
             for frame in frames:
-                packed.write(frame.tobytes())
+                gzip_stream.write(frame.tobytes())

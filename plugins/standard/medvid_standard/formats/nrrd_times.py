@@ -23,7 +23,7 @@ from medvid_standard.formats.nrrd_storage import Header
 FPS = "frames per second"
 """The key under which a volume states its frame rate."""
 
-_SECONDS = {
+_SECONDS_PER_UNIT = {
     **dict.fromkeys(("s", "sec", "second", "seconds"), 1.0),
     **dict.fromkeys(("ms", "msec", "millisecond", "milliseconds"), 1e-3),
     **dict.fromkeys(("min", "minute", "minutes"), 60.0),
@@ -31,11 +31,13 @@ _SECONDS = {
 _FINGERPRINTED_UNITS = ("s", "sec", "ms")
 _TICK_S = 1e-6
 _MAX_DURATION_S = 1e9
-_BACKWARDS = (
+_BACKWARDS_NOTE = (
     "the time stamps of its frames run backwards, as in joined recordings, so its times are unknown. Give the rate in "
     "a table's column fps"
 )
-_NO_IMAGE = "the recorder has marked some frames as having no valid image; they are read as stored, mostly black"
+_INVALID_FRAMES_NOTE = (
+    "the recorder has marked some frames as having no valid image; they are read as stored, mostly black"
+)
 
 
 def read_timing(header: Header, axis: int | None) -> Timing:
@@ -43,26 +45,31 @@ def read_timing(header: Header, axis: int | None) -> Timing:
     if FPS in header.fields or axis is None:
         return Timing(_as_rate(_read_number(header, FPS)))
     frame_prefixes = [f"Seq_Frame{frame:04d}_" for frame in range(header.sizes[axis])]
-    statuses = (header.fields.get(frame + key, "OK") for frame in frame_prefixes for key in ("ImageStatus", "Status"))
-    notes = [_NO_IMAGE] if any(status.strip().upper() != "OK" for status in statuses) else []
+    notes = [_INVALID_FRAMES_NOTE] if _has_invalid_frames(header, frame_prefixes) else []
     units = header.fields.get("units", ())
     unit = str(units[axis]) if axis < len(units) else ""
-    times_s = _read_axis(header, axis) * _SECONDS.get(unit.lower(), math.nan)
-    # The fingerprints in stored runs include the header's rate, but only for these units. Stating one for other units
-    # would change the fingerprint of such data.
+    times_s = _read_axis_values(header, axis) * _SECONDS_PER_UNIT.get(unit.lower(), math.nan)
+    # The data fingerprints of stored runs include the header's rate only for these units, so no other may state one.
     stated_fps = _find_mean_rate(header, axis, unit) if unit in _FINGERPRINTED_UNITS else None
-    for key in ("Timestamp", "UnfilteredTimestamp"):
+    for key in ("Timestamp", "UnfilteredTimestamp"):  # the per-frame fields, if the axis gave no usable times
         if not _varies(times_s):
-            times_s = np.array([_read_number(header, frame + key) for frame in frame_prefixes])
+            times_s = np.array([_read_number(header, prefix + key) for prefix in frame_prefixes])
     if not _varies(times_s):
         return Timing(None, (), tuple(notes))
     is_known = np.isfinite(times_s)
     if (np.diff(times_s[is_known]) < 0).any():
-        return Timing(None, TimeStamps((), stated_fps), (*notes, _BACKWARDS))
+        return Timing(None, TimeStamps((), stated_fps), (*notes, _BACKWARDS_NOTE))
+    elapsed_s = times_s[is_known] - times_s[is_known][0]
     stamps = np.full(len(times_s), NO_TIMESTAMP)
-    stamps[is_known] = ((times_s[is_known] - times_s[is_known][0]) / _TICK_S).round()
-    result = infer_timing(stamps.tolist(), _TICK_S, [stated_fps] if stated_fps else [], "nrrd")
-    return Timing(result.fps, TimeStamps(result.times_s, stated_fps), (*notes, *result.notes))
+    stamps[is_known] = (elapsed_s / _TICK_S).round()
+    timing = infer_timing(stamps.tolist(), _TICK_S, [stated_fps] if stated_fps else [], "nrrd")
+    return Timing(timing.fps, TimeStamps(timing.times_s, stated_fps), (*notes, *timing.notes))
+
+
+def _has_invalid_frames(header: Header, frame_prefixes: list[str]) -> bool:
+    """Whether the recorder has given any frame a status other than OK."""
+    keys = (prefix + name for prefix in frame_prefixes for name in ("ImageStatus", "Status"))
+    return any(header.fields.get(key, "OK").strip().upper() != "OK" for key in keys)
 
 
 def _read_number(header: Header, key: str) -> float:
@@ -72,7 +79,7 @@ def _read_number(header: Header, key: str) -> float:
     return math.nan
 
 
-def _read_axis(header: Header, axis: int) -> Floats:
+def _read_axis_values(header: Header, axis: int) -> Floats:
     """Return the position of each frame on its axis, in that axis's unit; NaN if unknown."""
     count = header.sizes[axis]
     with suppress(KeyError, ValueError):
@@ -85,8 +92,10 @@ def _read_axis(header: Header, axis: int) -> Floats:
 def _find_mean_rate(header: Header, axis: int, unit: str) -> float | None:
     """Return the rate that follows from the first and the last index value of a sequence."""
     with suppress(KeyError, ValueError, ZeroDivisionError):
-        first, *later_values = map(float, header.fields[f"axis {axis} index values"].split())
-        return _as_rate(len(later_values) / ((later_values or [first])[-1] - first) / _SECONDS[unit])
+        values = [float(text) for text in header.fields[f"axis {axis} index values"].split()]
+        if values:
+            frames_per_unit = (len(values) - 1) / (values[-1] - values[0])
+            return _as_rate(frames_per_unit / _SECONDS_PER_UNIT[unit])
     return None
 
 

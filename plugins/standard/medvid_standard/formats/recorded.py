@@ -28,7 +28,7 @@ def has_deep_values(video: Case, ignore_windows: bool) -> bool:
         return (video.modality == "MR" or ignore_windows) and dicom.is_deep(source.paths[0])
     if source.reader in _NIFTI:
         return nifti.is_deep(source.paths[0])
-    return source.reader == "nrrd" and nrrd.is_deep(source.paths[0])
+    return source.reader == "nrrd" and nrrd.has_high_bit_depth(source.paths[0])
 
 
 def read_values(source: Source, frames: Sequence[int]) -> Floats:
