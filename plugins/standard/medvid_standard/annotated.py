@@ -52,10 +52,10 @@ HEADER_FILE = "annotated.json"
 LAYOUT = "the folder that medvid-run annotate wrote"
 INCOMPLETE_MASKS_WARNING = Remark(
     "doubt",
-    "the masks that were made without a class are left out, because other frames show it",
+    "the masks that were made without a class are excluded, because other frames show that class",
     code="incomplete_masks",
 )
-_STALE_MASKS_NOTE = "drawings have changed since the masks were spread: repeat medvid-run annotate"
+_STALE_MASKS_NOTE = "the annotations have changed since the masks were propagated: repeat medvid-run annotate"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -93,10 +93,11 @@ class AnnotatedFolder:
         added: the classes that were added here. They are unknown on the frames that the source itself annotates.
         renamed: each former class name → its current name. A model may still use the former one.
         source_class_names: the classes that the source or the prompts name, once these have been read; it is not saved.
-        default_stills: the value of ``dataset.stills`` unless the settings give one. It keeps the videos of an older
-            folder as they were: false up to release 0.6.0, and ``by-name`` in 0.7.0.
-        keeps_folders: whether `list_source` has found that folders of several recordings were each annotated as one
-            video; it is not saved.
+        default_stills: the default of ``dataset.stills``, which decides whether a folder of images is one video or
+            separate stills. It keeps the videos of an older folder as they were: false up to release 0.6.0, and
+            ``by-name`` in 0.7.0.
+        keeps_folders_whole: whether each folder of frames is read as one video even if it holds several recordings, because
+            it was annotated that way. `list_source` sets it; it is not saved.
     """
 
     path: Path
@@ -110,7 +111,7 @@ class AnnotatedFolder:
     renamed: dict[str, str] = field(default_factory=dict)
     source_class_names: set[str] = field(default_factory=set)
     default_stills: Literal[False, "by-name"] | None = None
-    keeps_folders: bool = False
+    keeps_folders_whole: bool = False
 
     @classmethod
     def open(cls, path: Path) -> AnnotatedFolder | None:
@@ -184,21 +185,22 @@ class AnnotatedFolder:
 
     @NewData.read_as(None)
     def _resolve_source(self) -> tuple[DatasetSpec, Path, Any]:
-        """Return the source's data set, its folder and its settings; ``annotations`` reads videos in no layout."""
+        """Return the source's data set, folder and settings. Videos in no known layout are read as ``annotations``."""
         overrides = self.settings if self._has_layout() else ["dataset=annotations", *self.settings]
         spec, root, config = resolve_dataset_config(registry(), str(self.source), overrides)
         if spec.name == "annotated":
-            raise ConfigError(f"{self.source} was itself written by annotate. To go on with it, leave out --out.")
+            raise ConfigError(f"{self.source} was itself written by annotate. To continue annotating it, omit --out.")
         if getattr(config, "stills", False) is None:
             config = replace(config, stills=self.default_stills)
         return spec, Path(str(root)), config
 
     def _has_layout(self) -> bool:
         """Whether the settings name the source's data set, or its files show which it is."""
-        if any(override.partition("=")[0] in ("dataset", "dataset.name") for override in self.settings):
+        is_dataset_named = any(override.partition("=")[0] in ("dataset", "dataset.name") for override in self.settings)
+        if is_dataset_named:
             return True
         layouts = {spec.name for spec in find_matching_datasets(registry(), self.source) if not spec.generic}
-        if not (self.source / "masks").is_dir():  # the layout does not read the boxes of BUV's download
+        if not (self.source / "masks").is_dir():  # the data set buv reads only masks, not the boxes of its download
             layouts.discard("buv")
         # Masks with suffixes such as _seg are used only on request: the annotations may have been made without them.
         return bool(layouts - {"videos", "paired"}) or has_mask_files(self.source)
@@ -212,11 +214,12 @@ class AnnotatedFolder:
             ConfigError: several data sets can read the source, or a setting does not fit.
         """
         spec, root, config = self._resolve_source()
-        self.keeps_folders = False
+        self.keeps_folders_whole = False
         try:
             index = self._list_videos(spec, root, config)
         except DataError:
-            whole_folder_index = self._list_whole_folders(spec, root, config, Index(cases=(), outputs=()))
+            empty_index = Index(cases=(), outputs=())
+            whole_folder_index = self._list_whole_folders(spec, root, config, empty_index)
             if whole_folder_index is None:
                 raise
             return whole_folder_index
@@ -240,7 +243,7 @@ class AnnotatedFolder:
         with keep_folders(), suppress(DataError):
             index = self._list_videos(spec, root, config)
             if self._count_missing_videos(index) < missing_count:
-                self.keeps_folders = True
+                self.keeps_folders_whole = True
                 return index
         return None
 
@@ -253,6 +256,7 @@ class AnnotatedFolder:
         return len(missing_ids)
 
     def _list_videos(self, spec: DatasetSpec, root: Path, config: Any) -> Index:
+        """Return the source's annotated cases, together with its videos that have no annotation."""
         all_videos: Index | None = resolve(spec.unlabelled)(root, config) if spec.unlabelled else None
         if all_videos is not None and spec.name == "annotations":  # its files are read as prompts
             return all_videos
@@ -274,7 +278,7 @@ class AnnotatedFolder:
         spec, _, config = self._resolve_source()
         if spec.name != "annotations":
             return None
-        with keep_folders(self.keeps_folders):
+        with keep_folders(self.keeps_folders_whole):
             videos = dataset.list_prompted_videos(self.source, config, skipped)
         self._reject_ambiguous_source(collect_case_notes(video.case for video in videos), config)
         return videos
@@ -296,9 +300,12 @@ class AnnotatedFolder:
         from medvid_standard.prompts.file import read_prompt_entries
         from medvid_standard.prompts.read import read_prompts
 
-        class_names = (entry.get("class") for entry in read_prompt_entries(self.prompts) if isinstance(entry, dict))
-        for name, label in self.match_labels([name for name in class_names if isinstance(name, str)]).items():
-            if not label and not self.find_label(name) and name_key(name) not in ("", "background"):
+        entries = read_prompt_entries(self.prompts)
+        class_values = (entry.get("class") for entry in entries if isinstance(entry, dict))
+        class_names = [name for name in class_values if isinstance(name, str)]
+        for name, label in self.match_labels(class_names).items():
+            is_new_class = not label and not self.find_label(name)
+            if is_new_class and name_key(name) not in ("", "background"):
                 self.classes.append(name)
         self.classes = self.classes or ["foreground"]
         return read_prompts(self.prompts, cases, self.output())
@@ -313,7 +320,7 @@ class AnnotatedFolder:
         return 0
 
     def match_labels(self, names: Sequence[str]) -> dict[str, int]:
-        """Return `find_label` for the classes of a model or a file, which may call a structure by another name."""
+        """Return the value in masks for each class name of a model or a file, also by synonyms; 0 without a match."""
         from medvid.measuring.names import match_names
 
         labels = {
@@ -337,27 +344,27 @@ class AnnotatedFolder:
         """
         from medvid.cohort.recordings import video_fingerprint
 
-        ids = {case.case_id for case in cases}
-        by_id = {video["case_id"]: name for name, video in self.videos.items()}
-        by_content: dict[str, list[str]] = {}
+        case_ids = {case.case_id for case in cases}
+        folder_by_id = {video["case_id"]: name for name, video in self.videos.items()}
+        folders_by_fingerprint: dict[str, list[str]] = {}
         for name, video in self.videos.items():
-            if video["recording"] and video["case_id"] not in ids:
-                by_content.setdefault(video["recording"], []).append(name)
+            if video["recording"] and video["case_id"] not in case_ids:
+                folders_by_fingerprint.setdefault(video["recording"], []).append(name)
         used_names = {name.casefold() for name in self.videos}  # some file systems ignore case
         cases_by_folder = {}
         for case, new_name in zip(cases, make_safe_names([case.case_id for case in cases]), strict=True):
-            recording = video_fingerprint(case)
-            if case.case_id in by_id:
-                name = by_id[case.case_id]
-            elif by_content.get(recording):
-                name = by_content[recording].pop(0)
+            fingerprint = video_fingerprint(case)
+            if case.case_id in folder_by_id:
+                name = folder_by_id[case.case_id]
+            elif folders_by_fingerprint.get(fingerprint):
+                name = folders_by_fingerprint[fingerprint].pop(0)
             else:
                 name = new_name
                 while name.casefold() in used_names:
                     name += "+"
             used_names.add(name.casefold())
-            self.videos[name] = KnownVideo(case_id=case.case_id, recording=recording)
-            cases_by_folder[name] = replace(case, recording=recording)
+            self.videos[name] = KnownVideo(case_id=case.case_id, recording=fingerprint)
+            cases_by_folder[name] = replace(case, recording=fingerprint)
         return cases_by_folder
 
     def mask_path(self, video: str, frame: int) -> Path:
@@ -371,7 +378,7 @@ class AnnotatedFolder:
         - ``drawn`` and ``model_labelled``: the frames that a person annotated, and those that a model labelled.
         - ``key``: empty if the manual annotations have changed since the masks were propagated.
         - ``unfinished``: set while the masks are being replaced.
-        - ``unknown``: the classes that nobody had looked for when the masks were propagated.
+        - ``unknown``: the classes that were not annotated when the masks were propagated, and may still be present.
         - ``unknown_on``: replaces ``unknown`` on frames with a manual annotation.
         """
         return self.path / "masks" / video / "record.json"
@@ -396,19 +403,19 @@ class AnnotatedFolder:
             raise DataError(f"{self.record_path(video)} is damaged: remove it, and {advice}")
         labelled = {*manual_frames, *model_frames}
         paths = [str(self.mask_path(video, frame)) if frame in labelled else "" for frame in range(case.frames)]
-        values = tuple(range(len(self.classes) + 1))
-        source = Source(reader="frames", paths=tuple(paths), values=values, ignore=UNLABELLED)
-        unknown_labels, usable_frames = _choose_frames(record, source)
+        class_values = tuple(range(len(self.classes) + 1))
+        masks = Source(reader="frames", paths=tuple(paths), values=class_values, ignore=UNLABELLED)
+        unknown_labels, usable_frames = _choose_frames(record, masks)
         if not usable_frames or len(unknown_labels) == len(self.classes):
-            raise DataError(f"each of its masks leaves out a class: accept a frame, and {advice}")
+            raise DataError(f"each of its masks lacks a class: accept a frame, and {advice}")
         notes: list[Note] = [] if record.get("key") else [_STALE_MASKS_NOTE]
         for name in (self.classes[label - 1] for label in unknown_labels):
-            notes.append(f"nobody has looked for {name}, so it is neither learnt as background nor scored")
+            notes.append(f"{name} has not been annotated, so it is neither trained on as background nor scored")
         if usable_frames != labelled:
             notes.append(INCOMPLETE_MASKS_WARNING)
         return replace(
             case,
-            streams={**case.streams, "mask": source},
+            streams={**case.streams, "mask": masks},
             labelled=None if len(usable_frames) == case.frames else tuple(sorted(usable_frames)),
             model_labelled=tuple(sorted(usable_frames.intersection(model_frames))),
             unknown_classes=tuple(unknown_labels),
@@ -445,16 +452,20 @@ def _choose_frames(record: dict[str, Any], masks: Source) -> tuple[list[int], se
 
     A class that is annotated on some frames is known. The masks that were made without it are then excluded.
     """
-    unknown_on = {frame: set(record.get("unknown", ())) for frame in record.get("model_labelled", ())}
-    unknown_on |= {frame: set() for frame in record.get("drawn", ())}
-    unknown_on_manual = {int(frame): set(labels) for frame, labels in record.get("unknown_on", {}).items()}
-    frames_with_drawing = unknown_on.keys() & unknown_on_manual.keys()
-    unknown_on |= {frame: unknown_on_manual[frame] for frame in frames_with_drawing}
-    unknown = set[int]().union(*unknown_on.values())
-    for frame in frames_with_drawing:
-        if unknown:
-            unknown -= set(np.unique(read_masks(masks, [frame])).tolist())
-    return sorted(unknown), {frame for frame, labels in unknown_on.items() if labels <= unknown}
+    unknown_by_frame = {frame: set(record.get("unknown", ())) for frame in record.get("model_labelled", ())}
+    unknown_by_frame |= {frame: set() for frame in record.get("drawn", ())}
+    # A frame with a manual annotation may have its own list of unknown classes, which overrides these defaults.
+    overrides = {int(frame): set(labels) for frame, labels in record.get("unknown_on", {}).items()}
+    overridden_frames = unknown_by_frame.keys() & overrides.keys()
+    unknown_by_frame |= {frame: overrides[frame] for frame in overridden_frames}
+
+    unknown_labels = set[int]().union(*unknown_by_frame.values())
+    for frame in overridden_frames:
+        if unknown_labels:
+            labels_in_mask = np.unique(read_masks(masks, [frame])).tolist()
+            unknown_labels -= set(labels_in_mask)
+    usable_frames = {frame for frame, labels in unknown_by_frame.items() if labels <= unknown_labels}
+    return sorted(unknown_labels), usable_frames
 
 
 def can_read(root: Path) -> bool:
@@ -488,20 +499,23 @@ def index(root: Path | None, config: AnnotatedConfig) -> Index:
         DataError: the videos are not there, or none has masks.
     """
     folder = _open_with_videos(root, config)
-    source = folder.list_source()
+    source_index = folder.list_source()
     recorded_videos = dict(folder.videos)
-    cases_by_folder = folder.assign_folders(source.cases)
-    listing = Listing(folder.path, LAYOUT, notes=list(source.notes), paths=dict(source.paths))
+    cases_by_folder = folder.assign_folders(source_index.cases)
+    listing = Listing(folder.path, LAYOUT, notes=list(source_index.notes), paths=dict(source_index.paths))
     cases = []
     for name, case in cases_by_folder.items():
         with listing.skipping(case.case_id):
             cases.append(folder.with_masks(name, case))
     for name, video in recorded_videos.items():
         if name not in cases_by_folder and folder.record_path(name).is_file():
-            listing.skipped[video["case_id"]] = source.skipped.get(video["case_id"], "its video is no longer there")
-    masks = folder.output()
-    source_masks = find_mask_output(source.outputs)
-    if source_masks is not None and source_masks.mask_classes[1:] == masks.mask_classes[1:]:
-        masks = source_masks
-    outputs = (masks, *(output for output in source.outputs if output is not source_masks))
-    return replace(listing.make_index(add_healthy(cases, outputs, listing), outputs), synthetic=source.synthetic)
+            listing.skipped[video["case_id"]] = source_index.skipped.get(
+                video["case_id"], "its video is no longer there"
+            )
+    mask_output = folder.output()
+    source_mask_output = find_mask_output(source_index.outputs)
+    if source_mask_output is not None and source_mask_output.mask_classes[1:] == mask_output.mask_classes[1:]:
+        mask_output = source_mask_output
+    outputs = (mask_output, *(output for output in source_index.outputs if output is not source_mask_output))
+    cases_with_healthy = add_healthy(cases, outputs, listing)
+    return replace(listing.make_index(cases_with_healthy, outputs), synthetic=source_index.synthetic)

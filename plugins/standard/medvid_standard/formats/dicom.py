@@ -8,7 +8,7 @@ four ways to read frames, from the least processed to the most:
 | `read_raw`         | the stored integers, as masks need them                                          |
 | `read_values`      | grey values as floats, after rescale slope and intercept                         |
 | `read_as_recorded` | 8-bit RGB, after the grey window or palette                                      |
-| `read`             | the same, with burned-in text of ultrasound images (their "marks") blacked out   |
+| `read`             | the same, with the burned-in annotations of ultrasound images blacked out        |
 
 `probe` reads only the header. Headers are cached by `FileVersion`, so a file that has changed is read again.
 
@@ -68,10 +68,12 @@ if TYPE_CHECKING:
 
 __all__ = ["find_deflated", "open_elements", "recognises"]
 
-_TOO_SMALL_FOR_TEXT = 32  # pixels
+_PREAMBLE_BYTES = 128
+_MAGIC = b"DICM"  # follows the preamble
+_MAX_SIDE_WITHOUT_TEXT = 32  # pixels
 _FIRST_ELEMENT = re.compile(rb"[\x02\x08]\0.\0[A-Z]{2}|\x08\0.\0.\0\0\0", re.DOTALL)  # of a file without preamble
-_MISSING = "The DICOM file does not exist. Restore it, or remove its case from the data."
-_PLACEHOLDER = "the PatientID is a placeholder, such as ANONYMOUS, so all who have it count as one patient"
+_MISSING_FILE_ERROR = "The DICOM file does not exist. Restore it, or remove its case from the data."
+_PLACEHOLDER_ID_NOTE = "the PatientID is a placeholder, such as ANONYMOUS, so all who have it count as one patient"
 
 
 def recognises(path: Path) -> bool:
@@ -90,16 +92,16 @@ def recognises(path: Path) -> bool:
 def _begins_like_dicom(path: Path) -> bool:
     try:
         with open(path, "rb") as file:
-            start = file.read(132)
+            start = file.read(_PREAMBLE_BYTES + len(_MAGIC))
     except OSError as error:
         raise_if_unavailable(error, "The file")
         raise
-    return start[128:] == b"DICM" or _lacks_preamble(start)  # the magic word follows a preamble of 128 bytes
+    return start[_PREAMBLE_BYTES:] == _MAGIC or _lacks_preamble(start)
 
 
 def _lacks_preamble(start: bytes) -> bool:
     """Whether a file begins with an element of group 2 or 8, as older programs and raw exports write them."""
-    return start[128:] != b"DICM" and _FIRST_ELEMENT.match(start) is not None
+    return start[_PREAMBLE_BYTES:] != _MAGIC and _FIRST_ELEMENT.match(start) is not None
 
 
 def probe(path: str) -> CineInfo:
@@ -130,10 +132,10 @@ def stored_frames(path: str) -> tuple[Frame, ...]:
     """Return every stored frame of a file, even where `read_frame_layout` is empty."""
     if frames := read_frame_layout(path):
         return frames
-    count = probe(path).frames
+    num_frames = probe(path).frames
     with open_header(path) as (dataset, _):
-        (first,) = dicom_frames.read_frames_metadata(dataset, path, 1)
-    return tuple(replace(first, stored=stored, number=stored + 1) for stored in range(count))
+        (first_frame,) = dicom_frames.read_frames_metadata(dataset, path, 1)
+    return tuple(replace(first_frame, stored=stored, number=stored + 1) for stored in range(num_frames))
 
 
 def is_segmentation(path: str) -> bool:
@@ -145,26 +147,32 @@ def is_segmentation(path: str) -> bool:
 
 
 class _Header(NamedTuple):
-    """What is cached of a file's header."""
+    """The parsed content of a file's header.
+
+    Attributes:
+        frames: see `read_frame_layout`.
+        info: see `probe`; or the error message if the pixels cannot be read.
+        segmentation: whether the file is a DICOM Segmentation.
+    """
 
     frames: tuple[Frame, ...]
-    info: CineInfo | str  # a string is the reason why the pixels cannot be read
+    info: CineInfo | str
     segmentation: bool
 
 
 class _PlainHeader(NamedTuple):
-    """A `_Header` as plain data without its path, which may name a patient."""
+    """A `_Header` as the disk cache stores it: plain data without the path, which may name a patient."""
 
     frames: tuple[Frame, ...]
     info: SerialisableCineInfo | str
     segmentation: bool
 
 
-@functools.lru_cache(maxsize=32768)  # about two kilobytes for each frame that is laid out
-def _cached_header(file: FileVersion, key: str) -> _Header:
+@functools.lru_cache(maxsize=32768)  # an entry takes about two kilobytes for each `Frame`
+def _cached_header(file: FileVersion, pseudonym_key_fingerprint: str) -> _Header:
     """Return a header from memory, else from the cache on disk, else from the file.
 
-    ``key`` is the fingerprint of the pseudonymisation key. A header holds pseudonyms, so it is valid only for that key.
+    A header holds pseudonyms, so it is cached separately for each pseudonymisation key.
     """
 
     def read_plain_header() -> _PlainHeader:
@@ -172,17 +180,19 @@ def _cached_header(file: FileVersion, key: str) -> _Header:
         plain_info = info if isinstance(info, str) else SerialisableCineInfo.pack(info)
         return _PlainHeader(tuple(replace(frame, path="") for frame in frames), plain_info, segmentation)
 
-    frames, info, segmentation = compute_cached(f"DICOM header {key}", file, _PlainHeader, read_plain_header)
+    frames, info, segmentation = compute_cached(
+        f"DICOM header {pseudonym_key_fingerprint}", file, _PlainHeader, read_plain_header
+    )
     if isinstance(info, str):  # a decoder that was missing may have been installed since
         return _read_header(file.path, file.size)
     return _Header(tuple(replace(frame, path=file.path) for frame in frames), info.unpack(), segmentation)
 
 
-def _read_header(path: str, size: int) -> _Header:
+def _read_header(path: str, file_size: int) -> _Header:
     """Read a header without any cache. If the pixels are unreadable, the reason is returned in place of the info."""
     with open_header(path) as (dataset, file):
         num_frames = _count_frames(dataset)
-        num_described = len(dataset.get("PerFrameFunctionalGroupsSequence") or ())
+        num_described = _count_per_frame_groups(dataset)
         if num_described > 1 and num_described != num_frames:
             raise DataError(
                 f"The {_describe_file(path)} describes {num_described} frames, but its NumberOfFrames is {num_frames}. "
@@ -190,7 +200,7 @@ def _read_header(path: str, size: int) -> _Header:
             )
         info: CineInfo | str
         try:
-            info = _read_cine_info(dataset, file, path, size)
+            info = _read_cine_info(dataset, file, path, file_size)
         except DataError as error:
             info = str(error)
         holds_masks = dicom_frames.is_segmentation(dataset)
@@ -198,31 +208,31 @@ def _read_header(path: str, size: int) -> _Header:
         # NumberOfFrames may be any number in a damaged file. Trust it if the pixel data or the per-frame groups agree.
         is_count_verified = isinstance(info, CineInfo) or num_frames == num_described
         has_layout = is_single_image or (is_count_verified and dicom_frames.has_frame_layout(dataset))
-        return _Header(
-            dicom_frames.read_frames_metadata(dataset, path, num_frames) if has_layout else (), info, holds_masks
-        )
+        frames = dicom_frames.read_frames_metadata(dataset, path, num_frames) if has_layout else ()
+        return _Header(frames, info, segmentation=holds_masks)
 
 
-def _read_cine_info(dataset: Dataset, file: BinaryIO, path: str, size: int) -> CineInfo:
+def _read_cine_info(dataset: Dataset, file: BinaryIO, path: str, file_size: int) -> CineInfo:
+    """Return the timing, calibration and pseudonyms of a file that is positioned at its pixel data."""
     if not is_at_pixel_data(file, dataset):
         raise DataError(f"The {_describe_file(path)} holds no pixels: it is truncated, or not an image. {REMEDY}")
     list_decoders(dataset, _describe_file(path))  # only as a check: it raises if no decoder is installed
-    frames = _count_frames(dataset)
-    num_stored = count_stored_frames(file, dataset, size, frames)
-    if num_stored < frames:
+    num_frames = _count_frames(dataset)
+    num_stored = count_stored_frames(file, dataset, file_size, num_frames)
+    if num_stored < num_frames:
         raise DataError(
             f"The {_describe_file(path)} declares more frames than it holds: it is truncated or damaged. {REMEDY}"
         )
-    timing = header.read_timing(dataset, frames)
-    scale_fields = ultrasound.read_calibration(dataset)
-    notes = [*scale_fields.pop("notes", ()), *timing.notes]
-    if num_stored > frames:
+    timing = header.read_timing(dataset, num_frames)
+    calibration = ultrasound.read_calibration(dataset)
+    notes = [*calibration.pop("notes", ()), *timing.notes]
+    if num_stored > num_frames:
         notes.append("the DICOM file holds more frames than its NumberOfFrames says: the further ones are not read")
     if header.is_placeholder(dataset):
         advice = for_commands(". Name the patients in the column group_id of a manifest")
-        notes.append(Remark("doubt", _PLACEHOLDER + advice, code=CineInfo.PLACEHOLDER))
+        notes.append(Remark("doubt", _PLACEHOLDER_ID_NOTE + advice, code=CineInfo.PLACEHOLDER))
     info = replace(
-        timing, patient=header.patient_pseudonym(dataset), study=header.study_pseudonym(dataset), **scale_fields
+        timing, patient=header.patient_pseudonym(dataset), study=header.study_pseudonym(dataset), **calibration
     )
     aspect = header.pixel_aspect(dataset, info.spacing)
     return replace(info, notes=tuple(notes), pixel_aspect=aspect, aliases=header.list_aliases(dataset))
@@ -242,18 +252,25 @@ def find_deflated(path: str) -> int:
     with guard_reading(path), open(path, "rb") as file:
         read_preamble(file, force=True)  # read_file_meta_info refuses files without one
         # Read only the file meta information (group 2), which is never deflated, and is explicit VR little endian.
-        meta = read_dataset(file, False, True, stop_when=lambda tag, *_: tag >> 16 != 2)
+        meta = read_dataset(file, is_implicit_VR=False, is_little_endian=True, stop_when=lambda tag, *_: tag >> 16 != 2)
         return file.tell() if meta.get("TransferSyntaxUID") == DEFLATED else 0
 
 
 def _check_deflated(path: str, file: BinaryIO) -> None:
     """Reject a deflated file that exceeds the size limit: it declares no size, and pydicom inflates all of it."""
-    if stat_dicom(path).size * MAX_DEFLATE_RATIO > limits.UNPACKED_BYTES and (start := find_deflated(path)):
-        file.seek(start)
-        subject = f"What the {_describe_file(path)} unpacks to"
-        chunks = map(zlib.decompressobj(-zlib.MAX_WBITS).decompress, iter(lambda: file.read(2**14), b""))
-        for num_bytes in itertools.accumulate(map(len, chunks)):
-            limits.check_bytes(subject, num_bytes, limits.UNPACKED_BYTES, "Export it uncompressed.")
+    may_exceed_limit = stat_dicom(path).size * MAX_DEFLATE_RATIO > limits.UNPACKED_BYTES
+    if not may_exceed_limit:
+        return
+    deflated_offset = find_deflated(path)
+    if not deflated_offset:
+        return
+    file.seek(deflated_offset)
+    subject = f"The decompressed content of the {_describe_file(path)}"
+    decompressor = zlib.decompressobj(-zlib.MAX_WBITS)  # raw deflate, without a zlib header
+    num_bytes = 0
+    while chunk := file.read(2**14):
+        num_bytes += len(decompressor.decompress(chunk))
+        limits.check_bytes(subject, num_bytes, limits.UNPACKED_BYTES, "Export it uncompressed.")
 
 
 def release() -> None:
@@ -292,19 +309,22 @@ def find_marks(paths: Sequence[str]) -> Marks | None:
 
 @functools.lru_cache(maxsize=65536)  # about a kilobyte each
 def _find_marks(*files: FileVersion) -> Marks | None:
-    first = files[0].path
-    with guard_reading(first):
+    """Compute the result of `find_marks` from sample frames of these files."""
+    first_path = files[0].path
+    with guard_reading(first_path):
         dataset, _ = _parse_header(files[0])
-        frames = _count_frames(dataset)
-        if frames == len(files) == 1 and header.is_screenshot(dataset):
+        num_frames = _count_frames(dataset)
+        is_single_image = num_frames == 1 and len(files) == 1
+        if is_single_image and header.is_screenshot(dataset):
             raise DataError(f"The DICOM file is a screenshot: {Marks.UNSAFE}")
-        if not ultrasound.is_ultrasound(dataset) or max(dataset.Rows, dataset.Columns) <= _TOO_SMALL_FOR_TEXT:
+        if not ultrasound.is_ultrasound(dataset) or max(dataset.Rows, dataset.Columns) <= _MAX_SIDE_WITHOUT_TEXT:
             return None
-        regions = ultrasound.region_boxes(dataset, ultrasound.SECTORS)
-        strips = ultrasound.region_boxes(dataset, ultrasound.STRIPS)
-    images = [read_windowed(path, choose_sample_frames(frames), find_window([first])) for path, _, _ in files]
-    same_size = [clip for clip in images if clip.shape == images[0].shape]
-    return Marks.find(np.concatenate(same_size) if len(same_size) > 1 else same_size[0], regions, strips)
+        sector_boxes = ultrasound.region_boxes(dataset, ultrasound.SECTOR_FORMATS)
+        strip_boxes = ultrasound.region_boxes(dataset, ultrasound.STRIP_FORMATS)
+    clips = [read_windowed(file.path, choose_sample_frames(num_frames), find_window([first_path])) for file in files]
+    same_size_clips = [clip for clip in clips if clip.shape == clips[0].shape]
+    images = np.concatenate(same_size_clips) if len(same_size_clips) > 1 else same_size_clips[0]
+    return Marks.find(images, sector_boxes, strip_boxes)
 
 
 def read_identifiers(path: str) -> list[str]:
@@ -322,34 +342,38 @@ def read_as_recorded(path: str, frames: Sequence[int]) -> Array:
     return read_windowed(path, frames, find_window([path]))
 
 
-def find_window(paths: Sequence[str], stored: Sequence[int] = ()) -> Window | None:
+def find_window(paths: Sequence[str], stored_indices: Sequence[int] = ()) -> Window | None:
     """Return the grey window (VOI LUT) of a cine, given each frame's file and index in it, or its only file.
 
     For MR without a window in the header, the window is computed from the pixel values.
     """
-    return _cached_window(stat_dicom(paths[0]), tuple(paths), tuple(stored))
+    return _cached_window(stat_dicom(paths[0]), tuple(paths), tuple(stored_indices))
 
 
 @functools.lru_cache(maxsize=256)
-def _cached_window(first: FileVersion, paths: tuple[str, ...], stored: tuple[int, ...]) -> Window | None:
-    """Compute the result of `find_window`. ``stored`` is empty if the cine consists of all frames of one file."""
+def _cached_window(first_file: FileVersion, paths: tuple[str, ...], stored_indices: tuple[int, ...]) -> Window | None:
+    """Compute the result of `find_window`. ``stored_indices`` is empty if the cine is all frames of one file."""
     with guard_reading(paths[0]):
-        dataset, _ = _parse_header(first)
-        num_described = len(dataset.get("PerFrameFunctionalGroupsSequence") or ())
+        dataset, _ = _parse_header(first_file)
 
-        def locate_frames(num_frames: int) -> Iterable[tuple[str, int]]:
-            if stored:
-                return zip(paths, stored, strict=True)
-            return ((paths[0], index) for index in range(num_frames))
+        def locate_frames(num_frames_in_file: int) -> Iterable[tuple[str, int]]:
+            """Return the file of each frame of the cine, and its index in that file."""
+            if stored_indices:
+                return zip(paths, stored_indices, strict=True)
+            return ((paths[0], index) for index in range(num_frames_in_file))
 
-        rescales = (
-            header.read_rescale(header.frame_lookup(_parse_header(stat_dicom(path))[0], index))
-            for path, index in locate_frames(num_described)
-        )
-        header_window = cine_window(dataset, stored[0] if stored else 0, rescales)
+        rescales = (_read_rescale(path, index) for path, index in locate_frames(_count_per_frame_groups(dataset)))
+        first_index = stored_indices[0] if stored_indices else 0
+        header_window = cine_window(dataset, first_index, rescales)
         if header_window is None and needs_window(dataset):
             return _measure_window(locate_frames(_count_frames(dataset)))
         return header_window
+
+
+def _read_rescale(path: str, index: int) -> tuple[float, float]:
+    """Return the rescale slope and intercept of a stored frame."""
+    dataset, _ = _parse_header(stat_dicom(path))
+    return header.read_rescale(header.frame_lookup(dataset, index))
 
 
 def _measure_window(frames: Iterable[tuple[str, int]]) -> Window:
@@ -363,10 +387,12 @@ def _measure_window(frames: Iterable[tuple[str, int]]) -> Window:
             values = rescale_frame(pixels, dataset, index)
             low = min(low, values.min())
             high = max(high, values.max())
-    return Window((float(low) + float(high)) / 2, float(high) - float(low) or 1.0, "LINEAR_EXACT")
+    center = (float(low) + float(high)) / 2
+    width = float(high) - float(low)
+    return Window(center, width or 1.0, "LINEAR_EXACT")
 
 
-def is_deep(path: str) -> bool:
+def has_high_bit_depth(path: str) -> bool:
     """Whether a file holds grey values of high bit depth, which need a window, and no burned-in text to hide."""
     with guard_reading(path):
         dataset, _ = _parse_header(stat_dicom(path))
@@ -406,8 +432,11 @@ def _decode_frames(path: str, frames: Sequence[int], convert: Callable[[Array, i
     output_positions = group_positions_by_frame(frames)
     indices = sorted(output_positions)
     check_range("a DICOM file", indices, _count_frames(dataset))
-    decoded = zip(indices, decode(path, start, dataset, indices, _describe_file(path)), strict=True)
-    return stack_images(((output_positions[index], convert(pixels, index)) for index, pixels in decoded), len(frames))
+    raw_frames = decode(path, start, dataset, indices, _describe_file(path))
+    positioned_images = (
+        (output_positions[index], convert(pixels, index)) for index, pixels in zip(indices, raw_frames, strict=True)
+    )
+    return stack_images(positioned_images, len(frames))
 
 
 @contextmanager
@@ -423,7 +452,7 @@ def open_header(path: str, extra_keywords: Sequence[str] = ()) -> Iterator[tuple
     from pydicom import dcmread
 
     with guard_reading(path), open(path, "rb") as file:
-        lacks_preamble = _lacks_preamble(file.read(132))
+        lacks_preamble = _lacks_preamble(file.read(_PREAMBLE_BYTES + len(_MAGIC)))
         _check_deflated(path, file)
         file.seek(0)
         tags: list[Any] = [*_tags_to_read(), *extra_keywords]
@@ -481,7 +510,7 @@ def stat_dicom(path: str) -> FileVersion:
         return FileVersion.require(path, "DICOM file")
     except DataError as error:
         _raise_if_unavailable_without_path(error.__cause__)
-        raise DataError(_MISSING) from None
+        raise DataError(_MISSING_FILE_ERROR) from None
 
 
 def _raise_if_unavailable_without_path(error: BaseException | None) -> None:
@@ -520,3 +549,8 @@ def _infer_transfer_syntax(dataset: Dataset) -> UID:
 def _count_frames(dataset: Dataset) -> int:
     """Return NumberOfFrames; 1 if it is absent."""
     return int(dataset.get("NumberOfFrames") or 1)
+
+
+def _count_per_frame_groups(dataset: Dataset) -> int:
+    """Return the number of frames that an enhanced multi-frame file describes one by one; 0 for other files."""
+    return len(dataset.get("PerFrameFunctionalGroupsSequence") or ())

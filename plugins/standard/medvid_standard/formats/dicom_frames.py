@@ -30,13 +30,15 @@ TAGS = (
 )
 """Keywords of the elements that are read for this, besides `medvid_standard.formats.dicom_header.TAGS`."""
 
-_CONTENT = "FrameContentSequence"
-_CARDIAC = "CardiacSynchronizationSequence"
+_FRAME_CONTENT_GROUP = "FrameContentSequence"
+_CARDIAC_GROUP = "CardiacSynchronizationSequence"
 # Values of DimensionIndexPointer: the tags of elements that index time, and of those that index space.
 _TEMPORAL_POINTERS = (0x00209128, 0x00209153, 0x00209241, 0x0020930D, 0x00181060, 0x00200100)
 _SPATIAL_POINTERS = (0x00209057, 0x00200032, 0x00209301, 0x00201041)
-_SEGMENTATIONS = ("66.4", "66.7")  # SOP classes, PS3.4 B.5
-_VOLUMES = ("6.2", "13.1.1", "13.1.2", "13.1.3")  # ultrasound volume; X-ray in three dimensions
+_SEGMENTATION_CLASSES = ("66.4", "66.7")  # SOP classes, PS3.4 B.5
+_VOLUME_CLASSES = ("6.2", "13.1.1", "13.1.2", "13.1.3")  # ultrasound volume; X-ray in three dimensions
+_SLICE_VECTORS = ("SliceLocationVector", "GridFrameOffsetVector", "SliceVector")
+_DATE_DIGITS = len("YYYYMMDD")  # a DICOM date-time begins with its date
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -108,57 +110,54 @@ def has_frame_layout(dataset: Dataset) -> bool:
     """
     if is_segmentation(dataset):
         return False
-    vectors = ("SliceLocationVector", "GridFrameOffsetVector", "SliceVector")
-    return _is_volume(dataset) or any(
-        dataset.get(keyword) for keyword in ("PerFrameFunctionalGroupsSequence", *vectors)
-    )
+    per_frame_keywords = ("PerFrameFunctionalGroupsSequence", *_SLICE_VECTORS)
+    return _is_volume(dataset) or any(dataset.get(keyword) for keyword in per_frame_keywords)
 
 
 def is_segmentation(dataset: Dataset) -> bool:
     """Whether this is a DICOM Segmentation."""
-    return storage_class(dataset) in _SEGMENTATIONS
+    return storage_class(dataset) in _SEGMENTATION_CLASSES
 
 
 def _is_volume(dataset: Dataset) -> bool:
-    return storage_class(dataset) in _VOLUMES or dataset.get("DimensionOrganizationType") == "3D"
+    return storage_class(dataset) in _VOLUME_CLASSES or dataset.get("DimensionOrganizationType") == "3D"
 
 
-def read_frames_metadata(dataset: Dataset, path: str, count: int) -> tuple[Frame, ...]:
-    """Describe the ``count`` frames of a file, in the order in which they are stored."""
-    scan = (str(dataset.get(keyword) or "") for keyword in ("PatientID", "StudyInstanceUID", "SeriesDescription"))
-    common: dict[str, Any] = {
+def read_frames_metadata(dataset: Dataset, path: str, num_frames: int) -> tuple[Frame, ...]:
+    """Return the metadata of each frame of a file, in the order in which they are stored."""
+    scan_identifiers = (
+        str(dataset.get(keyword) or "") for keyword in ("PatientID", "StudyInstanceUID", "SeriesDescription")
+    )
+    file_fields: dict[str, Any] = {
         "path": path,
         "instance": instance_name(dataset.get("SOPInstanceUID")),
         "series": pseudonym("series", f"{dataset.get('PatientID') or ''} {dataset.get('SeriesInstanceUID') or ''}"),
-        "scan": pseudonym("series", " ".join(scan)),
+        "scan": pseudonym("series", " ".join(scan_identifiers)),
         "series_number": _first_number(dataset.get("SeriesNumber")),
         "size": tuple(parse_numbers([dataset.get("Rows"), dataset.get("Columns")])),
         "reference": pseudonym("series", str(dataset.get("FrameOfReferenceUID") or "")),
         "phases": _first_number(dataset.get("CardiacNumberOfImages")),
         "continued": bool(dataset.get("ConcatenationUID")),
     }
-    pointers = [item.get("DimensionIndexPointer") for item in dataset.get("DimensionIndexSequence") or ()]
-    levels = _per_frame_vector(dataset, count, "SliceLocationVector", "GridFrameOffsetVector", "SliceVector")
-    slots = _per_frame_vector(dataset, count, "TimeSlotVector")
-    offset = _first_number(dataset.get("ConcatenationFrameOffsetNumber")) or 0
+    dimension_tags = [item.get("DimensionIndexPointer") for item in dataset.get("DimensionIndexSequence") or ()]
+    slice_levels = _per_frame_vector(dataset, num_frames, *_SLICE_VECTORS)
+    time_slots = _per_frame_vector(dataset, num_frames, "TimeSlotVector")
+    concatenation_offset = _first_number(dataset.get("ConcatenationFrameOffsetNumber")) or 0
     is_volume = _is_volume(dataset)
-    is_single_frame = count == 1 and not common["continued"]
+    is_single_frame = num_frames == 1 and not file_fields["continued"]
     frames = []
-    for index in range(count):
-        fields = _read_frame_fields(dataset, index, pointers)
-        if levels:
-            fields |= {"level": levels[index], "position": ()}  # the file's position is that of its first frame
-        elif (
-            is_volume
-            and fields["level"] is None
-            and not (fields["position"] and len(_per_frame_groups(dataset)) == count)
-        ):
+    for index in range(num_frames):
+        fields = _read_frame_fields(dataset, index, dimension_tags)
+        has_own_position = fields["position"] and len(_per_frame_groups(dataset)) == num_frames
+        if slice_levels:
+            fields |= {"level": slice_levels[index], "position": ()}  # the file's position is that of its first frame
+        elif is_volume and fields["level"] is None and not has_own_position:
             # A volume that does not locate each frame: count every stored frame as a slice of its own.
             fields |= {"level": index, "position": ()}
-        if slots:
-            fields["phase"] = slots[index]
-        number = _first_number(dataset.get("InstanceNumber")) if is_single_frame else offset + index + 1
-        frames.append(Frame(stored=index, number=number, **common, **fields))
+        if time_slots:
+            fields["phase"] = time_slots[index]
+        number = _first_number(dataset.get("InstanceNumber")) if is_single_frame else concatenation_offset + index + 1
+        frames.append(Frame(stored=index, number=number, **file_fields, **fields))
     return tuple(frames)
 
 
@@ -166,70 +165,109 @@ def _per_frame_groups(dataset: Dataset) -> Any:
     return dataset.get("PerFrameFunctionalGroupsSequence") or ()
 
 
-def _read_frame_fields(dataset: Dataset, stored: int, pointers: list[Any]) -> dict[str, Any]:
+def _read_frame_fields(dataset: Dataset, frame_index: int, dimension_tags: list[Any]) -> dict[str, Any]:
     """Return the fields of a `Frame` that may differ within a file.
 
-    ``stored`` is the index of the frame in the file. ``pointers`` holds, for each dimension of an enhanced file, the
-    tag of the element that the dimension indexes, which shows whether it is time or space.
+    An enhanced file gives each frame an index along each of its *dimensions*. ``dimension_tags`` holds the tag of the
+    element that each dimension indexes, which shows whether it is time or space.
     """
-    lookup = header.frame_lookup(dataset, stored)
+    lookup = header.frame_lookup(dataset, frame_index)
+    index_values = parse_numbers(lookup("DimensionIndexValues", _FRAME_CONTENT_GROUP))
+    tagged_indices = list(zip(dimension_tags, index_values, strict=False))
+    temporal_indices = [index for tag, index in tagged_indices if tag in _TEMPORAL_POINTERS]
+    spatial_indices = [index for tag, index in tagged_indices if tag in _SPATIAL_POINTERS]
+    non_temporal_indices = [index for tag, index in tagged_indices if tag not in _TEMPORAL_POINTERS]
+    return {
+        **_read_contrast_fields(dataset, lookup),
+        **_read_geometry_fields(dataset, lookup, spatial_indices),
+        "trigger_ms": _read_trigger_ms(lookup),
+        "phase": _read_phase(dataset, lookup, temporal_indices),
+        "clock_s": _read_time_of_day_s(dataset, lookup),
+        "repeats": _read_acquisition_identifiers(dataset, lookup, non_temporal_indices),
+        "rescale": header.read_rescale(lookup),
+    }
 
-    def read_vector(count: int, keyword: str, group: str) -> tuple[float, ...]:
-        components = parse_numbers(lookup(keyword, group))
-        return tuple(components) if len(components) == count else ()
 
-    # Pairs of a dimension's tag and this frame's index along that dimension.
-    indices = list(zip(pointers, parse_numbers(lookup("DimensionIndexValues", _CONTENT)), strict=False))
-    kind = (
+def _read_contrast_fields(dataset: Dataset, lookup: header.Lookup) -> dict[str, Any]:
+    """Return the image type, the echo time and the inversion time of a frame."""
+    image_type = (
         lookup("FrameType", "MRImageFrameTypeSequence") or dataset.get("ImageType"),
         lookup("ComplexImageComponent", "MRImageFrameTypeSequence"),
         dataset.get("EchoNumbers"),
     )
-    repeats = (
-        lookup("StackID", _CONTENT),
-        lookup("InStackPositionNumber", _CONTENT),
-        lookup("VelocityEncodingDirection", "MRVelocityEncodingSequence"),
-        dataset.get("SequenceName"),
-        lookup("FrameAcquisitionNumber", _CONTENT) or dataset.get("AcquisitionNumber"),
-        [index for pointer, index in indices if pointer not in _TEMPORAL_POINTERS],
-    )
-    percent = _first_number(lookup("NominalPercentageOfCardiacPhase", _CARDIAC))
-    index = _first_number(
-        lookup("TemporalPositionIndex", _CONTENT),
-        dataset.get("TemporalPositionIdentifier"),
-        lookup("TemporalPositionTimeOffset", "TemporalPositionSequence"),
-        *(number for pointer, number in indices if pointer in _TEMPORAL_POINTERS),
-    )
     return {
-        "kind": tuple(str(value or "") for value in kind),
+        "kind": tuple(str(value or "") for value in image_type),
         "echo_ms": _first_number(lookup("EffectiveEchoTime", "MREchoSequence"), dataset.get("EchoTime")),
         "inversion_ms": _first_number(lookup("InversionTimes", "MRModifierSequence"), dataset.get("InversionTime")),
-        "position": read_vector(3, "ImagePositionPatient", "PlanePositionSequence")
-        or read_vector(3, "ImagePositionVolume", "PlanePositionVolumeSequence"),
-        "orientation": read_vector(6, "ImageOrientationPatient", "PlaneOrientationSequence"),
-        "spacing": read_vector(2, "PixelSpacing", "PixelMeasuresSequence"),
+    }
+
+
+def _read_geometry_fields(dataset: Dataset, lookup: header.Lookup, spatial_indices: list[float]) -> dict[str, Any]:
+    """Return the position, orientation, pixel spacing, thickness and slice level of a frame."""
+
+    def read_vector(keyword: str, group: str, length: int) -> tuple[float, ...]:
+        components = parse_numbers(lookup(keyword, group))
+        return tuple(components) if len(components) == length else ()
+
+    position = read_vector("ImagePositionPatient", "PlanePositionSequence", length=3)
+    return {
+        "position": position or read_vector("ImagePositionVolume", "PlanePositionVolumeSequence", length=3),
+        "orientation": read_vector("ImageOrientationPatient", "PlaneOrientationSequence", length=6),
+        "spacing": read_vector("PixelSpacing", "PixelMeasuresSequence", length=2),
         "thickness": _first_number(lookup("SliceThickness", "PixelMeasuresSequence")),
         "level": _first_number(
-            dataset.get("SliceLocation"),
-            lookup("InStackPositionNumber", _CONTENT),
-            *(index for pointer, index in indices if pointer in _SPATIAL_POINTERS),
+            dataset.get("SliceLocation"), lookup("InStackPositionNumber", _FRAME_CONTENT_GROUP), *spatial_indices
         ),
-        "trigger_ms": _first_number(
-            lookup("NominalCardiacTriggerDelayTime", _CARDIAC),
-            lookup("ActualCardiacTriggerDelayTime", _CARDIAC),
-            lookup("TriggerTime", "UnassignedPerFrameConvertedAttributesSequence"),
-        ),
-        # One sort key for both: percentages stay below 1000, so they only order frames of the same temporal position.
-        "phase": index if percent is None else 1000 * (index or 0) + percent,
-        # A date-time begins with the 8 digits of its date (YYYYMMDD), which are cut off.
-        "clock_s": _parse_time(
-            str(lookup("FrameReferenceDateTime", _CONTENT) or lookup("FrameAcquisitionDateTime", _CONTENT) or "")[8:]
-            or str(dataset.get("AcquisitionTime") or "")
-            or str(dataset.get("AcquisitionDateTime") or "")[8:]
-        ),
-        "repeats": tuple(str(value or "") for value in repeats),
-        "rescale": header.read_rescale(lookup),
     }
+
+
+def _read_trigger_ms(lookup: header.Lookup) -> float | None:
+    return _first_number(
+        lookup("NominalCardiacTriggerDelayTime", _CARDIAC_GROUP),
+        lookup("ActualCardiacTriggerDelayTime", _CARDIAC_GROUP),
+        lookup("TriggerTime", "UnassignedPerFrameConvertedAttributesSequence"),
+    )
+
+
+def _read_phase(dataset: Dataset, lookup: header.Lookup, temporal_indices: list[float]) -> float | None:
+    """Return a key that sorts frames by temporal position, and then by percentage of the cardiac cycle."""
+    percentage = _first_number(lookup("NominalPercentageOfCardiacPhase", _CARDIAC_GROUP))
+    temporal_position = _first_number(
+        lookup("TemporalPositionIndex", _FRAME_CONTENT_GROUP),
+        dataset.get("TemporalPositionIdentifier"),
+        lookup("TemporalPositionTimeOffset", "TemporalPositionSequence"),
+        *temporal_indices,
+    )
+    if percentage is None:
+        return temporal_position
+    return 1000 * (temporal_position or 0) + percentage  # percentages stay below 1000
+
+
+def _read_time_of_day_s(dataset: Dataset, lookup: header.Lookup) -> float | None:
+    """Return when a frame was acquired, in seconds since midnight: by its own date-time, else by that of the file."""
+    frame_datetime = lookup("FrameReferenceDateTime", _FRAME_CONTENT_GROUP) or lookup(
+        "FrameAcquisitionDateTime", _FRAME_CONTENT_GROUP
+    )
+    return _parse_time(
+        str(frame_datetime or "")[_DATE_DIGITS:]
+        or str(dataset.get("AcquisitionTime") or "")
+        or str(dataset.get("AcquisitionDateTime") or "")[_DATE_DIGITS:]
+    )
+
+
+def _read_acquisition_identifiers(
+    dataset: Dataset, lookup: header.Lookup, non_temporal_indices: list[float]
+) -> tuple[str, ...]:
+    """Return the values that may distinguish two acquisitions of one slice, as texts."""
+    values = (
+        lookup("StackID", _FRAME_CONTENT_GROUP),
+        lookup("InStackPositionNumber", _FRAME_CONTENT_GROUP),
+        lookup("VelocityEncodingDirection", "MRVelocityEncodingSequence"),
+        dataset.get("SequenceName"),
+        lookup("FrameAcquisitionNumber", _FRAME_CONTENT_GROUP) or dataset.get("AcquisitionNumber"),
+        non_temporal_indices,
+    )
+    return tuple(str(value or "") for value in values)
 
 
 def _first_number(*values: Any) -> float | None:
@@ -240,11 +278,11 @@ def _first_number(*values: Any) -> float | None:
     return None
 
 
-def _per_frame_vector(dataset: Dataset, count: int, *keywords: str) -> list[float]:
+def _per_frame_vector(dataset: Dataset, num_frames: int, *keywords: str) -> list[float]:
     """Return the first of these elements that holds a number for each frame."""
     for keyword in keywords:
         vector = parse_numbers(dataset.get(keyword))
-        if count > 1 and len(vector) == count:
+        if num_frames > 1 and len(vector) == num_frames:
             return vector
     return []
 

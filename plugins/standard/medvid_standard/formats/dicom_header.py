@@ -8,7 +8,7 @@ import itertools
 import math
 import re
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from medvid.cohort.header_aliases import TRAIT, UNISSUED
 from medvid.cohort.pseudonyms import pseudonym
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 __all__ = ["is_placeholder", "patient_pseudonym", "study_pseudonym"]
 
-_PALETTE = ("Red", "Green", "Blue")
-_WINDOW = ("WindowCenter", "WindowWidth", "VOILUTFunction", "VOILUTSequence")
+_PALETTE_COLOURS = ("Red", "Green", "Blue")
+_WINDOW_KEYWORDS = ("WindowCenter", "WindowWidth", "VOILUTFunction", "VOILUTSequence")
 TAGS = (
     *("PatientID", "StudyInstanceUID", "SequenceOfUltrasoundRegions", "PixelSpacing", "NumberOfFrames"),
     *("FrameIncrementPointer", "FrameTime", "FrameTimeVector", "CineRate", "RecommendedDisplayFrameRate"),
@@ -29,18 +29,18 @@ TAGS = (
     *("SeriesInstanceUID", "InstanceNumber", "TriggerTime", "ImagePositionPatient", "ImageType"),
     *("IssuerOfPatientID", "Modality", "SOPClassUID", "PaletteColorLookupTableUID", "ViewName", "ViewCodeSequence"),
     *("PixelAspectRatio", "PatientName", "PatientBirthDate"),
-    *_WINDOW,
-    *(f"{colour}PaletteColorLookupTableDescriptor" for colour in _PALETTE),
-    *(f"{colour}PaletteColorLookupTableData" for colour in _PALETTE),
-    *(f"Segmented{colour}PaletteColorLookupTableData" for colour in _PALETTE),
+    *_WINDOW_KEYWORDS,
+    *(f"{colour}PaletteColorLookupTableDescriptor" for colour in _PALETTE_COLOURS),
+    *(f"{colour}PaletteColorLookupTableData" for colour in _PALETTE_COLOURS),
+    *(f"Segmented{colour}PaletteColorLookupTableData" for colour in _PALETTE_COLOURS),
     *("SharedFunctionalGroupsSequence", "PerFrameFunctionalGroupsSequence"),
 )
 """Keywords of the elements that are read."""
 
 _SECONDARY_CAPTURE = "7"
-_PLAYBACK = "RecommendedDisplayFrameRate"
-_FRAME_TIME = 0x00181063  # the tag of FrameTime
-_PLACEHOLDER = re.compile(
+_PLAYBACK_RATE = "RecommendedDisplayFrameRate"
+_FRAME_TIME_TAG = 0x00181063  # the tag of FrameTime
+_PLACEHOLDER_ID = re.compile(
     r"(anon(ym(ous|i[sz]ed)?)?|deidentified|unknown|removed|redacted|none|null|na|no|dummy|x{3,})?(patient)?(id)?",
     re.IGNORECASE,
 )
@@ -51,6 +51,13 @@ IDENTIFIERS = (
     *("StudyInstanceUID", "SeriesInstanceUID", "SOPInstanceUID"),
 )
 """Elements after which exported files are often named; they are read only to detect such file names."""
+
+
+class _FrameTiming(NamedTuple):
+    """A frame rate, and the time of each frame if they are unevenly spaced."""
+
+    fps: float
+    times_s: tuple[float, ...] = ()
 
 
 def read_text(dataset: Dataset, keyword: str) -> str:
@@ -110,10 +117,12 @@ def list_aliases(dataset: Dataset) -> tuple[str, ...]:
     aliases = [UNISSUED + unissued_patient(dataset)] if read_text(dataset, "IssuerOfPatientID") else []
     # Anonymisers make names from the id or from a counter, and round birth dates to the first of January.
     name = re.sub(r"[\W_]", "", read_text(dataset, "PatientName").casefold())
-    if name.isalpha() and patient_id not in name:
+    is_real_name = name.isalpha() and patient_id not in name
+    if is_real_name:
         aliases.append(TRAIT + pseudonym("name", name))
     birth_date = read_text(dataset, "PatientBirthDate")
-    if birth_date.strip("0") and not birth_date.endswith("0101"):
+    is_real_birth_date = bool(birth_date.strip("0")) and not birth_date.endswith("0101")
+    if is_real_birth_date:
         aliases.append(TRAIT + pseudonym("birth date", birth_date))
     return tuple(aliases)
 
@@ -121,7 +130,7 @@ def list_aliases(dataset: Dataset) -> tuple[str, ...]:
 def is_placeholder(dataset: Dataset) -> bool:
     """Whether `PatientID` is a word that anonymisers write for everybody, and so no id."""
     name = read_text(dataset, "PatientID")
-    return bool(name) and _PLACEHOLDER.fullmatch(re.sub(r"[\W_]", "", name)) is not None
+    return bool(name) and _PLACEHOLDER_ID.fullmatch(re.sub(r"[\W_]", "", name)) is not None
 
 
 def study_pseudonym(dataset: Dataset) -> str:
@@ -174,51 +183,54 @@ def pixel_aspect(dataset: Dataset, mm: tuple[float, float] | None) -> float:
     return sides[1] / sides[0] if len(sides) == 2 and min(sides) > 0 else 1.0
 
 
-def read_timing(dataset: Dataset, frames: int) -> CineInfo:
+def read_timing(dataset: Dataset, num_frames: int) -> CineInfo:
     """Return the frame rate, the time of each frame if they are uneven, and warnings about unreliable timing."""
-    timings = _list_timings(dataset, frames)
+    timings = _list_timings(dataset, num_frames)
     notes = []
-    if frames > 1 and any(parse_numbers(dataset.get("FrameTimeVector"))) and "FrameTimeVector" not in timings:
+    has_time_vector = num_frames > 1 and any(parse_numbers(dataset.get("FrameTimeVector")))
+    if has_time_vector and "FrameTimeVector" not in timings:
         notes.append("FrameTimeVector does not give a time for every frame and is ignored")
     if not timings:
-        return CineInfo(frames, notes=tuple(notes))
+        return CineInfo(num_frames, notes=tuple(notes))
     used_keyword, (fps, times_s) = next(iter(timings.items()))
-    if used_keyword == _PLAYBACK:
-        notes.append(f"the only frame rate is {_PLAYBACK}, which may not be that of the recording")
-    notes += [
-        f"{used_keyword} and {keyword} give different frame rates: {used_keyword} is used"
-        for keyword, (other_fps, _) in timings.items()
-        if keyword != _PLAYBACK and abs(other_fps - fps) > max(0.1 * fps, 1.0)  # CineRate is a whole number
-    ]
-    warnings = tuple(notes) if frames > 1 else ()
-    return CineInfo(frames, fps, times_s=times_s, notes=warnings, has_playback_rate=used_keyword == _PLAYBACK)
+    if used_keyword == _PLAYBACK_RATE:
+        notes.append(f"the only frame rate is {_PLAYBACK_RATE}, which may not be that of the recording")
+    tolerance_fps = max(0.1 * fps, 1.0)  # CineRate is a whole number
+    for keyword, timing in timings.items():
+        if keyword != _PLAYBACK_RATE and abs(timing.fps - fps) > tolerance_fps:
+            notes.append(f"{used_keyword} and {keyword} give different frame rates: {used_keyword} is used")
+    warnings = tuple(notes) if num_frames > 1 else ()
+    return CineInfo(num_frames, fps, times_s=times_s, notes=warnings, has_playback_rate=used_keyword == _PLAYBACK_RATE)
 
 
-def _list_timings(dataset: Dataset, frames: int) -> dict[str, tuple[float, tuple[float, ...]]]:
+def _list_timings(dataset: Dataset, num_frames: int) -> dict[str, _FrameTiming]:
     """Return the timing by each element that states one, the most reliable first (PS3.3 C.7.6.5).
 
     `FrameTimeVector` contains the ms between a frame and the one before (its first value is meaningless), `FrameTime`
     the ms between any two. If they disagree, `FrameIncrementPointer` decides. Zeros count as unknown.
     """
-    timings: dict[str, tuple[float, tuple[float, ...]]] = {}
+    timings: dict[str, _FrameTiming] = {}
     intervals_ms = parse_numbers(dataset.get("FrameTimeVector"))
-    if len(intervals_ms) == frames > 1 and min(intervals_ms[1:]) > 0:
-        timings["FrameTimeVector"] = timing_from_intervals(intervals_ms[1:])
-    if (interval := parse_numbers(dataset.get("FrameTime"))) and interval[0] > 0:
-        constant_rate: tuple[float, tuple[float, ...]] = 1000 / interval[0], ()
-        differs = any(abs(fps / constant_rate[0] - 1) > 0.1 for fps, _ in timings.values())
-        points_to_frame_time = dataset.get("FrameIncrementPointer") == _FRAME_TIME
-        # The order of the dict is the priority. FrameTime goes first only if it disagrees with the vector by more than
-        # 10%, and FrameIncrementPointer names it.
-        timings = (
-            {"FrameTime": constant_rate, **timings}
-            if differs and points_to_frame_time
-            else {**timings, "FrameTime": constant_rate}
-        )
-    for keyword in ("CineRate", _PLAYBACK):
-        if (rate := parse_numbers(dataset.get(keyword))) and rate[0] > 0:
-            timings[keyword] = rate[0], ()
+    if len(intervals_ms) == num_frames > 1 and min(intervals_ms[1:]) > 0:
+        timings["FrameTimeVector"] = _FrameTiming(*timing_from_intervals(intervals_ms[1:]))
+    if frame_time_ms := _read_positive_number(dataset, "FrameTime"):
+        constant_timing = _FrameTiming(fps=1000 / frame_time_ms)
+        contradicts_vector = any(abs(timing.fps / constant_timing.fps - 1) > 0.1 for timing in timings.values())
+        points_to_frame_time = dataset.get("FrameIncrementPointer") == _FRAME_TIME_TAG
+        if contradicts_vector and points_to_frame_time:
+            timings = {"FrameTime": constant_timing, **timings}  # the first entry is used
+        else:
+            timings["FrameTime"] = constant_timing
+    for keyword in ("CineRate", _PLAYBACK_RATE):
+        if fps := _read_positive_number(dataset, keyword):
+            timings[keyword] = _FrameTiming(fps)
     return timings
+
+
+def _read_positive_number(dataset: Dataset, keyword: str) -> float | None:
+    """Return the first number of an element; None if there is none, or it is not positive."""
+    numbers = parse_numbers(dataset.get(keyword))
+    return numbers[0] if numbers and numbers[0] > 0 else None
 
 
 def timing_from_intervals(intervals_ms: list[float]) -> tuple[float, tuple[float, ...]]:

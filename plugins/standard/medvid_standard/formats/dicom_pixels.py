@@ -1,12 +1,13 @@
-"""Choose a decoder for DICOM pixel data, and convert frames to RGB. ``file_description`` is used in error messages.
+"""Choose a decoder for DICOM pixel data, and convert decoded frames to 8-bit RGB.
 
-8-bit grey is used as it is, and fewer bits are stretched to 8. More bits, or signed values, are rescaled frame by frame
-and pass through the grey window or look-up table of the cine's first frame (PS3.3 C.11.2; one for all, so that they
-stay comparable). A file that names none is refused: a guess would silently darken 10- and 12-bit recordings.
-MONOCHROME1 is inverted, YBR becomes RGB, a palette is looked up. In masks, pixels keep their raw integers; MONOCHROME1,
-whose white is 0, is inverted there too.
+- Unsigned grey of up to 8 bits is stretched to 0..255.
+- Grey of more bits, or signed values, is rescaled frame by frame, and then passes through the VOI window or look-up
+  table (PS3.3 C.11.2). All frames use that of the cine's first frame, so that they stay comparable. A file that has
+  none is refused: a guess would silently darken 10- and 12-bit recordings.
+- MONOCHROME1, whose white is 0, is inverted. Palette colours are looked up.
 
-pydicom's windowing ignores the windows in functional groups, and its palettes trust a bit depth that files misstate.
+pydicom's own functions are not used for this: its windowing ignores the windows in functional groups, and its palettes
+trust a bit depth that files misstate. A parameter ``file_description`` stands for the file in error messages.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -25,8 +26,8 @@ if TYPE_CHECKING:
     from pydicom.dataset import Dataset
     from pydicom.uid import UID
 
-_GREY = ("MONOCHROME1", "MONOCHROME2")
-_COLOUR = ("RGB", "YBR_FULL", "YBR_FULL_422", "YBR_ICT", "YBR_RCT")
+_GREY_INTERPRETATIONS = ("MONOCHROME1", "MONOCHROME2")
+_COLOUR_INTERPRETATIONS = ("RGB", "YBR_FULL", "YBR_FULL_422", "YBR_ICT", "YBR_RCT")
 _PALETTE = "PALETTE COLOR"
 _JPEG_12_BIT = "1.2.840.10008.1.2.4.51"
 _DECODERS = ("pydicom", "pillow", "pylibjpeg", "pyjpegls", "gdcm")  # in the same order everywhere: same pixels
@@ -64,7 +65,7 @@ def list_decoders(dataset: Dataset, file_description: str) -> list[str]:
 
 
 def _syntax_name(syntax: UID) -> str:
-    """The name of a transfer syntax; empty for text that is not one: in a damaged file it may be a person's name."""
+    """Return the name of a transfer syntax. Other text is not quoted: in a damaged file it may be a person's name."""
     return str(syntax.name) if syntax.is_transfer_syntax else "something unknown"
 
 
@@ -103,7 +104,15 @@ def bits_stored(dataset: Dataset) -> int:
 
 @dataclass(frozen=True)
 class Window:
-    """A VOI transform to display values: a centre and a width, or a look-up table that starts at value ``first``."""
+    """A VOI (values of interest) transform, from rescaled values to display grey levels.
+
+    Attributes:
+        center: WindowCenter.
+        width: WindowWidth.
+        function: VOILUTFunction: ``LINEAR``, ``LINEAR_EXACT`` or ``SIGMOID``.
+        table: a look-up table, uint8 [N], which is used instead of the three above.
+        first: the input value that the table's first entry maps.
+    """
 
     center: float = 0.0
     width: float = 0.0
@@ -111,7 +120,7 @@ class Window:
     table: Array | None = None
     first: int = 0
 
-    def grey(self, values: Array) -> Array:
+    def to_uint8(self, values: Array) -> Array:
         """Return rescaled values as uint8."""
         if self.table is not None:
             return _look_up(self.table, self.first, values)
@@ -128,15 +137,16 @@ def read_window(dataset: Dataset, frame: int = 0) -> Window | None:
         return lookup(keyword, "FrameVOILUTSequence") if value is None else value
 
     if tables := read_element("VOILUTSequence"):
-        count, first, bits = tables[0].LUTDescriptor
-        levels = _read_lut_entries(tables[0].LUTData, count, dataset) * (255 / (2**bits - 1))
-        return Window(table=np.round(levels).clip(0, 255).astype(np.uint8), first=first)
+        num_entries, first_mapped_value, bits = tables[0].LUTDescriptor
+        levels = _read_lut_entries(tables[0].LUTData, num_entries, dataset) * (255 / (2**bits - 1))
+        return Window(table=np.round(levels).clip(0, 255).astype(np.uint8), first=first_mapped_value)
     center = parse_numbers(read_element("WindowCenter"))
     width = parse_numbers(read_element("WindowWidth"))
     function = str(read_element("VOILUTFunction") or "LINEAR")
-    if not center or not width or width[0] <= 0 or (width[0] < 1 and function == "LINEAR"):
+    if not center or not width:
         return None
-    return Window(center[0], width[0], function)
+    is_valid_width = width[0] >= 1 if function == "LINEAR" else width[0] > 0
+    return Window(center[0], width[0], function) if is_valid_width else None
 
 
 def is_shown_as_stored(dataset: Dataset) -> bool:
@@ -146,7 +156,7 @@ def is_shown_as_stored(dataset: Dataset) -> bool:
 
 def needs_window(dataset: Dataset) -> bool:
     """Whether this is grey MR of high bit depth. It has no absolute scale, so a window may come from its values."""
-    is_grey = dataset.PhotometricInterpretation in _GREY
+    is_grey = dataset.PhotometricInterpretation in _GREY_INTERPRETATIONS
     return dataset.get("Modality") == "MR" and is_grey and not is_shown_as_stored(dataset)
 
 
@@ -158,7 +168,7 @@ def cine_window(dataset: Dataset, frame: int, rescales: Iterable[tuple[float, fl
         frame: the number of that frame in the file.
         rescales: slope and intercept of each frame; only looked at for pixels of 8 bits or fewer.
     """
-    if dataset.PhotometricInterpretation not in _GREY:
+    if dataset.PhotometricInterpretation not in _GREY_INTERPRETATIONS:
         return None
     if not is_shown_as_stored(dataset):
         return read_window(dataset, frame)
@@ -179,15 +189,16 @@ def make_rgb_converter(dataset: Dataset, file_description: str, window: Window |
     palette = _read_palette(dataset) if photometric == _PALETTE else None
 
     def convert(pixels: Array, frame: int) -> Array:
-        if photometric in _GREY:
+        if photometric in _GREY_INTERPRETATIONS:
             grey = _to_grey_bytes(pixels, dataset, frame, window, file_description)
             return np.stack([255 - grey if photometric == "MONOCHROME1" else grey] * 3, axis=-1)
         if palette is not None:
-            return _look_up(palette, dataset.RedPaletteColorLookupTableDescriptor[1], pixels)
-        if photometric not in _COLOUR or pixels.dtype != np.uint8:
-            raise DataError(  # the kind is a term of the standard: pydicom has already refused all others
+            first_mapped_value = dataset.RedPaletteColorLookupTableDescriptor[1]
+            return _look_up(palette, first_mapped_value, pixels)
+        if photometric not in _COLOUR_INTERPRETATIONS or pixels.dtype != np.uint8:
+            raise DataError(  # quoting the value is safe: pydicom has already refused all that are not in the standard
                 f"The {file_description} holds {photometric} pixels of {bits_stored(dataset)} bits, which are not "
-                f"supported; grey, and {', '.join((_PALETTE, *_COLOUR))} of 8 bits are. Convert it to RGB."
+                f"supported; grey, and {', '.join((_PALETTE, *_COLOUR_INTERPRETATIONS))} of 8 bits are. Convert it to RGB."
             )
         return pixels
 
@@ -199,16 +210,16 @@ def _read_palette(dataset: Dataset) -> Array:
 
     Files declare 8 bits for 16-bit entries (PS3.3 C.7.6.3.1.5), and the reverse, so the values decide the bit depth.
     """
-    count = dataset.RedPaletteColorLookupTableDescriptor[0]
+    num_entries = dataset.RedPaletteColorLookupTableDescriptor[0]
     if "RedPaletteColorLookupTableData" in dataset:
         tables = (dataset[f"{colour}PaletteColorLookupTableData"].value for colour in ("Red", "Green", "Blue"))
-        colours = np.stack([_read_lut_entries(table, count, dataset) for table in tables], -1)
+        colours = np.stack([_read_lut_entries(table, num_entries, dataset) for table in tables], -1)
     else:
-        colours = _expand_segmented_palette(dataset, count % 2**16 or 2**16)
+        colours = _expand_segmented_palette(dataset, num_entries % 2**16 or 2**16)
     return (colours >> 8 if colours.max() > 255 else colours).astype(np.uint8)
 
 
-def _expand_segmented_palette(dataset: Dataset, count: int) -> Array:
+def _expand_segmented_palette(dataset: Dataset, num_entries: int) -> Array:
     """Expand a segmented palette (PS3.3 C.7.9.2) to [N,3]."""
     from pydicom.dataset import Dataset
     from pydicom.pixels.processing import apply_color_lut
@@ -219,24 +230,24 @@ def _expand_segmented_palette(dataset: Dataset, count: int) -> Array:
     palette_only.file_meta = dataset.file_meta
     # The data begins with the opcode 0 and a length that is not 0. So two zero bytes are a single 16-bit opcode.
     is_16_bit = dataset.SegmentedRedPaletteColorLookupTableData[:2] == b"\0\0"
-    palette_only.add_new("RedPaletteColorLookupTableDescriptor", "US", [count % 2**16, 0, 16 if is_16_bit else 8])
-    return apply_color_lut(np.arange(count), palette_only)
+    palette_only.add_new("RedPaletteColorLookupTableDescriptor", "US", [num_entries % 2**16, 0, 16 if is_16_bit else 8])
+    return apply_color_lut(np.arange(num_entries), palette_only)
 
 
-def _read_lut_entries(data: Any, count: int, dataset: Dataset) -> Array:
+def _read_lut_entries(data: Any, num_entries: int, dataset: Dataset) -> Array:
     """Return the entries of a look-up table, which holds numbers, or bytes with one or two for each entry."""
-    count = count % 2**16 or 2**16  # unsigned even among signed pixels; 0 stands for 65,536
+    num_entries = num_entries % 2**16 or 2**16  # unsigned even among signed pixels; 0 stands for 65,536
     if not isinstance(data, bytes):
-        return np.atleast_1d(np.asarray(data, np.int64))[:count]
+        return np.atleast_1d(np.asarray(data, np.int64))[:num_entries]
     words = np.frombuffer(data, "<u2" if dataset.file_meta.TransferSyntaxUID.is_little_endian else ">u2")
     # If there are too few 16-bit words for the entries, but enough bytes, each word packs two 8-bit entries.
-    entries = words.astype("<u2").view(np.uint8) if len(words) < count <= len(data) else words
-    return entries[:count].astype(np.int64)
+    entries = words.astype("<u2").view(np.uint8) if len(words) < num_entries <= len(data) else words
+    return entries[:num_entries].astype(np.int64)
 
 
-def _look_up(table: Array, first: int, values: Array) -> Array:
+def _look_up(table: Array, first_mapped_value: int, values: Array) -> Array:
     """Return the entry of each value; values outside the table get its first or last entry."""
-    return np.asarray(table.take(values.astype(np.int64) - first, axis=0, mode="clip"))
+    return np.asarray(table.take(values.astype(np.int64) - first_mapped_value, axis=0, mode="clip"))
 
 
 def _to_grey_bytes(pixels: Array, dataset: Dataset, frame: int, window: Window | None, file_description: str) -> Array:
@@ -250,15 +261,15 @@ def _to_grey_bytes(pixels: Array, dataset: Dataset, frame: int, window: Window |
             "not say which value is black and which is white. Give it a WindowCenter and WindowWidth, or convert "
             "it to 8 bits with the window you want."
         )
-    return window.grey(rescale_frame(pixels, dataset, frame))
+    return window.to_uint8(rescale_frame(pixels, dataset, frame))
 
 
 def rescale_frame(pixels: Array, dataset: Dataset, frame: int) -> Array:
     """Apply the Modality LUT, or rescale slope and intercept, to a stored frame."""
     lookup = header.frame_lookup(dataset, frame)
     if tables := lookup("ModalityLUTSequence", "PixelValueTransformationSequence"):
-        count, first, _ = tables[0].LUTDescriptor
-        return _look_up(_read_lut_entries(tables[0].LUTData, count, dataset), first, pixels)
+        num_entries, first_mapped_value, _ = tables[0].LUTDescriptor
+        return _look_up(_read_lut_entries(tables[0].LUTData, num_entries, dataset), first_mapped_value, pixels)
     slope, intercept = header.read_rescale(lookup)
     return pixels * slope + intercept
 

@@ -28,13 +28,11 @@ if TYPE_CHECKING:
     from pydicom.dataset import Dataset
 
 _GROUPS = ("SharedFunctionalGroupsSequence", "PerFrameFunctionalGroupsSequence")
-_PLANE_KEYWORDS = ("ImagePositionPatient", "ImageOrientationPatient", "PixelSpacing")
-_MACROS = ("PlanePositionSequence", "PlaneOrientationSequence", "PixelMeasuresSequence")
 _KEYWORDS = (
     *("SegmentationType", "SegmentSequence", "SegmentsOverlap", "MaximumFractionalValue", "PixelPaddingValue"),
     *("SourceImageSequence", "ReferencedSeriesSequence", "FrameOfReferenceUID", "Manufacturer", *_GROUPS),
 )
-_DAMAGED = "The DICOM Segmentation is truncated or damaged. Copy it again from its source, or export it again."
+_DAMAGED_ERROR = "The DICOM Segmentation is truncated or damaged. Copy it again from its source, or export it again."
 
 
 @dataclass(frozen=True, repr=False)
@@ -95,15 +93,18 @@ def _functional_group(dataset: Dataset, frame: int, keyword: str) -> Sequence[Da
     return shared_groups[0].get(keyword) or ()
 
 
-def _read_numbers(dataset: Dataset, frame: int, macro: str, keyword: str) -> list[float]:
+def _read_numbers(dataset: Dataset, frame: int, group: str, keyword: str) -> list[float]:
     """The numbers in an element of a frame's functional group, or else of the image."""
-    items = _functional_group(dataset, frame, macro)
+    items = _functional_group(dataset, frame, group)
     return parse_numbers(items[0].get(keyword) if items else dataset.get(keyword))
 
 
 def _read_plane(dataset: Dataset, frame: int) -> Plane | None:
     """Where a frame lies; None unless position, orientation and spacing are all valid."""
-    return build_plane(*(_read_numbers(dataset, frame, *names) for names in zip(_MACROS, _PLANE_KEYWORDS, strict=True)))
+    position = _read_numbers(dataset, frame, "PlanePositionSequence", "ImagePositionPatient")
+    orientation = _read_numbers(dataset, frame, "PlaneOrientationSequence", "ImageOrientationPatient")
+    spacing = _read_numbers(dataset, frame, "PixelMeasuresSequence", "PixelSpacing")
+    return build_plane(position, orientation, spacing)
 
 
 def read_segmentation_header(path: str) -> Segmentation:
@@ -120,49 +121,59 @@ def _cached_header(file: FileVersion, key: str) -> Segmentation:
     """Parse a header. ``key`` only separates the cache's entries: pseudonyms depend on the pseudonymisation key."""
     with dicom.open_header(file.path, _KEYWORDS) as (dataset, stream):
         size = (int(dataset.Rows), int(dataset.Columns))
-        count = int(dataset.get("NumberOfFrames") or 1)
-        start = _find_bits(stream, file.size, dataset, count * size[0] * size[1])
-        if len(dataset.get(_GROUPS[1]) or ()) not in (0, count) or count > file.size:
-            raise DataError(_DAMAGED)
-        kind = dataset.get("SegmentationType")
+        num_frames = int(dataset.get("NumberOfFrames") or 1)
+        pixel_offset = _find_bit_packed_pixels(stream, file.size, dataset, num_pixels=num_frames * size[0] * size[1])
+        num_described_frames = len(dataset.get("PerFrameFunctionalGroupsSequence") or ())
+        if num_described_frames not in (0, num_frames) or num_frames > file.size:
+            raise DataError(_DAMAGED_ERROR)
+
+        segmentation_type = dataset.get("SegmentationType")
+        is_label_map = segmentation_type == "LABELMAP"
         segments = dataset.get("SegmentSequence") or ()
-        automatic = [
+        automatic_numbers = [
             int(segment.SegmentNumber) for segment in segments if segment.get("SegmentAlgorithmType") == "AUTOMATIC"
         ]
-        labels = {int(segment.SegmentNumber): _segment_label(segment) for segment in segments}
-        background_values: set[int] = set()
-        if kind == "LABELMAP":
-            # The background is a segment of that name, and the padding value; if there is neither, it is 0.
-            background_values = {number for number, label in labels.items() if label.lower() == "background"}
-            background_values = {*background_values, *map(int, parse_numbers(dataset.get("PixelPaddingValue")))} or {0}
-            labels = {number: label for number, label in labels.items() if number not in background_values}
-        layers = tuple(_read_layer(dataset, frame, labels, kind == "LABELMAP") for frame in range(count))
-        series = dataset.get("ReferencedSeriesSequence") or ()
-        referenced_images = [
-            item for series_item in series for item in series_item.get("ReferencedInstanceSequence") or ()
-        ]
-        sources = [*_list_references([*referenced_images, *(dataset.get("SourceImageSequence") or ())])]
-        sources += [source for layer in layers for source in layer.sources]
+        all_labels = {int(segment.SegmentNumber): _segment_label(segment) for segment in segments}
+        background_values = _find_background_values(dataset, all_labels) if is_label_map else frozenset[int]()
+        labels = {number: label for number, label in all_labels.items() if number not in background_values}
+        layers = tuple(_read_layer(dataset, frame, labels, is_label_map) for frame in range(num_frames))
         max_fraction = parse_numbers(dataset.get("MaximumFractionalValue")) or [255]
         return Segmentation(
             size=size,
             labels=labels,
             layers=layers,
-            instances=frozenset(instance for instance, _ in sources),
+            instances=_collect_source_instances(dataset, layers),
             space=pseudonym("series", str(dataset.get("FrameOfReferenceUID") or "")),
-            may_overlap=kind != "LABELMAP" and dataset.get("SegmentsOverlap") != "NO",
-            threshold=max_fraction[0] / 2 if kind == "FRACTIONAL" else 0,
-            background_values=frozenset(background_values),
-            start=start,
-            predicted=dataset.get("Manufacturer") == "medvid" and len(automatic) == len(segments),
-            automatic=frozenset(automatic),
+            may_overlap=not is_label_map and dataset.get("SegmentsOverlap") != "NO",
+            threshold=max_fraction[0] / 2 if segmentation_type == "FRACTIONAL" else 0,
+            background_values=background_values,
+            start=pixel_offset,
+            predicted=dataset.get("Manufacturer") == "medvid" and len(automatic_numbers) == len(segments),
+            automatic=frozenset(automatic_numbers),
         )
 
 
-def _find_bits(stream: BinaryIO, size: int, dataset: Dataset, num_pixels: int) -> int | None:
+def _find_background_values(dataset: Dataset, labels: Mapping[int, str]) -> frozenset[int]:
+    """Return the background of a label map: any segment of that name, and the padding value; without either, 0."""
+    named_background = [number for number, label in labels.items() if label.lower() == "background"]
+    padding_values = map(int, parse_numbers(dataset.get("PixelPaddingValue")))
+    return frozenset({*named_background, *padding_values} or {0})
+
+
+def _collect_source_instances(dataset: Dataset, layers: Sequence[Layer]) -> frozenset[str]:
+    """Return the pseudonyms of all images that a Segmentation refers to, as a whole or in any of its frames."""
+    items: list[Dataset] = []
+    for series in dataset.get("ReferencedSeriesSequence") or ():
+        items.extend(series.get("ReferencedInstanceSequence") or ())
+    items.extend(dataset.get("SourceImageSequence") or ())
+    references = [*_list_references(items), *(source for layer in layers for source in layer.sources)]
+    return frozenset(instance for instance, _ in references)
+
+
+def _find_bit_packed_pixels(stream: BinaryIO, file_size: int, dataset: Dataset, num_pixels: int) -> int | None:
     """Return the byte offset of the pixels if they are uncompressed and have 1 bit each; else None.
 
-    ``stream`` is positioned at the pixel data element, and ``size`` is the file's size in bytes.
+    ``stream`` is positioned at the pixel data element, and ``file_size`` is the file's size in bytes.
 
     Raises:
         DataError: the file is too short for its uncompressed pixels, of whatever bit depth.
@@ -171,8 +182,8 @@ def _find_bits(stream: BinaryIO, size: int, dataset: Dataset, num_pixels: int) -
     if syntax.is_encapsulated or syntax.is_deflated:
         return None
     start = stream.tell() + (8 if syntax.is_implicit_VR else 12)  # after the element's tag, VR and length
-    if 8 * (size - start) < num_pixels * dataset.BitsAllocated:
-        raise DataError(_DAMAGED)
+    if 8 * (file_size - start) < num_pixels * dataset.BitsAllocated:
+        raise DataError(_DAMAGED_ERROR)
     return start if dataset.BitsAllocated == 1 else None
 
 
@@ -180,12 +191,12 @@ def _segment_label(segment: Dataset) -> str:
     return " ".join(str(segment.get("SegmentLabel") or "").split()) or f"segment{int(segment.SegmentNumber)}"
 
 
-def _read_layer(dataset: Dataset, frame: int, labels: Mapping[int, str], label_map: bool) -> Layer:
+def _read_layer(dataset: Dataset, frame: int, labels: Mapping[int, str], is_label_map: bool) -> Layer:
     """Describe one frame. If it names no segment, that is accepted only if there is just one, or in a label map."""
-    segment_numbers = _read_numbers(dataset, frame, "SegmentIdentificationSequence", "ReferencedSegmentNumber") or [
-        *labels
-    ]
-    if not label_map and (len(segment_numbers) != 1 or segment_numbers[0] not in labels):
+    referenced_numbers = _read_numbers(dataset, frame, "SegmentIdentificationSequence", "ReferencedSegmentNumber")
+    segment_numbers = referenced_numbers or [*labels]
+    names_one_segment = len(segment_numbers) == 1 and segment_numbers[0] in labels
+    if not is_label_map and not names_one_segment:
         raise DataError(
             f"Frame {frame + 1} of the DICOM Segmentation names none of its segments (ReferencedSegmentNumber). "
             "Export it again."
@@ -196,14 +207,15 @@ def _read_layer(dataset: Dataset, frame: int, labels: Mapping[int, str], label_m
     )
     phase = _read_numbers(dataset, frame, "FrameContentSequence", "TemporalPositionIndex")
     return Layer(
-        0 if label_map else int(segment_numbers[0]),
-        sources,
-        _read_plane(dataset, frame),
-        int(phase[0]) if phase else None,
+        segment=0 if is_label_map else int(segment_numbers[0]),
+        sources=sources,
+        plane=_read_plane(dataset, frame),
+        phase=int(phase[0]) if phase else None,
     )
 
 
 def _list_references(items: Sequence[Dataset]) -> tuple[tuple[str, int | None], ...]:
+    """Return the distinct pairs (SOP instance, frame number or None) that the items of a sequence refer to."""
     references: list[tuple[str, int | None]] = []
     for item in items:
         if instance := dicom_frames.instance_name(item.get("ReferencedSOPInstanceUID")):
@@ -219,7 +231,7 @@ def read_layers(path: str, frames: Sequence[int]) -> Iterator[Array]:
     segmentation = read_segmentation_header(path)
     if segmentation.start is not None:
         with dicom.guard_reading(path):
-            stored = np.memmap(path, np.uint8, "r", segmentation.start)
+            stored = np.memmap(path, np.uint8, mode="r", offset=segmentation.start)
         yield from (_unpack_frame(stored, frame, segmentation.size) for frame in frames)
         return
     with dicom.guard_reading(path):
@@ -236,10 +248,10 @@ def read_layers(path: str, frames: Sequence[int]) -> Iterator[Array]:
 
 def _unpack_frame(stored: Array, frame: int, size: tuple[int, int]) -> Array:
     """Unpack a frame, which may begin in the middle of a byte (PS3.5 8.1.1), where pydicom 3.0 raises an error."""
-    count = size[0] * size[1]
-    first, skipped = divmod(frame * count, 8)
-    bits = np.unpackbits(np.asarray(stored[first : first + count // 8 + 2]), bitorder="little")
-    return bits[skipped : skipped + count].reshape(size)
+    num_pixels = size[0] * size[1]
+    first_byte, skipped_bits = divmod(frame * num_pixels, 8)
+    bits = np.unpackbits(np.asarray(stored[first_byte : first_byte + num_pixels // 8 + 2]), bitorder="little")
+    return bits[skipped_bits : skipped_bits + num_pixels].reshape(size)
 
 
 @functools.lru_cache(maxsize=2)

@@ -38,22 +38,22 @@ _MIN_MARK_CONTRAST = 32
 _MIN_LETTER_BRIGHTNESS = 60
 """The smallest grey level of a letter."""
 
-_FLICKER = 6
+_JPEG_FLICKER_DIVISOR = 6
 """JPEG compression makes a static edge change by up to its contrast divided by this."""
 
-_MARGIN = 0.015
+_MARGIN_FRACTION = 0.015
 """The margin that is hidden around a mark, as a fraction of the longer side."""
 
-_TIP = 0.04
+_MAX_PROTRUSION_FRACTION = 0.04
 """How far thin tissue may protrude from the sector, as a fraction of the longer side."""
 
-_UPRIGHT = 0.6
+_MIN_HORIZONTAL_CONTRAST_RATIO = 0.6
 """Around a mark, the horizontal contrast exceeds this fraction of the vertical contrast."""
 
-_BAR = 0.15
+_MAX_BAR_WIDTH = 0.15
 """The largest width of a grey scale bar in its narrow direction, as a fraction of the image."""
 
-_PANEL = 0.3
+_MAX_PANEL_WIDTH = 0.3
 """The same for a banner or side panel."""
 
 _MIN_COMPONENT_FRACTION = 0.01
@@ -92,24 +92,21 @@ class Marks:
         """
         grey = np.stack([_brightest_channel(image) for image in images])  # blue letters are as bright as white
         size = grey.shape[1:]
-        brightest = grey.max(0)
         darkest = grey.min(0)
-        contrast = _local_contrast(darkest, (3, 3) if max(size) < 1000 else (5, 5))
-        static = brightest - darkest <= np.maximum(_MAX_STATIC_CHANGE, contrast // _FLICKER)
-        declared = _boxes_to_mask(regions, size) if regions else np.ones(size, bool)
-        marks = static & (contrast > _MIN_MARK_CONTRAST) & (darkest > _MIN_MARK_CONTRAST)
-        # Keep the candidates that are vertical strokes or lie near one, as the rest of a letter does.
-        marks &= _dilate(marks & _find_vertical_strokes(darkest), (9, 9))
-        sector, has_motion = _find_sector(grey, declared)
+        marks, is_static = _find_candidates(darkest, brightest=grey.max(0))
+        declared_sector = _boxes_to_mask(regions, size) if regions else np.ones(size, bool)
+        sector, has_motion = _find_sector(grey, declared_sector)
         sector |= _boxes_to_mask(strips, size)
-        lines = _find_text_lines(static & (darkest > 2 * _MIN_LETTER_BRIGHTNESS))
-        hidden = _cover_marks(marks, sector)
-        if not has_motion:  # tissue is static too: within the regions, only what looks like text is hidden
-            if not regions and not strips and (hidden.any() or lines.any()):
-                cause = "Nothing moves in the picture, and its header does not say where the sector is"
+        text_lines = _find_text_lines(is_static & (darkest > 2 * _MIN_LETTER_BRIGHTNESS))
+        hidden = _cover_marks(marks, protected=sector)
+        if not has_motion:
+            if not regions and not strips and (hidden.any() or text_lines.any()):
+                cause = "Nothing moves in the image, and its header does not say where the sector is"
                 raise DataError(f"{cause}: {Marks.UNSAFE}")
-            hidden = _cover_marks(marks, sector | _boxes_to_mask(regions, size)) | _cover_marks(lines, sector)
-        text = lines | _find_text_lines(hidden & (darkest > _MIN_LETTER_BRIGHTNESS))
+            # Tissue is static too, so within the declared regions only what looks like text is hidden.
+            hidden = _cover_marks(marks, protected=sector | _boxes_to_mask(regions, size))
+            hidden |= _cover_marks(text_lines, protected=sector)
+        text = text_lines | _find_text_lines(hidden & (darkest > _MIN_LETTER_BRIGHTNESS))
         return Marks(
             packed=zlib.compress(np.packbits(hidden).tobytes()),
             fraction=float(hidden.mean()),
@@ -122,6 +119,17 @@ class Marks:
         hidden = np.unpackbits(np.frombuffer(zlib.decompress(self.packed), np.uint8), count=height * width)
         images *= np.stack([1 - hidden.reshape(height, width)] * 3, axis=-1)
         return images
+
+
+def _find_candidates(darkest: Array, brightest: Array) -> tuple[Bools, Bools]:
+    """Return the pixels that may be marks, and all static pixels, from each pixel's extremes over time [H,W]."""
+    neighbourhood = (3, 3) if max(darkest.shape) < 1000 else (5, 5)
+    contrast = _local_contrast(darkest, neighbourhood)
+    is_static = brightest - darkest <= np.maximum(_MAX_STATIC_CHANGE, contrast // _JPEG_FLICKER_DIVISOR)
+    candidates = is_static & (contrast > _MIN_MARK_CONTRAST) & (darkest > _MIN_MARK_CONTRAST)
+    # Keep the candidates that are vertical strokes or lie near one, as the rest of a letter does.
+    candidates &= _dilate(candidates & _find_vertical_strokes(darkest), (9, 9))
+    return candidates, is_static
 
 
 def _brightest_channel(image: Array) -> Array:
@@ -151,14 +159,14 @@ def _find_vertical_strokes(image: Array) -> Bools:
     """Return a mask of vertical strokes, as in letters. Echoes are wider than deep, so skin and fascia have none."""
     vertical = _local_contrast(image, (3, 1))
     horizontal = _local_contrast(image, (1, 3))
-    is_mostly_horizontal = scipy.ndimage.uniform_filter(horizontal - _UPRIGHT * vertical, 7) > 0
+    is_mostly_horizontal = scipy.ndimage.uniform_filter(horizontal - _MIN_HORIZONTAL_CONTRAST_RATIO * vertical, 7) > 0
     strokes: Bools = (horizontal > _MIN_MARK_CONTRAST // 2) & is_mostly_horizontal
     return strokes
 
 
 def _cover_marks(marks: Bools, protected: Bools) -> Bools:
     """Cover marks with blocks, except in protected pixels. Blackened letters alone would be legible on grey."""
-    side = 2 * max(4, round(_MARGIN * max(marks.shape))) + 1
+    side = 2 * max(4, round(_MARGIN_FRACTION * max(marks.shape))) + 1
     return _dilate(marks & ~protected, (side, side)) & ~protected
 
 
@@ -169,34 +177,38 @@ def _boxes_to_mask(boxes: Sequence[Box], size: tuple[int, ...]) -> Bools:
     return mask
 
 
-def _find_sector(grey: Array, regions: Bools) -> tuple[Bools, bool]:
+def _find_sector(grey: Array, declared_sector: Bools) -> tuple[Bools, bool]:
     """Return a mask of possible tissue in frames [T,H,W], including frozen sectors, and whether any of it moves.
 
-    ``regions`` [H,W] is true where the header declares a sector, or everywhere if it declares none.
+    ``declared_sector`` [H,W] is true where the header declares a sector, or everywhere if it declares none.
     """
-    step = -(-max(grey.shape[1:]) // _MAX_CELLS)  # division that rounds up
-    cells = grey[:, ::step, ::step]  # subsampled, since averaging would blur letters into tissue
-    size = cells.shape[1:]
-    brightest = cells.max(0)
-    echoes = _find_echoes(grey.max(0), float(np.percentile(brightest, 10)))[::step, ::step]
+    stride = -(-max(grey.shape[1:]) // _MAX_CELLS)  # division that rounds up
+    subsampled = grey[:, ::stride, ::stride]  # subsampled, since averaging would blur letters into tissue
+    size = subsampled.shape[1:]
+    brightest = subsampled.max(0)
+    background_level = float(np.percentile(brightest, 10))
+    echoes = _find_echo_texture(grey.max(0), background_level)[::stride, ::stride]
     # Echoes count only within the declared regions, unless much tissue lies outside, as around a colour Doppler box.
-    declared = regions[::step, ::step]
-    if not any(_is_tissue(component, brightest, _PANEL) for component in _large_components(echoes & ~declared)):
+    declared = declared_sector[::stride, ::stride]
+    if not any(
+        _is_tissue(component, brightest, _MAX_PANEL_WIDTH) for component in _large_components(echoes & ~declared)
+    ):
         echoes &= declared
-    flicker = _local_contrast(cells.min(0), (3, 3)) // _FLICKER
-    change = np.ptp(cells, axis=0)
-    moving_components = _large_components(change > np.maximum(_MAX_STATIC_CHANGE // 2, flicker))
+    flicker = _local_contrast(subsampled.min(0), (3, 3)) // _JPEG_FLICKER_DIVISOR
+    temporal_range = np.ptp(subsampled, axis=0)
+    moving_components = _large_components(temporal_range > np.maximum(_MAX_STATIC_CHANGE // 2, flicker))
     echo_components = [component for component in _large_components(echoes) if _is_tissue(component, brightest)]
     tissue = np.zeros(size, bool)
     for component in (*moving_components, *echo_components):
         tissue |= component
-    thin_tissue = echoes | ((change > _MAX_STATIC_CHANGE // 2) & (brightest > _MIN_MARK_CONTRAST))  # such as the apex
-    iterations = max(1, round(_TIP * max(size)))
-    sector = scipy.ndimage.binary_dilation(tissue, np.ones((3, 3)), iterations, mask=thin_tissue)
+    # Grow the tissue into thin parts that the large components miss, such as the apex.
+    is_bright_and_moving = (temporal_range > _MAX_STATIC_CHANGE // 2) & (brightest > _MIN_MARK_CONTRAST)
+    iterations = max(1, round(_MAX_PROTRUSION_FRACTION * max(size)))
+    sector = scipy.ndimage.binary_dilation(tissue, np.ones((3, 3)), iterations, mask=echoes | is_bright_and_moving)
     for component in iterate_components(tissue):
         sector |= _convex_hull(component)  # includes dark chambers and shadows
     sector = _dilate(sector, (3, 3))
-    full_size_sector: Bools = sector.repeat(step, 0).repeat(step, 1)[: grey.shape[1], : grey.shape[2]]
+    full_size_sector: Bools = sector.repeat(stride, 0).repeat(stride, 1)[: grey.shape[1], : grey.shape[2]]
     return full_size_sector, bool(moving_components)
 
 
@@ -206,23 +218,27 @@ def _large_components(mask: Bools) -> list[Bools]:
     return [component for component in components if component.mean() >= _MIN_COMPONENT_FRACTION]
 
 
-def _find_echoes(image: Array, background: float) -> Bools:
+def _find_echo_texture(image: Array, background: float) -> Bools:
     """Return what is brighter than the background, but neither thin or steep like a letter nor flat like a banner."""
     side = max(image.shape)
-    run = (1, max(9, side // 25))
-    flat = _dilate(_local_contrast(image, run) <= 2, run)
+    row_window = (1, max(9, side // 25))
+    flat = _dilate(_local_contrast(image, row_window) <= 2, row_window)
     steep = _local_contrast(image, (3, 3)) > 2 * _MIN_LETTER_BRIGHTNESS
     bright = (image > background + _MAX_STATIC_CHANGE) & ~flat & ~steep
-    stroke = np.ones((max(3, side // 100),) * 2, np.uint8)
+    stroke_kernel = np.ones((max(3, side // 100),) * 2, np.uint8)
     # A morphological opening, which removes whatever is thinner than the stroke of a letter.
-    return cv2.dilate(cv2.erode(bright.view(np.uint8), stroke), stroke, anchor=_mirrored_anchor(stroke)).view(bool)
+    return cv2.dilate(
+        cv2.erode(bright.view(np.uint8), stroke_kernel), stroke_kernel, anchor=_mirrored_anchor(stroke_kernel)
+    ).view(bool)
 
 
-def _is_tissue(component: Bools, image: Array, min_extent: float = _BAR) -> bool:
+def _is_tissue(component: Bools, image: Array, min_extent: float = _MAX_BAR_WIDTH) -> bool:
     """Whether a static component is neither a narrow bar nor a graphic, which consists mostly of two grey levels."""
-    top_two_counts = np.sort(np.bincount(image[component] // 4))[-2:]
-    extent = min(component.any(0).mean(), component.any(1).mean())
-    return bool(extent > min_extent and top_two_counts.sum() < 0.6 * component.sum())
+    histogram = np.bincount(image[component] // 4)  # bins of 4 grey levels
+    two_largest_bins = np.sort(histogram)[-2:]
+    is_graphic = two_largest_bins.sum() >= 0.6 * component.sum()
+    narrow_extent = min(component.any(0).mean(), component.any(1).mean())  # as a fraction of the image
+    return bool(narrow_extent > min_extent and not is_graphic)
 
 
 def _convex_hull(component: Bools) -> Bools:
@@ -245,7 +261,8 @@ def _find_text_lines(bright: Bools) -> Bools:
     height = bottom - top
     gap = left.T - right
     # follows[i, j]: component j is the next letter to the right of component i.
-    follows = (abs(top - top.T) + abs(bottom - bottom.T) <= height / 5) & (gap >= 0) & (gap <= height)
+    is_on_same_line = abs(top - top.T) + abs(bottom - bottom.T) <= height / 5
+    follows = is_on_same_line & (gap >= 0) & (gap <= height)
     has_both_neighbours = follows.any(0) & follows.any(1)
     is_neighbour = (follows | follows.T)[has_both_neighbours].any(0)
     return np.isin(labels, label[has_both_neighbours | is_neighbour])

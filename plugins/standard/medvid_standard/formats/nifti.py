@@ -309,11 +309,11 @@ def is_deep(path: str) -> bool:
         return bool(header.get_data_dtype() != np.uint8 or header.get_slope_inter() not in ((1, 0), (None, None)))
 
 
-def read_values(path: str, frames: Sequence[int], plane: int | None) -> Array:
+def read_values(path: str, frames: Sequence[int], slice_index: int | None) -> Array:
     """Read frames of a cine, or of a slice of a stack, with their original values, float [T,H,W]."""
     with report_damage("NIfTI", path):
         volume = _open_volume(FileVersion.require(path, "NIfTI file"))
-        stored: Array = _pick_frames(volume, path, frames, plane).astype(float)
+        stored: Array = _pick_frames(volume, path, frames, slice_index).astype(float)
         return stored * volume.slope + volume.intercept
 
 

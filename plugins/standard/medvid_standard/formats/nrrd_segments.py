@@ -36,7 +36,7 @@ MODEL_TAG = "medvid.ModelLabelled"
 """A tag of predicted segments, which Slicer preserves. It holds each frame's `checksum`, to detect manual edits."""
 
 
-class Segment(NamedTuple):
+class SlicerSegment(NamedTuple):
     """A structure: the pixels of one value in one layer. Segments that overlap are in different layers."""
 
     name: str
@@ -95,7 +95,7 @@ def read_times(header: Header) -> Array | None:
     return values if axis is not None and len(values) == header.sizes[axis] else None
 
 
-def read_segment_list(header: Header) -> list[Segment]:
+def read_segment_list(header: Header) -> list[SlicerSegment]:
     """Return the segments that the header lists. DataError: it is damaged, or the values are no labels."""
     fields = header.fields
     source = fields.get("Segmentation_SourceRepresentation") or fields.get("Segmentation_MasterRepresentation")
@@ -107,7 +107,7 @@ def read_segment_list(header: Header) -> list[Segment]:
     return [_read_segment(header, number, num_layers) for number in segment_numbers]
 
 
-def _read_segment(header: Header, number: int, num_layers: int) -> Segment:
+def _read_segment(header: Header, number: int, num_layers: int) -> SlicerSegment:
     """Parse the fields ``Segment{number}_…`` of a header."""
     fields = header.fields
     prefix = f"Segment{number}_"
@@ -125,7 +125,7 @@ def _read_segment(header: Header, number: int, num_layers: int) -> Segment:
     for tag in fields.get(f"{prefix}Tags", "").split("|"):
         key, _, text = tag.partition(":")
         tags[key] = text
-    return Segment(name, layer, value, tags)
+    return SlicerSegment(name, layer, value, tags)
 
 
 def _unescape(text: str) -> str:
@@ -174,7 +174,7 @@ def iter_layers(header: Header, placement: Placement, frames: list[int]) -> Iter
 
 def iter_labelled_frames(
     header: Header, placement: Placement, num_frames: int
-) -> Iterator[tuple[int, list[tuple[Segment, Array]], bool]]:
+) -> Iterator[tuple[int, list[tuple[SlicerSegment, Array]], bool]]:
     """Yield the frames that have manual or predicted segments.
 
     Yields:
@@ -203,8 +203,8 @@ def iter_labelled_frames(
 
 
 def _iter_segment_masks(
-    header: Header, frame: int, layers: Array, segment_list: Sequence[Segment]
-) -> Iterator[tuple[Segment, Array]]:
+    header: Header, frame: int, layers: Array, segment_list: Sequence[SlicerSegment]
+) -> Iterator[tuple[SlicerSegment, Array]]:
     """Yield the segments that are on a frame, with their pixels. Those of a label map are named as Slicer does."""
     segment_by_label = {(segment.layer, segment.value): segment for segment in segment_list}
     for layer, values in enumerate(layers):
@@ -214,7 +214,7 @@ def _iter_segment_masks(
                     f"Frame {frame} of {header.file.path} holds the value {value}, which is none of its segments. "
                     "Save it again in 3D Slicer."
                 )
-            segment = segment_by_label.get((layer, value)) or Segment(f"Segment_{value}", layer, value, tags={})
+            segment = segment_by_label.get((layer, value)) or SlicerSegment(f"Segment_{value}", layer, value, tags={})
             yield segment, values == value
 
 

@@ -179,25 +179,25 @@ def _read_all(file_header: Header) -> Array:
 class _Cursor:
     """A position in a gzip stream: the compressed and the decompressed offset, and the decompressor's state there."""
 
-    packed: int
+    compressed_offset: int
     decompressed_offset: int
-    state: Any
+    decompressor: Any
 
     def copy(self) -> _Cursor:
-        return _Cursor(self.packed, self.decompressed_offset, self.state.copy())
+        return _Cursor(self.compressed_offset, self.decompressed_offset, self.decompressor.copy())
 
     def advance(self, file: BinaryIO, count: int) -> Iterator[bytes]:
         """Yield the next ``count`` bytes in chunks; fewer at the end of the stream."""
         end = self.decompressed_offset + count
-        while self.decompressed_offset < end and not self.state.eof:
-            file.seek(self.packed)
+        while self.decompressed_offset < end and not self.decompressor.eof:
+            file.seek(self.compressed_offset)
             compressed = file.read(_CHUNK_BYTES)
-            chunk = self.state.decompress(
+            chunk = self.decompressor.decompress(
                 compressed, min(end - self.decompressed_offset, _MAX_DECOMPRESSED_CHUNK_BYTES)
             )
             if not compressed and not chunk:
                 raise ValueError("it ends before its values do")
-            self.packed += len(compressed) - len(self.state.unconsumed_tail)
+            self.compressed_offset += len(compressed) - len(self.decompressor.unconsumed_tail)
             self.decompressed_offset += len(chunk)
             yield chunk
 
@@ -220,7 +220,7 @@ def _seek_points(file_header: Header) -> list[_Cursor]:
     cursor = _Cursor(file_header.start, 0, zlib.decompressobj(_GZIP_WBITS))
     seek_points = []
     with open(file_header.file.path, "rb") as file:
-        while cursor.decompressed_offset <= num_bytes and not cursor.state.eof:
+        while cursor.decompressed_offset <= num_bytes and not cursor.decompressor.eof:
             seek_points.append(cursor.copy())
             cursor.skip(file, interval_bytes)
     if cursor.decompressed_offset != num_bytes:
@@ -249,7 +249,7 @@ def write(
     frames: Iterable[Array],
     shape: Sequence[int],
     spacing: tuple[float, float],
-    pairs: Mapping[str, str],
+    custom_fields: Mapping[str, str],
 ) -> None:
     """Write frames as the slices of a volume, which 3D Slicer shows upright in its axial view.
 
@@ -258,7 +258,7 @@ def write(
         frames: uint8 [H,W], or [H,W,3] for colour.
         shape: T, H and W, and 3 for colour.
         spacing: mm per pixel (row, column).
-        pairs: further keys and their values.
+        custom_fields: further keys and their values.
     """
     has_colour = len(shape) == 4
     directions = f"({float(spacing[1])},0,0) (0,{float(spacing[0])},0) (0,0,1)"
@@ -273,7 +273,7 @@ def write(
         "space origin": "(0,0,0)",
     }
     lines = ["NRRD0004", *(f"{name}: {value}" for name, value in fields.items())]
-    lines += [f"{key}:=" + value.replace("\\", "\\\\").replace("\n", "\\n") for key, value in pairs.items()]
+    lines += [f"{key}:=" + value.replace("\\", "\\\\").replace("\n", "\\n") for key, value in custom_fields.items()]
     with open(path, "wb") as file:
         file.write("\n".join([*lines, "", ""]).encode())
         with gzip.GzipFile(filename="", mode="wb", compresslevel=1, fileobj=file, mtime=0) as gzip_stream:

@@ -6,6 +6,7 @@ Positions are in mm in DICOM's axes (LPS): towards the patient's left, back and 
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 
@@ -36,7 +37,7 @@ class Plane:
         return np.linalg.inv(affine)
 
     def steps_of(self, other: Plane) -> Array:
-        """Return the matrix [3,3] from (column, row, 1) of another image to what `to_pixels` gives."""
+        """Return the matrix [3,3] from (column, row, 1) of another image to (column, row, distance in mm) here."""
         steps: Array = self.to_pixels()[:3] @ np.array([[*other.right, 0], [*other.down, 0], [*other.origin, 1]]).T
         return steps
 
@@ -52,7 +53,8 @@ def build_plane(position: Sequence[float], orientation: Sequence[float], spacing
     right = orientation[:3]
     down = orientation[3:]
     # For unit vectors this is 1 - |cos(angle)|: reject directions that are too short, or far from perpendicular.
-    if math.hypot(*right) * math.hypot(*down) - abs(sum(a * b for a, b in zip(right, down, strict=True))) < 0.5:
+    dot_product = sum(a * b for a, b in zip(right, down, strict=True))
+    if math.hypot(*right) * math.hypot(*down) - abs(dot_product) < 0.5:
         return None
     return Plane(tuple(position), tuple(a * spacing[1] for a in right), tuple(a * spacing[0] for a in down))
 
@@ -75,9 +77,9 @@ def describe_volume(affine: Array) -> list[Remark]:
     return [Remark("doubt", text + advice, code=CineInfo.VOLUME)]
 
 
-def max_distance_from_plane(steps: Array, size: tuple[int, int]) -> float:
+def max_distance_from_plane(pixel_to_distance: Array, size: tuple[int, int]) -> float:
     """Return the largest distance of an image's corners from a plane, given the last row of `Plane.steps_of`."""
-    return max(abs(float(steps @ (x, y, 1))) for x in (0, size[1] - 1) for y in (0, size[0] - 1))
+    return max(abs(float(pixel_to_distance @ (x, y, 1))) for x in (0, size[1] - 1) for y in (0, size[0] - 1))
 
 
 @dataclass(frozen=True)
@@ -99,58 +101,89 @@ class Turn:
     def apply(self, masks: Array) -> Array:
         """Return masks [...,H,W] aligned with their frames; margins are padded with 0."""
         masks = masks.swapaxes(-1, -2) if self.swapped else masks
-        masks = masks[..., :: -1 if self.upside_down else 1, :: -1 if self.mirrored else 1]
+        if self.upside_down:
+            masks = masks[..., ::-1, :]
+        if self.mirrored:
+            masks = masks[..., ::-1]
         if any(self.margins):
-            return np.pad(masks, [*[(0, 0)] * (masks.ndim - 2), self.margins[:2], self.margins[2:]])
+            top, bottom, left, right = self.margins
+            unpadded_axes = [(0, 0)] * (masks.ndim - 2)
+            return np.pad(masks, [*unpadded_axes, (top, bottom), (left, right)])
         return masks
 
     def size(self, size: tuple[int, int]) -> tuple[int, int]:
         """Return the height and width of a mask after the transform."""
         height, width = size[::-1] if self.swapped else size
-        return height + sum(self.margins[:2]), width + sum(self.margins[2:])
+        top, bottom, left, right = self.margins
+        return height + top + bottom, width + left + right
 
 
-def find_alignment(steps: Array, mask: tuple[int, int], frame: tuple[int, int], *, exact: bool = False) -> Turn | None:
+class _AxisFit(NamedTuple):
+    """How a mask lies along one axis of its frame.
+
+    Attributes:
+        is_flipped: the mask runs in the opposite direction.
+        margins: the pixels of the frame that the mask leaves uncovered, before and after it.
+        covers_frame: both margins are within half a pixel of the coarser grid.
+        is_on_grid: the pixels of mask and frame have the same size and position, to within a quarter of a pixel.
+        starts_at_edge: the mask's first pixel lies at an edge of the frame.
+    """
+
+    is_flipped: bool
+    margins: tuple[int, int]
+    covers_frame: bool
+    is_on_grid: bool
+    starts_at_edge: bool
+
+
+def _fit_axis(start: float, step: float, mask_length: int, frame_length: int) -> _AxisFit:
+    """Compare a mask with its frame along one axis, on which mask pixel i lies at frame pixel ``start + step * i``."""
+    # The outer edges of an image of n pixels are at -0.5 and n - 0.5.
+    low_edge, high_edge = sorted(start + step * edge for edge in (-0.5, mask_length - 0.5))
+    margin_before = low_edge + 0.5
+    margin_after = frame_length - 0.5 - high_edge
+    has_same_pixel_size = abs(abs(step) - 1) * mask_length < 0.25
+    return _AxisFit(
+        is_flipped=bool(step < 0),
+        margins=(round(margin_before), round(margin_after)),
+        covers_frame=max(abs(margin_before), abs(margin_after)) <= max(1.0, abs(step)) / 2 + 0.01,
+        is_on_grid=has_same_pixel_size and abs(margin_before - round(margin_before)) < 0.25,
+        starts_at_edge=round(margin_before if step > 0 else margin_after) == 0,
+    )
+
+
+def find_alignment(
+    mask_to_frame: Array, mask_size: tuple[int, int], frame_size: tuple[int, int], *, exact: bool = False
+) -> Turn | None:
     """Return the transform that aligns a mask with a frame; None if there is none.
 
     The mask must cover the whole frame, at any resolution, or be a crop on the frame's pixel grid.
 
     Args:
-        steps: [2,3], from (column, row, 1) of the mask to column and row of the frame.
-        mask: height and width of the mask.
-        frame: those of the frame.
+        mask_to_frame: [2,3], from (column, row, 1) of the mask to column and row of the frame.
+        mask_size: height and width of the mask.
+        frame_size: those of the frame.
         exact: whether the mask's header can be trusted. If not, a mask of another size that begins in a corner may have
             been resized under a copied header: it keeps its size, which is then refused.
     """
-    swapped = bool(abs(steps[0, 1]) > abs(steps[0, 0]))
-    mask_axes = (1, 0) if swapped else (0, 1)  # the axis of the mask that runs along each axis of the frame
-    mask_lengths = mask[::-1]
-    frame_lengths = frame[::-1]
-    shear_pixels = max(abs(steps[axis, mask_axes[1 - axis]]) * mask_lengths[mask_axes[1 - axis]] for axis in range(2))
+    swapped = bool(abs(mask_to_frame[0, 1]) > abs(mask_to_frame[0, 0]))
+    # From here on, the mask is transposed if necessary, so that its x runs along the frame's x.
+    transform = mask_to_frame[:, [1, 0, 2]] if swapped else mask_to_frame
+    mask_height, mask_width = mask_size[::-1] if swapped else mask_size
+    frame_height, frame_width = frame_size
+    (x_step, x_shear, x_start), (y_shear, y_step, y_start) = transform
+    shear_pixels = max(abs(x_shear) * mask_height, abs(y_shear) * mask_width)
     if shear_pixels >= 1:
         return None
-    margins = []
-    covers_frame = True
-    is_on_grid = True
-    starts_in_corner = True
-    for axis in range(2):
-        step = steps[axis, mask_axes[axis]]
-        start = steps[axis, 2]
-        length = mask_lengths[mask_axes[axis]]
-        # The mask's outer edges along this axis, in pixels of the frame, whose own edges are at -0.5 and length - 0.5.
-        # ``before`` and ``after`` are the margins of the frame that the mask leaves uncovered.
-        low, high = sorted(start + step * end for end in (-0.5, length - 0.5))
-        before = low + 0.5
-        after = frame_lengths[axis] - 0.5 - high
-        # The mask covers the frame if both margins are within half a pixel of the coarser grid. It is on the frame's
-        # grid if its pixels have the same size and position, to within a quarter of a pixel.
-        covers_frame &= max(abs(before), abs(after)) <= max(1.0, abs(step)) / 2 + 0.01
-        is_on_grid &= abs(abs(step) - 1) * length < 0.25 and abs(before - round(before)) < 0.25
-        starts_in_corner &= round(before if step > 0 else after) == 0
-        margins.append((round(before), round(after)))
-    mirrored, upside_down = (bool(steps[axis, mask_axes[axis]] < 0) for axis in range(2))
-    if covers_frame or (is_on_grid and starts_in_corner and not exact):
-        return Turn(swapped, mirrored, upside_down)
-    if is_on_grid and min(*margins[0], *margins[1]) >= 0:
-        return Turn(swapped, mirrored, upside_down, (*margins[1], *margins[0]))
+
+    x_fit = _fit_axis(x_start, x_step, mask_width, frame_width)
+    y_fit = _fit_axis(y_start, y_step, mask_height, frame_height)
+    covers_frame = x_fit.covers_frame and y_fit.covers_frame
+    is_on_grid = x_fit.is_on_grid and y_fit.is_on_grid
+    may_be_resized = is_on_grid and x_fit.starts_at_edge and y_fit.starts_at_edge and not exact
+    if covers_frame or may_be_resized:
+        return Turn(swapped, mirrored=x_fit.is_flipped, upside_down=y_fit.is_flipped)
+    margins = (*y_fit.margins, *x_fit.margins)
+    if is_on_grid and min(margins) >= 0:
+        return Turn(swapped, mirrored=x_fit.is_flipped, upside_down=y_fit.is_flipped, margins=margins)
     return None

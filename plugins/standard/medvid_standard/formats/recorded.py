@@ -25,7 +25,7 @@ def has_deep_values(video: Case, ignore_windows: bool) -> bool:
     """
     source = video.streams["video"]
     if source.reader in series.DICOM_READERS:
-        return (video.modality == "MR" or ignore_windows) and dicom.is_deep(source.paths[0])
+        return (video.modality == "MR" or ignore_windows) and dicom.has_high_bit_depth(source.paths[0])
     if source.reader in _NIFTI:
         return nifti.is_deep(source.paths[0])
     return source.reader == "nrrd" and nrrd.has_high_bit_depth(source.paths[0])

@@ -25,7 +25,7 @@ from medvid_core.arrays import Array
 from medvid_core.data.cases import Source, TimeStamps, is_same_scale
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import DataError
-from medvid_standard.formats import cines, dicom
+from medvid_standard.formats import cines, dicom, ultrasound
 from medvid_standard.formats.cines import Cine
 from medvid_standard.formats.dicom_frames import Frame
 from medvid_standard.formats.dicom_header import timing_from_intervals
@@ -36,9 +36,11 @@ READER = f"{__name__}:read_series"
 DICOM_READERS = ("dicom", READER)
 
 _ROUNDING_MS = 2.5  # scanners round trigger times to this
-_MOVES = "the DICOM file states a frame rate, but each frame lies in another plane, like the slices of a volume"
-_RATES = "the trigger times and the header's frame rate disagree: the trigger times are used"
-_SPACINGS = "the frames differ in PixelSpacing or in the scale of their regions, so no spacing is used"
+_MOVING_PLANE_NOTE = (
+    "the DICOM file states a frame rate, but each frame lies in another plane, like the slices of a volume"
+)
+_RATES_DISAGREE_NOTE = "the trigger times and the header's frame rate disagree: the trigger times are used"
+_SPACINGS_DIFFER_NOTE = "the frames differ in PixelSpacing or in the scale of their regions, so no spacing is used"
 
 
 class StoredIndices(tuple[int, ...]):
@@ -66,9 +68,9 @@ def _stored_indices(source: Source) -> Sequence[int]:
     return source.options or (0,) * len(source.paths)
 
 
-def _select_frames(paths: Sequence[str], stored: Sequence[int]) -> tuple[Frame, ...]:
-    files = {path: dicom.stored_frames(path) for path in set(paths)}
-    return tuple(files[path][number] for path, number in zip(paths, stored, strict=True))
+def _select_frames(paths: Sequence[str], stored_indices: Sequence[int]) -> tuple[Frame, ...]:
+    frames_by_path = {path: dicom.stored_frames(path) for path in set(paths)}
+    return tuple(frames_by_path[path][number] for path, number in zip(paths, stored_indices, strict=True))
 
 
 def arrange(paths: Sequence[Path], together: bool = False) -> tuple[list[Cine], list[Path]]:
@@ -103,28 +105,26 @@ def arrange(paths: Sequence[Path], together: bool = False) -> tuple[list[Cine], 
 
 
 def arrange_across_folders(frames: Sequence[Frame]) -> list[Cine]:
-    """Arrange the frames of a series that lies in several folders; nothing unless a cine clearly spans some of them.
+    """Arrange the frames of a series that lies in several folders; of the copies of a frame, the first is kept.
 
-    "Clearly" means that every cine with frames from several folders is free of faults, is `Cine.timed`, and has no
-    instance number twice.
-
-    Of the copies of a frame, the first is kept.
+    The result is empty unless some cine spans several folders, and the order of every such cine is certain.
     """
     unique_frames: dict[Hashable, Frame] = {}
     for frame in frames:
         unique_frames.setdefault(replace(frame, path=""), frame)
     arranged = cines.arrange(unique_frames.values(), _hash_pixels)
-    spanning = [
-        cine
-        for cine in arranged
-        if cine.fault != cines.VOLUME and len({Path(frame.path).parent for frame in cine.frames}) > 1
-    ]
-    has_unique_numbers = all(
-        len({(frame.series, frame.number) for frame in cine.frames}) == len(cine.frames) for cine in spanning
-    )
-    return (
-        arranged if spanning and has_unique_numbers and all(cine.timed and not cine.fault for cine in spanning) else []
-    )
+    spanning = [cine for cine in arranged if cine.fault != cines.VOLUME and _spans_folders(cine)]
+    return arranged if spanning and all(map(_has_certain_order, spanning)) else []
+
+
+def _spans_folders(cine: Cine) -> bool:
+    return len({Path(frame.path).parent for frame in cine.frames}) > 1
+
+
+def _has_certain_order(cine: Cine) -> bool:
+    """Whether a cine has no fault, is ordered by time, and has no instance number twice."""
+    has_unique_numbers = len({(frame.series, frame.number) for frame in cine.frames}) == len(cine.frames)
+    return has_unique_numbers and cine.timed and not cine.fault
 
 
 def _cines_of_file(frames: tuple[Frame, ...]) -> list[Cine]:
@@ -134,7 +134,7 @@ def _cines_of_file(frames: tuple[Frame, ...]) -> list[Cine]:
         return arranged
     with suppress(DataError):
         if dicom.probe(frames[0].path).fps:  # such as a sweep with a tracked probe
-            return [Cine(frames, notes=(_MOVES,) if len(cines.group_by_plane(frames)) > 1 else ())]
+            return [Cine(frames, notes=(_MOVING_PLANE_NOTE,) if len(cines.group_by_plane(frames)) > 1 else ())]
     return []
 
 
@@ -152,23 +152,30 @@ def probe(paths: Sequence[Path], stored: Sequence[int] = ()) -> CineInfo:
     frames = _select_frames(list(map(str, paths)), stored or (0,) * len(paths))
     notes = dict.fromkeys(note for file_info in infos for note in file_info.notes)
     info = replace(infos[0], frames=len(frames), notes=tuple(notes))
-    scales_by_file = [scales for scales in map(_list_scales, infos) if scales]
-    for scale in itertools.chain.from_iterable(scales_by_file):
-        if not any(is_same_scale(scale, first_scale) for first_scale in scales_by_file[0]):
-            return _drop_scale(add_frame_metadata(info, frames))  # the depth was changed while recording
-    # The cine is only a part of one multi-frame file, so the file's time stamps, one per stored frame, do not fit it.
-    if len(infos) == 1 and len(frames) < infos[0].frames and info.times_s:
+    if _has_changing_spacing(infos):  # the depth was changed while recording
+        return _discard_spacing(add_frame_metadata(info, frames))
+    is_subset_of_one_file = len(infos) == 1 and len(frames) < infos[0].frames
+    if is_subset_of_one_file and info.times_s:  # the file's time stamps, one per stored frame, do not fit the cine
         info = replace(info, fps=None, times_s=())
     return add_frame_metadata(info, frames)
 
 
-def _list_scales(info: CineInfo) -> list[tuple[float, float]]:
+def _has_changing_spacing(infos: Sequence[CineInfo]) -> bool:
+    """Whether any file has a pixel spacing that the first calibrated file lacks."""
+    spacings_by_file = [spacings for spacings in map(_list_spacings, infos) if spacings]
+    for spacing in itertools.chain.from_iterable(spacings_by_file):
+        if not any(is_same_scale(spacing, first_spacing) for first_spacing in spacings_by_file[0]):
+            return True
+    return False
+
+
+def _list_spacings(info: CineInfo) -> list[tuple[float, float]]:
     """Return the pixel spacing of a file; if it has no single one, that of each calibrated ultrasound region."""
-    return [info.spacing] if info.spacing else [region[4:] for region in info.regions if region[4]]
+    return [info.spacing] if info.spacing else ultrasound.list_sector_spacings(info.regions)
 
 
-def _drop_scale(info: CineInfo) -> CineInfo:
-    notes = tuple(dict.fromkeys((*info.notes, _SPACINGS)))
+def _discard_spacing(info: CineInfo) -> CineInfo:
+    notes = tuple(dict.fromkeys((*info.notes, _SPACINGS_DIFFER_NOTE)))
     return replace(info, spacing=None, regions=(), has_changing_scale=True, notes=notes)
 
 
@@ -176,20 +183,32 @@ def add_frame_metadata(info: CineInfo, frames: Sequence[Frame]) -> CineInfo:
     """Update the info from a cine's first header with the times and spacing of all its frames."""
     if len(frames) < 2:
         return info
+    return _add_frame_spacing(_add_frame_timing(info, frames), frames)
+
+
+def _add_frame_timing(info: CineInfo, frames: Sequence[Frame]) -> CineInfo:
+    """Replace the header's timing by that of the frames, if they have one."""
     timing = _timing_from_frames(frames, info.fps)
     fps, times_s = timing or (info.fps, info.times_s)
-    warnings = (_RATES,) if fps and info.fps and not _rates_agree(fps, info.fps) else ()
+    warnings = (_RATES_DISAGREE_NOTE,) if fps and info.fps and not _rates_agree(fps, info.fps) else ()
     is_playback = info.has_playback_rate and not timing
-    info = replace(info, fps=fps, times_s=times_s, has_playback_rate=is_playback, notes=(*info.notes, *warnings))
-    first = frames[0].spacing
+    return replace(info, fps=fps, times_s=times_s, has_playback_rate=is_playback, notes=(*info.notes, *warnings))
+
+
+def _add_frame_spacing(info: CineInfo, frames: Sequence[Frame]) -> CineInfo:
+    """Use the PixelSpacing of the frames if all have the same; if they differ, the cine has no spacing."""
     if not all(frame.spacing and min(frame.spacing) > 0 for frame in frames):
         return info
-    if any(not math.isclose(a, b, rel_tol=1e-3) for frame in frames for a, b in zip(first, frame.spacing, strict=True)):
-        return _drop_scale(info)
-    is_default = info.modality == "US" and tuple(first) == (1, 1)
-    # Use the cine's PixelSpacing only if the info's spacing came from that element too, not from ultrasound regions.
-    if info.spacing == dicom.read_frame_layout(frames[0].path)[0].spacing and not is_default:
-        return replace(info, spacing=(first[0], first[1]), pixel_aspect=first[1] / first[0])
+    spacing = frames[0].spacing
+    for frame in frames:
+        if not all(math.isclose(a, b, rel_tol=1e-3) for a, b in zip(spacing, frame.spacing, strict=True)):
+            return _discard_spacing(info)
+    is_default = info.modality == "US" and tuple(spacing) == (1, 1)
+    # The info's spacing may instead come from ultrasound regions, which take precedence.
+    is_from_pixel_spacing = info.spacing == dicom.read_frame_layout(frames[0].path)[0].spacing
+    if is_from_pixel_spacing and not is_default:
+        row_mm, column_mm = spacing
+        return replace(info, spacing=(row_mm, column_mm), pixel_aspect=column_mm / row_mm)
     return info
 
 
@@ -199,25 +218,25 @@ def _timing_from_frames(frames: Sequence[Frame], header_fps: float | None) -> tu
     None means that the header's timing stays: neither kind of time rises from frame to frame, or a multi-frame file
     states a frame rate that its trigger times do not contradict. Acquisition times never replace a stated rate.
     """
-    several_files = frames[0].path != frames[1].path
+    spans_files = frames[0].path != frames[1].path
     intervals_ms = _positive_intervals([frame.trigger_ms for frame in frames])
-    if (
-        header_fps
-        and not several_files
-        and (not intervals_ms or _rates_agree(1000 / statistics.mean(intervals_ms), header_fps))
-    ):
-        return None
-    # One file for each frame. These times are not returned as `TimeStamps`, which a data set's fingerprint omits,
-    # because the fingerprints in stored runs include them.
-    if intervals_ms and several_files and not frames[0].stored:
+    if header_fps and not spans_files:
+        contradicts_header = intervals_ms and not _rates_agree(1000 / statistics.mean(intervals_ms), header_fps)
+        if not contradicts_header:
+            return None
+    has_file_per_frame = spans_files and frames[0].stored == 0
+    if intervals_ms and has_file_per_frame:
+        # A plain tuple, not `TimeStamps`: the data fingerprints of stored runs include these times, and omit those.
         return timing_from_intervals(intervals_ms)
     if not intervals_ms and not header_fps:
         intervals_ms = [1000 * step for step in _positive_intervals(cines.acquisition_times(frames))]
     if not intervals_ms:
         return None
     # Intervals that differ only by the scanner's rounding mean a constant frame rate, which needs no time stamps.
-    if max(intervals_ms) - min(intervals_ms) <= min(_ROUNDING_MS + 1e-6, 0.15 * statistics.mean(intervals_ms)):
-        return 1000 / statistics.mean(intervals_ms), TimeStamps((), header_fps)
+    mean_interval_ms = statistics.mean(intervals_ms)
+    rounding_tolerance_ms = min(_ROUNDING_MS + 1e-6, 0.15 * mean_interval_ms)
+    if max(intervals_ms) - min(intervals_ms) <= rounding_tolerance_ms:
+        return 1000 / mean_interval_ms, TimeStamps((), header_fps)
     fps, times_s = timing_from_intervals(intervals_ms)
     return fps, TimeStamps(times_s, header_fps)
 
@@ -237,14 +256,14 @@ def read_series(source: Source, frames: Sequence[int]) -> Array:
     """Read the requested frames, uint8 [T,H,W,3]; the grey window of the first frame applies to all."""
     if not len(frames):
         return np.empty((0, 0, 0, 3), np.uint8)
-    stored = _stored_indices(source)
+    stored_indices = _stored_indices(source)
     unique_frames = sorted(set(frames))
     check_range("a DICOM cine", unique_frames, len(source.paths))
-    window = dicom.find_window(source.paths, stored)
+    window = dicom.find_window(source.paths, stored_indices)
     images: dict[int, Array] = {}
     for path, run in itertools.groupby(unique_frames, source.paths.__getitem__):
         file_frames = list(run)
-        file_images = dicom.read_windowed(path, [stored[frame] for frame in file_frames], window)
+        file_images = dicom.read_windowed(path, [stored_indices[frame] for frame in file_frames], window)
         images.update(zip(file_frames, file_images, strict=True))
     video = _stack([images[frame] for frame in frames])
     marks = None if source.as_recorded else dicom.find_marks(list(dict.fromkeys(source.paths)))
@@ -253,9 +272,9 @@ def read_series(source: Source, frames: Sequence[int]) -> Array:
 
 def read_values(source: Source, frames: Sequence[int]) -> Array:
     """Read frames of a source with one of `DICOM_READERS` as `dicom.read_values` does, [T,H,W]."""
-    stored = list_frames_metadata(source)
-    check_range("a DICOM cine", sorted(frames), len(stored))
-    return _stack([dicom.read_values(stored[frame].path, stored[frame].stored) for frame in frames])
+    metadata = list_frames_metadata(source)
+    check_range("a DICOM cine", sorted(frames), len(metadata))
+    return _stack([dicom.read_values(metadata[frame].path, metadata[frame].stored) for frame in frames])
 
 
 def _stack(images: Sequence[Array]) -> Array:

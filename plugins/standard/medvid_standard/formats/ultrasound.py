@@ -1,14 +1,13 @@
 """Read modality, view, ultrasound mode, ultrasound regions and pixel spacing from a DICOM header.
 
-An ultrasound image is a picture of the scanner's screen. Its header lists *regions*: rectangles, each with a scale of
+An ultrasound image is a capture of the scanner's screen. Its header lists *regions*: rectangles, each with a scale of
 its own. A *sector* is a region with a 2D image, and a *strip* is one with M-mode or a Doppler spectrum, in which one
-axis is time. Here a `Region` is the tuple (top, left, bottom, right, mm per row, mm per column). Its bottom and right
-are exclusive, and a strip has the scale (0, 0).
+axis is time. Cases store each region as a plain tuple, a `Region`, whose fields `_CalibratedRegion` names.
 """
 
 import re
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from medvid.audience import for_commands
 from medvid.measuring.vocabulary import TERMS, find_term
@@ -23,11 +22,11 @@ if TYPE_CHECKING:
 
 SPECTRAL, M_MODE, RENDERING = Case.MODES
 
-SECTORS = (1,)
-STRIPS = (2, 3)
+SECTOR_FORMATS = (1,)
+STRIP_FORMATS = (2, 3)
 """Values of RegionSpatialFormat: 2D images (sectors); M-mode and Doppler spectra (strips)."""
 
-_M_MODE, _SPECTRAL = STRIPS
+_M_MODE_FORMAT, _SPECTRAL_FORMAT = STRIP_FORMATS
 _ULTRASOUND_CLASSES = ("3", "3.1", "6", "6.1", "6.2")
 _TISSUE = 1  # RegionDataType, PS3.3 C.8.5.5
 _COLOUR_FLOW = 2
@@ -38,13 +37,29 @@ _VOLUME_BITS = 0x40
 _MODALITIES = ("CT", "ES", "GM", "IVOCT", "IVUS", "MR", "NM", "OCT", "OP", "OPT", "PT", "RF", "XA", "XC")
 _VIEWS = {entry.code: entry.name for entry in TERMS if entry.kind == "view"}
 _RESIZED = "as in a resized copy. Use the original"
-_CONTRADICTED = f"PixelSpacing contradicts the ultrasound regions, {_RESIZED}"
-_DEFAULT = "a PixelSpacing of exactly 1 mm is what converters write by default. Use the original"
-_MISFIT = f"the ultrasound regions extend beyond the picture, {_RESIZED}"
+_CONTRADICTED_SPACING = f"PixelSpacing contradicts the ultrasound regions, {_RESIZED}"
+_DEFAULT_SPACING = "a PixelSpacing of exactly 1 mm is what converters write by default. Use the original"
+_REGIONS_OUTSIDE_IMAGE = f"the ultrasound regions extend beyond the image, {_RESIZED}"
 
 # resting state, before procedure (CID 12002); baseline state; retired codes for images at baseline and before stress
 _REST_CODES = ("128975004", "307153007", "128974000", "P5-01201", "P5-01202")
 _REST_NAMES = re.compile(r"rest(ing)?|base(line)?|pre.?(exercise|stress)", re.IGNORECASE)
+
+
+class _CalibratedRegion(NamedTuple):
+    """A `Region` with named fields. ``bottom`` and ``right`` are exclusive; a strip has a spacing of 0."""
+
+    top: int
+    left: int
+    bottom: int
+    right: int
+    row_spacing_mm: float
+    column_spacing_mm: float
+
+    @property
+    def area(self) -> int:
+        """The number of its pixels."""
+        return (self.bottom - self.top) * (self.right - self.left)
 
 
 def read_calibration(dataset: Dataset) -> dict[str, Any]:
@@ -53,39 +68,56 @@ def read_calibration(dataset: Dataset) -> dict[str, Any]:
     Ultrasound regions set the scale (PS3.3 C.8.5.5); without them, `PixelSpacing` does. There is one ``spacing`` only
     if all regions that have a scale agree. A `PixelSpacing` of 1 in ultrasound is what converters write by default.
     """
-    shows = (mode(dataset) if is_ultrasound(dataset) else "") or read_view(dataset)
-    fields: dict[str, Any] = {"spacing": None, "modality": modality(dataset), "shows": shows}
+    mode_or_view = (mode(dataset) if is_ultrasound(dataset) else "") or read_view(dataset)
+    return {"spacing": None, "modality": modality(dataset), "shows": mode_or_view} | _read_spacing_fields(dataset)
+
+
+def _read_spacing_fields(dataset: Dataset) -> dict[str, Any]:
+    """Return whichever of ``spacing``, ``regions`` and ``notes`` apply; see `read_calibration`."""
     values = parse_numbers(find_element(dataset, "PixelSpacing", "PixelMeasuresSequence"))
     pixel_spacing = (values[0], values[1]) if len(values) == 2 and min(values) > 0 else None
     if not dataset.get("SequenceOfUltrasoundRegions"):
         is_default = pixel_spacing == (1, 1) and is_ultrasound(dataset)
-        return fields | (_unknown_spacing_fields(_DEFAULT) if is_default else {"spacing": pixel_spacing})
-    if (image_regions := regions(dataset)) is None:
-        return fields | _unknown_spacing_fields(_MISFIT)
-    scales = [region[4:] for region in image_regions if region[4]]  # the spacing of each sector
-    if not scales:
-        return fields
-    if pixel_spacing and pixel_spacing != (1, 1) and not any(is_same_scale(pixel_spacing, scale) for scale in scales):
-        return fields | _unknown_spacing_fields(_CONTRADICTED)
-    if not all(is_same_scale(scales[0], scale) for scale in scales):
-        return fields | {"regions": image_regions}
-    is_whole_image = len(image_regions) == 1 and image_regions[0][:4] == (0, 0, dataset.Rows, dataset.Columns)
-    return fields | {"spacing": scales[0], "regions": () if is_whole_image else image_regions}
+        return _unknown_spacing_fields(_DEFAULT_SPACING) if is_default else {"spacing": pixel_spacing}
+
+    image_regions = read_regions(dataset)
+    if image_regions is None:
+        return _unknown_spacing_fields(_REGIONS_OUTSIDE_IMAGE)
+    sector_spacings = list_sector_spacings(image_regions)
+    if not sector_spacings:
+        return {}
+    if pixel_spacing and pixel_spacing != (1, 1):
+        matches_a_sector = any(is_same_scale(pixel_spacing, spacing) for spacing in sector_spacings)
+        if not matches_a_sector:
+            return _unknown_spacing_fields(_CONTRADICTED_SPACING)
+    if not all(is_same_scale(sector_spacings[0], spacing) for spacing in sector_spacings):
+        return {"regions": image_regions}
+    top, left, bottom, right, _, _ = image_regions[0]
+    is_whole_image = len(image_regions) == 1 and (top, left, bottom, right) == (0, 0, dataset.Rows, dataset.Columns)
+    return {"spacing": sector_spacings[0], "regions": () if is_whole_image else image_regions}
 
 
-def regions(dataset: Dataset) -> tuple[Region, ...] | None:
+def list_sector_spacings(image_regions: Sequence[Region]) -> list[tuple[float, float]]:
+    """Return the pixel spacing (row, column) of each sector among some regions, in mm."""
+    named_regions = (_CalibratedRegion(*region) for region in image_regions)
+    return [(region.row_spacing_mm, region.column_spacing_mm) for region in named_regions if region.row_spacing_mm]
+
+
+def read_regions(dataset: Dataset) -> tuple[Region, ...] | None:
     """Return the sectors and strips of an image, the largest first.
 
     None means that one extends beyond the image: the image was cropped or resized later, so no region is valid.
     """
-    image_regions = []
-    for region, (top, left, bottom, right) in _list_corners(dataset, (*SECTORS, *STRIPS)):
+    image_regions: list[Region] = []
+    for region, (top, left, bottom, right) in _list_corners(dataset, (*SECTOR_FORMATS, *STRIP_FORMATS)):
         if bottom > dataset.Rows or right > dataset.Columns:
             return None
-        scale = _region_spacing(region)
-        if top < bottom and left < right and scale:
-            image_regions.append((top, left, min(bottom + 1, dataset.Rows), min(right + 1, dataset.Columns), *scale))
-    return tuple(sorted(image_regions, key=lambda box: (box[0] - box[2]) * (box[3] - box[1])))  # by negative area
+        spacing = _region_spacing(region)
+        if top < bottom and left < right and spacing:
+            exclusive_bottom = min(bottom + 1, dataset.Rows)
+            exclusive_right = min(right + 1, dataset.Columns)
+            image_regions.append((top, left, exclusive_bottom, exclusive_right, *spacing))
+    return tuple(sorted(image_regions, key=lambda region: -_CalibratedRegion(*region).area))
 
 
 def region_boxes(dataset: Dataset, formats: tuple[int, ...]) -> list[Box]:
@@ -111,7 +143,7 @@ def _list_corners(dataset: Dataset, formats: tuple[int, ...]) -> Iterator[tuple[
 
 def _region_spacing(region: Dataset) -> tuple[float, float] | None:
     """Return mm per pixel (row, column); zeros for a strip; None for a grey bar, an overlay and the like."""
-    if region.get("RegionSpatialFormat") in STRIPS:
+    if region.get("RegionSpatialFormat") in STRIP_FORMATS:
         return 0.0, 0.0
     deltas = parse_numbers([region.get(f"PhysicalDelta{axis}") for axis in "YX"])
     in_cm = all(region.get(f"PhysicalUnits{axis}Direction") == _CENTIMETRE for axis in "YX")
@@ -135,16 +167,18 @@ def is_ultrasound(dataset: Dataset) -> bool:
 
 
 def mode(dataset: Dataset) -> str:
-    """Return which of `Case.MODES` an ultrasound file shows, alone or beside a sector; else nothing."""
+    """Return which of `Case.MODES` an ultrasound file shows, alone or beside a sector; empty for plain 2D."""
     formats = {region.get("RegionSpatialFormat") for region in dataset.get("SequenceOfUltrasoundRegions") or ()}
     bits = mode_bits(dataset)
-    tests = (
-        (_SPECTRAL in formats, SPECTRAL),
-        (_M_MODE in formats or bits & _M_MODE_BITS, M_MODE),
-        (bits & _SPECTRAL_BITS, SPECTRAL),
-        (bits & _VOLUME_BITS, RENDERING),
-    )
-    return next((name for applies, name in tests if applies), "")
+    if _SPECTRAL_FORMAT in formats:
+        return SPECTRAL
+    if _M_MODE_FORMAT in formats or bits & _M_MODE_BITS:
+        return M_MODE
+    if bits & _SPECTRAL_BITS:
+        return SPECTRAL
+    if bits & _VOLUME_BITS:
+        return RENDERING
+    return ""
 
 
 def mode_bits(dataset: Dataset) -> int:
@@ -189,7 +223,8 @@ def read_stage(dataset: Dataset) -> tuple[str, bool]:
     if _REST_NAMES.fullmatch(name):
         return stage, True
     # Without a code or a known name, the first stage is taken for rest, and so is a file that names no stage.
-    return stage, number[0] <= 1 if number else not name
+    is_at_rest = number[0] <= 1 if number else not name
+    return stage, is_at_rest
 
 
 def _unknown_spacing_fields(reason: str) -> dict[str, Any]:

@@ -1,15 +1,16 @@
 """A feature cache, so that a frozen encoder runs only once for each frame, or for each window of frames.
 
 The data loader calls `CachedFeatures` in place of decoding a clip, so that training a head on a frozen encoder reads
-features from disk after the first epoch. Throughout, ``indices`` [T] are the frames of a clip in its video, and
-``real`` [T] is false where the clip is only padding. An encoder is *changed* (`is_changed`) if a derived model has
-added or modified layers in it; its features are then not cached.
+features from disk after the first epoch. Throughout, ``indices`` [T] are the frame numbers of a clip in its video, and
+``real`` [T] is the padding mask: false where a frame is only padding.
+
+An encoder in which a derived model has added or modified layers (`is_changed`) is not cached.
 """
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -39,21 +40,33 @@ VERSION = 1
 """A component of every key. Increase it when the same settings give other features, as after a change to resizing."""
 
 
+class _Window(NamedTuple):
+    """The frames of one cache entry: their numbers in the video [T], and which of them are not padding [T]."""
+
+    indices: Array
+    real: Array
+
+
 class CachedFeatures:
     """Reads the features of a clip from the cache, and computes those that are missing.
 
     A network returns ``CachedFeatures(...).plan()`` from its method ``cached_clips(clips)``. Its batches then hold
     ``features``, unless clips are augmented or come from a stream: without them, it runs its encoder itself.
 
-    An entry holds one window of a video encoder. For an image encoder it holds a clip of a single frame, one of the
-    windows of ``clip.windows``, or else a block of frames at a fixed position in the video. Each is computed alone, so
-    it does not depend on the batch that first needed it. The key covers the weights' values, the encoder's settings,
-    the precision, the preprocessing, the file's content, the frame numbers, and what a plugin's encoder computes.
+    What one cache entry holds depends on the encoder:
+
+    - video encoder: one window of ``window`` frames;
+    - image encoder: a block of frames at a fixed position in the video, which overlapping clips share; or the clip
+      itself, if only a few clips of the video are ever read.
+
+    Each entry is computed alone, so it does not depend on the batch that first needed it. Its key covers the weights,
+    the encoder's settings, the precision, the preprocessing, the file's content and the frame numbers; for a plugin's
+    encoder, also its output on a synthetic clip.
 
     Args:
         encoder: the frozen module, in evaluation mode. Its weights may change only through ``load_state_dict``.
         encode: normalised clips [B,T,C,H,W] -> features [B,T/step,...]; the step of an image encoder is 1.
-        clips: how clips are made.
+        clips: the `ClipPlan`, which defines how clips are read and preprocessed.
         settings: plain data: whatever else decides the features, such as the encoder's name.
         window: frames that the encoder sees at once; 1 for an image encoder.
         dtype: how features are stored, ``float32`` or ``float16``. If users can choose, it belongs in ``settings`` too.
@@ -112,7 +125,8 @@ class CachedFeatures:
             device = next(self.encoder.parameters()).device
             with isolate_computation(), torch.no_grad():
                 features = self.encode(make_batch(1, clip, ())["video"].to(device)).cpu()
-            fingerprints[key] = " ".join(f"{value:.2e}" for value in sum_buckets([("features", features)])[:4].tolist())
+            checksums = sum_buckets([("features", features)])[:4].tolist()
+            fingerprints[key] = " ".join(f"{value:.2e}" for value in checksums)
         return str(fingerprints[key])
 
     def plan(self, pixels: bool = False) -> ClipPlan:
@@ -132,35 +146,39 @@ class CachedFeatures:
             DataError: the video cannot be read. CacheError: the cache cannot be written to.
         """
         if self.every:
-            # The encoder sees only every n-th frame: one entry holds those of the whole clip.
-            return {"features": self._read_entries(case, [(indices[:: self.every], real[:: self.every])])["features"]}
-        if self.window > 1:
-            # A video encoder: the clip is cut into windows, with one entry each.
-            windows = zip(indices.reshape(-1, self.window), real.reshape(-1, self.window), strict=True)
+            subsampled_clip = _Window(indices[:: self.every], real[:: self.every])
+            return {"features": self._read_entries(case, [subsampled_clip])["features"]}
+        is_video_encoder = self.window > 1
+        if is_video_encoder:
+            windows = map(_Window, indices.reshape(-1, self.window), real.reshape(-1, self.window))
             return self._read_entries(case, list(windows))
+        if self._is_sparsely_sampled(case, indices):
+            return self._read_entries(case, [_Window(indices, real)])
+        return self._read_from_blocks(case, indices, real)
 
-        # An image encoder. If the clip is a single frame, or one of the few windows that are spread over the video,
-        # most frames may never be needed, so only the clip is encoded. The exception is centred windows on a video with
-        # per-frame targets: there is a window for every frame, and they should share the blocks below.
-        scores_each_frame = self.clips.config.blend == "centre" and bool(case.frame_targets)
-        if not scores_each_frame and (
-            len(indices) == 1 or indices[0] in list_spread_starts(case.frames, self.clips.config)
-        ):
-            return self._read_entries(case, [(indices, real)])
+    def _is_sparsely_sampled(self, case: Case, indices: Array) -> bool:
+        """Whether a clip is a single frame, or one of a few that are spread over the video (``clip.windows``).
 
-        # Read the fixed blocks of strided frames that cover the clip, then pick the clip's frames from them.
+        Most frames of such a video may never be needed, so encoding whole blocks would be wasteful.
+        """
+        has_clip_for_every_frame = self.clips.config.blend == "centre" and bool(case.frame_targets)
+        if has_clip_for_every_frame:
+            return False
+        return len(indices) == 1 or indices[0] in list_spread_starts(case.frames, self.clips.config)
+
+    def _read_from_blocks(self, case: Case, indices: Array, real: Array) -> Sample:
+        """Read the fixed blocks of strided frames that cover a clip, and pick the clip's frames from them."""
         stride = self.clips.config.stride
         first_frame = indices[real].min()  # a mirrored clip does not begin or end with its extremes
         last_frame = indices[real].max()
-        frames = np.arange(first_frame % stride, case.frames, stride)
-        # The position in ``frames`` at which the block with the clip's first frame begins.
-        offset = first_frame // stride // FRAMES_PER_CACHE_BLOCK * FRAMES_PER_CACHE_BLOCK
-        blocks = [
-            frames[start : start + FRAMES_PER_CACHE_BLOCK]
-            for start in range(offset, last_frame // stride + 1, FRAMES_PER_CACHE_BLOCK)
-        ]
-        cached = self._read_entries(case, [(block, np.ones(len(block), bool)) for block in blocks])
-        positions = torch.from_numpy(indices.clip(first_frame, last_frame) // stride - offset)
+        strided_frames = np.arange(first_frame % stride, case.frames, stride)  # frame f is at position f // stride
+        first_block_start = first_frame // stride // FRAMES_PER_CACHE_BLOCK * FRAMES_PER_CACHE_BLOCK
+        blocks = []
+        for start in range(first_block_start, last_frame // stride + 1, FRAMES_PER_CACHE_BLOCK):
+            block_frames = strided_frames[start : start + FRAMES_PER_CACHE_BLOCK]
+            blocks.append(_Window(block_frames, real=np.ones(len(block_frames), bool)))
+        cached = self._read_entries(case, blocks)
+        positions = torch.from_numpy(indices.clip(first_frame, last_frame) // stride - first_block_start)
         return {
             "features": cached["features"][positions],
             "frame_real": cached["frame_real"][positions] & torch.tensor(real),
@@ -178,28 +196,26 @@ class CachedFeatures:
                 entry = self.cache.get(key, lambda folder: self._compute(encoder_input, folder))
         return {"features": load((entry.folder / "features.safetensors").read_bytes())["features"].float()}
 
-    def _read_entries(self, case: Case, windows: list[tuple[Array, Array]]) -> Sample:
-        """Return the concatenated features of several windows, each given by its frames and which of them are real."""
+    def _read_entries(self, case: Case, windows: list[_Window]) -> Sample:
+        """Return the concatenated features of several windows."""
         source = case.streams["video"]
         # Test-time normalisation may have replaced the video by a normalised copy, possibly with a file for each frame.
         is_rewritten = isinstance(self.clips.adaptation, Adaptation) and bool(self.clips.adaptation.streams)
         # A folder of frames may have thousands of files, so only those of each entry are hashed.
-        by_frame = source.reader == "frames" or (is_rewritten and len(source.paths) == case.frames)
-        files = [] if by_frame else self.cache.file_hashes(source.paths)
-        video_key = hash_value([self.settings, source, files, find_crop(case, self.clips.config)])
+        has_file_per_frame = source.reader == "frames" or (is_rewritten and len(source.paths) == case.frames)
+        video_hashes = [] if has_file_per_frame else self.cache.file_hashes(source.paths)
+        video_key = hash_value([self.settings, source, video_hashes, find_crop(case, self.clips.config)])
         entries = []
         for indices, real in windows:
-            frame_hashes = self.cache.file_hashes([source.paths[frame] for frame in indices]) if by_frame else []
-            entries.append(
-                self._read_entry(
-                    hash_value([video_key, frame_hashes, indices.tolist(), real.tolist()]), case, indices, real
-                )
-            )
+            frame_paths = [source.paths[frame] for frame in indices] if has_file_per_frame else []
+            key = hash_value([video_key, self.cache.file_hashes(frame_paths), indices.tolist(), real.tolist()])
+            entries.append(self._read_entry(key, case, indices, real))
         features = torch.cat([entry["features"] for entry in entries])
         frame_real = torch.cat([entry["frame_real"] for entry in entries])
         return {"features": features.float(), "frame_real": frame_real}
 
     def _read_entry(self, key: str, case: Case, indices: Array, real: Array) -> Sample:
+        """Return the tensors that are cached under a key; on a cache miss, decode and encode the frames first."""
         entry = self.cache.find(key)
         if entry is None:
             with time_cache_filling():
@@ -225,7 +241,8 @@ class CachedFeatures:
 
     def _run_encoder(self, video: Tensor) -> Tensor:
         device = next(self.encoder.parameters()).device
-        with torch.no_grad(), torch.autocast(device.type, torch.bfloat16, self.clips.feature_precision == "bf16"):
+        uses_autocast = self.clips.feature_precision == "bf16"
+        with torch.no_grad(), torch.autocast(device.type, dtype=torch.bfloat16, enabled=uses_autocast):
             return self.encode(video[None].to(device))[0].cpu()
 
     def _make_zero_features(self, video: Tensor) -> Tensor:

@@ -36,13 +36,13 @@ def count_affordable_helpers() -> int:
     There is one for each further thread that PyTorch may use, so ``OMP_NUM_THREADS=1`` means none; and each needs as
     much memory as this process, which has prepared a video.
     """
-    memory_limit = HostResources.detect().memory // psutil.Process().memory_info().rss
-    return int(min(torch.get_num_threads() - 1, MAX_HELPERS, memory_limit))
+    max_helpers_by_memory = HostResources.detect().memory // psutil.Process().memory_info().rss
+    return int(min(torch.get_num_threads() - 1, MAX_HELPERS, max_helpers_by_memory))
 
 
 @contextmanager
-def run_helpers(cases: Sequence[Case], preparation: Staged, root: Path, count: int) -> Iterator[dict[str, float]]:
-    """Let ``count`` other processes prepare these cases too while the caller works through them.
+def run_helpers(cases: Sequence[Case], preparation: Staged, root: Path, num_helpers: int) -> Iterator[dict[str, float]]:
+    """Let ``num_helpers`` other processes prepare these cases too while the caller works through them.
 
     Helpers only save time: what they do is in the cache when the caller gets there, and what they cannot do is left to
     the caller, who runs into the same error. So it does not matter if they cannot be started.
@@ -60,10 +60,10 @@ def run_helpers(cases: Sequence[Case], preparation: Staged, root: Path, count: i
         folder = cleanup.enter_context(open_private_folder(root))
         job_file = folder / "work"
         job_file.write_bytes(pickle.dumps(sys.path) + pickle.dumps((list(cases), preparation, root)))
-        for number in range(1, count + 1):
+        for number in range(1, num_helpers + 1):
             processes.append(
                 subprocess.Popen(
-                    [sys.executable, "-P", "-c", _HELPER_SCRIPT, str(job_file), str(number), str(count + 1)],
+                    [sys.executable, "-P", "-c", _HELPER_SCRIPT, str(job_file), str(number), str(num_helpers + 1)],
                     stdin=subprocess.PIPE,  # closed when this process ends, however it ends
                     stdout=subprocess.DEVNULL,
                     stderr=subprocess.DEVNULL,
@@ -97,14 +97,16 @@ run_helper(cases, preparation, root, int(sys.argv[2]), int(sys.argv[3]), sys.arg
 """
 
 
-def run_helper(cases: Sequence[Case], preparation: Staged, root: Path, number: int, count: int, work: str) -> None:
-    """Run helper ``number`` of ``count``: prepare all cases from its own offset, skipping those in progress elsewhere.
+def run_helper(
+    cases: Sequence[Case], preparation: Staged, root: Path, number: int, num_processes: int, job_file: str
+) -> None:
+    """Run helper ``number``: prepare all cases, starting at its own offset, and skip those in progress elsewhere.
 
-    Writes id and seconds of each into a file beside ``work``, one JSON array a line.
+    It logs the id and the seconds of each case in a file beside ``job_file``, one JSON array a line.
     """
     non_blocking_cache = Cache(root, wait=False)
-    start = len(cases) * number // count
-    with open(Path(work).with_name(f"log{number}"), "w", encoding="utf-8", buffering=1) as log:
+    start = len(cases) * number // num_processes
+    with open(Path(job_file).with_name(f"log{number}"), "w", encoding="utf-8", buffering=1) as log:
         for case in (*cases[start:], *cases[:start]):
             with suppress(Exception):  # the case is busy, or the main process meets the same error and reports it
                 prepared = prepare_case(

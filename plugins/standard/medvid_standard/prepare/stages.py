@@ -193,10 +193,10 @@ class PreparedCase:
 
     Attributes:
         case: with its new streams, and with its `Case.assessment` if the stages reported anything.
-        computed: stages whose result was not in the cache.
-        seconds: time that these stages took.
-        notes: notes of the stages, and results that were found damaged.
-        keys: of the cached results, by the name of each stage that the case has passed.
+        computed: the number of stages whose result was not in the cache.
+        seconds: the time that these stages took.
+        notes: the notes of the stages, and notes on cached results that were damaged.
+        keys: the cache key of each stage that the case has passed, by the stage's name.
     """
 
     case: Case
@@ -225,17 +225,17 @@ def resolve_stage_settings(stages: Iterable[Stage]) -> tuple[Stage, ...]:
     Raises:
         ConfigError: something that they need is not available; the text names everything that is missing.
     """
-    ready = []
-    missing = []
+    resolved_stages = []
+    errors = []
     for stage in stages:
         try:
             extra_settings = stage.ready() if stage.ready else {}
-            ready.append(replace(stage, settings={**stage.settings, **extra_settings}, ready=None))
+            resolved_stages.append(replace(stage, settings={**stage.settings, **extra_settings}, ready=None))
         except ConfigError as error:
-            missing.append(str(error))
-    if missing:
-        raise ConfigError("\n".join(missing))
-    return tuple(ready)
+            errors.append(str(error))
+    if errors:
+        raise ConfigError("\n".join(errors))
+    return tuple(resolved_stages)
 
 
 def prepare_case(
@@ -254,13 +254,10 @@ def prepare_case(
         DataError: the case cannot be prepared. CacheError: the cache cannot be written to.
     """
     current_case = case
-    notes: list[str] = []
     keys: dict[str, str] = {}
     details: dict[str, Mapping[str, Any]] = {}
     producers: dict[str, str] = {}  # stream → the stage that last wrote it
     entries: list[Entry] = []
-    num_computed = 0
-    seconds = 0.0
     for stage in stages:
         visible_details = details if stage.details_of is None else {name: details[name] for name in stage.details_of}
         source_streams = [name for name in stage.requires if name not in producers]
@@ -278,19 +275,26 @@ def prepare_case(
         current_case = _apply_entry(current_case, entry)
         details[stage.name] = entry.content["details"]
         producers |= dict.fromkeys(entry.content["streams"], stage.name)
-        if entry.computed:
-            num_computed += 1
-            seconds += entry.seconds
-        notes += [note for note in (entry.remark, entry.content["note"], entry.content.get("refusal")) if note]
-        notes += entry.content.get("cautions", ())
         entries.append(entry)
         if entry.content.get("refusal"):
             break
-    current_case = replace(current_case, assessment=_gather_assessment(case, entries))
-    return PreparedCase(current_case, num_computed, seconds, tuple(notes), keys)
+    computed_entries = [entry for entry in entries if entry.computed]
+    return PreparedCase(
+        case=replace(current_case, assessment=_gather_assessment(case, entries)),
+        computed=len(computed_entries),
+        seconds=sum((entry.seconds for entry in computed_entries), 0.0),
+        notes=tuple(note for entry in entries for note in _list_notes(entry)),
+        keys=keys,
+    )
 
 
-def _gather_assessment(recording: Case, entries: Sequence[Entry]) -> Assessment | None:
+def _list_notes(entry: Entry) -> list[str]:
+    """Return what a stage's result reports to the user: cache damage, its note, its rejection and its warnings."""
+    notes = [note for note in (entry.remark, entry.content["note"], entry.content.get("refusal")) if note]
+    return [*notes, *entry.content.get("cautions", ())]
+
+
+def _gather_assessment(original_case: Case, entries: Sequence[Entry]) -> Assessment | None:
     """Merge the measurements, findings and warnings of all stages; None if there are none.
 
     Cache entries of an earlier release have a note but none of the other keys, which are therefore optional.
@@ -302,14 +306,13 @@ def _gather_assessment(recording: Case, entries: Sequence[Entry]) -> Assessment 
     refusal = next((result["refusal"] for result in results if result.get("refusal")), "")
     cautions = [refusal] if refusal else []
     cautions += [sentence for result in results for sentence in result.get("cautions", ())]
-    display = next(
-        (str(entry.folder / _DISPLAY_FILE) for entry in entries if (entry.folder / _DISPLAY_FILE).is_file()), ""
-    )
+    display_files = (entry.folder / _DISPLAY_FILE for entry in entries)
+    display = next((str(path) for path in display_files if path.is_file()), "")
     values = tuple(Value(**value) for result in results for value in result.get("values", ()))
     tables = {name: rows for result in results for name, rows in result.get("tables", {}).items()}
     if not (measurements or findings or cautions or display or tables):
         return None
-    return Assessment(recording, measurements, tuple(findings), tuple(cautions), refusal, display, values, tables)
+    return Assessment(original_case, measurements, tuple(findings), tuple(cautions), refusal, display, values, tables)
 
 
 def describe_content(case: Case, streams: Sequence[str], cache: Cache) -> Any:
@@ -326,7 +329,7 @@ def describe_content(case: Case, streams: Sequence[str], cache: Cache) -> Any:
         description["aspect"] = case.shown_aspect
     for name in streams:
         if name not in case.streams:
-            raise DataError(f"It has no stream {name!r}: {', '.join(case.streams)}.")
+            raise DataError(f"It has no stream {name!r}. Its streams are: {', '.join(case.streams)}.")
         source = case.streams[name]
         description[name] = [
             to_plain_data(source),
@@ -343,22 +346,22 @@ def describe_content(case: Case, streams: Sequence[str], cache: Cache) -> Any:
 def _compute_stage(
     stage: Stage,
     current_case: Case,
-    source: Case,
+    original_case: Case,
     details: Mapping[str, Mapping[str, Any]],
     device: torch.device,
     folder: Path,
 ) -> Mapping[str, Any]:
     """Run a stage, which writes its streams into ``folder``, and return the plain data that the cache keeps with them.
 
-    ``current_case`` is the case as earlier stages left it, and ``source`` is the data set's original.
+    ``current_case`` is the case as earlier stages left it, and ``original_case`` is the data set's original.
     """
-    work = Work(case=current_case, source=source, details=dict(details), folder=folder, device=device)
+    work = Work(case=current_case, source=original_case, details=dict(details), folder=folder, device=device)
     result = stage.run(work)
     if result.display:
         write_json(folder / _DISPLAY_FILE, result.display)
-    missing = set(stage.provides) - set(work.written)
-    if missing and not result.refusal:
-        raise DataError(f"The stage {stage.name} wrote no {', '.join(sorted(missing))}.")
+    missing_streams = set(stage.provides) - set(work.written)
+    if missing_streams and not result.refusal:
+        raise DataError(f"The stage {stage.name} wrote no {', '.join(sorted(missing_streams))}.")
     times = work.times_s() if result.frames is not None else []
     return {
         "streams": work.written,
