@@ -86,7 +86,7 @@ def medvid_writers() -> list[WriterSpec]:
 def medvid_commands() -> list[CommandSpec]:
     """Commands beyond training, scoring and predicting."""
     summaries = {
-        "data": "check a data set before training: unreadable, mismatched, duplicated, lopsided",
+        "data": "check a data set before training: unreadable, mismatched, duplicated, imbalanced",
         "calibrate": "calibrate probabilities and choose thresholds on validation cases",
         "explain": "show which parts of a video support a model's prediction",
         "preprocess": "prepare the videos of a data set and cache the result",
@@ -128,9 +128,9 @@ def medvid_trackers() -> list[TrackerSpec]:
 def medvid_poolings() -> list[PoolingSpec]:
     """Methods that pool the predictions for the videos of a study into one."""
     fixed = {
-        "mean": "The mean of the videos' answers: for findings that every view shows.",
-        "median": "Their median: for numbers, where some videos are far off.",
-        "top": "The mean of the highest answers: for a finding that few views show.",
+        "mean": "The mean of the videos' predictions: for findings that every view shows.",
+        "median": "The median of the predictions: for numbers, where some videos are outliers.",
+        "top": "The mean of the highest predictions: for a finding that few views show.",
     }
     fitted = {
         "views": "A weight for each view, fitted on the validation studies.",
@@ -152,7 +152,7 @@ def medvid_poolings() -> list[PoolingSpec]:
 def medvid_baselines() -> list[BaselineSpec]:
     """Baselines that need no network."""
     baselines = {
-        "constant": ("trivial:constant", "The same answer for every video: the one that fits the training cases best."),
+        "constant": ("trivial:constant", "The same prediction for every video: the best fit to the training cases."),
         "position": ("position:build_position", "The class that is usual at a frame's relative position."),
         "carry-forward": ("trivial:carry_forward", "The last of the numbers measured before."),
         "trend": ("trivial:trend", "The straight line through the numbers measured before, extrapolated."),

@@ -177,9 +177,9 @@ def read_rescale(lookup: Lookup) -> tuple[float, float]:
     return slope, intercept
 
 
-def pixel_aspect(dataset: Dataset, mm: tuple[float, float] | None) -> float:
+def pixel_aspect(dataset: Dataset, spacing_mm: tuple[float, float] | None) -> float:
     """Return the width of a pixel over its height: by its spacing, else by `PixelAspectRatio` (PS3.3 C.7.6.3.1.7)."""
-    sides = mm or parse_numbers(dataset.get("PixelAspectRatio"))
+    sides = spacing_mm or parse_numbers(dataset.get("PixelAspectRatio"))
     return sides[1] / sides[0] if len(sides) == 2 and min(sides) > 0 else 1.0
 
 

@@ -111,19 +111,19 @@ class Window:
         width: WindowWidth.
         function: VOILUTFunction: ``LINEAR``, ``LINEAR_EXACT`` or ``SIGMOID``.
         table: a look-up table, uint8 [N], which is used instead of the three above.
-        first: the input value that the table's first entry maps.
+        first_mapped_value: the input value that the table's first entry maps.
     """
 
     center: float = 0.0
     width: float = 0.0
     function: str = "LINEAR"
     table: Array | None = None
-    first: int = 0
+    first_mapped_value: int = 0
 
     def to_uint8(self, values: Array) -> Array:
         """Return rescaled values as uint8."""
         if self.table is not None:
-            return _look_up(self.table, self.first, values)
+            return _look_up(self.table, self.first_mapped_value, values)
         fractions = _apply_window(values.astype(np.float64), self.center, self.width, self.function)
         return np.round(255 * fractions).astype(np.uint8)
 
@@ -139,7 +139,7 @@ def read_window(dataset: Dataset, frame: int = 0) -> Window | None:
     if tables := read_element("VOILUTSequence"):
         num_entries, first_mapped_value, bits = tables[0].LUTDescriptor
         levels = _read_lut_entries(tables[0].LUTData, num_entries, dataset) * (255 / (2**bits - 1))
-        return Window(table=np.round(levels).clip(0, 255).astype(np.uint8), first=first_mapped_value)
+        return Window(table=np.round(levels).clip(0, 255).astype(np.uint8), first_mapped_value=first_mapped_value)
     center = parse_numbers(read_element("WindowCenter"))
     width = parse_numbers(read_element("WindowWidth"))
     function = str(read_element("VOILUTFunction") or "LINEAR")

@@ -19,11 +19,11 @@ DEFLATED = "1.2.840.10008.1.2.1.99"
 DECODING_TAGS = ("ExtendedOffsetTable", "ExtendedOffsetTableLengths")
 
 _UNDEFINED_LENGTH = 0xFFFFFFFF
-_KEYWORDS = {0x0008: "FloatPixelData", 0x0009: "DoubleFloatPixelData", 0x0010: "PixelData"}
+_PIXEL_KEYWORD_BY_ELEMENT = {0x0008: "FloatPixelData", 0x0009: "DoubleFloatPixelData", 0x0010: "PixelData"}
 _DEPTH_OPTIONS = ("samples_per_pixel", "bits_allocated", "bits_stored", "pixel_representation")
 _YBR = ("YBR_FULL", "YBR_FULL_422")
 _YBR_TO_RGB = np.array([[1, 1, 1], [0, -0.114 * 1.772 / 0.587, 1.772], [1.402, -0.299 * 1.402 / 0.587, 0]], np.float32)
-_IMAGE_STARTS = (b"\xff\xd8\xff", b"\xff\x4f\xff")  # JPEG and JPEG-LS; JPEG 2000
+_JPEG_START_MARKERS = (b"\xff\xd8\xff", b"\xff\x4f\xff")  # JPEG and JPEG-LS; JPEG 2000
 
 
 def is_at_pixel_data(file: BinaryIO, dataset: Dataset) -> bool:
@@ -34,42 +34,55 @@ def is_at_pixel_data(file: BinaryIO, dataset: Dataset) -> bool:
     return has_element or dataset.file_meta.TransferSyntaxUID == DEFLATED
 
 
-def count_stored_frames(file: BinaryIO, dataset: Dataset, size: int, declared: int) -> int:
-    """Return how many frames follow in a file of ``size`` bytes that is positioned at its pixels.
+def count_stored_frames(file: BinaryIO, dataset: Dataset, file_size: int, num_declared: int) -> int:
+    """Return how many frames follow in a file that is positioned at its pixel data.
 
     If that cannot be determined without decoding, return the declared number, or 0 if the file is too short for it.
     """
-    from pydicom.encaps import parse_fragments
     from pydicom.pixels.utils import get_expected_length
 
     syntax = dataset.file_meta.TransferSyntaxUID
     if syntax == DEFLATED:
-        return declared if size * MAX_DEFLATE_RATIO >= get_expected_length(dataset) else 0
-    # Skip the element's tag (and VR) to read its length. A defined length means that the pixels are uncompressed.
+        return num_declared if file_size * MAX_DEFLATE_RATIO >= get_expected_length(dataset) else 0
+    # Skip the element's tag (and VR) to read its length. An undefined length means that the pixels are compressed.
     file.seek(4 if syntax.is_implicit_VR else 8, os.SEEK_CUR)
     (length,) = struct.unpack("<L" if syntax.is_little_endian else ">L", file.read(4))
-    if length != _UNDEFINED_LENGTH:
-        expected = get_expected_length(dataset)
-        present = min(length, size - file.tell())
-        # One byte may be padding. Files that declare YBR_FULL_422 are often not subsampled, and thus longer than
-        # expected without holding more frames.
-        if present <= expected + 1 or dataset.PhotometricInterpretation == "YBR_FULL_422":
-            return declared if present >= expected else 0
-        return int(present * declared // expected)
-    # Compressed pixels are a sequence of items, each with a tag and a length of 4 bytes each. The first item is the
-    # table of offsets, and the others are fragments of frames.
-    count, offsets = parse_fragments(file)
-    file.seek(offsets[-1] + 4)
-    # Truncated: there are fewer fragments than frames, or the last one extends beyond the file.
-    if count <= declared or offsets[-1] + 8 + struct.unpack("<L", file.read(4))[0] > size:
+    if length == _UNDEFINED_LENGTH:
+        return _count_compressed_frames(file, dataset, file_size, num_declared)
+    expected_bytes = get_expected_length(dataset)
+    present_bytes = min(length, file_size - file.tell())
+    if present_bytes < expected_bytes:
         return 0
-    if count == declared + 1 or syntax.name == "RLE Lossless":  # one fragment for each frame
-        return count - 1
+    # One byte may be padding. Files that declare YBR_FULL_422 are often not subsampled, and thus longer than expected
+    # without holding more frames.
+    if present_bytes <= expected_bytes + 1 or dataset.PhotometricInterpretation == "YBR_FULL_422":
+        return num_declared
+    return int(present_bytes * num_declared // expected_bytes)
+
+
+def _count_compressed_frames(file: BinaryIO, dataset: Dataset, file_size: int, num_declared: int) -> int:
+    """Count the frames of encapsulated pixel data; 0 if it is truncated.
+
+    Such data is a sequence of items, each with a tag and a length of 4 bytes each. The first item is the table of
+    offsets, and the others are fragments of frames.
+    """
+    from pydicom.encaps import parse_fragments
+
+    num_items, item_offsets = parse_fragments(file)
+    num_fragments = num_items - 1
+    file.seek(item_offsets[-1] + 4)
+    if num_fragments < num_declared:
+        return 0
+    (last_item_length,) = struct.unpack("<L", file.read(4))
+    if item_offsets[-1] + 8 + last_item_length > file_size:
+        return 0
+    if num_fragments == num_declared or dataset.file_meta.TransferSyntaxUID.name == "RLE Lossless":
+        return num_fragments  # one fragment for each frame
     num_image_starts = 0  # a frame may be split into several fragments
-    for offset in offsets[1:]:
+    for offset in item_offsets[1:]:
         file.seek(offset + 8)
-        num_image_starts += file.read(3) in _IMAGE_STARTS
-    return num_image_starts or declared
+        num_image_starts += file.read(3) in _JPEG_START_MARKERS
+    return num_image_starts or num_declared
 
 
 def decode(path: str, start: int, dataset: Dataset, frames: Sequence[int], file_description: str) -> Iterator[Array]:
@@ -104,11 +117,13 @@ def _iter_pixels_from_file(
     syntax = dataset.file_meta.TransferSyntaxUID
     with open(path, "rb") as file:
         file.seek(start)
-        element = file.read(8 if syntax.is_implicit_VR else 12)
-        _, number = struct.unpack("<HH" if syntax.is_little_endian else ">HH", element[:4])
-        options = as_pixel_options(dataset, transfer_syntax_uid=syntax, pixel_keyword=_KEYWORDS[number])
+        element_header = file.read(8 if syntax.is_implicit_VR else 12)
+        _, element_number = struct.unpack("<HH" if syntax.is_little_endian else ">HH", element_header[:4])
+        options = as_pixel_options(
+            dataset, transfer_syntax_uid=syntax, pixel_keyword=_PIXEL_KEYWORD_BY_ELEMENT[element_number]
+        )
         if not syntax.is_implicit_VR:
-            options["pixel_vr"] = element[4:6].decode()
+            options["pixel_vr"] = element_header[4:6].decode()
         is_8_bit_colour = [options.get(name) for name in _DEPTH_OPTIONS] == [3, 8, 8, 0]
         if is_8_bit_colour:
             # YBR is converted below by `ybr_to_rgb`, which is faster than pydicom.

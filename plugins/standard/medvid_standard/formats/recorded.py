@@ -44,26 +44,28 @@ def read_values(source: Source, frames: Sequence[int]) -> Floats:
 def find_pose(video: Case) -> Pose | None:
     """Return the orientation in the patient according to the file's header; None if it has none."""
     source = video.streams["video"]
-    steps = None  # [2,3]: the displacement to the next column, and to the next row
+    pixel_axes = None  # [2,3]: the displacement to the next column, and to the next row
     origin = None
     if source.reader in _NIFTI and (affines := nifti.layout(source.paths[0]).affines):
-        steps = affines[0][:3, :2].T
+        pixel_axes = affines[0][:3, :2].T
         origin = affines[0][:3, 3]
     elif source.reader == "nrrd" and (header := nrrd_storage.header(source.paths[0])).affine is not None:
         axes = [header.spatial.index(axis) for axis in nrrd.identify_axes(header)[:2]]
-        steps = header.affine[:3, axes].T
+        pixel_axes = header.affine[:3, axes].T
         origin = header.affine[:3, 3]
     elif source.reader in series.DICOM_READERS and video.modality != "US":
         cosines = series.list_frames_metadata(source)[0].orientation
-        steps = np.reshape(cosines, (2, 3)) if len(cosines) == 6 else None
-    if steps is None or not np.linalg.norm(np.cross(*steps)) > 0:
+        pixel_axes = np.reshape(cosines, (2, 3)) if len(cosines) == 6 else None
+    if pixel_axes is None or not np.linalg.norm(np.cross(*pixel_axes)) > 0:
         return None
-    directions = steps / np.linalg.norm(steps, axis=1, keepdims=True)
+    directions = pixel_axes / np.linalg.norm(pixel_axes, axis=1, keepdims=True)
     # Programs that know no orientation write an affine whose image axes are the patient's x and y, at z = 0. Any other
     # geometry is real. Such an affine is the untouched placeholder if it has no offset and its axes are not swapped.
-    if origin is None or origin[2] or not np.allclose(np.abs(directions).sum(0), (1, 1, 0)):
+    has_default_axes = np.allclose(np.abs(directions).sum(0), (1, 1, 0))
+    if origin is None or origin[2] != 0 or not has_default_axes:
         return Pose(directions, is_placeholder=False, is_made_up=False)
-    return Pose(directions, is_placeholder=not (origin.any() or directions[0, 1].round()), is_made_up=True)
+    are_axes_swapped = directions[0, 1].round() != 0
+    return Pose(directions, is_placeholder=not (origin.any() or are_axes_swapped), is_made_up=True)
 
 
 def read_stress_stage(case: Case) -> str:

@@ -1,12 +1,14 @@
 """File format of preprocessed streams. Each frame is compressed losslessly on its own, for random access.
 
-A file consists of the compressed frames one after another, an index (JSON: type, shape, scale, where each frame ends),
-the length of the index (8 bytes, little endian) and the mark ``medvid-1``. A frame [C,H,W] is stored as its differences
-along rows and columns, modulo the type's range, compressed by zlib, whose checksum detects damage.
+A file consists of:
 
-Integers (uint8) are stored unchanged. Vectors are fixed point: int16 in steps of `STEP` = 1/64 pixel, rounded to the
-nearest, so that a component has an error of at most 1/128 pixel and a range of ±511.98 pixels. Larger ones are an
-error.
+1. The compressed frames, one after another. A frame [C,H,W] is delta-coded along rows and columns, modulo the type's
+   range, and compressed by zlib, whose checksum detects damage.
+2. An index as JSON: the fields of `_Index`.
+3. A trailer: the length of the index (8 bytes, little endian), and the magic bytes ``medvid-1``.
+
+Images and masks (uint8) are stored unchanged. Vectors, such as optical flow, are fixed point: int16 in steps of 1/64
+pixel, so that a component has an error of at most 1/128 pixel and a range of ±511.98 pixels. Larger ones are an error.
 """
 
 import functools
@@ -28,7 +30,7 @@ from medvid_core.io.json import parse_json, restore_dataclass
 STEP = 1 / 64
 """Pixels per unit of a stored vector."""
 
-LIMIT = 32767 * STEP
+MAX_VECTOR_COMPONENT = 32767 * STEP
 """Longest component of a vector that can be stored, in pixels."""
 
 READER = f"{__name__}:read_stored"
@@ -38,12 +40,21 @@ POINTS_READER = f"{__name__}:read_points"
 """The same for points, which are kept as a NumPy array."""
 
 _MAGIC = b"medvid-1"
+_LENGTH_BYTES = 8
+_TRAILER_BYTES = _LENGTH_BYTES + len(_MAGIC)
 _DTYPES = ("uint8", "int16")
 
 
 @dataclass(frozen=True)
 class _Index:
-    """The content of a file, and where each frame begins; the last number is the end of the last frame."""
+    """The index of a file.
+
+    Attributes:
+        dtype: the stored type, ``uint8`` or ``int16``.
+        shape: the shape of a frame, [C,H,W].
+        scale: the factor from stored integers to values.
+        starts: the byte offset of each frame, followed by the end of the last frame.
+    """
 
     dtype: str
     shape: tuple[int, int, int]
@@ -66,52 +77,52 @@ def write(path: Path, frames: Iterable[Array]) -> int:
     with open(path, "wb") as file:
         for frame_index, frame in enumerate(frames):
             integers = frame if frame.dtype == np.uint8 else _to_fixed_point(frame, path.stem, frame_index)
-            first_format = first_format or (integers.dtype.name, integers.shape)
-            if (integers.dtype.name, integers.shape) != first_format or integers.ndim != 3:
+            frame_format = (integers.dtype.name, integers.shape)
+            first_format = first_format or frame_format
+            dtype, shape = first_format
+            if frame_format != first_format or integers.ndim != 3:
                 raise DataError(
                     f"Frame {frame_index} of the stream {path.stem} is {integers.dtype.name} {integers.shape}, the "
-                    f"first {first_format[0]} {first_format[1]}; all must be alike, [C,H,W]."
+                    f"first {dtype} {shape}; all must be alike, [C,H,W]."
                 )
-            starts.append(starts[-1] + file.write(_pack(integers)))
+            num_bytes = file.write(_compress_frame(integers))
+            starts.append(starts[-1] + num_bytes)
         if first_format is None:
             raise DataError(f"The stream {path.stem} has no frame.")
-        content = {
-            "dtype": first_format[0],
-            "shape": first_format[1],
-            "scale": STEP if first_format[0] == "int16" else 1.0,
-            "starts": starts,
-        }
+        dtype, shape = first_format
+        content = {"dtype": dtype, "shape": shape, "scale": STEP if dtype == "int16" else 1.0, "starts": starts}
         index = json.dumps(content).encode()
-        file.write(index + len(index).to_bytes(8, "little") + _MAGIC)
+        file.write(index + len(index).to_bytes(_LENGTH_BYTES, "little") + _MAGIC)
     return len(starts) - 1
 
 
-def _to_fixed_point(vectors: Array, name: str, frame_index: int) -> Array:
+def _to_fixed_point(vectors: Array, stream_name: str, frame_index: int) -> Array:
     """Return vectors as int16 in steps of `STEP`."""
     steps = np.rint(np.asarray(vectors, np.float64) / STEP)
     if not np.isfinite(steps).all() or np.abs(steps).max(initial=0) > 32767:
         raise DataError(
-            f"Frame {frame_index} of the stream {name} holds vectors that are not finite or longer than {LIMIT:.2f} "
+            f"Frame {frame_index} of the stream {stream_name} holds vectors that are not finite or longer than {MAX_VECTOR_COMPONENT:.2f} "
             "pixels, which cannot be the motion of a body in an image of usual size. Check the video at this "
             "frame."
         )
     return steps.astype(np.int16)
 
 
-def _pack(frame: Array) -> bytes:
+def _compress_frame(frame: Array) -> bytes:
     """Compress one frame: neighbours are similar, so differences are small."""
     row_differences = frame.copy()
     row_differences[..., 1:, :] -= frame[..., :-1, :]
     differences = row_differences.copy()
     differences[..., 1:] -= row_differences[..., :-1]
-    return zlib.compress(differences.astype(differences.dtype.newbyteorder("<")).tobytes(), 6)
+    little_endian = differences.astype(differences.dtype.newbyteorder("<"))
+    return zlib.compress(little_endian.tobytes(), level=6)
 
 
-def _unpack(packed: bytes, index: _Index) -> Array:
+def _unpack(compressed: bytes, index: _Index) -> Array:
     dtype = np.dtype(index.dtype)
-    flat = np.frombuffer(zlib.decompress(packed), dtype.newbyteorder("<")).reshape(index.shape).astype(dtype)
-    unpacked: Array = np.cumsum(np.cumsum(flat, -1, dtype=dtype), -2, dtype=dtype)
-    return unpacked
+    differences = np.frombuffer(zlib.decompress(compressed), dtype.newbyteorder("<")).reshape(index.shape).astype(dtype)
+    frame: Array = np.cumsum(np.cumsum(differences, -1, dtype=dtype), -2, dtype=dtype)
+    return frame
 
 
 def read_stored(source: Source, frames: Sequence[int]) -> Array:
@@ -124,15 +135,15 @@ def read_stored(source: Source, frames: Sequence[int]) -> Array:
         DataError: the file is missing or damaged, or has no such frame; the text names it.
     """
     path = source.paths[0]
-    index = _index_of(path)
+    index = _load_index(path)
     check_range(path, sorted(frames), len(index.starts) - 1)
     stored = np.empty((len(frames), *index.shape), index.dtype)
     with open(path, "rb") as file:
         for position, frame in enumerate(frames):
             file.seek(index.starts[frame])
-            packed = file.read(index.starts[frame + 1] - index.starts[frame])
+            compressed = file.read(index.starts[frame + 1] - index.starts[frame])
             try:
-                stored[position] = _unpack(packed, index)
+                stored[position] = _unpack(compressed, index)
             except (zlib.error, ValueError) as error:
                 raise _damaged_file_error(path, f"frame {frame}: {error}") from error
     if index.dtype == "int16":
@@ -168,7 +179,7 @@ def read_points(source: Source, frames: Sequence[int]) -> Array:
     return points
 
 
-def _index_of(path: str) -> _Index:
+def _load_index(path: str) -> _Index:
     try:
         return _read_index(FileVersion.of(path))
     except OSError as error:
@@ -182,21 +193,23 @@ def _read_index(version: FileVersion) -> _Index:
     """Read the index at the end of a file."""
     path, size, _ = version
     with open(path, "rb") as file:
-        file.seek(max(0, size - 16))
-        end = file.read()
-        length = int.from_bytes(end[:8], "little")
-        if len(end) < 16 or end[8:] != _MAGIC or length > size - 16:
-            raise _damaged_file_error(path, "it has no end")
-        file.seek(size - 16 - length)
+        file.seek(max(0, size - _TRAILER_BYTES))
+        trailer = file.read()
+        index_length = int.from_bytes(trailer[:_LENGTH_BYTES], "little")
+        index_start = size - _TRAILER_BYTES - index_length
+        if len(trailer) < _TRAILER_BYTES or trailer[_LENGTH_BYTES:] != _MAGIC or index_start < 0:
+            raise _damaged_file_error(path, "its end is missing")
+        file.seek(index_start)
         try:
-            index = restore_dataclass(_Index, parse_json(file.read(length)))
+            index = restore_dataclass(_Index, parse_json(file.read(index_length)))
         except (ValueError, TypeError) as error:
             raise _damaged_file_error(path, str(error)) from error
     if index.dtype not in _DTYPES:
         raise _damaged_file_error(path, f"it holds {index.dtype}")
     if min(index.shape) < 1 or math.prod(index.shape) > MAX_DEFLATE_RATIO * size:
         raise _damaged_file_error(path, f"its frames have the shape {index.shape}")
-    if sorted({0, *index.starts}) != list(index.starts) or index.starts[-1] > size:
+    ascends_from_zero = sorted({0, *index.starts}) == list(index.starts)
+    if not ascends_from_zero or index.starts[-1] > size:
         raise _damaged_file_error(path, "its frames do not follow one another")
     return index
 

@@ -111,8 +111,8 @@ class Cache:
 
         Raises:
             DataError: this input gives no result. CacheError: the cache cannot be written to, or its disk is full.
-                BusyError: another process is computing it, and this one should not wait. Any other error of ``make`` is
-                passed on, and nothing is cached.
+                BusyError: another process is computing it, and this one should not wait. Any other error of
+                ``make`` is passed on, and nothing is cached.
         """
         entry, _ = self._load(key)
         if entry is None:
@@ -165,7 +165,7 @@ class Cache:
     def _compute_entry(self, key: str, make: Callable[[Path], Mapping[str, Any]], damage: str) -> Entry:
         """Compute and cache a result, or the reason why there is none."""
         unfinished = self.root / "unfinished" / key
-        started = time.perf_counter()
+        start_time = time.perf_counter()
         shutil.rmtree(unfinished, ignore_errors=True)
         try:
             with self._wrap_disk_errors():
@@ -179,45 +179,50 @@ class Cache:
             except DataError as error:
                 is_permanent = error.__cause__ is None and not isinstance(error, UnavailableError)
                 if is_permanent:
-                    shutil.rmtree(unfinished, ignore_errors=True)
-                    with self._wrap_disk_errors():
-                        unfinished.mkdir(parents=True)
-                    self._commit(key, {}, started, str(error))
+                    self._commit_failure(key, str(error), start_time)
                 raise
-            return self._commit(key, content, started, damage=damage)
+            return self._commit(key, content, start_time, damage=damage)
         finally:
             shutil.rmtree(unfinished, ignore_errors=True)
 
+    def _commit_failure(self, key: str, reason: str, start_time: float) -> None:
+        """Cache the reason why a key has no result, without any files that the computation left behind."""
+        unfinished = self.root / "unfinished" / key
+        shutil.rmtree(unfinished, ignore_errors=True)
+        with self._wrap_disk_errors():
+            unfinished.mkdir(parents=True)
+        self._commit(key, {}, start_time, failure=reason)
+
     def _commit(
-        self, key: str, content: Mapping[str, Any], started: float, failure: str = "", damage: str = ""
+        self, key: str, content: Mapping[str, Any], start_time: float, failure: str = "", damage: str = ""
     ) -> Entry:
         """Move a finished result into place, atomically.
 
         Args:
             key: its key.
             content: the plain data that its function returned.
-            started: the `time.perf_counter` at which the computation began.
+            start_time: the `time.perf_counter` at which the computation began.
             failure: the text of the error that is cached in place of a result, if any.
             damage: what was wrong with the entry that this one replaces, if any.
         """
-        final = self.folder(key)
+        entry_folder = self.folder(key)
         unfinished = self.root / "unfinished" / key
         with self._wrap_disk_errors():
             files = {}
             for path in sorted(unfinished.iterdir()):
                 _sync(path)
                 files[path.name] = (path.stat().st_size, sha256(path))
-            seconds = round(time.perf_counter() - started, 3)
+            seconds = round(time.perf_counter() - start_time, 3)
             record = {"content": to_plain_data(content), "failure": failure, "seconds": seconds, "files": files}
             (unfinished / _RECORD_FILE).write_text(json.dumps(record), "utf-8")
             _sync(unfinished / _RECORD_FILE)
             _sync(unfinished)
-            shutil.rmtree(final, ignore_errors=True)
-            final.parent.mkdir(parents=True, exist_ok=True)
-            os.replace(unfinished, final)
-            _sync(final.parent)
-        remark = f"the kept result {final} was damaged ({damage}) and has been recomputed" if damage else ""
-        return Entry(final, record["content"], seconds, computed=True, remark=remark, failure=failure)
+            shutil.rmtree(entry_folder, ignore_errors=True)
+            entry_folder.parent.mkdir(parents=True, exist_ok=True)
+            os.replace(unfinished, entry_folder)
+            _sync(entry_folder.parent)
+        remark = f"the cached result {entry_folder} was damaged ({damage}) and has been recomputed" if damage else ""
+        return Entry(entry_folder, record["content"], seconds, computed=True, remark=remark, failure=failure)
 
     @contextmanager
     def _lock(self, key: str, wait: bool = True) -> Iterator[bool]:

@@ -100,6 +100,12 @@ class Staged:
             may_start_helpers = accelerator.num_processes == 1 and accelerator.device.type == "cpu"
             shard_results = _prepare_shard(shard, preparation, root, accelerator.device, progress, may_start_helpers)
         results = gather_results(shard_results, accelerator.num_processes, group)
+        return self._collect_results(cases, results, root)
+
+    def _collect_results(
+        self, cases: Sequence[Case], results: Mapping[str, PreparedCase | str], root: Path
+    ) -> PreparedCases:
+        """Separate prepared from skipped cases, and summarise them for the run's record. DataError: all are skipped."""
         prepared: dict[str, PreparedCase] = {}
         skipped: dict[str, str] = {}
         for case in cases:
@@ -127,7 +133,7 @@ class Staged:
 
 
 def in_stages(name: str, config: Any, stages: Sequence[Stage], streams: Sequence[str], version: str = "1") -> Staged:
-    """Return a preparation in stages; called by preprocessors.
+    """Return the pipeline of those stages that a model needs; called by preprocessors.
 
     Args:
         name: full name, as passed to ``PreprocessorSpec.prepare``.
@@ -159,29 +165,29 @@ def _prepare_shard(
     non_blocking_cache = Cache(root, wait=False)
     blocking_cache = Cache(root)
     results: dict[str, PreparedCase | str] = {}
-    pending = list(cases)
+    pending_cases = list(cases)
     must_wait = False
     helper_seconds: dict[str, float] = {}
     with ExitStack() as helpers:
-        while pending:
-            busy = []
-            for case in progress.track(pending, "waiting for another process" if must_wait else "preparing"):
+        while pending_cases:
+            busy_cases = []
+            for case in progress.track(pending_cases, "waiting for another process" if must_wait else "preparing"):
                 cache = blocking_cache if must_wait else non_blocking_cache
                 try:
                     result = _try_prepare_case(case, preparation, cache, device)
                 except BusyError:
-                    busy.append(case)
+                    busy_cases.append(case)
                     continue
                 results[case.case_id] = result
                 must_wait = False  # wait for one case only, then check the others again
                 was_computed = isinstance(result, PreparedCase) and result.computed
-                if may_start_helpers and was_computed and len(cases) - len(results) >= _MIN_CASES_FOR_HELPERS:
-                    helper_seconds = helpers.enter_context(
-                        run_helpers(cases, preparation, root, count_affordable_helpers())
-                    )
+                has_many_cases_left = len(cases) - len(results) >= _MIN_CASES_FOR_HELPERS
+                if may_start_helpers and was_computed and has_many_cases_left:
+                    num_helpers = count_affordable_helpers()
+                    helper_seconds = helpers.enter_context(run_helpers(cases, preparation, root, num_helpers))
                     may_start_helpers = False
-            must_wait = len(busy) == len(pending)  # this pass made no progress
-            pending = busy
+            must_wait = len(busy_cases) == len(pending_cases)  # this pass made no progress
+            pending_cases = busy_cases
     # This process found the helpers' results in the cache, but they count as computed in this run.
     for case_id, seconds in helper_seconds.items():
         result = results[case_id]

@@ -78,7 +78,7 @@ def index(root: Path | str | None, config: object) -> Index:
     """List the cases with annotation.
 
     Raises:
-        DataError: nothing is packed there, or head or index are damaged. StoreError: the store fails.
+        DataError: nothing is packed there, or the header or the index is damaged. StoreError: the store fails.
     """
     full_index, unlabelled_ids = _read_index(root)
     cases = (
@@ -112,7 +112,8 @@ def _iterate_index_rows(content: bytes) -> Iterator[Any]:
     """Yield the rows of a gzipped index. Parsing many lines at once is faster, and lets them share their keys."""
     with gzip.GzipFile(fileobj=io.BytesIO(content)) as file:
         while lines := file.read(2**17) + file.readline(limits.TABLE_BYTES):
-            limits.check_bytes(f"What {INDEX_FILE} unpacks to", file.tell(), limits.UNPACKED_BYTES, "Pack fewer cases.")
+            subject = f"The decompressed content of {INDEX_FILE}"
+            limits.check_bytes(subject, file.tell(), limits.UNPACKED_BYTES, "Pack fewer cases.")
             yield from parse_json(b"[%b]" % lines.rstrip().replace(b"\n", b","))
 
 
@@ -145,6 +146,5 @@ def _read_index(root: Path | str | None) -> tuple[Index, dict[str, None]]:
     except (KeyError, TypeError, ValueError, AttributeError, OSError, EOFError, zlib.error) as error:
         raise DataError(f"{url}/{INDEX_FILE} cannot be read ({error!r}). {advice}") from error
     notes = restore_notes(header.notes, header.remarks)
-    return Index(
-        cases=tuple(cases), outputs=outputs, skipped=header.skipped, notes=notes, synthetic=is_synthetic
-    ), unlabelled_ids
+    full_index = Index(cases=tuple(cases), outputs=outputs, skipped=header.skipped, notes=notes, synthetic=is_synthetic)
+    return full_index, unlabelled_ids

@@ -38,7 +38,7 @@ INDEX_FILE = f"{PREFIX}index.jsonl.gz"
 READER = "medvid_standard.shards.reader:read_packed"
 """The reader named in the `Source` of a packed stream."""
 
-_STORED_CODES = {
+_CODE_BY_NOTE_PREFIX = {
     "the pictures are read as separate stills": "stills",
     "the pictures may be separate stills": "guessed_frames",
     "the PatientID is a placeholder": "placeholder_patient",
@@ -158,7 +158,7 @@ def restore_notes(texts: Sequence[str], informational: Sequence[str]) -> tuple[N
     """Return stored notes with their kinds and codes."""
     notes: list[Note] = []
     for text in texts:
-        code = next((code for start, code in _STORED_CODES.items() if text.startswith(start)), "")
+        code = next((code for start, code in _CODE_BY_NOTE_PREFIX.items() if text.startswith(start)), "")
         kind: Kind = "note" if text in informational else "doubt"
         notes.append(Remark(kind, text, code=code) if code or kind == "note" else text)
     return tuple(notes)
@@ -177,33 +177,44 @@ def deserialise_case(row: Mapping[str, Any], root: str) -> Case:
     Raises:
         KeyError, TypeError, ValueError, AttributeError: the line holds something else.
     """
-    streams = {}
-    position = (*row["shard"], *row["table"])
-    for name, kind in row["streams"].items():
-        location = PackedLocation(name, name == "video" and row.get("dicom", False), *position)
-        source: dict[str, Any] = {"reader": READER, "url": root, "options": location}
-        if name == "mask":
-            source["values"] = _list_class_values(row["classes"])
-            source["ignore"] = UNLABELLED
-        else:
-            source["kind"] = sys.intern(kind)
-        streams[name] = _construct_quickly(Source, source)
-    for name, numbers in row.get("numbers", {}).items():
-        streams[name] = Source(reader="", kind="numbers", options=_convert_lists_to_tuples(numbers))
+    streams = _deserialise_streams(row, root)
     fields = _convert_lists_to_tuples(row["case"])
     if "notes" in fields:
         fields["notes"] = restore_notes(fields["notes"], fields.pop("remarks", ()))
         if has_code(fields["notes"], "stills"):
             fields["is_still"] = True
     if "points" in fields:
-        fields["points"] = {name: {int(k): v for k, v in frames.items()} for name, frames in fields["points"].items()}
-    if not _REQUIRED_FIELDS <= fields.keys() <= _STORED_FIELDS:
+        fields["points"] = {
+            name: {int(frame): points for frame, points in points_by_frame.items()}  # JSON keys are strings
+            for name, points_by_frame in fields["points"].items()
+        }
+    has_valid_fields = _REQUIRED_FIELDS <= fields.keys() <= _STORED_FIELDS
+    if not has_valid_fields:
         return Case(streams=streams, **fields)  # the constructor's error names the missing or unknown field
     fields["streams"] = streams
     for name in _MAPPING_FIELDS:
         if name not in fields:
             fields[name] = {}
     return _construct_quickly(Case, fields)
+
+
+def _deserialise_streams(row: Mapping[str, Any], root: str) -> dict[str, Source]:
+    """Return the sources of a case's streams: those in its shard, and the constant numbers that its row holds."""
+    streams = {}
+    table_position = (*row["shard"], *row["table"])  # the fields of a `PackedLocation` from ``shard`` on
+    for name, kind in row["streams"].items():
+        is_dicom = name == "video" and row.get("dicom", False)
+        location = PackedLocation(name, is_dicom, *table_position)
+        source_fields: dict[str, Any] = {"reader": READER, "url": root, "options": location}
+        if name == "mask":
+            source_fields["values"] = _list_class_values(row["classes"])
+            source_fields["ignore"] = UNLABELLED
+        else:
+            source_fields["kind"] = sys.intern(kind)
+        streams[name] = _construct_quickly(Source, source_fields)
+    for name, numbers in row.get("numbers", {}).items():
+        streams[name] = Source(reader="", kind="numbers", options=_convert_lists_to_tuples(numbers))
+    return streams
 
 
 _STORED_FIELDS = frozenset(field.name for field in dataclasses.fields(Case)) - {"streams"}
@@ -226,7 +237,8 @@ def _list_class_values(num_classes: int) -> tuple[int, ...]:
 def _convert_lists_to_tuples(value: Any) -> Any:
     """Return JSON data with tuples instead of lists, and with short strings interned. Dicts are changed in place."""
     if type(value) is list:
-        return tuple(value if _CONTAINER_TYPES.isdisjoint(map(type, value)) else map(_convert_lists_to_tuples, value))
+        is_flat = _CONTAINER_TYPES.isdisjoint(map(type, value))
+        return tuple(value if is_flat else map(_convert_lists_to_tuples, value))
     if type(value) is not dict:
         return value
     for key, item in value.items():

@@ -32,7 +32,7 @@ _ADVICE = (
 
 
 def read_packed(source: Source, frames: Sequence[int]) -> Array:
-    """Read the wanted frames of a packed stream, in any order and with repeats.
+    """Read the requested frames of a packed stream, in any order and with repeats.
 
     Returns:
         Images and masks as uint8 [T,H,W] or [T,H,W,3]; other streams as their original reader returned them.
@@ -44,21 +44,22 @@ def read_packed(source: Source, frames: Sequence[int]) -> Array:
     location: PackedLocation = source.options
     if source.as_recorded and location.dicom:
         warnings.warn(
-            "Frames are wanted as recorded (clip.black_out=false, or to estimate the sector), but shards hold them "
+            "The original frames are requested (clip.black_out=false, or to estimate the sector), but shards hold them "
             "with burned-in text blacked out. Results may differ from those on the DICOM files.",
             stacklevel=1,
         )
     table = read_frame_table(source)
     entries = table["streams"][location.stream]
     check_range("a packed video", sorted(frames), len(entries))
-    stored_frames = sorted({frame for frame in frames if entries[frame]})
+    stored_frames = sorted({frame for frame in frames if entries[frame]})  # a frame without a mask has no entry
+    byte_ranges = []
+    checksums = []
+    for frame in stored_frames:
+        offset, length, checksum = entries[frame]
+        byte_ranges.append((offset, offset + length))
+        checksums.append(checksum)
     files = _fetch_intact(
-        source.url,
-        location,
-        [(entries[frame][0], entries[frame][0] + entries[frame][1]) for frame in stored_frames],
-        lambda files: all(
-            zlib.crc32(file) == entries[frame][2] for frame, file in zip(stored_frames, files, strict=True)
-        ),
+        source.url, location, byte_ranges, is_intact=lambda files: [zlib.crc32(file) for file in files] == checksums
     )
     decoded = {frame: _decode(file, source.kind) for frame, file in zip(stored_frames, files, strict=True)}
     arrays = [decoded[frame] if frame in decoded else np.full(table["size"], UNLABELLED, np.uint8) for frame in frames]
@@ -74,7 +75,8 @@ def read_frame_table(source: Source) -> dict[str, Any]:
         ``size``: height and width; ``streams``: name → offset, length and CRC-32 of each frame, None for a frame
         without a mask; ``times_s``: see `medvid_standard.shards.times.frame_times`.
     """
-    return _fetch_frame_table(source.url, source.options._replace(stream="", dicom=False))
+    case_location = source.options._replace(stream="", dicom=False)  # all streams of a case share one cache entry
+    return _fetch_frame_table(source.url, case_location)
 
 
 @functools.lru_cache(maxsize=256)
@@ -86,7 +88,7 @@ def _fetch_frame_table(root: str, location: PackedLocation) -> dict[str, Any]:
 
 
 def _fetch_intact(
-    root: str, location: PackedLocation, files: Sequence[ByteRange], is_intact: Callable[[list[bytes]], bool]
+    root: str, location: PackedLocation, byte_ranges: Sequence[ByteRange], is_intact: Callable[[list[bytes]], bool]
 ) -> list[bytes]:
     """Fetch and verify files of a shard.
 
@@ -108,7 +110,7 @@ def _fetch_intact(
             ) from None
 
     try:
-        contents = _fetch_ranges(url, files)
+        contents = _fetch_ranges(url, byte_ranges)
     except StoreError:
         size = None
         with suppress(Exception):  # the store may be unreachable
@@ -120,28 +122,29 @@ def _fetch_intact(
     if (size := retry(url, fetch_size, _ADVICE)) is None:
         raise StoreError(f"{url} gave wrong bytes, and the store does not tell its size. {_ADVICE}")
     require_size(size)
-    contents = _fetch_ranges(url, files)
+    contents = _fetch_ranges(url, byte_ranges)
     if is_intact(contents):
         return contents
     raise DataError(
-        f"{url} has been altered between bytes {files[0][0]} and {files[-1][1]}. To mend it, remove the shard and "
+        f"{url} has been altered between bytes {byte_ranges[0][0]} and {byte_ranges[-1][1]}. To mend it, remove the shard and "
         f"{_REPACK_ADVICE}."
     )
 
 
-def _fetch_ranges(url: str, files: Sequence[ByteRange]) -> list[bytes]:
-    """Fetch files, given in rising order, with one request for all that lie close together."""
-    runs: list[ByteRange] = []
-    for start, end in files:
-        if runs and start - runs[-1][1] < MERGE_GAP_BYTES:
-            start = runs.pop()[0]
-        runs.append((start, end))
-    chunks = read_ranges(url, runs, _ADVICE) if runs else []
-    starts = [start for start, _ in runs]
+def _fetch_ranges(url: str, byte_ranges: Sequence[ByteRange]) -> list[bytes]:
+    """Fetch byte ranges, given in ascending order, with one request for all that lie close together."""
+    merged_ranges: list[ByteRange] = []
+    for start, end in byte_ranges:
+        if merged_ranges and start - merged_ranges[-1][1] < MERGE_GAP_BYTES:
+            start, _ = merged_ranges.pop()
+        merged_ranges.append((start, end))
+    chunks = read_ranges(url, merged_ranges, _ADVICE) if merged_ranges else []
+    chunk_starts = [start for start, _ in merged_ranges]
     contents = []
-    for start, end in files:
-        run = bisect.bisect_right(starts, start) - 1
-        contents.append(chunks[run][start - starts[run] : end - starts[run]])
+    for start, end in byte_ranges:
+        chunk_index = bisect.bisect_right(chunk_starts, start) - 1
+        chunk_start = chunk_starts[chunk_index]
+        contents.append(chunks[chunk_index][start - chunk_start : end - chunk_start])
     return contents
 
 

@@ -22,6 +22,11 @@ RETRY_TIMEOUT_VARIABLE = "MEDVID_STORE_PATIENCE_S"
 ByteRange = tuple[int, int]
 """The first byte, and the one after the last."""
 
+_FIRST_PAUSE_S = 0.25
+_REPORTED_PAUSE_S = 1  # the pause after the third failure: shorter outages need no message
+_MAX_PAUSE_S = 8
+_UNWRITABLE_DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS)
+
 _SUCCEEDED_REQUESTS: set[tuple[str, str]] = set()
 """The (folder, action) pairs that have succeeded at least once in this process."""
 
@@ -58,7 +63,7 @@ def retry[T](url: str, action: Callable[[Any, str], T], advice: str) -> T:
         StoreError: it still fails; the text ends with ``advice``. ConfigError: as in `open_filesystem`.
     """
     timeout_s = _read_timeout_s()
-    pause_s = 0.25
+    pause_s = _FIRST_PAUSE_S
     start_time = time.monotonic()
     request_key = url.rpartition("/")[0], action.__qualname__
     while True:
@@ -71,7 +76,7 @@ def retry[T](url: str, action: Callable[[Any, str], T], advice: str) -> T:
         except MedvidError, MemoryError:
             raise
         except Exception as error:  # every store's client has errors of its own
-            if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS):
+            if isinstance(error, OSError) and error.errno in _UNWRITABLE_DISK_ERRNOS:
                 raise StoreError(
                     f"{describe_system_error(OSError(error.errno, error.strerror, url))}, and try again."
                 ) from None
@@ -81,7 +86,7 @@ def retry[T](url: str, action: Callable[[Any, str], T], advice: str) -> T:
             remaining_s = timeout_s - (time.monotonic() - start_time)
             if remaining_s <= 0:
                 raise StoreError(f"{url} failed for {timeout_s:g} s ({reason}). {advice}") from None
-            if pause_s == 1:  # report once, at the third failure: shorter outages need no message
+            if pause_s == _REPORTED_PAUSE_S:
                 print(
                     escape_control_characters(f"waiting  up to {remaining_s:.0f} s for {url} ({reason})"),
                     file=sys.stderr,
@@ -89,7 +94,7 @@ def retry[T](url: str, action: Callable[[Any, str], T], advice: str) -> T:
         if filesystem is not None:
             filesystem.clear_instance_cache()  # its connection may be dead
         time.sleep(min(pause_s, remaining_s))
-        pause_s = min(2 * pause_s, 8)
+        pause_s = min(2 * pause_s, _MAX_PAUSE_S)
 
 
 def _read_timeout_s() -> float:

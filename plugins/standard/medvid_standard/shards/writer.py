@@ -46,7 +46,24 @@ def write_case(tar: IO[bytes], key: str, case: Case, outputs: Sequence[OutputSpe
 
 
 def _write_members(tar: IO[bytes], key: str, case: Case, outputs: Sequence[OutputSpec]) -> dict[str, Any]:
+    """Write a case's metadata, its frames and its frame table; return its line of the index."""
     size = image_size(case.streams["video"])
+    row = _describe_case(case, outputs)
+    _append(tar, f"{key}.json", json.dumps(row).encode())
+    stream_names = list(row["streams"])
+    entries: dict[str, list[list[int] | None]] = {name: [None] * case.frames for name in stream_names}
+    for name, safe_name in zip(stream_names, make_safe_names(stream_names), strict=True):
+        for frame, array in _iterate_frames(case, name, size):
+            extension, file = _encode_frame(array)
+            offset = _append(tar, f"{key}.{safe_name}.{frame:06d}.{extension}", file)
+            entries[name][frame] = [offset, len(file), zlib.crc32(file)]
+    table = json.dumps({"size": size, "streams": entries, "times_s": frame_times(case)}, separators=(",", ":")).encode()
+    table_offset = _append(tar, f"{key}.table.json", table)
+    return {**row, "table": [table_offset, len(table), digest(table)]}
+
+
+def _describe_case(case: Case, outputs: Sequence[OutputSpec]) -> dict[str, Any]:
+    """Return a case's metadata as JSON data: its fields, the kinds of its streams, and the statistics of its masks."""
     constant_streams = _collect_constant_streams(case)
     streams = {name: source for name, source in case.streams.items() if name not in constant_streams}
     row: dict[str, Any] = {
@@ -64,15 +81,7 @@ def _write_members(tar: IO[bytes], key: str, case: Case, outputs: Sequence[Outpu
         if content.problem:
             raise DataError(content.problem)
         row["masks"] = {name: getattr(content, name) for name in ("shares", "presence", "annotated", "digest")}
-    _append(tar, f"{key}.json", json.dumps(row).encode())
-    entries: dict[str, list[list[int] | None]] = {name: [None] * case.frames for name in streams}
-    for name, field in zip(streams, make_safe_names(list(streams)), strict=True):
-        for frame, array in _iterate_frames(case, name, size):
-            extension, file = _encode_frame(array)
-            offset = _append(tar, f"{key}.{field}.{frame:06d}.{extension}", file)
-            entries[name][frame] = [offset, len(file), zlib.crc32(file)]
-    table = json.dumps({"size": size, "streams": entries, "times_s": frame_times(case)}, separators=(",", ":")).encode()
-    return {**row, "table": [_append(tar, f"{key}.table.json", table), len(table), digest(table)]}
+    return row
 
 
 def _append(tar: IO[bytes], name: str, file: bytes) -> int:
