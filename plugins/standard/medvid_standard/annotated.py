@@ -96,8 +96,8 @@ class AnnotatedFolder:
         default_stills: the default of ``dataset.stills``, which decides whether a folder of images is one video or
             separate stills. It keeps the videos of an older folder as they were: false up to release 0.6.0, and
             ``by-name`` in 0.7.0.
-        keeps_folders_whole: whether each folder of frames is read as one video even if it holds several recordings, because
-            it was annotated that way. `list_source` sets it; it is not saved.
+        keeps_folders_whole: whether each folder of frames is read as one video even if it holds several recordings,
+            because it was annotated that way. `list_source` sets it; it is not saved.
     """
 
     path: Path

@@ -198,7 +198,8 @@ def make_rgb_converter(dataset: Dataset, file_description: str, window: Window |
         if photometric not in _COLOUR_INTERPRETATIONS or pixels.dtype != np.uint8:
             raise DataError(  # quoting the value is safe: pydicom has already refused all that are not in the standard
                 f"The {file_description} holds {photometric} pixels of {bits_stored(dataset)} bits, which are not "
-                f"supported; grey, and {', '.join((_PALETTE, *_COLOUR_INTERPRETATIONS))} of 8 bits are. Convert it to RGB."
+                f"supported; grey, and {', '.join((_PALETTE, *_COLOUR_INTERPRETATIONS))} of 8 bits are. "
+                "Convert it to RGB."
             )
         return pixels
 

@@ -130,7 +130,7 @@ def unpacked_bytes(path: str) -> int:
 def recording(path: str) -> bytes:
     """Return a hash of the stored values, which identifies the recording whatever the file's name and header."""
     with open(path, "rb") as file:
-        file.seek(header(path).start)
+        file.seek(header(path).data_offset)
         return hash_sampled_blocks(file)
 
 

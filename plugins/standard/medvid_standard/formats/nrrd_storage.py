@@ -58,7 +58,7 @@ class Header:
         sizes: the length of each axis.
         kinds: the kind of each axis, in lower case; ``domain`` for all that run through space.
         dtype: the type of the values.
-        start: the byte offset at which the values begin in the file.
+        data_offset: the byte offset at which the values begin in the file.
     """
 
     file: FileVersion
@@ -66,7 +66,7 @@ class Header:
     sizes: tuple[int, ...]
     kinds: tuple[str, ...]
     dtype: np.dtype[Any]
-    start: int
+    data_offset: int
 
     @property
     def spatial(self) -> list[int]:
@@ -217,7 +217,7 @@ def _seek_points(file_header: Header) -> list[_Cursor]:
     subject = f"The decompressed content of {file_header.file.path}"
     limits.check_bytes(subject, num_bytes, limits.STREAMED_BYTES, "Save it uncompressed.")
     interval_bytes = max(_MAX_DECOMPRESSED_CHUNK_BYTES, num_bytes // _NUM_SEEK_POINTS)
-    cursor = _Cursor(file_header.start, 0, zlib.decompressobj(_GZIP_WBITS))
+    cursor = _Cursor(file_header.data_offset, 0, zlib.decompressobj(_GZIP_WBITS))
     seek_points = []
     with open(file_header.file.path, "rb") as file:
         while cursor.decompressed_offset <= num_bytes and not cursor.decompressor.eof:
@@ -233,7 +233,7 @@ def _read_bytes(file_header: Header, offset: int, count: int) -> bytes:
     """Return ``count`` bytes of the uncompressed values, from ``offset`` on."""
     with open(file_header.file.path, "rb") as file:
         if file_header.fields["encoding"] == "raw":
-            file.seek(file_header.start + offset)
+            file.seek(file_header.data_offset + offset)
             return file.read(count)
         seek_points = _seek_points(file_header)
         earlier_points = (point for point in seek_points if point.decompressed_offset <= offset)

@@ -101,9 +101,9 @@ def _to_fixed_point(vectors: Array, stream_name: str, frame_index: int) -> Array
     steps = np.rint(np.asarray(vectors, np.float64) / STEP)
     if not np.isfinite(steps).all() or np.abs(steps).max(initial=0) > 32767:
         raise DataError(
-            f"Frame {frame_index} of the stream {stream_name} holds vectors that are not finite or longer than {MAX_VECTOR_COMPONENT:.2f} "
-            "pixels, which cannot be the motion of a body in an image of usual size. Check the video at this "
-            "frame."
+            f"Frame {frame_index} of the stream {stream_name} holds vectors that are not finite or longer than "
+            f"{MAX_VECTOR_COMPONENT:.2f} pixels, which cannot be the motion of a body in an image of usual size. Check "
+            "the video at this frame."
         )
     return steps.astype(np.int16)
 

@@ -150,7 +150,7 @@ class CachedFeatures:
             return {"features": self._read_entries(case, [subsampled_clip])["features"]}
         is_video_encoder = self.window > 1
         if is_video_encoder:
-            windows = map(_Window, indices.reshape(-1, self.window), real.reshape(-1, self.window))
+            windows = map(_Window, indices.reshape(-1, self.window), real.reshape(-1, self.window), strict=True)
             return self._read_entries(case, list(windows))
         if self._is_sparsely_sampled(case, indices):
             return self._read_entries(case, [_Window(indices, real)])

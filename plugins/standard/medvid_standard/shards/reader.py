@@ -126,8 +126,8 @@ def _fetch_intact(
     if is_intact(contents):
         return contents
     raise DataError(
-        f"{url} has been altered between bytes {byte_ranges[0][0]} and {byte_ranges[-1][1]}. To mend it, remove the shard and "
-        f"{_REPACK_ADVICE}."
+        f"{url} has been altered between bytes {byte_ranges[0][0]} and {byte_ranges[-1][1]}. To mend it, remove the "
+        f"shard and {_REPACK_ADVICE}."
     )
 
 
