@@ -49,21 +49,17 @@ def notes(cases: Sequence[Case], black_out: bool) -> list[str]:
 
 def patient_id_notes(cases: Sequence[Case]) -> list[str]:
     """Warn if one PatientID has several issuers, unless the data set itself names the patients."""
-    cases_by_patient_id: dict[
-        str, dict[str, str]
-    ] = {}  # PatientID → pseudonym, which includes the issuer → the id of one case
+    cases_by_id: dict[str, dict[str, str]] = {}  # PatientID → pseudonym, which includes the issuer → the id of one case
     for case in filter(_is_dicom, cases):
         with suppress(DataError), dicom.open_elements(case.streams["video"].paths[0], ()) as dataset:
             is_issued = header.read_text(dataset, "IssuerOfPatientID") and not header.is_placeholder(dataset)
             if is_issued and case.group_id == header.patient_pseudonym(dataset):
-                cases_by_patient_id.setdefault(str(dataset.PatientID).strip(), {}).setdefault(
-                    case.group_id, case.case_id
-                )
+                cases_by_id.setdefault(str(dataset.PatientID).strip(), {}).setdefault(case.group_id, case.case_id)
     return [
         f"{join_truncated(list(case_by_patient.values()))} have the same PatientID but differ in "
         "IssuerOfPatientID, and count as different patients. If they are one, "
         "name the patients in the column group_id of a manifest"
-        for case_by_patient in cases_by_patient_id.values()
+        for case_by_patient in cases_by_id.values()
         if len(case_by_patient) > 1
     ][:1]
 
@@ -75,13 +71,13 @@ def text_notes(marks_by_case: Mapping[str, Marks]) -> list[str]:
     num_with_text = sum(marks.text_outside for marks in marks_by_case.values())
     if percentages and len(marks_by_case) == 1:
         lines.append(
-            f"marks outside the sector are blacked out. They cover {percentages[0]:.1f} % of the image"
+            f"burned-in annotations outside the sector are blacked out. They cover {percentages[0]:.1f} % of the image"
             + (", and include text" if num_with_text else "")
         )
     elif percentages:
         lines.append(
-            f"marks outside the sector are blacked out in {len(percentages)} of "
-            f"{counted(len(marks_by_case), 'ultrasound clip')} looked at. They cover "
+            f"burned-in annotations outside the sector are blacked out in {len(percentages)} of "
+            f"{counted(len(marks_by_case), 'ultrasound clip')} inspected. They cover "
             f"{statistics.mean(percentages):.1f} % of the image on average, and at most {max(percentages):.1f} %"
             + (f". They include text in {counted(num_with_text, 'clip')}" if num_with_text else "")
         )
